@@ -7,7 +7,7 @@ from echomq.clock import Dice
 from echomq.deaths import CANCELLED
 from echomq.errors import EchoMQError, Unfit, UnfitResult, UnknownTask
 from echomq.tasks import Again, Backoff, Definition, GiveUp, Policy, Request, decision
-from echomq.tasks.signals import signal_in
+from echomq.tasks.signals import Signal, signal_in
 from echomq.worker.failure import describe
 from echomq.worker.log import LOG
 from echomq.worker.verdict import Answered, Buried, Failed, Outcome, Postponed
@@ -84,14 +84,17 @@ def failed(policy: Policy, error: BaseException, spent: int, dice: Dice, backoff
 
 
 def _failed(policy: Policy, error: BaseException, decided: Again | GiveUp) -> Outcome:
+    is_decided = issubclass(type(error), Signal)
     match decided:
         case Again(delay_ms=delay_ms, spends=False):
             return Postponed(delay_ms)
         case Again(delay_ms=delay_ms, note=note):
             text = _told(error)
-            return Failed(text if note is None else f"{text}\n({_cut(note)})", delay_ms, policy.max_attempts)
+            return Failed(
+                text if note is None else f"{text}\n({_cut(note)})", delay_ms, policy.max_attempts, is_decided
+            )
         case GiveUp(reason=reason):
-            return Buried(_with_reason(_told(error), reason))
+            return Buried(_with_reason(_told(error), reason), is_decided)
 
 
 def is_decision(error: BaseException) -> bool:

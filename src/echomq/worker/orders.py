@@ -6,6 +6,7 @@ from typing import assert_never
 from echomq.errors import EchoMQError
 from echomq.records import Gone, Logged, Stale, Updated
 from echomq.tasks import Backoff, Kind, Registry, Request
+from echomq.tasks.signals import Signal
 from echomq.worker.attempt import Attempt
 from echomq.worker.child import task_in
 from echomq.worker.context import Desk
@@ -14,7 +15,7 @@ from echomq.worker.process_talk import Order, Say, Told
 from echomq.worker.seat import note_refusal
 from echomq.worker.verdict import Answered, Buried, Failed, Outcome
 
-__all__ = ["EndedElsewhere", "check_processes", "order_of", "report"]
+__all__ = ["DecidedElsewhere", "EndedElsewhere", "check_processes", "order_of", "report", "value_elsewhere"]
 
 
 def check_processes(registry: Registry) -> None:
@@ -28,16 +29,29 @@ def check_processes(registry: Registry) -> None:
 class EndedElsewhere(EchoMQError):
     """A task failed in its process, where its error has stayed. `outcome` says how, the message is its text."""
 
+    def __init__(self, outcome: Failed | Buried) -> None:
+        super().__init__(outcome.error)
+        self.outcome = outcome
+
+
+class DecidedElsewhere(Signal):
+    """What becomes of a task in a process was decided, as `outcome` says. Like each decision it is no `Exception`."""
+
     def __init__(self, outcome: Outcome) -> None:
         super().__init__(outcome.error if isinstance(outcome, Failed | Buried) else "the job is to run later")
         self.outcome = outcome
 
-    @classmethod
-    def value_of(cls, request: Request, outcome: Outcome) -> object:
-        """Return the value that a task has returned in its process. Raises `EndedElsewhere` for any other outcome."""
-        if not isinstance(outcome, Answered):
-            raise cls(outcome)
+    def _facts(self) -> tuple[object, ...]:
+        return (self.outcome,)
+
+
+def value_elsewhere(request: Request, outcome: Outcome) -> object:
+    """Return the value that a task has returned in its process. Raises `EndedElsewhere` and `DecidedElsewhere`."""
+    if isinstance(outcome, Answered):
         return None if outcome.result is None else request.definition.shape.results.decode(outcome.result)
+    if isinstance(outcome, Failed | Buried) and not outcome.is_decided:
+        raise EndedElsewhere(outcome)
+    raise DecidedElsewhere(outcome)
 
 
 def order_of(attempt: Attempt, desk: Desk, *, backoff: Backoff) -> Order:

@@ -23,7 +23,7 @@ from echomq.worker.hooks import Hooks
 from echomq.worker.judge import answered, cancelled, failed, is_decision, is_of_cancel
 from echomq.worker.log import LOG
 from echomq.worker.new_task import new_task
-from echomq.worker.orders import EndedElsewhere
+from echomq.worker.orders import DecidedElsewhere, EndedElsewhere, value_elsewhere
 from echomq.worker.overtime import Overtime
 from echomq.worker.prelude import Prelude
 from echomq.worker.running import Running
@@ -235,7 +235,7 @@ class TaskRunner(Running):
                 outcome = await self._process_outcome(attempt)
         except asyncio.CancelledError as error:
             outcome = self._cancelled(attempt, error)
-        except EndedElsewhere as error:
+        except (EndedElsewhere, DecidedElsewhere) as error:
             outcome = error.outcome
         except BaseException as error:
             outcome = self._failed(attempt, error)
@@ -244,7 +244,7 @@ class TaskRunner(Running):
     async def _process_value(self, attempt: Attempt) -> object:
         if attempt.timeout_ms is not None:
             self._overtime.drop(attempt.hold, attempt.timeout_ms)
-        return EndedElsewhere.value_of(attempt.request, await self._process_outcome(attempt))
+        return value_elsewhere(attempt.request, await self._process_outcome(attempt))
 
     def _process_outcome(self, attempt: Attempt) -> Awaitable[Outcome]:
         return self._caller.in_process(attempt, partial(self._began_in_process, attempt))

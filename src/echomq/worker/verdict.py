@@ -1,6 +1,6 @@
 """What follows from how a run ended: pure, so that every case is a row of a table."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import assert_never
 
 from msgspec import Struct
@@ -60,11 +60,15 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """A task failed, and its policy says after how long it runs again; None for what the worker says."""
+    """A task failed, and its policy says after how long it runs again; None for what the worker says.
+
+    `is_decided`: it comes of a decision, and of no error that a hook could swallow.
+    """
 
     error: str
     delay_ms: int
     max_attempts: int | None
+    is_decided: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +84,10 @@ class Postponed:
 
 @dataclass(frozen=True, slots=True)
 class Buried:
-    """The job is to be dead, whatever attempts are left. `error` is bounded text."""
+    """The job is to be dead, whatever attempts are left. `error` is bounded text, `is_decided` as in `Failed`."""
 
     error: str
+    is_decided: bool = field(default=False, compare=False)
 
 
 Outcome = Returned | Raised | Cancelled | Answered | Failed | Postponed | Buried

@@ -109,6 +109,19 @@ def put_off(ctx: Context) -> None:
 
 
 @app.task(cpu=True)
+def end_by(how: str, ctx: Context) -> None:
+    match how:
+        case "snooze":
+            ctx.snooze(5)
+        case "retry":
+            ctx.retry(5)
+        case "fail":
+            ctx.fail("for good")
+        case _:
+            raise ValueError(how)
+
+
+@app.task(cpu=True)
 def depends(given: Annotated[str, Depends(lambda: f"made in {os.getpid()}")] = "") -> str:
     return given
 
