@@ -20,7 +20,7 @@ from echomq.worker.judge import value_of
 from echomq.worker.log import LOG
 from echomq.worker.orders import order_of, report
 from echomq.worker.processes import Processes
-from echomq.worker.seat import RunSeat, note_refusal, yielded_bytes
+from echomq.worker.seat import RunSeat, yielded_bytes
 from echomq.worker.turns import Turns
 from echomq.worker.verdict import Cancelled, Outcome
 
@@ -98,7 +98,7 @@ class Caller:
             self._means.counts.errors += 1
             LOG.warning("queue %s: how far %r is could not be told: %s", self._desk.jobs.queue, hold, error)
         else:
-            note_refusal(hold, answer)
+            hold.noted(answer)
 
     def in_thread(self, attempt: Attempt) -> object:
         """Call a plain function with all that it wants. `Cancelled`: it was to end before it began."""

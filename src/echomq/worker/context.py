@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq.blocking_jobs import BlockingJobs
 from echomq.ids import JobId
@@ -12,8 +12,6 @@ from echomq.records import Gone, Logged, Stale, Token, Updated
 from echomq.worker.hold import Hold
 
 __all__ = ["CURRENT", "Desk", "Run", "current_hold", "current_job"]
-
-A = TypeVar("A")
 
 CURRENT: Final[ContextVar[Hold | None]] = ContextVar("echomq_job", default=None)
 
@@ -97,21 +95,16 @@ class Run:
 
     async def progress(self, progress: bytes) -> Updated | Gone | Stale:
         """Store and publish how far the job is. `Gone` and `Stale` mean that the run is lost. Raises as `Jobs` does."""
-        return self._noted(await self._desk.jobs.update_progress(self.job, progress, token=self.token))
+        return self._hold.noted(await self._desk.jobs.update_progress(self.job, progress, token=self.token))
 
     async def log(self, line: bytes) -> Logged | Gone | Stale:
         """Append a line to the job's log. `Gone` and `Stale` mean that the run is lost. Raises as `Jobs` does."""
-        return self._noted(await self._desk.jobs.add_log(self.job, line, token=self.token))
+        return self._hold.noted(await self._desk.jobs.add_log(self.job, line, token=self.token))
 
     def progress_blocking(self, progress: bytes) -> Updated | Gone | Stale:
         """As `progress`, for plain functions. Not for coroutines: it would block their loop."""
-        return self._noted(self._desk.blocking_jobs().update_progress(self.job, progress, token=self.token))
+        return self._hold.noted(self._desk.blocking_jobs().update_progress(self.job, progress, token=self.token))
 
     def log_blocking(self, line: bytes) -> Logged | Gone | Stale:
         """As `log`, for plain functions. Not for coroutines: it would block their loop."""
-        return self._noted(self._desk.blocking_jobs().add_log(self.job, line, token=self.token))
-
-    def _noted(self, answer: A) -> A:
-        if isinstance(answer, Gone | Stale) and self._hold.lost is None:
-            self._hold.lost = "the server refused what it reported: the job is gone or another attempt holds it"
-        return answer
+        return self._hold.noted(self._desk.blocking_jobs().add_log(self.job, line, token=self.token))

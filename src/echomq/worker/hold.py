@@ -8,14 +8,16 @@ handler it could not stop.
 import threading
 from asyncio import Task
 from collections.abc import Callable, Iterable
-from typing import Self
+from typing import Self, TypeVar
 
 from msgspec import Struct
 
 from echomq.ids import JobId
-from echomq.records import Claimed, Token
+from echomq.records import Claimed, Gone, Stale, Token
 
 __all__ = ["Hold", "Holds"]
+
+A = TypeVar("A")
 
 
 class Hold(Struct, eq=False):  # cheap to make: there is one for each job
@@ -49,6 +51,12 @@ class Hold(Struct, eq=False):  # cheap to make: there is one for each job
     def of(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
         """Return a hold of what was claimed."""
         return cls(claimed.job, claimed.token, claimed.payload, claimed.lane, deadline_ms, queue)
+
+    def noted(self, answer: A) -> A:
+        """Return the server's answer to a report, and take the attempt for lost when that is a refusal."""
+        if isinstance(answer, Gone | Stale) and self.lost is None:
+            self.lost = "the server refused what it reported: the job is gone or another attempt holds it"
+        return answer
 
     def __repr__(self) -> str:
         lane = "" if self.lane is None else f" of lane {self.lane}"

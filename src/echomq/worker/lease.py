@@ -84,7 +84,7 @@ class LeaseKeeper(Service):
                 # The thread may be waiting for a silent server, so lapsed leases are looked for here as well. It gets
                 # one tick more: after a pause of the whole process it may still renew what nobody else took.
                 await asyncio.wait({ended}, timeout=self._tick_ms / 1000)
-                self._find_lapsed(slack_ms=self._tick_ms)
+                self._find_lost(slack_ms=self._tick_ms)
             thread.join()  # it has said its last word
             ended.result()
         finally:
@@ -99,7 +99,7 @@ class LeaseKeeper(Service):
             while not self._told_to_stop.wait(self._tick_ms / 1000):
                 self._lag.look(self._running_in_loop)
                 self._renew_due()
-                self._find_lapsed()
+                self._find_lost()
         except BaseException as error:
             crash = error
         finally:
@@ -147,14 +147,16 @@ class LeaseKeeper(Service):
             elif not hold.is_ended:
                 self._lose(hold, "its renewal was refused: the job is gone or another attempt holds it")
 
-    def _find_lapsed(self, *, slack_ms: int = 0) -> None:
+    def _find_lost(self, *, slack_ms: int = 0) -> None:
         now_ms = self._clock.monotonic_ms() - slack_ms
         for hold in self._holds.all():
-            if hold.deadline_ms <= now_ms and hold.lost is None and not hold.is_ended:
-                self._lose(hold, "its lease ran out before it could be renewed")
+            # One whose report was refused is lost already, and nobody else has its handler ended.
+            if not hold.is_ended and (hold.lost is not None or hold.deadline_ms <= now_ms):
+                self._lose(hold, hold.lost or "its lease ran out before it could be renewed")
 
     def _lose(self, hold: Hold, why: str) -> None:
         hold.lost = why
+        self._holds.drop([hold])
         self._loop.call_soon_threadsafe(self._on_lost, hold)
 
     def _running_in_loop(self) -> list[Hold]:

@@ -12,7 +12,6 @@ from echomq.worker.child import task_in
 from echomq.worker.context import Desk
 from echomq.worker.hold import Hold
 from echomq.worker.process_talk import Order, Say, Told
-from echomq.worker.seat import note_refusal
 from echomq.worker.verdict import Answered, Buried, Failed, Outcome
 
 __all__ = ["DecidedElsewhere", "EndedElsewhere", "check_processes", "order_of", "report", "value_elsewhere"]
@@ -79,7 +78,7 @@ async def report(desk: Desk, hold: Hold, say: Say) -> Told:
         answer = await _reported(desk, hold, say)
     except EchoMQError as error:
         return Told(error=str(error))
-    note_refusal(hold, answer)
+    hold.noted(answer)
     return Told(lost=hold.lost or hold.told)
 
 

@@ -7,14 +7,13 @@ import msgspec
 
 from echomq.errors import InvalidOption, UnfitResult
 from echomq.ids import JobId
-from echomq.records import Gone, Logged, Stale, Updated
 from echomq.tasks import Request
 from echomq.tasks.encoding import encode, sentence_of
 from echomq.worker.context import Desk, Run
 from echomq.worker.hold import Hold
 from echomq.worker.injection import given_of
 
-__all__ = ["RunSeat", "checkpoint_bytes", "line_bytes", "note_refusal", "progress_bytes", "readable", "yielded_bytes"]
+__all__ = ["RunSeat", "checkpoint_bytes", "line_bytes", "progress_bytes", "readable", "yielded_bytes"]
 
 T = TypeVar("T")
 
@@ -92,40 +91,31 @@ class RunSeat(msgspec.Struct, eq=False):  # cheap to make: there is one for each
 
     async def progress(self, fraction: float | None, message: str | None) -> None:
         """Store and publish how far the job is."""
-        self._told(await Run(self._hold, self._desk).progress(progress_bytes(fraction, message)))
+        await Run(self._hold, self._desk).progress(progress_bytes(fraction, message))
 
     def progress_sync(self, fraction: float | None, message: str | None) -> None:
         """As `progress`, for plain functions."""
-        self._told(Run(self._hold, self._desk).progress_blocking(progress_bytes(fraction, message)))
+        Run(self._hold, self._desk).progress_blocking(progress_bytes(fraction, message))
 
     async def log(self, line: str) -> None:
         """Append a line to the job's log."""
-        self._told(await Run(self._hold, self._desk).log(line_bytes(line)))
+        await Run(self._hold, self._desk).log(line_bytes(line))
 
     def log_sync(self, line: str) -> None:
         """As `log`, for plain functions."""
-        self._told(Run(self._hold, self._desk).log_blocking(line_bytes(line)))
+        Run(self._hold, self._desk).log_blocking(line_bytes(line))
 
     async def save(self, value: object) -> None:
         """Keep a value for a later attempt."""
         kept = checkpoint_bytes(value)
-        self._told(await self._desk.jobs.save_checkpoint(self.job, self._hold.token, kept))
+        self._hold.noted(await self._desk.jobs.save_checkpoint(self.job, self._hold.token, kept))
         self._kept = kept
 
     def save_sync(self, value: object) -> None:
         """As `save`, for plain functions."""
         kept = checkpoint_bytes(value)
-        self._told(self._desk.blocking_jobs().save_checkpoint(self.job, self._hold.token, kept))
+        self._hold.noted(self._desk.blocking_jobs().save_checkpoint(self.job, self._hold.token, kept))
         self._kept = kept
-
-    def _told(self, answer: Updated | Logged | Gone | Stale) -> None:
-        note_refusal(self._hold, answer)
-
-
-def note_refusal(hold: Hold, answer: Updated | Logged | Gone | Stale) -> None:
-    """Take an attempt for lost when the server refuses what it reports."""
-    if isinstance(answer, Gone | Stale) and hold.lost is None:
-        hold.lost = "the server refused what it reported: the job is gone or another attempt holds it"
 
 
 def line_bytes(line: str) -> bytes:

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from echomq import EchoMQ, JobFailed
+from echomq import Context, EchoMQ, JobFailed
 from echomq.errors import ServerError
 from echomq.ids import JobId
 from echomq.records import Claimed, Failed, Finished, Gone, StoredJob, Waiting
@@ -261,3 +261,22 @@ async def test_a_job_that_runs_when_its_worker_stops_is_handed_back_and_the_atte
     stored = await app.jobs(queue).get_job(job)
     assert isinstance(stored, StoredJob)
     assert (stored.state, stored.attempts, stored.unspent) == (JobState.PENDING, 1, 1)
+
+
+async def test_a_handler_whose_report_is_refused_is_cancelled(app: EchoMQ, queue: str) -> None:
+    cancelled = asyncio.Event()
+
+    @app.task(queue=queue)
+    async def report(ctx: Context) -> None:
+        await app.jobs(queue).remove(ctx.job)
+        try:
+            await ctx.progress(0.5)
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    worker = TaskWorker(app, queue, options=quick(lease_ms=3_600_000, grace_ms=0))
+    async with serving(worker), asyncio.timeout(PATIENCE_S):
+        await report.enqueue()
+        await cancelled.wait()
+    assert worker.counts.lost == 1
