@@ -1,6 +1,5 @@
 """Runs a task inside the hooks of an application's middleware. Costs nothing where there is none."""
 
-import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
@@ -64,21 +63,13 @@ async def _unharmed(context: Context, after: Callable[..., Any], value: object, 
         await _awaited(after(context, value, error))
     except KeyboardInterrupt:
         raise
-    except BaseException as failure:
-        if isinstance(failure, asyncio.CancelledError) and _is_cancelled():
-            raise
+    except BaseException as failure:  # that the run is told to end too: its work is done, and must not be done again
         LOG.error(
             "queue %s: a hook after a run of %s failed, which changes nothing",
             context.queue,
             context.task,
             exc_info=(type(failure), failure, own_trace(failure.__traceback__)),
         )
-
-
-def _is_cancelled() -> bool:
-    """Say whether the run itself is told to end. Else a hook has waited for what somebody else has cancelled."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
 
 
 async def _awaited(answer: Awaitable[None] | None) -> None:

@@ -145,7 +145,7 @@ async def test_a_hook_is_cancelled_when_the_time_is_over(bench: Bench, kind: str
     bench.begin(grace_ms=3_600_000)
     hold = bench.start(task.message(timeout=0.05).payload())
     await until(lambda: bool(bench.endings))
-    assert isinstance(bench.endings[0][1], Failed)
+    assert isinstance(bench.endings[0][1], Failed if hook == "before" else Answered), "work that is done stays done"
     assert cancelled == [hook]
     assert hold not in bench.runner.running
     assert bench.counts.overdue == 0
