@@ -5,6 +5,7 @@ the start and after a lost link, is asked for by `revisit` of all that runs. Whe
 RESP2 only, a user without the right to the channel) that is asked again and again instead, while something runs.
 
 A message may be here before the answer that brought its job: one that is not known yet is looked for a few times more.
+And it may cross the ending of a run that put its job off: that job is made ready, so that its next claim buries it.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ from echomq.ids import JobId
 from echomq.jobs import Jobs
 from echomq.records import Revisited
 from echomq.worker.hold import Hold
+from echomq.worker.judge import is_of_cancel
 from echomq.worker.log import LOG
 from echomq.worker.repeats import Repeats
 from echomq.worker.service import Service, is_final
@@ -61,19 +63,26 @@ _read: Final = msgspec.json.Decoder(_Event).decode
 
 
 class Wishes:
-    """The wishes about the running jobs of one queue."""
+    """The wishes about the running jobs of one queue. `put_off` has the last jobs that this worker has scheduled."""
 
-    def __init__(self, jobs: Jobs, runner: Running) -> None:
+    def __init__(self, jobs: Jobs, runner: Running, put_off: Iterable[JobId] = ()) -> None:
+        self._put_off = put_off
         self._jobs = jobs
         self._runner = runner
         self._loop = asyncio.get_running_loop()
         self._fresh: dict[JobId, str] = {}
+        self._missed: set[JobId] = set()
         self._waiting = 0
 
     @property
     def channel(self) -> bytes:
         """Where they are published."""
         return self._jobs.keys.cancels
+
+    @property
+    def has_missed(self) -> bool:
+        """Whether there is something to follow up."""
+        return bool(self._missed)
 
     def heard(self, payload: bytes) -> None:
         """Take a message. One that is of somebody else's making is passed over."""
@@ -103,6 +112,15 @@ class Wishes:
             if isinstance(answer, Revisited) and answer.cancel is not None:
                 self._end(hold, answer.cancel)
 
+    async def follow_up(self) -> None:
+        """Make those ready that were put off although they are to end. Raises what a call can raise."""
+        if not self._missed:
+            return
+        missed, self._missed = self._missed, set()
+        for answer in await self._jobs.revisit(list(missed)):
+            if isinstance(answer, Revisited) and answer.cancel is not None:
+                await self._jobs.promote_now(answer.job)
+
     def _apply_fresh(self) -> None:
         fresh, self._fresh = self._fresh, {}
         self._apply(fresh, 0)
@@ -110,10 +128,13 @@ class Wishes:
     def _apply(self, wished: dict[JobId, str], times: int) -> None:
         """End what runs or waits of these. The others are looked for a few times more."""
         self._waiting -= len(wished)
-        found = [hold for hold in self._held() if hold.job in wished]
+        # A later attempt asks for itself as it begins, and may be of a job that was dead and retried since.
+        held = (hold for hold in self._held() if not hold.is_ended and (not times or hold.token == 1))
+        found = [hold for hold in held if hold.job in wished]
         for hold in found:
             self._end(hold, wished[hold.job])
         left = wished.keys() - {hold.job for hold in found}
+        self._missed |= left.intersection(self._put_off)
         if left and times < len(_LOOKED_FOR_AFTER_S):
             self._waiting += len(left)
             rest = {job: wished[job] for job in left}
@@ -123,7 +144,7 @@ class Wishes:
         return {**self._runner.running, **self._runner.waiting} if self._runner.waiting else self._runner.running
 
     def _end(self, hold: Hold, reason: str) -> None:
-        if hold in self._held() and not hold.is_ended and hold.told is None:
+        if hold in self._held() and not hold.is_ended and not is_of_cancel(hold.told or ""):
             LOG.debug("queue %s: %r is told to end, since it is cancelled: %s", self._jobs.queue, hold, reason)
             self._runner.cancelled(hold, reason)
 
@@ -161,7 +182,7 @@ class Cancels(Service):
         message: asyncio.Task[Message] | None = None
         try:
             while not self.is_stopping:
-                if messages.gaps != seen and await self._look():
+                if messages.gaps != seen and await self._ask(Wishes.look):
                     seen = messages.gaps
                 message = message or asyncio.create_task(_next(messages))
                 waits: set[asyncio.Task[Any]] = {message, stop}
@@ -170,6 +191,8 @@ class Cancels(Service):
                     heard, message = message.result(), None
                     if heard.channel in self._by_channel:
                         self._by_channel[heard.channel].heard(heard.payload)
+                if any(each.has_missed for each in self._by_channel.values()):
+                    await self._ask(Wishes.follow_up)
         except Closed:
             return
         finally:
@@ -181,13 +204,13 @@ class Cancels(Service):
     async def _look_again_and_again(self) -> None:
         until_s = asyncio.get_running_loop().time() + 60  # then the server may have become another
         while not self.is_stopping and asyncio.get_running_loop().time() < until_s:
-            await self._look()
+            await self._ask(Wishes.look)
             await self._pause(_WAIT_MS)
 
-    async def _look(self) -> bool:
+    async def _ask(self, ask: Callable[[Wishes], Awaitable[None]]) -> bool:
         try:
             for wishes in self._by_channel.values():
-                await wishes.look()
+                await ask(wishes)
         except EchoMQError as error:
             if is_final(error):
                 raise

@@ -1,8 +1,9 @@
 """What a handler is given: the job, and what it may do while it runs."""
 
+from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from echomq.blocking_jobs import BlockingJobs
@@ -12,6 +13,8 @@ from echomq.records import Gone, Logged, Stale, Token, Updated
 from echomq.worker.hold import Hold
 
 __all__ = ["CURRENT", "Desk", "Run", "current_hold", "current_job"]
+
+_PUT_OFF_MAX: Final = 1_000
 
 CURRENT: Final[ContextVar[Hold | None]] = ContextVar("echomq_job", default=None)
 
@@ -29,11 +32,15 @@ def current_hold() -> Hold | None:
 
 @dataclass(slots=True)
 class Desk:
-    """What all runs of a worker share: the two faces of the queue, and whether the worker is stopping."""
+    """What all runs of a worker share: the two faces of the queue, and whether the worker is stopping.
+
+    `put_off` has the last jobs whose ending has scheduled them.
+    """
 
     jobs: Jobs
     blocking_jobs: Callable[[], BlockingJobs]
     is_stopping: bool = False
+    put_off: deque[JobId] = field(default_factory=lambda: deque(maxlen=_PUT_OFF_MAX))
 
 
 class Run:

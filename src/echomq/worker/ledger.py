@@ -9,6 +9,7 @@ from msgspec import Struct
 from echomq.counted import counted
 from echomq.deaths import CANCELLED, death_of
 from echomq.errors import ConnectionFailed, EchoMQError, ServerError
+from echomq.ids import JobId
 from echomq.records import Broken, Completed, Completion, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.worker.counts import WorkerCounts
 from echomq.worker.hold import Hold, Holds
@@ -40,7 +41,7 @@ class Ledger:
     """Notes how endings were received.
 
     `on_settled` is told each answer, or None when the ending was given up, while there is such a listener;
-    `on_scheduled`, after how many ms a job that failed is due.
+    `on_scheduled`, a job that was put off, and after how many ms it is due.
     """
 
     def __init__(
@@ -50,7 +51,7 @@ class Ledger:
         counts: WorkerCounts,
         *,
         on_settled: Callable[[Ending, Answer | None], None] | None = None,
-        on_scheduled: Callable[[int], None],
+        on_scheduled: Callable[[JobId, int], None],
     ) -> None:
         self._queue = queue
         self._holds = holds
@@ -86,7 +87,7 @@ class Ledger:
                 if trace:
                     LOG.debug("%r: %s\n%s", hold, why, trace)
                 LOG.warning("queue %s: %r failed and runs again in %d ms: %s", queue, hold, delay_ms, why)
-                self._on_scheduled(delay_ms)
+                self._on_scheduled(hold.job, delay_ms)
             case Dead():
                 self._counts.dead += 1
                 self._note_death(ending, *_error_of(ending))
@@ -95,7 +96,7 @@ class Ledger:
                 assert isinstance(ending.what, Postpone)
                 delay_ms = ending.what.delay_ms
                 LOG.info("queue %s: %r runs again in %d ms, the attempt is not spent", queue, hold, delay_ms)
-                self._on_scheduled(delay_ms)
+                self._on_scheduled(hold.job, delay_ms)
             case Released():
                 self._counts.released += 1
                 LOG.info("queue %s: %r was handed back, the attempt is not spent", queue, hold)

@@ -300,7 +300,8 @@ class Shift(Served):
         del self._runner.waiting[hold]
         self._share.forget_waiting()
 
-    def _scheduled(self, delay_ms: int) -> None:
+    def _scheduled(self, job: JobId, delay_ms: int) -> None:
+        self._desk.put_off.append(job)
         self._fetch.scheduled(delay_ms)
 
     def _lost(self, hold: Hold) -> None:

@@ -325,12 +325,12 @@ class TaskRunner(Running):
     def cancelled(self, hold: Hold, reason: str) -> None:
         """End a run since somebody cancelled the job: it is dead then. A function can only be told."""
         attempt = self._attempts.get(hold)
-        hold.told = cancelled(reason).error
+        was_told, hold.told = hold.told is not None, cancelled(reason).error
         if hold in self.waiting:
             self._on_end(hold, cancelled(reason))
         elif attempt is None:
             self._end(hold, cancelled(reason))
-        else:
+        elif not was_told:  # one whose time is over is ending already
             self._tell(attempt)
 
     def _late(self, hold: Hold, limit_ms: int) -> None:

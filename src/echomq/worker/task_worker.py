@@ -166,7 +166,7 @@ def _new_runner(
     on_interrupt: Callable[[KeyboardInterrupt], None] | None,
 ) -> Running:
     runner = TaskRunner(means, desk, on_end=on_end, on_interrupt=on_interrupt)
-    wishes.append(Wishes(desk.jobs, runner))
+    wishes.append(Wishes(desk.jobs, runner, desk.put_off))
     return runner
 
 

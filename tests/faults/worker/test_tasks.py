@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import pytest
 
@@ -168,39 +168,6 @@ async def test_what_a_generator_yields_is_the_jobs_progress(app: EchoMQ, queue: 
     async with serving(worker):
         assert isinstance(await ended(app, queue, await enqueued(app, queue, samples.count, 3)), Gone)
     assert worker.counts.completed == 1
-
-
-async def test_a_cancel_that_comes_ahead_of_the_answer_with_its_job_is_kept_for_it(app: EchoMQ, queue: str) -> None:
-    held: dict[Any, None] = {}
-    told: list[tuple[Any, str]] = []
-
-    class Runner:
-        running = held
-        waiting: ClassVar[dict[Any, None]] = {}
-
-        def cancelled(self, hold: Any, reason: str) -> None:
-            told.append((hold, reason))
-            held.clear()
-
-    class Held:
-        told = None
-        is_ended = False
-
-        def __init__(self, job: JobId) -> None:
-            self.job = job
-
-    job = (await app.jobs(queue).enqueue(b"")).job
-    wishes = cancels.Wishes(app.jobs(queue), Runner())
-    wishes.heard(b'{"event":"cancel","job":"%s","reason":"why"}' % str(job).encode())
-    wishes.heard(b"no json")
-    wishes.heard(b'{"event":"cancel","job":"no id"}')
-    await asyncio.sleep(0)
-    hold = Held(job)
-    held[hold] = None
-    async with asyncio.timeout(PATIENCE_S):
-        while not told:  # noqa: ASYNC110 - a timer of its own
-            await asyncio.sleep(0.01)
-    assert told == [(hold, "why")]
 
 
 async def _runs(worker: TaskWorker) -> bool:

@@ -87,7 +87,7 @@ class Bench:
             self.holds,
             self.counts,
             on_settled=lambda ending, answer: self.told.append((ending.hold.job, answer)),
-            on_scheduled=self.scheduled.append,
+            on_scheduled=lambda _, delay_ms: self.scheduled.append(delay_ms),
         )
         self.settle = Settle(
             cast("Jobs", self.queue),

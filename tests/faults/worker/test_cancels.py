@@ -1,0 +1,84 @@
+"""Cancels that cross something else: the claim of their job, the end of its time, its ending, or its retry."""
+
+import asyncio
+import threading
+
+import pytest
+
+from echomq import Context, EchoMQ, JobFailed
+from echomq.ids import JobId
+from echomq.records import CancelAsked, Claimed, Token
+from echomq.worker import TaskWorker
+from echomq.worker.cancels import Wishes
+from echomq.worker.hold import Hold
+from tests.faults.worker.scene import PATIENCE_S, quick, serving
+from tests.harness.jobs import J1, J2
+from tests.unit.worker.parts import until
+
+
+class Runner:
+    def __init__(self) -> None:
+        self.running: dict[Hold, None] = {}
+        self.waiting: dict[Hold, None] = {}
+        self.told: list[tuple[JobId, str]] = []
+
+    def cancelled(self, hold: Hold, reason: str) -> None:
+        self.told.append((hold.job, reason))
+
+
+async def test_a_cancel_ahead_of_the_answer_with_its_job_is_kept_for_it_and_for_no_retry(
+    app: EchoMQ, queue: str
+) -> None:
+    runner = Runner()
+    wishes = Wishes(app.jobs(queue), runner)
+    for job in (J1, J2):
+        wishes.heard(b'{"event":"cancel","job":"%s","reason":"why"}' % str(job).encode())
+    wishes.heard(b"no json")
+    wishes.heard(b'{"event":"cancel","job":"no id"}')
+    await asyncio.sleep(0)
+    for job, token in ((J1, 1), (J2, 2)):
+        runner.running[Hold.of(Claimed(job, b"", Token(token)), deadline_ms=0)] = None
+    await until(lambda: bool(runner.told))
+    assert runner.told == [(J1, "why")]
+
+
+async def test_a_job_that_is_cancelled_when_its_time_is_over_is_dead(app: EchoMQ, queue: str) -> None:
+    let_go = threading.Event()
+
+    @app.task(queue=queue, timeout=0.05, backoff=0, max_attempts=1_000)  # again, if its thread began too late
+    def long(ctx: Context) -> None:
+        while ctx.cancelled != "cancelled: enough" and not let_go.wait(0.005):
+            pass
+
+    worker = TaskWorker(app, queue, options=quick(lease_ms=3_600_000, cancel_ms=3_600_000))
+    async with serving(worker):
+        try:
+            handle = await long.enqueue()
+            await until(lambda: worker.counts.overdue == 1)
+            await handle.cancel("enough")
+            with pytest.raises(JobFailed, match="enough"):
+                await handle.result(timeout=PATIENCE_S)
+        finally:
+            let_go.set()
+
+
+async def test_a_job_that_is_put_off_before_its_cancel_is_heard_does_not_wait_to_be_dead(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listens = asyncio.Event()
+
+    async def look(_: Wishes) -> None:
+        listens.set()
+
+    @app.task(queue=queue)
+    async def cross(ctx: Context) -> None:
+        assert isinstance(app.blocking_jobs(queue).cancel(ctx.job, reason="enough"), CancelAsked)  # the loop stands
+        ctx.snooze(3600)
+
+    monkeypatch.setattr(Wishes, "look", look)
+    worker = TaskWorker(app, queue, options=quick(lease_ms=3_600_000))
+    async with serving(worker), asyncio.timeout(PATIENCE_S):
+        await listens.wait()
+        with pytest.raises(JobFailed, match="enough"):
+            await (await cross.enqueue()).result()
+    assert worker.counts.postponed == 1
