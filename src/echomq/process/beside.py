@@ -13,6 +13,7 @@ from echomq.process.ends import End
 from echomq.process.log import LOG
 from echomq.process.pulse import Pulse
 from echomq.process.tether import Files, Tether
+from echomq.process.watchdog import Watchdog
 from echomq.worker import TaskWorker
 from echomq.worker.memory import rss_bytes
 
@@ -80,11 +81,18 @@ async def ends_when_large(memory_max_bytes: int, ending: Ending) -> None:
     ending.ask(f"it uses {_mib(used)}", End.LIMIT)
 
 
-async def ends_when_idle(worker: TaskWorker, ending: Ending) -> None:
-    """End when no queue has anything to do: nothing runs, and an ask that was sent after that brought nothing."""
+async def ends_when_idle(worker: TaskWorker, ending: Ending, *, stall_ms: int) -> None:
+    """End when no queue has anything to do: nothing runs, and an ask that was sent after that brought nothing.
+
+    A worker all of whose slots are stuck for `stall_ms` ends as at a limit: its successor goes on.
+    """
+    watchdog = Watchdog(stall_ms=stall_ms)
     since_ms: int | None = None
     while True:
         vitals = worker.vitals()
+        if why := watchdog.why_clogged(vitals, SYSTEM_CLOCK.monotonic_ms()):
+            ending.ask(why, End.LIMIT)
+            return
         if not vitals or not all(each.is_idle for each in vitals):
             since_ms = None
         elif since_ms is None:

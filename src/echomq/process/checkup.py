@@ -22,6 +22,7 @@ class Checkup:
     """Looks after one worker in its loop."""
 
     def __init__(self, app: EchoMQ, worker: TaskWorker, *, stall_ms: int) -> None:
+        self.stall_ms = stall_ms
         self._app = app
         self._worker = worker
         self._watchdog = Watchdog(stall_ms=stall_ms)

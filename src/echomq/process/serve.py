@@ -91,7 +91,7 @@ def _companions(
     if plan.memory_max_bytes is not None:
         companions.append(ends_when_large(plan.memory_max_bytes, ending))
     if plan.is_burst:
-        companions.append(ends_when_idle(worker, ending))
+        companions.append(ends_when_idle(worker, ending, stall_ms=checkup.stall_ms))
     return companions
 
 

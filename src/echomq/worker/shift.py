@@ -152,7 +152,8 @@ class Shift(Served):
     def vitals(self) -> Sequence[Vitals]:
         """Return how the queue stands."""
         fetch = self._fetch
-        works = self._runner.running or self._runner.waiting or self._settle.waiting
+        stuck = sum(hold.is_ended for hold in self._runner.running)
+        works = self.running > stuck or self._runner.waiting or self._settle.waiting
         return [
             Vitals(
                 queue=self._queue,
@@ -161,6 +162,8 @@ class Shift(Served):
                 has_room=self._free() > 0,
                 is_idle=fetch.has_nothing and not works,
                 crash=self._crash,
+                stuck=stuck,
+                slots=self._options.concurrency,
             )
         ]
 

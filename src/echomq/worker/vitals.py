@@ -12,7 +12,8 @@ class Vitals:
     `asked_ms` is when it last asked the server for jobs, 0 for never. `has_room` is whether it may ask for more: one
     whose slots are all taken does not, and is well. `is_idle` is whether the server had nothing to give when
     `answered_ms`, the last ask that was answered, was sent, and nothing runs or is still to be told. `crash` is what
-    made a part of it crash, so that it is going down.
+    made a part of it crash, so that it is going down. `stuck` is how many of the worker's `slots` are kept by handlers
+    that were given up and do not end: these do not count as running.
     """
 
     queue: str
@@ -21,3 +22,5 @@ class Vitals:
     has_room: bool
     is_idle: bool
     crash: str = ""
+    stuck: int = 0
+    slots: int = 1

@@ -52,7 +52,7 @@ async def test_a_burst_ends_only_when_an_ask_sent_since_all_ended_brought_nothin
     worker, as_worker, ending = made()
     before_ms = SYSTEM_CLOCK.monotonic_ms()
     later_ms = before_ms + 3_600_000
-    async with beside(ending, [ends_when_idle(as_worker, ending)]):
+    async with beside(ending, [ends_when_idle(as_worker, ending, stall_ms=1)]):
         await worker.looked_at(3)  # nothing has begun
         worker.stands = [stands(answered_ms=before_ms - 1), stands(answered_ms=later_ms)]
         await worker.looked_at(5)  # one of the answers is older than the rest

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 
@@ -29,6 +30,16 @@ def test_a_worker_whose_slots_are_taken_is_well_however_long_that_lasts() -> Non
         assert not dog.look([vitals(1_000, has_room=False)], now_ms)
     assert not dog.look([vitals(1_000)], 200_000)  # a slot has become free just now
     assert dog.look([vitals(1_000)], 229_001)
+
+
+def test_a_worker_whose_slots_all_stay_stuck_is_dead() -> None:
+    dog = Watchdog(stall_ms=30_000)
+    both = [replace(vitals(1_000, has_room=False, queue=queue), stuck=1, slots=2) for queue in ("mail", "bills")]
+    assert not dog.look(both, 1_000)
+    assert not dog.look(both, 31_000)
+    assert "given up and does not end" in dog.look(both, 31_001)
+    assert not dog.look([both[0], replace(both[1], stuck=0)], 32_000)
+    assert not dog.look(both, 33_000)
 
 
 def test_a_worker_that_never_asked_gets_its_time() -> None:
