@@ -125,6 +125,7 @@ class Caller:
             order_of(attempt, self._desk, backoff=means.backoff),
             on_begin=on_begin,
             tell=partial(report, self._desk, hold),
+            expires_s=attempt.expires_s,
         )
 
     def _injected(self, attempt: Attempt, injector: Injector) -> Mapping[str, object]:

@@ -167,6 +167,7 @@ class Prelude:
         if attempt.request.is_expired(now_ms):
             self._on_end(attempt.hold, _expired(attempt.request, now_ms))
             return None
+        attempt.expires_s = self._loop.time() + ((attempt.request.envelope.expires_at or 0) - now_ms) / 1000
         return attempt
 
     # --- a last attempt after lapses --------------------------------------------------------------------------------

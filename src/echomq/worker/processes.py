@@ -14,11 +14,12 @@ import subprocess
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from echomq.deaths import EXPIRED
 from echomq.worker.log import LOG
 from echomq.worker.process_talk import Order, Say, Told
 from echomq.worker.repeats import Repeats
 from echomq.worker.task_process import NotBegun, TaskProcess
-from echomq.worker.verdict import Outcome, Postponed
+from echomq.worker.verdict import Buried, Outcome, Postponed
 
 __all__ = ["Processes"]
 
@@ -47,15 +48,26 @@ class Processes:
         self._repeats = Repeats()
 
     async def run(
-        self, order: Order, *, on_begin: Callable[[], None], tell: Callable[[Say], Awaitable[Told]]
+        self,
+        order: Order,
+        *,
+        on_begin: Callable[[], None],
+        tell: Callable[[Say], Awaitable[Told]],
+        expires_s: float | None = None,
     ) -> Outcome:
         """Run an attempt and return how it ended.
 
-        `on_begin` is called when its time begins, `tell` for what it reports.
+        `on_begin` is called when its time begins, `tell` for what it reports. `Buried` when no process has become free
+        by `expires_s`, an instant of the loop's clock.
         When it is cancelled, the process is killed. `Postponed` also where there is no process for it. Raises
         `TaskProcessEnded` when the process ended by itself, or did not say what a process says.
         """
-        async with self._room:
+        try:
+            async with asyncio.timeout_at(expires_s):
+                await self._room.acquire()
+        except TimeoutError:
+            return Buried(f"{EXPIRED}: no process for tasks with cpu=True was free in time", is_decided=True)
+        try:
             process = self._used()
             if process is not None:
                 with contextlib.suppress(NotBegun):  # it was lost while it was idle: that is no matter of this job's
@@ -64,6 +76,8 @@ class Processes:
             if process is None:
                 return Postponed(_PUT_OFF_MS)
             return await self._run_by(process, order, on_begin, tell)
+        finally:
+            self._room.release()
 
     async def _run_by(
         self, process: TaskProcess, order: Order, on_begin: Callable[[], None], tell: Callable[[Say], Awaitable[Told]]
