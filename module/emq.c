@@ -44,8 +44,8 @@
     X("EMQ.RETRY", retry, "write fast", 6, 6, 0,                                                                       \
       KEYS({"active", RW}, {"schedule", RW}, {"dead", RW}, {"job", RW}), "active schedule dead job",                   \
       "id token delay_ms max_attempts reason base", "Schedules a job whose attempt failed again, or buries it.")       \
-    X("EMQ.RELEASE", release, "write fast", 2, 2, 0, KEYS({"active", RW}, {"job", RW}, {"base", NOT}),                 \
-      "active job base", "id token", "Hands a job back, and the attempt is not spent.")                                \
+    X("EMQ.RELEASE", release, "write fast", 2, 3, 0, KEYS({"active", RW}, {"job", RW}, {"base", NOT}),                 \
+      "active job base", "id token [unbegun]", "Hands a job back, and the attempt is not spent.")                      \
     X("EMQ.EXTEND", extend, "write fast", 3, 3, 0, KEYS({"active", RW}, {"job", RO}), "active job",                    \
       "id token lease_ms", "Moves the lease of a job forward that the caller holds.")                                  \
     X("EMQ.ENQUEUE_MANY", enqueue_many, "write deny-oom", 0, 0, 4, KEYS({"pending", RW}, {"base", NOT}),               \
@@ -174,6 +174,7 @@ static void make_words(void) {
         [EMQ_GROUP] = "group",
         [EMQ_MAX_ATTEMPTS] = "max_attempts",
         [EMQ_UNSPENT] = "unspent",
+        [EMQ_UNBEGUN] = "unbegun",
         [EMQ_PARENT] = "parent",
         [EMQ_PARENT_QUEUE] = "parent_queue",
         [EMQ_PARENT_POLICY] = "parent_policy",

@@ -48,6 +48,7 @@ enum emq_word {
     EMQ_GROUP,
     EMQ_MAX_ATTEMPTS,
     EMQ_UNSPENT,
+    EMQ_UNBEGUN,
     EMQ_PARENT,
     EMQ_PARENT_QUEUE,
     EMQ_PARENT_POLICY,

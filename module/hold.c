@@ -22,9 +22,9 @@ int emq_extend(struct emq_cmd *cmd) {
 }
 
 int emq_release(struct emq_cmd *cmd) {
-    enum { ACTIVE, JOB, BASE, ID, TOKEN };
+    enum { ACTIVE, JOB, BASE, ID, TOKEN, UNBEGUN };
     RedisModuleString *id = cmd->argv[ID];
-    long long handed_back;
+    long long handed_back, unbegun;
     double score;
     struct emq_looked *lane;
     struct emq_key *row = emq_open_given(cmd, JOB, EMQ_HASH, true);
@@ -42,11 +42,14 @@ int emq_release(struct emq_cmd *cmd) {
     if (trouble.fault == EMQ_SOUND) trouble = emq_wrong(active);
     if (trouble.fault != EMQ_SOUND) return emq_reply_trouble(cmd, trouble);
     if (!emq_zscore(active, id, &score)) return emq_reply_word(cmd, "stale");
-    if (!emq_may_write(cmd, 4)) return REDISMODULE_OK;
+    bool is_unbegun = cmd->argc > UNBEGUN && emq_says(cmd->argv[UNBEGUN], "1");
+    if (!emq_counts(emq_hget(cmd, row, emq_words[EMQ_UNBEGUN]), 0, &unbegun)) unbegun = 0;
+    if (!emq_may_write(cmd, 5)) return REDISMODULE_OK;
 
     emq_leave_active(cmd, active, id, lane);
-    RedisModuleString *pairs[] = {emq_words[EMQ_UNSPENT], emq_number(cmd, handed_back + 1)};
-    emq_hset(cmd, row, pairs, 2);
+    RedisModuleString *pairs[] = {emq_words[EMQ_UNSPENT], emq_number(cmd, handed_back + 1), emq_words[EMQ_UNBEGUN],
+                                  emq_number(cmd, unbegun + 1)};
+    emq_hset(cmd, row, pairs, is_unbegun ? 4 : 2);
     emq_make_ready(cmd, row, id, lane);
     emq_close_lanes(cmd);
     return emq_reply_word(cmd, "released");

@@ -1,5 +1,7 @@
 """release: docs/wire.md, settling."""
 
+import pytest
+
 from echomq.records import Gone, Released, Stale, Token
 from echomq.transitions.reap import reap
 from echomq.transitions.release import release
@@ -11,6 +13,14 @@ def test_the_job_is_ready_again_and_its_attempt_is_not_spent(case: Case) -> None
     seed = case.seed().active(J1, 2, ends=1, unspent=1, last_error=b"kept")
     case.given(seed)
     case.step(release(case.keys, J1, Token(2)), Released(J1), seed.copy().pending(J1, unspent=2).wakes(1))
+
+
+@pytest.mark.parametrize(("before", "after"), [(b"0", 1), (b"2", 3), (b"many", 1), (b"9" * 15, 10**15)])
+def test_a_claim_that_began_nothing_is_counted(case: Case, before: bytes, after: int) -> None:
+    seed = case.seed().active(J1, 3, ends=1, unbegun=before)
+    case.given(seed)
+    ready = seed.copy().pending(J1, unspent=1, unbegun=after).wakes(1)
+    case.step(release(case.keys, J1, Token(3), unbegun=True), Released(J1), ready)
 
 
 def test_the_attempts_never_go_down(case: Case) -> None:

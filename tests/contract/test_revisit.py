@@ -24,7 +24,12 @@ def test_each_is_told_in_order_and_nothing_changes(case: Case) -> None:
 def test_what_is_empty_is_there(case: Case) -> None:
     case.given(case.seed().active(J1, 2, ends=1, checkpoint=b"", cancel=b""))
     case.keeps(revisit(case.keys, [J1]), (Revisited(J1, 0, b"", ""),))
-    case.replies(revisit(case.keys, [J1]), [[b"0", b"", b"", b"0", b"0"]])
+    case.replies(revisit(case.keys, [J1]), [[b"0", b"", b"", b"0", b"0", b"0"]])
+
+
+def test_claims_that_began_nothing_are_told(case: Case) -> None:
+    case.given(case.seed().active(J1, 5, ends=1, unspent=3, unbegun=2))
+    case.keeps(revisit(case.keys, [J1]), (Revisited(J1, 3, unbegun=2),))
 
 
 def test_a_lapse_that_left_the_last_attempt_is_told(case: Case) -> None:
@@ -34,8 +39,8 @@ def test_a_lapse_that_left_the_last_attempt_is_told(case: Case) -> None:
 
 @pytest.mark.parametrize("count", [b"many", b"", b"01", b"9" * 16])
 def test_a_count_that_is_none_is_zero(case: Case, count: bytes) -> None:
-    case.given(case.seed().active(J1, 2, ends=1, unspent=count, lapsed=count))
-    case.replies(revisit(case.keys, [J1]), [[b"0", None, None, b"0", b"0"]])
+    case.given(case.seed().active(J1, 2, ends=1, unspent=count, lapsed=count, unbegun=count))
+    case.replies(revisit(case.keys, [J1]), [[b"0", None, None, b"0", b"0", b"0"]])
 
 
 @pytest.mark.parametrize(

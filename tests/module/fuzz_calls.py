@@ -16,6 +16,7 @@ _PLAIN: dict[str, list[bytes]] = {
     "worth": [b"", b"beat", b"1", b"7", b"1000"],
     "watcher": [b"", b"me", b"you", b"w" * 64, b"w" * 65, b"a b", b"\xff"],
     "naming": [b"", b"ids", b"id", b"x"],
+    "unbegun": [b"", b"1", b"0"],
     "begins": [b"", b"1", b"0"],
     "lease_ms": [b"1", b"1000", b"900000"],
     "size": [b"", b"1", b"3", b"10", b"100", b"1000"],

@@ -172,9 +172,9 @@ class LockStep(ScheduleRules):
         self.step(reprocess(self.keys, job, fresh=fresh))
         self.step(claim_many(self.keys, lease_ms=HOUR, size=5))
 
-    @rule(who=holders)
-    def release(self, who: tuple[int, int]) -> None:
-        self.step(release(self.keys, *self.holder(who)))
+    @rule(who=holders, unbegun=st.booleans())
+    def release(self, who: tuple[int, int], unbegun: bool) -> None:
+        self.step(release(self.keys, *self.holder(who), unbegun=unbegun))
 
     @rule(who=holders, due=hours, unspent=st.booleans(), unknown=st.sampled_from([None, 1, 2]))
     def delay(self, who: tuple[int, int], due: int, unspent: bool, unknown: int | None) -> None:

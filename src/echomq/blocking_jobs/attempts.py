@@ -127,9 +127,12 @@ class Attempts(Part):
         """Report an attempt as failed for good: the job is dead now, whatever attempts it has left (protocol 4.7)."""
         return self._runner.run(bury(self._keys, JobId.parse(job), token, error=error))
 
-    def release(self, job: JobId | str, token: Token) -> Released | Stale | Gone:
-        """Give a leased job back, ready at once, without spending the attempt (ours)."""
-        return self._runner.run(release(self._keys, JobId.parse(job), token))
+    def release(self, job: JobId | str, token: Token, *, unbegun: bool = False) -> Released | Stale | Gone:
+        """Give a leased job back, ready at once, without spending the attempt (ours).
+
+        `unbegun` says that nothing of its work was begun, so that it may still expire.
+        """
+        return self._runner.run(release(self._keys, JobId.parse(job), token, unbegun=unbegun))
 
     def delay(
         self,

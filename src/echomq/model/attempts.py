@@ -48,14 +48,8 @@ def revisit(space: Keyspace, given: Given) -> Reply:
 
 
 def _left_by_others(job: Job) -> Reply:
-    unspent, lapsed = (job.row.get(field) or b"" for field in (b"unspent", b"lapsed"))
-    return [
-        b"0" if counted(unspent) is None else unspent,
-        job.row.get(b"checkpoint"),
-        job.row.get(b"cancel"),
-        _put_off(job),
-        b"0" if counted(lapsed) is None else lapsed,
-    ]
+    unspent, lapsed, unbegun = (b"%d" % job.row.count(field) for field in (b"unspent", b"lapsed", b"unbegun"))
+    return [unspent, job.row.get(b"checkpoint"), job.row.get(b"cancel"), _put_off(job), lapsed, unbegun]
 
 
 def _put_off(job: Job) -> bytes:

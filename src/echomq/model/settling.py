@@ -222,6 +222,8 @@ def release(space: Keyspace, given: Given) -> Reply:
         return [b"stale"]
     leave_active(active, job)
     job.row.add(b"unspent", 1)
+    if given.args["unbegun"] == b"1":
+        job.row.set(b"unbegun", job.row.count(b"unbegun") + 1)
     make_ready(job)
     script.close()
     return [b"released"]

@@ -38,6 +38,7 @@ class Revisited:
     `checkpoint` is what the last one saved, and `cancel` the reason for which somebody wants the job to end: None when
     there is none. `unknown` is how often in a row, up to the last attempt, it was put off where its task is not known.
     `lapsed` is the number of the attempt whose lapse left the job its last one: call `begin` before that runs. Else 0.
+    `unbegun` is how many were handed back before anything of the work was begun.
     """
 
     job: JobId
@@ -46,6 +47,7 @@ class Revisited:
     cancel: str | None = None
     unknown: int = 0
     lapsed: int = 0
+    unbegun: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@
 --        job      row of the job (hash)
 --        base     the queue's base, itself no key
 -- args   id, token (of the claim)
+--        unbegun   1: nothing of the work was begun; empty or left out: it may have been
 -- reply  ["released"]   ["stale"] the caller does not hold the job   ["gone"]   WRONGTYPE the row is no hash
 --
 -- The token stays as it is, since it is the fence; `unspent` counts what the cap must not. Only a leased job is handed
@@ -19,7 +20,7 @@
 --@use make_ready
 --@use close_lanes
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent')
+local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unbegun')
 if row.err and is_broken(row) then
   return broken_row(id)
 end
@@ -46,6 +47,9 @@ if group then
   fly(base_key, lane, -1)
 end
 redis.call('HSET', job_key, 'unspent', handed_back + 1)
+if unbegun == '1' then
+  redis.call('HSET', job_key, 'unbegun', string.format('%.0f', (counted(row[4] or '0') or 0) + 1))
+end
 make_ready(base_key, id, job_key, group, lane)
 close_lanes(base_key)
 return { 'released' }

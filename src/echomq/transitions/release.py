@@ -14,22 +14,24 @@ __all__ = ["TRANSITION", "release"]
 TRANSITION = Transition(
     name="release",
     keys=("active", "job", "base"),
-    args=("id", "token"),
+    args=("id", "token", "unbegun"),
+    optional=1,
     repeatable=True,
     section="ours",
 )
 
 
-def release(keys: QueueKeys, job: JobId, token: Token) -> Call[Released | Stale | Gone]:
+def release(keys: QueueKeys, job: JobId, token: Token, *, unbegun: bool = False) -> Call[Released | Stale | Gone]:
     """Hand a leased job back: it is ready at once, in its own place, and the attempt does not count against its cap.
 
+    `unbegun` says that nothing of the work was begun, which `revisit` tells later attempts.
     On `Stale`, do nothing: the lease lapsed or another attempt decides. On `Gone`, the job was removed while it ran.
     Safe to repeat: the second answer is `Stale`, which then means that the first call arrived.
     """
     return Call(
         TRANSITION,
         (keys.active, keys.job(job), keys.base),
-        (job, check_token(token)),
+        (job, check_token(token), *([b"1"] if unbegun else [])),
         partial(_answer, job),
         job,
     )

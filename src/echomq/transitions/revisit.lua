@@ -2,7 +2,7 @@
 --
 -- keys   base   the queue's base, itself no key
 -- args   id; repeated, at most 1000 times
--- reply  for each of the first ids: [unspent, checkpoint or nil, cancel or nil, unknown, lapsed]   "gone"
+-- reply  for each of the first ids: [unspent, checkpoint or nil, cancel or nil, unknown, lapsed, unbegun]   "gone"
 --        "broken" the row is no hash
 --
 -- The reply ends behind 4 MiB of checkpoints, and covers one id at least: who gets less than was asked for asks again
@@ -24,8 +24,8 @@ local function put_off(attempts, unknown)
   return last and counted(attempts) == last + 1 and times or '0'
 end
 
-local fields = { 'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'lapsed' }
+local fields = { 'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'lapsed', 'unbegun' }
 
 return each_row('revisit', base_key, more_args_at, fields, function(row)
-  return { count(row[2]), row[3], row[4], put_off(row[1], row[5]), count(row[6]) }, #(row[3] or '')
+  return { count(row[2]), row[3], row[4], put_off(row[1], row[5]), count(row[6]), count(row[7]) }, #(row[3] or '')
 end)

@@ -44,9 +44,9 @@ def _one(job: JobId, said: Reply) -> _Answer:
             return Gone(job)
         case b"broken":
             return Broken(job)
-        case [unspent, checkpoint, cancel, unknown, lapsed]:
+        case [unspent, checkpoint, cancel, unknown, lapsed, unbegun]:
             reason = None if cancel is None else text(cancel).decode("utf-8", "replace")
             kept = None if checkpoint is None else text(checkpoint)
-            return Revisited(job, number(unspent), kept, reason, number(unknown), number(lapsed))
+            return Revisited(job, number(unspent), kept, reason, number(unknown), number(lapsed), number(unbegun))
         case _:
             raise Malformed

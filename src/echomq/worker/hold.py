@@ -41,6 +41,7 @@ class Hold(Struct, eq=False):  # cheap to make: there is one for each job
     lost: str | None = None
     told: str | None = None
     is_started: bool = False
+    waits_for_process: bool = False
     is_cancelled: bool = False
     is_aware: bool = False
     is_ended: bool = False
@@ -51,6 +52,11 @@ class Hold(Struct, eq=False):  # cheap to make: there is one for each job
     def of(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
         """Return a hold of what was claimed."""
         return cls(claimed.job, claimed.token, claimed.payload, claimed.lane, deadline_ms, queue)
+
+    @property
+    def is_unbegun(self) -> bool:
+        """Whether nothing of the handler's work has been done."""
+        return not self.is_started or self.waits_for_process
 
     def noted(self, answer: A) -> A:
         """Return the server's answer to a report, and take the attempt for lost when that is a refusal."""

@@ -217,8 +217,8 @@ class Prelude:
 
 
 def _has_begun(hold: Hold, past: Revisited | None) -> bool:
-    """Say whether an earlier attempt has begun the work: all did but those of workers that do not know the task."""
-    return hold.token - 1 > (0 if past is None else past.unknown)
+    """Say whether an earlier attempt may have begun the work: all may but those that have said otherwise."""
+    return hold.token - 1 > (0 if past is None else past.unknown + past.unbegun)
 
 
 def _is_apart(attempt: Attempt) -> bool:

@@ -252,7 +252,7 @@ async def tell(jobs: Jobs, ending: Ending) -> Answer:
         case Retry(delay_ms, max_attempts, error):
             return await jobs.retry(job, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error)
         case Release():
-            return await jobs.release(job, token)
+            return await jobs.release(job, token, unbegun=ending.hold.is_unbegun)
         case Postpone(delay_ms, unknown):
             return await jobs.delay(job, token, delay_ms=delay_ms, unspent=True, unknown=unknown)
         case Bury(error):

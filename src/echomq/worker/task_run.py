@@ -225,7 +225,7 @@ class TaskRunner(Running):
 
     async def _in_process(self, attempt: Attempt) -> None:
         hold = attempt.hold
-        hold.is_started = True
+        hold.is_started = hold.waits_for_process = True
         CURRENT.set(hold)
         outcome: Outcome
         try:
@@ -251,6 +251,7 @@ class TaskRunner(Running):
 
     def _began_in_process(self, attempt: Attempt) -> None:
         """Count the time from here on: a job may have waited for a process."""
+        attempt.hold.waits_for_process = False
         if attempt.timeout_ms is not None:
             attempt.is_watched = True
             self._overtime.add(attempt.hold, attempt.timeout_ms)

@@ -60,7 +60,7 @@ class Queue:
         self._trouble(job)
         return Dead(job)
 
-    async def release(self, job: JobId, token: Token) -> Released:
+    async def release(self, job: JobId, token: Token, *, unbegun: bool) -> Released:
         self.reports.append("release")
         self._trouble(job)
         return Released(job)

@@ -101,7 +101,7 @@ class Queue:
         self.completed += [item.job for item in items]
         return [Completed(item.job) for item in items]
 
-    async def release(self, job: JobId, token: Token) -> Released:
+    async def release(self, job: JobId, token: Token, *, unbegun: bool) -> Released:
         if self.trouble is not None:
             raise self.trouble
         self.released.append(job)

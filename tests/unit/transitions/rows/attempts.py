@@ -177,8 +177,8 @@ ROWS: tuple[Row, ...] = (
         revisit(KEYS, [J, K]),
         ".",
         (J, K),
-        ([[b"2", b"\x00", b"\xff", b"7", b"5"], b"gone"], (Revisited(J, 2, b"\x00", "\ufffd", 7, 5), Gone(K))),
-        ([[b"0", None, None, b"0", b"0"], b"broken"], (Revisited(J, 0), Broken(K))),
-        ([[b"0", b"", b"", b"0", b"0"]], (Revisited(J, 0, b"", ""),)),
+        ([[b"2", b"\x00", b"\xff", b"7", b"5", b"1"], b"gone"], (Revisited(J, 2, b"\x00", "\ufffd", 7, 5, 1), Gone(K))),
+        ([[b"0", None, None, b"0", b"0", b"0"], b"broken"], (Revisited(J, 0), Broken(K))),
+        ([[b"0", b"", b"", b"0", b"0", b"0"]], (Revisited(J, 0, b"", ""),)),
     ),
 )
