@@ -13,6 +13,7 @@ import pytest
 
 from echomq import (
     BlockingSchedules,
+    ConnectionOptions,
     Cron,
     Duplicate,
     EchoMQ,
@@ -329,7 +330,8 @@ def fifty() -> list[NewSchedule]:
 
 async def test_w35_each_occurrence_is_inserted_exactly_once_however_many_fire(url: str, time: LuaBody) -> None:
     """Twenty programs fire the same fifty schedules while the clock jumps forth and back: none twice, none missed."""
-    apps = [await EchoMQ(url).open() for _ in range(WORKERS)]
+    patient = ConnectionOptions(url=url, reply_timeout_ms=120_000)  # each waits behind the calls of all others
+    apps = [await EchoMQ(connection=patient).open() for _ in range(WORKERS)]
     dice = random.Random(1)
     try:
         new = fifty()
@@ -384,7 +386,8 @@ async def test_w35_each_occurrence_is_inserted_exactly_once_however_many_fire(ur
 
 
 async def test_w35_of_twenty_who_have_seen_the_same_ticks_one_fires_each(url: str, time: LuaBody) -> None:
-    apps = [await EchoMQ(url).open() for _ in range(WORKERS)]
+    patient = ConnectionOptions(url=url, reply_timeout_ms=120_000)  # each waits behind the calls of all others
+    apps = [await EchoMQ(connection=patient).open() for _ in range(WORKERS)]
     try:
         await apps[0].schedules("mail").register_many(fifty())
         time.advance(3)

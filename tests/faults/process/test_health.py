@@ -66,7 +66,10 @@ async def test_a_port_that_is_in_use_is_named_with_its_flag(server: RealServer, 
 async def test_a_server_that_is_away_makes_it_unready_and_not_dead(own_server: RealServer, processes: str) -> None:
     async with command(own_server.url, *PORT, "--processes", processes) as worker:
         port = await port_of(worker)
-        said = await until(port, "/ready", 200)
+        async with asyncio.timeout(PATIENCE_S):  # one that is ready is enough for a probe, and all are meant here
+            said = await until(port, "/ready", 200)
+            while [each["why_unready"] for each in said["processes"]] != [""] * int(processes):
+                said = await until(port, "/ready", 200)
         assert said["why"] == []
         own_server.kill()
         said = await until(port, "/ready", 503)

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from echomq.worker import crew
 from tests.unit.worker.task_bench import Bench
 
 
@@ -13,3 +14,9 @@ async def bench() -> AsyncIterator[Bench]:
     with Bench.open() as bench:
         yield bench
     await asyncio.sleep(0)  # what was closed goes with the loop's next turn
+
+
+@pytest.fixture(autouse=True)
+def _one_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Which runs share a turn of the loop does not hang on how busy the machine is."""
+    monkeypatch.setattr(crew, "monotonic", lambda: 0.0)

@@ -27,7 +27,9 @@ class Around(Middleware):
 
 
 def tell(bench: Bench, hold: Hold, told: str) -> None:
-    """Tell a run to end, unless its own time does."""
+    """Tell a run to end. A real limit of time could be over before a busy machine has begun its thread."""
+    if told == "late":
+        bench.runner._late(hold, 20)
     if told == "cancelled":
         bench.runner.cancelled(hold, "not needed")
     if told == "stopped":
@@ -89,17 +91,20 @@ async def test_a_function_that_takes_too_long_is_told(bench: Bench) -> None:
 async def test_a_function_whose_time_is_over_is_told_of_at_once_and_may_still_end(
     bench: Bench, hooked: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    let_go = threading.Event()
+    began, let_go = threading.Event(), threading.Event()
 
-    @bench.app.task(timeout=0.02, result_ttl=1)
+    @bench.app.task(result_ttl=1)
     def long() -> int:
+        began.set()
         let_go.wait(60)
         return 1
 
     if hooked:
         bench.app.add_middleware(Around())
     bench.begin(grace_ms=3_600_000)
-    bench.start(message(long))
+    hold = bench.start(message(long))
+    await until(began.is_set)
+    tell(bench, hold, "late")
     await until(lambda: bench.counts.overdue == 1)
     assert "still runs, and keeps its slot: the task long took longer than the 20 ms that it may" in caplog.text
     assert bench.endings == []
@@ -114,6 +119,7 @@ async def test_a_function_whose_time_is_over_is_told_of_at_once_and_may_still_en
 @pytest.mark.parametrize("hook", ["before", "after"])
 async def test_a_hook_is_cancelled_when_the_time_is_over(bench: Bench, kind: str, hook: str) -> None:
     cancelled: list[str] = []
+    reached: list[str] = []
 
     class Stuck(Middleware):
         async def before(self, ctx: Context) -> None:
@@ -124,6 +130,7 @@ async def test_a_hook_is_cancelled_when_the_time_is_over(bench: Bench, kind: str
                 await self.stick("after")
 
         async def stick(self, where: str) -> None:
+            reached.append(where)
             try:
                 await (asyncio.Event().wait() if where == hook else asyncio.sleep(0))
             except asyncio.CancelledError:
@@ -143,7 +150,10 @@ async def test_a_hook_is_cancelled_when_the_time_is_over(bench: Bench, kind: str
         bench.app.registry.add(cpu_tasks.pid)
     task: Any = cpu_tasks.pid if kind == "process" else bench.app.task(functions[kind])
     bench.begin(grace_ms=3_600_000)
-    hold = bench.start(task.message(timeout=0.05).payload())
+    hold = bench.start(task.message(timeout=3600).payload())
+    await until(lambda: hook in reached)
+    assert hold in bench.runner._overtime._by_limit[3_600_000], "its time runs"
+    tell(bench, hold, "late")
     await until(lambda: bool(bench.endings))
     assert isinstance(bench.endings[0][1], Failed if hook == "before" else Answered), "work that is done stays done"
     assert cancelled == [hook]
@@ -154,15 +164,18 @@ async def test_a_hook_is_cancelled_when_the_time_is_over(bench: Bench, kind: str
 async def test_a_function_that_goes_on_is_failed_after_a_grace_and_counted_once(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
-    let_go = threading.Event()
+    began, let_go = threading.Event(), threading.Event()
 
-    @bench.app.task(timeout=0.02)
+    @bench.app.task
     def long() -> int:
+        began.set()
         let_go.wait(60)
         return 1
 
     bench.begin(grace_ms=20)
-    bench.start(message(long))
+    hold = bench.start(message(long))
+    await until(began.is_set)
+    tell(bench, hold, "late")
     await until(lambda: bool(bench.endings))
     assert isinstance(bench.endings[0][1], Failed)
     assert "longer than the 20 ms" in bench.endings[0][1].error
@@ -390,8 +403,6 @@ async def left(bench: Bench, told: str, way: str, leave: Callable[[], object], *
             await asyncio.Event().wait()
         return leave()
 
-    if told == "late":
-        options["timeout"] = 0.02
     if "hooked" in way:
         bench.app.add_middleware(Around())
     task = bench.app.task(function if "function" in way else coroutine, **options)
