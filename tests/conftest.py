@@ -5,6 +5,7 @@ call may then meet ``NOSCRIPT``.
 """
 
 import contextlib
+import gc
 import itertools
 import socket
 import sys
@@ -64,6 +65,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for mark in item.iter_markers("needs"):
             if (reason := why_not(*mark.args)) is not None:
                 item.add_marker(pytest.mark.skip(reason=reason))
+
+
+def pytest_collection_finish() -> None:
+    """Keep the collector off the tests themselves: a walk through them all stops a process for as long as a lease."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
