@@ -5,9 +5,9 @@ module sends commands, any other one scripts. A command takes all keys of its tr
 from arguments; a call that leaves some out is the script's.
 
 The module may be unloaded, be older than this client, or not be allowed to the user. The server then says that it does
-not know the command, or that the user may not run it, and has run nothing: that call is repeated as EVAL, which carries
-what it needs, and the transition goes by its script from there on. As with a script that was flushed, the repeated call
-is sent after those that already stand in the pipeline.
+not know the command or its arguments, or that the user may not run it, and has run nothing: that call is repeated as
+EVAL, which carries what it needs, and the transition goes by its script from there on. As with a script that was
+flushed, the repeated call is sent after those that already stand in the pipeline.
 
 No script can wait, so a call that waits has the command or nothing: where it is refused, also by a module that is older
 than its waiting, the error stands, and `carries` says so from there on.
@@ -49,9 +49,9 @@ COMMANDS: Final = frozenset(
 )
 """The transitions that the module has commands for: its table in module/emq.c, and a test compares them."""
 
-_NOT_HERE: Final = re.compile(r"^(ERR unknown command|NOPERM .* permissions? to run).*\bemq\.", re.IGNORECASE)
-
-_OLDER: Final = re.compile(r"^ERR \w+ takes the keys ")
+_NOT_HERE: Final = re.compile(
+    r"^(ERR unknown command|NOPERM .* permissions? to run).*\bemq\.|^ERR \w+ takes the keys ", re.IGNORECASE
+)
 
 _PART: Final = b"$%d\r\n%b\r\n"
 _TEMPLATES_MAX: Final = 256
@@ -110,7 +110,7 @@ class ModuleCarrier:
         """Return EVAL with the whole text when the server has not the command, or has forgotten the script."""
         transition = call.transition
         if transition.waits:
-            if _NOT_HERE.match(reply.text) or _OLDER.match(reply.text):
+            if _NOT_HERE.match(reply.text):
                 self._waits = False
             return None
         if transition.name in COMMANDS and _NOT_HERE.match(reply.text):

@@ -64,6 +64,7 @@ def test_without_the_module_all_goes_by_scripts(found: Greeted | None) -> None:
     "reply",
     [
         UNKNOWN,
+        ErrorReply("ERR enqueue takes the keys job pending [wake] and the arguments id"),  # an older module
         ErrorReply("ERR unknown command `EMQ.ENQUEUE`, with args beginning with: "),
         ErrorReply("NOPERM User app has no permissions to run the 'emq.enqueue' command"),
         ErrorReply("NOPERM this user has no permissions to run the 'emq.enqueue' command or its subcommand"),
