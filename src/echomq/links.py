@@ -199,7 +199,9 @@ class AioLink:
         try:
             yield
         finally:
-            self._by_loop.pop(loop, None)
+            of_loop = self._by_loop.get(loop)
+            if of_loop is not None and of_loop.client is client:  # after `reopen` it is that of a later block
+                self._by_loop.pop(loop, None)
             await client.close()
 
     def way(self, transition: Transition) -> str | None:

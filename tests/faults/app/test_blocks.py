@@ -79,6 +79,15 @@ def test_threads_and_loops_that_come_and_go_never_find_it_closed(app: EchoMQ, qu
         assert app.blocking_jobs(queue).counts()["pending"] == 60
 
 
+async def test_a_loop_enters_again_after_a_block_of_plain_code_was_the_last(app: EchoMQ, queue: str) -> None:
+    with app:
+        await app.jobs(queue).enqueue(b"before")
+    async with app:
+        for _ in range(3):
+            await app.jobs(queue).enqueue(b"after")
+            assert app.way() is not None
+
+
 def test_a_close_is_for_all_and_later_blocks_count_anew(app: EchoMQ, queue: str) -> None:
     with app:
         app.close()
