@@ -345,6 +345,14 @@ class EchoMQ:
     async def _aclose(self) -> None:
         if self._is_replaced:
             return
+        try:
+            await self._return_node()
+            await self._aio.close()
+        finally:
+            # What is half closed cannot be opened again, and a thread that is left behind would close the next block.
+            await aside(self._close_shared, defers_cancel=True)
+
+    async def _return_node(self) -> None:
         returning = self._nodes.call_to_return()
         if returning is not None:
             with contextlib.suppress(EchoMQError):  # the number lapses by itself
@@ -352,8 +360,6 @@ class EchoMQ:
                     await self._aio.run(returning)
                 else:
                     await aside(partial(self._blocking.run, returning))
-        await self._aio.close()
-        await aside(self._close_shared)
 
     def close(self) -> None:
         """Return the node number and close everything, for all. For plain code; else use `aclose`. Safe to repeat."""
@@ -436,8 +442,8 @@ class EchoMQ:
                     results.reopen()
 
     async def __aenter__(self) -> Self:
+        await self._blocks.enter_aio()
         try:
-            await self._blocks.enter_aio()
             return await self.open()
         except BaseException:
             await self._leave_aio()

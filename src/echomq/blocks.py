@@ -41,10 +41,14 @@ class Blocks:
             closing.wait(_PATIENCE_S)
 
     async def enter_aio(self) -> None:
-        """As `enter`, without holding the loop up."""
+        """As `enter`, without holding the loop up. Who is cancelled in it is not counted, and has nothing to close."""
         closing = self._entered()
         if closing is not None:
-            await aside(lambda: closing.wait(_PATIENCE_S))
+            try:
+                await aside(lambda: closing.wait(_PATIENCE_S))
+            except BaseException:
+                self._left()
+                raise
 
     @contextmanager
     def held(self) -> Iterator[None]:

@@ -176,8 +176,13 @@ class AioLink:
         """Let the calls in flight end, then close this loop's client. Safe to repeat. Other loops close theirs soon."""
         self.refuse(but=asyncio.get_running_loop())
         of_loop = self._by_loop.pop(asyncio.get_running_loop(), None)
-        if of_loop is not None and of_loop.watch is not None:
+        if of_loop is None or of_loop.client is None or of_loop.watch is None:
+            return
+        try:
             await of_loop.watch.aclose()
+        except asyncio.CancelledError:
+            self._close_soon(of_loop.client)
+            raise
 
     def refuse(self, *, but: asyncio.AbstractEventLoop | None = None) -> None:
         """Take no more calls, from whatever thread, and have each loop that still runs close its client."""

@@ -16,27 +16,41 @@ __all__ = ["aside"]
 T = TypeVar("T")
 
 
-async def aside(work: Callable[[], T]) -> T:
+async def aside(work: Callable[[], T], *, defers_cancel: bool = False) -> T:
     """Call this in a thread and return what it returns, or raise what it raises. It goes on when the wait is cancelled.
 
-    Where the system starts no more threads it is done here, and the event loop waits.
+    With `defers_cancel` a cancel is raised only when the work has ended. Where the system starts no more threads it is
+    done here, and the event loop waits.
     """
     future: Future[T] = Future()
+    future.set_running_or_notify_cancel()  # here, since a cancel may come before the thread has had a turn
     thread = threading.Thread(target=copy_context().run, args=(_do, future, work), name="echomq-aside")
     try:
         thread.start()
     except RuntimeError:
         return work()
     try:
-        return await asyncio.wrap_future(future)
+        ended = asyncio.wrap_future(future)
+        return await (_to_its_end(ended) if defers_cancel else ended)
     finally:
         if future.done():
             thread.join()  # it has nothing left to do
 
 
 def _do(future: "Future[T]", work: Callable[[], T]) -> None:
-    future.set_running_or_notify_cancel()
     try:
         future.set_result(work())
     except BaseException as error:
         future.set_exception(error)
+
+
+async def _to_its_end(ended: "asyncio.Future[T]") -> T:
+    cancel: asyncio.CancelledError | None = None
+    while not ended.done():
+        try:
+            await asyncio.wait([ended])
+        except asyncio.CancelledError as error:
+            cancel = error
+    if cancel is not None:
+        raise cancel
+    return ended.result()
