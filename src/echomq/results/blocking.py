@@ -4,7 +4,6 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
 
 from echomq.errors import EchoMQError
 from echomq.ids import JobId
@@ -17,9 +16,6 @@ from echomq.transitions.get_result import get_result
 
 __all__ = ["BlockingResults"]
 
-# A wait without an end is made of waits of so many seconds.
-_STEP_S: Final = 3_600.0
-
 
 class BlockingResults:
     """Waits for ends of jobs, in any number of threads, and in forked children."""
@@ -28,22 +24,21 @@ class BlockingResults:
         self._link = link
         self._by_process: dict[int, Threads] = {}
 
-    def end_of(self, keys: QueueKeys, job: JobId, *, timeout_ms: int | None) -> End | None:
+    def end_of(self, keys: QueueKeys, job: JobId, *, deadline: float) -> End | None:
         """Wait until a job has ended, and return how; None when the time was up before.
 
-        A lost link is waited out; raises whatever else asking can raise.
+        A lost link is waited out until `deadline`, on the monotonic clock, and raised after it; raises whatever else
+        asking can raise.
         """
-        deadline = None if timeout_ms is None else time.monotonic() + timeout_ms / 1000
         threads = self._by_process.setdefault(os.getpid(), Threads(self._link))
-        waiter = Waiter(keys, job)
+        waiter = Waiter(keys, job, deadline)
         try:
             threads.come(waiter)
             while not threads.is_deaf:
-                left_s = _STEP_S if deadline is None else deadline - time.monotonic()
-                threads.step(waiter, max(left_s, 0.0))
+                threads.step(waiter, max(deadline - time.monotonic(), 0.0))
                 if waiter.error is not None:
                     raise waiter.error
-                if waiter.end is not None or left_s <= 0:
+                if waiter.end is not None or waiter.is_late:
                     return waiter.end
         finally:
             try:
@@ -73,7 +68,7 @@ class BlockingResults:
         if threads is not None:
             threads.close()
 
-    def _polled(self, keys: QueueKeys, job: JobId, deadline: float | None) -> End | None:
+    def _polled(self, keys: QueueKeys, job: JobId, deadline: float) -> End | None:
         """Ask in short intervals: the server tells of no end."""
         pause_s = POLL_FIRST_S
         while True:
@@ -82,11 +77,10 @@ class BlockingResults:
                 if not isinstance(answer, Waiting):
                     return answer
             except EchoMQError as error:
-                if not will_pass(error):
+                if not will_pass(error) or time.monotonic() >= deadline:
                     raise
-            if deadline is not None:
-                pause_s = min(pause_s, deadline - time.monotonic())
-                if pause_s <= 0:
-                    return None
+            pause_s = min(pause_s, deadline - time.monotonic())
+            if pause_s <= 0:
+                return None
             time.sleep(pause_s)
             pause_s = min(pause_s * 2, POLL_LAST_S)

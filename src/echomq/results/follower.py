@@ -1,6 +1,7 @@
 """Asks about jobs for their handles: the asyncio face and the blocking one, side by side."""
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
@@ -15,7 +16,7 @@ from echomq.loop_guard import LoopGuard
 from echomq.records import Absent, StoredJob
 from echomq.results.aio import AioResults
 from echomq.results.blocking import BlockingResults
-from echomq.results.ends import End
+from echomq.results.ends import End, will_pass
 from echomq.results.follow import follow
 from echomq.results.late import Late
 from echomq.results.patience import Patience, Wonder
@@ -75,21 +76,14 @@ class JobFollower:
         return _late_outcome(handle, timeout_ms, await self._look_once_more(handle))
 
     def result_sync(self, handle: Handle[R], timeout_ms: int | None) -> R:
-        """As `result`, for plain code."""
+        """As `result`, for plain code, which cannot break a call off: one that fails after the time is the last."""
         self._guard.look("result_sync", "result")
-        jobs = self._blocking_jobs_of(handle.definition.queue)
-        if not handle.is_new:
-            with suppress(*_CANNOT_ASK):
-                self._check_sync(handle)
-        end = self._patient_end(jobs, handle, timeout_ms)
-        if end is not None:
-            return outcome_of(handle, end)
+        deadline = math.inf if timeout_ms is None else time.monotonic() + timeout_ms / 1000
+        found = self._check_until(handle, deadline) or self._patient_end(handle, deadline)
+        if isinstance(found, End):
+            return outcome_of(handle, found)
         assert timeout_ms is not None
-        try:
-            found: End | JobStatus | str = self._late.look_sync(handle)
-        except _CANNOT_ASK as error:
-            found = _unasked(error)
-        return _late_outcome(handle, timeout_ms, found)
+        return _late_outcome(handle, timeout_ms, found or self._look_once_more_sync(handle))
 
     async def status(self, handle: Handle[Any]) -> JobStatus:
         """Return where a job stands."""
@@ -123,20 +117,38 @@ class JobFollower:
     def _check_sync(self, handle: Handle[Any]) -> None:
         _check_row(handle, self._blocking_jobs_of(handle.definition.queue).get_job(handle.job))
 
-    def _patient_end(self, jobs: BlockingJobs, handle: Handle[Any], timeout_ms: int | None) -> End | None:
-        """Wait for a job's end, and say in the log now and then why it has not come. None: the time was up before."""
+    def _check_until(self, handle: Handle[Any], deadline: float) -> str | None:
+        """Check a handle made from an id, if the server answers. Returns why not, if that took all the time."""
+        try:
+            if not handle.is_new:
+                self._check_sync(handle)
+        except _CANNOT_ASK as error:
+            if will_pass(error) and time.monotonic() >= deadline:
+                return _unasked(error)
+        return None
+
+    def _patient_end(self, handle: Handle[Any], deadline: float) -> End | str | None:
+        """Wait for a job's end, and say in the log now and then why it has not come.
+
+        None: the time was up before. A text: it was up while the server did not answer.
+        """
+        keys = self._blocking_jobs_of(handle.definition.queue).keys
         since, pause_s = time.monotonic(), self._patience.first_s
         while True:
-            waited_s = time.monotonic() - since
-            left_ms = None if timeout_ms is None else max(timeout_ms - round(waited_s * 1000), 0)
-            is_last = left_ms is not None and left_ms <= pause_s * 1000
-            end = self._blocking_results.end_of(
-                jobs.keys, handle.job, timeout_ms=left_ms if is_last else round(pause_s * 1000)
-            )
-            if end is not None or is_last:
-                return end
-            if self._patience.may_speak(jobs.queue):
-                self._patience.say(handle, time.monotonic() - since, self._why_sync(handle))
+            found: End | str | None
+            until = min(time.monotonic() + pause_s, deadline)
+            try:
+                found = self._blocking_results.end_of(keys, handle.job, deadline=until)
+            except EchoMQError as error:
+                if not will_pass(error):
+                    raise
+                found = _unasked(error)
+            if isinstance(found, End) or time.monotonic() >= deadline:
+                return found
+            if self._patience.may_speak(keys.queue):
+                self._patience.say(handle, time.monotonic() - since, found or self._why_sync(handle))
+                if time.monotonic() >= deadline:
+                    return found
             pause_s = self._patience.next_s(pause_s)
 
     async def _why(self, handle: Handle[Any]) -> JobStatus | str:
@@ -159,6 +171,12 @@ class JobFollower:
             async with asyncio.timeout(_REASON_S):
                 return await self._late.look(handle)
         except (TimeoutError, *_CANNOT_ASK) as error:
+            return _unasked(error)
+
+    def _look_once_more_sync(self, handle: Handle[Any]) -> End | JobStatus | str:
+        try:
+            return self._late.look_sync(handle)
+        except _CANNOT_ASK as error:
             return _unasked(error)
 
 

@@ -17,7 +17,6 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from echomq.batches import BATCH_MAX
@@ -40,13 +39,14 @@ _log: Final = logging.getLogger("echomq.results")
 
 
 class Waiter:
-    """A thread that waits for the end of a job."""
+    """A thread that waits for the end of a job, until `deadline` on the monotonic clock."""
 
-    __slots__ = ("_sleeps", "end", "error", "job", "keys")
+    __slots__ = ("_sleeps", "deadline", "end", "error", "job", "keys")
 
-    def __init__(self, keys: QueueKeys, job: JobId) -> None:
+    def __init__(self, keys: QueueKeys, job: JobId, deadline: float) -> None:
         self.keys = keys
         self.job = job
+        self.deadline = deadline
         self.end: End | None = None
         self.error: EchoMQError | None = None
         # Not an `Event`, whose own lock may stay taken when a signal handler raises.
@@ -62,6 +62,11 @@ class Waiter:
     def is_settled(self) -> bool:
         """Whether it need not wait any more."""
         return self.end is not None or self.error is not None
+
+    @property
+    def is_late(self) -> bool:
+        """Whether its time is up, and it was told nothing."""
+        return not self.is_settled and time.monotonic() >= self.deadline
 
     def sleep(self, seconds: float) -> None:
         """Wait until it is woken, or was since it last slept."""
@@ -93,7 +98,7 @@ class Threads:
         self._is_closed = False
 
     def come(self, waiter: Waiter) -> None:
-        """Let a thread wait."""
+        """Let a thread wait. Raises what has failed for longer than its time."""
         queue = waiter.keys.queue
         with self._lock:
             self._waiting.setdefault(waiter.place, []).append(waiter)
@@ -103,8 +108,11 @@ class Threads:
             self._unheard[queue] = waiter.keys.done(self._listener)
             channel = next(iter(self._heard.values())) if self._is_hearing else None
         if channel is not None:
-            with suppress(ConnectionFailed, Unknown, ServerError):  # the leader looks up by itself too
+            try:
                 self._link.command("PUBLISH", channel, b"")
+            except (ConnectionFailed, Unknown, ServerError) as error:  # the leader looks up by itself too
+                if will_pass(error) and waiter.is_late:
+                    raise
 
     def go(self, waiter: Waiter) -> None:
         """Let it wait no more; if it led, or was to lead next, another does. To be repeated when it was broken off."""
@@ -128,7 +136,7 @@ class Threads:
             else:
                 waiter.sleep(left_s)
         except EchoMQError as error:
-            if not will_pass(error):
+            if not will_pass(error) or waiter.is_late:
                 raise
             waiter.sleep(min(_PAUSE_S, left_s))
 

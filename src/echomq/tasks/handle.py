@@ -48,7 +48,11 @@ class Handle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, repr_o
         return await self._by().result(self, _timeout_ms(timeout))
 
     def result_sync(self, timeout: Duration | None = None) -> R:
-        """As `result`, for plain code: it blocks the thread, and needs no event loop."""
+        """As `result`, for plain code: it blocks the thread, and needs no event loop.
+
+        It cannot break a call off: a silent server keeps it beyond `timeout` for one time-out of the connection (5 s),
+        at worst for two. `docs/tasks.md` has the bounds.
+        """
         return self._by().result_sync(self, _timeout_ms(timeout))
 
     async def status(self) -> JobStatus:

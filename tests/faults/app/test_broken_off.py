@@ -2,6 +2,7 @@
 
 import os
 import threading
+import time
 
 import pytest
 
@@ -55,9 +56,9 @@ def test_whoever_led_the_waiting_threads_wakes_another(
     work_off(app, queue)
     results = BlockingResults(app._blocking)
     threads = results._by_process[os.getpid()] = Threads(app._blocking)
-    other = Waiter(keys, double.enqueue_sync(2).job)
+    other = Waiter(keys, double.enqueue_sync(2).job, time.monotonic() + 3_600)
     threads.come(other)
-    for _ in broken_off(lambda: results.end_of(keys, done.job, timeout_ms=60_000)):
+    for _ in broken_off(lambda: results.end_of(keys, done.job, deadline=time.monotonic() + 60)):
         assert threads._leader is None
         assert other._sleeps.acquire(blocking=False) or not led
         assert list(threads._waiting) == [other.place]

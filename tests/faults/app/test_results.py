@@ -7,13 +7,15 @@ import threading
 import time
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, Page
+from echomq import ConnectionOptions, EchoMQ, Page
 from echomq.blocking_jobs import BlockingJobs
+from echomq.drivers.blocking import BlockingClient
 from echomq.errors import Closed, JobFailed, ResultGone, StillWaiting, Unfit
 from echomq.jobs import Jobs
 from echomq.results import follower, late, patience
@@ -345,6 +347,30 @@ async def test_a_wait_is_over_in_time_though_the_server_is_silent(queue: str) ->
                 await handle.result(timeout=0.1)
             assert time.monotonic() - begun < 4
             server.thaw()
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_plain_code_asks_a_silent_server_no_more_once_its_time_is_up(
+    queue: str, monkeypatch: pytest.MonkeyPatch, *, is_new: bool
+) -> None:
+    """Each call that is not answered takes its whole time, and one connection: so they are counted, and not timed."""
+    connections: list[object] = []
+    connected = BlockingClient._connected
+
+    def counted(*arguments: Any) -> object:
+        connections.append(arguments)
+        return connected(*arguments)
+
+    hasty = ConnectionOptions(connect_timeout_ms=100, reply_timeout_ms=100)
+    with valkey_server() as server, closing(EchoMQ(server.url, connection=hasty)) as app:
+        handle = doubling(app, queue).handle("JOB0NgWefAEJfs")
+        handle = Handle(handle.job, handle.definition, is_new, handle.follower)
+        monkeypatch.setattr(BlockingClient, "_connected", counted)
+        server.freeze()
+        with pytest.raises(StillWaiting, match=r"did not answer when it was asked why \(no connection"):
+            handle.result_sync(timeout=0.01)
+        server.thaw()
+    assert len(connections) == 1
 
 
 async def test_whoever_is_cancelled_leaves_the_others_waiting(server: RealServer, queue: str) -> None:
