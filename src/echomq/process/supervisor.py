@@ -146,7 +146,7 @@ class Supervisor:
         if farewell is None:
             if child.is_ready and self._stopping.is_set():
                 self._total += Farewell(why="", jobs={}, counts={}, killed=[child.pid])
-        elif self._stopping.is_set():
+        elif self._stopping.is_set() or self._has_done_its_burst(child):
             self._total += farewell
             if child.code == End.FAILED:  # it ended by force: something in it did not end
                 self._end = End.FAILED
@@ -160,7 +160,10 @@ class Supervisor:
             self._end = End.USAGE
             self._told()
             return False
-        return not (self._plan.is_burst and child.code == End.STOPPED)
+        return not self._has_done_its_burst(child)
+
+    def _has_done_its_burst(self, child: Child) -> bool:
+        return self._plan.is_burst and child.code == End.STOPPED and not child.told.is_set()
 
     def _noted(self, paths: Sequence[str]) -> None:
         """Watch these files too."""

@@ -75,4 +75,5 @@ async def test_a_burst_of_several_processes_ends_when_all_is_done(server: RealSe
     async with command(server.url, *TWO, "--burst") as worker:
         assert await worker.exit_code() == 0
     assert worker.out[-1].startswith("stopped (nothing is left to do): 50 completed")
+    assert sum(line.startswith("stopped") for line in worker.out) == 1
     assert sum(line.startswith("greets") for line in worker.out) == 50
