@@ -1,11 +1,12 @@
 """The arguments of `echomq worker`."""
 
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import typer
 
-from echomq.cli.arguments import examples
+from echomq.cli.arguments import end_with, examples
 from echomq.cli.worker import run
+from echomq.errors import BadInput
 from echomq.process.log_format import LogFormat
 from echomq.process.logs import LEVELS
 from echomq.process.plan import Plan, parse_queues, parse_size
@@ -20,6 +21,19 @@ WORKER_EXAMPLES = examples(
 )
 
 _DEFAULT = WorkerOptions()
+
+
+def _refuse_url(url: str | None) -> None:
+    """Lead on who tries the flag that the other commands have."""
+
+    def refuse() -> NoReturn:
+        raise BadInput(
+            "a worker takes no --url, since its application says where the server is: set ECHOMQ_URL, which `EchoMQ()`"
+            ' takes, or write `EchoMQ("valkey://host:6379")`'
+        )
+
+    if url is not None:
+        end_with(refuse)
 
 
 def worker(
@@ -127,11 +141,14 @@ def worker(
     log_done: Annotated[
         bool, typer.Option(envvar="ECHOMQ_LOG_DONE", help="A line for each job that is done, and not only for others.")
     ] = True,
+    _url: Annotated[str | None, typer.Option("--url", hidden=True, is_eager=True, callback=_refuse_url)] = None,
 ) -> None:
     """Run the tasks of an application until SIGTERM or Ctrl-C.
 
     The first signal ends it in order: no more jobs are taken, those that run have the grace to finish, and the rest is
     handed back for other workers; the report says what became of each. A second signal ends it at once.
+
+    Where the server is, the application says: EchoMQ() takes ECHOMQ_URL.
     """
     raise typer.Exit(
         run(

@@ -80,6 +80,8 @@ def test_each_help_ends_with_two_examples_of_the_command(path: str) -> None:
 @pytest.mark.parametrize("path", COMMANDS)
 def test_each_flag_has_an_environment_variable(path: str) -> None:
     for parameter in getattr(COMMANDS[path], "params", ()):
+        if parameter.hidden:  # it is there to be refused
+            continue
         if any(option.startswith("--") for option in parameter.opts) and "--help" not in parameter.opts:
             assert str(parameter.envvar).startswith("ECHOMQ_"), parameter.opts
 
@@ -265,6 +267,8 @@ def test_a_mistyped_queue_on_a_real_server(real_server: RealServer) -> None:
         (("schedule", "add", "mail", "s", "--every", "5 parsecs"), 2, b"a length of time"),
         (("schedule", "add", "mail", "a b", "--every", "5m"), 2, b"is not a valid schedule name"),
         (("schedule", "next", "mail", "s", "--after", "soon"), 2, b"a date and time"),
+        (("worker", "jobs:app", "--url", "valkey://there"), 2, b"set ECHOMQ_URL"),
+        (("worker", "--url=valkey://there"), 2, b"set ECHOMQ_URL"),
         (("queue", "burn", "mail"), 2, b"No such command"),
         (("lane", "pause", "mail", "a b"), 2, b"is not a valid lane name"),
         (("lane", "limit", "mail", "acme", "many"), 2, b"none, or a whole number"),

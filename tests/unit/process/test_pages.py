@@ -21,7 +21,7 @@ def flags() -> set[str]:
         option
         for parameter in COMMAND.params
         for option in (*parameter.opts, *parameter.secondary_opts)
-        if option.startswith("--")
+        if option.startswith("--") and not parameter.hidden
     }
 
 
