@@ -69,6 +69,7 @@ def _by_module(told: Told, loaded: LoadedModule) -> Finding:
     if denied:
         says = f"{says} {user} may not run {listed(denied)}; scripts do that." if served else _of_none(loaded, user)
         todo.append(f"ACL SETUSER {user} {' '.join(f'+{name.lower()}' for name in denied)}")
+        todo.append("then restart the programs that are connected: they go on by scripts until they connect again")
         todo.append(_NAMED)
     facts = _facts(told, served=served, missing=missing, denied=denied)
     return note("carrier", says, *todo, **facts) if todo else ok("carrier", says, **facts)

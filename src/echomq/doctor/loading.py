@@ -46,7 +46,10 @@ def _fleeting(told: Told, loaded: LoadedModule, facts: Facts) -> Finding | None:
     place = _fleeting_place(loaded.path)
     if told.place.is_embedded or place is None or _is_of_python(told.info.get("executable")):
         return None
-    says = f"The server has the module from {loaded.path}, in {place} or removed, the server does not start any more."
+    says = (
+        f"The server has the module from {loaded.path}, in {place} or removed, a server whose configuration or command"
+        " line names that path does not start any more. What MODULE LOAD alone has loaded is gone after a restart."
+    )
     todo = (
         _copy(told, Path(loaded.path or "")),
         f"and name that file in valkey.conf, for the next start:  {_LINE}",

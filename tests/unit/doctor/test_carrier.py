@@ -94,7 +94,8 @@ def test_commands_that_the_user_may_not_run_are_named_with_the_grant() -> None:
             " app may not run EMQ.CLAIM, EMQ.TAKE and EMQ.WAKE; scripts do that."
         ),
     )
-    grant, warning = found.todo
+    grant, restart, warning = found.todo
+    assert restart == "then restart the programs that are connected: they go on by scripts until they connect again"
     assert grant == "ACL SETUSER app +emq.claim +emq.take +emq.wake"
     for danger in ("refuses to unload", "crashes", "does not start", "`echomq docs module`, Rights and Take it out"):
         assert danger in warning
@@ -213,8 +214,9 @@ def test_a_module_in_an_environment_of_python_goes_with_it() -> None:
     found = loaded_by(told)
 
     assert found.says == (
-        f"The server has the module from {path}, in an environment of Python. When that is rebuilt or removed, the"
-        " server does not start any more."
+        f"The server has the module from {path}, in an environment of Python. When that is rebuilt or removed, a"
+        " server whose configuration or command line names that path does not start any more. What MODULE LOAD alone"
+        " has loaded is gone after a restart."
     )
     assert found.todo == (
         (
