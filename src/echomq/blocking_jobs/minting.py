@@ -7,7 +7,7 @@ from concurrent.futures import Future
 
 from echomq.batches import BATCH_MAX
 from echomq.blocking_jobs.part import Part
-from echomq.errors import NodeLeaseLapsed
+from echomq.errors import Disconnected, NodeLeaseLapsed, Unknown
 from echomq.ids import JobId
 from echomq.nodes import Lease
 from echomq.transitions.checks import check_number
@@ -71,6 +71,13 @@ class Minting(Part):
             return
         try:
             self._nodes.accept(due, self._runner.run(due.call))
+        except Unknown as error:  # a number that nobody knows of lapses, so nothing is in doubt for the caller
+            unsent = Disconnected(
+                f"no id could be minted, since {error.reason} while a node number was asked for; the job that needed"
+                " the id was not sent: try again"
+            )
+            self._nodes.failed(due, unsent)
+            raise unsent from error
         except BaseException as error:
             self._nodes.failed(due, error)
             raise

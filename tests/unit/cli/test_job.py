@@ -4,12 +4,14 @@ import re
 
 import pytest
 
+from echomq.blocking_jobs import BlockingJobs
 from echomq.cli import job as verbs
 from echomq.cli.exits import Exit
 from echomq.cli.job_list import list_jobs
 from echomq.cli.job_retry import retry
-from echomq.errors import InvalidId
+from echomq.errors import Disconnected, InvalidId
 from echomq.ids import JobId
+from echomq.nodes import NodeHolder
 from tests.unit.cli.stage import ABSENT, Keys, Lossy, Memory, Said, added, claimed, killed
 
 
@@ -54,6 +56,13 @@ def test_an_add_whose_answer_was_lost_tells_the_id_that_adds_it_once() -> None:
         assert verbs.add(memory.jobs(), again.view, b"x", job=told[1], delay_ms=delay_ms) == Exit.DONE
         assert again.data["answer"] == "duplicate"
         assert said.out.getvalue() == ""
+
+
+def test_an_add_that_lost_the_link_before_it_had_an_id_says_that_no_job_was_sent() -> None:
+    jobs = BlockingJobs("mail", Lossy("lease_node"), NodeHolder(), payload_bytes_max=1)
+    with pytest.raises(Disconnected, match=r"the job that needed the id was not sent: try again$"):
+        verbs.add(jobs, Said().view, b"x")
+    assert jobs.counts()["pending"] == 0
 
 
 def test_show_tells_the_row_and_keeps_the_payload_whole_in_json() -> None:
