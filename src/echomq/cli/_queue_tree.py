@@ -27,7 +27,7 @@ queue_app = noun("queue", "What is in a queue, and what is done to it as a whole
 
 @queue_app.command("list", epilog=examples("echomq queue list", "echomq queue list --json"))
 def list_(*, url: Url = None, json: Json = False) -> None:
-    """List the queues that have anything in them. Walks the server's keys: not for a loop."""
+    """List the queues that have jobs, results, totals or settings. Walks the server's keys: not for a loop."""
     view = View.of_terminal(is_json=json)
     on_app(
         url,

@@ -28,7 +28,7 @@ _LANES_MAX: Final = 100_000
 
 
 def list_queues(client: Asker, counts_of: Callable[[str], Counts], waiting_of: Callable[[str], int], view: View) -> int:
-    """List the queues that have anything in them, with how many jobs are in each set and wait in lanes."""
+    """List the queues that have any key, with how many jobs are in each set and wait in lanes."""
     found = find_queues(client)
     rows = [
         {**_row(name, counts_of(name)), **_of_lanes(client, QueueKeys(name), waiting_of(name))} for name in found.names
