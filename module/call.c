@@ -75,11 +75,12 @@ static bool are_names_short(const struct emq_cmd *cmd) {
 
 /* ---- the queue -----------------------------------------------------------------------------------------------------*/
 
-/* `emq:{name}:` at the head of a key, or nothing. A name has one byte at least, since a cluster goes by it. */
+/* `emq:{name}:` at the head of a key, or nothing. A cluster goes by what stands before the first `}`: were that empty,
+ * each key would be of a slot of its own, and be filed under that of the command. */
 static struct emq_text base_of(struct emq_text key) {
     enum { OPENING = 5 };
     struct emq_text base = {key.at, 0};
-    if (key.len < OPENING || memcmp(key.at, "emq:{", OPENING) != 0) return base;
+    if (key.len <= OPENING || memcmp(key.at, "emq:{", OPENING) != 0 || key.at[OPENING] == '}') return base;
     for (size_t at = OPENING + 1; at + 1 < key.len; at++) {
         if (key.at[at] == '}' && key.at[at + 1] == ':') {
             base.len = at + 2;

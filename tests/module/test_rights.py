@@ -244,6 +244,8 @@ ODD: dict[str, list[Part]] = {
     "is no queue's: ": ["emq:{}:pending", "emq:{}:active", "emq:{}:"],
     "is no queue's: it": ["emq:{a}", "emq:{a}:active", "emq:{a}:"],
     "is no queue's: it does": ["", "", ""],
+    "is no queue's: it does not": ["emq:{}x}:pending", "emq:{}x}:active", "emq:{}x}:"],
+    "is no queue's: it does not begin": ["emq:{}}:pending", "emq:{}}:active", "emq:{}}:"],
     "of another queue than the first": ["emq:{a}:pending", "emq:{a}", "emq:{a}:"],
     "of another queue than": ["emq:{a}:pending", "emq:{a}:active", "emq:{a}"],
     "of another queue": ["emq:{a}:pending", "emq:{a}:active", ""],
