@@ -199,22 +199,29 @@ static void make_words(void) {
     for (int i = 0; i < EMQ_WORDS; i++) emq_words[i] = RedisModule_CreateString(NULL, texts[i], strlen(texts[i]));
 }
 
-/* The commands that effects are replicated as, and SISMEMBER. A server that has renamed one would tell its replicas
- * nothing, so the module does not load there. */
+/* An unknown command is told as a null in place of its description. */
+static bool has_command(RedisModuleCtx *ctx, const char *name) {
+    RedisModuleCallReply *reply = RedisModule_Call(ctx, "COMMAND", "cc", "INFO", name);
+    if (reply == NULL) return false;
+    RedisModuleCallReply *told = RedisModule_CallReplyArrayElement(reply, 0);
+    bool has = told != NULL && RedisModule_CallReplyType(told) == REDISMODULE_REPLY_ARRAY;
+    RedisModule_FreeCallReply(reply);
+    return has;
+}
+
+/* The commands that effects are replicated as, and those that are called. A server that has renamed one would tell its
+ * replicas nothing, or fall over, so the module does not load there. It does without two: PUBLISH, as the scripts do, and
+ * CLIENT (unload.c). */
 static const char *missing_command(RedisModuleCtx *ctx) {
-    static const char *const needed[] = {"ZADD", "ZREM",  "HSET", "HDEL", "LPUSH",     "RPUSH",  "LPOP",      "LREM",
-                                         "LTRIM", "DECR", "DEL",  "SET",  "PEXPIREAT", "SADD",   "SREM",      "SISMEMBER",
-                                         "ZRANGE"};
+    static const char *const needed[] = {"COMMAND", "ZADD",      "ZREM", "HSET",  "HDEL",      "LPUSH",
+                                         "RPUSH",   "LPOP",      "LREM", "LTRIM", "DECR",      "DEL",
+                                         "SET",     "PEXPIREAT", "SADD", "SREM",  "SISMEMBER", "ZRANGE"};
     for (size_t i = 0; i < sizeof needed / sizeof *needed; i++) {
-        RedisModuleCallReply *reply = RedisModule_Call(ctx, "COMMAND", "cc", "INFO", needed[i]);
-        if (reply == NULL) return "COMMAND";
-        /* An unknown command is told as a null in place of its description. */
-        RedisModuleCallReply *told = RedisModule_CallReplyArrayElement(reply, 0);
-        bool there = told != NULL && RedisModule_CallReplyType(told) == REDISMODULE_REPLY_ARRAY;
-        RedisModule_FreeCallReply(reply);
-        if (!there) return needed[i];
+        if (!has_command(ctx, needed[i])) return needed[i];
     }
-    return NULL;
+    /* wait_on of block.c, and has_user of rights.c. */
+    bool pings = RedisModule_CachedMicroseconds == NULL || ValkeyModule_ACLCheckKeyPrefixPermissions == NULL;
+    return pings && !has_command(ctx, "PING") ? "PING" : NULL;
 }
 
 __attribute__((visibility("default"))) int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc);
@@ -229,7 +236,7 @@ int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) 
     }
     const char *missing = missing_command(ctx);
     if (missing != NULL) {
-        RedisModule_Log(ctx, "warning", "the command %s is renamed or absent, so effects could not be replicated", missing);
+        RedisModule_Log(ctx, "warning", "the command %s is renamed or absent, and the module needs it", missing);
         return REDISMODULE_ERR;
     }
     RedisModule_SetModuleOptions(ctx, REDISMODULE_OPTION_NO_IMPLICIT_SIGNAL_MODIFIED);

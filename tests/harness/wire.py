@@ -26,7 +26,11 @@ class Wire:
     def __init__(self, unix_path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(_TIMEOUT_S)
-        self._socket.connect(unix_path)
+        try:
+            self._socket.connect(unix_path)
+        except OSError:
+            self._socket.close()
+            raise
         self._reader = hiredis.Reader(replyError=ErrorReply, notEnoughData=self, errors=None)
 
     def __enter__(self) -> Self:

@@ -1,0 +1,40 @@
+"""The module does not load where a command is renamed that it cannot do without."""
+
+import re
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from tests.features import has
+from tests.harness.wire import Wire
+from tests.module.fuzz_server import fuzz_server
+
+SOURCES = "".join(path.read_text(encoding="utf-8") for path in (Path(__file__).parents[2] / "module").glob("*.c"))
+CALLED = set(re.findall(r'RedisModule_(?:Call|Replicate)\([^,]+, "(\w+)"', SOURCES))
+SPARED = {
+    "CLIENT",  # then it is not unloaded
+    "PUBLISH",  # then nobody is told, as by a script
+}
+
+
+def loads_without(module: str, command: str) -> bool:
+    """The server is the fuzzer's, which is not asked for a PING when it starts."""
+    renamed = ("--port", "0", "--enable-module-command", "yes", "--rename-command", command, "OTHER")
+    with (
+        TemporaryDirectory(prefix="emq-") as directory,
+        fuzz_server(Path(directory, "m"), *renamed, sanitized=False) as (path, _),
+        Wire(path) as wire,
+    ):
+        loads = wire.ask("MODULE", "LOAD", module) == b"OK"
+        assert loads or f"the command {command} is renamed" in Path(directory, "m", "log").read_text(encoding="utf-8")
+    return loads
+
+
+@pytest.mark.parametrize("command", sorted(CALLED - {"PING"}))
+def test_what_it_calls_or_tells_replicas_must_be_there(module: str, command: str) -> None:
+    assert loads_without(module, command) == (command in SPARED)
+
+
+def test_ping_must_be_there_on_the_servers_where_it_is_called(module: str) -> None:
+    assert loads_without(module, "PING") == has("prefix_rights")
