@@ -141,7 +141,7 @@ bool emq_is_sound(struct emq_cmd *cmd) {
     } else if (!are_names_short(cmd)) {
         emq_reply_error(cmd, "ERR a key, an id or a number is longer than 64 KiB");
     } else {
-        return is_of_one_queue(cmd) && emq_may_use_queue(cmd);
+        return is_of_one_queue(cmd) && emq_may_use_queue(cmd) && (!emq_in_cluster || emq_is_slot_at_rest(cmd));
     }
     return false;
 }

@@ -32,6 +32,10 @@ int emq_keys_of(const struct emq_spec *spec);
 int emq_find_base(const struct emq_spec *spec);
 /* Whether a call may begin: then its base is known. False: it was answered. */
 bool emq_is_sound(struct emq_cmd *cmd);
+/* slot.c: whether the server is a node of a cluster. Set at load: no server changes that while it runs. */
+extern bool emq_in_cluster;
+/* In a cluster: whether a key of the queue that is absent here is absent everywhere. False: it was answered. */
+bool emq_is_slot_at_rest(struct emq_cmd *cmd);
 /* rights.c: whether the caller may use all keys of the queue. False: it was answered. */
 bool emq_may_use_queue(struct emq_cmd *cmd);
 /* The user of a connected client, to be freed; NULL when no such client asks. */

@@ -219,6 +219,7 @@ static const char *missing_command(RedisModuleCtx *ctx) {
     for (size_t i = 0; i < sizeof needed / sizeof *needed; i++) {
         if (!has_command(ctx, needed[i])) return needed[i];
     }
+    if (emq_in_cluster && !has_command(ctx, "EXISTS")) return "EXISTS";
     /* wait_on of block.c, and has_user of rights.c. */
     bool pings = RedisModule_CachedMicroseconds == NULL || ValkeyModule_ACLCheckKeyPrefixPermissions == NULL;
     return pings && !has_command(ctx, "PING") ? "PING" : NULL;
@@ -234,6 +235,7 @@ int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) 
         RedisModule_Log(ctx, "warning", "the module takes no arguments");
         return REDISMODULE_ERR;
     }
+    emq_in_cluster = (RedisModule_GetContextFlags(ctx) & REDISMODULE_CTX_FLAGS_CLUSTER) != 0;
     const char *missing = missing_command(ctx);
     if (missing != NULL) {
         RedisModule_Log(ctx, "warning", "the command %s is renamed or absent, and the module needs it", missing);

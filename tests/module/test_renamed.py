@@ -9,18 +9,20 @@ import pytest
 from tests.features import has
 from tests.harness.wire import Wire
 from tests.module.fuzz_server import fuzz_server
+from tests.servers import free_port
 
 SOURCES = "".join(path.read_text(encoding="utf-8") for path in (Path(__file__).parents[2] / "module").glob("*.c"))
 CALLED = set(re.findall(r'RedisModule_(?:Call|Replicate)\([^,]+, "(\w+)"', SOURCES))
 SPARED = {
     "CLIENT",  # then it is not unloaded
+    "EXISTS",  # outside of a cluster
     "PUBLISH",  # then nobody is told, as by a script
 }
 
 
-def loads_without(module: str, command: str) -> bool:
+def loads_without(module: str, command: str, *settings: str) -> bool:
     """The server is the fuzzer's, which is not asked for a PING when it starts."""
-    renamed = ("--port", "0", "--enable-module-command", "yes", "--rename-command", command, "OTHER")
+    renamed = ("--port", "0", "--enable-module-command", "yes", "--rename-command", command, "OTHER", *settings)
     with (
         TemporaryDirectory(prefix="emq-") as directory,
         fuzz_server(Path(directory, "m"), *renamed, sanitized=False) as (path, _),
@@ -38,3 +40,7 @@ def test_what_it_calls_or_tells_replicas_must_be_there(module: str, command: str
 
 def test_ping_must_be_there_on_the_servers_where_it_is_called(module: str) -> None:
     assert loads_without(module, "PING") == has("prefix_rights")
+
+
+def test_exists_must_be_there_in_a_cluster(module: str) -> None:
+    assert not loads_without(module, "EXISTS", "--cluster-enabled", "yes", "--cluster-port", str(free_port()))
