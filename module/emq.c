@@ -97,19 +97,15 @@ static int run(RedisModuleCtx *ctx, RedisModuleString **argv, int argc, int numb
 
 /* ---- what COMMAND INFO, COMMAND DOCS and the access lists are told -------------------------------------------------*/
 
-/* Words of "id payload [max_attempts]" as arguments; `text` is cut at its spaces. Returns how many. */
+/* Words of "id payload [max_attempts]" as arguments; `text` is cut behind each. Returns how many. */
 static int cut_args(char *text, RedisModuleCommandArg *args, int room) {
     int count = 0;
-    for (char *word = strtok(text, " "); word != NULL && count < room; word = strtok(NULL, " ")) {
-        RedisModuleCommandArg arg = {.name = word, .type = REDISMODULE_ARG_TYPE_STRING, .key_spec_index = -1};
-        size_t len = strlen(word);
-        if (word[0] == '[' || word[0] == '{') {
-            arg.flags = word[0] == '[' ? REDISMODULE_CMD_ARG_OPTIONAL : REDISMODULE_CMD_ARG_MULTIPLE;
-            arg.name = word + 1;
-            len--;
-        }
-        if (arg.name[len - 1] == ']' || arg.name[len - 1] == '}') word[strlen(word) - 1] = '\0';
-        args[count++] = arg;
+    for (char *word = strtok(text, " ]}"); word != NULL && count < room; word = strtok(NULL, " ]}")) {
+        bool is_optional = word[0] == '[';
+        args[count++] = (RedisModuleCommandArg){.name = word + is_optional,
+                                                .type = REDISMODULE_ARG_TYPE_STRING,
+                                                .key_spec_index = -1,
+                                                .flags = is_optional ? REDISMODULE_CMD_ARG_OPTIONAL : 0};
     }
     return count;
 }
@@ -119,7 +115,7 @@ static int describe(RedisModuleCtx *ctx, const struct emq_spec *spec) {
                                                           sizeof(RedisModuleCommandKeySpec),
                                                           sizeof(RedisModuleCommandArg)};
     RedisModuleCommandKeySpec keys[EMQ_KEYS_MAX + 1] = {{0}};
-    RedisModuleCommandArg args[EMQ_KEYS_MAX + EMQ_ARGS_MAX + 2] = {{0}};
+    RedisModuleCommandArg args[EMQ_KEYS_MAX + EMQ_ARGS_MAX + 3] = {{0}}, of_job[EMQ_ARGS_MAX + 1] = {{0}};
     char words[160];
     int count = emq_keys_of(spec);
     for (int i = 0; i < count; i++) {
@@ -132,7 +128,17 @@ static int describe(RedisModuleCtx *ctx, const struct emq_spec *spec) {
             .name = spec->keys[i].name, .type = REDISMODULE_ARG_TYPE_KEY, .key_spec_index = i};
     }
     snprintf(words, sizeof words, "%s", spec->args);
+    char *group = strchr(words, '{'); /* it stands last, and comes again as a whole */
+    if (group != NULL) *group++ = '\0';
     count += cut_args(words, args + count, EMQ_ARGS_MAX);
+    if (group != NULL) {
+        cut_args(group, of_job, EMQ_ARGS_MAX);
+        args[count++] = (RedisModuleCommandArg){.name = "job",
+                                                .type = REDISMODULE_ARG_TYPE_BLOCK,
+                                                .key_spec_index = -1,
+                                                .flags = REDISMODULE_CMD_ARG_MULTIPLE,
+                                                .subargs = of_job};
+    }
     if (spec->blocks) {
         args[count] = (RedisModuleCommandArg){.name = "block_ms",
                                               .type = REDISMODULE_ARG_TYPE_INTEGER,

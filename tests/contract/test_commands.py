@@ -1,5 +1,6 @@
 """What the server is told about the module's commands, and what the connector takes them to be."""
 
+import re
 from collections.abc import Iterator
 from typing import cast
 
@@ -15,7 +16,7 @@ from echomq.transitions.catalogue import TRANSITIONS
 from echomq.transitions.claim import claim
 from echomq.transitions.enqueue import enqueue
 from tests.harness.jobs import J1, J2
-from tests.harness.module import served_commands
+from tests.harness.module import documented_usage, served_commands
 from tests.harness.unloading import go_on, unload
 from tests.harness.wire import Wire
 from tests.servers import RealServer, valkey_server
@@ -46,13 +47,10 @@ def test_a_command_says_which_keys_it_has(wire: Wire, name: str) -> None:
 @pytest.mark.parametrize("name", sorted(COMMANDS))
 def test_a_command_is_documented_by_the_names_of_its_transition(wire: Wire, name: str) -> None:
     transition = next(transition for transition in served if transition.name == name)
-    docs = cast("list[Reply]", wire.ask("COMMAND", "DOCS", f"EMQ.{name.upper()}"))
-    about = cast("list[Reply]", docs[1])
-    told = dict(zip(cast("list[bytes]", about[::2]), about[1::2], strict=True))
-    names = [cast("list[Reply]", arg)[1] for arg in cast("list[Reply]", told[b"arguments"])]
-    waits = ["block_ms"] if name == "take" else []  # a script cannot wait, so its transition does not have it
-    assert names == [arg.encode() for arg in (*transition.keys, *transition.args, *transition.more_args, *waits)]
-    assert told[b"summary"]
+    words = re.sub(r"[\[\]]", "", documented_usage(wire, f"EMQ.{name.upper()}"))
+    group = ["{" + " ".join(transition.more_args) + "}"] if transition.more_args else []
+    waits = ["BLOCK block_ms"] if name == "take" else []  # a script cannot wait, so its transition does not have it
+    assert words == " ".join([*transition.keys, *transition.args, *group, *waits])
 
 
 def test_admission_alone_is_refused_by_a_full_server(wire: Wire) -> None:

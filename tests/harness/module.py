@@ -10,7 +10,7 @@ from tests.harness.lua import LuaBody
 from tests.harness.state import State
 from tests.harness.wire import Wire
 
-__all__ = ["ModuleBody", "is_served", "served_commands"]
+__all__ = ["ModuleBody", "documented_usage", "is_served", "served_commands"]
 
 _CLAIMED_AT = b"claimed_at"
 
@@ -22,6 +22,28 @@ def served_commands(wire: Wire) -> frozenset[str]:
     served = frozenset(name for name, info in zip(names, told, strict=True) if info is not None)
     assert served, "the server has no EMQ.* commands"
     return served
+
+
+def documented_usage(wire: Wire, command: str) -> str:
+    """Return keys and arguments as COMMAND DOCS tells them: `[…]` may be left out, `{…}` comes again and again."""
+    told = _fields(cast("list[Reply]", wire.ask("COMMAND", "DOCS", command))[1])
+    assert told[b"summary"]
+    return _usage(told[b"arguments"])
+
+
+def _fields(reply: Reply) -> dict[bytes, Reply]:
+    parts = cast("list[Reply]", reply)
+    return dict(zip(cast("list[bytes]", parts[::2]), parts[1::2], strict=True))
+
+
+def _usage(arguments: Reply) -> str:
+    words = []
+    for told in map(_fields, cast("list[Reply]", arguments)):
+        own = b" ".join(cast("bytes", told[field]) for field in (b"token", b"name") if field in told).decode()
+        word = _usage(told[b"arguments"]) if told[b"type"] == b"block" else own
+        flags = cast("list[bytes]", told.get(b"flags", []))
+        words.append(f"{{{word}}}" if b"multiple" in flags else f"[{word}]" if b"optional" in flags else word)
+    return " ".join(words)
 
 
 def is_served(commands: frozenset[str], call: Call[object]) -> bool:

@@ -30,6 +30,7 @@ from echomq.transitions.enqueue import enqueue
 from tests.contract.test_rights import rights as documented
 from tests.faults.worker.scene import eventually, quick, serving
 from tests.harness.jobs import J1
+from tests.harness.module import documented_usage
 from tests.harness.unloading import go_on
 from tests.harness.wire import Wire
 from tests.pages import ROOT, environment, page
@@ -131,11 +132,8 @@ def test_the_list_has_exactly_the_commands_there_are() -> None:
 
 def test_the_server_tells_the_keys_and_arguments_of_the_list(wire: Wire) -> None:
     for usage in re.findall(r"^\| `(EMQ\..*?)` \|", PAGE, re.MULTILINE):
-        name, *words = re.sub(r"[\[\]{}]|BLOCK ", "", usage).split()
-        docs = wire.ask("COMMAND", "DOCS", name)
-        assert isinstance(docs, list)
-        told = dict(zip(docs[1][::2], docs[1][1::2], strict=True))
-        assert [argument[1].decode() for argument in told[b"arguments"]] == words
+        name, _, words = usage.partition(" ")
+        assert documented_usage(wire, name) == words
 
 
 def figures(name: str) -> list[tuple[str, list[float]]]:
