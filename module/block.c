@@ -2,8 +2,9 @@
  *
  * It waits for the keys pending, ring and wake. The server calls look_again for it whenever one of them comes into being,
  * for all who wait in the order in which they came, until it answers. What happens there is a take of its own: its
- * effects are one transaction, and its clock is read anew. Nobody waits while wake has a token: a take that finds nothing
- * deletes it, and one that finds a paused queue takes the token off. So each token brings the key into being. */
+ * effects are one transaction (on Redis 7.0 they may be several), and its clock is read anew. Nobody waits while wake has a
+ * token: a take that finds nothing deletes it, and one that finds a paused queue takes the token off. So each token brings
+ * the key into being. */
 #include <string.h>
 
 #include "commands.h"
