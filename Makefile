@@ -8,7 +8,7 @@
 #   make ports   the tests that speak to a server, on the other servers that can be had here
 #   make frameworks  the programs of docs/frameworks.md, with FastAPI, Flask and Django installed for it
 #   make soak    the state machine, killed workers and the demo's kill, for minutes
-#   make fuzz    the module under the sanitizers, against the scripts (SECONDS=120)
+#   make fuzz    the module under the sanitizers, against the scripts and, with clang, by libFuzzer (SECONDS=120)
 #   make bench   every benchmark, as ratios within one run
 #   make tables  rewrites docs/lifecycle.md, docs/keys.md, the lists of docs/module.md and the blocking face
 #   make figures measures what docs/module.md tells, some minutes
@@ -58,7 +58,8 @@ soak: $(VENV)/installed
 
 fuzz: $(VENV)/installed
 	$(MAKE) -C module sanitize starve
-	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz --seconds $$(( $(SECONDS) / 2 ))
+	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz --seconds $$(( $(SECONDS) * 3 / 8 ))
+	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz_guided --seconds $$(( $(SECONDS) / 8 ))
 	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz_waiting --seconds $$(( $(SECONDS) / 8 ))
 	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz_waiting --seconds $$(( $(SECONDS) / 8 )) --starve
 	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz --seconds $$(( $(SECONDS) / 4 )) --starve

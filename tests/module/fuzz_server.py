@@ -13,19 +13,22 @@ from tests.servers import server_binary
 __all__ = ["fuzz_server", "wait_for_link"]
 
 
-def _preloaded(directory: Path) -> str:
+def _preloaded(directory: Path, asan: str) -> str:
     """Return what a server must have loaded first that loads a sanitized module."""
     shim, source = directory / "shallow.so", Path(__file__).with_name("fuzz_shallow.c")
     subprocess.run(["gcc", "-shared", "-fPIC", "-o", str(shim), str(source), "-ldl"], check=True)
-    asan = subprocess.run(["gcc", "-print-file-name=libasan.so"], check=True, capture_output=True, text=True)
-    return f"{shim}:{asan.stdout.strip()}"
+    asan = asan or subprocess.check_output(["gcc", "-print-file-name=libasan.so"], text=True).strip()
+    return f"{shim}:{asan}"
 
 
 @contextmanager
 def fuzz_server(
-    directory: Path, *arguments: str, sanitized: bool, starve_one_in: int = 0
+    directory: Path, *arguments: str, sanitized: bool, starve_one_in: int = 0, asan: str = ""
 ) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
-    """Start a server. Yields its socket and its process; what it says is in the files `spoken` and `log` there."""
+    """Start a server. Yields its socket and its process; what it says is in the files `spoken` and `log` there.
+
+    `asan` is the sanitizer's library, for a module that gcc has not built.
+    """
     directory.mkdir(parents=True)
     path = str(directory / "s.sock")
     env = {"PATH": "/usr/bin:/bin", "EMQ_STARVE_ONE_IN": str(starve_one_in)}
@@ -35,7 +38,7 @@ def fuzz_server(
             "detect_leaks=0:abort_on_error=1:max_free_fill_size=65536:free_fill_byte=253:handle_segv=0:verify_asan_link_order=0"
         )
         env["UBSAN_OPTIONS"] = "halt_on_error=1:print_stacktrace=1:abort_on_error=1"
-        env["LD_PRELOAD"] = _preloaded(directory)
+        env["LD_PRELOAD"] = _preloaded(directory, asan)
     command = [server_binary(), "--unixsocket", path, "--dir", str(directory), "--logfile", str(directory / "log")]
     command += [
         "--crash-memcheck-enabled",
