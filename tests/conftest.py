@@ -84,7 +84,8 @@ def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
 
     def start(self: RealServer) -> None:
         plain_start(self)
-        started.append(self)
+        if not self.is_left_alone:
+            started.append(self)
 
     done = threading.Event()
     thread = threading.Thread(target=_flush_all, args=(started, done, 1.0 / hz), name="script-flusher")
@@ -100,7 +101,7 @@ def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def _flush_all(servers: list[RealServer], done: threading.Event, period_s: float) -> None:
     while not done.wait(period_s):
-        for server in list(servers):
+        for server in [each for each in servers if each.is_running]:
             with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as peer:  # stopped or frozen by its test
                 peer.settimeout(0.2)
                 peer.connect(server.unix_path)

@@ -47,6 +47,7 @@ class RealServer:
         self.directory = directory
         self.unix_path = str(directory / "s.sock")
         self.port = port
+        self.is_left_alone = False
         self._arguments = (*_FIXED, *(_PERSISTENT if persistent else _FORGETFUL), *arguments)
         self._program = [binary or server_binary(), *([] if config is None else [str(config)])]
         self._process: subprocess.Popen[bytes] | None = None
@@ -66,6 +67,10 @@ class RealServer:
     def pid(self) -> int:
         assert self._process is not None, "this server is not running"
         return self._process.pid
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None
 
     def start(self) -> None:
         """Start the process and return once it answers PING. A failure shows the end of its log."""
@@ -135,11 +140,17 @@ class RealServer:
 
 @contextlib.contextmanager
 def valkey_server(
-    *arguments: str, tcp: bool = False, persistent: bool = False, binary: str = "", config: Path | None = None
+    *arguments: str,
+    tcp: bool = False,
+    persistent: bool = False,
+    binary: str = "",
+    config: Path | None = None,
+    alone: bool = False,
 ) -> Iterator[RealServer]:
     """Run a private server; further `arguments` go to its command line (``"--maxmemory", "10mb"``).
 
     `binary` is another program than that of this run. `config` is its settings' file, which CONFIG REWRITE writes.
+    `alone`: none but the test connects to it, not even who empties the script caches.
     """
     directory = Path(tempfile.mkdtemp(prefix="emq-"))
     server = RealServer(
@@ -150,6 +161,7 @@ def valkey_server(
         binary=binary,
         config=config,
     )
+    server.is_left_alone = alone
     try:
         server.start()
         yield server

@@ -24,7 +24,7 @@ _COMMANDS = ("--enable-module-command", "yes", "--loglevel", "verbose")
 
 @pytest.fixture
 def server(module: str) -> Iterator[RealServer]:
-    with valkey_server("--loadmodule", module, *_COMMANDS) as server:
+    with valkey_server("--loadmodule", module, *_COMMANDS, alone=True) as server:
         yield server
 
 

@@ -311,18 +311,20 @@ async def test_a_delayed_job_is_watched_for_by_one_worker_and_starts_when_it_is_
             await crew.until_all_run()
     assert sorted(worker.counts.promoted for worker in crew.workers) == [0, 0, 1]
     assert crew.woken <= 2  # one who watches, and one for the job
-    assert (sent.count("reap"), sent.count("promote")) == (1, 1)
+    # Who watches looks once. On a machine that stands still its ask ends before that is done, and says "due" again.
+    assert (sent.count("reap"), sent.count("promote")) in {(1, 1), (2, 2)}
+    again = sent.count("promote") - 1
     if with_module:
         # Woken, one asks again; when the job is due it is promoted, and an ask that waits brings it. Who watched asks
         # again when its time is over, and who ran the job does, once more than that and without waiting.
-        assert sent.count("take_blocking") <= 4
-        assert sent.count("take") <= 1
+        assert sent.count("take_blocking") <= 4 + again
+        assert sent.count("take") <= 1 + again
         assert "BLPOP" not in sent
     else:
         # Woken, one asks and parks; when the job is due it asks, and asks again after the promotion; another may be
         # woken by that, and asks; who ran the job asks once more; each may park again.
-        assert sent.count("take") <= 5
-        assert sent.count("BLPOP") <= 4
+        assert sent.count("take") <= 5 + again
+        assert sent.count("BLPOP") <= 4 + again
 
 
 async def test_no_delayed_job_is_left_lying_however_many_workers_watch_in_turn(

@@ -60,7 +60,7 @@ def misbehave(how: str) -> object:
             return object()
         case "chatter":
             os.write(1, b"")
-            for fd in range(3, 64):
+            for fd in {int(link.name) for link in Path("/dev/fd").iterdir()} - {0, 1, 2}:
                 try:
                     os.write(fd, b"\xff" * 64)
                 except OSError:
