@@ -181,18 +181,23 @@ def test_settings_that_are_written_after_the_unload_let_a_server_start_without_i
 
 # ---- the log ---------------------------------------------------------------------------------------------------------
 
+OTHERS = ("waits", "is connected", "has rights")
 
-@pytest.mark.parametrize("waits", [True, False])
-def test_the_log_says_what_the_page_says(server: RealServer, waits: bool) -> None:
+
+@pytest.mark.parametrize("other_one", OTHERS)
+def test_the_log_says_what_the_page_says(server: RealServer, other_one: str) -> None:
     """A line that this server does not write stands in the page as one of others."""
     sentences = re.findall(r"^- `(.*?)` at a (?:load|shutdown)", PAGE, re.MULTILINE)
-    assert len(sentences) == 3
+    assert len(sentences) == 1 + len(OTHERS)
+    waits = other_one == "waits"
     with Wire(server.unix_path) as other, Wire(server.unix_path) as admin:
         other.send([Asked(block_ms=60_000).words(KEYS) if waits else ("PING",)])
         await_blocked(admin, 1 if waits else 0)
+        if other_one == "has rights":
+            assert admin.ask("ACL", "SETUSER", "named", "+emq.claim") == b"OK"
         server.stop()
     log = (server.directory / "server.log").read_text(encoding="utf-8")
     told = [re.search(re.escape(sentence).replace("…", ".*"), log) is not None for sentence in sentences]
     ends = has("prefix_rights")
-    assert told == [has("module_categories"), ends and waits, ends and not waits]
+    assert told == [has("module_categories"), *(ends and each == other_one for each in OTHERS)]
     assert re.search("ready to exit, bye bye", log)
