@@ -49,19 +49,32 @@ local function of_ring(_, from, count)
   return groups or {}, groups and #groups == count and string.format('%.0f', first + count) or nil
 end
 
+-- A server gives more than it is asked for, and the same slice again neither for another count nor while it rehashes. So
+-- less is asked for until a slice fits, and one that cannot is the next page's. It is cut only where it is all of a small
+-- key, whose order stays, or more than a whole page.
 local function of_key(key, from, count)
   local scan, told = string.match(from, '^(%d+) (%d+)$')
   scan, told = scan or '0', tonumber(told or '0')
-  local slice, width
-  if HASHES[key] then
-    slice, width = probe('HSCAN', base .. key, scan, 'COUNT', count), 2
-  else
-    slice, width = probe('SSCAN', base .. key, scan, 'COUNT', count), 1
+  local asked = told > 0 and 1 or count
+  local slice, width, held
+  for _ = 1, 10 do -- from 1000 down to 1
+    if HASHES[key] then
+      slice, width = probe('HSCAN', base .. key, scan, 'COUNT', asked), 2
+    else
+      slice, width = probe('SSCAN', base .. key, scan, 'COUNT', asked), 1
+    end
+    if not slice then
+      return {}, nil
+    end
+    held, asked = #slice[2] / width, math.floor(asked / 2)
+    if held <= count or asked == 0 then
+      break
+    end
   end
-  if not slice then
-    return {}, nil
+  if held > count and count < most and (scan ~= '0' or slice[1] ~= '0') then
+    return {}, from, true
   end
-  local groups, held = {}, #slice[2] / width
+  local groups = {}
   for entry = told + 1, math.min(told + count, held) do
     groups[#groups + 1] = slice[2][(entry - 1) * width + 1]
   end
@@ -134,8 +147,8 @@ end
 local budget = 1000
 while at <= #KEYS_OF and #page < most and budget > 0 do
   local key = KEYS_OF[at]
-  local groups, after = (READERS[key] or of_key)(key, place, math.min(most - #page, budget))
-  budget = budget - #groups - 1
+  local groups, after, is_full = (READERS[key] or of_key)(key, place, math.min(most - #page, budget))
+  budget = is_full and 0 or budget - #groups - 1
   tell(groups)
   place = after or ''
   if not after then

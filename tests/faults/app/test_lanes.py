@@ -251,6 +251,16 @@ def test_settings_without_jobs_and_lanes_of_other_speakers_are_listed_once_each(
         assert {f"t{n:04}" for n in range(1200)} < set(found)
 
 
+def test_pages_of_different_sizes_tell_each_setting_once(app: EchoMQ) -> None:
+    lanes, names = app.blocking_lanes("mail"), [f"t{n:04}" for n in range(3000)]
+    with app.new_blocking_client() as client:
+        client.command("SADD", app.blocking_jobs("mail").keys.paused, *names)
+    pages = [lanes.list()]
+    while pages[-1].cursor is not None:
+        pages.append(lanes.list(cursor=pages[-1].cursor, limit=50 if len(pages) % 2 else 100))
+    assert sorted(info.lane for page in pages for info in page.lanes) == names
+
+
 async def test_one_lane_and_its_jobs_are_read_by_both_faces(server: RealServer, app: EchoMQ) -> None:
     mail, lanes = app.blocking_jobs("mail"), app.blocking_lanes("mail")
     ids = [answer.job for answer in mail.enqueue_many([b"x"] * 5, lane="acme")]
