@@ -32,19 +32,19 @@ import valkey.asyncio
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq.drivers.aio import AioClient
-from echomq.drivers.blocking import BlockingClient
+from echomq.drivers.aio import AsyncConnector
+from echomq.drivers.blocking import SyncConnector
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
-from echomq.transitions._bodies import body_of
-from echomq.transitions.enqueue import TRANSITION, enqueue
+from echomq.transitions._bodies import load_script
+from echomq.transitions.enqueue import ENQUEUE, enqueue
 from tests.servers import RealServer, valkey_server
 
 TASKS = 512
 PAYLOAD = b"x" * 100
 KEYS = QueueKeys("bench")
-SHA1 = body_of(TRANSITION).sha1.decode()
+SHA1 = load_script(ENQUEUE).sha1.decode()
 
 
 @dataclass(frozen=True)
@@ -84,9 +84,9 @@ def main() -> None:
 
 async def _compare_async(server: RealServer, rounds: int, calls: int) -> Figure:
     ids = _ids()
-    async with await AioClient.connect(ConnectionOptions(url=server.url)) as client:
+    async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:
         theirs = valkey.asyncio.Valkey(unix_socket_path=server.unix_path)
-        await theirs.script_load(body_of(TRANSITION).text)
+        await theirs.script_load(load_script(ENQUEUE).text)
 
         async def our_call() -> object:
             return await client.run(enqueue(KEYS, next(ids), PAYLOAD))
@@ -121,8 +121,8 @@ def _compare_blocking(server: RealServer, rounds: int, calls: int) -> Figure:
     ids = _ids()
     theirs = valkey.Valkey(unix_socket_path=server.unix_path)
     ours_rates, theirs_rates = [], []
-    with BlockingClient.connect(ConnectionOptions(url=server.url)) as client:
-        theirs.script_load(body_of(TRANSITION).text)
+    with SyncConnector.connect(ConnectionOptions(url=server.url)) as client:
+        theirs.script_load(load_script(ENQUEUE).text)
         for _ in range(rounds):
             begin = time.perf_counter()
             for _ in range(calls):
@@ -147,7 +147,7 @@ def _with_uvloop(server: RealServer, rounds: int, calls: int) -> float | None:
 
     async def alone() -> float:
         ids = _ids()
-        async with await AioClient.connect(ConnectionOptions(url=server.url)) as client:
+        async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:
 
             async def call() -> object:
                 return await client.run(enqueue(KEYS, next(ids), PAYLOAD))
@@ -160,7 +160,7 @@ def _with_uvloop(server: RealServer, rounds: int, calls: int) -> float | None:
 
 def _ids() -> Iterator[JobId]:
     numbers = count(time.time_ns() // 1_000_000 << 8)
-    return (JobId.of_snowflake(number) for number in numbers)
+    return (JobId.from_snowflake(number) for number in numbers)
 
 
 def _pin_client() -> None:

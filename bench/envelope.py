@@ -13,7 +13,7 @@ import timeit
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from echomq.tasks import Context, Handle, Message, Registry, TaskDecorator
+from echomq.tasks import Context, JobHandle, Message, TaskDecorator, TaskRegistry
 
 R = TypeVar("R")
 ROUNDS = 9
@@ -23,22 +23,22 @@ CALLS = 20_000
 class _Nobody:
     """A sender for tasks that are never sent."""
 
-    async def send(self, message: Message[R]) -> Handle[R]:
+    async def send(self, message: Message[R]) -> JobHandle[R]:
         raise NotImplementedError
 
-    async def send_many(self, messages: Sequence[Message[R]]) -> list[Handle[R]]:
+    async def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         raise NotImplementedError
 
-    def send_sync(self, message: Message[R]) -> Handle[R]:
+    def send_sync(self, message: Message[R]) -> JobHandle[R]:
         raise NotImplementedError
 
-    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[Handle[R]]:
+    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         raise NotImplementedError
 
 
 def main() -> None:
     """Time all four in turn and print the medians."""
-    registry = Registry()
+    registry = TaskRegistry()
 
     @TaskDecorator(registry, _Nobody())
     async def welcome(ctx: Context, user_id: int, subject: str, urgency: float = 0.0) -> None: ...
@@ -48,7 +48,7 @@ def main() -> None:
     injected = {"ctx": Context()}
     what: dict[str, Callable[[], object]] = {
         "write": lambda: welcome.message(42, "welcome aboard", 0.5).payload(),
-        "read": lambda: registry.read(payload).call(injected),
+        "read": lambda: registry.decode(payload).to_call_args(injected),
         "dumps": lambda: json.dumps(plain).encode(),
         "loads": lambda: json.loads(payload),
     }

@@ -36,7 +36,7 @@ from typing import TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq.drivers.blocking import BlockingClient
+from echomq.drivers.blocking import SyncConnector
 from echomq.errors import EchoMQError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
@@ -75,7 +75,7 @@ Costs = dict[str, float]
 class Scene:
     """One server with its lanes, and a client."""
 
-    def __init__(self, server: RealServer, client: BlockingClient, lanes: int) -> None:
+    def __init__(self, server: RealServer, client: SyncConnector, lanes: int) -> None:
         self._server = server
         self._client = client
         self._names = [f"tenant-{number}" for number in range(lanes)]
@@ -99,8 +99,8 @@ class Scene:
         many = _jobs(self._measure("claim 100", [take(KEYS, lease_ms=LEASE_MS, size=BATCH)] * (calls // BATCH), calls))
         assert (len(single), len(many)) == (calls, calls)
         self._dice.shuffle(single)  # jobs do not end in the order in which they began
-        self._measure("complete", [complete(KEYS, claimed.job, claimed.token) for claimed in single])
-        items = [Completion(claimed.job, claimed.token) for claimed in many]
+        self._measure("complete", [complete(KEYS, claimed.job_id, claimed.token) for claimed in single])
+        items = [Completion(claimed.job_id, claimed.token) for claimed in many]
         batches = [complete_many(KEYS, items[at : at + BATCH]) for at in range(0, calls, BATCH)]
         self._measure("complete 100", batches, calls)
         if self._names:
@@ -131,7 +131,7 @@ class Scene:
         for _ in range(calls // step):
             jobs = _jobs(self._measure("claim, limit 1", [take(KEYS, lease_ms=LEASE_MS, size=1)] * step))
             assert len(jobs) == step
-            self._measure("complete, limit 1", [complete(KEYS, claimed.job, claimed.token) for claimed in jobs])
+            self._measure("complete, limit 1", [complete(KEYS, claimed.job_id, claimed.token) for claimed in jobs])
         return {name: cost / (calls // step) for name, cost in self._costs.items()}
 
     def _new(self, lane: str | None) -> Call[object]:
@@ -154,7 +154,7 @@ class Scene:
         return answers
 
     def _script_us(self) -> int:
-        text = self._server.ask("INFO", "commandstats").decode()
+        text = self._server.execute("INFO", "commandstats").decode()
         _, _, rest = text.partition("cmdstat_evalsha:")
         return int(rest.partition("usec=")[2].partition(",")[0] or 0)
 
@@ -166,7 +166,7 @@ def main() -> None:
         scenes: dict[int, Scene] = {}
         for lanes in SCENES:
             server = stack.enter_context(valkey_server())
-            client = stack.enter_context(BlockingClient.connect(ConnectionOptions(url=server.url)))
+            client = stack.enter_context(SyncConnector.connect(ConnectionOptions(url=server.url)))
             scenes[lanes] = Scene(server, client, lanes)
             scenes[lanes].fill(options.jobs)
         rows = _rounds(options.rounds, lambda lanes: scenes[lanes].round(options.calls))
@@ -211,7 +211,7 @@ def _jobs(answers: Sequence[object]) -> list[Claimed]:
 
 
 def _ids() -> Iterator[JobId]:
-    return (JobId.of_snowflake(number) for number in count(1 << 40))
+    return (JobId.from_snowflake(number) for number in count(1 << 40))
 
 
 def _options() -> argparse.Namespace:

@@ -36,7 +36,7 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Completion, NewJob, Token
 from echomq.resp.reply import ErrorReply
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.call import Call
 from echomq.transitions.claim import claim
 from echomq.transitions.claim_many import claim_many
@@ -56,7 +56,7 @@ from echomq.transitions.release import release
 from echomq.transitions.retry import retry
 from echomq.transitions.take import take
 from echomq.transitions.wake import wake
-from tests.harness.wire import Part, Wire
+from tests.harness.wire import CommandPart, RawConnection
 from tests.servers import RealServer, built_module, valkey_server
 
 LEASE_MS = 3_600_000
@@ -81,7 +81,7 @@ class Step:
     name: str
     size: int
     calls: Sequence[Call[object]]
-    commands: Sequence[Sequence[Part]] = ()
+    commands: Sequence[Sequence[CommandPart]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ def singly(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator[Step]
         yield Step("gwclaim", 1, [gwclaim(keys, lease_ms=LEASE_MS) for _ in jobs[::2]])
     else:
         yield Step("enqueue", 1, [enqueue(keys, job, PAYLOAD) for job in jobs])
-        yield Step("wake", 1, [wake(keys, worth=1) for _ in jobs])
+        yield Step("wake", 1, [wake(keys, wakeups=1) for _ in jobs])
         yield Step("claim", 1, [claim(keys, lease_ms=LEASE_MS) for _ in jobs])
     yield Step("extend", 1, [extend(keys, job, FIRST, lease_ms=LEASE_MS) for job in jobs])
     done, rest = jobs[::2], jobs[1::2]
@@ -137,7 +137,7 @@ def in_batches(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator[S
     yield Step("reap", BATCH, [reap(keys, limit=BATCH) for _ in cut(rest)])
     if lanes:
         size = len(rest) // lanes
-        yield Step("gbclaim", size, [gbclaim(keys, lease_ms=LEASE_MS, cap=size) for _ in range(lanes)])
+        yield Step("gbclaim", size, [gbclaim(keys, lease_ms=LEASE_MS, size=size) for _ in range(lanes)])
     else:
         yield Step("claim_many", BATCH, [claim_many(keys, lease_ms=LEASE_MS, size=BATCH) for _ in cut(rest)])
     retries = [retry(keys, job, Token(2), delay_ms=1000, max_attempts=9, error="no") for job in rest]
@@ -164,24 +164,24 @@ def lapsed(keys: QueueKeys, jobs: Sequence[JobId]) -> Step:
 # ---- measuring ------------------------------------------------------------------------------------------------------
 
 
-def packed(call: Call[object], carrier: str) -> list[Part]:
+def packed(call: Call[object], carrier: str) -> list[CommandPart]:
     """Return the command of a call."""
     if carrier == "module":
         return [f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args]
-    return ["EVALSHA", body_of(call.transition).sha1, len(call.keys), *call.keys, *call.args]
+    return ["EVALSHA", load_script(call.transition).sha1, len(call.keys), *call.keys, *call.args]
 
 
 class Stage:
     """One server, and what the two carriers cost there."""
 
-    def __init__(self, server: RealServer, wire: Wire) -> None:
+    def __init__(self, server: RealServer, wire: RawConnection) -> None:
         self._wire = wire
         self._clock = Path(f"/proc/{server.pid}/task/{server.pid}/schedstat")
         self.costs: Costs = {}
 
     def live(self, lives: dict[str, list[Step]]) -> None:
         """Let jobs live with each carrier, pipeline by pipeline in turn. The steps of the carriers are the same."""
-        self._wire.ask("FLUSHALL")
+        self._wire.execute("FLUSHALL")
         for steps in zip(*lives.values(), strict=True):
             commands = {
                 carrier: [packed(call, carrier) for call in step.calls] or list(step.commands)
@@ -194,21 +194,23 @@ class Stage:
                 for carrier in CARRIERS if turn % 2 else CARRIERS[::-1]:
                     self._run(NOT_MEASURED, size, carrier, commands[carrier][at : at + warm_up])
                     self._run(name, size, carrier, commands[carrier][at + warm_up : at + width])
-        assert self._wire.ask("EXISTS", *[QueueKeys(name).active for name in CARRIERS]) == 0, "jobs were left behind"
+        assert self._wire.execute("EXISTS", *[QueueKeys(name).active for name in CARRIERS]) == 0, (
+            "jobs were left behind"
+        )
 
     def _load(self, step: Step) -> None:
         if step.calls:
-            self._wire.ask("SCRIPT", "LOAD", body_of(step.calls[0].transition).text)
+            self._wire.execute("SCRIPT", "LOAD", load_script(step.calls[0].transition).text)
 
-    def _run(self, name: str, size: int, carrier: str, commands: Sequence[Sequence[Part]]) -> None:
+    def _run(self, name: str, size: int, carrier: str, commands: Sequence[Sequence[CommandPart]]) -> None:
         if not commands:
             return
-        self._wire.ask("CONFIG", "RESETSTAT")
+        self._wire.execute("CONFIG", "RESETSTAT")
         ran_us, waited_us = self._spent_us()
         for reply in self._wire.pipeline(commands):
             if isinstance(reply, ErrorReply):
                 raise reply
-        self._wire.ask("PING")  # what the server does between two turns of its loop is over when it answers
+        self._wire.execute("PING")  # what the server does between two turns of its loop is over when it answers
         ran_till_us, waited_till_us = self._spent_us()
         if name != NOT_MEASURED:
             call_us = self._call_us(name if carrier == "module" else None)
@@ -224,7 +226,7 @@ class Stage:
         return int(ran_ns) / 1000, int(waited_ns) / 1000
 
     def _call_us(self, name: str | None) -> int:
-        stats = cast("bytes", self._wire.ask("INFO", "commandstats")).decode()
+        stats = cast("bytes", self._wire.execute("INFO", "commandstats")).decode()
         command = "evalsha" if name is None else rf"emq\.{name}"
         found = re.search(rf"cmdstat_{command}:calls=\d+,usec=(\d+)", stats, re.IGNORECASE)
         assert found is not None, stats
@@ -253,16 +255,16 @@ def told_us(slices: Sequence[Slice]) -> float:
 def measure(options: argparse.Namespace, *, lanes: int = 0, persistent: bool = False, replica: bool = False) -> Costs:
     """Return what the steps of both lives cost on such a server."""
     numbers = range(1 << 40, (1 << 40) + options.jobs)
-    jobs = [JobId.of_snowflake(number) for number in numbers]
+    jobs = [JobId.from_snowflake(number) for number in numbers]
     lives: Sequence[Callable[[QueueKeys, Sequence[JobId], int], Iterator[Step]]] = (singly, in_batches)
     with ExitStack() as stack:
         load = ("--loadmodule", options.module, "--repl-diskless-sync-delay", "0")
         server = stack.enter_context(valkey_server(*load, tcp=replica, persistent=persistent))
-        wire = stack.enter_context(Wire(server.unix_path))
+        wire = stack.enter_context(RawConnection(server.unix_path))
         if replica:
             stack.enter_context(valkey_server("--replicaof", f"127.0.0.1 {server.port}"))
-            assert wire.ask("SET", "joined", "1") == b"OK"
-            assert wire.ask("WAIT", 1, 20_000) == 1, "the replica has not come"
+            assert wire.execute("SET", "joined", "1") == b"OK"
+            assert wire.execute("WAIT", 1, 20_000) == 1, "the replica has not come"
         stage = Stage(server, wire)
         for life in lives:
             steps = {carrier: list(life(QueueKeys(carrier), jobs, lanes)) for carrier in CARRIERS}

@@ -23,9 +23,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq.keys import QueueKeys
-from tests.harness.state import job_number
-from tests.harness.wire import Wire
-from tests.module.waiters import Asked, Waiter, await_blocked, take_words
+from tests.harness.state import make_job_id
+from tests.harness.wire import RawConnection
+from tests.module.waiters import BlockingTaker, TakeRequest, take_command, wait_for_blocked
 from tests.servers import RealServer, built_module, valkey_server
 
 NUMBERS = (1, 10, 100, 1000)
@@ -60,36 +60,36 @@ def main() -> None:
 
 def _enqueue_us(server: RealServer, number: int, samples: int, *, on_list: bool) -> float:
     """Return the median of an enqueue and a PING while so many wait."""
-    with ExitStack() as stack, Wire(server.unix_path) as wire:
-        waiters = [stack.enter_context(closing(Waiter(server.unix_path))) for _ in range(number)]
+    with ExitStack() as stack, RawConnection(server.unix_path) as wire:
+        waiters = [stack.enter_context(closing(BlockingTaker(server.unix_path))) for _ in range(number)]
         for count, waiter in enumerate(waiters, 1):
             _wait(waiter, on_list=on_list)
-            await_blocked(wire, count)
+            wait_for_blocked(wire, count)
         spent_us = []
         for sample in range(samples):
-            job = job_number(sample)
+            job = make_job_id(sample)
             began_s = time.perf_counter()
             wire.pipeline([("EMQ.ENQUEUE", KEYS.job(job), KEYS.pending, KEYS.wake, job, b"x" * 100)])
-            wire.ask("PING")
+            wire.execute("PING")
             spent_us.append((time.perf_counter() - began_s) * 1e6)
             if waiters:
                 woken = waiters[sample % number]
                 woken.wire.receive()
                 if on_list:
-                    woken.wire.ask(*take_words(KEYS, 60_000, 1))
+                    woken.wire.execute(*take_command(KEYS, 60_000, 1))
                 _wait(woken, on_list=on_list)
-                await_blocked(wire, number)
-        wire.ask("FLUSHALL")
-    with Wire(server.unix_path) as wire:
-        await_blocked(wire, 0)
+                wait_for_blocked(wire, number)
+        wire.execute("FLUSHALL")
+    with RawConnection(server.unix_path) as wire:
+        wait_for_blocked(wire, 0)
     return statistics.median(spent_us)
 
 
-def _wait(waiter: Waiter, *, on_list: bool) -> None:
+def _wait(waiter: BlockingTaker, *, on_list: bool) -> None:
     if on_list:
         waiter.wire.send([("BLPOP", KEYS.wake, 600)])
     else:
-        waiter.ask(KEYS, Asked(park_ms=3_600_000, block_ms=3_600_000))
+        waiter.send(KEYS, TakeRequest(park_ms=3_600_000, block_ms=3_600_000))
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq import EchoMQ
-from echomq.worker import Run, Worker, WorkerOptions
+from echomq.worker import RawContext, RawWorker, WorkerOptions
 from tests.servers import RealServer, built_module, valkey_server
 
 # Name, producers, and whether each waits for its job to run before it enqueues the next.
@@ -96,13 +96,13 @@ async def _waits_ms(server: RealServer, lane: str | None, samples: int) -> list[
     queue, waits_ms, called_s = f"bench.{lane}", [], 0.0
     started = asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         waits_ms.append((time.perf_counter() - called_s) * 1000)
         started.set()
 
     async with EchoMQ(server.url) as producer, EchoMQ(server.url) as consumer:
         jobs = producer.jobs(queue)
-        async with _serving(Worker(consumer, queue, handler)):
+        async with _serving(RawWorker(consumer, queue, handler)):
             for _ in range(WARM_UP + samples):
                 await _until_parked(server, 1)
                 await asyncio.sleep(random.uniform(0.0, 0.002))
@@ -114,7 +114,7 @@ async def _waits_ms(server: RealServer, lane: str | None, samples: int) -> list[
 
 
 async def _until_parked(server: RealServer, workers: int) -> None:
-    while f"blocked_clients:{workers}\r\n".encode() not in server.ask("INFO", "clients"):  # noqa: ASYNC110 - no signal
+    while f"blocked_clients:{workers}\r\n".encode() not in server.execute("INFO", "clients"):  # noqa: ASYNC110 - no signal
         await asyncio.sleep(0.0005)
 
 
@@ -166,7 +166,7 @@ async def _serving_stream(
     waits_ms: list[float] = []
     all_done = asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         name = run.payload or b""
         waits_ms.append((time.perf_counter() - called_s.pop(name)) * 1000)
         if (waiter := ran.pop(name, None)) is not None:
@@ -197,14 +197,14 @@ async def _serving_stream(
                 await all_done.wait()
             return waits_ms[:]
 
-        async with _serving(Worker(consumer, queue, handler, options=WorkerOptions(concurrency=slots))):
+        async with _serving(RawWorker(consumer, queue, handler, options=WorkerOptions(concurrency=slots))):
             await _until_parked(server, 1)
             yield produce
 
 
 def _costs(server: RealServer) -> tuple[float, float]:
     """Return the seconds of processor that we and the server used."""
-    text = server.ask("INFO", "cpu").decode()
+    text = server.execute("INFO", "cpu").decode()
     rows = dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
     return time.process_time(), float(rows["used_cpu_sys"]) + float(rows["used_cpu_user"])
 
@@ -212,13 +212,13 @@ def _costs(server: RealServer) -> tuple[float, float]:
 async def _idle_cost(server: RealServer, workers: int, beats: int) -> float:
     """Return how many commands an idle worker sends in a beat."""
 
-    async def handler(run: Run) -> None: ...
+    async def handler(run: RawContext) -> None: ...
 
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(workers):
             app = await stack.enter_async_context(EchoMQ(server.url))
             await stack.enter_async_context(
-                _serving(Worker(app, "bench.idle", handler, options=WorkerOptions(beat_ms=BEAT_MS)))
+                _serving(RawWorker(app, "bench.idle", handler, options=WorkerOptions(beat_ms=BEAT_MS)))
             )
         await _until_parked(server, workers)
         began_s = time.perf_counter()
@@ -238,7 +238,7 @@ async def _heard(server: RealServer) -> AsyncIterator[list[bytes]]:
     writer.write(b"MONITOR\r\n")
     await reader.readline()
     yield commands
-    server.ask("ECHO", "the end")
+    server.execute("ECHO", "the end")
     while b'"ECHO" "the end"' not in (line := await reader.readline()):
         if b" lua]" not in line:
             commands.append(line)
@@ -247,7 +247,7 @@ async def _heard(server: RealServer) -> AsyncIterator[list[bytes]]:
 
 
 @contextlib.asynccontextmanager
-async def _serving(worker: Worker) -> AsyncIterator[None]:
+async def _serving(worker: RawWorker) -> AsyncIterator[None]:
     task = asyncio.ensure_future(worker.run())
     try:
         yield

@@ -81,14 +81,14 @@ def _race(server: RealServer, contenders: Iterable[Contender], rounds: int, jobs
 
 def _measure(server: RealServer, contender: Contender, jobs: int) -> Figures:
     """Return what one contender does in one round."""
-    server.ask("FLUSHALL")
+    server.execute("FLUSHALL")
     before = _server_s(server)
     bulk = _play(server, contender, "bulk", jobs)
     work = _play(server, contender, "work", jobs)
     server_us = (_server_s(server) - before) * 1e6 / jobs
-    server.ask("FLUSHALL")
+    server.execute("FLUSHALL")
     single = _play(server, contender, "single", SINGLE_JOBS)
-    server.ask("FLUSHALL")
+    server.execute("FLUSHALL")
     ms = sorted(_idle(server, contender))
     return {
         "drain": jobs / _seconds(work),
@@ -130,7 +130,7 @@ def _memory(server: RealServer) -> Figures:
     """Return the MiB of a worker after few and after many jobs, each a process of its own."""
     found: Figures = {}
     for count in (10_000, 1_000_000):
-        server.ask("FLUSHALL")
+        server.execute("FLUSHALL")
         _play(server, own("module"), "bulk", count)
         found[f"mib_after_{count}"] = _number(_play(server, own("module"), "work", count), "mib")
     return found
@@ -187,7 +187,7 @@ def _digits(value: float) -> int:
 
 def _server_s(server: RealServer) -> float:
     """Return the processor seconds that the server has used."""
-    rows = dict(line.split(":", 1) for line in server.ask("INFO", "cpu").decode().split("\r\n") if ":" in line)
+    rows = dict(line.split(":", 1) for line in server.execute("INFO", "cpu").decode().split("\r\n") if ":" in line)
     return float(rows["used_cpu_sys"]) + float(rows["used_cpu_user"])
 
 

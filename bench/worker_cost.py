@@ -24,9 +24,9 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq import Context, EchoMQ
-from echomq.jobs import Jobs
+from echomq.jobs import AsyncJobs
 from echomq.records import ClaimedMany, Completion
-from echomq.worker import Handler, Run, TaskWorker, Worker, WorkerOptions
+from echomq.worker import RawContext, RawHandler, RawWorker, Worker, WorkerOptions
 from tests.servers import RealServer, valkey_server
 
 SLOTS = 100
@@ -93,27 +93,27 @@ async def _compare(server: RealServer, rounds: int, total: int) -> dict[str, Cos
     }
 
 
-async def _bare(jobs: Jobs, slots: int) -> None:
+async def _bare(jobs: AsyncJobs, slots: int) -> None:
     while True:
         answer = await jobs.claim_many(lease_ms=30_000, size=slots)
         assert isinstance(answer, ClaimedMany)
         if not answer.jobs:
             return
-        await jobs.complete_many([Completion(claimed.job, claimed.token) for claimed in answer.jobs])
+        await jobs.complete_many([Completion(claimed.job_id, claimed.token) for claimed in answer.jobs])
 
 
 async def _work(
-    app: EchoMQ, queue: str, make: "Callable[[Callable[[], None]], Handler]", slots: int, count: int
+    app: EchoMQ, queue: str, make: "Callable[[Callable[[], None]], RawHandler]", slots: int, count: int
 ) -> None:
     one_done, done = _counting(count)
-    worker = Worker(app, queue, make(one_done), options=WorkerOptions(concurrency=slots))
+    worker = RawWorker(app, queue, make(one_done), options=WorkerOptions(concurrency=slots))
     await _run_until(worker, done, count)
 
 
 async def _work_tasks(app: EchoMQ, queue: str, slots: int, count: int) -> None:
     one_done, done = _counting(count)
     ONE_DONE[:] = [one_done]
-    await _run_until(TaskWorker(app, queue, options=WorkerOptions(concurrency=slots)), done, count)
+    await _run_until(Worker(app, queue, options=WorkerOptions(concurrency=slots)), done, count)
 
 
 def _counting(count: int) -> tuple[Callable[[], None], asyncio.Event]:
@@ -129,12 +129,12 @@ def _counting(count: int) -> tuple[Callable[[], None], asyncio.Event]:
     return one_done, done
 
 
-async def _run_until(worker: Worker | TaskWorker, done: asyncio.Event, count: int) -> None:
+async def _run_until(worker: RawWorker | Worker, done: asyncio.Event, count: int) -> None:
     task = asyncio.ensure_future(worker.run())
     await done.wait()
     worker.stop()
     await task
-    assert worker.counts.completed == count
+    assert worker.stats.completed == count
 
 
 TASKS = EchoMQ()  # connects nowhere: it only holds these
@@ -163,23 +163,23 @@ PAYLOADS = {
 }
 
 
-def _coroutine(one_done: Callable[[], None]) -> Handler:
-    async def handler(run: Run) -> None:
+def _coroutine(one_done: Callable[[], None]) -> RawHandler:
+    async def handler(run: RawContext) -> None:
         one_done()
 
     return handler
 
 
-def _waiting(one_done: Callable[[], None]) -> Handler:
-    async def handler(run: Run) -> None:
+def _waiting(one_done: Callable[[], None]) -> RawHandler:
+    async def handler(run: RawContext) -> None:
         await asyncio.sleep(0.001)
         one_done()
 
     return handler
 
 
-def _function(one_done: Callable[[], None]) -> Handler:
-    def handler(run: Run) -> None:
+def _function(one_done: Callable[[], None]) -> RawHandler:
+    def handler(run: RawContext) -> None:
         one_done()
 
     return handler
@@ -187,14 +187,14 @@ def _function(one_done: Callable[[], None]) -> Handler:
 
 def _spent(server: RealServer) -> tuple[float, float, float, float]:
     """Return the time, the scripts called so far, and the processor seconds that we and the server have used."""
-    text = server.ask("INFO", "commandstats", "cpu").decode()
+    text = server.execute("INFO", "commandstats", "cpu").decode()
     rows = dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
     scripts = int(rows.get("cmdstat_evalsha", "calls=0").split(",")[0].removeprefix("calls="))
     there_s = float(rows["used_cpu_sys"]) + float(rows["used_cpu_user"])
     return time.perf_counter(), scripts, time.process_time(), there_s
 
 
-KINDS: "dict[str, tuple[Callable[[Callable[[], None]], Handler] | None, int]]" = {
+KINDS: "dict[str, tuple[Callable[[Callable[[], None]], RawHandler] | None, int]]" = {
     "bare": (None, SLOTS),
     "coroutine": (_coroutine, SLOTS),
     **dict.fromkeys(PAYLOADS, (None, SLOTS)),

@@ -23,11 +23,11 @@ sys.path[:0] = [root for root in [str(Path(__file__).parents[1])] if root not in
 pytest.register_assert_rewrite("tests.harness.case")
 
 from echomq.keys import QueueKeys  # noqa: E402 - after the path
-from tests.features import served, why_not  # noqa: E402
+from tests.features import server_version, skip_reason  # noqa: E402
 from tests.harness.bodies import BODIES, open_body  # noqa: E402
 from tests.harness.body import Body  # noqa: E402
 from tests.harness.case import Case  # noqa: E402
-from tests.harness.wire import Wire  # noqa: E402
+from tests.harness.wire import RawConnection  # noqa: E402
 from tests.servers import RealServer, built_module, valkey_server  # noqa: E402
 
 _QUIET = (hypothesis.HealthCheck.too_slow, hypothesis.HealthCheck.function_scoped_fixture)
@@ -56,14 +56,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_report_header() -> str:
-    return f"server: {served()}"
+    return f"server: {server_version()}"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Skip what the server of this run cannot show, each with the feature that it lacks."""
     for item in items:
         for mark in item.iter_markers("needs"):
-            if (reason := why_not(*mark.args)) is not None:
+            if (reason := skip_reason(*mark.args)) is not None:
                 item.add_marker(pytest.mark.skip(reason=reason))
 
 
@@ -84,7 +84,7 @@ def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
 
     def start(self: RealServer) -> None:
         plain_start(self)
-        if not self.is_left_alone:
+        if not self.is_exclusive:
             started.append(self)
 
     done = threading.Event()
@@ -135,10 +135,10 @@ def module_server(module: str) -> Iterator[RealServer]:
 
 
 def _is_clean(server: RealServer) -> None:
-    with Wire(server.unix_path) as wire:
+    with RawConnection(server.unix_path) as wire:
         for number in range(_DATABASES):
-            wire.ask("SELECT", number)
-            keys = wire.ask("KEYS", "*")
+            wire.execute("SELECT", number)
+            keys = wire.execute("KEYS", "*")
             assert isinstance(keys, list)
             left = [key for key in keys if not key.startswith(b"{emq}:")]
             assert not left, f"keys that no test cleaned up in database {number}: {left}"
@@ -158,7 +158,7 @@ def body(request: pytest.FixtureRequest) -> Iterator[Body]:
         try:
             yield opened
         finally:
-            opened.drop()
+            opened.flush()
 
 
 @pytest.fixture

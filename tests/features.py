@@ -18,22 +18,22 @@ import pytest
 
 from tests.servers import server_binary
 
-__all__ = ["FEATURES", "Feature", "Server", "has", "needs", "served", "why_not"]
+__all__ = ["FEATURES", "Feature", "ServerVersion", "has_feature", "needs", "server_version", "skip_reason"]
 
 
 @dataclass(frozen=True, slots=True)
 class Feature:
     """Something that servers have since a version of their own."""
 
-    about: str
+    description: str
     since: dict[str, tuple[int, int]]
 
-    def is_in(self, server: "Server") -> bool:
+    def is_supported_by(self, server: "ServerVersion") -> bool:
         return self.since.get(server.product, (99, 0)) <= server.version
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class ServerVersion:
     """A server program: `Valkey` or `Redis`, its version as numbers and as it says it."""
 
     product: str
@@ -59,22 +59,22 @@ FEATURES: Final = {
 
 
 @cache
-def served() -> Server:
+def server_version() -> ServerVersion:
     """Return what the server program of this run says of itself."""
     said = subprocess.run([server_binary(), "--version"], check=True, capture_output=True, text=True).stdout
     found = re.match(r"(Valkey|Redis) server v=((\d+)\.(\d+)\S*)", said)
     assert found is not None, f"{server_binary()} is neither Valkey nor Redis: {said}"
-    return Server(found[1], (int(found[3]), int(found[4])), found[2])
+    return ServerVersion(found[1], (int(found[3]), int(found[4])), found[2])
 
 
-def has(feature: str) -> bool:
+def has_feature(feature: str) -> bool:
     """Tell whether the server of this run has it."""
-    return FEATURES[feature].is_in(served())
+    return FEATURES[feature].is_supported_by(server_version())
 
 
-def why_not(feature: str) -> str | None:
+def skip_reason(feature: str) -> str | None:
     """Return the sentence for a test that cannot run on this server, None if it can."""
-    return None if has(feature) else f"{served()} has no {feature}: {FEATURES[feature].about}"
+    return None if has_feature(feature) else f"{server_version()} has no {feature}: {FEATURES[feature].description}"
 
 
 def needs(feature: str) -> pytest.MarkDecorator:

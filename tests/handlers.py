@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 
 
-class Late(BaseException):
+class InjectedInterrupt(BaseException):
     """What is raised: like `KeyboardInterrupt` no `Exception`, which would have to come from a handler in truth."""
 
 
-def broken_off(call: Callable[[], object]) -> Iterator[int]:
+def interrupt_at_every_point(call: Callable[[], object]) -> Iterator[int]:
     """Make a call again and again, broken off one place later each time, to the last one. Yields each place."""
     place = 0
     while _reaches(place, call):
@@ -31,13 +31,13 @@ def _reaches(place: int, call: Callable[[], object]) -> bool:
             return
         if not left:
             is_reached = True
-            raise Late
+            raise InjectedInterrupt
         left -= 1
 
     sys.setprofile(look)
     try:
         call()
-    except Late:
+    except InjectedInterrupt:
         pass
     finally:
         sys.setprofile(None)

@@ -1,17 +1,17 @@
 """A clock that moves when told and dice that show what they are told, for whoever is given either."""
 
-__all__ = ["FixedDice", "HandClock"]
+__all__ = ["FakeClock", "FixedRandom"]
 
 
-class FixedDice:
-    def __init__(self, shows: float) -> None:
-        self.shows = shows
+class FixedRandom:
+    def __init__(self, value: float) -> None:
+        self.value = value
 
     def fraction(self) -> float:
-        return self.shows
+        return self.value
 
 
-class HandClock:
+class FakeClock:
     """The wall clock and the monotonic one at once."""
 
     def __init__(self, now_ms: int = 1_000_000) -> None:

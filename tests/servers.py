@@ -47,7 +47,7 @@ class RealServer:
         self.directory = directory
         self.unix_path = str(directory / "s.sock")
         self.port = port
-        self.is_left_alone = False
+        self.is_exclusive = False
         self._arguments = (*_FIXED, *(_PERSISTENT if persistent else _FORGETFUL), *arguments)
         self._program = [binary or server_binary(), *([] if config is None else [str(config)])]
         self._process: subprocess.Popen[bytes] | None = None
@@ -104,7 +104,7 @@ class RealServer:
     def thaw(self) -> None:
         os.kill(self.pid, signal.SIGCONT)
 
-    def ask(self, *parts: str) -> bytes:
+    def execute(self, *parts: str) -> bytes:
         """Send one command over a connection of its own and return the first bytes of the raw reply."""
         with socket.socket(socket.AF_UNIX) as peer:
             peer.settimeout(_START_S)
@@ -119,7 +119,7 @@ class RealServer:
 
     def _answers(self) -> bool:
         try:
-            return self.ask("PING") == b"+PONG\r\n"
+            return self.execute("PING") == b"+PONG\r\n"
         except OSError:
             return False
 
@@ -145,12 +145,12 @@ def valkey_server(
     persistent: bool = False,
     binary: str = "",
     config: Path | None = None,
-    alone: bool = False,
+    exclusive: bool = False,
 ) -> Iterator[RealServer]:
     """Run a private server; further `arguments` go to its command line (``"--maxmemory", "10mb"``).
 
     `binary` is another program than that of this run. `config` is its settings' file, which CONFIG REWRITE writes.
-    `alone`: none but the test connects to it, not even who empties the script caches.
+    `exclusive`: none but the test connects to it, not even who empties the script caches.
     """
     directory = Path(tempfile.mkdtemp(prefix="emq-"))
     server = RealServer(
@@ -161,7 +161,7 @@ def valkey_server(
         binary=binary,
         config=config,
     )
-    server.is_left_alone = alone
+    server.is_exclusive = exclusive
     try:
         server.start()
         yield server

@@ -4,10 +4,10 @@ import os
 import subprocess
 import sys
 
-__all__ = ["run_silent"]
+__all__ = ["run_python"]
 
 
-def run_silent(*arguments: str, **environ: str) -> list[str]:
+def run_python(*arguments: str, **environ: str) -> list[str]:
     """Run Python with these arguments, and more in its environment, and return the lines that it printed."""
     done = subprocess.run(
         [sys.executable, *arguments],

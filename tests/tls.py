@@ -42,11 +42,11 @@ def make_certificates(directory: Path) -> Certificates:
 
 
 @contextlib.contextmanager
-def tls_proxy(unix_path: str, certificates: Certificates, *, wants_client: bool = False) -> Iterator[int]:
+def tls_proxy(unix_path: str, certificates: Certificates, *, require_client_cert: bool = False) -> Iterator[int]:
     """Run a proxy on loopback in front of a server on a unix socket, and give its port."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates.server, certificates.server_key)
-    if wants_client:
+    if require_client_cert:
         context.load_verify_locations(certificates.ca)
         context.verify_mode = ssl.CERT_REQUIRED
     listener = socket.create_server(("127.0.0.1", 0))

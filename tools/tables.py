@@ -9,12 +9,12 @@ from collections import defaultdict
 from pathlib import Path
 
 from echomq.ids import JobId
-from echomq.keys import NODE_OWNERS, NODES, VERSION, QueueKeys
-from echomq.states import MOVES, JobState
+from echomq.keys import NODE_OWNERS_KEY, NODES_KEY, VERSION_KEY, QueueKeys
+from echomq.states import STATE_CHANGES, JobState
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 KEYS = QueueKeys("q")
-JOB = JobId.of_snowflake(0)
+JOB = JobId.from_snowflake(0)
 
 # key, kind, what it holds, who writes it, when it goes
 QUEUE_KEYS: dict[str, tuple[str, str, str, str]] = {
@@ -86,16 +86,16 @@ JOB_KEYS: list[tuple[str, str, str, str, str]] = [
     (KEYS.stream_archived(b"name").decode(), "string", "archive watermark", "other speakers", "obliterate"),
 ]
 RESERVE_KEYS: list[tuple[str, str, str, str, str]] = [
-    (VERSION.decode(), "string", "protocol version of the deployment", "the first connection ever", "never"),
+    (VERSION_KEY.decode(), "string", "protocol version of the deployment", "the first connection ever", "never"),
     (
-        NODES.decode(),
+        NODES_KEY.decode(),
         "zset",
         "node numbers, score = end of lease (ours)",
         "lease_node, return_node",
         "never; at most 1024",
     ),
     (
-        NODE_OWNERS.decode(),
+        NODE_OWNERS_KEY.decode(),
         "hash",
         "node number to owner and mark (ours)",
         "lease_node, return_node",
@@ -121,14 +121,16 @@ def keys_page() -> str:
 def lifecycle_page() -> str:
     """Return docs/lifecycle.md."""
     arrows: dict[tuple[JobState | None, JobState | None], list[str]] = defaultdict(list)
-    for source, transition, target in MOVES:
+    for source, transition, target in STATE_CHANGES:
         arrows[source, target].append(transition)
     text = ["# Life of a job", "", "Drawn by `tools/tables.py` from `states.py`; do not edit.", "", "```mermaid"]
     text.append("stateDiagram-v2")
     for (source, target), names in arrows.items():
         text.append(f"    {_node(source)} --> {_node(target)}: {', '.join(names)}")
     text += ["```", "", "| from | transition | to |", "| --- | --- | --- |"]
-    text += [f"| {source or 'no row'} | `{name}` | {target or 'row deleted'} |" for source, name, target in MOVES]
+    text += [
+        f"| {source or 'no row'} | `{name}` | {target or 'row deleted'} |" for source, name, target in STATE_CHANGES
+    ]
     text.append("")
     return "\n".join(text)
 

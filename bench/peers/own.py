@@ -17,8 +17,8 @@ from pathlib import Path
 
 from echomq import ConnectionOptions, EchoMQ
 from echomq.tasks import Context
-from echomq.worker import Run, Worker, WorkerOptions
-from echomq.worker.task_worker import TaskWorker
+from echomq.worker import RawContext, RawWorker, WorkerOptions
+from echomq.worker.task_worker import Worker
 from peers.aio import Send, SendMany, Tally, send_bulk, send_each, work
 from peers.tally import arguments, send_all
 
@@ -42,7 +42,7 @@ async def handle(payload: str, ctx: Context) -> None:
     tally.ran(payload)
 
 
-async def handle_raw(run: Run) -> None:
+async def handle_raw(run: RawContext) -> None:
     """Count."""
     tally.ran(run.payload or b"")
 
@@ -80,12 +80,12 @@ def _raw_senders() -> tuple[Send, SendMany]:
 
 
 def _send_blocking(payload: str) -> object:
-    return app.blocking_jobs(QUEUE).enqueue(payload.encode()) if is_raw else handle.enqueue_sync(payload)
+    return app.jobs_sync(QUEUE).enqueue(payload.encode()) if is_raw else handle.enqueue_sync(payload)
 
 
 async def _serve(_: Tally) -> None:
     options = WorkerOptions(concurrency=SLOTS)
-    worker = Worker(app, QUEUE, handle_raw, options=options) if is_raw else TaskWorker(app, QUEUE, options=options)
+    worker = RawWorker(app, QUEUE, handle_raw, options=options) if is_raw else Worker(app, QUEUE, options=options)
     begun, ended = time.process_time(), tally.done
 
     def done() -> None:

@@ -15,53 +15,53 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack, cast
 
-from echomq.blocking_jobs import BlockingJobs
-from echomq.blocking_lanes import BlockingLanes
-from echomq.blocking_scheduling import BlockingSchedules
-from echomq.blocking_sends import BlockingSends
-from echomq.blocking_statuses import BlockingStatuses
-from echomq.blocks import Blocks
+from echomq.blocking_jobs import SyncJobs
+from echomq.blocking_lanes import SyncLanes
+from echomq.blocking_scheduling import SyncSchedules
+from echomq.blocking_sends import SyncProducer
+from echomq.blocking_statuses import SyncStatusReader
+from echomq.blocks import ScopeCounter
 from echomq.bystanders import replacing
 from echomq.clock import Clock
-from echomq.codec import PAYLOAD_BYTES_MAX
+from echomq.codec import MAX_PAYLOAD_BYTES
 from echomq.drivers.address import parse_address
-from echomq.drivers.aio_parking import AioParking
+from echomq.drivers.aio_parking import LongPollConnection
 from echomq.drivers.aio_subscription import AioSubscription
-from echomq.drivers.aside import aside
-from echomq.drivers.blocking import BlockingClient
-from echomq.errors import EchoMQError, InvalidOption
-from echomq.forks import ProcessLock
-from echomq.jobs import Jobs
+from echomq.drivers.aside import run_in_thread
+from echomq.drivers.blocking import SyncConnector
+from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.forks import ForkSafeLock
+from echomq.jobs import AsyncJobs
 from echomq.keys import QueueKeys, check_queue
-from echomq.lanes import Lanes
-from echomq.links import AioClients, AioLink, BlockingClients, BlockingLink
-from echomq.loop_guard import LoopGuard
-from echomq.nodes import NodeHolder
+from echomq.lanes import AsyncLanes
+from echomq.links import AioClients, AsyncConnectionManager, BlockingClients, SyncConnectionManager
+from echomq.loop_guard import BlockingCallGuard
+from echomq.nodes import NodeIdLease
 from echomq.options import ConnectionOptions
 from echomq.records import ScheduleRegistered
 from echomq.results import AioResults, BlockingResults, JobFollower
-from echomq.schedules import MISSED_ONCE, Missed, Repeated, Skipped
-from echomq.scheduling import Schedules
+from echomq.schedules import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
+from echomq.scheduling import AsyncSchedules
 from echomq.senders import TaskSender
-from echomq.sends import Sends
+from echomq.sends import AsyncProducer
 from echomq.server_address import ServerAddress
 from echomq.server_clock import ServerClock
-from echomq.statuses import Statuses
+from echomq.statuses import AsyncStatusReader
 from echomq.tasks import (
     Message,
     Middleware,
-    Registry,
+    PeriodicRegistry,
     ScheduleDecorator,
     ScheduleOptions,
     TaskDecorator,
-    Timetable,
-    TimingOptions,
+    TaskRegistry,
+    TriggerOptions,
 )
 from echomq.tasks.durations import Duration
 from echomq.tasks.middleware import check_middleware
-from echomq.tasks.timetable import scheduled, timing_of
+from echomq.tasks.timetable import build_schedule, build_trigger
 from echomq.transitions.checks import check_number
-from echomq.transitions.take import TRANSITION as TAKE
+from echomq.transitions.take import TAKE
 
 __all__ = ["EchoMQ", "Lifespan", "connect", "connect_blocking"]
 
@@ -95,11 +95,11 @@ class EchoMQ:
 
     One `EchoMQ` may be used from several threads and event loops; each loop gets a connection of its own, which is
     closed when the loop ends as `asyncio.run` ends it. Blocks may stand in each other, and beside each other in
-    several threads: the last one that ends closes. After it calls raise `Closed`; entering it again opens it again.
+    several threads: the last one that ends closes. After it calls raise `ClosedError`; entering it again opens it again.
 
     `url` is an address such as ``valkey://user:password@host:6379/0``, ``valkeys://…`` (TLS) or ``unix:///path``;
     `connection` are the connection's other settings; `node` is a node number of your own, 0..1023, instead of a leased
-    one (see `echomq.ids` for what that risks); `payload_bytes_max` is the limit of one payload; `home` is the embedded
+    one (see `echomq.ids` for what that risks); `max_payload_bytes` is the limit of one payload; `home` is the embedded
     server's directory, instead of `ECHOMQ_HOME`. `queue` is where the jobs of tasks wait that name no queue themselves:
     give each of several programs that share a server one of its own, or they run each other's jobs.
     """
@@ -110,31 +110,31 @@ class EchoMQ:
         *,
         queue: str = "default",
         connection: ConnectionOptions | None = None,
-        node: int | None = None,
-        payload_bytes_max: int = PAYLOAD_BYTES_MAX,
+        node_id: int | None = None,
+        max_payload_bytes: int = MAX_PAYLOAD_BYTES,
         home: Path | None = None,
         environ: Mapping[str, str] = os.environ,
     ) -> None:
         settings = connection or ConnectionOptions()
         if url is not None and settings.url is not None:
-            raise InvalidOption("url", "given twice", "one address: as `url`, or in `connection`")
+            raise InvalidOptionError("url", "given twice", "one address: as `url`, or in `connection`")
         address = _address_of(url, settings, environ)
         self._address = ServerAddress(address, home=home, environ=environ)
-        self._payload_bytes_max = check_number("payload_bytes_max", payload_bytes_max, least=1)
-        self._nodes = NodeHolder(node=node)
-        self._aio = AioLink(self._address, settings)
-        self._blocking = BlockingLink(self._address, settings)
+        self._max_payload_bytes = check_number("max_payload_bytes", max_payload_bytes, minimum=1)
+        self._nodes = NodeIdLease(node_id=node_id)
+        self._aio = AsyncConnectionManager(self._address, settings)
+        self._blocking = SyncConnectionManager(self._address, settings)
         self._server_clock = ServerClock(self._aio, self._blocking)
         self._results = AioResults(self._aio), BlockingResults(self._blocking)
         self._is_replaced = False
         self._is_closed = False
-        self._opening = ProcessLock()
-        self._blocks = Blocks()
-        self._registry = Registry()
+        self._opening = ForkSafeLock()
+        self._blocks = ScopeCounter()
+        self._registry = TaskRegistry()
         self._lifespans: list[Lifespan] = []
         self._middleware: list[Middleware] = []
         self._task = TaskDecorator(self._registry, self._new_sender(), {"queue": check_queue(queue)})
-        self._timetable = Timetable()
+        self._periodic_registry = PeriodicRegistry()
 
     @property
     def task(self) -> TaskDecorator:
@@ -146,11 +146,11 @@ class EchoMQ:
 
     def cron(
         self,
-        text: str,
+        expression: str,
         *,
         tz: str = "UTC",
-        skipped: Skipped = Skipped.CRON,
-        repeated: Repeated = Repeated.CRON,
+        skipped: DstGapPolicy = DstGapPolicy.CRON,
+        repeated: DstFoldPolicy = DstFoldPolicy.CRON,
         **options: Unpack[ScheduleOptions],
     ) -> ScheduleDecorator:
         """Have a task run at the times that a cron text names on the clock of `tz`: put it above ``@app.task``.
@@ -160,10 +160,10 @@ class EchoMQ:
             async def nightly() -> None: ...
 
         Workers register the schedule when they start. See `Cron` for the text, for `skipped` and for `repeated`, and
-        `ScheduleOptions` for the options. Raises `InvalidOption`.
+        `ScheduleOptions` for the options. Raises `InvalidOptionError`.
         """
-        timing = timing_of(cron=text, tz=tz, skipped=skipped, repeated=repeated)
-        return ScheduleDecorator(self._timetable, self._task, timing, options)
+        timing = build_trigger(cron=expression, tz=tz, skipped=skipped, repeated=repeated)
+        return ScheduleDecorator(self._periodic_registry, self._task, timing, options)
 
     def every(
         self, period: Duration, *, offset: Duration | None = None, **options: Unpack[ScheduleOptions]
@@ -173,26 +173,28 @@ class EchoMQ:
         The first run is a period after a worker has registered it; with `offset` the runs lie whole periods from so
         long after a full hour of UTC. Else as `cron`.
         """
-        return ScheduleDecorator(self._timetable, self._task, timing_of(every=period, offset=offset), options)
+        return ScheduleDecorator(
+            self._periodic_registry, self._task, build_trigger(every=period, offset=offset), options
+        )
 
     async def schedule(
         self,
         name: str,
         message: Message[Any],
         *,
-        missed: Missed = MISSED_ONCE,
+        missed: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
-        **timing: Unpack[TimingOptions],
+        **timing: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
         """Register a schedule at run time, or change the one of this name. Its jobs are as the message says.
 
             await app.schedule("digest-of-42", digest.message(42), every=3600)
             await app.schedule("report", report.message("eu"), cron="0 8 * * MON", tz="Europe/Berlin")
 
-        It belongs to the task's queue: ``app.schedules("mail")`` looks after it by its name. Raises `InvalidName` and
-        `InvalidOption`, and what `Schedules.register` raises.
+        It belongs to the task's queue: ``app.schedules("mail")`` looks after it by its name. Raises `InvalidNameError` and
+        `InvalidOptionError`, and what `AsyncSchedules.register` raises.
         """
-        new = scheduled(name, message, timing_of(**timing), missed=missed, overlaps=overlaps)
+        new = build_schedule(name, message, build_trigger(**timing), missed=missed, overlaps=overlaps)
         answers = await self.schedules(message.definition.queue).register_many([new])
         return answers[0]
 
@@ -201,13 +203,13 @@ class EchoMQ:
         name: str,
         message: Message[Any],
         *,
-        missed: Missed = MISSED_ONCE,
+        missed: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
-        **timing: Unpack[TimingOptions],
+        **timing: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
         """As `schedule`, for plain code."""
-        new = scheduled(name, message, timing_of(**timing), missed=missed, overlaps=overlaps)
-        return self.blocking_schedules(message.definition.queue).register_many([new])[0]
+        new = build_schedule(name, message, build_trigger(**timing), missed=missed, overlaps=overlaps)
+        return self.schedules_sync(message.definition.queue).register_many([new])[0]
 
     @property
     def server(self) -> str:
@@ -215,12 +217,12 @@ class EchoMQ:
         return "the server of a test" if self._is_replaced else str(self._address)
 
     @property
-    def timetable(self) -> Timetable:
+    def periodic_registry(self) -> PeriodicRegistry:
         """The schedules that the code declares, as a worker registers them."""
-        return self._timetable
+        return self._periodic_registry
 
     @property
-    def registry(self) -> Registry:
+    def registry(self) -> TaskRegistry:
         """The tasks of this application by name, as a worker reads them."""
         return self._registry
 
@@ -235,7 +237,7 @@ class EchoMQ:
         `function` is an asynchronous generator function that yields once, or returns an asynchronous context manager.
         What it gives is there for tasks by its type: ``ctx.get(Pool)``, or a parameter hinted with
         ``Annotated[Pool, Depends(Pool)]``. May be used several times; the first is entered first and left last. Raises
-        `InvalidOption` for a function that is neither.
+        `InvalidOptionError` for a function that is neither.
 
             @app.lifespan
             async def database() -> AsyncIterator[Pool]:
@@ -243,7 +245,7 @@ class EchoMQ:
                     yield pool
         """
         if inspect.isgeneratorfunction(function) or inspect.iscoroutinefunction(function) or not callable(function):
-            raise InvalidOption("lifespan", function, "an `async def` that yields once")
+            raise InvalidOptionError("lifespan", function, "an `async def` that yields once")
         is_generator = inspect.isasyncgenfunction(function)
         self._lifespans.append(
             asynccontextmanager(cast("Any", function)) if is_generator else cast("Lifespan", function)
@@ -253,7 +255,7 @@ class EchoMQ:
     def add_middleware(self, middleware: Middleware) -> None:
         """Have workers call these hooks around each run of a task. What was added first is outermost.
 
-        Raises `InvalidOption` for what is no `Middleware`, or has a hook that cannot be called as one.
+        Raises `InvalidOptionError` for what is no `Middleware`, or has a hook that cannot be called as one.
         """
         self._middleware.append(check_middleware(middleware))
 
@@ -267,44 +269,44 @@ class EchoMQ:
         """Whose hooks workers call, the outermost first."""
         return tuple(self._middleware)
 
-    def jobs(self, queue: str) -> Jobs:
-        """Return the jobs of a queue for asyncio. Sends nothing. Raises `InvalidName`."""
-        return Jobs(queue, self._aio, self._nodes, payload_bytes_max=self._payload_bytes_max)
+    def jobs(self, queue: str) -> AsyncJobs:
+        """Return the jobs of a queue for asyncio. Sends nothing. Raises `InvalidNameError`."""
+        return AsyncJobs(queue, self._aio, self._nodes, max_payload_bytes=self._max_payload_bytes)
 
-    def blocking_jobs(self, queue: str) -> BlockingJobs:
-        """Return the jobs of a queue for plain code; safe to use from several threads. Raises `InvalidName`."""
-        return BlockingJobs(queue, self._blocking, self._nodes, payload_bytes_max=self._payload_bytes_max)
+    def jobs_sync(self, queue: str) -> SyncJobs:
+        """Return the jobs of a queue for plain code; safe to use from several threads. Raises `InvalidNameError`."""
+        return SyncJobs(queue, self._blocking, self._nodes, max_payload_bytes=self._max_payload_bytes)
 
-    def lanes(self, queue: str) -> Lanes:
-        """Return the lanes of a queue for asyncio. Sends nothing. Raises `InvalidName`."""
-        return Lanes(queue, self._aio)
+    def lanes(self, queue: str) -> AsyncLanes:
+        """Return the lanes of a queue for asyncio. Sends nothing. Raises `InvalidNameError`."""
+        return AsyncLanes(queue, self._aio)
 
-    def blocking_lanes(self, queue: str) -> BlockingLanes:
-        """Return the lanes of a queue for plain code; safe to use from several threads. Raises `InvalidName`."""
-        return BlockingLanes(queue, self._blocking)
+    def lanes_sync(self, queue: str) -> SyncLanes:
+        """Return the lanes of a queue for plain code; safe to use from several threads. Raises `InvalidNameError`."""
+        return SyncLanes(queue, self._blocking)
 
-    def schedules(self, queue: str) -> Schedules:
-        """Return the schedules of a queue for asyncio. Sends nothing. Raises `InvalidName`."""
-        return Schedules(self.jobs(queue), self._aio, self._nodes, payload_bytes_max=self._payload_bytes_max)
+    def schedules(self, queue: str) -> AsyncSchedules:
+        """Return the schedules of a queue for asyncio. Sends nothing. Raises `InvalidNameError`."""
+        return AsyncSchedules(self.jobs(queue), self._aio, self._nodes, max_payload_bytes=self._max_payload_bytes)
 
-    def blocking_schedules(self, queue: str) -> BlockingSchedules:
-        """Return the schedules of a queue for plain code; safe to use from several threads. Raises `InvalidName`."""
-        return BlockingSchedules(
-            self.blocking_jobs(queue), self._blocking, self._nodes, payload_bytes_max=self._payload_bytes_max
+    def schedules_sync(self, queue: str) -> SyncSchedules:
+        """Return the schedules of a queue for plain code; safe to use from several threads. Raises `InvalidNameError`."""
+        return SyncSchedules(
+            self.jobs_sync(queue), self._blocking, self._nodes, max_payload_bytes=self._max_payload_bytes
         )
 
-    def new_blocking_client(self) -> BlockingClient:
+    def new_blocking_client(self) -> SyncConnector:
         """Return a further blocking client with a connection of its own, for a thread of yours. Close it yourself."""
-        return self._blocking.new_client()
+        return self._blocking.create_connector()
 
-    async def new_parking(self, queue: str) -> AioParking:
+    async def new_parking(self, queue: str) -> LongPollConnection:
         """Return what waits for wake-ups of a queue, over a connection of its own. Close it yourself."""
         return await self._aio.parking(QueueKeys(queue).wake)
 
     async def new_cancels(self, queues: Iterable[str]) -> AioSubscription:
         """Return what hears who wishes that running jobs of these queues end, over a connection of its own.
 
-        Enter it, and close it yourself. Raises `InvalidName`.
+        Enter it, and close it yourself. Raises `InvalidNameError`.
         """
         return await self._aio.subscription(*[QueueKeys(queue).cancels for queue in queues])
 
@@ -324,7 +326,7 @@ class EchoMQ:
         await self._aio.open()
         return self
 
-    def open_blocking(self) -> Self:
+    def open_sync(self) -> Self:
         """Connect for plain code now instead of at the first call. Raises what connecting can raise.
 
         Opens again what was closed, as entering it does.
@@ -350,16 +352,16 @@ class EchoMQ:
             await self._aio.close()
         finally:
             # What is half closed cannot be opened again, and a thread that is left behind would close the next block.
-            await aside(self._close_shared, defers_cancel=True)
+            await run_in_thread(self._close_shared, defer_cancel=True)
 
     async def _return_node(self) -> None:
-        returning = self._nodes.call_to_return()
+        returning = self._nodes.release()
         if returning is not None:
             with contextlib.suppress(EchoMQError):  # the number lapses by itself
                 if self._aio.is_open:
                     await self._aio.run(returning)
                 else:
-                    await aside(partial(self._blocking.run, returning))
+                    await run_in_thread(partial(self._blocking.run, returning))
 
     def close(self) -> None:
         """Return the node number and close everything, for all. For plain code; else use `aclose`. Safe to repeat."""
@@ -369,7 +371,7 @@ class EchoMQ:
     def _close(self) -> None:
         if self._is_replaced:
             return
-        returning = self._nodes.call_to_return()
+        returning = self._nodes.release()
         if returning is not None:
             with contextlib.suppress(EchoMQError):
                 self._blocking.run(returning)
@@ -381,7 +383,7 @@ class EchoMQ:
 
         For `echomq.testing`: a program's tests use the object that its modules declare their tasks on. What is open
         stays so, and serves again afterwards. Closing it has no effect in the block, since a program may well do that
-        for each test, and could not use it in the next one. Meanwhile others of the process raise `NotUnderTest`.
+        for each test, and could not use it in the next one. Meanwhile others of the process raise `NotUnderTestError`.
         """
         before, self._is_replaced = self._is_replaced, True
         try:
@@ -399,17 +401,19 @@ class EchoMQ:
             self._is_replaced = before
 
     def _new_sender(self) -> TaskSender:
-        most, clock, guard = self._payload_bytes_max, self._server_clock, LoopGuard()
+        most, clock, guard = self._max_payload_bytes, self._server_clock, BlockingCallGuard()
         follower = JobFollower(
             self.jobs,
-            self.blocking_jobs,
+            self.jobs_sync,
             self._results,
             (
-                Statuses(self.jobs, self.lanes, self._aio.listeners, clock.now_ms, lambda: self.server),
-                BlockingStatuses(
-                    self.blocking_jobs,
-                    self.blocking_lanes,
-                    self._blocking.listeners,
+                AsyncStatusReader(
+                    self.jobs, self.lanes, self._aio.count_subscribers, clock.now_ms, lambda: self.server
+                ),
+                SyncStatusReader(
+                    self.jobs_sync,
+                    self.lanes_sync,
+                    self._blocking.count_subscribers,
                     clock.now_ms_sync,
                     lambda: self.server,
                 ),
@@ -417,8 +421,8 @@ class EchoMQ:
             guard,
         )
         return TaskSender(
-            Sends(self.jobs, self._aio, clock.now_ms, follower, payload_bytes_max=most),
-            BlockingSends(self.blocking_jobs, self._blocking, clock.now_ms_sync, follower, payload_bytes_max=most),
+            AsyncProducer(self.jobs, self._aio, clock.now_ms, follower, max_payload_bytes=most),
+            SyncProducer(self.jobs_sync, self._blocking, clock.now_ms_sync, follower, max_payload_bytes=most),
             follower,
             guard,
         )
@@ -462,7 +466,7 @@ class EchoMQ:
     def __enter__(self) -> Self:
         try:
             self._blocks.enter()
-            return self.open_blocking()
+            return self.open_sync()
         except BaseException:
             self._leave()
             raise
@@ -492,22 +496,22 @@ def connect_blocking(url: str | None = None, *, connection: ConnectionOptions | 
     """Return an `EchoMQ` that is connected for plain code. Close it with `close`, or use `with EchoMQ(...)`."""
     app = EchoMQ(url, connection=connection)
     try:
-        return app.open_blocking()
+        return app.open_sync()
     except BaseException:
         app.close()
         raise
 
 
 def _address_of(url: str | None, settings: ConnectionOptions, environ: Mapping[str, str]) -> str | None:
-    """Return the address to use, None: of the embedded server. Raises `InvalidOption`, which says who gave it."""
+    """Return the address to use, None: of the embedded server. Raises `InvalidOptionError`, which says who gave it."""
     given = next((each for each in (url, settings.url) if each is not None), None)
     address = given if given is not None else environ.get(URL_VARIABLE) or None
     if address is None:
         return None
     try:
         parse_address(address)
-    except InvalidOption as error:
+    except InvalidOptionError as error:
         if given is None and error.name == "url":
-            raise InvalidOption(URL_VARIABLE, error.value, error.allowed) from None
+            raise InvalidOptionError(URL_VARIABLE, error.value, error.expected) from None
         raise
     return address

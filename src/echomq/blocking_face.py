@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Protocol, TypeVar
 
-from echomq.batches import failure_among
+from echomq.batches import select_batch_error
 from echomq.errors import EchoMQError
 from echomq.keys import QueueKeys
 from echomq.transitions.call import Call
 
-__all__ = ["BlockingFace", "BlockingRunner"]
+__all__ = ["SyncCallExecutor", "SyncQueueBase"]
 
 A = TypeVar("A")
 
@@ -20,7 +20,7 @@ A = TypeVar("A")
 _BATCHES_AT_ONCE = 16
 
 
-class BlockingRunner(Protocol):
+class SyncCallExecutor(Protocol):
     """What runs calls: a driver's client."""
 
     def run(self, call: Call[A]) -> A:
@@ -36,12 +36,12 @@ class BlockingRunner(Protocol):
         ...
 
 
-class BlockingFace:
+class SyncQueueBase:
     """A face of one queue: what has methods that make calls and have them run."""
 
-    def __init__(self, queue: str, runner: BlockingRunner) -> None:
+    def __init__(self, queue: str, executor: SyncCallExecutor) -> None:
         self._keys = QueueKeys(queue)
-        self._runner = runner
+        self._executor = executor
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.queue!r})"
@@ -56,16 +56,16 @@ class BlockingFace:
         """The queue's keys."""
         return self._keys
 
-    def _all(self, calls: Sequence[Call[A]], *, at_once: int = _BATCHES_AT_ONCE) -> list[A]:
+    def _run_all(self, calls: Sequence[Call[A]], *, at_once: int = _BATCHES_AT_ONCE) -> list[A]:
         """Run calls, so many in a round trip, and return their answers in order. Raises the first exception."""
         answers: list[A] = []
-        for answer in self._each(calls, at_once=at_once):
+        for answer in self._run_until_failure(calls, at_once=at_once):
             if isinstance(answer, EchoMQError):
                 raise answer
             answers.append(answer)
         return answers
 
-    def _each(self, calls: Sequence[Call[A]], *, at_once: int = _BATCHES_AT_ONCE) -> list[A | EchoMQError]:
+    def _run_until_failure(self, calls: Sequence[Call[A]], *, at_once: int = _BATCHES_AT_ONCE) -> list[A | EchoMQError]:
         """Run calls, so many in a round trip, and return each one's answer or exception, in order.
 
         After a round trip with a failure there is none: the exception stands for the calls that were not sent as well.
@@ -73,9 +73,9 @@ class BlockingFace:
         answers: list[A | EchoMQError] = []
         for at in range(0, len(calls), at_once):
             try:
-                answers += self._runner.run_all(calls[at : at + at_once])
+                answers += self._executor.run_all(calls[at : at + at_once])
             except EchoMQError as error:  # nothing of these was sent
                 answers.append(error)
-            if (failure := failure_among(answers[at:])) is not None:
+            if (failure := select_batch_error(answers[at:])) is not None:
                 return answers + [failure] * (len(calls) - len(answers))
         return answers

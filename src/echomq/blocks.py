@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from echomq.drivers.aside import aside
-from echomq.forks import ProcessLock
+from echomq.drivers.aside import run_in_thread
+from echomq.forks import ForkSafeLock
 
-__all__ = ["Blocks", "keep_all"]
+__all__ = ["ScopeCounter", "keep_sessions_open"]
 
 _PATIENCE_S: Final = 10.0
 """So long a block waits for a closing, which never ends where the thread has interrupted it, or a fork cut it off."""
@@ -20,17 +20,17 @@ _PATIENCE_S: Final = 10.0
 _kept = False
 
 
-def keep_all() -> None:
+def keep_sessions_open() -> None:
     """Have no block of this process be a last one: for a process whose next task may need what this one has left."""
     global _kept  # noqa: PLW0603 - of a process there is one
     _kept = True
 
 
-class Blocks:
+class ScopeCounter:
     """The blocks of one application, from whatever threads and loops."""
 
     def __init__(self) -> None:
-        self._lock = ProcessLock()
+        self._lock = ForkSafeLock()
         self._count = 0
         self._closing: threading.Event | None = None
 
@@ -45,7 +45,7 @@ class Blocks:
         closing = self._entered()
         if closing is not None:
             try:
-                await aside(lambda: closing.wait(_PATIENCE_S))
+                await run_in_thread(lambda: closing.wait(_PATIENCE_S))
             except BaseException:
                 self._left()
                 raise

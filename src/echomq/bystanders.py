@@ -9,9 +9,9 @@ import contextlib
 from collections.abc import Iterator
 from typing import Final
 
-from echomq.errors import NotUnderTest
+from echomq.errors import NotUnderTestError
 
-__all__ = ["REPLACED", "check_bystander", "replacing", "serving_tests"]
+__all__ = ["REPLACED", "allow_test_server", "check_bystander", "replacing"]
 
 REPLACED: Final[list[object]] = []
 """An item for each application that is replaced now. Links look at it before each call: it is true during a test."""
@@ -30,7 +30,7 @@ def replacing() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def serving_tests(url: str) -> Iterator[None]:
+def allow_test_server(url: str) -> Iterator[None]:
     """Let everybody use the server of this address within the block: it is there for tests."""
     _servers.append(url)
     try:
@@ -40,9 +40,9 @@ def serving_tests(url: str) -> Iterator[None]:
 
 
 def check_bystander(url: str | None) -> None:
-    """Raise `NotUnderTest` for an application that is not replaced while another one is.
+    """Raise `NotUnderTestError` for an application that is not replaced while another one is.
 
     `url` is its address, None that of the embedded server.
     """
     if REPLACED and url not in _servers:
-        raise NotUnderTest
+        raise NotUnderTestError

@@ -8,7 +8,7 @@ import random
 import time
 from typing import Protocol
 
-__all__ = ["SYSTEM_CLOCK", "SYSTEM_DICE", "Clock", "Dice"]
+__all__ = ["SYSTEM_CLOCK", "SYSTEM_RANDOM", "Clock", "RandomSource"]
 
 
 class Clock(Protocol):
@@ -23,7 +23,7 @@ class Clock(Protocol):
         ...
 
 
-class Dice(Protocol):
+class RandomSource(Protocol):
     """A source of chance."""
 
     def fraction(self) -> float:
@@ -41,7 +41,7 @@ class _SystemClock:
         return time.monotonic_ns() // 1_000_000
 
 
-class _SystemDice:
+class _SystemRandom:
     __slots__ = ()
 
     def fraction(self) -> float:
@@ -49,4 +49,4 @@ class _SystemDice:
 
 
 SYSTEM_CLOCK: Clock = _SystemClock()
-SYSTEM_DICE: Dice = _SystemDice()
+SYSTEM_RANDOM: RandomSource = _SystemRandom()

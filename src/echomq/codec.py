@@ -6,20 +6,20 @@ The protocol carries opaque bytes. What fits is decided here, before anything is
 from collections.abc import Sequence
 from typing import Final
 
-from echomq.errors import InvalidPayload, PayloadTooLarge
+from echomq.errors import InvalidPayloadError, PayloadTooLargeError
 
-__all__ = ["PAYLOAD_BYTES_MAX", "check_size", "check_sizes"]
+__all__ = ["MAX_PAYLOAD_BYTES", "check_size", "check_sizes"]
 
-PAYLOAD_BYTES_MAX: Final = 1024 * 1024
+MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 """The default limit of a payload, a result, a progress text or a log line, in bytes."""
 
 
 def check_size(what: str, value: bytes, limit_bytes: int) -> None:
-    """Raise `InvalidPayload` for what is not bytes and `PayloadTooLarge` for what is over the limit."""
+    """Raise `InvalidPayloadError` for what is not bytes and `PayloadTooLargeError` for what is over the limit."""
     if not isinstance(value, bytes):
-        raise InvalidPayload(what, value)
+        raise InvalidPayloadError(what, value)
     if len(value) > limit_bytes:
-        raise PayloadTooLarge(what, len(value), limit_bytes)
+        raise PayloadTooLargeError(what, len(value), limit_bytes)
 
 
 def check_sizes(what: str, values: Sequence[bytes], limit_bytes: int) -> None:

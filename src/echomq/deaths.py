@@ -5,7 +5,7 @@ A worker writes these as ``expired: …`` and ``cancelled: …``, and any speake
 
 from typing import Final, NamedTuple
 
-__all__ = ["CANCELLED", "EXPIRED", "Death", "death_of"]
+__all__ = ["CANCELLED", "EXPIRED", "DeadReason", "parse_dead_reason"]
 
 CANCELLED: Final = "cancelled"
 EXPIRED: Final = "expired"
@@ -13,19 +13,19 @@ EXPIRED: Final = "expired"
 _WORDS: Final = {CANCELLED: "was cancelled", EXPIRED: "expired and never began"}
 
 
-class Death(NamedTuple):
+class DeadReason(NamedTuple):
     """How a job ended, `CANCELLED` or `EXPIRED`, and why."""
 
     kind: str
-    why: str
+    detail: str
 
     @property
-    def words(self) -> str:
+    def summary(self) -> str:
         """How it ended, in words that follow its name."""
         return _WORDS[self.kind]
 
 
-def death_of(error: str) -> Death | None:
+def parse_dead_reason(error: str) -> DeadReason | None:
     """Return what an error tells. None: the job failed."""
     kind, _, why = error.partition(":")
-    return Death(kind.strip(), why.strip() or "no reason is given") if kind.strip() in _WORDS else None
+    return DeadReason(kind.strip(), why.strip() or "no reason is given") if kind.strip() in _WORDS else None

@@ -3,10 +3,10 @@
 An answer that a caller must handle (duplicate, stale, empty, …) is a value, see `records`. An exception means that a
 promise was broken, and its class says by whom:
 
-- `BadInput`: by the caller, before anything was sent. Nothing happened.
+- `ValidationError`: by the caller, before anything was sent. Nothing happened.
 - `ServerError`: the server refused a whole transition. Nothing was written.
-- `ConnectionFailed`: the link could not be made or kept. Nothing of this call was sent.
-- `Unknown`: the link was lost, or stayed silent, after the call was sent. It may or may not have happened.
+- `ConnectionFailedError`: the link could not be made or kept. Nothing of this call was sent.
+- `OutcomeUnknownError`: the link was lost, or stayed silent, after the call was sent. It may or may not have happened.
 - `ProtocolError`: the peer broke RESP, or sent a reply that the protocol does not know.
 
 Each message is one sentence for a person: what happened to which job or key, and what to do next. The facts of the
@@ -16,66 +16,66 @@ message are attributes too. `docs/errors.md` is the table of them.
 from collections.abc import Sequence
 from typing import Any
 
-from echomq.deaths import death_of
+from echomq.deaths import parse_dead_reason
 
 __all__ = [
-    "AlreadyRunning",
-    "AuthRefused",
-    "BadInput",
-    "BootRefused",
-    "CallInCall",
-    "ClockOutOfRange",
-    "Closed",
-    "ConnectTimeout",
-    "ConnectionFailed",
-    "DemoFailed",
-    "Disconnected",
-    "DrainEndless",
-    "DrainInLoop",
+    "AlreadyRunningError",
+    "AuthenticationError",
+    "ClockOutOfRangeError",
+    "ClosedError",
+    "ConnectTimeoutError",
+    "ConnectionFailedError",
+    "DecodeError",
+    "DemoFailedError",
+    "DisconnectedError",
+    "DrainInLoopError",
+    "DrainLimitError",
     "EchoMQError",
-    "EmbeddedFailed",
-    "EmbeddedUnavailable",
-    "InvalidApp",
-    "InvalidArguments",
-    "InvalidId",
-    "InvalidName",
-    "InvalidOption",
-    "InvalidPayload",
-    "InvalidTask",
-    "InvalidToken",
-    "JobFailed",
-    "KindRefused",
-    "LifespanFailed",
-    "Loading",
-    "LoopEnded",
-    "NoFiles",
-    "NoPermission",
-    "NodeLeaseLapsed",
-    "NodesExhausted",
-    "NotAllEnqueued",
-    "NotInMemory",
-    "NotUnderTest",
-    "OtherTask",
-    "Overloaded",
-    "PayloadTooLarge",
+    "EmbeddedServerError",
+    "EmbeddedUnavailableError",
+    "HandshakeError",
+    "IdNamespaceError",
+    "InvalidAppError",
+    "InvalidArgumentsError",
+    "InvalidIdError",
+    "InvalidNameError",
+    "InvalidOptionError",
+    "InvalidPayloadError",
+    "InvalidResultError",
+    "InvalidTaskError",
+    "InvalidTokenError",
+    "JobFailedError",
+    "LifespanError",
+    "NoFilesError",
+    "NoPermissionError",
+    "NodeIdsExhaustedError",
+    "NodeLeaseExpiredError",
+    "NotUnderTestError",
+    "OutOfMemoryError",
+    "OutcomeUnknownError",
+    "OverloadedError",
+    "PartialEnqueueError",
+    "PayloadTooLargeError",
     "ProtocolError",
-    "ReadOnly",
-    "ReplyTimeout",
-    "RequiresResp3",
-    "ResultGone",
+    "ProtocolVersionError",
+    "ReadOnlyError",
+    "ReentrantCallError",
+    "ReplyTimeoutError",
+    "RequiresResp3Error",
+    "RequiresServerError",
+    "ResultNotFoundError",
+    "ResultTimeoutError",
     "ServerError",
-    "ServerFull",
-    "StillWaiting",
-    "TaskProcessEnded",
-    "UnexpectedHello",
-    "UnexpectedReply",
-    "Unfit",
-    "UnfitResult",
-    "Unknown",
-    "UnknownOption",
-    "UnknownTask",
-    "VersionFence",
-    "WrongType",
+    "ServerLoadingError",
+    "ServiceCrashedError",
+    "TaskMismatchError",
+    "TaskProcessExitedError",
+    "UnexpectedHelloError",
+    "UnexpectedReplyError",
+    "UnknownOptionError",
+    "UnknownTaskError",
+    "ValidationError",
+    "WrongTypeError",
 ]
 
 
@@ -86,11 +86,11 @@ class EchoMQError(Exception):
 # --- the caller's side: nothing was sent ---------------------------------------------------------------------------
 
 
-class BadInput(EchoMQError, ValueError):
+class ValidationError(EchoMQError, ValueError):
     """An argument that cannot be sent. Nothing was sent and nothing changed; correct the argument and call again."""
 
 
-class InvalidId(BadInput):
+class InvalidIdError(ValidationError):
     """A value that is not a branded id of the kind asked for (protocol 1.4)."""
 
     def __init__(self, value: object, reason: str) -> None:
@@ -99,22 +99,22 @@ class InvalidId(BadInput):
         self.reason = reason
 
 
-class InvalidName(BadInput):
+class InvalidNameError(ValidationError):
     """A queue name, group name or dedup id outside its character set (protocol 2.1)."""
 
-    def __init__(self, what: str, value: object, allowed: str) -> None:
+    def __init__(self, kind: str, value: object, expected: str) -> None:
         if isinstance(value, str):
-            sentence = f"{value!r:.200} is not a valid {what}: allowed is {allowed}"
+            sentence = f"{value!r:.200} is not a valid {kind}: allowed is {expected}"
         else:
             remedy = f": str({value!r:.200})" if isinstance(value, int) else ""  # ids of accounts are often numbers
-            sentence = f"a {what.removesuffix(' name')} must be a str, not {type(value).__name__}{remedy}"
+            sentence = f"a {kind.removesuffix(' name')} must be a str, not {type(value).__name__}{remedy}"
         super().__init__(sentence)
-        self.what = what
+        self.kind = kind
         self.value = value
-        self.allowed = allowed
+        self.expected = expected
 
 
-class InvalidToken(BadInput):
+class InvalidTokenError(ValidationError):
     """A token that no claim can have given: tokens are whole numbers from 1 on."""
 
     def __init__(self, value: object) -> None:
@@ -122,66 +122,68 @@ class InvalidToken(BadInput):
         self.value = value
 
 
-class InvalidPayload(BadInput):
+class InvalidPayloadError(ValidationError):
     """A payload, result, progress or log line that is not bytes."""
 
-    def __init__(self, what: str, value: object) -> None:
-        super().__init__(f"the {what} must be bytes, not {type(value).__name__}: encode it first")
-        self.what = what
+    def __init__(self, kind: str, value: object) -> None:
+        super().__init__(f"the {kind} must be bytes, not {type(value).__name__}: encode it first")
+        self.kind = kind
 
 
-class PayloadTooLarge(BadInput):
+class PayloadTooLargeError(ValidationError):
     """A payload over the limit. Store the data elsewhere and enqueue a reference, or raise the limit."""
 
-    def __init__(self, what: str, size_bytes: int, limit_bytes: int) -> None:
+    def __init__(self, kind: str, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(
-            f"the {what} has {size_bytes} bytes and the limit is {limit_bytes}: store the data elsewhere and send a"
-            f" reference to it{'' if what == 'progress' else ', or raise `payload_bytes_max`'}"
+            f"the {kind} has {size_bytes} bytes and the limit is {limit_bytes}: store the data elsewhere and send a"
+            f" reference to it{'' if kind == 'progress' else ', or raise `max_payload_bytes`'}"
         )
-        self.what = what
+        self.kind = kind
         self.size_bytes = size_bytes
         self.limit_bytes = limit_bytes
 
 
-class InvalidOption(BadInput):
+class InvalidOptionError(ValidationError):
     """A setting or a plain argument outside its range."""
 
-    def __init__(self, name: str, value: object, allowed: str) -> None:
+    def __init__(self, name: str, value: object, expected: str) -> None:
         # A name in words is the beginning of a sentence; any other is the argument's own, as it stands in the call.
         wrong = f"{name} cannot be {value!r:.200}" if " " in name else f"{name}={value!r:.200} is not possible"
-        super().__init__(f"{wrong}: allowed is {allowed}")
+        super().__init__(f"{wrong}: allowed is {expected}")
         self.name = name
         self.value = value
-        self.allowed = allowed
+        self.expected = expected
 
 
-class UnknownOption(InvalidOption):
+class UnknownOptionError(InvalidOptionError):
     """An option that does not exist. `of` is what was called with it, and `names` are those that there are.
 
     `hint` goes into the sentence behind the name: what may have been meant.
     """
 
-    def __init__(self, of: str, name: str, value: object, names: tuple[str, ...], *, hint: str = "") -> None:
+    def __init__(self, owner: str, name: str, value: object, valid_names: tuple[str, ...], *, hint: str = "") -> None:
         rest = " Its" if hint.endswith("?") else "; its"
-        BadInput.__init__(self, f"{of} has no option `{name:.100}`{hint}{rest} options are {', '.join(names)}")
-        self.of = of
+        ValidationError.__init__(
+            self, f"{owner} has no option `{name:.100}`{hint}{rest} options are {', '.join(valid_names)}"
+        )
+        self.owner = owner
         self.name = name
         self.value = value
-        self.allowed = f"one of {', '.join(names)}"
-        self.names = names
+        self.expected = f"one of {', '.join(valid_names)}"
+        self.valid_names = valid_names
 
 
-class NodeLeaseLapsed(EchoMQError):
-    """A minter whose node lease ended was asked for an id. Lease the node again (`Jobs.mint` does it)."""
+class NodeLeaseExpiredError(EchoMQError):
+    """A minter whose node lease ended was asked for an id. Lease the node again (`AsyncJobs.mint` does it)."""
 
     def __init__(self) -> None:
         super().__init__(
             "this minter holds no node number at the moment, so the id it would mint could collide: lease the node"
-            " again first, as `Jobs.mint` does by itself"
+            " again first, as `AsyncJobs.mint` does by itself"
         )
 
 
-class ClockOutOfRange(EchoMQError):
+class ClockOutOfRangeError(EchoMQError):
     """This machine's clock stands after 2093, the last instant that an id can hold. Nothing was minted."""
 
     def __init__(self, unix_ms: int) -> None:
@@ -192,7 +194,7 @@ class ClockOutOfRange(EchoMQError):
         self.unix_ms = unix_ms
 
 
-class NodesExhausted(EchoMQError):
+class NodeIdsExhaustedError(EchoMQError):
     """All 1024 node numbers of the deployment are leased. Wait for a lease to end, or give nodes by hand."""
 
     def __init__(self, retry_after_ms: int) -> None:
@@ -210,7 +212,7 @@ class ServerError(EchoMQError):
     """The server answered with an error.
 
     A transition judges everything before its first write, so a refusal of its own changes nothing: the subclasses but
-    `NoPermission`, and texts that name a bad argument, number or key. What a server itself forbids in the middle of a
+    `NoPermissionError`, and texts that name a bad argument, number or key. What a server itself forbids in the middle of a
     script leaves the part before it.
 
     `word` is the first word of the reply (for example ``WRONGTYPE``), `reply` the whole text, `about` the transition
@@ -221,44 +223,44 @@ class ServerError(EchoMQError):
         "read the server's message; unless it names what was refused, look at the job (`get_state`) and repeat then"
     )
 
-    def __init__(self, reply: str, *, about: str, advice: str | None = None) -> None:
-        super().__init__(f"{about} was refused by the server ({reply}): {advice or self.advice}")
+    def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
+        super().__init__(f"{operation} was refused by the server ({reply}): {advice or self.advice}")
         self.reply = reply
-        self.word = reply.split(" ", 1)[0]
-        self.about = about
+        self.code = reply.split(" ", 1)[0]
+        self.operation = operation
 
 
-class KindRefused(ServerError):
+class IdNamespaceError(ServerError):
     """The script refused an id that does not begin with ``JOB`` (protocol 4.0, ``EMQKIND``)."""
 
     advice = "only ids of the kind JOB can be jobs; mint one, nothing was written"
 
 
-class WrongType(ServerError):
+class WrongTypeError(ServerError):
     """A key of the queue holds a value of another type; another program wrote to it."""
 
     advice = "another program wrote to a key of this queue; look at it and remove it (`remove` removes a job's row)"
 
 
-class ServerFull(ServerError):
+class OutOfMemoryError(ServerError):
     """The server has reached its memory limit and refuses writes that need more."""
 
     advice = "raise maxmemory or let workers empty the queue, then repeat the call; nothing was written"
 
 
-class ReadOnly(ServerError):
+class ReadOnlyError(ServerError):
     """The node that answered is a replica."""
 
     advice = "connect to the primary; nothing was written"
 
 
-class Loading(ServerError):
+class ServerLoadingError(ServerError):
     """The server is still loading its data after a start."""
 
     advice = "wait until it has loaded and repeat the call; nothing was written"
 
 
-class NoPermission(ServerError):
+class NoPermissionError(ServerError):
     """The user of this connection may not run the command, or touch the key or the channel.
 
     With `NOPERM` the call itself was refused and nothing was written. With `ACL failure in script` a command inside it
@@ -274,23 +276,23 @@ class NoPermission(ServerError):
 # --- the link -------------------------------------------------------------------------------------------------------
 
 
-class ConnectionFailed(EchoMQError):
+class ConnectionFailedError(EchoMQError):
     """The link could not be made or kept, and nothing of this call was sent: repeating it is safe."""
 
 
-class ConnectTimeout(ConnectionFailed):
+class ConnectTimeoutError(ConnectionFailedError):
     """No connection within `connect_timeout_ms`."""
 
 
-class Disconnected(ConnectionFailed):
+class DisconnectedError(ConnectionFailedError):
     """There is no link now, and none came within the time allowed."""
 
 
-class Overloaded(ConnectionFailed):
-    """`in_flight_max` calls are waiting for replies already. Await some of them first."""
+class OverloadedError(ConnectionFailedError):
+    """`max_in_flight` calls are waiting for replies already. Await some of them first."""
 
 
-class CallInCall(EchoMQError, RuntimeError):
+class ReentrantCallError(EchoMQError, RuntimeError):
     """A signal handler, or a `__del__`, called while it interrupted another call of its thread. Nothing was sent."""
 
     def __init__(self) -> None:
@@ -300,19 +302,19 @@ class CallInCall(EchoMQError, RuntimeError):
         )
 
 
-class Closed(ConnectionFailed):
+class ClosedError(ConnectionFailedError):
     """The client was closed. Open a new one."""
 
 
-class RequiresResp3(ConnectionFailed):
+class RequiresResp3Error(ConnectionFailedError):
     """Subscribing needs RESP3 and this server speaks RESP2 only."""
 
 
-class AuthRefused(ConnectionFailed):
+class AuthenticationError(ConnectionFailedError):
     """The server refused the user name or password (``NOAUTH``, ``WRONGPASS``). Not retried."""
 
 
-class BootRefused(ConnectionFailed):
+class HandshakeError(ConnectionFailedError):
     """The server refused a step of the greeting (``select``, ``setname``). Not retried."""
 
     def __init__(self, step: str, reply: str) -> None:
@@ -321,7 +323,7 @@ class BootRefused(ConnectionFailed):
         self.reply = reply
 
 
-class UnexpectedHello(ConnectionFailed):
+class UnexpectedHelloError(ConnectionFailedError):
     """The server's greeting is not that of a Valkey or Redis server. Not retried."""
 
     def __init__(self, reply: object) -> None:
@@ -333,7 +335,7 @@ class UnexpectedHello(ConnectionFailed):
         self.reply = reply
 
 
-class VersionFence(ConnectionFailed):
+class ProtocolVersionError(ConnectionFailedError):
     """The deployment's protocol version is not one that this client accepts (protocol 3.2). Not retried."""
 
     def __init__(self, found: bytes, accepted: tuple[str, ...]) -> None:
@@ -345,28 +347,28 @@ class VersionFence(ConnectionFailed):
         self.accepted = accepted
 
 
-class Unknown(EchoMQError):
+class OutcomeUnknownError(EchoMQError):
     """The link was lost after the call was sent and before its reply came: it may or may not have happened.
 
     `repeatable` says whether sending the same call again is safe (each transition states it). If it is not, look at
     the job first (`get_state`).
     """
 
-    def __init__(self, about: str, *, repeatable: bool, reason: str) -> None:
-        todo = "repeating the same call is safe" if repeatable else "look at the job's state before you repeat it"
+    def __init__(self, operation: str, *, idempotent: bool, reason: str) -> None:
+        todo = "repeating the same call is safe" if idempotent else "look at the job's state before you repeat it"
         super().__init__(
-            f"{about} was sent, but {reason} before the answer came, so it may or may not have happened: {todo}"
+            f"{operation} was sent, but {reason} before the answer came, so it may or may not have happened: {todo}"
         )
-        self.about = about
-        self.repeatable = repeatable
+        self.operation = operation
+        self.idempotent = idempotent
         self.reason = reason
 
 
-class ReplyTimeout(Unknown):
+class ReplyTimeoutError(OutcomeUnknownError):
     """No reply within `reply_timeout_ms`. The link is dropped, since replies could no longer be told apart."""
 
 
-class NotAllEnqueued(EchoMQError):
+class PartialEnqueueError(EchoMQError):
     """Of the jobs of a call for many, some are in the queue, or may be. `failure` is what befell the others.
 
     `answers` has one for each item, in order: what the call would have returned for it, or None for a job that may be
@@ -374,37 +376,37 @@ class NotAllEnqueued(EchoMQError):
     is as safe as to repeat one job with its id: a job that is there already is not enqueued again.
     """
 
-    def __init__(self, answers: Sequence[Any], rest: Sequence[Any], failure: EchoMQError) -> None:
-        landed, total = len(answers) - len(rest), len(answers)
+    def __init__(self, results: Sequence[Any], remaining: Sequence[Any], cause: EchoMQError) -> None:
+        landed, total = len(results) - len(remaining), len(results)
         super().__init__(
-            f"a part of the call failed, and {landed} of {total} jobs are known to be in the queue: enqueue the `rest`"
-            f" of this error, which is safe. What failed: {failure}"
+            f"a part of the call failed, and {landed} of {total} jobs are known to be in the queue: enqueue the `remaining`"
+            f" of this error, which is safe. What failed: {cause}"
         )
-        self.answers = list(answers)
-        self.rest = list(rest)
-        self.failure = failure
+        self.results = list(results)
+        self.remaining = list(remaining)
+        self.cause = cause
 
 
 class ProtocolError(EchoMQError):
     """The peer broke the protocol. The connection is dead; a new one is made by itself."""
 
 
-class UnexpectedReply(ProtocolError):
+class UnexpectedReplyError(ProtocolError):
     """A reply that this transition cannot have."""
 
-    def __init__(self, about: str, reply: object) -> None:
+    def __init__(self, operation: str, reply: object) -> None:
         super().__init__(
-            f"{about} was answered with {reply!r:.200}, which is no reply of it: are all"
+            f"{operation} was answered with {reply!r:.200}, which is no reply of it: are all"
             " speakers of this queue up to date?"
         )
-        self.about = about
+        self.operation = operation
         self.reply = reply
 
 
 # --- tasks ----------------------------------------------------------------------------------------------------------
 
 
-class InvalidTask(BadInput):
+class InvalidTaskError(ValidationError):
     """A function that cannot be a task as it is declared.
 
     Raised where it is declared, or where it is first used when a hint names what is defined later only. `parameter` is
@@ -419,7 +421,7 @@ class InvalidTask(BadInput):
         self.parameter = parameter
 
 
-class InvalidArguments(BadInput):
+class InvalidArgumentsError(ValidationError):
     """Arguments that a task does not take. `parameter` is the one at fault, where it is one.
 
     `index` is the item's place, from 0 on, in a call for many: none of them was sent.
@@ -434,7 +436,7 @@ class InvalidArguments(BadInput):
         self.index = index
 
 
-class UnfitResult(EchoMQError):
+class InvalidResultError(EchoMQError):
     """A value that a task returned or yielded, and that does not fit its hint, or cannot be encoded.
 
     The job is dead at once: its work was done, and to run it again would do it twice. Correct the task.
@@ -446,7 +448,7 @@ class UnfitResult(EchoMQError):
         self.reason = reason
 
 
-class TaskProcessEnded(EchoMQError):
+class TaskProcessExitedError(EchoMQError):
     """The process that ran a `cpu=True` task has ended before the task did. `reason` says how."""
 
     def __init__(self, reason: str) -> None:
@@ -454,23 +456,23 @@ class TaskProcessEnded(EchoMQError):
         self.reason = reason
 
 
-class Unfit(EchoMQError):
+class DecodeError(EchoMQError):
     """Bytes of the queue that do not fit: old or foreign code wrote them. Repeating cannot help.
 
     A payload that is unfit sends its job to dead at once. `task` is None when the payload does not even say which.
     `what` is ``payload`` or ``result``, `parameter` the parameter at fault, where it is one.
     """
 
-    def __init__(self, task: str | None, reason: str, *, what: str = "payload", parameter: str | None = None) -> None:
+    def __init__(self, task: str | None, reason: str, *, kind: str = "payload", parameter: str | None = None) -> None:
         whose = "names no task that can be run" if task is None else f"does not fit the task {task:.200}"
-        super().__init__(f"the {what} {whose}: {reason}")
+        super().__init__(f"the {kind} {whose}: {reason}")
         self.task = task
         self.reason = reason
-        self.what = what
+        self.kind = kind
         self.parameter = parameter
 
 
-class UnknownTask(EchoMQError):
+class UnknownTaskError(EchoMQError):
     """A payload for a task that this program does not have, or has in an older version: another worker may have it.
 
     `version` is the payload's version when only that is unknown, else None.
@@ -483,64 +485,66 @@ class UnknownTask(EchoMQError):
         self.version = version
 
 
-class JobFailed(EchoMQError):
+class JobFailedError(EchoMQError):
     """The job whose result was asked for is dead: all its attempts failed, or it was failed or cancelled for good.
 
     `error` is the text that its last attempt left: type, message and traceback. `attempts` is how many it had.
     """
 
-    def __init__(self, job: str, task: str, error: str, attempts: int) -> None:
-        death = death_of(error)
-        died = f"is dead after {attempts} attempt{'' if attempts == 1 else 's'}" if death is None else death.words
-        said = (error.strip() or "it left no error") if death is None else death.why
-        super().__init__(f"the job {job} of the task {task} {died}: {said:.2000}")
-        self.job = job
+    def __init__(self, job_id: str, task: str, error: str, attempts: int) -> None:
+        death = parse_dead_reason(error)
+        died = f"is dead after {attempts} attempt{'' if attempts == 1 else 's'}" if death is None else death.summary
+        said = (error.strip() or "it left no error") if death is None else death.detail
+        super().__init__(f"the job {job_id} of the task {task} {died}: {said:.2000}")
+        self.job_id = job_id
         self.task = task
         self.error = error
         self.attempts = attempts
 
 
-class OtherTask(BadInput):
+class TaskMismatchError(ValidationError):
     """The job that a handle was made for, from an id, is another task's. `task` is the handle's, `found` the job's."""
 
-    def __init__(self, job: str, task: str, found: str) -> None:
-        super().__init__(f"the job {job} is of the task {found:.200}, and not of {task}: have that make its handle")
-        self.job = job
+    def __init__(self, job_id: str, task: str, actual_task: str) -> None:
+        super().__init__(
+            f"the job {job_id} is of the task {actual_task:.200}, and not of {task}: have that make its handle"
+        )
+        self.job_id = job_id
         self.task = task
-        self.found = found
+        self.actual_task = actual_task
 
 
-class StillWaiting(EchoMQError, TimeoutError):
+class ResultTimeoutError(EchoMQError, TimeoutError):
     """The time given for a result is up, and the job has not ended. Nothing happened to it: ask again later.
 
     `reason` says what it waits for.
     """
 
-    def __init__(self, job: str, task: str, timeout_ms: int, reason: str) -> None:
-        super().__init__(f"the job {job} of the task {task} has not ended within {timeout_ms / 1000:g} s: {reason}")
-        self.job = job
+    def __init__(self, job_id: str, task: str, timeout_ms: int, reason: str) -> None:
+        super().__init__(f"the job {job_id} of the task {task} has not ended within {timeout_ms / 1000:g} s: {reason}")
+        self.job_id = job_id
         self.task = task
         self.timeout_ms = timeout_ms
         self.reason = reason
 
 
-class ResultGone(EchoMQError):
+class ResultNotFoundError(EchoMQError):
     """There is no result to be had: the job was removed, or its result was kept no longer, or it never was there."""
 
-    def __init__(self, job: str, task: str, reason: str | None = None) -> None:
+    def __init__(self, job_id: str, task: str, reason: str | None = None) -> None:
         why = reason or (
             "it was removed, or done so long ago that its result is not kept any more (`result_ttl`), or it never was"
             " there"
         )
-        super().__init__(f"there is no result of the job {job} of the task {task}: {why}")
-        self.job = job
+        super().__init__(f"there is no result of the job {job_id} of the task {task}: {why}")
+        self.job_id = job_id
         self.task = task
 
 
 # --- the worker -----------------------------------------------------------------------------------------------------
 
 
-class AlreadyRunning(EchoMQError, RuntimeError):
+class AlreadyRunningError(EchoMQError, RuntimeError):
     """`Worker.run` was called while it runs. Nothing changed; make a second worker to run twice as many jobs."""
 
     def __init__(self, queue: str) -> None:
@@ -548,57 +552,57 @@ class AlreadyRunning(EchoMQError, RuntimeError):
         self.queue = queue
 
 
-class LoopEnded(EchoMQError, RuntimeError):
+class ServiceCrashedError(EchoMQError, RuntimeError):
     """A loop of the worker ended though nobody told it to, so the worker went down. Start it again.
 
     `name` is the loop, `how` in which way it ended.
     """
 
-    def __init__(self, name: str, how: str) -> None:
-        super().__init__(f"the worker's {name} loop {how}, so the worker went down: start it again")
+    def __init__(self, name: str, reason: str) -> None:
+        super().__init__(f"the worker's {name} loop {reason}, so the worker went down: start it again")
         self.name = name
-        self.how = how
-
-
-class InvalidApp(BadInput):
-    """There is no application of this name that a worker could serve. `place` is what was given, ``module:name``."""
-
-    def __init__(self, place: str, reason: str) -> None:
-        super().__init__(f"{place!r:.200} cannot be served: {reason}")
-        self.place = place
         self.reason = reason
 
 
-class LifespanFailed(EchoMQError):
+class InvalidAppError(ValidationError):
+    """There is no application of this name that a worker could serve. `place` is what was given, ``module:name``."""
+
+    def __init__(self, target: str, reason: str) -> None:
+        super().__init__(f"{target!r:.200} cannot be served: {reason}")
+        self.target = target
+        self.reason = reason
+
+
+class LifespanError(EchoMQError):
     """A lifespan of the application that `echomq worker` runs has raised an error: the `__cause__` of this one.
 
     `lifespan` is its name, `place` the line of it, ``file:number``.
     """
 
-    def __init__(self, lifespan: str, place: str, error: Exception) -> None:
+    def __init__(self, lifespan: str, location: str, error: Exception) -> None:
         super().__init__(
-            f"the application's lifespan {lifespan} failed at {place}, so the worker ended:"
+            f"the application's lifespan {lifespan} failed at {location}, so the worker ended:"
             f" {type(error).__name__}: {str(error)[:500]}"
         )
         self.lifespan = lifespan
-        self.place = place
+        self.location = location
 
 
 # --- the embedded server --------------------------------------------------------------------------------------------
 
 
-class EmbeddedUnavailable(EchoMQError):
+class EmbeddedUnavailableError(EchoMQError):
     """The embedded server cannot run here: its package is missing or has no build for this platform."""
 
 
-class EmbeddedFailed(EchoMQError):
+class EmbeddedServerError(EchoMQError):
     """The embedded server did not start. The message holds the end of its log."""
 
 
 # --- the demo -------------------------------------------------------------------------------------------------------
 
 
-class NoFiles(BadInput):
+class NoFilesError(ValidationError):
     """The directory for the demo is none, or has no file that can be read. Name another."""
 
     def __init__(self, directory: str, reason: str) -> None:
@@ -607,22 +611,22 @@ class NoFiles(BadInput):
         self.reason = reason
 
 
-class DemoFailed(EchoMQError):
+class DemoFailedError(EchoMQError):
     """The demo could not be played to its end: a worker did not start or ended by itself."""
 
 
 # --- testing --------------------------------------------------------------------------------------------------------
 
 
-class NotInMemory(EchoMQError):
+class RequiresServerError(EchoMQError):
     """Something was asked of an application in memory that only a server can do. `what` says what."""
 
-    def __init__(self, what: str) -> None:
-        self.what = what
-        super().__init__(f"an application in memory has no {what}: its jobs are run by `drain`")
+    def __init__(self, feature: str) -> None:
+        self.feature = feature
+        super().__init__(f"an application in memory has no {feature}: its jobs are run by `drain`")
 
 
-class NotUnderTest(BadInput):
+class NotUnderTestError(ValidationError):
     """Another application than the one that a test has replaced was used: it would have reached its real server.
 
     `task` is the task of it that was asked about, None where it was to send something. Nothing was sent.
@@ -638,19 +642,19 @@ class NotUnderTest(BadInput):
         )
 
 
-class DrainEndless(EchoMQError):
+class DrainLimitError(EchoMQError):
     """A drain has run as many jobs as it may, and more are ready. `ran` is how many it has run."""
 
-    def __init__(self, ran: int) -> None:
-        self.ran = ran
+    def __init__(self, attempts: int) -> None:
+        self.attempts = attempts
         super().__init__(
-            f"{ran} jobs were run and more are ready: a task may enqueue itself, or retry without a wait, or a schedule"
+            f"{attempts} jobs were run and more are ready: a task may enqueue itself, or retry without a wait, or a schedule"
             " is due that often in the time that passes (`clock.advance(…)` and then `drain` give it one run for all);"
             " give a higher `limit` if that many are meant"
         )
 
 
-class DrainInLoop(EchoMQError, RuntimeError):
+class DrainInLoopError(EchoMQError, RuntimeError):
     """`drain_sync` was called where an event loop runs."""
 
     def __init__(self, method: str) -> None:

@@ -7,13 +7,13 @@ each process on its first use, by `dict.setdefault`, which is one step.
 import os
 from collections.abc import Callable
 
-from echomq.own_lock import OwnLock
+from echomq.own_lock import NonReentrantLock
 
-__all__ = ["ProcessLock"]
+__all__ = ["ForkSafeLock"]
 
 
-class ProcessLock:
-    """A lock between the threads of one process, for ``with``, which raises as an `OwnLock` does.
+class ForkSafeLock:
+    """A lock between the threads of one process, for ``with``, which raises as an `NonReentrantLock` does.
 
     ``with`` is handed the methods of that lock: one more function around them could be interrupted before it releases.
     """
@@ -21,7 +21,7 @@ class ProcessLock:
     __slots__ = ("_by_process",)
 
     def __init__(self) -> None:
-        self._by_process: dict[int, OwnLock] = {}
+        self._by_process: dict[int, NonReentrantLock] = {}
 
     @property
     def __enter__(self) -> Callable[[], None]:
@@ -32,5 +32,5 @@ class ProcessLock:
         return self._own.__exit__
 
     @property
-    def _own(self) -> OwnLock:
-        return self._by_process.setdefault(os.getpid(), OwnLock())
+    def _own(self) -> NonReentrantLock:
+        return self._by_process.setdefault(os.getpid(), NonReentrantLock())

@@ -17,17 +17,17 @@ import threading
 from typing import Final, Self, final
 
 from echomq.clock import SYSTEM_CLOCK, Clock
-from echomq.errors import ClockOutOfRange, InvalidId, InvalidOption, NodeLeaseLapsed
+from echomq.errors import ClockOutOfRangeError, InvalidIdError, InvalidOptionError, NodeLeaseExpiredError
 
-__all__ = ["EPOCH_MS", "LAST_MS", "NODE_MAX", "SNOWFLAKE_MAX", "BrandedId", "JobId", "Minter"]
+__all__ = ["EPOCH_MS", "MAX_ID_TIMESTAMP_MS", "MAX_NODE_ID", "MAX_SNOWFLAKE", "BrandedId", "JobId", "Minter"]
 
 EPOCH_MS: Final = 1_704_067_200_000
 """The instant 0 of all ids: 2024-01-01T00:00:00Z, in Unix ms."""
 
-NODE_MAX: Final = 1023
-SNOWFLAKE_MAX: Final = 2**63 - 1
+MAX_NODE_ID: Final = 1023
+MAX_SNOWFLAKE: Final = 2**63 - 1
 
-LAST_MS: Final = EPOCH_MS + (1 << 41) - 1
+MAX_ID_TIMESTAMP_MS: Final = EPOCH_MS + (1 << 41) - 1
 """The last instant that an id can hold: 2093-09-06T15:47:35.551Z, in Unix ms."""
 
 _DIGITS: Final = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
@@ -56,7 +56,7 @@ class BrandedId(bytes):
     """A valid branded id of any namespace: its 14 bytes, with byte order as its order.
 
     A value of this type has been checked (protocol 1.4), unless a server sent it: another speaker may admit ``JOB``
-    followed by anything, and such an id is shown and handed back as it is. Raises `InvalidId` like `parse`.
+    followed by anything, and such an id is shown and handed back as it is. Raises `InvalidIdError` like `parse`.
     """
 
     __slots__ = ()
@@ -67,23 +67,23 @@ class BrandedId(bytes):
 
     @classmethod
     def parse(cls, value: "str | bytes | BrandedId") -> Self:
-        """Check a value and return it as an id. Raises `InvalidId` saying which rule it breaks."""
+        """Check a value and return it as an id. Raises `InvalidIdError` saying which rule it breaks."""
         if isinstance(value, cls):
             return value
         raw = value.encode("utf-8", "surrogatepass") if isinstance(value, str) else value
         if not isinstance(raw, bytes):
-            raise InvalidId(value, f"an id is text or bytes, not {type(value).__name__}")
+            raise InvalidIdError(value, f"an id is text or bytes, not {type(value).__name__}")
         if len(raw) != 14:
-            raise InvalidId(value, f"an id has exactly 14 bytes, this has {len(raw)}")
+            raise InvalidIdError(value, f"an id has exactly 14 bytes, this has {len(raw)}")
         if _FORM.fullmatch(raw) is None:
-            raise InvalidId(value, "an id is three capital letters A-Z and 11 of the characters 0-9 A-Z a-z")
+            raise InvalidIdError(value, "an id is three capital letters A-Z and 11 of the characters 0-9 A-Z a-z")
         if raw[3:] > _LARGEST_DIGITS:
-            raise InvalidId(value, f"its number is above the largest, {_LARGEST_DIGITS.decode()}")
+            raise InvalidIdError(value, f"its number is above the largest, {_LARGEST_DIGITS.decode()}")
         cls._check_namespace(raw)
-        return cls.of_server(raw)
+        return cls.from_server(raw)
 
     @classmethod
-    def of_server(cls, raw: bytes) -> Self:
+    def from_server(cls, raw: bytes) -> Self:
         """Return an id as a server sent it, unchecked: a strange one of another speaker must not be dropped."""
         return bytes.__new__(cls, raw)
 
@@ -112,7 +112,7 @@ class BrandedId(bytes):
     @property
     def node(self) -> int:
         """The node number of the minter, 0..1023."""
-        return (self.snowflake >> _SEQUENCE_BITS) & NODE_MAX
+        return (self.snowflake >> _SEQUENCE_BITS) & MAX_NODE_ID
 
     @property
     def sequence(self) -> int:
@@ -126,13 +126,13 @@ class BrandedId(bytes):
         return f"{type(self).__name__}({str(self)!r})"
 
     def __reduce__(self) -> tuple[object, ...]:
-        return (type(self).of_server, (bytes(self),))
+        return (type(self).from_server, (bytes(self),))
 
     @classmethod
     def _of(cls, namespace: bytes, snowflake: int) -> Self:
-        if not 0 <= snowflake <= SNOWFLAKE_MAX:
-            raise InvalidOption("snowflake", snowflake, f"0 to {SNOWFLAKE_MAX}")
-        return cls.of_server(namespace + _digits_of(snowflake))
+        if not 0 <= snowflake <= MAX_SNOWFLAKE:
+            raise InvalidOptionError("snowflake", snowflake, f"0 to {MAX_SNOWFLAKE}")
+        return cls.from_server(namespace + _digits_of(snowflake))
 
 
 @final
@@ -144,18 +144,18 @@ class JobId(BrandedId):
     @classmethod
     def _check_namespace(cls, raw: bytes) -> None:
         if not raw.startswith(b"JOB"):
-            raise InvalidId(raw, "a job's id begins with JOB")
+            raise InvalidIdError(raw, "a job's id begins with JOB")
 
     @classmethod
-    def of_snowflake(cls, snowflake: int) -> "JobId":
-        """Return the job id with this number, 0 .. 2^63-1. Raises `InvalidOption` outside that range."""
+    def from_snowflake(cls, snowflake: int) -> "JobId":
+        """Return the job id with this number, 0 .. 2^63-1. Raises `InvalidOptionError` outside that range."""
         return cls._of(b"JOB", snowflake)
 
     @classmethod
     def smallest_at(cls, unix_ms: int) -> "JobId":
         """Return the smallest id minted at or after an instant, in Unix ms (protocol 1.2).
 
-        Ids below it were minted before. Instants before the epoch give the smallest id there is. Raises `InvalidOption`
+        Ids below it were minted before. Instants before the epoch give the smallest id there is. Raises `InvalidOptionError`
         for an instant after 2093-09-06T15:47:35.551Z, the last one an id can hold.
         """
         return cls._of(b"JOB", max(unix_ms - EPOCH_MS, 0) << _MS_SHIFT)
@@ -169,7 +169,7 @@ class Minter:
     child's minter has no node until it is given one, since it would mint the parent's ids again.
 
     A minter made here is unbounded: see the top of this file for what a node chosen by hand or at random risks. A
-    minter whose node is leased is bounded by a mark, and `mint` raises `NodeLeaseLapsed` at it.
+    minter whose node is leased is bounded by a mark, and `mint` raises `NodeLeaseExpiredError` at it.
     """
 
     __slots__ = ("_beginning", "_begins", "_cell", "_clock", "_limit", "_lock", "_node_bits", "_pid")
@@ -181,14 +181,14 @@ class Minter:
         self._lock = threading.RLock()
         self._node_bits = _node_bits(node)
         begins_ms = clock.unix_ms()
-        self._cell = begins_ms - EPOCH_MS << _SEQUENCE_BITS if EPOCH_MS <= begins_ms <= LAST_MS else 0
+        self._cell = begins_ms - EPOCH_MS << _SEQUENCE_BITS if EPOCH_MS <= begins_ms <= MAX_ID_TIMESTAMP_MS else 0
         self._limit = _CELLS
         self._pid = os.getpid()
         self._begins, self._beginning = -1, b""
 
     @classmethod
     def unleased(cls, *, clock: Clock = SYSTEM_CLOCK) -> "Minter":
-        """Return a minter that has no node: `mint` raises `NodeLeaseLapsed` until `assign` gives it one."""
+        """Return a minter that has no node: `mint` raises `NodeLeaseExpiredError` until `assign` gives it one."""
         minter = cls(0, clock=clock)
         minter._limit = 0
         return minter
@@ -198,7 +198,7 @@ class Minter:
         """The node number, 0..1023."""
         return self._node_bits >> _SEQUENCE_BITS
 
-    def ahead_ms(self, now_ms: int) -> int:
+    def logical_time_ms(self, now_ms: int) -> int:
         """Return the later of `now_ms` and the instant of the last id, in Unix ms: ids may run ahead of the clock."""
         return max(now_ms, (self._cell >> _SEQUENCE_BITS) + EPOCH_MS)
 
@@ -218,7 +218,7 @@ class Minter:
         with self._lock:
             self._limit = (mark_ms + 1 - EPOCH_MS) << _SEQUENCE_BITS
 
-    def withdraw(self) -> int:
+    def release(self) -> int:
         """Give up the node and return the last instant an id may have been minted for, in Unix ms."""
         with self._lock:
             self._limit = 0
@@ -230,7 +230,7 @@ class Minter:
         At a fifth of the cost of as many `mint`s. All of them or none: raises as `mint` does.
         """
         if os.getpid() != self._pid:
-            raise NodeLeaseLapsed
+            raise NodeLeaseExpiredError
         with self._lock:
             unix_ms = self._clock.unix_ms()
             first = (unix_ms - EPOCH_MS) << _SEQUENCE_BITS
@@ -239,8 +239,8 @@ class Minter:
             last = first + count - 1
             if last >= self._limit:
                 if last >= _CELLS:
-                    raise ClockOutOfRange(unix_ms)
-                raise NodeLeaseLapsed
+                    raise ClockOutOfRangeError(unix_ms)
+                raise NodeLeaseExpiredError
             self._cell = last
             node_bits = self._node_bits
         return _ids_of(first, last, node_bits)
@@ -248,17 +248,17 @@ class Minter:
     def mint(self) -> JobId:
         """Return a new id, above every id this minter made before.
 
-        Raises `NodeLeaseLapsed` when the node is not this minter's at that instant, or when the process was forked, and
-        `ClockOutOfRange` when the clock stands after 2093.
+        Raises `NodeLeaseExpiredError` when the node is not this minter's at that instant, or when the process was forked, and
+        `ClockOutOfRangeError` when the clock stands after 2093.
         """
         if os.getpid() != self._pid:  # before the lock: another thread may have held it when the process was forked
-            raise NodeLeaseLapsed
-        job = self.mint_before(LAST_MS + 1)
+            raise NodeLeaseExpiredError
+        job = self.mint_before(MAX_ID_TIMESTAMP_MS + 1)
         if job is None:
             unix_ms = self._clock.unix_ms()
             if max((unix_ms - EPOCH_MS) << _SEQUENCE_BITS, self._cell + 1) >= _CELLS:
-                raise ClockOutOfRange(unix_ms)
-            raise NodeLeaseLapsed
+                raise ClockOutOfRangeError(unix_ms)
+            raise NodeLeaseExpiredError
         return job
 
     def mint_before(self, end_ms: int) -> JobId | None:
@@ -296,6 +296,6 @@ def _ids_of(first: int, last: int, node_bits: int) -> list[JobId]:
 
 
 def _node_bits(node: int) -> int:
-    if type(node) is not int or not 0 <= node <= NODE_MAX:
-        raise InvalidOption("node", node, f"0 to {NODE_MAX}")
+    if type(node) is not int or not 0 <= node <= MAX_NODE_ID:
+        raise InvalidOptionError("node", node, f"0 to {MAX_NODE_ID}")
     return node << _SEQUENCE_BITS

@@ -8,40 +8,40 @@ brace or a NUL byte in a queue name would break slotting.
 import re
 from typing import Final
 
-from echomq.errors import InvalidId, InvalidName
+from echomq.errors import InvalidIdError, InvalidNameError
 from echomq.ids import BrandedId, JobId
 
 __all__ = [
-    "DEDUP_ALLOWED",
-    "GROUP_ALLOWED",
-    "NODES",
-    "NODE_OWNERS",
-    "QUEUE_ALLOWED",
-    "SCHEDULE_ALLOWED",
-    "VERSION",
+    "DEDUP_ID_RULE",
+    "LANE_NAME_RULE",
+    "NODES_KEY",
+    "NODE_OWNERS_KEY",
+    "QUEUE_NAME_RULE",
+    "SCHEDULE_NAME_RULE",
+    "VERSION_KEY",
     "QueueKeys",
     "check_dedup_id",
-    "check_group",
+    "check_lane",
     "check_queue",
     "check_schedule",
-    "slot_of",
+    "key_slot",
 ]
 
-QUEUE_ALLOWED: Final = "1 to 128 of the characters A-Z a-z 0-9 . _ - and not the word 'emq'"
-DEDUP_ALLOWED: Final = "1 to 255 of the characters A-Z a-z 0-9 . _ -"
-GROUP_ALLOWED: Final = (
+QUEUE_NAME_RULE: Final = "1 to 128 of the characters A-Z a-z 0-9 . _ - and not the word 'emq'"
+DEDUP_ID_RULE: Final = "1 to 255 of the characters A-Z a-z 0-9 . _ -"
+LANE_NAME_RULE: Final = (
     "1 to 128 of the characters A-Z a-z 0-9 . _ @ + -; for a customer's lane use the customer's id, not the name"
 )
 
-SCHEDULE_ALLOWED: Final = "1 to 128 of the characters A-Z a-z 0-9 . _ @ + - :"
+SCHEDULE_NAME_RULE: Final = "1 to 128 of the characters A-Z a-z 0-9 . _ @ + - :"
 
-VERSION: Final = b"{emq}:version"
+VERSION_KEY: Final = b"{emq}:version"
 """String: the protocol version of the deployment (protocol 3.2)."""
 
-NODES: Final = b"{emq}:nodes"
+NODES_KEY: Final = b"{emq}:nodes"
 """Sorted set, ours: leased node numbers, scored by the end of the lease in Unix ms of the server."""
 
-NODE_OWNERS: Final = b"{emq}:node_owners"
+NODE_OWNERS_KEY: Final = b"{emq}:node_owners"
 """Hash, ours: node number to ``<owner> <mark>``; no id of that node was minted for an instant after the mark."""
 
 _QUEUE: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
@@ -51,21 +51,21 @@ _SCHEDULE: Final = re.compile(r"[A-Za-z0-9._@+:-]{1,128}")
 
 
 def check_queue(name: str) -> str:
-    """Return the queue name, or raise `InvalidName` saying what is allowed."""
+    """Return the queue name, or raise `InvalidNameError` saying what is allowed."""
     if not isinstance(name, str) or _QUEUE.fullmatch(name) is None or name == "emq":
-        raise InvalidName("queue name", name, QUEUE_ALLOWED)
+        raise InvalidNameError("queue name", name, QUEUE_NAME_RULE)
     return name
 
 
 def check_dedup_id(value: str) -> str:
-    """Return the dedup id, or raise `InvalidName` saying what is allowed."""
+    """Return the dedup id, or raise `InvalidNameError` saying what is allowed."""
     if not isinstance(value, str) or _DEDUP.fullmatch(value) is None:
-        raise InvalidName("dedup id", value, DEDUP_ALLOWED)
+        raise InvalidNameError("dedup id", value, DEDUP_ID_RULE)
     return value
 
 
-def check_group(value: str | BrandedId) -> bytes:
-    """Return a lane's name, which is its group's, as it stands in keys, or raise `InvalidName` saying what is allowed.
+def check_lane(value: str | BrandedId) -> bytes:
+    """Return a lane's name, which is its group's, as it stands in keys, or raise `InvalidNameError` saying what is allowed.
 
     Every branded id is a group name of the protocol. The wider set is our edition: a speaker that checks its groups for
     branded ids cannot name such a lane, but serves it, since the ring and the row carry the name.
@@ -73,21 +73,21 @@ def check_group(value: str | BrandedId) -> bytes:
     if isinstance(value, BrandedId):
         return bytes(value)
     if not isinstance(value, str) or _GROUP.fullmatch(value) is None:
-        raise InvalidName("lane name", value, GROUP_ALLOWED)
+        raise InvalidNameError("lane name", value, LANE_NAME_RULE)
     return value.encode()
 
 
 def check_schedule(name: str) -> bytes:
-    """Return a schedule's name as it stands in keys, or raise `InvalidName` saying what is allowed."""
+    """Return a schedule's name as it stands in keys, or raise `InvalidNameError` saying what is allowed."""
     if not isinstance(name, str) or _SCHEDULE.fullmatch(name) is None:
-        raise InvalidName("schedule name", name, SCHEDULE_ALLOWED)
+        raise InvalidNameError("schedule name", name, SCHEDULE_NAME_RULE)
     return name.encode()
 
 
 class QueueKeys:
     """The keys of one queue. Attributes are keys that a queue has once; methods make the others.
 
-    Raises `InvalidName` for a queue name outside the charset.
+    Raises `InvalidNameError` for a queue name outside the charset.
     """
 
     __slots__ = (
@@ -156,9 +156,9 @@ class QueueKeys:
         return f"QueueKeys({self.queue!r})"
 
     def job(self, job: JobId) -> bytes:
-        """Return the key of a job's row (hash, protocol 2.4). Raises `InvalidId` for what is no `JobId`."""
+        """Return the key of a job's row (hash, protocol 2.4). Raises `InvalidIdError` for what is no `JobId`."""
         if type(job) is not JobId:
-            raise InvalidId(job, "a job is named by a JobId: JobId.parse makes one from text")
+            raise InvalidIdError(job, "a job is named by a JobId: JobId.parse makes one from text")
         return self._job + job
 
     def job_logs(self, job: JobId) -> bytes:
@@ -178,15 +178,15 @@ class QueueKeys:
         return b"%bdone:%b" % (self.base, listener.encode())
 
     def dedup(self, dedup_id: str) -> bytes:
-        """Return the key that parks a job id under a producer's dedup id (string). Raises `InvalidName`."""
+        """Return the key that parks a job id under a producer's dedup id (string). Raises `InvalidNameError`."""
         return b"%bde:%b" % (self.base, check_dedup_id(dedup_id).encode())
 
     def lane(self, group: str | BrandedId) -> bytes:
-        """Return the key of a group's lane (sorted set). Raises `InvalidName`."""
-        return b"%bg:%b:pending" % (self.base, check_group(group))
+        """Return the key of a group's lane (sorted set). Raises `InvalidNameError`."""
+        return b"%bg:%b:pending" % (self.base, check_lane(group))
 
     def schedule_record(self, name: str) -> bytes:
-        """Return the key of a schedule's record (hash, ours). Raises `InvalidName`."""
+        """Return the key of a schedule's record (hash, ours). Raises `InvalidNameError`."""
         return b"%b:%b" % (self.schedules, check_schedule(name))
 
     def repeatable(self, name: bytes) -> bytes:
@@ -202,7 +202,7 @@ class QueueKeys:
         return b"%bstream:%b:archived" % (self.base, name)
 
 
-def slot_of(key: bytes) -> int:
+def key_slot(key: bytes) -> int:
     """Return the cluster slot, 0..16383, of a key: CRC16-XMODEM of its hash tag, or of all of it without one."""
     start = key.find(b"{")
     if start >= 0:

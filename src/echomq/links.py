@@ -13,48 +13,48 @@ from dataclasses import replace
 from typing import Protocol, TypeVar
 
 from echomq.bystanders import REPLACED, check_bystander
-from echomq.drivers._raw import Part
-from echomq.drivers.aio import AioClient
-from echomq.drivers.aio_listening import AioListening
-from echomq.drivers.aio_parking import AioParking
+from echomq.drivers._raw import CommandArg
+from echomq.drivers.aio import AsyncConnector
+from echomq.drivers.aio_listening import AsyncPubSub
+from echomq.drivers.aio_parking import LongPollConnection
 from echomq.drivers.aio_subscription import AioSubscription
-from echomq.drivers.blocking import BlockingClient
-from echomq.drivers.blocking_subscription import BlockingSubscription
-from echomq.drivers.message import Message
-from echomq.errors import Disconnected, EchoMQError, NoPermission
-from echomq.forks import ProcessLock
-from echomq.nodes import LEASE_PATIENCE_MS, LeaseEnd
+from echomq.drivers.blocking import SyncConnector
+from echomq.drivers.blocking_subscription import SyncPubSub
+from echomq.drivers.message import PubSubMessage
+from echomq.errors import DisconnectedError, EchoMQError, NoPermissionError
+from echomq.forks import ForkSafeLock
+from echomq.nodes import LEASE_WAIT_MS, LeaseFuture
 from echomq.options import ConnectionOptions
 from echomq.resp.reply import Reply
 from echomq.server_address import ServerAddress, closed
 from echomq.transitions.call import Call, Transition
 
-__all__ = ["AioClients", "AioLink", "BlockingClients", "BlockingLink"]
+__all__ = ["AioClients", "AsyncConnectionManager", "BlockingClients", "SyncConnectionManager"]
 
 A = TypeVar("A")
 
 
 class AioClients(Protocol):
-    """Who has a client for the running loop: an `AioLink`, or what stands in for one."""
+    """Who has a client for the running loop: an `AsyncConnectionManager`, or what stands in for one."""
 
-    async def client(self, *, connected: bool = False) -> AioClient:
+    async def connector(self, *, connected: bool = False) -> AsyncConnector:
         """Return the client of the running loop."""
         ...
 
 
 class BlockingClients(Protocol):
-    """Who has a blocking client: a `BlockingLink`, or what stands in for one."""
+    """Who has a blocking client: a `SyncConnectionManager`, or what stands in for one."""
 
-    def client(self, *, connected: bool = False) -> BlockingClient:
+    def connector(self, *, connected: bool = False) -> SyncConnector:
         """Return the client that all share."""
         ...
 
-    def new_client(self) -> BlockingClient:
+    def create_connector(self) -> SyncConnector:
         """Return one more client."""
         ...
 
 
-class AioLink:
+class AsyncConnectionManager:
     """The asyncio clients of an application: one for each event loop that uses it.
 
     A client cannot outlive its loop, and a loop that ended cannot close it any more. So each client is tied to its loop
@@ -65,7 +65,7 @@ class AioLink:
     def __init__(self, address: ServerAddress, settings: ConnectionOptions) -> None:
         self._address = address
         self._settings = settings
-        self._by_loop: dict[asyncio.AbstractEventLoop, _OfLoop] = {}
+        self._by_loop: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._closing: set[asyncio.Future[None]] = set()
         self._is_closed = False
         self._stand_in: AioClients | None = None
@@ -73,84 +73,86 @@ class AioLink:
     async def run(self, call: Call[A]) -> A:
         """Run one call."""
         of_loop = self._by_loop.get(asyncio.get_running_loop())
-        client = (None if of_loop is None or self._is_closed or REPLACED else of_loop.client) or await self.client()
+        client = (
+            None if of_loop is None or self._is_closed or REPLACED else of_loop.connector
+        ) or await self.connector()
         try:
             return await client.run(call)
-        except Disconnected:  # nothing was sent
+        except DisconnectedError:  # nothing was sent
             if not await self._revived():
                 raise
         return await client.run(call)
 
     async def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
         """Run calls in one round trip; each one's answer or exception, in order."""
-        client = await self.client()
+        client = await self.connector()
         try:
             return await client.run_all(calls)
-        except Disconnected:
+        except DisconnectedError:
             if not await self._revived():
                 raise
         return await client.run_all(calls)
 
-    async def command(self, *parts: Part) -> Reply:
+    async def command(self, *parts: CommandArg) -> Reply:
         """Run one plain command and return its reply."""
-        client = await self.client()
+        client = await self.connector()
         try:
             return await client.command(*parts)
-        except Disconnected:
+        except DisconnectedError:
             if not await self._revived():
                 raise
         return await client.command(*parts)
 
     async def _revived(self) -> bool:
         """Have the embedded server started again if it is gone: by one at a time, since many calls may find out."""
-        async with self._by_loop.setdefault(asyncio.get_running_loop(), _OfLoop()).reviving:
+        async with self._by_loop.setdefault(asyncio.get_running_loop(), _LoopState()).reviving:
             return await self._address.revived()
 
-    async def listeners(self, channel: bytes) -> int | None:
+    async def count_subscribers(self, channel: bytes) -> int | None:
         """Return how many connections listen to a channel. None: the user may not ask. Raises what a call can."""
         try:
             return _listeners_in(await self.command("PUBSUB", "NUMSUB", channel))
-        except NoPermission:
+        except NoPermissionError:
             return None
 
     async def wait(self, future: "Future[None]") -> None:
         """Wait for what another task or thread does, as long as patience allows."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.wrap_future(future), LEASE_PATIENCE_MS / 1000)
+            await asyncio.wait_for(asyncio.wrap_future(future), LEASE_WAIT_MS / 1000)
 
     async def open(self) -> None:
         """Connect now. Raises at once what prevents it; a client that is made at its first call tries again instead."""
-        await self.client(connected=True)
+        await self.connector(connected=True)
 
-    async def client(self, *, connected: bool = False) -> AioClient:
+    async def connector(self, *, connected: bool = False) -> AsyncConnector:
         """Return the client of the running loop; make it, and the server's address, when there is none yet."""
         if self._stand_in is not None:
-            return await self._stand_in.client(connected=connected)
+            return await self._stand_in.connector(connected=connected)
         check_bystander(self._address.url)
         loop = asyncio.get_running_loop()
         self._forget_ended_loops()
-        of_loop = self._by_loop.setdefault(loop, _OfLoop())
+        of_loop = self._by_loop.setdefault(loop, _LoopState())
         async with of_loop.opening:
             if self._is_closed:
                 raise closed()
-            if of_loop.client is None:
+            if of_loop.connector is None:
                 options = replace(self._settings, url=await self._address.resolved())
-                of_loop.client = await AioClient.connect(options) if connected else AioClient(options)
-                of_loop.watch = self._until_the_loop_ends(loop, of_loop.client)
+                of_loop.connector = await AsyncConnector.connect(options) if connected else AsyncConnector(options)
+                of_loop.watch = self._until_the_loop_ends(loop, of_loop.connector)
                 await anext(of_loop.watch)
-            return of_loop.client
+            return of_loop.connector
 
-    async def parking(self, key: bytes) -> AioParking:
+    async def parking(self, key: bytes) -> LongPollConnection:
         """Return one more link, which waits for tokens of a list. Close it, or close the application."""
-        return (await self.client()).parking(key)
+        return (await self.connector()).long_poll(key)
 
     async def subscription(self, *channels: bytes) -> AioSubscription:
         """Return one more link, which takes messages. Close it, or close the application."""
-        return (await self.client()).subscribe(*channels)
+        return (await self.connector()).subscribe(*channels)
 
-    async def listening(self, on_message: Callable[[Message], None], on_lost: Callable[[], None]) -> AioListening:
+    async def listening(self, on_message: Callable[[PubSubMessage], None], on_lost: Callable[[], None]) -> AsyncPubSub:
         """Return one more link, which hands on messages. Close it, or close the application."""
-        return (await self.client()).listening(on_message, on_lost)
+        return (await self.connector()).pubsub(on_message, on_lost)
 
     @contextlib.contextmanager
     def replaced(self, stand_in: AioClients) -> Iterator[None]:
@@ -176,12 +178,12 @@ class AioLink:
         """Let the calls in flight end, then close this loop's client. Safe to repeat. Other loops close theirs soon."""
         self.refuse(but=asyncio.get_running_loop())
         of_loop = self._by_loop.pop(asyncio.get_running_loop(), None)
-        if of_loop is None or of_loop.client is None or of_loop.watch is None:
+        if of_loop is None or of_loop.connector is None or of_loop.watch is None:
             return
         try:
             await of_loop.watch.aclose()
         except asyncio.CancelledError:
-            self._close_soon(of_loop.client)
+            self._close_soon(of_loop.connector)
             raise
 
     def refuse(self, *, but: asyncio.AbstractEventLoop | None = None) -> None:
@@ -189,133 +191,133 @@ class AioLink:
         self._is_closed = True
         self._forget_ended_loops()
         for loop, of_loop in tuple(self._by_loop.items()):
-            if loop is not but and of_loop.client is not None:
+            if loop is not but and of_loop.connector is not None:
                 with contextlib.suppress(RuntimeError):  # it ended just now
-                    loop.call_soon_threadsafe(self._close_soon, of_loop.client)
+                    loop.call_soon_threadsafe(self._close_soon, of_loop.connector)
 
-    def _close_soon(self, client: AioClient) -> None:
+    def _close_soon(self, client: AsyncConnector) -> None:
         closing = asyncio.ensure_future(client.close())
         self._closing.add(closing)  # a loop holds its tasks weakly
         closing.add_done_callback(self._closing.discard)
 
     async def _until_the_loop_ends(
-        self, loop: asyncio.AbstractEventLoop, client: AioClient
+        self, loop: asyncio.AbstractEventLoop, client: AsyncConnector
     ) -> AsyncGenerator[None, None]:
         try:
             yield
         finally:
             of_loop = self._by_loop.get(loop)
-            if of_loop is not None and of_loop.client is client:  # after `reopen` it is that of a later block
+            if of_loop is not None and of_loop.connector is client:  # after `reopen` it is that of a later block
                 self._by_loop.pop(loop, None)
             await client.close()
 
     def way(self, transition: Transition) -> str | None:
         """Return by what calls of a transition go in the running loop, for a log. None: there is no connection."""
         of_loop = self._by_loop.get(asyncio.get_running_loop())
-        return None if of_loop is None or of_loop.client is None else of_loop.client.way(transition)
+        return None if of_loop is None or of_loop.connector is None else of_loop.connector.way(transition)
 
     @property
     def is_open(self) -> bool:
         """Whether the running loop has a client."""
         of_loop = self._by_loop.get(asyncio.get_running_loop())
-        return of_loop is not None and of_loop.client is not None
+        return of_loop is not None and of_loop.connector is not None
 
 
-class _OfLoop:
+class _LoopState:
     """What belongs to one event loop: its client, what closes that when the loop ends, and whose turn it is."""
 
-    __slots__ = ("client", "opening", "reviving", "watch")
+    __slots__ = ("connector", "opening", "reviving", "watch")
 
     def __init__(self) -> None:
-        self.client: AioClient | None = None
+        self.connector: AsyncConnector | None = None
         self.watch: AsyncGenerator[None, None] | None = None
         self.opening = asyncio.Lock()
         self.reviving = asyncio.Lock()
 
 
-class BlockingLink:
+class SyncConnectionManager:
     """The blocking client of an application."""
 
     def __init__(self, address: ServerAddress, settings: ConnectionOptions) -> None:
         self._address = address
         self._settings = settings
-        self._client: BlockingClient | None = None
-        self._lock = ProcessLock()
+        self._client: SyncConnector | None = None
+        self._lock = ForkSafeLock()
         self._is_closed = False
         self._stand_in: BlockingClients | None = None
 
     def run(self, call: Call[A]) -> A:
         """Run one call."""
-        client = (None if REPLACED else self._client) or self.client()
+        client = (None if REPLACED else self._client) or self.connector()
         try:
             return client.run(call)
-        except Disconnected:  # nothing was sent
+        except DisconnectedError:  # nothing was sent
             if not self._address.revive():
                 raise
         return client.run(call)
 
     def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
         """Run calls in one round trip; each one's answer or exception, in order."""
-        client = self.client()
+        client = self.connector()
         try:
             return client.run_all(calls)
-        except Disconnected:
+        except DisconnectedError:
             if not self._address.revive():
                 raise
         return client.run_all(calls)
 
-    def command(self, *parts: Part) -> Reply:
+    def command(self, *parts: CommandArg) -> Reply:
         """Run one plain command and return its reply."""
-        client = self.client()
+        client = self.connector()
         try:
             return client.command(*parts)
-        except Disconnected:
+        except DisconnectedError:
             if not self._address.revive():
                 raise
         return client.command(*parts)
 
-    def listeners(self, channel: bytes) -> int | None:
+    def count_subscribers(self, channel: bytes) -> int | None:
         """Return how many connections listen to a channel. None: the user may not ask. Raises what a call can."""
         try:
             return _listeners_in(self.command("PUBSUB", "NUMSUB", channel))
-        except NoPermission:
+        except NoPermissionError:
             return None
 
     def wait(self, future: "Future[None]") -> None:
         """Wait for what another thread does, as long as patience allows. What this one does itself is given up."""
-        if isinstance(future, LeaseEnd) and future.thread == threading.get_ident():
-            future.is_given_up = True
+        if isinstance(future, LeaseFuture) and future.thread == threading.get_ident():
+            future.is_abandoned = True
             return
         with contextlib.suppress(TimeoutError):
-            future.result(LEASE_PATIENCE_MS / 1000)
+            future.result(LEASE_WAIT_MS / 1000)
 
     def open(self) -> None:
         """Connect now. Raises at once what prevents it; a client that is made at its first call tries again instead."""
-        self.client(connected=True)
+        self.connector(connected=True)
 
-    def client(self, *, connected: bool = False) -> BlockingClient:
+    def connector(self, *, connected: bool = False) -> SyncConnector:
         """Return the client; make it, and the server's address, when there is none yet."""
         if self._stand_in is not None:
-            return self._stand_in.client(connected=connected)
+            return self._stand_in.connector(connected=connected)
         check_bystander(self._address.url)
         with self._lock:
             if self._is_closed:
                 raise closed()
             if self._client is None:
                 options = self._options()
-                self._client = BlockingClient.connect(options) if connected else BlockingClient(options)
+                self._client = SyncConnector.connect(options) if connected else SyncConnector(options)
             return self._client
 
-    def subscription(self, *channels: bytes) -> BlockingSubscription:
+    def subscription(self, *channels: bytes) -> SyncPubSub:
         """Return one more link, which takes messages, and connects at its first use. The caller closes it."""
-        return self.client().subscribe(*channels)
+        return self.connector().subscribe(*channels)
 
-    def new_client(self) -> BlockingClient:
+    def create_connector(self) -> SyncConnector:
         """Return one more client, with a connection of its own, which the caller closes."""
         if self._stand_in is not None:
-            return self._stand_in.new_client()
+            return self._stand_in.create_connector()
         check_bystander(self._address.url)
-        return BlockingClient(self._options())
+        return SyncConnector(self._options())
 
     @contextlib.contextmanager
     def replaced(self, stand_in: BlockingClients) -> Iterator[None]:

@@ -4,24 +4,24 @@ import logging
 from asyncio import _get_running_loop  # it asks at a tenth of a microsecond, and raises nothing
 from typing import Final
 
-__all__ = ["LoopGuard"]
+__all__ = ["BlockingCallGuard"]
 
 _log: Final = logging.getLogger("echomq")
 
 
-class LoopGuard:
+class BlockingCallGuard:
     """Warns once for an application, since a program that does it once does it again and again."""
 
-    __slots__ = ("_is_told",)
+    __slots__ = ("_has_warned",)
 
     def __init__(self) -> None:
-        self._is_told = False
+        self._has_warned = False
 
-    def look(self, called: str, instead: str) -> None:
+    def check(self, called: str, instead: str) -> None:
         """Warn if an event loop runs in this thread, unless that was done before."""
-        if _get_running_loop() is None or self._is_told:
+        if _get_running_loop() is None or self._has_warned:
             return
-        self._is_told = True
+        self._has_warned = True
         _log.warning(
             "`%s` was called in a running event loop, and blocks it until it returns: use `await … .%s(…)` there (said"
             " once)",

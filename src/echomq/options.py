@@ -2,21 +2,21 @@
 
 from dataclasses import dataclass
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 
-__all__ = ["LOCAL_URL", "OWN_VERSION", "ConnectionOptions"]
+__all__ = ["DEFAULT_URL", "PROTOCOL_VERSION", "ConnectionOptions"]
 
-OWN_VERSION = "echomq:2.4.2"
+PROTOCOL_VERSION = "echomq:2.4.2"
 """What this edition writes into ``{emq}:version`` of a fresh deployment (protocol 3.2)."""
 
 
-LOCAL_URL = "valkey://127.0.0.1:6379"
+DEFAULT_URL = "valkey://127.0.0.1:6379"
 """Where a client connects to without an address."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConnectionOptions:
-    """How to reach the server, and how long to wait for it. Raises `InvalidOption` for a value outside its range."""
+    """How to reach the server, and how long to wait for it. Raises `InvalidOptionError` for a value outside its range."""
 
     # valkey://, valkeys://, redis://, rediss:// or unix://, see drivers.address. May hold a password: it is not shown.
     # None leaves the choice to whoever takes the options: LOCAL_URL for a client, see `EchoMQ` for an application.
@@ -37,12 +37,12 @@ class ConnectionOptions:
     # How long a blocking client looks for a reply before it lets the thread sleep. Waking up costs more than a near
     # server takes to answer; a far one is noticed and slept for at once. 0 never looks.
     spin_us: int = 60
-    # Calls that may wait for their replies at once, on one connection. One more is refused with `Overloaded`.
-    in_flight_max: int = 10_000
+    # Calls that may wait for their replies at once, on one connection. One more is refused with `OverloadedError`.
+    max_in_flight: int = 10_000
     # Messages of a subscription that may wait to be taken. At the bound reading pauses; none is dropped on our side.
     messages_max: int = 10_000
     # Written to a deployment that has no version yet; an existing version is never overwritten.
-    version: str = OWN_VERSION
+    version: str = PROTOCOL_VERSION
     # What {emq}:version may hold. A `*` at the end stands for anything: minor versions are tolerated.
     accepted_versions: tuple[str, ...] = ("echomq:2.*",)
 
@@ -51,13 +51,15 @@ class ConnectionOptions:
             _check(name, getattr(self, name), minimum=1)
         _check("spin_us", self.spin_us, minimum=0)
         if self.resp not in (2, 3):
-            raise InvalidOption("resp", self.resp, "2 or 3")
+            raise InvalidOptionError("resp", self.resp, "2 or 3")
         if self.reconnect_last_ms < self.reconnect_first_ms:
-            raise InvalidOption("reconnect_last_ms", self.reconnect_last_ms, "reconnect_first_ms or more")
+            raise InvalidOptionError("reconnect_last_ms", self.reconnect_last_ms, "reconnect_first_ms or more")
         if not self.accepted_versions or not all(self.accepted_versions):
-            raise InvalidOption("accepted_versions", self.accepted_versions, "one version or more, none of them empty")
+            raise InvalidOptionError(
+                "accepted_versions", self.accepted_versions, "one version or more, none of them empty"
+            )
         if not self.accepts(self.version.encode()):
-            raise InvalidOption("version", self.version, f"one of accepted_versions, {self.accepted_versions}")
+            raise InvalidOptionError("version", self.version, f"one of accepted_versions, {self.accepted_versions}")
 
     def accepts(self, version: bytes) -> bool:
         """Say whether a deployment of this version may be used (protocol 3.2)."""
@@ -80,7 +82,7 @@ def _matches(pattern: str, version: bytes) -> bool:
 
 def _check(name: str, value: int, *, minimum: int) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or not minimum <= value <= _MOST:
-        raise InvalidOption(name, value, f"a whole number from {minimum} to {_MOST}")
+        raise InvalidOptionError(name, value, f"a whole number from {minimum} to {_MOST}")
 
 
 _POSITIVE = (
@@ -89,6 +91,6 @@ _POSITIVE = (
     "ping_interval_ms",
     "reconnect_first_ms",
     "reconnect_last_ms",
-    "in_flight_max",
+    "max_in_flight",
     "messages_max",
 )

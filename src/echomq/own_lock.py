@@ -12,27 +12,27 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from echomq.errors import CallInCall
+from echomq.errors import ReentrantCallError
 
-__all__ = ["OwnLock"]
+__all__ = ["NonReentrantLock"]
 
 
-class OwnLock:
-    """For ``with``, which raises `CallInCall`. Who takes it by `acquire` asks `is_mine` first, and minds the above."""
+class NonReentrantLock:
+    """For ``with``, which raises `ReentrantCallError`. Who takes it by `acquire` asks `is_mine` first, and minds the above."""
 
-    __slots__ = ("__exit__", "acquire", "is_mine", "release")
+    __slots__ = ("__exit__", "acquire", "is_owned", "release")
 
     def __init__(self) -> None:
         # Only the C code of this lock knows its holder at every instant; `threading.Condition` asks it the same way.
         lock: Any = threading.RLock()
         self.acquire: Callable[..., bool] = lock.acquire
         self.release: Callable[[], None] = lock.release
-        self.is_mine: Callable[[], bool] = lock._is_owned  # noqa: SLF001 - see above
+        self.is_owned: Callable[[], bool] = lock._is_owned  # noqa: SLF001 - see above
         self.__exit__: Callable[..., None] = lock.__exit__
 
     def __enter__(self) -> None:
-        if self.is_mine():
-            raise CallInCall
+        if self.is_owned():
+            raise ReentrantCallError
         try:
             self.acquire()
         except BaseException:  # a signal handler has raised, maybe just after it was taken

@@ -3,11 +3,11 @@
 from collections.abc import Coroutine, Sequence
 from typing import Any, TypeVar
 
-from echomq.blocking_sends import BlockingSends
+from echomq.blocking_sends import SyncProducer
 from echomq.ids import JobId
-from echomq.loop_guard import LoopGuard
-from echomq.sends import Sends
-from echomq.tasks import Definition, Follower, Handle, Message, Sending
+from echomq.loop_guard import BlockingCallGuard
+from echomq.sends import AsyncProducer
+from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 
 __all__ = ["TaskSender"]
 
@@ -19,7 +19,9 @@ class TaskSender:
 
     __slots__ = ("_aio", "_blocking", "_follower", "_guard")
 
-    def __init__(self, aio: Sends, blocking: BlockingSends, follower: Follower, guard: LoopGuard) -> None:
+    def __init__(
+        self, aio: AsyncProducer, blocking: SyncProducer, follower: HandleBackend, guard: BlockingCallGuard
+    ) -> None:
         self._guard = guard
         self._aio = aio
         self._blocking = blocking
@@ -27,35 +29,37 @@ class TaskSender:
 
     # The first three hand on a coroutine: one of their own around it would cost each job a tenth of a microsecond.
 
-    def send(self, message: Message[R]) -> Coroutine[Any, Any, Handle[R]]:
+    def send(self, message: Message[R]) -> Coroutine[Any, Any, JobHandle[R]]:
         """Enqueue one job."""
-        return self._aio.send(message)
+        return self._aio.enqueue(message)
 
-    def send_many(self, messages: Sequence[Message[R]]) -> Coroutine[Any, Any, list[Handle[R]]]:
+    def send_many(self, messages: Sequence[Message[R]]) -> Coroutine[Any, Any, list[JobHandle[R]]]:
         """Enqueue jobs of one queue and answer for each, in order."""
-        return self._aio.send_many(messages)
+        return self._aio.enqueue_many(messages)
 
-    def send_alike(
-        self, definition: Definition, arguments: Sequence[bytes], how: Sending
-    ) -> Coroutine[Any, Any, list[Handle[Any]]]:
+    def enqueue_uniform(
+        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+    ) -> Coroutine[Any, Any, list[JobHandle[Any]]]:
         """Enqueue jobs of one task that differ in their arguments only."""
-        return self._aio.send_alike(definition, arguments, how)
+        return self._aio.enqueue_uniform(definition, arguments, how)
 
-    def send_sync(self, message: Message[R]) -> Handle[R]:
+    def send_sync(self, message: Message[R]) -> JobHandle[R]:
         """As `send`, for plain code."""
-        self._guard.look("enqueue_sync", "enqueue")
-        return self._blocking.send(message)
+        self._guard.check("enqueue_sync", "enqueue")
+        return self._blocking.enqueue(message)
 
-    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[Handle[R]]:
+    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """As `send_many`, for plain code."""
-        self._guard.look("enqueue_many_sync", "enqueue_many")
-        return self._blocking.send_many(messages)
+        self._guard.check("enqueue_many_sync", "enqueue_many")
+        return self._blocking.enqueue_many(messages)
 
-    def send_alike_sync(self, definition: Definition, arguments: Sequence[bytes], how: Sending) -> list[Handle[Any]]:
-        """As `send_alike`, for plain code."""
-        self._guard.look("enqueue_many_sync", "enqueue_many")
-        return self._blocking.send_alike(definition, arguments, how)
+    def enqueue_uniform_sync(
+        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+    ) -> list[JobHandle[Any]]:
+        """As `enqueue_uniform`, for plain code."""
+        self._guard.check("enqueue_many_sync", "enqueue_many")
+        return self._blocking.enqueue_uniform(definition, arguments, how)
 
-    def handle(self, definition: Definition, job: JobId) -> Handle[Any]:
+    def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         """Return the handle of a job that was enqueued before."""
-        return Handle(job, definition, is_new=False, follower=self._follower)
+        return JobHandle(job_id, definition, is_new=False, backend=self._follower)

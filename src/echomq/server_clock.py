@@ -10,17 +10,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from echomq.clock import SYSTEM_CLOCK, Clock
-from echomq.errors import UnexpectedReply
-from echomq.links import AioLink, BlockingLink
+from echomq.errors import UnexpectedReplyError
+from echomq.links import AsyncConnectionManager, SyncConnectionManager
 from echomq.resp.reply import Reply
 
-__all__ = ["READING_AGE_MAX_MS", "ServerClock"]
+__all__ = ["MAX_READING_AGE_MS", "ServerClock"]
 
-READING_AGE_MAX_MS: Final = 60_000
+MAX_READING_AGE_MS: Final = 60_000
 """How long the answer of the server is carried on, in ms. Two good clocks drift apart by a few ms in that time."""
 
 # The monotonic clock stands still while a machine sleeps, and the wall clock does not: by so much they may differ.
-_JUMP_MAX_MS: Final = 1_000
+_MAX_CLOCK_JUMP_MS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,38 +37,40 @@ class ServerClock:
 
     __slots__ = ("_aio", "_blocking", "_clock", "_reading")
 
-    def __init__(self, aio: AioLink, blocking: BlockingLink, *, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(
+        self, aio: AsyncConnectionManager, blocking: SyncConnectionManager, *, clock: Clock = SYSTEM_CLOCK
+    ) -> None:
         self._aio = aio
         self._blocking = blocking
         self._clock = clock
         self._reading: _Reading | None = None  # replaced as a whole, so that no lock is needed
 
-    def known_ms(self) -> int | None:
+    def cached_ms(self) -> int | None:
         """Return the server's time without asking, or None when it has to be asked: at first, and once a minute."""
         reading = self._reading
         if reading is None:
             return None
         age_ms = self._clock.monotonic_ms() - reading.monotonic_ms
         jump_ms = self._clock.unix_ms() - reading.unix_ms - age_ms
-        if age_ms >= READING_AGE_MAX_MS or abs(jump_ms) > _JUMP_MAX_MS:
+        if age_ms >= MAX_READING_AGE_MS or abs(jump_ms) > _MAX_CLOCK_JUMP_MS:
             return None
         return reading.server_ms + age_ms
 
     async def now_ms(self) -> int:
         """Return the server's time; ask when it has to be asked. Raises what a call can raise."""
-        known_ms = self.known_ms()
+        known_ms = self.cached_ms()
         if known_ms is not None:
             return known_ms
         asked_ms = self._clock.monotonic_ms()
-        return self._learned(await self._aio.command("TIME"), asked_ms)
+        return self._store_reading(await self._aio.command("TIME"), asked_ms)
 
     def now_ms_sync(self) -> int:
         """As `now_ms`, for plain code."""
-        known_ms = self.known_ms()
+        known_ms = self.cached_ms()
         if known_ms is not None:
             return known_ms
         asked_ms = self._clock.monotonic_ms()
-        return self._learned(self._blocking.command("TIME"), asked_ms)
+        return self._store_reading(self._blocking.command("TIME"), asked_ms)
 
     @contextmanager
     def replaced(self, clock: Clock) -> Iterator[None]:
@@ -80,13 +82,13 @@ class ServerClock:
         finally:
             self._clock, self._reading = before
 
-    def _learned(self, reply: Reply, asked_ms: int) -> int:
+    def _store_reading(self, reply: Reply, asked_ms: int) -> int:
         """Take an answer. The server looked at its clock on the way: half-way, as far as anybody can tell."""
         match reply:
             case [bytes(seconds), bytes(micros)] if seconds.isdigit() and micros.isdigit():
                 told_ms = int(seconds) * 1000 + int(micros) // 1000
             case _:
-                raise UnexpectedReply("TIME", reply)
+                raise UnexpectedReplyError("TIME", reply)
         monotonic_ms = self._clock.monotonic_ms()
         now_ms = told_ms + (monotonic_ms - asked_ms) // 2
         self._reading = _Reading(now_ms, monotonic_ms, self._clock.unix_ms())

@@ -6,9 +6,9 @@
 from enum import StrEnum
 from typing import Final, Self
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 
-__all__ = ["COUNT_NAMES", "MOVES", "SET_NAMES", "CountName", "JobState", "SetName"]
+__all__ = ["COUNT_NAMES", "SET_NAMES", "STATE_CHANGES", "CountName", "JobState", "SetName"]
 
 
 class JobState(StrEnum):
@@ -30,7 +30,7 @@ class _Named(StrEnum):
     def _missing_(cls, value: object) -> Self:
         if value == JobState.SCHEDULED:
             return cls("schedule")
-        raise InvalidOption(cls.__name__, value, f"one of {', '.join(cls)}")
+        raise InvalidOptionError(cls.__name__, value, f"one of {', '.join(cls)}")
 
 
 class SetName(_Named):
@@ -57,7 +57,7 @@ SET_NAMES: Final = tuple(SetName)
 COUNT_NAMES: Final = tuple(CountName)
 
 # (from, transition, to). None stands for "no row": before admission, and after completion or removal.
-MOVES: Final[tuple[tuple[JobState | None, str, JobState | None], ...]] = (
+STATE_CHANGES: Final[tuple[tuple[JobState | None, str, JobState | None], ...]] = (
     (None, "enqueue", JobState.PENDING),
     (None, "enqueue_many", JobState.PENDING),
     (None, "schedule", JobState.SCHEDULED),

@@ -7,16 +7,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 from echomq.ids import JobId
-from echomq.jobs import Jobs
-from echomq.lanes import Lanes
-from echomq.records import Absent, BrowsedJob, Failed, Finished, Glanced, Gone, StoredJob, Waiting
+from echomq.jobs import AsyncJobs
+from echomq.lanes import AsyncLanes
+from echomq.records import Absent, BrowsedJob, Failed, Finished, Gone, JobSummary, StoredJob, Waiting
 from echomq.states import CountName, JobState, SetName
 from echomq.tasks import JobStage, JobStatus
 from echomq.tasks.envelope import check_task
 
-__all__ = ["Statuses"]
+__all__ = ["AsyncStatusReader"]
 
 # A job that has been due for so long should have been made ready by a worker.
 _OVERDUE_MS: Final = 3_000
@@ -25,8 +25,8 @@ _OVERDUE_MS: Final = 3_000
 _HEADLINE_BYTES: Final = 1_000
 
 _STAGES = {
-    JobState.PENDING: JobStage.WAITING,
-    JobState.ACTIVE: JobStage.RUNNING,
+    JobState.PENDING: JobStage.PENDING,
+    JobState.ACTIVE: JobStage.ACTIVE,
     JobState.SCHEDULED: JobStage.SCHEDULED,
     JobState.DEAD: JobStage.DEAD,
     JobState.AWAITING_CHILDREN: JobStage.AWAITING_CHILDREN,
@@ -34,13 +34,13 @@ _STAGES = {
 }
 
 
-class Statuses:
+class AsyncStatusReader:
     """Looks at jobs. A few round trips for each: for people, and for whoever asks now and then."""
 
     def __init__(
         self,
-        jobs_of: Callable[[str], Jobs],
-        lanes_of: Callable[[str], Lanes],
+        jobs_of: Callable[[str], AsyncJobs],
+        lanes_of: Callable[[str], AsyncLanes],
         listeners: Callable[[bytes], Awaitable[int | None]],
         now_ms: Callable[[], Awaitable[int]],
         server: Callable[[], str],
@@ -51,21 +51,21 @@ class Statuses:
         self._now_ms = now_ms
         self._server = server
 
-    async def status(self, queue: str, job: JobId, *, task: str | None = None) -> JobStatus:
-        """Return where a job stands. Raises what a call can raise, and `OtherTask` unless it is of `task`, if given.
+    async def status(self, queue: str, job_id: JobId, *, task: str | None = None) -> JobStatus:
+        """Return where a job stands. Raises what a call can raise, and `TaskMismatchError` unless it is of `task`, if given.
 
         Of a job that is done nobody can tell any more which task it was of.
         """
         jobs = self._jobs_of(queue)
-        state = await jobs.get_state(job)
-        row = Absent(job) if state is JobState.ABSENT else await jobs.get_job(job)
+        state = await jobs.get_state(job_id)
+        row = Absent(job_id) if state is JobState.ABSENT else await jobs.get_job(job_id)
         if isinstance(row, Absent):
-            return await self._ended(jobs, job)
+            return await self._ended(jobs, job_id)
         if task is not None:
-            check_task(row.payload, job, task)
+            check_task(row.payload, job_id, task)
         status = _status(queue, row, _STAGES[state])
-        match status.stage:
-            case JobStage.WAITING:
+        match status.state:
+            case JobStage.PENDING:
                 return await self._waiting(queue, status)
             case JobStage.SCHEDULED:
                 return await self._scheduled(jobs, status)
@@ -81,41 +81,41 @@ class Statuses:
         pauses = (f"the queue {queue}",) if await jobs.is_paused() else ()
         counts = await jobs.counts([CountName.ACTIVE])
         workers = await self._listeners(jobs.keys.cancels)
-        rows = await jobs.glance([each.job for each in waiting], error_bytes=_HEADLINE_BYTES)
+        rows = await jobs.get_summaries([each.job_id for each in waiting], error_bytes=_HEADLINE_BYTES)
         return [
             JobStatus(
-                job=each.job,
-                stage=JobStage.GONE if isinstance(row, Gone) else _STAGES[each.state],
+                job_id=each.job_id,
+                state=JobStage.ABSENT if isinstance(row, Gone) else _STAGES[each.state],
                 queue=queue,
                 attempts=each.attempts,
-                lane=row.lane if isinstance(row, Glanced) else None,
+                lane=row.lane if isinstance(row, JobSummary) else None,
                 pauses=pauses,
-                running=None if pauses else counts[CountName.ACTIVE],
+                active_jobs=None if pauses else counts[CountName.ACTIVE],
                 workers=None if pauses else workers,
-                error=row.error if isinstance(row, Glanced) else None,
+                error=row.error if isinstance(row, JobSummary) else None,
             )
             for each, row in zip(waiting, rows, strict=True)
         ]
 
-    async def _ended(self, jobs: Jobs, job: JobId) -> JobStatus:
-        match await jobs.get_result(job):
+    async def _ended(self, jobs: AsyncJobs, job_id: JobId) -> JobStatus:
+        match await jobs.get_result(job_id):
             case Finished(attempts=attempts):
-                return JobStatus(job=job, stage=JobStage.DONE, attempts=attempts)
+                return JobStatus(job_id=job_id, state=JobStage.COMPLETED, attempts=attempts)
             case Failed(error=error, attempts=attempts):
-                return JobStatus(job=job, stage=JobStage.DEAD, attempts=attempts, error=error)
+                return JobStatus(job_id=job_id, state=JobStage.DEAD, attempts=attempts, error=error)
             case _:
-                return JobStatus(job=job, stage=JobStage.GONE)
+                return JobStatus(job_id=job_id, state=JobStage.ABSENT)
 
-    async def _scheduled(self, jobs: Jobs, status: JobStatus) -> JobStatus:
+    async def _scheduled(self, jobs: AsyncJobs, status: JobStatus) -> JobStatus:
         """Say when a job is due, and who should have made it ready when it has been for a while."""
-        page = await jobs.browse(SetName.SCHEDULE, limit=BATCH_MAX)
-        status = replace(status, due_at_ms=_at_ms(page.jobs, status.job))
+        page = await jobs.browse(SetName.SCHEDULE, limit=MAX_BATCH_SIZE)
+        status = replace(status, due_at_ms=_at_ms(page.jobs, status.job_id))
         if status.due_at_ms is None:
             return status
         overdue_ms = await self._now_ms() - status.due_at_ms
         return status if overdue_ms < _OVERDUE_MS else await self._served(jobs, replace(status, overdue_ms=overdue_ms))
 
-    async def _served(self, jobs: Jobs, status: JobStatus) -> JobStatus:
+    async def _served(self, jobs: AsyncJobs, status: JobStatus) -> JobStatus:
         """Say how many jobs of the queue run, and how many workers listen for wishes that running ones end.
 
         All workers of tasks do, but for those on a link that has no messages.
@@ -123,7 +123,7 @@ class Statuses:
         counts = await jobs.counts([CountName.ACTIVE])
         return replace(
             status,
-            running=counts[CountName.ACTIVE],
+            active_jobs=counts[CountName.ACTIVE],
             workers=await self._listeners(jobs.keys.cancels),
             server=self._server(),
         )
@@ -134,15 +134,15 @@ class Statuses:
         pauses = [f"the queue {queue}"] if await jobs.is_paused() else []
         if lane is not None and (await self._lanes_of(queue).get(lane)).paused:
             pauses.append("the lane")
-        page = await jobs.browse(SetName.PENDING, lane=lane, limit=BATCH_MAX, newest_first=False)
-        ahead = next((at for at, each in enumerate(page.jobs) if each.job == status.job), None)
+        page = await jobs.browse(SetName.PENDING, lane=lane, limit=MAX_BATCH_SIZE, newest_first=False)
+        ahead = next((at for at, each in enumerate(page.jobs) if each.job_id == status.job_id), None)
         if ahead is None and page.after is None:  # it was taken between two looks
             return replace(status, pauses=tuple(pauses))
         status = replace(
             status,
             pauses=tuple(pauses),
             ahead=len(page.jobs) if ahead is None else ahead,
-            is_ahead_more=ahead is None,
+            ahead_is_lower_bound=ahead is None,
         )
         return status if pauses else await self._served(jobs, status)
 
@@ -150,15 +150,15 @@ class Statuses:
 def _status(queue: str, row: StoredJob, stage: JobStage) -> JobStatus:
     claimed_at = row.extra.get(b"claimed_at", b"")  # only the module's claim leaves it
     return JobStatus(
-        job=row.job,
-        stage=stage,
+        job_id=row.job_id,
+        state=stage,
         queue=queue,
         attempts=row.attempts,
         lane=row.lane,
-        since_ms=int(claimed_at) if stage is JobStage.RUNNING and claimed_at.isdigit() else None,
+        started_at_ms=int(claimed_at) if stage is JobStage.ACTIVE and claimed_at.isdigit() else None,
         progress=row.progress,
         error=row.last_error,
-        unknown=_unknown(row),
+        unknown_task_count=_unknown(row),
     )
 
 
@@ -168,5 +168,5 @@ def _unknown(row: StoredJob) -> int:
     return int(times) if times.isdigit() and attempts == b"%d" % row.attempts else 0
 
 
-def _at_ms(page: tuple[BrowsedJob, ...], job: JobId) -> int | None:
-    return next((each.at_ms for each in page if each.job == job), None)
+def _at_ms(page: tuple[BrowsedJob, ...], job_id: JobId) -> int | None:
+    return next((each.at_ms for each in page if each.job_id == job_id), None)

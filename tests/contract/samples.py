@@ -10,10 +10,10 @@ from typing import Final
 
 from echomq.keys import QueueKeys
 from echomq.records import Completion, NewJob, NewSchedule, Token
-from echomq.schedules import Every, Missed, Plan
+from echomq.schedules import Every, FiringPlan, MisfirePolicy
 from echomq.states import CountName, SetName
 from echomq.transitions.add_log import add_log
-from echomq.transitions.begin import begin
+from echomq.transitions.begin import mark_started
 from echomq.transitions.browse import browse
 from echomq.transitions.call import Call
 from echomq.transitions.cancel import cancel
@@ -39,7 +39,7 @@ from echomq.transitions.genqueue import genqueue
 from echomq.transitions.get_job import get_job
 from echomq.transitions.get_result import get_result
 from echomq.transitions.get_state import get_state
-from echomq.transitions.glance import glance
+from echomq.transitions.glance import get_summaries
 from echomq.transitions.glimit import glimit
 from echomq.transitions.gpause import gpause
 from echomq.transitions.greap_group import greap_group
@@ -48,7 +48,7 @@ from echomq.transitions.gresume import gresume
 from echomq.transitions.gwclaim import gwclaim
 from echomq.transitions.gweight import gweight
 from echomq.transitions.is_paused import is_paused
-from echomq.transitions.lanes import lanes, one_lane
+from echomq.transitions.lanes import get_lane, lanes
 from echomq.transitions.lease_node import lease_node
 from echomq.transitions.list_schedules import get_schedule, list_schedules
 from echomq.transitions.logs import logs
@@ -72,7 +72,7 @@ from echomq.transitions.resume import resume
 from echomq.transitions.resume_schedule import resume_schedule
 from echomq.transitions.retry import bury, retry
 from echomq.transitions.return_node import return_node
-from echomq.transitions.revisit import revisit
+from echomq.transitions.revisit import get_attempt_info
 from echomq.transitions.run_schedule import run_schedule
 from echomq.transitions.save_checkpoint import save_checkpoint
 from echomq.transitions.schedule import enqueue_at, enqueue_in
@@ -88,7 +88,7 @@ from tests.harness.case import Case
 from tests.harness.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.harness.state import HOUR, NEVER, Seed
 
-__all__ = ["BULK_ROWS", "EACH_ON_ITS_OWN", "SAMPLES", "UNJUDGED", "Sample"]
+__all__ = ["ISOLATES_FAILURES", "SAMPLES", "TOLERATES_CORRUPT_ROWS", "UNCHECKED_KEYS", "Sample"]
 
 Build = Callable[[Case], tuple[Seed, Call[object]]]
 
@@ -106,19 +106,19 @@ class Sample:
     def load(self, body: Body, keys: QueueKeys) -> Call[object]:
         """Begin with its state, and nothing else, and return its call."""
         seed, call = self.build(Case(body, keys))
-        body.drop()
+        body.flush()
         body.load(seed.state())
         return call
 
 
-UNJUDGED: Final[dict[str, frozenset[str]]] = {
+UNCHECKED_KEYS: Final[dict[str, frozenset[str]]] = {
     "obliterate": frozenset({"*"}),  # it deletes every key of the queue, whatever it holds
     "remove_schedule": frozenset({"*"}),  # the record goes, whatever it holds
     "repair": frozenset({"job"}),  # a row of another type is passed over
 }
 """Keys whose type a transition need not judge: it deletes or passes over them."""
 
-BULK_ROWS: Final = frozenset(
+TOLERATES_CORRUPT_ROWS: Final = frozenset(
     {
         "claim_many",
         "promote",
@@ -145,7 +145,7 @@ BULK_ROWS: Final = frozenset(
 )
 """Transitions with a documented treatment of broken rows other than WRONGTYPE; each has a test of its own for it."""
 
-EACH_ON_ITS_OWN: Final = frozenset(
+ISOLATES_FAILURES: Final = frozenset(
     {
         "complete_many",
         "promote",
@@ -172,13 +172,13 @@ CHILD: Final = {"parent": bytes(PARENT), "group": RED.encode()}
 
 def _family(case: Case) -> Seed:
     """A grouped child's parent, held, with a parent of its own; and the group's backlog."""
-    seed = case.seed().awaits(PARENT, 1, parent=GRANDPARENT, group=BLUE.encode())
+    seed = case.seed().awaiting_children(PARENT, 1, parent=GRANDPARENT, group=BLUE.encode())
     seed.in_flight(RED, 1).limit(RED, 1)
     return seed.pending(J4, group=RED.encode())
 
 
 def _child(case: Case, attempts: int = 1, *, ends: int = 1, **more: bytes) -> Seed:
-    return _family(case).active(J1, attempts, ends=ends, **CHILD, **more)
+    return _family(case).active(J1, attempts, expires=ends, **CHILD, **more)
 
 
 def _dead_child(case: Case) -> Seed:
@@ -194,14 +194,14 @@ def _lanes(case: Case) -> Seed:
 def _watched_by_many(case: Case) -> Seed:
     """One that ended, one that others watch, one that waits in no set, and one that there is not."""
     kept = case.keys.job_result(J1)
-    seed = case.seed().fields(kept, result=b"r", attempts=1, completed_at=0).active(J2, 1, ends=1, watchers=b"a b")
+    seed = case.seed().fields(kept, result=b"r", attempts=1, completed_at=0).active(J2, 1, expires=1, watchers=b"a b")
     seed.ttls[kept] = 2
     return seed.row(J3, state=b"awaiting_children")
 
 
 def _with_subkeys(seed: Seed) -> Seed:
     row = seed.keys.job(J1)
-    return seed.lines(row + b":logs", b"a").fields(row + b":processed", x=b"1")
+    return seed.list_items(row + b":logs", b"a").fields(row + b":processed", x=b"1")
 
 
 _THREE = Token(3)
@@ -226,12 +226,12 @@ SAMPLES: Final = (
     Sample("complete late", lambda c: (_family(c).pending(J1, 1), complete(c.keys, J1, _ONE, result=b"r"))),
     Sample(
         "complete elsewhere",
-        lambda c: (c.seed().active(J1, 1, ends=1, parent=PARENT, parent_queue=b"other"), complete(c.keys, J1, _ONE)),
+        lambda c: (c.seed().active(J1, 1, expires=1, parent=PARENT, parent_queue=b"other"), complete(c.keys, J1, _ONE)),
     ),
     Sample(
         "complete_many",
         lambda c: (
-            _child(c).active(J2, 1, ends=1),
+            _child(c).active(J2, 1, expires=1),
             complete_many(c.keys, [Completion(J1, _ONE, b"r", HOUR), Completion(J2, _ONE)]),
         ),
     ),
@@ -251,7 +251,7 @@ SAMPLES: Final = (
     Sample(
         "retry dead flat",
         lambda c: (
-            c.seed().active(J1, 3, ends=1),
+            c.seed().active(J1, 3, expires=1),
             retry(c.keys, J1, _THREE, delay_ms=HOUR, max_attempts=3, error="e"),
         ),
     ),
@@ -264,11 +264,14 @@ SAMPLES: Final = (
         "save_checkpoint",
         lambda c: (_child(c, checkpoint=b"a"), save_checkpoint(c.keys, J1, _ONE, b"b")),
     ),
-    Sample("begin", lambda c: (_child(c, 3, lapsed=b"2"), begin(c.keys, J1, Token(3)))),
+    Sample("begin", lambda c: (_child(c, 3, lapsed=b"2"), mark_started(c.keys, J1, Token(3)))),
     Sample("save_checkpoint late", lambda c: (c.seed().pending(J1, 1), save_checkpoint(c.keys, J1, _ONE, b"b"))),
     Sample(
         "revisit",
-        lambda c: (_child(c, 3, unspent=b"1", checkpoint=b"a", cancel=b"r").pending(J2), revisit(c.keys, [J1, J2, J3])),
+        lambda c: (
+            _child(c, 3, unspent=b"1", checkpoint=b"a", cancel=b"r").pending(J2),
+            get_attempt_info(c.keys, [J1, J2, J3]),
+        ),
     ),
     Sample("cancel", lambda c: (_with_subkeys(_family(c).pending(J1, **CHILD)), cancel(c.keys, J1, reason="r"))),
     Sample("cancel flat", lambda c: (_with_subkeys(c.seed().pending(J1)), cancel(c.keys, J1))),
@@ -278,25 +281,28 @@ SAMPLES: Final = (
     Sample("watch_many", lambda c: (_watched_by_many(c), watch_many(c.keys, "me", [J1, J2, J3, J4]))),
     Sample(
         "complete watched",
-        lambda c: (c.seed().active(J1, 1, ends=1, watchers=b"a b"), complete(c.keys, J1, _ONE, result=b"r")),
+        lambda c: (c.seed().active(J1, 1, expires=1, watchers=b"a b"), complete(c.keys, J1, _ONE, result=b"r")),
     ),
     Sample(
         "complete_many watched",
-        lambda c: (_child(c, watchers=b"a").active(J2, 1, ends=1), complete_many(c.keys, [Completion(J1, _ONE)])),
+        lambda c: (_child(c, watchers=b"a").active(J2, 1, expires=1), complete_many(c.keys, [Completion(J1, _ONE)])),
     ),
     Sample("bury watched", lambda c: (_child(c, watchers=b"a"), bury(c.keys, J1, _ONE, error="e"))),
     Sample("reap watched", lambda c: (_child(c, 3, ends=-1, watchers=b"a"), reap(c.keys, max_attempts=3))),
     Sample("remove watched", lambda c: (c.seed().pending(J1, watchers=b"a"), remove(c.keys, J1))),
     Sample("cancel watched", lambda c: (c.seed().pending(J1, watchers=b"a"), cancel(c.keys, J1))),
     Sample("delay flat", lambda c: (c.seed().pending(J1, 1), delay(c.keys, J1, _ONE, delay_ms=HOUR))),
-    Sample("reap dead flat", lambda c: (c.seed().active(J1, 3, ends=-1), reap(c.keys, max_attempts=3))),
+    Sample("reap dead flat", lambda c: (c.seed().active(J1, 3, expires=-1), reap(c.keys, max_attempts=3))),
     Sample("release", lambda c: (_child(c), release(c.keys, J1, _ONE))),
-    Sample("release flat", lambda c: (c.seed().active(J1, 1, ends=1), release(c.keys, J1, _ONE))),
-    Sample("delay", lambda c: (_child(c), delay(c.keys, J1, _ONE, delay_ms=HOUR, unspent=True, unknown=1))),
+    Sample("release flat", lambda c: (c.seed().active(J1, 1, expires=1), release(c.keys, J1, _ONE))),
+    Sample("delay", lambda c: (_child(c), delay(c.keys, J1, _ONE, delay_ms=HOUR, uncounted=True, unknown_deferrals=1))),
     Sample("extend", lambda c: (_child(c), extend(c.keys, J1, _ONE, lease_ms=3 * HOUR))),
     Sample(
         "extend_many",
-        lambda c: (_child(c).active(J2, 1, ends=1), extend_many(c.keys, [(J1, _ONE), (J2, _ONE)], lease_ms=3 * HOUR)),
+        lambda c: (
+            _child(c).active(J2, 1, expires=1),
+            extend_many(c.keys, [(J1, _ONE), (J2, _ONE)], lease_ms=3 * HOUR),
+        ),
     ),
     Sample(
         "promote", lambda c: (c.seed().scheduled(J1, due=-1, group=RED.encode()).scheduled(J2, due=-1), promote(c.keys))
@@ -304,29 +310,29 @@ SAMPLES: Final = (
     Sample("promote_now", lambda c: (c.seed().scheduled(J1, due=1, group=RED.encode()), promote_now(c.keys, J1))),
     Sample("promote_now flat", lambda c: (c.seed().scheduled(J1, due=1), promote_now(c.keys, J1))),
     Sample("reschedule", lambda c: (c.seed().scheduled(J1, due=1), reschedule(c.keys, J1, at_ms=c.body.at_ms(5)))),
-    Sample("reap", lambda c: (_child(c, ends=-1).active(J2, 1, ends=-1), reap(c.keys, max_attempts=3))),
+    Sample("reap", lambda c: (_child(c, ends=-1).active(J2, 1, expires=-1), reap(c.keys, max_attempts=3))),
     Sample(
         "reap last",
         lambda c: (
-            _child(c, 4, ends=-1, lapsed=b"2", unspent=b"1").active(J2, 2, ends=-1),
-            reap(c.keys, max_attempts=3, begins=True),
+            _child(c, 4, ends=-1, lapsed=b"2", unspent=b"1").active(J2, 2, expires=-1),
+            reap(c.keys, max_attempts=3, track_starts=True),
         ),
     ),
     Sample("reap dead", lambda c: (_child(c, 3, ends=-1), reap(c.keys, max_attempts=3))),
     Sample("browse", lambda c: (c.seed().scheduled(J1, due=1), browse(c.keys, SetName.SCHEDULE))),
     Sample("browse pending", lambda c: (c.seed().pending(J1), browse(c.keys, SetName.PENDING))),
     Sample("browse a lane", lambda c: (_lanes(c), browse(c.keys, SetName.PENDING, lane=RED))),
-    Sample("update_data", lambda c: (c.seed().active(J1, 1, ends=1), update_data(c.keys, J1, b"x", token=_ONE))),
+    Sample("update_data", lambda c: (c.seed().active(J1, 1, expires=1), update_data(c.keys, J1, b"x", token=_ONE))),
     Sample(
-        "update_progress", lambda c: (c.seed().active(J1, 1, ends=1), update_progress(c.keys, J1, b"x", token=_ONE))
+        "update_progress", lambda c: (c.seed().active(J1, 1, expires=1), update_progress(c.keys, J1, b"x", token=_ONE))
     ),
-    Sample("add_log", lambda c: (c.seed().active(J1, 1, ends=1), add_log(c.keys, J1, b"x", token=_ONE))),
+    Sample("add_log", lambda c: (c.seed().active(J1, 1, expires=1), add_log(c.keys, J1, b"x", token=_ONE))),
     Sample("logs", lambda c: (_with_subkeys(c.seed().pending(J1)), logs(c.keys, J1))),
     Sample(
         "remove", lambda c: (_with_subkeys(_child(c)).string(c.keys.dedup("d"), J1), remove(c.keys, J1, dedup_id="d"))
     ),
     Sample("remove waiting", lambda c: (_family(c).pending(J1, **CHILD), remove(c.keys, J1))),
-    Sample("reprocess", lambda c: (_dead_child(c), reprocess(c.keys, J1, fresh=True))),
+    Sample("reprocess", lambda c: (_dead_child(c), reprocess(c.keys, J1, reset_attempts=True))),
     Sample("reprocess flat", lambda c: (c.seed().dead(J1, 3), reprocess(c.keys, J1))),
     Sample("reprocess_many", lambda c: (_dead_child(c).dead(J2, 3), reprocess_many(c.keys))),
     Sample("purge", lambda c: (_with_subkeys(_dead_child(c)), purge(c.keys, age_ms=HOUR))),
@@ -334,7 +340,7 @@ SAMPLES: Final = (
     Sample("counts", lambda c: (c.seed().pending(J1).completed(1).failed(1), counts(c.keys))),
     Sample("get_job", lambda c: (c.seed().pending(J1), get_job(c.keys, J1))),
     Sample("get_state", lambda c: (c.seed().pending(J1, group=RED.encode()), get_state(c.keys, J1))),
-    Sample("glance", lambda c: (_dead_child(c), glance(c.keys, [J1, J2], error_bytes=9, payload_bytes=9))),
+    Sample("glance", lambda c: (_dead_child(c), get_summaries(c.keys, [J1, J2], error_bytes=9, payload_bytes=9))),
     Sample("get_result", lambda c: (c.seed().dead(J1, 1, last_error=b"e"), get_result(c.keys, J1))),
     Sample("metrics", lambda c: (c.seed().failed(1), metrics(c.keys, CountName.FAILED))),
     Sample("pause", lambda c: (c.seed(), pause(c.keys))),
@@ -342,11 +348,11 @@ SAMPLES: Final = (
     Sample("drain", lambda c: (_with_subkeys(c.seed().pending(J1).scheduled(J2, due=1)), drain(c.keys, schedule=True))),
     Sample("obliterate", lambda c: (_with_subkeys(c.seed().paused().pending(J1)), obliterate(c.keys))),
     Sample("genqueue", lambda c: (c.seed().pending(J2), genqueue(c.keys, J1, b"x", lane=RED, max_attempts=2))),
-    Sample("genqueue to more", lambda c: (_lanes(c).forget(J1), genqueue(c.keys, J1, b"x", lane=RED))),
+    Sample("genqueue to more", lambda c: (_lanes(c).delete_job(J1), genqueue(c.keys, J1, b"x", lane=RED))),
     Sample(
         "enqueue_many into lanes",
         lambda c: (
-            _lanes(c).forget(J1).forget(J3),
+            _lanes(c).delete_job(J1).delete_job(J3),
             enqueue_many(c.keys, [NewJob(J1, b"x", lane=RED), NewJob(J3, b"y", 3, BLUE), NewJob(PARENT, b"z")]),
         ),
     ),
@@ -354,20 +360,20 @@ SAMPLES: Final = (
     Sample("gclaim", lambda c: (_lanes(c), gclaim(c.keys, lease_ms=HOUR))),
     Sample("gclaim the last", lambda c: (c.seed().pending(J1, group=RED.encode()), gclaim(c.keys, lease_ms=HOUR))),
     Sample("gwclaim", lambda c: (_lanes(c), gwclaim(c.keys, lease_ms=HOUR))),
-    Sample("gbclaim", lambda c: (_lanes(c), gbclaim(c.keys, lease_ms=HOUR, cap=50))),
-    Sample("take", lambda c: (_lanes(c), take(c.keys, lease_ms=HOUR, size=2, worth=b"5", watcher="me"))),
+    Sample("gbclaim", lambda c: (_lanes(c), gbclaim(c.keys, lease_ms=HOUR, size=50))),
+    Sample("take", lambda c: (_lanes(c), take(c.keys, lease_ms=HOUR, size=2, wakeups=b"5", watcher="me"))),
     Sample(
         "take all",
         lambda c: (
-            _lanes(c).row(J1, attempts=1).concurrency(9).wakes(1).scheduled(PARENT, due=1),
-            take(c.keys, lease_ms=HOUR, size=9, worth=b"beat", watcher="me", park_ms=HOUR),
+            _lanes(c).row(J1, attempts=1).concurrency(9).wake_tokens(1).scheduled(PARENT, due=1),
+            take(c.keys, lease_ms=HOUR, size=9, wakeups=b"beat", watcher="me", park_ms=HOUR),
         ),
     ),
-    Sample("wake", lambda c: (_lanes(c).watched("me", until=1), wake(c.keys, worth=3, watcher="me"))),
+    Sample("wake", lambda c: (_lanes(c).watched("me", until=1), wake(c.keys, wakeups=3, watcher="me"))),
     Sample("gweight", lambda c: (_lanes(c), gweight(c.keys, BLUE, 5))),
     Sample("gweight none", lambda c: (_lanes(c), gweight(c.keys, RED, None))),
     Sample("gpause", lambda c: (_lanes(c), gpause(c.keys, RED))),
-    Sample("gresume", lambda c: (_lanes(c).parked(RED), gresume(c.keys, RED))),
+    Sample("gresume", lambda c: (_lanes(c).paused_lanes(RED), gresume(c.keys, RED))),
     Sample("glimit", lambda c: (_lanes(c).in_flight(RED, 1), glimit(c.keys, RED, 1))),
     Sample("glimit none", lambda c: (_lanes(c).in_flight(BLUE, 3), glimit(c.keys, BLUE, None))),
     Sample("greassign", lambda c: (_lanes(c), greassign(c.keys, J3, RED))),
@@ -375,21 +381,21 @@ SAMPLES: Final = (
     Sample("greap_group", lambda c: (_child(c, ends=-1), greap_group(c.keys, RED, max_attempts=3))),
     Sample("greap_group dead", lambda c: (_child(c, 3, ends=-1), greap_group(c.keys, RED, max_attempts=3))),
     Sample("depth", lambda c: (_lanes(c), depth(c.keys, RED))),
-    Sample("lanes", lambda c: (_lanes(c).parked("other"), lanes(c.keys, limit=2))),
-    Sample("lanes one", lambda c: (_lanes(c).weight(RED, 3).limit(RED, 7), one_lane(c.keys, RED))),
+    Sample("lanes", lambda c: (_lanes(c).paused_lanes("other"), lanes(c.keys, limit=2))),
+    Sample("lanes one", lambda c: (_lanes(c).weight(RED, 3).limit(RED, 7), get_lane(c.keys, RED))),
     Sample("waiting", lambda c: (_lanes(c), waiting(c.keys))),
     Sample("set_concurrency", lambda c: (_lanes(c), set_concurrency(c.keys, 5))),
     Sample("set_concurrency none", lambda c: (_lanes(c).concurrency(2), set_concurrency(c.keys, None))),
     Sample("resume with work", lambda c: (_lanes(c).paused().concurrency(2), resume(c.keys))),
     Sample(
         "complete at the ceiling",
-        lambda c: (_lanes(c).concurrency(1).active(PARENT, 1, ends=1), complete(c.keys, PARENT, _ONE)),
+        lambda c: (_lanes(c).concurrency(1).active(PARENT, 1, expires=1), complete(c.keys, PARENT, _ONE)),
     ),
     Sample(
         "register_schedule",
         lambda c: (
             c.seed().schedule("s", due=5),
-            register_schedule(c.keys, NewSchedule(name="t", timing=Every(HOUR), payload=b"x", lane=RED)),
+            register_schedule(c.keys, NewSchedule(name="t", trigger=Every(HOUR), payload=b"x", lane=RED)),
         ),
     ),
     Sample(
@@ -399,7 +405,11 @@ SAMPLES: Final = (
             register_schedule(
                 c.keys,
                 NewSchedule(
-                    name="s", timing=Every(2 * HOUR, c.body.at_ms(1)), payload=b"x", max_attempts=3, missed=Missed.all()
+                    name="s",
+                    trigger=Every(2 * HOUR, c.body.at_ms(1)),
+                    payload=b"x",
+                    max_attempts=3,
+                    misfire=MisfirePolicy.all(),
                 ),
             ),
         ),
@@ -432,7 +442,7 @@ SAMPLES: Final = (
                 "s",
                 due_ms=c.body.at_ms(-2),
                 jobs=[J5, J6],
-                plan=Plan((c.body.at_ms(-2), c.body.at_ms(-1)), 4, c.body.at_ms(3)),
+                plan=FiringPlan((c.body.at_ms(-2), c.body.at_ms(-1)), 4, c.body.at_ms(3)),
             ),
         ),
     ),

@@ -10,7 +10,7 @@ import pytest
 from echomq.keys import QueueKeys
 from echomq.records import Token
 from echomq.states import SetName
-from echomq.transitions.begin import begin
+from echomq.transitions.begin import mark_started
 from echomq.transitions.browse import browse
 from echomq.transitions.call import Call
 from echomq.transitions.cancel import cancel
@@ -29,7 +29,7 @@ from echomq.transitions.retry import retry
 from echomq.transitions.save_checkpoint import save_checkpoint
 from tests.harness.case import Case
 from tests.harness.lua import LuaBody
-from tests.harness.state import HOUR, Seed, job_number
+from tests.harness.state import HOUR, Seed, make_job_id
 
 MANY = 2500
 # The harness, whoever empties the script cache, and what a server asks itself when it makes a new one.
@@ -39,12 +39,12 @@ lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # what is co
 
 def full(seed: Seed, place: str, count: int) -> Seed:
     for number in range(1, count + 1):
-        job = job_number(number)
+        job = make_job_id(number)
         match place:
             case "pending":
                 seed.pending(job)
             case "active":
-                seed.active(job, 1, ends=-1)
+                seed.active(job, 1, expires=-1)
             case "scheduled":
                 seed.scheduled(job, due=-1)
             case "dead":
@@ -87,7 +87,7 @@ def commands(case: Case) -> Callable[[Call[object]], int]:
     assert isinstance(body, LuaBody)
 
     def total() -> int:
-        stats = body.wire.ask("INFO", "commandstats")
+        stats = body.connection.execute("INFO", "commandstats")
         assert isinstance(stats, bytes)
         counted = 0
         for line in stats.decode().splitlines():
@@ -105,14 +105,14 @@ def commands(case: Case) -> Callable[[Call[object]], int]:
 
 
 BY_ID: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
-    ("remove", "pending", lambda keys: remove(keys, job_number(5))),
-    ("remove", "dead", lambda keys: remove(keys, job_number(5))),
-    ("cancel", "pending", lambda keys: cancel(keys, job_number(5))),
-    ("cancel", "active", lambda keys: cancel(keys, job_number(5))),
-    ("save_checkpoint", "active", lambda keys: save_checkpoint(keys, job_number(5), Token(1), b"c")),
-    ("begin", "active", lambda keys: begin(keys, job_number(5), Token(1))),
-    ("complete", "active", lambda keys: complete(keys, job_number(5), Token(1))),
-    ("retry", "active", lambda keys: retry(keys, job_number(5), Token(1), delay_ms=1, max_attempts=3, error="e")),
+    ("remove", "pending", lambda keys: remove(keys, make_job_id(5))),
+    ("remove", "dead", lambda keys: remove(keys, make_job_id(5))),
+    ("cancel", "pending", lambda keys: cancel(keys, make_job_id(5))),
+    ("cancel", "active", lambda keys: cancel(keys, make_job_id(5))),
+    ("save_checkpoint", "active", lambda keys: save_checkpoint(keys, make_job_id(5), Token(1), b"c")),
+    ("begin", "active", lambda keys: mark_started(keys, make_job_id(5), Token(1))),
+    ("complete", "active", lambda keys: complete(keys, make_job_id(5), Token(1))),
+    ("retry", "active", lambda keys: retry(keys, make_job_id(5), Token(1), delay_ms=1, max_attempts=3, error="e")),
     ("claim", "pending", lambda keys: claim(keys, lease_ms=HOUR)),
     ("browse", "pending", lambda keys: browse(keys, SetName.PENDING, limit=5)),
 ]
@@ -129,7 +129,7 @@ def test_case_91_one_job_costs_the_same_among_ten_and_among_thousands(
 ) -> None:
     costs = []
     for count in (10, MANY):
-        case.body.drop()
+        case.body.flush()
         case.body.load(full(case.seed(), place, count).state())
         costs.append(commands(build(case.keys)))
     assert costs[0] == costs[1], f"{name} needs {costs} commands among 10 and {MANY}"
@@ -141,13 +141,13 @@ def test_case_93_a_sweep_looks_only_at_what_has_expired(case: Case, commands: Ca
     for count in (0, MANY):
         seed = case.seed()
         for number in range(10, 10 + count):
-            job = job_number(number)
-            (seed.active(job, 1, ends=5) if number % 2 else seed.scheduled(job, 1, due=5)).row(job, lock=b"1")
+            job = make_job_id(number)
+            (seed.active(job, 1, expires=5) if number % 2 else seed.scheduled(job, 1, due=5)).row(job, lock=b"1")
         for number in range(1, 4):
-            seed.active(job_number(number), 1, ends=-1)
+            seed.active(make_job_id(number), 1, expires=-1)
         for number in range(4, 7):
-            seed.scheduled(job_number(number), 1, due=-1)
-        case.body.drop()
+            seed.scheduled(make_job_id(number), 1, due=-1)
+        case.body.flush()
         case.body.load(seed.state())
         costs.append([commands(reap(case.keys)), commands(promote(case.keys))])
     assert costs[0] == costs[1]

@@ -35,7 +35,7 @@ from echomq.transitions.update_progress import update_progress
 from tests.contract.samples import SAMPLES
 from tests.harness.case import Case
 from tests.harness.jobs import J1, J2, RED
-from tests.harness.state import HOUR, job_number
+from tests.harness.state import HOUR, make_job_id
 
 ONE, TWO = Token(1), Token(2)
 EVERY_BYTE = bytes(range(256))
@@ -44,7 +44,7 @@ EVERY_BYTE = bytes(range(256))
 def test_case_05_a_worker_killed_in_the_middle_costs_an_attempt_and_the_job_runs_again(case: Case) -> None:
     case.given(case.seed().pending(J1))
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", ONE)
-    case.keeps(claim(case.keys, lease_ms=HOUR), Empty())
+    case.assert_no_change(claim(case.keys, lease_ms=HOUR), Empty())
     case.body.advance(1)
     assert case.body.run(reap(case.keys, max_attempts=3)).recovered == (J1,)
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
@@ -82,8 +82,8 @@ def test_case_21_a_new_attempt_invalidates_the_old_one(case: Case) -> None:
     for attempt in range(1, 6):
         assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", Token(attempt))
         for old in range(1, attempt):
-            case.keeps(complete(case.keys, J1, Token(old)), Stale(J1))
-            case.keeps(retry(case.keys, J1, Token(old), delay_ms=0, max_attempts=9, error="e"), Stale(J1))
+            case.assert_no_change(complete(case.keys, J1, Token(old)), Stale(J1))
+            case.assert_no_change(retry(case.keys, J1, Token(old), delay_ms=0, max_attempts=9, error="e"), Stale(J1))
         case.body.advance(1)
         case.body.run(reap(case.keys))
 
@@ -94,7 +94,7 @@ def test_case_25_a_late_finish_is_refused_and_stores_no_result(case: Case) -> No
     case.body.advance(1)
     case.body.run(reap(case.keys))
     case.body.run(claim(case.keys, lease_ms=HOUR))
-    case.keeps(complete(case.keys, J1, ONE, result=b"late", result_ttl_ms=HOUR), Stale(J1))
+    case.assert_no_change(complete(case.keys, J1, ONE, result=b"late", result_ttl_ms=HOUR), Stale(J1))
     assert case.body.run(complete(case.keys, J1, TWO, result=b"right", result_ttl_ms=HOUR)) == Completed(J1)
     assert case.body.run(get_result(case.keys, J1)) == Finished(J1, b"right", 2, 1)
 
@@ -121,8 +121,8 @@ def test_case_67_a_job_that_retries_for_thirty_hours_has_no_hidden_expiry(case: 
         assert all(entry.ttl is None and not entry.field_ttls for entry in case.body.dump().values())
         case.body.advance(1)
         assert case.body.run(promote(case.keys)).count == 1
-    seed = case.seed().pending(J1, group=RED.encode()).pending(J2, 30, last_error=b"e").wakes(1)
-    case.shows(seed)
+    seed = case.seed().pending(J1, group=RED.encode()).pending(J2, 30, last_error=b"e").wake_tokens(1)
+    case.assert_state(seed)
 
 
 def test_case_71_every_byte_comes_back_as_it_went_in(case: Case) -> None:
@@ -148,13 +148,13 @@ def test_a_payload_of_any_size_comes_back(case: Case, size: int) -> None:
 
 
 def test_order_is_the_order_of_minting_over_the_whole_range(case: Case) -> None:
-    jobs = [JobId.of_snowflake(n) for n in (0, 1, 61, 62, 2**22, 2**31, 2**53, 2**62, 2**63 - 1)]
+    jobs = [JobId.from_snowflake(n) for n in (0, 1, 61, 62, 2**22, 2**31, 2**53, 2**62, 2**63 - 1)]
     for job in reversed(jobs):
         case.body.run(enqueue(case.keys, job, b"p"))
     assert [case.body.run(claim(case.keys, lease_ms=HOUR)) for _ in jobs] == [Claimed(job, b"p", ONE) for job in jobs]
 
 
 def test_a_retried_job_goes_back_to_its_mint_place(case: Case) -> None:
-    case.given(case.seed().scheduled(job_number(1), 1, due=-1).pending(job_number(2)))
+    case.given(case.seed().scheduled(make_job_id(1), 1, due=-1).pending(make_job_id(2)))
     case.body.run(promote(case.keys))
-    assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(job_number(1), b"p", TWO)
+    assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(make_job_id(1), b"p", TWO)

@@ -6,8 +6,8 @@ from typing import cast
 
 import pytest
 
-from echomq.carriers.module import COMMANDS
-from echomq.drivers.blocking import BlockingClient
+from echomq.carriers.module import NATIVE_COMMANDS
+from echomq.drivers.blocking import SyncConnector
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
 from echomq.records import Claimed
@@ -16,36 +16,36 @@ from echomq.transitions.catalogue import TRANSITIONS
 from echomq.transitions.claim import claim
 from echomq.transitions.enqueue import enqueue
 from tests.harness.jobs import J1, J2
-from tests.harness.module import documented_usage, served_commands
-from tests.harness.unloading import go_on, unload
-from tests.harness.wire import Wire
+from tests.harness.module import documented_usage, native_commands
+from tests.harness.unloading import assert_server_survives, unload
+from tests.harness.wire import RawConnection
 from tests.servers import RealServer, valkey_server
 
-served = [transition for transition in TRANSITIONS if transition.name in COMMANDS]
+served = [transition for transition in TRANSITIONS if transition.name in NATIVE_COMMANDS]
 
 
 @pytest.fixture
-def wire(module_server: RealServer) -> Iterator[Wire]:
-    with Wire(module_server.unix_path) as wire:
+def wire(module_server: RealServer) -> Iterator[RawConnection]:
+    with RawConnection(module_server.unix_path) as wire:
         yield wire
 
 
-def test_the_connector_knows_exactly_the_commands_there_are(wire: Wire) -> None:
-    assert served_commands(wire) == COMMANDS
+def test_the_connector_knows_exactly_the_commands_there_are(wire: RawConnection) -> None:
+    assert native_commands(wire) == NATIVE_COMMANDS
 
 
-@pytest.mark.parametrize("name", sorted(COMMANDS))
-def test_a_command_says_which_keys_it_has(wire: Wire, name: str) -> None:
+@pytest.mark.parametrize("name", sorted(NATIVE_COMMANDS))
+def test_a_command_says_which_keys_it_has(wire: RawConnection, name: str) -> None:
     """COMMAND GETKEYS, the access lists and a cluster go by that. The base is no key, but says the slot."""
     transition = next(transition for transition in served if transition.name == name)
     keys = [f"key-{key}" for key in transition.keys]
     args = ["1"] * (len(transition.args) + len(transition.more_args))
-    told = wire.ask("COMMAND", "GETKEYS", f"EMQ.{name.upper()}", *keys, *args)
+    told = wire.execute("COMMAND", "GETKEYS", f"EMQ.{name.upper()}", *keys, *args)
     assert told == [key.encode() for key in keys if key != "key-base"]
 
 
-@pytest.mark.parametrize("name", sorted(COMMANDS))
-def test_a_command_is_documented_by_the_names_of_its_transition(wire: Wire, name: str) -> None:
+@pytest.mark.parametrize("name", sorted(NATIVE_COMMANDS))
+def test_a_command_is_documented_by_the_names_of_its_transition(wire: RawConnection, name: str) -> None:
     transition = next(transition for transition in served if transition.name == name)
     words = re.sub(r"[\[\]]", "", documented_usage(wire, f"EMQ.{name.upper()}"))
     group = ["{" + " ".join(transition.more_args) + "}"] if transition.more_args else []
@@ -53,9 +53,9 @@ def test_a_command_is_documented_by_the_names_of_its_transition(wire: Wire, name
     assert words == " ".join([*transition.keys, *transition.args, *group, *waits])
 
 
-def test_admission_alone_is_refused_by_a_full_server(wire: Wire) -> None:
+def test_admission_alone_is_refused_by_a_full_server(wire: RawConnection) -> None:
     for transition in served:
-        told = cast("list[list[Reply]]", wire.ask("COMMAND", "INFO", f"EMQ.{transition.name.upper()}"))
+        told = cast("list[list[Reply]]", wire.execute("COMMAND", "INFO", f"EMQ.{transition.name.upper()}"))
         flags = cast("list[bytes]", told[0][2])
         assert b"write" in flags
         assert (b"denyoom" in flags) == (transition.name in ("enqueue", "genqueue", "enqueue_many", "schedule"))
@@ -64,19 +64,19 @@ def test_admission_alone_is_refused_by_a_full_server(wire: Wire) -> None:
 def test_the_connector_goes_on_by_scripts_when_the_module_is_unloaded(keys: QueueKeys, module: str) -> None:
     with (
         valkey_server("--loadmodule", module, "--enable-module-command", "yes") as server,
-        BlockingClient(ConnectionOptions(url=server.url)) as client,
-        Wire(server.unix_path) as wire,
+        SyncConnector(ConnectionOptions(url=server.url)) as client,
+        RawConnection(server.unix_path) as wire,
     ):
         client.run(enqueue(keys, J1, b"x"))
         client.run(enqueue(keys, J2, b"x"))
         assert "EMQ.ENQUEUE:calls=2" in _stats(wire)
         assert unload(wire) == b"OK"
-        go_on(wire)
+        assert_server_survives(wire)
         answers = [client.run(claim(keys, lease_ms=1000)) for _ in range(2)]
-        assert [answer.job for answer in answers if isinstance(answer, Claimed)] == [J1, J2]
-        assert wire.ask("MODULE", "LOAD", module) == b"OK"
+        assert [answer.job_id for answer in answers if isinstance(answer, Claimed)] == [J1, J2]
+        assert wire.execute("MODULE", "LOAD", module) == b"OK"
     assert not any(isinstance(answer, ErrorReply) for answer in answers)
 
 
-def _stats(wire: Wire) -> str:
-    return cast("bytes", wire.ask("INFO", "commandstats")).decode().upper().replace("CALLS", "calls")
+def _stats(wire: RawConnection) -> str:
+    return cast("bytes", wire.execute("INFO", "commandstats")).decode().upper().replace("CALLS", "calls")

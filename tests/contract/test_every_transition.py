@@ -5,11 +5,11 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from echomq.errors import EchoMQError, ServerError, WrongType
+from echomq.errors import EchoMQError, ServerError, WrongTypeError
 from echomq.resp.reply import ErrorReply
 from echomq.transitions.call import Call
 from echomq.transitions.catalogue import TRANSITIONS
-from tests.contract.samples import BULK_ROWS, EACH_ON_ITS_OWN, SAMPLES, UNJUDGED, Sample
+from tests.contract.samples import ISOLATES_FAILURES, SAMPLES, TOLERATES_CORRUPT_ROWS, UNCHECKED_KEYS, Sample
 from tests.harness.case import Case
 from tests.harness.jobs import J1, PARENT
 from tests.harness.lua import LuaBody
@@ -33,26 +33,26 @@ def test_rule_1_a_key_of_another_type_refuses_with_nothing_changed(case: Case, s
     seed, call = sample.build(case)
     before, after = ordinary(case, seed, call)
     name = call.transition.name
-    if "*" in UNJUDGED.get(name, ()):
+    if "*" in UNCHECKED_KEYS.get(name, ()):
         return
     for key in touched(case, before, after, call):
-        if is_row(case, key) and name in BULK_ROWS:
+        if is_row(case, key) and name in TOLERATES_CORRUPT_ROWS:
             continue
         spoilt = {k: entry for k, entry in before.items() if k != key}
         spoilt[key] = Entry("hash", {b"x": b"1"}) if is_string(key, before, after) else STRING
-        case.body.drop()
+        case.body.flush()
         case.body.load(spoilt)
         start = case.body.dump()
         try:
             case.body.run(call)
-        except WrongType:
+        except WrongTypeError:
             assert case.body.dump() == start, f"{name} said WRONGTYPE for {key!r} and had changed something"
             continue
         end = case.body.dump()
         if is_subkey(case, key) and (key not in after or key == case.keys.job_result(J1)):
             continue  # deleted with its job, or replaced by its result, whatever it holds (rule 8)
         assert end.get(key) == spoilt[key], f"{name} did its work over a foreign value at {key!r}"
-        if name in EACH_ON_ITS_OWN and key not in call.keys:
+        if name in ISOLATES_FAILURES and key not in call.keys:
             continue  # only the jobs that need the key are passed over: see test_damage
         if key == case.keys.job(PARENT):
             continue  # a parent whose row is broken is no parent: the child is settled, and nobody is told (rule 9)
@@ -68,12 +68,12 @@ def test_rule_1_every_declared_key_is_judged(case: Case, sample: Sample) -> None
         if key == case.keys.base:
             continue
         spoilt = {**{k: entry for k, entry in before.items() if k != key}, key: STRING}
-        case.body.drop()
+        case.body.flush()
         case.body.load(spoilt)
         start = case.body.dump()
         reply = case.body.reply(call)
         if isinstance(reply, ErrorReply):
-            assert reply.word == "WRONGTYPE", reply
+            assert reply.code == "WRONGTYPE", reply
             assert case.body.dump() == start
         elif call.transition.name not in ("remove", "obliterate", "remove_schedule"):
             assert case.body.dump().get(key) == STRING
@@ -85,7 +85,7 @@ def test_it_repeats_as_it_says(case: Case, sample: Sample) -> None:
     _, once = ordinary(case, seed, call)
     case.body.reply(call)
     twice = case.body.dump()
-    if call.transition.repeatable:
+    if call.transition.idempotent:
         assert twice == once, f"{call.transition.name} says that repeating it is safe"
 
 
@@ -95,7 +95,7 @@ def test_what_is_not_repeatable_says_so_for_a_reason(case: Case) -> None:
     harmful: set[str] = set()
     for sample in SAMPLES:
         seed, call = sample.build(case)
-        if call.transition.repeatable:
+        if call.transition.idempotent:
             continue
         _, once = ordinary(case, seed, call)
         first = case.body.dump()
@@ -117,13 +117,13 @@ def test_rule_1_a_full_server_refuses_whole_or_serves_whole(case: Case, sample: 
     _, after = ordinary(case, seed, call)
     case.given(seed)
     before = case.body.dump()
-    case.body.wire.ask("CONFIG", "SET", "maxmemory", "1")
+    case.body.connection.execute("CONFIG", "SET", "maxmemory", "1")
     try:
         reply = case.body.reply(call)
     finally:
-        case.body.wire.ask("CONFIG", "SET", "maxmemory", "0")
+        case.body.connection.execute("CONFIG", "SET", "maxmemory", "0")
     if isinstance(reply, ErrorReply):
-        assert reply.word == "OOM"
+        assert reply.code == "OOM"
         assert case.body.dump() == before
     else:
         assert case.body.dump() == after
@@ -133,15 +133,15 @@ def test_rule_1_a_full_server_refuses_whole_or_serves_whole(case: Case, sample: 
 def test_an_empty_database_is_no_trouble(case: Case, sample: Sample) -> None:
     """No call raises over a queue that does not exist, and none leaves anything of a job it did not admit."""
     _, call = sample.build(case)
-    case.body.drop()
+    case.body.flush()
     try:
         case.body.run(call)
     except ServerError as error:
-        raise AssertionError(f"{call.about} failed over an empty database") from error
+        raise AssertionError(f"{call.description} failed over an empty database") from error
     sets = ("gweight", "glimit", "gpause", "set_concurrency", "register_schedule")
     admits = ("enqueue", "genqueue", "enqueue_many", "schedule", "pause", "lease_node", *sets)
     if call.transition.name not in admits:
-        case.shows({})
+        case.assert_state({})
 
 
 def ordinary(case: Case, seed: Seed, call: Call[object]) -> tuple[State, State]:
@@ -185,13 +185,13 @@ def test_rule_1_a_garbled_number_refuses_with_nothing_changed_or_does_no_harm(ca
     for key, field in numbers_of(before):
         for garbage in (b"abc", b"", b"1.5", b"9" * 30):
             value = {**dict(cast("dict[bytes, bytes]", before[key].value)), field: garbage}
-            case.body.drop()
+            case.body.flush()
             case.body.load({**before, key: Entry("hash", value)})
             start = case.body.dump()
             try:
                 case.body.run(call)
             except EchoMQError:
-                assert case.body.dump() == start, f"{field!r}={garbage!r} of {key!r} left {call.about} half done"
+                assert case.body.dump() == start, f"{field!r}={garbage!r} of {key!r} left {call.description} half done"
 
 
 def numbers_of(state: State) -> list[tuple[bytes, bytes]]:
@@ -271,14 +271,14 @@ def test_rule_1_too_few_or_too_many_keys_and_arguments_are_refused_before_the_fi
     wrong += [replace(call, keys=call.keys[:count]) for count in range(len(call.keys))]
     wrong += [replace(call, keys=[*call.keys, case.keys.meta])]
     for other in wrong:
-        if transition.takes(len(other.keys), len(other.args)):
+        if transition.accepts(len(other.keys), len(other.args)):
             continue
         case.given(seed)
         before = case.body.dump()
         reply = case.body.reply(other)
         assert isinstance(reply, ErrorReply)
         # The module's command of take knows one argument more, which no script takes.
-        assert reply.text.removesuffix(" [BLOCK block_ms]") == f"ERR {transition.arity}"
+        assert reply.text.removesuffix(" [BLOCK block_ms]") == f"ERR {transition.usage}"
         assert case.body.dump() == before
 
 
@@ -287,9 +287,9 @@ def test_the_least_that_is_taken_is_the_published_form_and_never_half_done(case:
     """What is left out stands for its default: the call is served, or refused whole."""
     seed, call = sample.build(case)
     transition = call.transition
-    fewest = len(transition.args) - transition.optional
+    fewest = len(transition.args) - transition.optional_args
     for count in range(fewest, len(call.args)):
-        if transition.takes(len(call.keys), count):
+        if transition.accepts(len(call.keys), count):
             case.given(seed)
             before = case.body.dump()
             reply = case.body.reply(replace(call, args=call.args[:count]))
@@ -325,9 +325,9 @@ def test_a_full_server_can_be_emptied(case: Case, sample: Sample) -> None:
     if call.transition.name in NEEDS_MEMORY:
         return
     case.given(seed)
-    case.body.wire.ask("CONFIG", "SET", "maxmemory", "1")
+    case.body.connection.execute("CONFIG", "SET", "maxmemory", "1")
     try:
         reply = case.body.reply(call)
     finally:
-        case.body.wire.ask("CONFIG", "SET", "maxmemory", "0")
+        case.body.connection.execute("CONFIG", "SET", "maxmemory", "0")
     assert not isinstance(reply, ErrorReply), f"{call.transition.name} is refused by a full server: {reply}"

@@ -6,11 +6,11 @@ from typing import Any, Never
 
 import pytest
 
-from echomq.blocking_jobs import BlockingJobs
-from echomq.errors import BadInput, InvalidId, InvalidName
+from echomq.blocking_jobs import SyncJobs
+from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
-from echomq.nodes import NodeHolder
+from echomq.nodes import NodeIdLease
 from echomq.records import Completion, NewJob, Token
 
 STRANGE = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
@@ -41,23 +41,23 @@ class NothingIsSent:
     wait = run
 
 
-def jobs_face(queue: str) -> BlockingJobs:
-    return BlockingJobs(queue, NothingIsSent(), NodeHolder(node=1), payload_bytes_max=1 << 20)
+def jobs_face(queue: str) -> SyncJobs:
+    return SyncJobs(queue, NothingIsSent(), NodeIdLease(node_id=1), max_payload_bytes=1 << 20)
 
 
 def methods_with_a_job() -> list[str]:
     return [
         name
-        for name, method in inspect.getmembers(BlockingJobs, inspect.isfunction)
+        for name, method in inspect.getmembers(SyncJobs, inspect.isfunction)
         if not name.startswith("_") and "job" in inspect.signature(method).parameters
     ]
 
 
 @pytest.mark.parametrize("name", [*STRANGE, "emq", "x" * 129])
 def test_a_strange_queue_name_is_refused_everywhere(name: str) -> None:
-    with pytest.raises(InvalidName):
+    with pytest.raises(InvalidNameError):
         QueueKeys(name)
-    with pytest.raises(InvalidName):
+    with pytest.raises(InvalidNameError):
         jobs_face(name)
 
 
@@ -80,27 +80,27 @@ def test_a_strange_id_is_refused_by_each_method(name: str, job: str) -> None:
         for parameter in inspect.signature(method).parameters.values()
         if parameter.name != "job" and parameter.default is inspect.Parameter.empty
     }
-    with pytest.raises(InvalidId):
+    with pytest.raises(InvalidIdError):
         method(job=job, **needed)
 
 
 @pytest.mark.parametrize("job", STRANGE_IDS)
 def test_a_strange_id_is_refused_in_batches_too(job: str) -> None:
     face = jobs_face("q")
-    with pytest.raises(BadInput):
+    with pytest.raises(ValidationError):
         face.enqueue_many([NewJob(job, b"p")])  # type: ignore[arg-type]  # the mistake under test
-    with pytest.raises(BadInput):
+    with pytest.raises(ValidationError):
         face.complete_many([Completion(job, Token(1))])  # type: ignore[arg-type]  # the mistake under test
-    with pytest.raises(BadInput):
+    with pytest.raises(ValidationError):
         face.extend_many([(job, Token(1))], lease_ms=1000)  # type: ignore[list-item]  # the mistake under test
 
 
 @pytest.mark.parametrize("name", STRANGE)
 def test_a_strange_group_or_dedup_id_is_refused(name: str) -> None:
     keys = QueueKeys("q")
-    with pytest.raises(InvalidName):
+    with pytest.raises(InvalidNameError):
         keys.lane(name)
-    with pytest.raises(InvalidName):
+    with pytest.raises(InvalidNameError):
         keys.dedup(name)
-    with pytest.raises(InvalidName):
-        jobs_face("q").remove(JobId.of_snowflake(1), dedup_id=name)
+    with pytest.raises(InvalidNameError):
+        jobs_face("q").remove(JobId.from_snowflake(1), dedup_id=name)

@@ -8,25 +8,25 @@ from pathlib import Path
 import pytest
 
 from echomq.app import EchoMQ
-from echomq.drivers.blocking import BlockingClient
-from echomq.errors import NoPermission, ServerError
+from echomq.drivers.blocking import SyncConnector
+from echomq.errors import NoPermissionError, ServerError
 from echomq.options import ConnectionOptions
-from echomq.records import CancelAsked, Claimed, Completed, Token, Updated
+from echomq.records import CancelRequested, Claimed, Completed, Token, Updated
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import body_of
-from echomq.transitions.call import Call, refused
+from echomq.transitions._bodies import load_script
+from echomq.transitions.call import Call, reply_error
 from echomq.transitions.cancel import cancel
 from echomq.transitions.claim_many import claim_many
-from echomq.transitions.enqueue import TRANSITION
+from echomq.transitions.enqueue import ENQUEUE
 from echomq.transitions.reap import reap
 from echomq.transitions.update_progress import update_progress
 from tests.contract.samples import SAMPLES, Sample
-from tests.features import has
+from tests.features import has_feature
 from tests.harness.case import Case
 from tests.harness.jobs import J1, J2
 from tests.harness.lua import _DATABASE, LuaBody
 from tests.harness.state import HOUR
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 from tests.servers import RealServer
 
 WIRE = Path(__file__).parents[2] / "docs" / "wire.md"
@@ -48,11 +48,11 @@ lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # only a ser
 USER = "app"
 
 
-def rights() -> list[str]:
+def documented_acl() -> list[str]:
     """Return the words of the documented line, from the name of the user on, as far as the server knows them."""
     found = re.search(r"^ACL SETUSER (.*?)^```", WIRE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     assert found is not None
-    unknown = () if has("field_ttl") else ("+hpttl",)
+    unknown = () if has_feature("field_ttl") else ("+hpttl",)
     return [word for word in found.group(1).split() if word not in unknown]
 
 
@@ -67,37 +67,39 @@ def called() -> set[str]:
 
 
 @pytest.fixture
-def allowed(case: Case) -> Iterator[Wire]:
+def allowed(case: Case) -> Iterator[RawConnection]:
     """A line of a user with exactly the documented rights."""
     assert isinstance(case.body, LuaBody)
-    name, *words = rights()
+    name, *words = documented_acl()
     assert name == USER
-    assert case.body.wire.ask("ACL", "SETUSER", USER, "reset", *words) == b"OK"
-    with Wire(case.body._path) as wire:
-        assert wire.ask("AUTH", USER, "secret") == b"OK"
-        assert wire.ask("SELECT", _DATABASE) == b"OK"
+    assert case.body.connection.execute("ACL", "SETUSER", USER, "reset", *words) == b"OK"
+    with RawConnection(case.body._path) as wire:
+        assert wire.execute("AUTH", USER, "secret") == b"OK"
+        assert wire.execute("SELECT", _DATABASE) == b"OK"
         yield wire
-    case.body.wire.ask("ACL", "DELUSER", USER)
+    case.body.connection.execute("ACL", "DELUSER", USER)
 
 
 def less(case: Case, *words: str) -> None:
     """Take rights from the user."""
     assert isinstance(case.body, LuaBody)
-    assert case.body.wire.ask("ACL", "SETUSER", USER, *words) == b"OK"
+    assert case.body.connection.execute("ACL", "SETUSER", USER, *words) == b"OK"
 
 
-def send(wire: Wire, call: Call[object]) -> Reply:
-    return wire.ask("EVAL", body_of(call.transition).text, len(call.keys), *call.keys, *call.args)
+def send(wire: RawConnection, call: Call[object]) -> Reply:
+    return wire.execute("EVAL", load_script(call.transition).text, len(call.keys), *call.keys, *call.args)
 
 
 def test_the_documented_commands_are_those_that_are_sent_and_called() -> None:
-    commands = {word[1:] for word in rights() if word.startswith("+")}
-    assert commands == (called() if has("field_ttl") else called() - {"hpttl"}) | OF_THE_LINK
+    commands = {word[1:] for word in documented_acl() if word.startswith("+")}
+    assert commands == (called() if has_feature("field_ttl") else called() - {"hpttl"}) | OF_THE_LINK
 
 
 @lua_only
 @pytest.mark.parametrize("sample", SAMPLES, ids=str)
-def test_a_user_with_the_documented_rights_may_run_every_transition(case: Case, sample: Sample, allowed: Wire) -> None:
+def test_a_user_with_the_documented_rights_may_run_every_transition(
+    case: Case, sample: Sample, allowed: RawConnection
+) -> None:
     seed, call = sample.build(case)
     case.given(seed)
     case.body.reply(call)
@@ -109,42 +111,42 @@ def test_a_user_with_the_documented_rights_may_run_every_transition(case: Case, 
 
 
 @lua_only
-def test_a_user_who_may_not_read_rows_takes_no_job_for_a_damaged_one(case: Case, allowed: Wire) -> None:
-    seed = case.seed().pending(J1).active(J2, 1, ends=-1)
+def test_a_user_who_may_not_read_rows_takes_no_job_for_a_damaged_one(case: Case, allowed: RawConnection) -> None:
+    seed = case.seed().pending(J1).active(J2, 1, expires=-1)
     case.given(seed)
     less(case, "-hmget")
     for call in (claim_many(case.keys, lease_ms=HOUR, size=5), reap(case.keys)):
         reply = send(allowed, call)
         assert isinstance(reply, ErrorReply)
-        assert isinstance(refused(call.transition, "q", reply), NoPermission)
-        case.shows(seed)
+        assert isinstance(reply_error(call.transition, "q", reply), NoPermissionError)
+        case.assert_state(seed)
 
 
 @lua_only
 @pytest.mark.parametrize("words", [("-publish",), ("resetchannels",)], ids=str)
 def test_progress_that_may_not_be_published_is_written_all_the_same(
-    case: Case, allowed: Wire, words: tuple[str, ...]
+    case: Case, allowed: RawConnection, words: tuple[str, ...]
 ) -> None:
-    case.given(case.seed().active(J1, 1, ends=1))
+    case.given(case.seed().active(J1, 1, expires=1))
     less(case, *words)
-    case.body.listen()
+    case.body.subscribe()
     call = update_progress(case.keys, J1, b"50%", token=Token(1))
     assert call.decode(send(allowed, call)) == Updated(J1)
-    case.shows(case.seed().active(J1, 1, ends=1, progress=b"50%"))
+    case.assert_state(case.seed().active(J1, 1, expires=1, progress=b"50%"))
     assert case.body.published() == []
 
 
 @lua_only
 @pytest.mark.parametrize("words", [("-publish",), ("resetchannels",)], ids=str)
 def test_a_wish_that_may_not_be_published_stands_in_the_row_all_the_same(
-    case: Case, allowed: Wire, words: tuple[str, ...]
+    case: Case, allowed: RawConnection, words: tuple[str, ...]
 ) -> None:
-    case.given(case.seed().active(J1, 1, ends=1))
+    case.given(case.seed().active(J1, 1, expires=1))
     less(case, *words)
-    case.body.listen()
+    case.body.subscribe()
     call = cancel(case.keys, J1, reason="r")
-    assert call.decode(send(allowed, call)) == CancelAsked(J1)
-    case.shows(case.seed().active(J1, 1, ends=1, cancel=b"r"))
+    assert call.decode(send(allowed, call)) == CancelRequested(J1)
+    case.assert_state(case.seed().active(J1, 1, expires=1, cancel=b"r"))
     assert case.body.published() == []
 
 
@@ -152,11 +154,11 @@ def test_a_wish_that_may_not_be_published_stands_in_the_row_all_the_same(
 @pytest.mark.parametrize("words", [("-publish",), ("resetchannels",)], ids=str)
 @pytest.mark.parametrize("sample", [sample for sample in SAMPLES if sample.name.endswith(" watched")], ids=str)
 def test_an_end_that_may_not_be_published_is_one_all_the_same(
-    case: Case, allowed: Wire, sample: Sample, words: tuple[str, ...]
+    case: Case, allowed: RawConnection, sample: Sample, words: tuple[str, ...]
 ) -> None:
     seed, call = sample.build(case)
     case.given(seed)
-    case.body.listen()
+    case.body.subscribe()
     case.body.reply(call)
     after = case.body.dump()
     assert case.body.published()
@@ -170,29 +172,29 @@ def test_an_end_that_may_not_be_published_is_one_all_the_same(
 @pytest.mark.parametrize(
     ("text", "kind"),
     [
-        ("NOPERM User u has no permissions to run the 'evalsha' command", NoPermission),
+        ("NOPERM User u has no permissions to run the 'evalsha' command", NoPermissionError),
         (
             "ERR ACL failure in script: User u has no permissions to run the 'hset' command script: on @x:1.",
-            NoPermission,
+            NoPermissionError,
         ),
-        ("ERR The user executing the script can't run this command or subcommand script: f_0", NoPermission),
+        ("ERR The user executing the script can't run this command or subcommand script: f_0", NoPermissionError),
         ("ERR no ACL failure in script", ServerError),
     ],
 )
 def test_what_a_user_may_not_do_is_told_as_such_outside_and_inside_a_script(text: str, kind: type[ServerError]) -> None:
-    assert type(refused(TRANSITION, "q", ErrorReply(text))) is kind
+    assert type(reply_error(ENQUEUE, "q", ErrorReply(text))) is kind
 
 
 def test_an_application_lives_with_the_documented_rights(real_server: RealServer) -> None:
-    admin = Wire(real_server.unix_path)
-    assert admin.ask("ACL", "SETUSER", USER, "reset", *rights()[1:]) == b"OK"
+    admin = RawConnection(real_server.unix_path)
+    assert admin.execute("ACL", "SETUSER", USER, "reset", *documented_acl()[1:]) == b"OK"
     url = f"unix://{USER}:secret@{real_server.unix_path}?db=3"
     options = ConnectionOptions(client_name="rights")
     try:
         with EchoMQ(url, connection=options) as app:
-            jobs = app.blocking_jobs("rights")
-            job = jobs.enqueue(b"x").job
-            with BlockingClient(ConnectionOptions(url=url)) as client, client.subscribe("emq:{rights}:events") as heard:
+            jobs = app.jobs_sync("rights")
+            job = jobs.enqueue(b"x").job_id
+            with SyncConnector(ConnectionOptions(url=url)) as client, client.subscribe("emq:{rights}:events") as heard:
                 claimed = jobs.claim(lease_ms=HOUR)
                 assert isinstance(claimed, Claimed)
                 assert jobs.update_progress(job, b"50%", token=claimed.token) == Updated(job)
@@ -203,5 +205,5 @@ def test_an_application_lives_with_the_documented_rights(real_server: RealServer
             jobs.pause()
             jobs.obliterate()
     finally:
-        admin.ask("ACL", "DELUSER", USER)
+        admin.execute("ACL", "DELUSER", USER)
         admin.close()

@@ -32,7 +32,7 @@ from echomq.transitions.take import take
 from tests.harness.case import Case
 from tests.harness.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.harness.lua import LuaBody
-from tests.harness.state import HOUR, Seed, job_number
+from tests.harness.state import HOUR, Seed, make_job_id
 
 ONE = Token(1)
 red, blue = RED.encode(), BLUE.encode()
@@ -41,17 +41,17 @@ lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # what is co
 
 
 def leased(case: Case) -> Seed:
-    return case.seed().active(J1, 1, ends=1, group=red).in_flight(RED, 1)
+    return case.seed().active(J1, 1, expires=1, group=red).in_flight(RED, 1)
 
 
 def lapsed(case: Case) -> Seed:
-    return case.seed().active(J1, 1, ends=-1, group=red).in_flight(RED, 1)
+    return case.seed().active(J1, 1, expires=-1, group=red).in_flight(RED, 1)
 
 
 def waiting(case: Case, *jobs: int) -> Seed:
     seed = case.seed()
     for number in jobs or (1,):
-        seed.pending(job_number(number), 1, group=red)
+        seed.pending(make_job_id(number), 1, group=red)
     return seed
 
 
@@ -86,7 +86,7 @@ O1: dict[str, Build] = {
     "complete at the limit": lambda c: (leased(c).pending(J2, group=red).limit(RED, 1), complete(c.keys, J1, ONE)),
     "complete late, with more": lambda c: (waiting(c, 1, 2), complete(c.keys, J1, ONE)),
     "complete_many": lambda c: (
-        leased(c).active(J2, 1, ends=1, group=red).in_flight(RED, 2).pending(J3, group=red).limit(RED, 2),
+        leased(c).active(J2, 1, expires=1, group=red).in_flight(RED, 2).pending(J3, group=red).limit(RED, 2),
         complete_many(c.keys, [Completion(J1, ONE), Completion(J2, ONE)]),
     ),
     "retry": lambda c: (leased(c).pending(J2, group=red), failing(c)),
@@ -104,7 +104,7 @@ O1: dict[str, Build] = {
     "remove one of two": lambda c: (waiting(c, 1, 2), remove(c.keys, J1)),
     "greassign one of two": lambda c: (waiting(c, 1, 2), greassign(c.keys, J1, BLUE)),
     "gdrain a part": lambda c: (waiting(c, 1, 2, 3), gdrain(c.keys, RED, limit=2)),
-    "gresume": lambda c: (waiting(c).parked(RED), gresume(c.keys, RED)),
+    "gresume": lambda c: (waiting(c).paused_lanes(RED), gresume(c.keys, RED)),
     "glimit raised": lambda c: (leased(c).pending(J2, group=red).limit(RED, 1), glimit(c.keys, RED, 2)),
     "glimit that is not reached": lambda c: (leased(c).pending(J2, group=red), glimit(c.keys, RED, 2)),
 }
@@ -130,7 +130,7 @@ def with_others(seed: Seed) -> Seed:
     """Two more lanes on the ring, one before and one behind those of the seed."""
     other = seed.copy()
     ring = [name.decode() for name in _ring_of(seed)]
-    other.pending(job_number(901), group=b"before").pending(job_number(902), group=b"behind")
+    other.pending(make_job_id(901), group=b"before").pending(make_job_id(902), group=b"behind")
     return other.ring("before", *ring, "behind")
 
 
@@ -141,7 +141,7 @@ def _ring_of(seed: Seed) -> tuple[bytes, ...]:
 
 
 def calls_of(body: LuaBody, command: str) -> int:
-    stats = body.wire.ask("INFO", "commandstats")
+    stats = body.connection.execute("INFO", "commandstats")
     assert isinstance(stats, bytes)
     for line in stats.decode().splitlines():
         if line.startswith(f"cmdstat_{command}:"):
@@ -173,8 +173,8 @@ def test_w43_a_move_costs_the_same_commands_beside_three_lanes_and_beside_three_
         ring = [group.decode() for group in _ring_of(seed)]
         others = [f"other{number}" for number in range(lanes)]
         for number, other in enumerate(others):
-            seed.pending(job_number(1000 + number), group=other.encode())
-        case.body.drop()
+            seed.pending(make_job_id(1000 + number), group=other.encode())
+        case.body.flush()
         case.body.load(seed.ring(*ring, *others).state())
         before = _total(case.body)
         case.body.run(call)
@@ -183,7 +183,7 @@ def test_w43_a_move_costs_the_same_commands_beside_three_lanes_and_beside_three_
 
 
 def _total(body: LuaBody) -> int:
-    stats = body.wire.ask("INFO", "commandstats")
+    stats = body.connection.execute("INFO", "commandstats")
     assert isinstance(stats, bytes)
     total = 0
     for line in stats.decode().splitlines():
@@ -232,22 +232,22 @@ BROKEN: dict[str, Callable[[Seed], Seed]] = {
     "missing": lambda seed: seed.ring(BLUE),
     "twice": lambda seed: seed.ring(RED, BLUE, RED),
     "all missing": lambda seed: seed.ring(),
-    "parked": lambda seed: seed.parked(RED).ring(RED, BLUE),
+    "parked": lambda seed: seed.paused_lanes(RED).ring(RED, BLUE),
     "full": lambda seed: seed.limit(RED, 1).in_flight(RED, 1).ring(RED, BLUE),
-    "not live": lambda seed: seed.live(BLUE),
-    "none live": lambda seed: seed.live(),
+    "not live": lambda seed: seed.live_lanes(BLUE),
+    "none live": lambda seed: seed.live_lanes(),
 }
 
 
 @pytest.mark.parametrize("how", BROKEN)
 def test_rule_10_repair_mends_the_ring_and_the_list_of_lanes(case: Case, how: str) -> None:
     seed = case.seed().pending(J1, group=red).pending(J2, group=red).pending(J3, group=blue)
-    seed.active(J4, 1, ends=1, group=red).in_flight(RED, 1)
+    seed.active(J4, 1, expires=1, group=red).in_flight(RED, 1)
     case.given(BROKEN[how](seed))
     cursor: str | None = None
     for _ in range(100):
         page = case.body.run(repair(case.keys, cursor=cursor))
-        assert page.jobs == ()
+        assert page.job_ids == ()
         cursor = page.cursor
         if cursor is None:
             break
@@ -263,10 +263,10 @@ def test_rule_10_repair_mends_the_ring_and_the_list_of_lanes(case: Case, how: st
 
 
 def test_rule_10_a_lane_whose_jobs_are_all_in_flight_leaves_the_ring_by_repair(case: Case) -> None:
-    seed = case.seed().active(J1, 1, ends=1, group=red).in_flight(RED, 1)
+    seed = case.seed().active(J1, 1, expires=1, group=red).in_flight(RED, 1)
     case.given(seed.copy().ring(RED))
     case.body.run(repair(case.keys))
-    case.shows(seed)
+    case.assert_state(seed)
 
 
 def test_rule_10_what_is_missing_on_the_ring_mends_itself_when_the_lane_next_fills(case: Case) -> None:
@@ -279,12 +279,12 @@ def test_rule_10_what_is_missing_on_the_ring_mends_itself_when_the_lane_next_fil
 
 def test_rule_10_lanes_enter_in_the_order_in_which_the_script_meets_them(case: Case) -> None:
     names = ("c", "a", "b", "a", "c")
-    jobs = [NewJob(job_number(9 - place), b"p", lane=name) for place, name in enumerate(names)]
+    jobs = [NewJob(make_job_id(9 - place), b"p", lane=name) for place, name in enumerate(names)]
     case.body.run(enqueue_many(case.keys, jobs))
     assert case.body.dump()[case.keys.ring].value == (b"c", b"a", b"b")
     seed = case.seed()
     for place, name in enumerate(names):
-        seed.scheduled(job_number(9 - place), due=place - 9, group=name.encode())
+        seed.scheduled(make_job_id(9 - place), due=place - 9, group=name.encode())
     case.given(seed)
     case.body.run(promote(case.keys))
     assert case.body.dump()[case.keys.ring].value == (b"c", b"a", b"b")

@@ -2,15 +2,15 @@
 
 import pytest
 
-from echomq.errors import BadInput
-from echomq.records import ConcurrencySet, Resumed
-from echomq.transitions.checks import ATTEMPTS_MAX
+from echomq.errors import ValidationError
+from echomq.records import ConcurrencyUpdated, Resumed
+from echomq.transitions.checks import MAX_ATTEMPTS_LIMIT
 from echomq.transitions.resume import resume
 from echomq.transitions.set_concurrency import set_concurrency
 from tests.harness.case import Case
 from tests.harness.jobs import BLUE, J1, RED
-from tests.harness.published import as_published
-from tests.harness.state import Seed, job_number
+from tests.harness.published import without_extensions
+from tests.harness.state import Seed, make_job_id
 
 red, blue = RED.encode(), BLUE.encode()
 
@@ -19,26 +19,26 @@ def waiting(case: Case, *, flat: int = 0, lanes: dict[str, int] | None = None, a
     seed = case.seed()
     numbers = iter(range(1, 5000))
     for _ in range(flat):
-        seed.pending(job_number(next(numbers)))
+        seed.pending(make_job_id(next(numbers)))
     for lane, count in (lanes or {}).items():
         for _ in range(count):
-            seed.pending(job_number(next(numbers)), group=lane.encode())
+            seed.pending(make_job_id(next(numbers)), group=lane.encode())
     for _ in range(active):
-        seed.active(job_number(next(numbers)), 1, ends=1)
+        seed.active(make_job_id(next(numbers)), 1, expires=1)
     return seed
 
 
 def test_the_ceiling_is_set_replaced_and_taken_away(case: Case) -> None:
-    case.step(set_concurrency(case.keys, 5), ConcurrencySet(5), case.seed().concurrency(5))
-    case.step(set_concurrency(case.keys, 9), ConcurrencySet(9), case.seed().concurrency(9))
-    case.step(set_concurrency(case.keys, None), ConcurrencySet(None), case.seed())
-    case.keeps(set_concurrency(case.keys, None), ConcurrencySet(None))
-    case.replies(set_concurrency(case.keys, 1), 1)
+    case.assert_step(set_concurrency(case.keys, 5), ConcurrencyUpdated(5), case.seed().concurrency(5))
+    case.assert_step(set_concurrency(case.keys, 9), ConcurrencyUpdated(9), case.seed().concurrency(9))
+    case.assert_step(set_concurrency(case.keys, None), ConcurrencyUpdated(None), case.seed())
+    case.assert_no_change(set_concurrency(case.keys, None), ConcurrencyUpdated(None))
+    case.assert_reply(set_concurrency(case.keys, 1), 1)
 
 
 def test_a_pause_stays(case: Case) -> None:
     case.given(case.seed().paused())
-    case.step(set_concurrency(case.keys, 5), ConcurrencySet(5), case.seed().paused().concurrency(5))
+    case.assert_step(set_concurrency(case.keys, 5), ConcurrencyUpdated(5), case.seed().paused().concurrency(5))
 
 
 @pytest.mark.parametrize(
@@ -62,76 +62,80 @@ def test_rule_12_free_seats_wake_for_the_jobs_that_are_known_to_be_servable(
     seed = waiting(case, flat=flat, lanes=lanes, active=active)
     case.given(seed.copy().concurrency(1))
     after = seed.copy() if most is None else seed.copy().concurrency(most)
-    case.step(set_concurrency(case.keys, most), ConcurrencySet(most), after.wakes(worth) if worth else after)
+    case.assert_step(
+        set_concurrency(case.keys, most), ConcurrencyUpdated(most), after.wake_tokens(worth) if worth else after
+    )
 
 
 def test_rule_12_a_limit_bounds_what_is_known_to_be_servable(case: Case) -> None:
     seed = waiting(case, lanes={RED: 9}).limit(RED, 3).in_flight(RED, 1)
     case.given(seed)
-    case.step(set_concurrency(case.keys, 50), ConcurrencySet(50), seed.copy().concurrency(50).wakes(2))
+    case.assert_step(set_concurrency(case.keys, 50), ConcurrencyUpdated(50), seed.copy().concurrency(50).wake_tokens(2))
 
 
 def test_rule_12_the_first_64_lanes_of_the_ring_are_looked_at(case: Case) -> None:
     seed = waiting(case, lanes={f"l{number}": 2 for number in range(70)})
     case.given(seed)
-    case.step(set_concurrency(case.keys, None), ConcurrencySet(None), seed.copy().wakes(128))
+    case.assert_step(set_concurrency(case.keys, None), ConcurrencyUpdated(None), seed.copy().wake_tokens(128))
 
 
 def test_rule_12_nobody_is_woken_where_a_token_lies(case: Case) -> None:
-    seed = waiting(case, flat=9).wakes(2)
+    seed = waiting(case, flat=9).wake_tokens(2)
     case.given(seed)
-    case.step(set_concurrency(case.keys, 5), ConcurrencySet(5), seed.copy().concurrency(5))
+    case.assert_step(set_concurrency(case.keys, 5), ConcurrencyUpdated(5), seed.copy().concurrency(5))
 
 
 def test_resume_wakes_as_many_as_can_be_served(case: Case) -> None:
     seed = waiting(case, flat=3, lanes={RED: 2})
     case.given(seed.copy().paused())
-    case.step(resume(case.keys), Resumed(), seed.copy().wakes(5))
+    case.assert_step(resume(case.keys), Resumed(), seed.copy().wake_tokens(5))
 
 
 def test_resume_wakes_no_more_than_the_ceiling_allows(case: Case) -> None:
     seed = waiting(case, flat=3, lanes={RED: 2}, active=2).concurrency(4)
     case.given(seed.copy().paused())
-    case.step(resume(case.keys), Resumed(), seed.copy().wakes(2))
+    case.assert_step(resume(case.keys), Resumed(), seed.copy().wake_tokens(2))
 
 
 def test_resume_wakes_nobody_where_nothing_waits_or_a_token_lies(case: Case) -> None:
     case.given(case.seed().paused())
-    case.step(resume(case.keys), Resumed(), case.seed())
-    seed = waiting(case, flat=3).wakes(1)
+    case.assert_step(resume(case.keys), Resumed(), case.seed())
+    seed = waiting(case, flat=3).wake_tokens(1)
     case.given(seed.copy().paused())
-    case.step(resume(case.keys), Resumed(), seed)
+    case.assert_step(resume(case.keys), Resumed(), seed)
 
 
 def test_the_published_resume_wakes_nobody(case: Case) -> None:
     seed = waiting(case, flat=3)
     case.given(seed.copy().paused())
-    case.replies(as_published(resume(case.keys), case.keys), 1)
-    case.shows(seed)
+    case.assert_reply(without_extensions(resume(case.keys), case.keys), 1)
+    case.assert_state(seed)
 
 
 def test_rule_1_a_wrong_key_of_any_kind_changes_nothing(case: Case) -> None:
     for key in (case.keys.meta, case.keys.wake):
-        case.given(case.seed().pending(J1).drop(key).string(key, b"x"))
-        case.refuses_type(set_concurrency(case.keys, 5))
+        case.given(case.seed().pending(J1).delete_key(key).string(key, b"x"))
+        case.assert_wrong_type(set_concurrency(case.keys, 5))
 
 
 def test_what_cannot_be_read_counts_for_no_servable_job(case: Case) -> None:
     seed = waiting(case, flat=2, lanes={RED: 3})
     for key, worth in ((case.keys.pending, 3), (case.keys.ring, 2)):
-        spoilt = seed.copy().drop(key).string(key, b"x")
+        spoilt = seed.copy().delete_key(key).string(key, b"x")
         case.given(spoilt)
-        case.step(set_concurrency(case.keys, 9), ConcurrencySet(9), spoilt.copy().concurrency(9).wakes(worth))
+        case.assert_step(
+            set_concurrency(case.keys, 9), ConcurrencyUpdated(9), spoilt.copy().concurrency(9).wake_tokens(worth)
+        )
 
 
 def test_in_a_paused_queue_nobody_is_woken(case: Case) -> None:
     seed = waiting(case, flat=2).paused()
     case.given(seed)
-    case.step(set_concurrency(case.keys, 9), ConcurrencySet(9), seed.copy().concurrency(9))
+    case.assert_step(set_concurrency(case.keys, 9), ConcurrencyUpdated(9), seed.copy().concurrency(9))
 
 
-@pytest.mark.parametrize("most", [0, -1, ATTEMPTS_MAX + 1])
+@pytest.mark.parametrize("most", [0, -1, MAX_ATTEMPTS_LIMIT + 1])
 def test_a_ceiling_has_its_range(case: Case, most: int) -> None:
-    set_concurrency(case.keys, ATTEMPTS_MAX)
-    with pytest.raises(BadInput):
+    set_concurrency(case.keys, MAX_ATTEMPTS_LIMIT)
+    with pytest.raises(ValidationError):
         set_concurrency(case.keys, most)

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from tests.harness.case import Case
 from tests.harness.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED
-from tests.harness.state import Seed, job_number
-from tests.harness.takes import leased, take_jobs, taken
+from tests.harness.state import Seed, make_job_id
+from tests.harness.takes import mark_leased, run_take, take_jobs
 
 red, blue = RED.encode(), BLUE.encode()
 in_a_lane_and_flat = pytest.mark.parametrize("group", [RED, ""], ids=["lane", "flat"])
@@ -22,13 +22,13 @@ def waiting(case: Case, group: str, marks: str) -> Seed:
         fields = {"group": group.encode()} if group else {}
         if mark == "g":
             fields["unspent"] = b"1"
-        seed.pending(job_number(number), 0 if mark == "f" else 1, **fields)
+        seed.pending(make_job_id(number), 0 if mark == "f" else 1, **fields)
     return seed
 
 
 def order(case: Case, sizes: list[int]) -> str:
     """Return the numbers of the jobs in the order in which takes of these sizes serve them."""
-    numbers = {bytes(job_number(number)): number for number in range(1, 60)}
+    numbers = {bytes(make_job_id(number)): number for number in range(1, 60)}
     return " ".join(str(numbers[job]) for size in sizes for job in take_jobs(case, size))
 
 
@@ -92,26 +92,26 @@ def test_the_search_is_made_once_for_a_lane_and_take(case: Case, group: str) -> 
 def test_the_debt_is_kept_between_takes_while_jobs_wait(case: Case, group: str) -> None:
     seed = waiting(case, group, "rrff")
     case.given(seed)
-    answer = taken(case, 1)
-    case.shows(leased(seed.copy(), answer.jobs).owes_fresh(group))
-    answer = taken(case, 1, worth=b"1")
-    assert [claimed.job for claimed in answer.jobs] == [J3]
+    answer = run_take(case, 1)
+    case.assert_state(mark_leased(seed.copy(), answer.jobs).fresh_next(group))
+    answer = run_take(case, 1, worth=b"1")
+    assert [claimed.job_id for claimed in answer.jobs] == [J3]
     assert case.keys.fresh_next not in case.body.dump()
 
 
 def test_a_lane_that_is_found_empty_owes_nothing(case: Case) -> None:
     seed = case.seed().pending(J1, group=blue)
-    case.given(seed.copy().owes_fresh("", RED).ring(RED, BLUE))
-    answer = taken(case, 1)
-    case.shows(leased(seed.copy(), answer.jobs))
+    case.given(seed.copy().fresh_next("", RED).ring(RED, BLUE))
+    answer = run_take(case, 1)
+    case.assert_state(mark_leased(seed.copy(), answer.jobs))
 
 
 def test_a_second_entry_of_a_lane_on_the_ring_changes_nothing_of_its_debt(case: Case) -> None:
-    seed = waiting(case, RED, "rrff").pending(job_number(50), group=blue)
+    seed = waiting(case, RED, "rrff").pending(make_job_id(50), group=blue)
     case.given(seed.copy().ring(RED, BLUE, RED))
-    assert take_jobs(case, 3) == [J1, job_number(50), J3]
+    assert take_jobs(case, 3) == [J1, make_job_id(50), J3]
     case.given(seed.copy().limit(RED, 1).ring(RED, RED, BLUE))
-    assert take_jobs(case, 3) == [J1, job_number(50)]
+    assert take_jobs(case, 3) == [J1, make_job_id(50)]
     assert case.body.dump()[case.keys.fresh_next].value == frozenset({red})
 
 

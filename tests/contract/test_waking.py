@@ -29,8 +29,8 @@ from echomq.transitions.retry import retry
 from echomq.transitions.schedule import enqueue_at, enqueue_in
 from tests.harness.case import Case
 from tests.harness.jobs import J1, J2, J3, J4, PARENT, RED
-from tests.harness.published import as_published
-from tests.harness.state import HOUR, Seed, job_number
+from tests.harness.published import without_extensions
+from tests.harness.state import HOUR, Seed, make_job_id
 
 ONE = Token(1)
 red = RED.encode()
@@ -40,7 +40,7 @@ Build = Callable[[Case], tuple[Seed, Call[object]]]
 def scheduled(case: Case, count: int) -> Seed:
     seed = case.seed()
     for number in range(1, count + 1):
-        seed.scheduled(job_number(number), due=-1)
+        seed.scheduled(make_job_id(number), due=-1)
     return seed
 
 
@@ -50,45 +50,48 @@ FLAT: dict[str, tuple[Build, int]] = {
     "enqueue to more": (lambda c: (c.seed().pending(J2), enqueue(c.keys, J1, b"p")), 1),
     "enqueue_many": (lambda c: (c.seed(), enqueue_many(c.keys, [NewJob(J1, b""), NewJob(J2, b"")])), 2),
     "enqueue_many with a duplicate": (
-        lambda c: (c.seed().active(J1, 1, ends=1), enqueue_many(c.keys, [NewJob(J1, b""), NewJob(J2, b"")])),
+        lambda c: (c.seed().active(J1, 1, expires=1), enqueue_many(c.keys, [NewJob(J1, b""), NewJob(J2, b"")])),
         1,
     ),
-    "release": (lambda c: (c.seed().active(J1, 1, ends=1), release(c.keys, J1, ONE)), 1),
+    "release": (lambda c: (c.seed().active(J1, 1, expires=1), release(c.keys, J1, ONE)), 1),
     "promote": (lambda c: (scheduled(c, 7), promote(c.keys, limit=5)), 5),
     "promote_now": (lambda c: (c.seed().scheduled(J1, due=1), promote_now(c.keys, J1)), 1),
-    "reap": (lambda c: (c.seed().active(J1, 1, ends=-1).active(J2, 3, ends=-1), reap(c.keys, max_attempts=3)), 1),
+    "reap": (lambda c: (c.seed().active(J1, 1, expires=-1).active(J2, 3, expires=-1), reap(c.keys, max_attempts=3)), 1),
     "reprocess": (lambda c: (c.seed().dead(J1), reprocess(c.keys, J1)), 1),
     "reprocess_many": (lambda c: (c.seed().dead(J1).dead(J2).dead(J3), reprocess_many(c.keys)), 3),
     "repair": (lambda c: (c.seed().row(J1, state=b"active"), repair(c.keys)), 1),
     "a parent released": (
-        lambda c: (c.seed().awaits(PARENT, 1).active(J1, 1, ends=1, parent=PARENT), complete(c.keys, J1, ONE)),
+        lambda c: (
+            c.seed().awaiting_children(PARENT, 1).active(J1, 1, expires=1, parent=PARENT),
+            complete(c.keys, J1, ONE),
+        ),
         1,
     ),
 }
 
 NOBODY: dict[str, Build] = {
     "enqueue a duplicate": lambda c: (c.seed().pending(J1), enqueue(c.keys, J1, b"p")),
-    "complete": lambda c: (c.seed().active(J1, 1, ends=1).pending(J2), complete(c.keys, J1, ONE)),
+    "complete": lambda c: (c.seed().active(J1, 1, expires=1).pending(J2), complete(c.keys, J1, ONE)),
     "retry": lambda c: (
-        c.seed().active(J1, 1, ends=1).pending(J2),
+        c.seed().active(J1, 1, expires=1).pending(J2),
         retry(c.keys, J1, ONE, delay_ms=HOUR, max_attempts=3, error="e"),
     ),
     "retry to death": lambda c: (
-        c.seed().active(J1, 1, ends=1).pending(J2),
+        c.seed().active(J1, 1, expires=1).pending(J2),
         retry(c.keys, J1, ONE, delay_ms=HOUR, max_attempts=1, error="e"),
     ),
-    "delay": lambda c: (c.seed().active(J1, 1, ends=1), delay(c.keys, J1, ONE, delay_ms=HOUR)),
+    "delay": lambda c: (c.seed().active(J1, 1, expires=1), delay(c.keys, J1, ONE, delay_ms=HOUR)),
     "remove": lambda c: (c.seed().pending(J1).pending(J2), remove(c.keys, J1)),
     "claim": lambda c: (c.seed().pending(J1).pending(J2), claim(c.keys, lease_ms=HOUR)),
     "claim_many": lambda c: (c.seed().pending(J1).pending(J2), claim_many(c.keys, lease_ms=HOUR, size=1)),
     "gclaim": lambda c: (c.seed().pending(J1, group=red).pending(J2, group=red), gclaim(c.keys, lease_ms=HOUR)),
     "promote ghosts": lambda c: (c.seed().member(c.keys.schedule, J1, -1), promote(c.keys)),
     "a parent not yet released": lambda c: (
-        c.seed().awaits(PARENT, 2).active(J1, 1, ends=1, parent=PARENT),
+        c.seed().awaiting_children(PARENT, 2).active(J1, 1, expires=1, parent=PARENT),
         complete(c.keys, J1, ONE),
     ),
     "complete in a lane with room": lambda c: (
-        c.seed().active(J1, 1, ends=1, group=red).in_flight(RED, 1).pending(J2, group=red),
+        c.seed().active(J1, 1, expires=1, group=red).in_flight(RED, 1).pending(J2, group=red),
         complete(c.keys, J1, ONE),
     ),
 }
@@ -106,7 +109,7 @@ def test_rule_12_jobs_that_join_the_flat_set_leave_one_token_of_their_number(cas
 @pytest.mark.parametrize("name", FLAT)
 def test_rule_12_a_token_that_lies_there_says_that_nobody_is_parked(case: Case, name: str) -> None:
     seed, call = FLAT[name][0](case)
-    case.given(seed.wakes(1))
+    case.given(seed.wake_tokens(1))
     case.body.run(call)
     assert case.wake_tokens() == (1,)
 
@@ -120,35 +123,35 @@ def test_rule_12_what_makes_no_job_servable_wakes_nobody(case: Case, name: str) 
 
 
 def test_the_published_enqueue_of_two_keys_does_exactly_the_four_published_moves(case: Case) -> None:
-    case.replies(as_published(enqueue(case.keys, J1, b"x"), case.keys), 1)
+    case.assert_reply(without_extensions(enqueue(case.keys, J1, b"x"), case.keys), 1)
     fields = {b"state": b"pending", b"attempts": b"0", b"payload": b"x"}
     state = case.body.dump()
     assert set(state) == {case.keys.job(J1), case.keys.pending}
     assert state[case.keys.job(J1)].value == fields
     assert state[case.keys.pending].value == {J1: 0}
-    case.replies(as_published(enqueue(case.keys, J1, b"y"), case.keys), 0)
+    case.assert_reply(without_extensions(enqueue(case.keys, J1, b"y"), case.keys), 0)
     assert case.body.dump() == state
 
 
 def test_the_published_schedule_of_two_keys_wakes_nobody(case: Case) -> None:
-    case.replies(as_published(enqueue_in(case.keys, J1, b"x", delay_ms=HOUR), case.keys), 1)
-    case.shows(case.seed().scheduled(J1, due=1, payload=b"x"))
+    case.assert_reply(without_extensions(enqueue_in(case.keys, J1, b"x", delay_ms=HOUR), case.keys), 1)
+    case.assert_state(case.seed().scheduled(J1, due=1, payload=b"x"))
 
 
 def test_rule_12_the_tokens_of_lanes_and_what_they_do_not_cover(case: Case) -> None:
     """Two lanes enter with three and one job, and two jobs join the flat set: six wake-ups in three tokens."""
-    jobs = [NewJob(job_number(number), b"", lane="a") for number in (1, 2, 3)]
-    jobs += [NewJob(job_number(4), b"", lane="b"), NewJob(job_number(5), b""), NewJob(job_number(6), b"")]
+    jobs = [NewJob(make_job_id(number), b"", lane="a") for number in (1, 2, 3)]
+    jobs += [NewJob(make_job_id(4), b"", lane="b"), NewJob(make_job_id(5), b""), NewJob(make_job_id(6), b"")]
     case.body.run(enqueue_many(case.keys, jobs))
     assert case.wake_tokens() == (4, 1, 1)
-    case.body.drop()
-    case.given(case.seed().wakes(2))
+    case.body.flush()
+    case.given(case.seed().wake_tokens(2))
     case.body.run(enqueue_many(case.keys, jobs))
     assert case.wake_tokens() == (1, 1, 2)
 
 
 def test_rule_12_what_the_list_has_no_room_for_is_in_the_one_token_more(case: Case) -> None:
-    jobs = [NewJob(job_number(number), b"", lane=f"l{number}") for number in range(1, 101)]
+    jobs = [NewJob(make_job_id(number), b"", lane=f"l{number}") for number in range(1, 101)]
     case.body.run(enqueue_many(case.keys, jobs))
     assert len(case.wake_tokens()) == 64
     assert sum(case.wake_tokens()) == 100
@@ -157,12 +160,12 @@ def test_rule_12_what_the_list_has_no_room_for_is_in_the_one_token_more(case: Ca
 def test_rule_12_the_one_token_more_is_worth_at_most_a_thousand(case: Case) -> None:
     lane = case.seed()
     for number in range(1, 1502):
-        lane.pending(job_number(number), group=red)
-    case.given(lane.copy().parked(RED))
+        lane.pending(make_job_id(number), group=red)
+    case.given(lane.copy().paused_lanes(RED))
     case.body.run(gresume(case.keys, RED))
     assert case.wake_tokens() == (1000, 1)
-    seed = case.seed().pending(job_number(1))
-    jobs = [NewJob(job_number(number), b"") for number in range(2, 1002)]
+    seed = case.seed().pending(make_job_id(1))
+    jobs = [NewJob(make_job_id(number), b"") for number in range(2, 1002)]
     case.given(seed)
     case.body.run(enqueue_many(case.keys, jobs))
     assert case.wake_tokens() == (1000,)
@@ -171,13 +174,15 @@ def test_rule_12_the_one_token_more_is_worth_at_most_a_thousand(case: Case) -> N
 def test_rule_12_a_lane_that_enters_is_worth_its_servable_jobs(case: Case) -> None:
     seed = case.seed().limit(RED, 3).in_flight(RED, 1)
     case.given(seed)
-    case.body.run(enqueue_many(case.keys, [NewJob(job_number(number), b"", lane=RED) for number in range(1, 10)]))
+    case.body.run(enqueue_many(case.keys, [NewJob(make_job_id(number), b"", lane=RED) for number in range(1, 10)]))
     assert sum(case.wake_tokens()) == 2
 
 
 def test_rule_12_a_scheduled_job_that_is_now_the_first_wakes_one_to_watch_for_it(case: Case) -> None:
-    case.step(
-        enqueue_in(case.keys, J1, b"p", delay_ms=5 * HOUR), Scheduled(J1), case.seed().scheduled(J1, due=5).wakes(1)
+    case.assert_step(
+        enqueue_in(case.keys, J1, b"p", delay_ms=5 * HOUR),
+        Scheduled(J1),
+        case.seed().scheduled(J1, due=5).wake_tokens(1),
     )
     case.body.delete([case.keys.wake])
     case.body.run(enqueue_in(case.keys, J2, b"p", delay_ms=6 * HOUR))
@@ -196,7 +201,7 @@ def test_rule_12_several_reasons_of_one_script_are_not_added_up(case: Case) -> N
     case.given(at_the_ceiling(case, waits=0))
     case.body.run(release(case.keys, J1, ONE))
     assert case.wake_tokens() == (1,)
-    lapsed = at_the_ceiling(case, ends=-1).active(J1, 3, ends=-1).active(J2, 3, ends=-1)
+    lapsed = at_the_ceiling(case, ends=-1).active(J1, 3, expires=-1).active(J2, 3, expires=-1)
     case.given(lapsed)
     case.body.run(reap(case.keys, max_attempts=3))
     assert sum(case.wake_tokens()) == 3, "two died and one is ready again: three seats"
@@ -205,9 +210,9 @@ def test_rule_12_several_reasons_of_one_script_are_not_added_up(case: Case) -> N
 def at_the_ceiling(case: Case, *, waits: int = 9, ceiling: int = 3, active: int = 3, ends: int = 1) -> Seed:
     seed = case.seed().concurrency(ceiling)
     for number in range(1, active + 1):
-        seed.active(job_number(number), 1, ends=ends)
+        seed.active(make_job_id(number), 1, expires=ends)
     for number in range(101, 101 + waits):
-        seed.pending(job_number(number), group=red)
+        seed.pending(make_job_id(number), group=red)
     return seed
 
 
@@ -242,18 +247,18 @@ def test_the_ceiling_without_it_or_nothing_to_serve_or_a_token_there_nobody_is_w
     for seed in (
         at_the_ceiling(case, waits=0),
         at_the_ceiling(case, ceiling=1),
-        at_the_ceiling(case).drop(case.keys.meta),
+        at_the_ceiling(case).delete_key(case.keys.meta),
     ):
         case.given(seed)
         case.body.run(ENDINGS[name](case))
         assert case.wake_tokens() == ()
-    case.given(at_the_ceiling(case).wakes(2))
+    case.given(at_the_ceiling(case).wake_tokens(2))
     case.body.run(ENDINGS[name](case))
     assert case.wake_tokens() == (2,)
 
 
 def test_the_ceiling_several_leases_that_end_wake_as_many_as_there_are_seats(case: Case) -> None:
-    items = [Completion(job_number(number), ONE) for number in (1, 2, 3)]
+    items = [Completion(make_job_id(number), ONE) for number in (1, 2, 3)]
     case.given(at_the_ceiling(case))
     case.body.run(complete_many(case.keys, items))
     assert case.wake_tokens() == (3,)
@@ -275,8 +280,8 @@ def test_rule_12_a_lane_on_the_ring_that_can_serve_more_wakes_for_what_is_more(c
     def on_the_ring() -> Seed:
         seed = case.seed().limit(RED, 3)
         for number in range(101, 106):
-            seed.pending(job_number(number), group=red)
-        return seed.active(J1, 1, ends=1, group=red).in_flight(RED, 1)
+            seed.pending(make_job_id(number), group=red)
+        return seed.active(J1, 1, expires=1, group=red).in_flight(RED, 1)
 
     case.given(on_the_ring())
     case.body.run(glimit(case.keys, RED, 4))

@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from echomq.ids import JobId
-from echomq.records import Broken, Completion, Failed, Finished, Gone, Token, Waiting
+from echomq.records import Completion, Corrupt, Failed, Finished, Gone, Token, Waiting
 from echomq.states import JobState
 from echomq.transitions.call import Call
 from echomq.transitions.cancel import cancel
@@ -18,10 +18,10 @@ from echomq.transitions.reap import reap
 from echomq.transitions.release import release
 from echomq.transitions.remove import remove
 from echomq.transitions.retry import bury, retry
-from echomq.transitions.watch_many import ending_told, watch_job, watch_many
+from echomq.transitions.watch_many import decode_notification, watch_job, watch_many
 from tests.harness.case import Case
 from tests.harness.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
-from tests.harness.state import HOUR, Seed, job_number
+from tests.harness.state import HOUR, Seed, make_job_id
 
 red = RED.encode()
 ONE, TWO = Token(1), Token(2)
@@ -38,18 +38,18 @@ def ended(case: Case) -> Seed:
 
 
 def test_how_jobs_ended_is_told_at_once_and_changes_nothing(case: Case) -> None:
-    case.given(ended(case).fields(case.keys.job(J4), lock=b"1").broken(J5))
+    case.given(ended(case).fields(case.keys.job(J4), lock=b"1").corrupt_row(J5))
     told = case.body.run(watch_many(case.keys, "me", [J1, J2, J3, J4, J5]))
     finished = told[0]
     assert isinstance(finished, Finished)
     assert finished == Finished(J1, b"\x00\xff", 3, finished.completed_at_ms)
-    assert told[1:] == (Failed(J2, "\ufffd", 2), Gone(J3), Gone(J4), Broken(J5))
-    case.keeps(watch_many(case.keys, "me", [J2, J3]), (Failed(J2, "\ufffd", 2), Gone(J3)))
-    case.keeps(watch_job(case.keys, "me", J5), Broken(J5))
+    assert told[1:] == (Failed(J2, "\ufffd", 2), Gone(J3), Gone(J4), Corrupt(J5))
+    case.assert_no_change(watch_many(case.keys, "me", [J2, J3]), (Failed(J2, "\ufffd", 2), Gone(J3)))
+    case.assert_no_change(watch_job(case.keys, "me", J5), Corrupt(J5))
 
 
 def test_what_has_not_ended_has_its_listener_remembered_once(case: Case) -> None:
-    seed = case.seed().active(J1, 1, ends=1).pending(J2, group=red).scheduled(J3, due=1)
+    seed = case.seed().active(J1, 1, expires=1).pending(J2, group=red).scheduled(J3, due=1)
     seed.row(J4, state=b"awaiting_children").row(J5)
     case.given(seed)
     states = [JobState.ACTIVE, JobState.PENDING, JobState.SCHEDULED, JobState.AWAITING_CHILDREN, JobState.UNKNOWN]
@@ -57,24 +57,24 @@ def test_what_has_not_ended_has_its_listener_remembered_once(case: Case) -> None
     answers = tuple(Waiting(job, state, int(job == J1)) for job, state in zip(jobs, states, strict=True))
     for job in jobs:
         seed.row(job, watchers=b"me:1")
-    case.step(watch_many(case.keys, "me:1", jobs), answers, seed)
-    case.keeps(watch_many(case.keys, "me:1", jobs), answers)
-    case.keeps(watch_job(case.keys, "me:1", J1), answers[0])
-    case.step(watch_job(case.keys, "you", J1), answers[0], seed.copy().row(J1, watchers=b"me:1 you"))
+    case.assert_step(watch_many(case.keys, "me:1", jobs), answers, seed)
+    case.assert_no_change(watch_many(case.keys, "me:1", jobs), answers)
+    case.assert_no_change(watch_job(case.keys, "me:1", J1), answers[0])
+    case.assert_step(watch_job(case.keys, "you", J1), answers[0], seed.copy().row(J1, watchers=b"me:1 you"))
 
 
 def test_the_last_eight_listeners_are_remembered(case: Case) -> None:
     seed = case.seed().pending(J1, watchers=b"a b c d e f g h")
     case.given(seed)
-    case.keeps(watch_job(case.keys, "a", J1), Waiting(J1, JobState.PENDING, 0))
+    case.assert_no_change(watch_job(case.keys, "a", J1), Waiting(J1, JobState.PENDING, 0))
     after = seed.copy().row(J1, watchers=b"b c d e f g h me")
-    case.step(watch_job(case.keys, "me", J1), Waiting(J1, JobState.PENDING, 0), after)
+    case.assert_step(watch_job(case.keys, "me", J1), Waiting(J1, JobState.PENDING, 0), after)
 
 
 def test_what_another_program_wrote_there_is_put_in_order(case: Case) -> None:
     case.given(case.seed().pending(J1, watchers=b"  a  b " + b"c" * 500))
     after = case.seed().pending(J1, watchers=b"a b " + b"c" * 500 + b" me")
-    case.step(watch_job(case.keys, "me", J1), Waiting(J1, JobState.PENDING, 0), after)
+    case.assert_step(watch_job(case.keys, "me", J1), Waiting(J1, JobState.PENDING, 0), after)
 
 
 def test_a_number_that_is_none_breaks_one_answer_and_not_the_others(case: Case) -> None:
@@ -83,20 +83,20 @@ def test_a_number_that_is_none_breaks_one_answer_and_not_the_others(case: Case) 
     )
     case.given(seed.row(J2, attempts=b"x").pending(J3, b"x"))
     assert case.body.run(watch_many(case.keys, "me", [J1, J2, J3, J4])) == (
-        Broken(J1),
-        Broken(J2),
-        Broken(J3),
+        Corrupt(J1),
+        Corrupt(J2),
+        Corrupt(J3),
         Gone(J4),
     )
 
 
 def test_a_kept_result_of_another_type_breaks_one_answer(case: Case) -> None:
     case.given(case.seed().string(case.keys.job_result(J1), b"x"))
-    case.keeps(watch_many(case.keys, "me", [J1, J2]), (Broken(J1), Gone(J2)))
+    case.assert_no_change(watch_many(case.keys, "me", [J1, J2]), (Corrupt(J1), Gone(J2)))
 
 
 def test_a_reply_ends_behind_four_mebibytes(case: Case) -> None:
-    jobs = [job_number(number) for number in range(1, 11)]
+    jobs = [make_job_id(number) for number in range(1, 11)]
     seed = case.seed()
     for job in jobs:
         seed.dead(job, 1, last_error=b"x" * (1 << 20))
@@ -108,13 +108,13 @@ def test_a_reply_ends_behind_four_mebibytes(case: Case) -> None:
 @pytest.mark.parametrize("listener", [b"", b"x" * 65, b"a b", b"\xff", b"\n"])
 def test_what_is_no_name_of_a_listener_is_refused(case: Case, listener: bytes) -> None:
     case.given(case.seed().pending(J1))
-    case.errs(structs.replace(watch_job(case.keys, "me", J1), args=(listener, J1)), "ERR")
+    case.assert_error_code(structs.replace(watch_job(case.keys, "me", J1), args=(listener, J1)), "ERR")
 
 
 @pytest.mark.parametrize("body", ["lua"], indirect=True)  # nobody else can send the model a batch
 def test_a_batch_has_at_most_a_thousand_ids(case: Case) -> None:
     call = watch_job(case.keys, "me", J1)
-    case.errs(structs.replace(call, args=(b"me", *(J1,) * 1001)), "ERR")
+    case.assert_error_code(structs.replace(call, args=(b"me", *(J1,) * 1001)), "ERR")
 
 
 # --- being told -------------------------------------------------------------------------------------------------------
@@ -122,12 +122,12 @@ def test_a_batch_has_at_most_a_thousand_ids(case: Case) -> None:
 
 def told(case: Case, call: Call[object]) -> list[tuple[bytes, Finished | Failed | Gone | JobId | None]]:
     """Run the call and return what its listeners heard. An instant is checked, and left out."""
-    case.body.listen()
+    case.body.subscribe()
     case.body.published()
     case.body.run(call)
     heard = []
     for channel, message in case.body.published():
-        ending = ending_told(message)
+        ending = decode_notification(message)
         if isinstance(ending, Finished):
             assert abs(ending.completed_at_ms - case.body.at_ms(0)) < HOUR / 2
             ending = replace(ending, completed_at_ms=0)
@@ -157,7 +157,7 @@ each = pytest.mark.parametrize("name", [*ENDINGS, *LAPSES])
 def watched(case: Case, name: str, watchers: bytes = b"me you:2") -> tuple[Seed, Call[object], object]:
     build, ending = {**ENDINGS, **LAPSES}[name]
     fields = {"group": red} if name == "greap_group" else {}
-    seed = case.seed().active(J1, 2, ends=-1 if name in LAPSES else 1, watchers=watchers, **fields)
+    seed = case.seed().active(J1, 2, expires=-1 if name in LAPSES else 1, watchers=watchers, **fields)
     return seed, build(case), ending
 
 
@@ -213,14 +213,19 @@ def test_what_ends_nothing_tells_nobody(case: Case, name: str) -> None:
         "recovered": reap(case.keys, max_attempts=3),
         "asked": cancel(case.keys, J1),
     }
-    case.given(case.seed().active(J1, 2, ends=-1 if name == "recovered" else 1, watchers=b"me"))
+    case.given(case.seed().active(J1, 2, expires=-1 if name == "recovered" else 1, watchers=b"me"))
     assert [one for one in told(case, calls[name]) if one[0] != b"cancels"] == []
     assert dict(case.body.dump()[case.keys.job(J1)].value)[b"watchers"] == b"me"  # type: ignore[arg-type]  # a hash
 
 
 def test_each_of_a_batch_is_told_to_its_own(case: Case) -> None:
-    seed = case.seed().active(J1, 1, ends=1, watchers=b"a").active(J2, 1, ends=1).active(J3, 1, ends=1, watchers=b"b a")
-    case.given(seed.active(J4, 2, ends=1, watchers=b"a"))
+    seed = (
+        case.seed()
+        .active(J1, 1, expires=1, watchers=b"a")
+        .active(J2, 1, expires=1)
+        .active(J3, 1, expires=1, watchers=b"b a")
+    )
+    case.given(seed.active(J4, 2, expires=1, watchers=b"a"))
     items = [Completion(job, ONE, bytes(job)) for job in (J3, J2, J1, J1, J4, J5)]
     done = [Finished(job, bytes(job), 1, 0) for job in (J3, J3, J1)]
     heard = told(case, complete_many(case.keys, items))
@@ -228,22 +233,22 @@ def test_each_of_a_batch_is_told_to_its_own(case: Case) -> None:
 
 
 def test_each_death_of_a_reap_is_told(case: Case) -> None:
-    seed = case.seed().active(J1, 2, ends=-2, watchers=b"a").active(J2, 1, ends=-1, watchers=b"a")
-    case.given(seed.active(J3, 2, ends=-1, watchers=b"b", group=red).in_flight(RED, 1))
+    seed = case.seed().active(J1, 2, expires=-2, watchers=b"a").active(J2, 1, expires=-1, watchers=b"a")
+    case.given(seed.active(J3, 2, expires=-1, watchers=b"b", group=red).in_flight(RED, 1))
     heard = told(case, reap(case.keys, max_attempts=2))
-    assert heard == [(b"done:a", LAPSED), (b"done:b", replace(LAPSED, job=J3))]
+    assert heard == [(b"done:a", LAPSED), (b"done:b", replace(LAPSED, job_id=J3))]
 
 
 @pytest.mark.parametrize("verb", ["bury", "reap", "cancel"])
 def test_a_parent_that_a_child_kills_is_told_to_its_own(case: Case, verb: str) -> None:
     row = case.keys.job(PARENT)
-    seed = case.seed().awaits(PARENT, 1, watchers=b"p")
+    seed = case.seed().awaiting_children(PARENT, 1, watchers=b"p")
     match verb:
         case "bury":
-            seed.active(J1, 2, ends=1, parent=PARENT, watchers=b"c")
+            seed.active(J1, 2, expires=1, parent=PARENT, watchers=b"c")
             call: Call[object] = bury(case.keys, J1, TWO, error="boom")
         case "reap":
-            seed.active(J1, 2, ends=-1, parent=PARENT, watchers=b"c")
+            seed.active(J1, 2, expires=-1, parent=PARENT, watchers=b"c")
             call = reap(case.keys, max_attempts=2)
         case _:
             seed.pending(J1, parent=PARENT, watchers=b"c")
@@ -257,7 +262,7 @@ def test_a_parent_that_a_child_kills_is_told_to_its_own(case: Case, verb: str) -
 @pytest.mark.parametrize("size", [0, 65536, 65537])
 def test_a_long_result_or_error_is_left_for_who_asks(case: Case, size: int) -> None:
     long = b"x" * size
-    case.given(case.seed().active(J1, 2, ends=1, watchers=b"me").active(J2, 2, ends=1, watchers=b"me"))
+    case.given(case.seed().active(J1, 2, expires=1, watchers=b"me").active(J2, 2, expires=1, watchers=b"me"))
     ending = J1 if size > 65536 else Finished(J1, long, 2, 0)
     assert told(case, complete(case.keys, J1, TWO, result=long)) == [(b"done:me", ending)]
     call = bury(case.keys, J2, TWO, error="")
@@ -269,28 +274,28 @@ def test_a_long_result_or_error_is_left_for_who_asks(case: Case, size: int) -> N
 
 def test_eight_names_are_told_whatever_another_program_wrote(case: Case) -> None:
     names = [b"a", b"b" * 65, b"c" * 64, b"\xff\x00", b"e", b"f", b"g", b"h", b"i"]
-    case.given(case.seed().active(J1, 2, ends=1, watchers=b"  " + b"  ".join(names)))
+    case.given(case.seed().active(J1, 2, expires=1, watchers=b"  " + b"  ".join(names)))
     heard = [channel for channel, _ in told(case, bury(case.keys, J1, TWO, error=""))]
     assert heard == [b"done:" + name for name in names[:8] if len(name) <= 64]
 
 
 @pytest.mark.parametrize("watchers", [b"", b" "])
 def test_no_names_are_nobodys(case: Case, watchers: bytes) -> None:
-    case.given(case.seed().active(J1, 2, ends=1, watchers=watchers).active(J2, 2, ends=1, watchers=watchers))
+    case.given(case.seed().active(J1, 2, expires=1, watchers=watchers).active(J2, 2, expires=1, watchers=watchers))
     assert told(case, complete(case.keys, J1, TWO)) == []
     assert told(case, bury(case.keys, J2, TWO, error="")) == []
 
 
 def test_a_token_that_is_no_number_is_told_as_zero(case: Case) -> None:
-    case.given(case.seed().active(J1, b"x", ends=1, watchers=b"me"))
+    case.given(case.seed().active(J1, b"x", expires=1, watchers=b"me"))
     call = complete(case.keys, J1, ONE)
     assert told(case, structs.replace(call, args=(J1, b"x", case.keys.base))) == [(b"done:me", Finished(J1, b"", 0, 0))]
 
 
 def test_an_id_that_is_none_of_ours_is_told_to_nobody(case: Case) -> None:
-    job = JobId.of_server(b'JOB"\xff')
-    case.given(case.seed().active(job, 2, ends=1, watchers=b"me"))
-    case.body.listen()
+    job = JobId.from_server(b'JOB"\xff')
+    case.given(case.seed().active(job, 2, expires=1, watchers=b"me"))
+    case.body.subscribe()
     case.body.published()
     case.body.run(complete(case.keys, job, TWO))
     assert case.body.published() == []
@@ -298,9 +303,9 @@ def test_an_id_that_is_none_of_ours_is_told_to_nobody(case: Case) -> None:
 
 
 def test_a_revived_job_has_nobody_who_was_told_before(case: Case) -> None:
-    case.given(case.seed().active(J6, 2, ends=1, watchers=b"me"))
+    case.given(case.seed().active(J6, 2, expires=1, watchers=b"me"))
     assert told(case, bury(case.keys, J6, TWO, error="e")) == [(b"done:me", Failed(J6, "e", 2))]
-    case.shows(case.seed().dead(J6, 2, last_error=b"e", died_at=0).failed(1))
+    case.assert_state(case.seed().dead(J6, 2, last_error=b"e", died_at=0).failed(1))
 
 
 @pytest.mark.parametrize(
@@ -317,4 +322,4 @@ def test_a_revived_job_has_nobody_who_was_told_before(case: Case) -> None:
     ],
 )
 def test_what_is_no_such_message_is_none(message: bytes) -> None:
-    assert ending_told(message) is None
+    assert decode_notification(message) is None

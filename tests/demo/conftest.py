@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.demo.scene import Recorder, Tree
+from tests.demo.scene import RecordingDisplay, SampleTree
 
 FILES = 300
 
 
 @pytest.fixture
-def tree(tmp_path: Path) -> Tree:
+def tree(tmp_path: Path) -> SampleTree:
     root = tmp_path / "tree"
     content = {b"plain/%03d.txt" % number: b"line\n" * number for number in range(FILES)}
     content |= {
@@ -41,9 +41,9 @@ def tree(tmp_path: Path) -> Tree:
     (root / "link to a folder").symlink_to(outside)
     (root / "loop").symlink_to(root)
     os.mkfifo(root / "pipe")
-    return Tree(root, frozenset(os.fsencode(root) + b"/" + name for name in content))
+    return SampleTree(root, frozenset(os.fsencode(root) + b"/" + name for name in content))
 
 
 @pytest.fixture
-def recorder() -> Recorder:
-    return Recorder()
+def recorder() -> RecordingDisplay:
+    return RecordingDisplay()

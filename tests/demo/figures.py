@@ -1,13 +1,13 @@
 """The figures of a demo that went well, for what is told of them."""
 
-from echomq.demo.fairness import Fairness, LaneFigures
-from echomq.demo.report import Figures
+from echomq.demo.fairness import Fairness, LaneStats
+from echomq.demo.report import DemoReport
 
-__all__ = ["figures"]
+__all__ = ["make_report"]
 
 
-def figures(*lanes: LaneFigures, fairness: Fairness | None = None) -> Figures:
-    return Figures(
+def make_report(*lanes: LaneStats, fairness: Fairness | None = None) -> DemoReport:
+    return DemoReport(
         directory="/lib",
         files=2,
         size_bytes=10,
@@ -20,7 +20,7 @@ def figures(*lanes: LaneFigures, fairness: Fairness | None = None) -> Figures:
         killed=True,
         killed_at=1,
         held=1,
-        held_back=1,
+        held_recovered=1,
         recovered=1,
         jobs_per_s=1234.5,
         start_p50_ms=3,

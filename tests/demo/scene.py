@@ -3,13 +3,13 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from echomq.demo.show import Moment
+from echomq.demo.show import DemoProgress
 
-__all__ = ["Recorder", "Tree"]
+__all__ = ["RecordingDisplay", "SampleTree"]
 
 
 @dataclass(frozen=True)
-class Tree:
+class SampleTree:
     """The folder, and the files in it that are to become jobs."""
 
     directory: Path
@@ -17,14 +17,14 @@ class Tree:
 
 
 @dataclass
-class Recorder:
+class RecordingDisplay:
     """A show that nobody watches: it keeps what it was told."""
 
-    said: list[str] = field(default_factory=list)
-    moments: list[Moment] = field(default_factory=list)
+    messages: list[str] = field(default_factory=list)
+    updates: list[DemoProgress] = field(default_factory=list)
 
     def say(self, sentence: str) -> None:
-        self.said.append(sentence)
+        self.messages.append(sentence)
 
-    def update(self, moment: Moment) -> None:
-        self.moments.append(moment)
+    def update(self, moment: DemoProgress) -> None:
+        self.updates.append(moment)

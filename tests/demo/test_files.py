@@ -5,22 +5,22 @@ from pathlib import Path
 
 import pytest
 
-from echomq.counted import counted
-from echomq.demo.files import default_directory, find_files, shown
-from echomq.demo.words import about
-from echomq.errors import InvalidOption
-from tests.demo.scene import Tree
+from echomq.counted import pluralize
+from echomq.demo.files import default_directory, display_path, find_files
+from echomq.demo.words import describe_files
+from echomq.errors import InvalidOptionError
+from tests.demo.scene import SampleTree
 
 
-def test_every_regular_file_below_a_folder_is_taken_and_nothing_else(tree: Tree) -> None:
+def test_every_regular_file_below_a_folder_is_taken_and_nothing_else(tree: SampleTree) -> None:
     found = find_files(tree.directory)
 
     assert set(found.files) == tree.files
     assert len(found.files) == len(tree.files), "none twice"
-    assert (found.unreadable, found.is_cut) == ((), False)
+    assert (found.unreadable, found.is_truncated) == ((), False)
 
 
-def test_the_order_is_the_same_each_time(tree: Tree) -> None:
+def test_the_order_is_the_same_each_time(tree: SampleTree) -> None:
     assert find_files(tree.directory).files == find_files(tree.directory).files
 
 
@@ -40,12 +40,12 @@ def test_a_folder_of_the_users_is_taken_whole(tmp_path: Path) -> None:
     assert len(find_files(tmp_path).files) == 1
 
 
-def test_the_limit_cuts_and_is_told(tree: Tree) -> None:
+def test_the_limit_cuts_and_is_told(tree: SampleTree) -> None:
     found = find_files(tree.directory, limit=10)
 
-    assert (len(found.files), found.is_cut) == (10, True)
-    assert "There are more; the demo takes only so many (--limit)." in about(found)
-    assert find_files(tree.directory, limit=len(tree.files)).is_cut is False
+    assert (len(found.files), found.is_truncated) == (10, True)
+    assert "There are more; the demo takes only so many (--limit)." in describe_files(found)
+    assert find_files(tree.directory, limit=len(tree.files)).is_truncated is False
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
@@ -59,7 +59,7 @@ def test_what_may_not_be_read_is_listed(tmp_path: Path) -> None:
 
     assert found.files == (os.fsencode(tmp_path / "open"),)
     assert set(found.unreadable) == {os.fsencode(tmp_path / name) for name in ("closed", "closed folder")}
-    assert "Left out, because they cannot be read" in " ".join(about(found))
+    assert "Left out, because they cannot be read" in " ".join(describe_files(found))
 
 
 def test_unreadable_files_are_found_by_asking_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,19 +71,19 @@ def test_unreadable_files_are_found_by_asking_the_system(tmp_path: Path, monkeyp
     found = find_files(tmp_path)
 
     assert [path.rsplit(b"/", 1)[1] for path in found.unreadable] == [b"closed"]
-    assert about(found)[-1] == f"Left out, because they cannot be read: {tmp_path}/closed."
+    assert describe_files(found)[-1] == f"Left out, because they cannot be read: {tmp_path}/closed."
 
 
 @pytest.mark.parametrize("limit", [0, -1])
 def test_an_impossible_limit_is_refused(tmp_path: Path, limit: int) -> None:
-    with pytest.raises(InvalidOption, match="limit"):
+    with pytest.raises(InvalidOptionError, match="limit"):
         find_files(tmp_path, limit=limit)
 
 
 def test_a_path_is_shown_without_anything_that_moves_the_cursor() -> None:
-    assert shown(b"/a\n\x1b[2J\xff\xc3\xbc") == "/a\\n\\x1b[2J\\udcffü"
-    shown(b"\xff").encode()  # must not raise
+    assert display_path(b"/a\n\x1b[2J\xff\xc3\xbc") == "/a\\n\\x1b[2J\\udcffü"
+    display_path(b"\xff").encode()  # must not raise
 
 
 def test_one_is_singular() -> None:
-    assert (counted(1, "job"), counted(1200, "job"), counted(0, "job")) == ("1 job", "1,200 jobs", "0 jobs")
+    assert (pluralize(1, "job"), pluralize(1200, "job"), pluralize(0, "job")) == ("1 job", "1,200 jobs", "0 jobs")

@@ -5,22 +5,22 @@ from pathlib import Path
 
 import pytest
 
-from echomq.demo.fairness import WINDOW_MIN, Fairness, LaneFigures, fairness_of, jain, lane_figures
-from echomq.demo.journal import Started
+from echomq.demo.fairness import MIN_WINDOW_STARTS, Fairness, LaneStats, jain_index, lane_stats, measure_fairness
+from echomq.demo.journal import JournalEntry
 from echomq.demo.lanes import folder_of, lane_of, largest_first
 from echomq.ids import JobId
-from echomq.keys import check_group
+from echomq.keys import check_lane
 from echomq.records import Token
 
 FIRST = 1 << 40
 
 
 def a_job(number: int) -> JobId:
-    return JobId.of_snowflake(FIRST + (number << 22))  # a millisecond each
+    return JobId.from_snowflake(FIRST + (number << 22))  # a millisecond each
 
 
-def start(number: int, at_ms: int, *, token: int = 1) -> Started:
-    return Started(a_job(number), Token(token), at_ms)
+def start(number: int, at_ms: int, *, token: int = 1) -> JournalEntry:
+    return JournalEntry(a_job(number), Token(token), at_ms)
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_any_other_folder_has_a_lane_that_the_server_takes(folder: bytes) -> Non
     lane = lane_of(folder)
 
     assert lane is not None
-    check_group(lane)
+    check_lane(lane)
 
 
 def test_folders_that_look_alike_as_lanes_are_told_apart() -> None:
@@ -77,7 +77,7 @@ def test_the_largest_folder_comes_first_and_the_order_within_stays() -> None:
     ("shares", "index"), [([5, 5, 5], 1.0), ([9], 1.0), ([1, 0, 0, 0], 0.25), ([0, 0], 1.0), ([3, 1], 0.8)]
 )
 def test_jains_index_is_one_for_equal_shares_and_one_nth_for_a_single_taker(shares: list[int], index: float) -> None:
-    assert jain(shares) == pytest.approx(index)
+    assert jain_index(shares) == pytest.approx(index)
 
 
 def test_a_rota_is_fair_and_a_line_is_not() -> None:
@@ -85,13 +85,13 @@ def test_a_rota_is_fair_and_a_line_is_not() -> None:
     folders = {a_job(number): lanes[number % 2] for number in range(600)}
     fed_ms: dict[bytes | None, int] = dict.fromkeys(lanes, 0)
     by_turns = [start(number, number + 1) for number in range(600)]
-    in_line = sorted(by_turns, key=lambda record: folders[record.job])
-    in_line = [Started(record.job, record.token, at + 1) for at, record in enumerate(in_line)]
+    in_line = sorted(by_turns, key=lambda record: folders[record.job_id])
+    in_line = [JournalEntry(record.job_id, record.token, at + 1) for at, record in enumerate(in_line)]
 
-    fair, unfair = fairness_of(by_turns, folders, fed_ms), fairness_of(in_line, folders, fed_ms)
+    fair, unfair = measure_fairness(by_turns, folders, fed_ms), measure_fairness(in_line, folders, fed_ms)
 
     # The last window is about nobody: nothing waited when it ended.
-    assert fair == Fairness(median=1.0, worst=1.0, windows=5, window_starts=WINDOW_MIN)
+    assert fair == Fairness(median=1.0, worst=1.0, windows=5, window_starts=MIN_WINDOW_STARTS)
     # As long as the first lane has work it has all the starts; then one is left, which has nobody to share with.
     assert unfair is not None
     assert (unfair.median, unfair.windows) == (0.5, 2)
@@ -101,7 +101,7 @@ def test_a_window_of_one_lane_while_another_waits_is_as_unfair_as_can_be() -> No
     folders = {a_job(number): b"a" if number < 200 or number == 401 else b"b" for number in range(402)}
     started = [start(number, number) for number in range(402)]
 
-    found = fairness_of(started, folders, {b"a": 0, b"b": 0})
+    found = measure_fairness(started, folders, {b"a": 0, b"b": 0})
 
     assert found is not None
     assert found.worst == 0.5
@@ -111,7 +111,7 @@ def test_a_lane_counts_from_when_it_is_fed_to_when_nothing_of_it_waits() -> None
     folders = {a_job(number): (b"a", b"b")[number % 2] for number in range(300)}
     started = [start(number, number) for number in range(300)]
 
-    late = fairness_of(started, folders, {b"a": 0, b"b": 150})
+    late = measure_fairness(started, folders, {b"a": 0, b"b": 150})
 
     # Nothing waits when the third window ends, and when the second one begins b is not in the queue yet.
     assert late is None
@@ -122,7 +122,7 @@ def test_what_starts_again_after_a_kill_says_nothing_about_turns() -> None:
     started = [start(number, number) for number in range(300)]
     again = [start(0, 5, token=2)] * 250
 
-    assert fairness_of(started + again, folders, {b"a": 0, b"b": 0}) == fairness_of(
+    assert measure_fairness(started + again, folders, {b"a": 0, b"b": 0}) == measure_fairness(
         started, folders, {b"a": 0, b"b": 0}
     )
 
@@ -131,15 +131,15 @@ def test_many_lanes_have_wider_windows() -> None:
     folders = {a_job(number): b"%d" % (number % 50) for number in range(2000)}
     started = [start(number, number) for number in range(2000)]
 
-    found = fairness_of(started, folders, {b"%d" % lane: 0 for lane in range(50)})
+    found = measure_fairness(started, folders, {b"%d" % lane: 0 for lane in range(50)})
 
     assert found is not None
     assert (found.window_starts, found.worst) == (250, 1.0)
 
 
 def test_too_few_starts_have_no_index() -> None:
-    assert fairness_of([start(0, 1)], {a_job(0): b"a"}, {b"a": 0}) is None
-    assert fairness_of([], {}, {}) is None
+    assert measure_fairness([start(0, 1)], {a_job(0): b"a"}, {b"a": 0}) is None
+    assert measure_fairness([], {}, {}) is None
 
 
 def test_each_lane_has_its_own_waits_without_the_jobs_that_came_back() -> None:
@@ -152,13 +152,13 @@ def test_each_lane_has_its_own_waits_without_the_jobs_that_came_back() -> None:
         start(3, minted[3] + 9000, token=2),
     ]
 
-    assert lane_figures(started, folders, {a_job(3)}) == (
-        LaneFigures(lane="b", folder="b", files=3, start_p50_ms=10, start_p99_ms=30),
-        LaneFigures(lane=None, folder=None, files=1, start_p50_ms=7, start_p99_ms=7),
+    assert lane_stats(started, folders, {a_job(3)}) == (
+        LaneStats(lane="b", folder="b", files=3, start_p50_ms=10, start_p99_ms=30),
+        LaneStats(lane=None, folder=None, files=1, start_p50_ms=7, start_p99_ms=7),
     )
 
 
 def test_a_lane_whose_jobs_never_started_is_told_without_waits() -> None:
-    assert lane_figures([], {a_job(0): b"\n"}, set()) == (
-        LaneFigures(lane=lane_of(b"\n"), folder="\\n", files=1, start_p50_ms=None, start_p99_ms=None),
+    assert lane_stats([], {a_job(0): b"\n"}, set()) == (
+        LaneStats(lane=lane_of(b"\n"), folder="\\n", files=1, start_p50_ms=None, start_p99_ms=None),
     )

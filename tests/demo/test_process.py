@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.demo.scene import Tree
-from tests.harness.wire import Wire
+from tests.demo.scene import SampleTree
+from tests.harness.wire import RawConnection
 from tests.servers import RealServer
 
 WAIT_S = 60.0
@@ -53,8 +53,8 @@ def read_until(process: "subprocess.Popen[str]", words: str) -> str:
 
 
 def demo_keys(server: RealServer) -> list[bytes]:
-    with Wire(server.unix_path) as wire:
-        keys = wire.ask("KEYS", "emq:{demo-*")
+    with RawConnection(server.unix_path) as wire:
+        keys = wire.execute("KEYS", "emq:{demo-*")
         assert isinstance(keys, list)
         return keys
 
@@ -72,7 +72,7 @@ def wait_for_end(pid: int) -> bool:
 
 
 def test_json_is_one_object_on_standard_output_and_talk_goes_to_standard_error(
-    real_server: RealServer, tree: Tree
+    real_server: RealServer, tree: SampleTree
 ) -> None:
     with demo(real_server, str(tree.directory), "--json") as process:
         out, err = process.communicate(timeout=WAIT_S)
@@ -90,7 +90,7 @@ def test_json_is_one_object_on_standard_output_and_talk_goes_to_standard_error(
     assert demo_keys(real_server) == []
 
 
-def test_the_figures_are_sentences_for_a_person(real_server: RealServer, tree: Tree) -> None:
+def test_the_figures_are_sentences_for_a_person(real_server: RealServer, tree: SampleTree) -> None:
     with demo(real_server, str(tree.directory)) as process:
         out, err = process.communicate(timeout=WAIT_S)
 
@@ -101,7 +101,7 @@ def test_the_figures_are_sentences_for_a_person(real_server: RealServer, tree: T
     assert out.endswith("Nothing was lost, and every result is right.\n")
 
 
-def test_a_limit_cuts_and_says_so(real_server: RealServer, tree: Tree) -> None:
+def test_a_limit_cuts_and_says_so(real_server: RealServer, tree: SampleTree) -> None:
     with demo(real_server, str(tree.directory), "--limit", "20", "--json") as process:
         out, err = process.communicate(timeout=WAIT_S)
 
@@ -113,7 +113,7 @@ def test_a_limit_cuts_and_says_so(real_server: RealServer, tree: Tree) -> None:
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 @pytest.mark.parametrize("words", ["I have read every file", "Two workers are ready", "is killed with SIGKILL"])
 def test_an_interrupted_demo_leaves_no_process_and_no_key(
-    real_server: RealServer, tree: Tree, number: signal.Signals, code: int, words: str
+    real_server: RealServer, tree: SampleTree, number: signal.Signals, code: int, words: str
 ) -> None:
     with demo(real_server, str(tree.directory)) as process:
         said = read_until(process, words)
@@ -127,7 +127,7 @@ def test_an_interrupted_demo_leaves_no_process_and_no_key(
     assert demo_keys(real_server) == []
 
 
-def test_workers_end_by_themselves_when_the_demo_is_killed(real_server: RealServer, tree: Tree) -> None:
+def test_workers_end_by_themselves_when_the_demo_is_killed(real_server: RealServer, tree: SampleTree) -> None:
     with demo(real_server, str(tree.directory)) as process:
         found = re.search(r"processes (\d+) and (\d+)", read_until(process, "Two workers are ready"))
         assert found is not None
@@ -136,9 +136,9 @@ def test_workers_end_by_themselves_when_the_demo_is_killed(real_server: RealServ
         assert all(wait_for_end(int(pid)) for pid in found.groups())
 
     # A demo that was killed cannot clean up: the operator's command does.
-    with Wire(real_server.unix_path) as wire:
+    with RawConnection(real_server.unix_path) as wire:
         for key in demo_keys(real_server):
-            wire.ask("DEL", key)
+            wire.execute("DEL", key)
 
 
 def test_a_directory_that_is_none_is_a_usage_error(real_server: RealServer, tmp_path: Path) -> None:

@@ -6,28 +6,30 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from echomq.demo.handler import FileFacts, FileJob, FileReader, decode_facts, encode_job, facts_of
-from echomq.demo.journal import JournalReader, JournalWriter, Started
-from echomq.demo.report import Ending, compare, jobs_per_second
+from echomq.demo.handler import DigestHandler, FileDigest, FileJob, decode_digest, digest_file, encode_job
+from echomq.demo.journal import JournalEntry, JournalReader, JournalWriter
+from echomq.demo.report import ResultVerdict, jobs_per_second, verify_results
 from echomq.demo.waits import percentile, waits_ms
-from echomq.demo.worker import Holder
+from echomq.demo.worker import KillGate
 from echomq.ids import JobId
 from echomq.records import Failed, Finished, Gone, Token, Waiting
 from echomq.states import JobState
 
 JOB, OTHER = JobId.parse("JOB0NgWefAEJfs"), JobId.parse("JOB0NgWefAEJft")
-RIGHT = FileFacts(3, 1, b"\x01" * 32)
-WRONG = FileFacts(3, 1, b"\x02" * 32)
+RIGHT = FileDigest(3, 1, b"\x01" * 32)
+WRONG = FileDigest(3, 1, b"\x02" * 32)
 
 
-def finished(facts: FileFacts | bytes, *, attempts: int = 1, at_ms: int = 0) -> Finished:
+def finished(facts: FileDigest | bytes, *, attempts: int = 1, at_ms: int = 0) -> Finished:
     result = facts if isinstance(facts, bytes) else msgspec.msgpack.encode(facts)
     return Finished(JOB, result, attempts, at_ms)
 
 
-def judged(ending: Ending | None, *, again: FileFacts = RIGHT) -> list[str]:
+def judged(ending: ResultVerdict | None, *, again: FileDigest = RIGHT) -> list[str]:
     endings = {} if ending is None else {JOB: ending}
-    return [problem.kind for problem in compare({JOB: b"/f"}, endings, {JOB: RIGHT}, read_again=lambda _path: again)]
+    return [
+        problem.kind for problem in verify_results({JOB: b"/f"}, endings, {JOB: RIGHT}, read_again=lambda _path: again)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -43,12 +45,12 @@ def judged(ending: Ending | None, *, again: FileFacts = RIGHT) -> list[str]:
         (None, ["lost"]),
     ],
 )
-def test_each_ending_is_judged(ending: Ending | None, kinds: list[str]) -> None:
+def test_each_ending_is_judged(ending: ResultVerdict | None, kinds: list[str]) -> None:
     assert judged(ending) == kinds
 
 
 def test_a_file_that_changed_is_no_wrong_result() -> None:
-    newer = FileFacts(9, 9, b"\x03" * 32)
+    newer = FileDigest(9, 9, b"\x03" * 32)
 
     assert judged(finished(newer), again=newer) == [], "the worker read what is there"
     assert judged(finished(WRONG), again=newer) == ["changed"]
@@ -66,15 +68,15 @@ def test_a_lost_job_is_lost_even_if_its_file_changed() -> None:
 def test_lines_are_counted_with_an_unfinished_last_one(tmp_path: Path, content: bytes, lines: int) -> None:
     (tmp_path / "f").write_bytes(content)
 
-    facts = facts_of(os.fsencode(tmp_path / "f"))
+    facts = digest_file(os.fsencode(tmp_path / "f"))
 
-    assert (facts.size_bytes, facts.lines, facts.trouble) == (len(content), lines, "")
+    assert (facts.size_bytes, facts.lines, facts.error) == (len(content), lines, "")
 
 
 def test_a_file_larger_than_a_chunk_is_one_file(tmp_path: Path) -> None:
     (tmp_path / "whole").write_bytes(b"x" * (1 << 20) + b"\n" + b"y" * (1 << 20))
 
-    facts = facts_of(os.fsencode(tmp_path / "whole"))
+    facts = digest_file(os.fsencode(tmp_path / "whole"))
 
     assert (facts.size_bytes, facts.lines) == ((2 << 20) + 1, 2)
 
@@ -86,13 +88,13 @@ def test_what_cannot_be_read_is_a_fact_and_no_exception(tmp_path: Path, kind: st
     if kind == "link":
         (tmp_path / kind).symlink_to(__file__)
 
-    assert facts_of(os.fsencode(tmp_path / kind)).trouble
+    assert digest_file(os.fsencode(tmp_path / kind)).error
 
 
 def test_a_pipe_that_took_the_place_of_a_file_holds_nobody_up(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
 
-    assert facts_of(os.fsencode(tmp_path / "pipe")).size_bytes == 0
+    assert digest_file(os.fsencode(tmp_path / "pipe")).size_bytes == 0
 
 
 def test_percentiles_are_values_that_occurred() -> None:
@@ -105,13 +107,13 @@ def test_percentiles_are_values_that_occurred() -> None:
 
 def test_the_wait_is_that_of_the_first_start() -> None:
     minted = JOB.minted_at_ms
-    started = [Started(JOB, Token(2), minted + 2000), Started(JOB, Token(1), minted + 5)]
+    started = [JournalEntry(JOB, Token(2), minted + 2000), JournalEntry(JOB, Token(1), minted + 5)]
 
     assert waits_ms(started, [JOB, OTHER]) == [5]
 
 
 def test_a_clock_that_went_back_gives_no_negative_wait() -> None:
-    assert waits_ms([Started(JOB, Token(1), JOB.minted_at_ms - 50)], [JOB]) == [0]
+    assert waits_ms([JournalEntry(JOB, Token(1), JOB.minted_at_ms - 50)], [JOB]) == [0]
 
 
 def test_the_speed_leaves_out_what_came_back() -> None:
@@ -128,13 +130,13 @@ def test_the_journal_tells_each_start_and_ignores_half_a_record(tmp_path: Path) 
     assert (reader.count(), reader.read()) == (0, [])
     writer = JournalWriter(path)
 
-    assert [writer.note(JOB, Token(1)), writer.note(OTHER, Token(2))] == [1, 2]
+    assert [writer.append(JOB, Token(1)), writer.append(OTHER, Token(2))] == [1, 2]
     writer.close()
     with path.open("ab") as file:
         file.write(b"half")
 
     assert reader.count() == 2
-    assert [(record.job, record.token) for record in reader.read()] == [(JOB, 1), (OTHER, 2)]
+    assert [(record.job_id, record.token) for record in reader.read()] == [(JOB, 1), (OTHER, 2)]
 
 
 def test_the_handler_notes_the_start_before_it_reads(tmp_path: Path) -> None:
@@ -149,11 +151,11 @@ def test_the_handler_notes_the_start_before_it_reads(tmp_path: Path) -> None:
     def gate(started: int) -> None:
         seen.extend([started, reader.count()])
 
-    result = FileReader(writer, gate).handle(Run())
+    result = DigestHandler(writer, gate).handle(Run())
     writer.close()
 
     assert seen == [1, 1]
-    facts = decode_facts(result)
+    facts = decode_digest(result)
     assert facts is not None
     assert (facts.size_bytes, facts.lines) == (4, 1)
 
@@ -163,8 +165,8 @@ def test_a_payload_keeps_a_path_that_is_no_text() -> None:
 
 
 def test_a_held_job_goes_on_when_it_is_let_go() -> None:
-    holder = Holder(2)
+    holder = KillGate(2)
     holder(1)  # not the one to hold
     holder.let_go()
     holder(2)
-    Holder(None)(1)
+    KillGate(None)(1)

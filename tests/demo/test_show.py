@@ -5,11 +5,11 @@ import re
 
 import pytest
 
-from echomq.demo.meter import Meter
-from echomq.demo.show import LineShow, LiveShow, Moment, show_on
-from tests.hands import HandClock
+from echomq.demo.meter import ThroughputMeter
+from echomq.demo.show import DemoProgress, LineDisplay, LiveDisplay, create_display
+from tests.hands import FakeClock
 
-MOMENT = Moment(total=2000, waiting=100, running=20, done=1880, per_s=1234.0, doing="two workers at work")
+MOMENT = DemoProgress(total=2000, waiting=100, running=20, done=1880, per_s=1234.0, phase="two workers at work")
 
 
 class Terminal(io.StringIO):
@@ -18,8 +18,8 @@ class Terminal(io.StringIO):
 
 
 def test_plain_lines_come_at_most_once_a_second() -> None:
-    stream, clock = io.StringIO(), HandClock()
-    show = LineShow(stream, clock=clock)
+    stream, clock = io.StringIO(), FakeClock()
+    show = LineDisplay(stream, clock=clock)
 
     for _ in range(41):
         show.update(MOMENT)
@@ -36,7 +36,7 @@ def test_a_terminal_gets_a_live_line_and_sentences_above_it(monkeypatch: pytest.
     monkeypatch.setenv("COLUMNS", "200")
     stream = Terminal()
 
-    with LiveShow(stream) as show:
+    with LiveDisplay(stream) as show:
         show.say("worker [1] is killed :boom:")
         show.update(MOMENT)
 
@@ -51,36 +51,36 @@ def test_no_color_leaves_no_colour(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
     stream = Terminal()
 
-    with LiveShow(stream) as show:
+    with LiveDisplay(stream) as show:
         show.update(MOMENT)
 
     assert not re.search(r"\x1b\[[0-9;]*3[0-9]", stream.getvalue())
 
 
 def test_the_show_suits_the_stream() -> None:
-    assert isinstance(show_on(io.StringIO()), LineShow)
-    assert isinstance(show_on(Terminal()), LiveShow)
+    assert isinstance(create_display(io.StringIO()), LineDisplay)
+    assert isinstance(create_display(Terminal()), LiveDisplay)
 
 
 def test_the_meter_looks_twenty_times_a_second_and_knows_the_speed() -> None:
-    clock = HandClock()
-    meter = Meter(clock=clock)
+    clock = FakeClock()
+    meter = ThroughputMeter(clock=clock)
     assert meter.per_s == 0.0
     for done in range(0, 500, 50):
         assert meter.is_due()
         assert not meter.is_due()
-        meter.note(done)
+        meter.record(done)
         clock.now_ms += 50
 
     assert meter.per_s == 1000.0
 
 
 def test_a_standstill_is_measured_from_the_last_move() -> None:
-    clock = HandClock()
-    meter = Meter(clock=clock)
-    meter.note(1)
+    clock = FakeClock()
+    meter = ThroughputMeter(clock=clock)
+    meter.record(1)
     clock.now_ms += 700
-    meter.note(1)
-    assert meter.standstill_ms == 700
-    meter.note(2)
-    assert meter.standstill_ms == 0
+    meter.record(1)
+    assert meter.stalled_ms == 700
+    meter.record(2)
+    assert meter.stalled_ms == 0

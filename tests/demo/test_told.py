@@ -4,17 +4,17 @@ import json
 
 import msgspec
 
-from echomq.cli.demo import as_plain, sentences
-from echomq.demo.fairness import Fairness, LaneFigures
-from tests.demo.figures import figures
+from echomq.cli.demo import format_report, report_to_json
+from echomq.demo.fairness import Fairness, LaneStats
+from tests.demo.figures import make_report
 
 
-def lane(folder: str | None, files: int, half: int | None = 5, most: int | None = 90) -> LaneFigures:
-    return LaneFigures(lane=folder, folder=folder, files=files, start_p50_ms=half, start_p99_ms=most)
+def lane(folder: str | None, files: int, half: int | None = 5, most: int | None = 90) -> LaneStats:
+    return LaneStats(lane=folder, folder=folder, files=files, start_p50_ms=half, start_p99_ms=most)
 
 
-def table(*lanes: LaneFigures) -> list[str]:
-    said = sentences(figures(*lanes))
+def table(*lanes: LaneStats) -> list[str]:
+    said = format_report(make_report(*lanes))
     start = next(at for at, line in enumerate(said) if line.startswith("lane, one for each folder"))
     return said[start : said.index("", start)]
 
@@ -50,7 +50,7 @@ def test_a_long_name_is_cut_and_no_name_moves_the_cursor() -> None:
 
 
 def test_a_single_lane_needs_no_table() -> None:
-    assert not [line for line in sentences(figures(lane(None, 2))) if line.startswith("lane,")]
+    assert not [line for line in format_report(make_report(lane(None, 2))) if line.startswith("lane,")]
 
 
 def test_the_index_is_said_with_what_it_means() -> None:
@@ -60,19 +60,19 @@ def test_the_index_is_said_with_what_it_means() -> None:
     assert (
         "Jain's index of fairness is 0.987, and 0.910 at worst: 1 is an equal share for each lane that has work"
         " (6 windows of 185 starts)."
-    ) in sentences(figures(*lanes, fairness=fairness))
-    assert "Jain" not in " ".join(sentences(figures(*lanes)))
+    ) in format_report(make_report(*lanes, fairness=fairness))
+    assert "Jain" not in " ".join(format_report(make_report(*lanes)))
 
 
 def test_json_has_every_lane_and_the_index() -> None:
     fairness = Fairness(median=1.0, worst=0.9, windows=1, window_starts=100)
     lanes = [lane("test", 10), lane(None, 1)]
 
-    plain = json.loads(msgspec.json.encode(as_plain(figures(*lanes, fairness=fairness))))
+    plain = json.loads(msgspec.json.encode(report_to_json(make_report(*lanes, fairness=fairness))))
 
     assert plain["lanes"] == [
         {"lane": "test", "folder": "test", "files": 10, "start_p50_ms": 5, "start_p99_ms": 90},
         {"lane": None, "folder": None, "files": 1, "start_p50_ms": 5, "start_p99_ms": 90},
     ]
     assert plain["fairness"] == {"median": 1.0, "worst": 0.9, "windows": 1, "window_starts": 100}
-    assert as_plain(figures())["fairness"] is None
+    assert report_to_json(make_report())["fairness"] is None

@@ -6,17 +6,17 @@ from collections.abc import Iterator
 import pytest
 
 from echomq.keys import QueueKeys
-from tests.fairness.observer import Observer
-from tests.fairness.stage import Lua, Native, Plain, Tenants
+from tests.fairness.observer import LimitObserver
+from tests.fairness.stage import LuaRunner, ModelRunner, ModuleRunner, TenantQueue
 from tests.harness.bodies import BODIES
 from tests.servers import RealServer
 
 
 @pytest.fixture(params=BODIES)
-def tenants(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[Tenants]:
+def tenants(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[TenantQueue]:
     """A queue of its own, on each body."""
     if request.param == "model":
-        yield Tenants(Plain(), keys)
+        yield TenantQueue(ModelRunner(), keys)
     else:
         server = request.getfixturevalue("module_server" if request.param == "module" else "real_server")
         with on_server(server, keys, by_module=request.param == "module") as tenants:
@@ -24,28 +24,28 @@ def tenants(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[Tenants
 
 
 @pytest.fixture
-def served(real_server: RealServer, keys: QueueKeys) -> Iterator[Tenants]:
+def served(real_server: RealServer, keys: QueueKeys) -> Iterator[TenantQueue]:
     """A queue of its own on the server."""
     with on_server(real_server, keys) as tenants:
         yield tenants
 
 
 @pytest.fixture
-def observer(real_server: RealServer, keys: QueueKeys) -> Iterator[Observer]:
+def observer(real_server: RealServer, keys: QueueKeys) -> Iterator[LimitObserver]:
     """Looks at that queue over a connection of its own."""
-    watching = Observer(real_server.unix_path, keys)
+    watching = LimitObserver(real_server.unix_path, keys)
     yield watching
     watching.close()
 
 
 @contextlib.contextmanager
-def on_server(server: RealServer, keys: QueueKeys, *, by_module: bool = False) -> Iterator[Tenants]:
+def on_server(server: RealServer, keys: QueueKeys, *, by_module: bool = False) -> Iterator[TenantQueue]:
     """A queue on the server; what is left of it is deleted afterwards."""
-    lua = Native(server.unix_path) if by_module else Lua(server.unix_path)
+    lua = ModuleRunner(server.unix_path) if by_module else LuaRunner(server.unix_path)
     try:
-        yield Tenants(lua, keys)
+        yield TenantQueue(lua, keys)
     finally:
-        lua.wire.ask("EVAL", _DELETE, 0, keys.base)
+        lua.wire.execute("EVAL", _DELETE, 0, keys.base)
         lua.wire.close()
 
 

@@ -5,37 +5,37 @@ from typing import cast
 
 from echomq.keys import QueueKeys
 from echomq.resp.reply import ErrorReply
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 
-__all__ = ["Observer"]
+__all__ = ["LimitObserver"]
 
 
-class Observer:
+class LimitObserver:
     """Looks over a connection of its own. `most` is the highest number of each lane that was ever seen in flight."""
 
     def __init__(self, unix_path: str, keys: QueueKeys) -> None:
-        self._wire = Wire(unix_path)
+        self._wire = RawConnection(unix_path)
         self._keys = keys
-        self.looks = 0
-        self.most: dict[str, int] = {}
-        self.flying = 0
+        self.checks = 0
+        self.peak_by_lane: dict[str, int] = {}
+        self.peak_active = 0
 
     def close(self) -> None:
         self._wire.close()
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Look once. Raises `AssertionError` for a limit that is exceeded, or a count that is not the truth."""
         keys = self._keys
-        reply = self._wire.ask(
+        reply = self._wire.execute(
             b"EVAL", _LOOK, 5, keys.active, keys.group_active, keys.group_limit, keys.meta, keys.base
         )
         assert not isinstance(reply, ErrorReply), reply
         flying, ceiling, lanes = cast("tuple[int, bytes, Sequence[tuple[bytes, int, bytes, bytes]]]", reply)
-        self.looks += 1
-        self.flying = max(self.flying, flying)
+        self.checks += 1
+        self.peak_active = max(self.peak_active, flying)
         assert not ceiling or flying <= int(ceiling), f"{flying} are in flight under a ceiling of {int(ceiling)}"
         for group, truth, counted, limit in lanes:
-            self.most[group.decode()] = max(self.most.get(group.decode(), 0), truth)
+            self.peak_by_lane[group.decode()] = max(self.peak_by_lane.get(group.decode(), 0), truth)
             assert truth == int(counted), f"{truth} of {group!r} are in flight, and {counted!r} are counted"
             assert not limit or truth <= int(limit), f"{truth} of {group!r} are in flight under a limit of {limit!r}"
 

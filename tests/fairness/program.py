@@ -9,21 +9,21 @@ import json
 import sys
 
 from echomq import EchoMQ
-from echomq.worker import Run, Worker, WorkerOptions, run_until_signal
-from tests.harness.wire import Wire
+from echomq.worker import RawContext, RawWorker, WorkerOptions, run_until_signal
+from tests.harness.wire import RawConnection
 
 STARTS = b"tests:starts"
 
 
 async def main(url: str, unix_path: str, queue: str, options: dict[str, int]) -> None:
-    wire = Wire(unix_path)
+    wire = RawConnection(unix_path)
 
-    async def handle(run: Run) -> None:
-        wire.ask(b"RPUSH", STARTS, f"{run.lane or ''} {run.job} {run.attempt}")
+    async def handle(run: RawContext) -> None:
+        wire.execute(b"RPUSH", STARTS, f"{run.lane or ''} {run.job_id} {run.attempt}")
         await asyncio.sleep(float(run.payload or b"0"))
 
     async with EchoMQ(url) as app:
-        await run_until_signal(Worker(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]  # whole numbers
+        await run_until_signal(RawWorker(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]  # whole numbers
     wire.close()
 
 

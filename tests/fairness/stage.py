@@ -7,14 +7,14 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol, TypeVar
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.model.keyspace import Keyspace
 from echomq.model.queue import Model
 from echomq.records import Claimed, Completed, Completion, NewJob, Scheduled, Taken
 from echomq.resp.reply import ErrorReply
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.call import Call
 from echomq.transitions.complete_many import complete_many
 from echomq.transitions.enqueue_many import enqueue_many
@@ -22,20 +22,20 @@ from echomq.transitions.promote import promote
 from echomq.transitions.reap import reap
 from echomq.transitions.retry import retry
 from echomq.transitions.take import take
-from tests.harness.module import is_served, served_commands
-from tests.harness.state import HOUR, job_number
-from tests.harness.wire import Wire
+from tests.harness.module import native_commands, runs_natively
+from tests.harness.state import HOUR, make_job_id
+from tests.harness.wire import RawConnection
 
-__all__ = ["Lua", "Native", "Plain", "Runner", "Tenants", "slices"]
+__all__ = ["CallRunner", "LuaRunner", "ModelRunner", "ModuleRunner", "TenantQueue", "batched"]
 
 Answer = TypeVar("Answer")
 Item = TypeVar("Item")
 
-FOR_EVER = 10**9
+UNLIMITED_ATTEMPTS = 10**9
 """A cap that no job of a test reaches."""
 
 
-class Runner(Protocol):
+class CallRunner(Protocol):
     """One body over a database of its own."""
 
     def run(self, call: Call[Answer]) -> Answer:
@@ -43,35 +43,35 @@ class Runner(Protocol):
         ...
 
 
-class Lua:
+class LuaRunner:
     """The Lua bodies on a real server."""
 
     def __init__(self, unix_path: str) -> None:
-        self.wire = Wire(unix_path)
+        self.wire = RawConnection(unix_path)
 
     def run(self, call: Call[Answer]) -> Answer:
-        body = body_of(call.transition)
+        body = load_script(call.transition)
         rest = (len(call.keys), *call.keys, *call.args)
-        reply = self.wire.ask(b"EVALSHA", body.sha1, *rest)
-        if isinstance(reply, ErrorReply) and reply.word == "NOSCRIPT":
-            reply = self.wire.ask(b"EVAL", body.text, *rest)
+        reply = self.wire.execute(b"EVALSHA", body.sha1, *rest)
+        if isinstance(reply, ErrorReply) and reply.code == "NOSCRIPT":
+            reply = self.wire.execute(b"EVAL", body.text, *rest)
         return call.decode(reply)
 
 
-class Native(Lua):
+class ModuleRunner(LuaRunner):
     """The commands of the module on a real server that has it loaded; what it lacks runs by its script."""
 
     def __init__(self, unix_path: str) -> None:
         super().__init__(unix_path)
-        self.commands = served_commands(self.wire)
+        self.commands = native_commands(self.wire)
 
     def run(self, call: Call[Answer]) -> Answer:
-        if not is_served(self.commands, call):
+        if not runs_natively(self.commands, call):
             return super().run(call)
-        return call.decode(self.wire.ask(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args))
+        return call.decode(self.wire.execute(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args))
 
 
-class Plain:
+class ModelRunner:
     """The model. Each call takes a millisecond."""
 
     def __init__(self) -> None:
@@ -83,10 +83,10 @@ class Plain:
         return self._model.run(call)
 
 
-class Tenants:
+class TenantQueue:
     """Lanes with jobs, and claimers that take them. `starts` are the lanes of all jobs taken so far, in order."""
 
-    def __init__(self, runner: Runner, keys: QueueKeys) -> None:
+    def __init__(self, runner: CallRunner, keys: QueueKeys) -> None:
         self.runner = runner
         self.keys = keys
         self.starts: list[str | None] = []
@@ -97,10 +97,10 @@ class Tenants:
     def run(self, call: Call[Answer]) -> Answer:
         return self.runner.run(call)
 
-    def admit(self, lane: str | None, count: int) -> list[JobId]:
+    def enqueue(self, lane: str | None, count: int) -> list[JobId]:
         """Let so many new jobs wait in the lane, minted after all others."""
-        ids = [job_number(next(self._numbers)) for _ in range(count)]
-        for batch in slices(ids, BATCH_MAX):
+        ids = [make_job_id(next(self._numbers)) for _ in range(count)]
+        for batch in batched(ids, MAX_BATCH_SIZE):
             self.run(enqueue_many(self.keys, [NewJob(job, b"", lane=lane) for job in batch]))
         return ids
 
@@ -112,10 +112,10 @@ class Tenants:
         self.attempts += taken.jobs
         return taken.jobs
 
-    def end(self, jobs: Iterable[Claimed]) -> None:
+    def complete(self, jobs: Iterable[Claimed]) -> None:
         """The jobs are done."""
-        for batch in slices(list(jobs), BATCH_MAX):
-            answers = self.run(complete_many(self.keys, [Completion(one.job, one.token) for one in batch]))
+        for batch in batched(list(jobs), MAX_BATCH_SIZE):
+            answers = self.run(complete_many(self.keys, [Completion(one.job_id, one.token) for one in batch]))
             assert all(isinstance(answer, Completed) for answer in answers), answers
             self.completed += len(batch)
 
@@ -123,16 +123,16 @@ class Tenants:
         """The jobs fail, and return to their lanes at once."""
         failed = list(jobs)
         for one in failed:
-            call = retry(self.keys, one.job, one.token, delay_ms=0, max_attempts=FOR_EVER, error="boom")
+            call = retry(self.keys, one.job_id, one.token, delay_ms=0, max_attempts=UNLIMITED_ATTEMPTS, error="boom")
             assert isinstance(self.run(call), Scheduled)
-        for _ in slices(failed, BATCH_MAX):
-            self.run(promote(self.keys, limit=BATCH_MAX))
+        for _ in batched(failed, MAX_BATCH_SIZE):
+            self.run(promote(self.keys, limit=MAX_BATCH_SIZE))
 
     def reap(self) -> int:
         """Take back what claimers that died held, as far as their leases have lapsed. Return how many."""
-        return len(self.run(reap(self.keys, limit=BATCH_MAX, max_attempts=FOR_EVER)).recovered)
+        return len(self.run(reap(self.keys, limit=MAX_BATCH_SIZE, max_attempts=UNLIMITED_ATTEMPTS)).recovered)
 
 
-def slices(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
+def batched(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
     """Return the items in slices of at most `size`."""
     return (items[at : at + size] for at in range(0, len(items), size))

@@ -14,8 +14,8 @@ from echomq.transitions.gwclaim import gwclaim
 from echomq.transitions.gweight import gweight
 from echomq.transitions.release import release
 from echomq.transitions.set_concurrency import set_concurrency
-from tests.fairness.observer import Observer
-from tests.fairness.stage import Tenants
+from tests.fairness.observer import LimitObserver
+from tests.fairness.stage import TenantQueue
 
 LIMITS = {"one": 1, "two": 2, "five": 5}
 MINUTE_MS = 60_000
@@ -24,7 +24,7 @@ MINUTE_MS = 60_000
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("ceiling", [None, 6])
 def test_an_observer_sees_no_limit_exceeded_after_any_step(
-    served: Tenants, observer: Observer, ceiling: int | None, seed: int
+    served: TenantQueue, observer: LimitObserver, ceiling: int | None, seed: int
 ) -> None:
     dice = random.Random(seed)
     lanes: list[str | None] = [None, "free", *LIMITS]
@@ -32,22 +32,22 @@ def test_an_observer_sees_no_limit_exceeded_after_any_step(
         served.run(glimit(served.keys, lane, most))
         served.run(gweight(served.keys, lane, dice.randint(1, 4)))
     served.run(set_concurrency(served.keys, ceiling))
-    total = sum(len(served.admit(lane, 60)) for lane in lanes)
+    total = sum(len(served.enqueue(lane, 60)) for lane in lanes)
     held: list[Claimed] = []
     for _ in range(1_000):
         held += act(served, dice, held, ceiled=ceiling is not None)
-        observer.look()
+        observer.check()
     # Each bound was reached, else nothing was tried; under a low ceiling five jobs of one lane rarely run at once.
-    assert ceiling is None or observer.flying == ceiling
-    reached = {lane for lane, most in LIMITS.items() if observer.most[lane] == most}
+    assert ceiling is None or observer.peak_active == ceiling
+    reached = {lane for lane, most in LIMITS.items() if observer.peak_by_lane[lane] == most}
     assert reached >= (LIMITS.keys() if ceiling is None else {"one", "two"})
-    served.end(held)
+    served.complete(held)
     finish(served, observer, total)
     assert served.completed == total, "jobs were lost"
     assert served.take(100) == ()
 
 
-def act(served: Tenants, dice: random.Random, held: list[Claimed], *, ceiled: bool) -> tuple[Claimed, ...]:
+def act(served: TenantQueue, dice: random.Random, held: list[Claimed], *, ceiled: bool) -> tuple[Claimed, ...]:
     """Do one thing, and return what was claimed by somebody who lives. What has ended leaves `held`."""
     what = dice.choice(["take", "take", "die", "claim", "end", "end", "fail", "release", "reap", "park"])
     match what:
@@ -69,18 +69,18 @@ def act(served: Tenants, dice: random.Random, held: list[Claimed], *, ceiled: bo
     return ()
 
 
-def settle(served: Tenants, what: str, jobs: list[Claimed]) -> None:
+def settle(served: TenantQueue, what: str, jobs: list[Claimed]) -> None:
     match what:
         case "end":
-            served.end(jobs)
+            served.complete(jobs)
         case "fail":
             served.fail(jobs)
         case _:
             for one in jobs:
-                served.run(release(served.keys, one.job, one.token))
+                served.run(release(served.keys, one.job_id, one.token))
 
 
-def published(served: Tenants, dice: random.Random) -> tuple[Claimed, ...]:
+def published(served: TenantQueue, dice: random.Random) -> tuple[Claimed, ...]:
     if dice.random() < 0.5:
         one = served.run(gclaim(served.keys, lease_ms=MINUTE_MS))
         return (one,) if isinstance(one, Claimed) else ()
@@ -88,13 +88,13 @@ def published(served: Tenants, dice: random.Random) -> tuple[Claimed, ...]:
     return many if isinstance(many, tuple) else ()
 
 
-def finish(served: Tenants, observer: Observer, total: int) -> None:
+def finish(served: TenantQueue, observer: LimitObserver, total: int) -> None:
     """Take and end all that is left, under the same eyes."""
     for lane in ("free", *LIMITS):
         served.run(gresume(served.keys, lane))
     for _ in range(1_000):
-        served.end(served.take(100))
-        observer.look()
+        served.complete(served.take(100))
+        observer.check()
         served.reap()
         if served.completed == total:
             break

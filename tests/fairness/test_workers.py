@@ -15,14 +15,14 @@ from echomq import EchoMQ
 from echomq.keys import QueueKeys
 from echomq.records import Enqueued
 from tests.fairness.figures import worst_jain
-from tests.fairness.observer import Observer
+from tests.fairness.observer import LimitObserver
 from tests.fairness.program import STARTS
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 from tests.servers import RealServer, built_module, valkey_server
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 120.0  # only a test that fails waits so long
-OPTIONS = {"lease_ms": 2_000, "reap_every_ms": 100, "beat_ms": 200, "concurrency": 10, "max_attempts": 100}
+OPTIONS = {"lease_ms": 2_000, "reap_interval_ms": 100, "beat_ms": 200, "concurrency": 10, "max_attempts": 100}
 LEAST = 180
 BACKLOGS = {"tenant-0": 1_500, **{f"tenant-{number}": LEAST for number in range(1, 10)}}
 LIMITS = {"one": 1, "three": 3}
@@ -43,8 +43,8 @@ def test_killed_workers_disturb_neither_limits_nor_fairness_and_lose_nothing(
 ) -> None:
     ids = fill(server, keys.queue)
     with contextlib.ExitStack() as stack:
-        wire = stack.enter_context(Wire(server.unix_path))
-        observer = Observer(server.unix_path, keys)
+        wire = stack.enter_context(RawConnection(server.unix_path))
+        observer = LimitObserver(server.unix_path, keys)
         stack.callback(observer.close)
         doomed = [stack.enter_context(worker(server, keys.queue)) for _ in range(2)]
         stack.enter_context(worker(server, keys.queue))
@@ -55,13 +55,13 @@ def test_killed_workers_disturb_neither_limits_nor_fairness_and_lose_nothing(
         stack.enter_context(worker(server, keys.queue))
         watch(observer, lambda: number(wire, b"HGET", keys.metrics_completed, b"count") >= len(ids))
         started = [
-            tuple(entry.decode().split(" ")) for entry in cast("list[bytes]", wire.ask(b"LRANGE", STARTS, 0, -1))
+            tuple(entry.decode().split(" ")) for entry in cast("list[bytes]", wire.execute(b"LRANGE", STARTS, 0, -1))
         ]
         assert number(wire, b"HGET", keys.metrics_completed, b"count") == len(ids)
         assert number(wire, b"ZCARD", keys.active) == 0
     assert {job for _, job, _ in started} == ids, "jobs were lost"
     assert any(int(attempt) > 1 for _, _, attempt in started), "nobody was killed with a job in hand"
-    assert {lane: observer.most[lane] for lane in LIMITS} == LIMITS, "a limit was never reached"
+    assert {lane: observer.peak_by_lane[lane] for lane in LIMITS} == LIMITS, "a limit was never reached"
     tenants = [lane for lane, _, _ in started if lane in BACKLOGS][: 9 * LEAST]
     assert worst_jain(tenants, list(BACKLOGS), window=500) >= 0.99
 
@@ -70,15 +70,15 @@ def fill(server: RealServer, queue: str) -> set[str]:
     """Let jobs wait in all lanes, set the limits and the ceiling, and return the ids."""
     answers: list[object] = []
     with EchoMQ(server.url) as app:
-        jobs, lanes = app.blocking_jobs(queue), app.blocking_lanes(queue)
+        jobs, lanes = app.jobs_sync(queue), app.lanes_sync(queue)
         jobs.set_concurrency(CEILING)
         for lane, most in LIMITS.items():
-            lanes.limit(lane, most)
+            lanes.set_limit(lane, most)
         for lane, count in BACKLOGS.items():
             answers += jobs.enqueue_many([b"0.001"] * count, lane=lane)
         for lane in LIMITS:
             answers += jobs.enqueue_many([b"0.01"] * 60, lane=lane)
-    return {str(answer.job) for answer in answers if isinstance(answer, Enqueued)}
+    return {str(answer.job_id) for answer in answers if isinstance(answer, Enqueued)}
 
 
 @contextlib.contextmanager
@@ -93,14 +93,14 @@ def worker(server: RealServer, queue: str) -> Iterator[subprocess.Popen[bytes]]:
         process.wait()
 
 
-def watch(observer: Observer, until: Callable[[], bool]) -> None:
+def watch(observer: LimitObserver, until: Callable[[], bool]) -> None:
     """Look again and again until the condition holds. The observer waits for nothing: it looks at every instant."""
     deadline = time.monotonic() + PATIENCE_S
     while not until():
         for _ in range(20):
-            observer.look()
-        assert time.monotonic() < deadline, f"it does not come to pass; in flight were at most {observer.most}"
+            observer.check()
+        assert time.monotonic() < deadline, f"it does not come to pass; in flight were at most {observer.peak_by_lane}"
 
 
-def number(wire: Wire, *command: bytes) -> int:
-    return int(cast("bytes | int | None", wire.ask(*command)) or 0)
+def number(wire: RawConnection, *command: bytes) -> int:
+    return int(cast("bytes | int | None", wire.execute(*command)) or 0)

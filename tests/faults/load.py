@@ -1,6 +1,6 @@
 """A load of every kind for the tests of replicas: flat jobs, lanes, limits, a ceiling, families, lapses and deaths.
 
-`Load` runs calls one by one, by whatever client it is given, and remembers what it was promised: which jobs were
+`Workload` runs calls one by one, by whatever client it is given, and remembers what it was promised: which jobs were
 admitted, which it holds, and how often it was told that one is completed.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import TypeVar
 
-from echomq.drivers.blocking import BlockingClient
+from echomq.drivers.blocking import SyncConnector
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Claimed, ClaimedMany, Completed, Completion, Enqueued, NewJob, Taken, Token
@@ -36,10 +36,10 @@ from echomq.transitions.retry import retry
 from echomq.transitions.set_concurrency import set_concurrency
 from echomq.transitions.take import take
 from echomq.transitions.wake import wake
-from tests.harness.state import job_number
-from tests.harness.wire import Part, Wire
+from tests.harness.state import make_job_id
+from tests.harness.wire import CommandPart, RawConnection
 
-__all__ = ["Load"]
+__all__ = ["Workload"]
 
 _LANES = ["red", "blue", "green", None]
 _LONG_MS = 600_000
@@ -48,10 +48,10 @@ _ROUNDS = 20_000
 Answer = TypeVar("Answer")
 
 
-class Load:
+class Workload:
     """One program on one queue. `client` may be replaced between two steps: it goes on with what it holds."""
 
-    def __init__(self, client: BlockingClient, keys: QueueKeys, rng: Random) -> None:
+    def __init__(self, client: SyncConnector, keys: QueueKeys, rng: Random) -> None:
         self.client, self.keys, self.rng = client, keys, rng
         self.admitted: set[JobId] = set()
         self.completed: Counter[JobId] = Counter()
@@ -66,7 +66,7 @@ class Load:
         """Do something."""
         self.rng.choice(self._steps)()
 
-    def begin(self, wire: Wire) -> None:
+    def begin(self, wire: RawConnection) -> None:
         """Set the queue up, with families as another speaker makes them: parents that wait for their children."""
         self.client.run(set_concurrency(self.keys, 40))
         self.client.run(glimit(self.keys, "red", 3))
@@ -75,7 +75,7 @@ class Load:
             parent, children = self._new(), [self._new(), self._new()]
             row = self.keys.job(parent)
             lane = self.rng.choice(["", "red", "blue"])
-            fields: list[Part] = [
+            fields: list[CommandPart] = [
                 "state",
                 "awaiting_children",
                 "attempts",
@@ -84,12 +84,12 @@ class Load:
                 "p",
                 *(["group", lane] if lane else []),
             ]
-            wire.ask("HSET", row, *fields)
-            wire.ask("SET", row + b":dependencies", len(children))
+            wire.execute("HSET", row, *fields)
+            wire.execute("SET", row + b":dependencies", len(children))
             self.client.run(enqueue_many(self.keys, [NewJob(child, b"c", 2) for child in children]))
             for child in children:
                 policy = ["parent_policy", "id"] if number % 2 else []
-                wire.ask("HSET", self.keys.job(child), "parent", bytes(parent), *policy)
+                wire.execute("HSET", self.keys.job(child), "parent", bytes(parent), *policy)
 
     def finish(self) -> None:
         """Bring every job to its end, with no further failure."""
@@ -100,7 +100,7 @@ class Load:
                 return
             self.client.run(promote(self.keys))
             self.client.run(reap(self.keys))
-            self.client.run(reprocess_many(self.keys, fresh=True))
+            self.client.run(reprocess_many(self.keys, reset_attempts=True))
             taken = self.client.run(take(self.keys, lease_ms=_LONG_MS, size=50))
             assert isinstance(taken, Taken)
             self._hold(taken.jobs)
@@ -109,12 +109,12 @@ class Load:
     # --- steps ------------------------------------------------------------------------------------------------------
 
     def _new(self) -> JobId:
-        job = job_number(len(self.admitted) + 1)
+        job = make_job_id(len(self.admitted) + 1)
         self.admitted.add(job)
         return job
 
     def _hold(self, jobs: Sequence[Claimed]) -> None:
-        self.held.update((job.job, job.token) for job in jobs)
+        self.held.update((job.job_id, job.token) for job in jobs)
 
     def _one(self) -> tuple[JobId, Token] | None:
         return self.rng.choice(list(self.held.items())) if self.held else None
@@ -127,25 +127,25 @@ class Load:
         return self.rng.choice([1, _LONG_MS, _LONG_MS, _LONG_MS])
 
     def admit(self) -> None:
-        job = job_number(len(self.admitted) + 1)
+        job = make_job_id(len(self.admitted) + 1)
         assert isinstance(self.client.run(enqueue(self.keys, job, b"x", max_attempts=3)), Enqueued)
         self.admitted.add(job)
 
     def admit_to_lane(self) -> None:
-        job, lane = job_number(len(self.admitted) + 1), self.rng.choice(["red", "blue", "green"])
+        job, lane = make_job_id(len(self.admitted) + 1), self.rng.choice(["red", "blue", "green"])
         assert isinstance(self.client.run(genqueue(self.keys, job, b"x", lane=lane)), Enqueued)
         self.admitted.add(job)
 
     def admit_many(self) -> None:
         first, count = len(self.admitted) + 1, self.rng.randint(1, 9)
         lanes = self.rng.choices(_LANES, k=count)
-        jobs = [NewJob(job_number(first + n), b"x", lane=lane) for n, lane in enumerate(lanes)]
+        jobs = [NewJob(make_job_id(first + n), b"x", lane=lane) for n, lane in enumerate(lanes)]
         assert all(isinstance(answer, Enqueued) for answer in self.client.run(enqueue_many(self.keys, jobs)))
-        self.admitted.update(job.job for job in jobs)
+        self.admitted.update(job.job_id for job in jobs)
 
     def take(self) -> None:
         taken = self.client.run(
-            take(self.keys, lease_ms=self._lease_ms(), size=self.rng.randint(1, 8), worth=b"3", watcher="load")
+            take(self.keys, lease_ms=self._lease_ms(), size=self.rng.randint(1, 8), wakeups=b"3", watcher="load")
         )
         assert isinstance(taken, Taken)
         self._hold(taken.jobs)
@@ -162,7 +162,7 @@ class Load:
     def turn(self) -> None:
         answer = self.client.run(gclaim(self.keys, lease_ms=self._lease_ms()))
         self._hold([answer] if isinstance(answer, Claimed) else [])
-        for many in (gwclaim(self.keys, lease_ms=_LONG_MS), gbclaim(self.keys, lease_ms=_LONG_MS, cap=3)):
+        for many in (gwclaim(self.keys, lease_ms=_LONG_MS), gbclaim(self.keys, lease_ms=_LONG_MS, size=3)):
             jobs = self.client.run(many)
             assert isinstance(jobs, tuple)
             self._hold(jobs)
@@ -183,8 +183,8 @@ class Load:
             return
         answers = self.client.run(complete_many(self.keys, some))
         for one, answer in zip(some, answers, strict=True):
-            self._count(one.job, answer)
-            del self.held[one.job]
+            self._count(one.job_id, answer)
+            del self.held[one.job_id]
 
     def fail(self) -> None:
         if one := self._one():
@@ -206,4 +206,4 @@ class Load:
         self.client.run(reap(self.keys, max_attempts=3))
 
     def wake(self) -> None:
-        self.client.run(wake(self.keys, worth=self.rng.randint(1, 5), watcher=self.rng.choice([None, "load"])))
+        self.client.run(wake(self.keys, wakeups=self.rng.randint(1, 5), watcher=self.rng.choice([None, "load"])))

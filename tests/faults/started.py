@@ -7,12 +7,12 @@ import signal
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["PATIENCE_S", "Started"]
+__all__ = ["PATIENCE_S", "Subprocess"]
 
 PATIENCE_S: Final = 120.0  # only a test that fails waits so long
 
 
-class Started:
+class Subprocess:
     """`out` and `log` are the lines of its standard output and of its standard error, where that is a pipe."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
@@ -41,7 +41,9 @@ class Started:
             await asyncio.gather(*self._reading)
             return await self.process.wait()
 
-    async def found(self, lines: list[str], is_meant: Callable[[str], bool], what: str, *, times: int = 1) -> str:
+    async def wait_for_match(
+        self, lines: list[str], is_meant: Callable[[str], bool], what: str, *, times: int = 1
+    ) -> str:
         """Wait for so many of these lines that are meant, and return the last of them. `what` says which they are."""
         async with asyncio.timeout(PATIENCE_S):
             while True:

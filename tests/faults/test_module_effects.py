@@ -9,7 +9,7 @@ from typing import cast
 
 import pytest
 
-from echomq.carriers.module import COMMANDS
+from echomq.carriers.module import NATIVE_COMMANDS
 from echomq.keys import QueueKeys
 from echomq.records import Token
 from echomq.resp.reply import ErrorReply, Reply
@@ -21,8 +21,8 @@ from tests.harness.case import Case
 from tests.harness.jobs import J1, J2, PARENT
 from tests.harness.module import ModuleBody
 from tests.harness.state import HOUR
-from tests.harness.wire import Part, Wire
-from tests.module.waiters import Asked, await_blocked, blocked_clients
+from tests.harness.wire import CommandPart, RawConnection
+from tests.module.waiters import TakeRequest, blocked_clients, wait_for_blocked
 from tests.servers import RealServer, valkey_server
 
 
@@ -35,9 +35,9 @@ def primary(module: str) -> Iterator[RealServer]:
 @pytest.fixture
 def replica(primary: RealServer) -> Iterator[RealServer]:
     with valkey_server("--replicaof", f"127.0.0.1 {primary.port}") as server:
-        with Wire(primary.unix_path) as wire:
-            assert wire.ask("SET", "{emq}:joined", "1") == b"OK"
-            assert wire.ask("WAIT", 1, 10_000) == 1
+        with RawConnection(primary.unix_path) as wire:
+            assert wire.execute("SET", "{emq}:joined", "1") == b"OK"
+            assert wire.execute("WAIT", 1, 10_000) == 1
         yield server
 
 
@@ -46,19 +46,23 @@ def test_what_is_cleared_away_while_a_caller_waits_on_is_gone_from_the_replica(
 ) -> None:
     """A stale entry and a ghost are nothing for who waits, and must not hold back what comes next."""
     keys = QueueKeys("cleared")
-    stray: list[list[Part]] = [["RPUSH", keys.ring, "stale"], ["ZADD", keys.pending, 0, J1]]
-    with Wire(primary.unix_path) as wire, Wire(primary.unix_path) as waiter, Wire(replica.unix_path) as copy:
-        waiter.send([Asked(block_ms=60_000).words(keys)])
-        await_blocked(wire, 1)
+    stray: list[list[CommandPart]] = [["RPUSH", keys.ring, "stale"], ["ZADD", keys.pending, 0, J1]]
+    with (
+        RawConnection(primary.unix_path) as wire,
+        RawConnection(primary.unix_path) as waiter,
+        RawConnection(replica.unix_path) as copy,
+    ):
+        waiter.send([TakeRequest(block_ms=60_000).command(keys)])
+        wait_for_blocked(wire, 1)
         for command in stray * 3:
-            assert wire.ask(*command) == 1
-            assert wire.ask("EXISTS", keys.ring, keys.pending) == 0
+            assert wire.execute(*command) == 1
+            assert wire.execute("EXISTS", keys.ring, keys.pending) == 0
         assert blocked_clients(wire) == 1
-        assert wire.ask("EMQ.ENQUEUE", keys.job(J2), keys.pending, keys.wake, J2, b"x") == 1
+        assert wire.execute("EMQ.ENQUEUE", keys.job(J2), keys.pending, keys.wake, J2, b"x") == 1
         answer = cast("list[list[list[Reply]]]", waiter.receive())
         assert answer[5][0][0] == bytes(J2)
-        assert wire.ask("SET", "{emq}:joined", "2") == b"OK"
-        assert wire.ask("WAIT", 1, 10_000) == 1
+        assert wire.execute("SET", "{emq}:joined", "2") == b"OK"
+        assert wire.execute("WAIT", 1, 10_000) == 1
         assert digest(copy) == digest(wire)
 
 
@@ -75,20 +79,25 @@ def test_what_another_program_lets_expire_does_so_on_the_replica_alike(
         seed.row(PARENT, state=b"awaiting_children").string(keys.job(PARENT) + b":dependencies", b"2")
         body.load(seed.state())
         for key, name in fields:
-            assert body.wire.ask("HPEXPIRE", key, 900_000, "FIELDS", 1, name) == [1]
-        assert body.wire.ask("PEXPIRE", keys.job(PARENT) + b":dependencies", 900_000) == 1
+            assert body.connection.execute("HPEXPIRE", key, 900_000, "FIELDS", 1, name) == [1]
+        assert body.connection.execute("PEXPIRE", keys.job(PARENT) + b":dependencies", 900_000) == 1
         for call in (claim(keys, lease_ms=HOUR), claim(keys, lease_ms=HOUR), complete(keys, J2, Token(1))):
             assert not isinstance(body.reply(call), ErrorReply)
-        assert body.wire.ask("WAIT", 1, 10_000) == 1
-        with Wire(replica.unix_path) as copy:
-            copy.ask("SELECT", 9)
-            told = [[wire.ask("HPEXPIRETIME", *at(key, name)) for key, name in fields] for wire in (body.wire, copy)]
-            left = [wire.ask("PEXPIRETIME", keys.job(PARENT) + b":dependencies") for wire in (body.wire, copy)]
+        assert body.connection.execute("WAIT", 1, 10_000) == 1
+        with RawConnection(replica.unix_path) as copy:
+            copy.execute("SELECT", 9)
+            told = [
+                [wire.execute("HPEXPIRETIME", *at(key, name)) for key, name in fields]
+                for wire in (body.connection, copy)
+            ]
+            left = [
+                wire.execute("PEXPIRETIME", keys.job(PARENT) + b":dependencies") for wire in (body.connection, copy)
+            ]
         assert told[0] == told[1]
         assert left[0] == left[1]
         assert left[0] != -1
     finally:
-        body.drop()
+        body.flush()
         body.close()
 
 
@@ -96,8 +105,8 @@ def at(key: bytes, field: str) -> tuple[bytes | str | int, ...]:
     return (key, "FIELDS", 1, field)
 
 
-def digest(wire: Wire) -> object:
-    return wire.ask("DEBUG", "DIGEST")
+def digest(wire: RawConnection) -> object:
+    return wire.execute("DEBUG", "DIGEST")
 
 
 def test_a_replica_and_the_append_only_file_need_no_module(
@@ -106,30 +115,32 @@ def test_a_replica_and_the_append_only_file_need_no_module(
     body = ModuleBody(primary.unix_path)
     ran: set[str] = set()
     try:
-        with Wire(replica.unix_path) as copy:
+        with RawConnection(replica.unix_path) as copy:
             for number, sample in enumerate(SAMPLES):
                 case = Case(body, QueueKeys(f"q{number}"))
                 seed, call = sample.build(case)
-                if call.transition.name not in COMMANDS:
+                if call.transition.name not in NATIVE_COMMANDS:
                     continue
                 body.load(seed.state())
                 body.reply(call)
                 ran.add(call.transition.name)
-                assert body.wire.ask("WAIT", 1, 10_000) == 1
-                assert digest(copy) == digest(body.wire), f"the replica differs after {call.about}"
-            with_module = digest(body.wire)
-            assert copy.ask("COMMAND", "INFO", "EMQ.CLAIM") == [None], "the replica has it too, so nothing was shown"
+                assert body.connection.execute("WAIT", 1, 10_000) == 1
+                assert digest(copy) == digest(body.connection), f"the replica differs after {call.description}"
+            with_module = digest(body.connection)
+            assert copy.execute("COMMAND", "INFO", "EMQ.CLAIM") == [None], (
+                "the replica has it too, so nothing was shown"
+            )
     finally:
         body.close()
-    assert ran == COMMANDS, "a command has no sample"
+    assert ran == NATIVE_COMMANDS, "a command has no sample"
     arguments, primary._arguments = (
         primary._arguments,
         tuple(word for word in primary._arguments if word not in ("--loadmodule", module)),
     )
     try:
         primary.restart()
-        with Wire(primary.unix_path) as alone:
-            assert alone.ask("COMMAND", "INFO", "EMQ.CLAIM") == [None]
+        with RawConnection(primary.unix_path) as alone:
+            assert alone.execute("COMMAND", "INFO", "EMQ.CLAIM") == [None]
             assert digest(alone) == with_module
     finally:
         primary._arguments = arguments

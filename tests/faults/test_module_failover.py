@@ -7,16 +7,16 @@ from typing import cast
 
 import pytest
 
-from echomq.carriers.module import COMMANDS
-from echomq.drivers.blocking import BlockingClient
-from echomq.errors import ReadOnly
+from echomq.carriers.module import NATIVE_COMMANDS
+from echomq.drivers.blocking import SyncConnector
+from echomq.errors import ReadOnlyError
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
 from echomq.resp.reply import ErrorReply
-from tests.faults.load import Load
-from tests.harness.wire import Wire
-from tests.module.fuzz_server import wait_for_link
-from tests.module.waiters import Asked, await_blocked
+from tests.faults.load import Workload
+from tests.harness.wire import RawConnection
+from tests.module.fuzz_server import wait_for_replication
+from tests.module.waiters import TakeRequest, wait_for_blocked
 from tests.servers import RealServer, valkey_server
 
 STEPS = 1200
@@ -30,38 +30,41 @@ def pair(module: str) -> Iterator[tuple[RealServer, RealServer]]:
     with (
         valkey_server("--loadmodule", module, "--repl-diskless-sync-delay", "0", tcp=True) as primary,
         valkey_server("--replicaof", f"127.0.0.1 {primary.port}", tcp=True) as replica,
-        Wire(replica.unix_path) as wire,
+        RawConnection(replica.unix_path) as wire,
     ):
-        wait_for_link(wire)
+        wait_for_replication(wire)
         yield primary, replica
 
 
-def catch_up(primary: Wire) -> None:
+def catch_up(primary: RawConnection) -> None:
     """Wait until the replica has everything: the server goes by the last write of this very connection."""
-    assert primary.ask("INCR", "{emq}:joined")
-    assert primary.ask("WAIT", 1, 20_000) == 1
+    assert primary.execute("INCR", "{emq}:joined")
+    assert primary.execute("WAIT", 1, 20_000) == 1
 
 
-def unlike(one: Wire, other: Wire) -> list[bytes]:
+def unlike(one: RawConnection, other: RawConnection) -> list[bytes]:
     """Return the keys that differ, but for what expires: one server may have forgotten it and the other not."""
-    keys: set[bytes] = {*cast("list[bytes]", one.ask("KEYS", "*")), *cast("list[bytes]", other.ask("KEYS", "*"))}
-    values = [[wire.ask("DEBUG", "DIGEST-VALUE", key) for key in keys] for wire in (one, other)]
-    lasting = [one.ask("PTTL", key) in (-1, -2) and other.ask("PTTL", key) in (-1, -2) for key in keys]
+    keys: set[bytes] = {
+        *cast("list[bytes]", one.execute("KEYS", "*")),
+        *cast("list[bytes]", other.execute("KEYS", "*")),
+    }
+    values = [[wire.execute("DEBUG", "DIGEST-VALUE", key) for key in keys] for wire in (one, other)]
+    lasting = [one.execute("PTTL", key) in (-1, -2) and other.execute("PTTL", key) in (-1, -2) for key in keys]
     return [key for key, one, other, lasts in zip(keys, *values, lasting, strict=True) if lasts and one != other]
 
 
-def role(wire: Wire) -> bytes:
-    return cast("list[bytes]", wire.ask("ROLE"))[0]
+def role(wire: RawConnection) -> bytes:
+    return cast("list[bytes]", wire.execute("ROLE"))[0]
 
 
-def states(wire: Wire, keys: QueueKeys) -> set[str]:
+def states(wire: RawConnection, keys: QueueKeys) -> set[str]:
     """Return in which states there are jobs."""
     sets = {"pending": keys.pending, "active": keys.active, "scheduled": keys.schedule, "dead": keys.dead}
-    found = {name for name, key in sets.items() if wire.ask("ZCARD", key)}
-    return found | ({"lanes"} if wire.ask("ZCARD", keys.lanes) else set())
+    found = {name for name, key in sets.items() if wire.execute("ZCARD", key)}
+    return found | ({"lanes"} if wire.execute("ZCARD", keys.lanes) else set())
 
 
-def go_on(load: Load) -> None:
+def go_on(load: Workload) -> None:
     """Go on until the server lets nobody."""
     for _ in range(POLLS):
         load.step()
@@ -71,37 +74,37 @@ def go_on(load: Load) -> None:
 def test_a_failover_under_load_loses_no_job_and_doubles_none(keys: QueueKeys, seed: int, module: str) -> None:
     with ExitStack() as stack:
         primary, replica = stack.enter_context(pair(module))
-        old, new, idle = (stack.enter_context(Wire(s.unix_path)) for s in (primary, replica, primary))
-        client = stack.enter_context(BlockingClient(ConnectionOptions(url=primary.url)))
-        load = Load(client, keys, Random(seed))
+        old, new, idle = (stack.enter_context(RawConnection(s.unix_path)) for s in (primary, replica, primary))
+        client = stack.enter_context(SyncConnector(ConnectionOptions(url=primary.url)))
+        load = Workload(client, keys, Random(seed))
         load.begin(old)
         for number in range(STEPS):
             load.step()
             if number % 200 == 199:
                 catch_up(old)
                 assert unlike(new, old) == [], f"the replica differs after {number} steps"
-        stats = cast("bytes", old.ask("INFO", "commandstats")).decode().lower()
-        assert all(f"cmdstat_emq.{name}:" in stats for name in COMMANDS), "a command was not used"
-        idle.send([Asked(block_ms=60_000).words(QueueKeys("idle"))])
-        await_blocked(old, 1)
+        stats = cast("bytes", old.execute("INFO", "commandstats")).decode().lower()
+        assert all(f"cmdstat_emq.{name}:" in stats for name in NATIVE_COMMANDS), "a command was not used"
+        idle.send([TakeRequest(block_ms=60_000).command(QueueKeys("idle"))])
+        wait_for_blocked(old, 1)
 
         while states(old, keys) != EVERY_STATE:
             load.step()
-        assert old.ask("FAILOVER") == b"OK"
-        with pytest.raises(ReadOnly):
+        assert old.execute("FAILOVER") == b"OK"
+        with pytest.raises(ReadOnlyError):
             go_on(load)
         reply = idle.receive()
         assert isinstance(reply, ErrorReply)
-        assert reply.word == "UNBLOCKED"
+        assert reply.code == "UNBLOCKED"
         assert any(role(new) == b"master" for _ in range(POLLS))
 
-        load.client = stack.enter_context(BlockingClient(ConnectionOptions(url=replica.url)))
+        load.client = stack.enter_context(SyncConnector(ConnectionOptions(url=replica.url)))
         for _ in range(200):
             load.step()
-        assert "emq." not in cast("bytes", new.ask("INFO", "commandstats")).decode().lower()
+        assert "emq." not in cast("bytes", new.execute("INFO", "commandstats")).decode().lower()
         load.finish()
         assert load.completed.keys() == load.admitted
         assert set(load.completed.values()) == {1}
-        assert new.ask("HGET", keys.metrics_completed, "count") == b"%d" % len(load.admitted)
+        assert new.execute("HGET", keys.metrics_completed, "count") == b"%d" % len(load.admitted)
         assert states(new, keys) == set()
-        assert not cast("list[bytes]", new.ask("KEYS", keys.base + b"job:*[^t]"))
+        assert not cast("list[bytes]", new.execute("KEYS", keys.base + b"job:*[^t]"))

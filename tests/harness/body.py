@@ -27,7 +27,7 @@ class Body(Protocol):
         """Run the call and return the reply as it stands; an error is an `ErrorReply`."""
         ...
 
-    def ask(self, call: Call[Answer]) -> Answer:
+    def run_exact(self, call: Call[Answer]) -> Answer:
         """Run the call and return its answer with the body's own instants. Raises what the handle raises."""
         ...
 
@@ -47,11 +47,11 @@ class Body(Protocol):
         """Delete these keys."""
         ...
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         """Begin anew: an empty database at the instant 0."""
         ...
 
-    def drop(self) -> None:
+    def flush(self) -> None:
         """Delete every key that `dump` shows."""
         ...
 
@@ -63,7 +63,7 @@ class Body(Protocol):
         """Return what the body calls an instant given in hours from the start, in Unix ms."""
         ...
 
-    def listen(self) -> None:
+    def subscribe(self) -> None:
         """Begin to keep what is published, from here on."""
         ...
 

@@ -11,13 +11,23 @@ import re
 from collections.abc import Sequence
 from typing import TypeVar, cast
 
-from echomq.keys import VERSION
+from echomq.keys import VERSION_KEY
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.call import Call
 from tests.harness.body import hours, in_hours
-from tests.harness.state import HOUR, NEVER, Entry, State, Value, is_instant, is_time_scored, is_watch, rewatched
-from tests.harness.wire import Part, Wire
+from tests.harness.state import (
+    HOUR,
+    NEVER,
+    Entry,
+    State,
+    Value,
+    is_time_scored,
+    is_timestamp,
+    is_watch,
+    map_watch_deadline,
+)
+from tests.harness.wire import CommandPart, RawConnection
 
 __all__ = ["LuaBody"]
 
@@ -36,34 +46,36 @@ class LuaBody:
     name = "lua"
 
     def __init__(self, unix_path: str) -> None:
-        self.wire = Wire(unix_path)
-        self.wire.ask("SELECT", _DATABASE)
-        self._ears: Wire | None = None
+        self.connection = RawConnection(unix_path)
+        self.connection.execute("SELECT", _DATABASE)
+        self._ears: RawConnection | None = None
         self._path = unix_path
         self._moved_ms = 0
-        self._last_ms = self.wire.now_ms()
+        self._last_ms = self.connection.now_ms()
         self.start_ms = self._last_ms
 
     def close(self) -> None:
-        self.wire.close()
+        self.connection.close()
         if self._ears is not None:
             self._ears.close()
 
     def reply(self, call: Call[object]) -> Reply:
         self._next_millisecond()
-        body = body_of(call.transition)
-        rest: list[Part] = [len(call.keys), *call.keys, *call.args]
-        reply = self.wire.ask(b"EVALSHA", body.sha1, *rest)
-        if isinstance(reply, ErrorReply) and reply.word == "NOSCRIPT":
-            reply = self.wire.ask(b"EVAL", body.text, *rest)
-        self._last_ms = self.wire.now_ms()  # the script ran between the two readings, perhaps long after the first one
+        body = load_script(call.transition)
+        rest: list[CommandPart] = [len(call.keys), *call.keys, *call.args]
+        reply = self.connection.execute(b"EVALSHA", body.sha1, *rest)
+        if isinstance(reply, ErrorReply) and reply.code == "NOSCRIPT":
+            reply = self.connection.execute(b"EVAL", body.text, *rest)
+        self._last_ms = (
+            self.connection.now_ms()
+        )  # the script ran between the two readings, perhaps long after the first one
         return reply
 
-    def ask(self, call: Call[Answer]) -> Answer:
+    def run_exact(self, call: Call[Answer]) -> Answer:
         return call.decode(self.reply(call))
 
     def run(self, call: Call[Answer]) -> Answer:
-        return in_hours(self.ask(call), self.start_ms - self._moved_ms)
+        return in_hours(self.run_exact(call), self.start_ms - self._moved_ms)
 
     def dump(self) -> State:
         found: State = {}
@@ -71,7 +83,7 @@ class LuaBody:
             key, kind, value, ttl, field_ttls = row
             assert isinstance(key, bytes)
             assert isinstance(kind, bytes)
-            if key != VERSION:
+            if key != VERSION_KEY:
                 fields = tuple(sorted((f, round(t / HOUR)) for f, t in cast("list[tuple[bytes, int]]", field_ttls)))
                 left = cast("int", ttl)
                 found[key] = Entry(
@@ -82,7 +94,7 @@ class LuaBody:
     def _value(self, key: bytes, kind: bytes, value: Reply) -> Value:
         if kind == b"string":
             text = cast("bytes", value)
-            return rewatched(text, self._hours) if is_watch(key) else text
+            return map_watch_deadline(text, self._hours) if is_watch(key) else text
         parts = cast("list[bytes]", value)
         match kind:
             case b"list":
@@ -91,7 +103,7 @@ class LuaBody:
                 return frozenset(parts)
             case b"hash":
                 return {
-                    name: self._text_of(int(text)) if is_instant(name, text) else text
+                    name: self._text_of(int(text)) if is_timestamp(name, text) else text
                     for name, text in zip(parts[::2], parts[1::2], strict=True)
                 }
             case b"zset":
@@ -109,32 +121,32 @@ class LuaBody:
         return b"%d" % self._hours(server_ms)
 
     def load(self, state: State) -> None:
-        commands: list[list[Part]] = []
+        commands: list[list[CommandPart]] = []
         for key, entry in state.items():
             commands.append([b"DEL", key])
             commands += self._writes(key, entry)
             if entry.ttl is not None:
                 commands.append([b"PEXPIRE", key, entry.ttl * HOUR])
             commands += [[b"HPEXPIRE", key, ttl * HOUR, b"FIELDS", 1, field] for field, ttl in entry.field_ttls]
-        for reply in self.wire.pipeline(commands):
+        for reply in self.connection.pipeline(commands):
             if isinstance(reply, ErrorReply):
                 raise reply
 
-    def _writes(self, key: bytes, entry: Entry) -> list[list[Part]]:
+    def _writes(self, key: bytes, entry: Entry) -> list[list[CommandPart]]:
         value = entry.value
         if isinstance(value, bytes):
-            return [[b"SET", key, rewatched(value, self.at_ms) if is_watch(key) else value]]
+            return [[b"SET", key, map_watch_deadline(value, self.at_ms) if is_watch(key) else value]]
         if isinstance(value, tuple | frozenset):
             verb = b"RPUSH" if entry.kind == "list" else b"SADD"
             return [[verb, key, *value]]
         if entry.kind == "hash":
-            flat: list[Part] = []
+            flat: list[CommandPart] = []
             for name, text in cast("dict[bytes, bytes]", value).items():
-                flat += [name, self.at_ms(int(text)) if is_instant(name, text) else text]
+                flat += [name, self.at_ms(int(text)) if is_timestamp(name, text) else text]
             return [[b"HSET", key, *flat]]
         timed = is_time_scored(key)
         scores = cast("dict[bytes, int]", value).items()
-        pairs: list[tuple[Part, Part]] = [
+        pairs: list[tuple[CommandPart, CommandPart]] = [
             (b"inf" if s == NEVER else self.at_ms(s), m) if timed else (s, m) for m, s in scores
         ]
         return [
@@ -144,14 +156,14 @@ class LuaBody:
 
     def delete(self, keys: Sequence[bytes]) -> None:
         if keys:
-            self.wire.ask(b"DEL", *keys)
+            self.connection.execute(b"DEL", *keys)
 
-    def restart(self) -> None:
-        self.drop()
+    def reset(self) -> None:
+        self.flush()
         self._moved_ms = 0
-        self.start_ms = self._last_ms = self.wire.now_ms()
+        self.start_ms = self._last_ms = self.connection.now_ms()
 
-    def drop(self) -> None:
+    def flush(self) -> None:
         self._script(_DROP)
 
     def advance(self, span_hours: int) -> None:
@@ -161,10 +173,10 @@ class LuaBody:
     def at_ms(self, instant: int) -> int:
         return self.start_ms + instant * HOUR - self._moved_ms
 
-    def listen(self) -> None:
+    def subscribe(self) -> None:
         """Begin to keep what is published."""
         if self._ears is None:
-            self._ears = Wire(self._path)
+            self._ears = RawConnection(self._path)
             self._ears.send([[b"PSUBSCRIBE", b"emq:*"], [b"SUBSCRIBE", _SENTINEL]])
             self._ears.receive()
             self._ears.receive()
@@ -172,19 +184,19 @@ class LuaBody:
     def published(self) -> list[tuple[bytes, bytes]]:
         # A message of our own on the same connection marks the end of all earlier ones.
         assert self._ears is not None, "listen first"
-        self.wire.ask(b"PUBLISH", _SENTINEL, b"end")
+        self.connection.execute(b"PUBLISH", _SENTINEL, b"end")
         heard: list[tuple[bytes, bytes]] = []
         while (message := cast("list[bytes]", self._ears.receive()))[1] != _SENTINEL:
             heard.append((message[-2], message[-1]))
         return heard
 
     def _next_millisecond(self) -> None:
-        while (reading := self.wire.now_ms()) == self._last_ms:
+        while (reading := self.connection.now_ms()) == self._last_ms:
             pass  # at most a millisecond of round trips
         self._last_ms = reading
 
-    def _script(self, text: bytes, *args: Part) -> Reply:
-        reply = self.wire.ask(b"EVAL", text, 0, *args)
+    def _script(self, text: bytes, *args: CommandPart) -> Reply:
+        reply = self.connection.execute(b"EVAL", text, 0, *args)
         if isinstance(reply, ErrorReply):
             raise reply
         return reply

@@ -5,15 +5,25 @@ from collections.abc import Sequence
 from math import inf
 from typing import TypeVar, cast
 
-from echomq.keys import VERSION
-from echomq.model.dump import Dumped, Kind
+from echomq.keys import VERSION_KEY
+from echomq.model.dump import KeyDump, KeyType
 from echomq.model.dump import Value as DumpedValue
 from echomq.model.keyspace import Keyspace
 from echomq.model.queue import Model
 from echomq.resp.reply import Reply
 from echomq.transitions.call import Call
 from tests.harness.body import hours, in_hours
-from tests.harness.state import HOUR, NEVER, Entry, State, Value, is_instant, is_time_scored, is_watch, rewatched
+from tests.harness.state import (
+    HOUR,
+    NEVER,
+    Entry,
+    State,
+    Value,
+    is_time_scored,
+    is_timestamp,
+    is_watch,
+    map_watch_deadline,
+)
 
 __all__ = ["ModelBody"]
 
@@ -26,17 +36,17 @@ class ModelBody:
     name = "model"
 
     def __init__(self) -> None:
-        self.restart()
+        self.reset()
 
     def reply(self, call: Call[object]) -> Reply:
         self.keyspace.advance(1)
         return self.model.reply(call)
 
-    def ask(self, call: Call[Answer]) -> Answer:
+    def run_exact(self, call: Call[Answer]) -> Answer:
         return call.decode(self.reply(call))
 
     def run(self, call: Call[Answer]) -> Answer:
-        return in_hours(self.ask(call), self.start_ms)
+        return in_hours(self.run_exact(call), self.start_ms)
 
     def dump(self) -> State:
         return {
@@ -47,22 +57,22 @@ class ModelBody:
                 tuple((name, round(ttl / HOUR)) for name, ttl in dumped.field_ttls),
             )
             for key, dumped in self.keyspace.dump().items()
-            if key != VERSION
+            if key != VERSION_KEY
         }
 
-    def _value(self, key: bytes, dumped: Dumped) -> Value:
+    def _value(self, key: bytes, dumped: KeyDump) -> Value:
         value = dumped.value
         match dumped.kind:
-            case Kind.STRING if is_watch(key):
-                return rewatched(cast("bytes", value), self._hours)
-            case Kind.STRING | Kind.LIST:
+            case KeyType.STRING if is_watch(key):
+                return map_watch_deadline(cast("bytes", value), self._hours)
+            case KeyType.STRING | KeyType.LIST:
                 return cast("bytes | tuple[bytes, ...]", value)
-            case Kind.SET:
+            case KeyType.SET:
                 return frozenset(cast("tuple[bytes, ...]", value))
-            case Kind.HASH:
+            case KeyType.HASH:
                 pairs = cast("tuple[tuple[bytes, bytes], ...]", value)
-                return {n: b"%d" % self._hours(int(text)) if is_instant(n, text) else text for n, text in pairs}
-            case Kind.ZSET:
+                return {n: b"%d" % self._hours(int(text)) if is_timestamp(n, text) else text for n, text in pairs}
+            case KeyType.ZSET:
                 scores = cast("tuple[tuple[bytes, float], ...]", value)
                 timed = is_time_scored(key)
                 return {member: self._hours(score) if timed else int(score) for member, score in scores}
@@ -73,9 +83,9 @@ class ModelBody:
     def load(self, state: State) -> None:
         self.keyspace.load({**self.keyspace.dump(), **{key: self._dumped(key, entry) for key, entry in state.items()}})
 
-    def _dumped(self, key: bytes, entry: Entry) -> Dumped:
-        return Dumped(
-            kind=Kind(entry.kind),
+    def _dumped(self, key: bytes, entry: Entry) -> KeyDump:
+        return KeyDump(
+            kind=KeyType(entry.kind),
             value=self._dumped_value(key, entry),
             ttl_ms=None if entry.ttl is None else entry.ttl * HOUR,
             field_ttls=tuple((name, ttl * HOUR) for name, ttl in entry.field_ttls),
@@ -84,14 +94,14 @@ class ModelBody:
     def _dumped_value(self, key: bytes, entry: Entry) -> DumpedValue:
         value = entry.value
         if isinstance(value, bytes) and is_watch(key):
-            return rewatched(value, self.at_ms)
+            return map_watch_deadline(value, self.at_ms)
         if isinstance(value, bytes | tuple):
             return value
         if isinstance(value, frozenset):
             return tuple(sorted(value))
         if entry.kind == "hash":
             pairs = cast("dict[bytes, bytes]", value).items()
-            return tuple(sorted((n, b"%d" % self.at_ms(int(t)) if is_instant(n, t) else t) for n, t in pairs))
+            return tuple(sorted((n, b"%d" % self.at_ms(int(t)) if is_timestamp(n, t) else t) for n, t in pairs))
         timed = is_time_scored(key)
         scores = ((s, m) for m, s in cast("dict[bytes, int]", value).items())
         return tuple((member, self._score(s) if timed else float(s)) for s, member in sorted(scores))
@@ -103,13 +113,13 @@ class ModelBody:
         for key in keys:
             self.keyspace.delete(key)
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         self.start_ms = int(time.time() * 1000)
         self.keyspace = Keyspace(now_ms=self.start_ms)
         self.model = Model(self.keyspace, audit=True)
 
-    def drop(self) -> None:
-        self.keyspace.load({key: dumped for key, dumped in self.keyspace.dump().items() if key == VERSION})
+    def flush(self) -> None:
+        self.keyspace.load({key: dumped for key, dumped in self.keyspace.dump().items() if key == VERSION_KEY})
 
     def advance(self, span_hours: int) -> None:
         self.keyspace.advance(span_hours * HOUR)
@@ -117,7 +127,7 @@ class ModelBody:
     def at_ms(self, instant: int) -> int:
         return self.start_ms + instant * HOUR
 
-    def listen(self) -> None:
+    def subscribe(self) -> None:
         self.published()
 
     def published(self) -> list[tuple[bytes, bytes]]:

@@ -8,25 +8,25 @@ from echomq.transitions.call import Call
 from echomq.transitions.catalogue import TRANSITIONS
 from tests.harness.lua import LuaBody
 from tests.harness.state import State
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 
-__all__ = ["ModuleBody", "documented_usage", "is_served", "served_commands"]
+__all__ = ["ModuleBody", "documented_usage", "native_commands", "runs_natively"]
 
 _CLAIMED_AT = b"claimed_at"
 
 
-def served_commands(wire: Wire) -> frozenset[str]:
+def native_commands(wire: RawConnection) -> frozenset[str]:
     """Return the names of the transitions that the server has commands for."""
     names = [transition.name for transition in TRANSITIONS]
-    told = cast("list[Reply]", wire.ask("COMMAND", "INFO", *[f"EMQ.{name.upper()}" for name in names]))
+    told = cast("list[Reply]", wire.execute("COMMAND", "INFO", *[f"EMQ.{name.upper()}" for name in names]))
     served = frozenset(name for name, info in zip(names, told, strict=True) if info is not None)
     assert served, "the server has no EMQ.* commands"
     return served
 
 
-def documented_usage(wire: Wire, command: str) -> str:
+def documented_usage(wire: RawConnection, command: str) -> str:
     """Return keys and arguments as COMMAND DOCS tells them: `[…]` may be left out, `{…}` comes again and again."""
-    told = _fields(cast("list[Reply]", wire.ask("COMMAND", "DOCS", command))[1])
+    told = _fields(cast("list[Reply]", wire.execute("COMMAND", "DOCS", command))[1])
     assert told[b"summary"]
     return _usage(told[b"arguments"])
 
@@ -46,7 +46,7 @@ def _usage(arguments: Reply) -> str:
     return " ".join(words)
 
 
-def is_served(commands: frozenset[str], call: Call[object]) -> bool:
+def runs_natively(commands: frozenset[str], call: Call[object]) -> bool:
     """Whether a call goes by the module. A command takes all keys: one that leaves some out is the script's."""
     return call.transition.name in commands and len(call.keys) == len(call.transition.keys)
 
@@ -61,13 +61,13 @@ class ModuleBody(LuaBody):
 
     def __init__(self, unix_path: str) -> None:
         super().__init__(unix_path)
-        self.commands = served_commands(self.wire)
+        self.commands = native_commands(self.connection)
 
     def reply(self, call: Call[object]) -> Reply:
-        if is_served(self.commands, call):
+        if runs_natively(self.commands, call):
             self._next_millisecond()
-            reply = self.wire.ask(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args)
-            self._last_ms = self.wire.now_ms()
+            reply = self.connection.execute(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args)
+            self._last_ms = self.connection.now_ms()
             return reply
         reply = super().reply(call)
         return _unclaimed(cast("list[Reply]", reply)) if call.transition.name == "get_job" else reply

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from echomq.keys import QueueKeys
 from echomq.transitions.call import Call
 
-__all__ = ["as_published"]
+__all__ = ["without_extensions"]
 
 Answer = TypeVar("Answer")
 
@@ -15,7 +15,7 @@ _KEYS: Final = {"enqueue": 2, "schedule": 2, "genqueue": 7, "gclaim": 2, "gwclai
 _ARGS: Final = {"enqueue": 2, "schedule": 4, "genqueue": 3, "gclaim": 2, "gwclaim": 2, "gbclaim": 2, "gdrain": 1}
 
 
-def as_published(call: Call[Answer], keys: QueueKeys) -> Call[Answer]:
+def without_extensions(call: Call[Answer], keys: QueueKeys) -> Call[Answer]:
     """Return the call with as many keys and arguments as the protocol gives it."""
     name = call.transition.name
     assert all(key.startswith(keys.base) for key in call.keys)

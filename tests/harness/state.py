@@ -22,11 +22,11 @@ __all__ = [
     "Seed",
     "State",
     "Value",
-    "is_instant",
     "is_time_scored",
+    "is_timestamp",
     "is_watch",
-    "job_number",
-    "rewatched",
+    "make_job_id",
+    "map_watch_deadline",
 ]
 
 HOUR = 3_600_000
@@ -59,7 +59,7 @@ def is_time_scored(key: bytes) -> bool:
     return key.endswith((b"}:active", b"}:schedule", b"}:schedules", b"}:repeat")) or key == b"{emq}:nodes"
 
 
-def is_instant(field: bytes, text: bytes) -> bool:
+def is_timestamp(field: bytes, text: bytes) -> bool:
     """Whether this field of a hash holds an instant, and not what another program left there."""
     return field in TIME_FIELDS and len(text) <= 15 and text.lstrip(b"-").isdigit()
 
@@ -69,7 +69,7 @@ def is_watch(key: bytes) -> bool:
     return key.endswith(b"}:watch")
 
 
-def rewatched(text: bytes, change: Callable[[int], int]) -> bytes:
+def map_watch_deadline(text: bytes, change: Callable[[int], int]) -> bytes:
     """Return the text of a watch with its instant changed, or as it is when another program left it there."""
     name, _, until = text.rpartition(b" ")
     if not name or not 0 < len(until) <= 15 or not until.lstrip(b"-").isdigit():
@@ -77,9 +77,9 @@ def rewatched(text: bytes, change: Callable[[int], int]) -> bytes:
     return b"%b %d" % (name, change(int(until)))
 
 
-def job_number(number: int) -> JobId:
+def make_job_id(number: int) -> JobId:
     """Return a job id minted on the first day of 2024: older than any age a test speaks of."""
-    return JobId.of_snowflake((number << 22) | (7 << 12))
+    return JobId.from_snowflake((number << 22) | (7 << 12))
 
 
 class Seed:
@@ -102,7 +102,7 @@ class Seed:
         self.strings: dict[bytes, bytes] = {}
         self.ttls: dict[bytes, int] = {}
         self.field_ttls: dict[bytes, dict[bytes, int]] = {}
-        self.told: set[bytes] = set()
+        self.explicit_keys: set[bytes] = set()
         """Of `ring` and `lanes`, those that are written down as they stand."""
 
     def copy(self) -> "Seed":
@@ -120,9 +120,9 @@ class Seed:
         found.update((key, self._entry("set", key, frozenset(names))) for key, names in self.sets.items() if names)
         found.update((key, self._entry("string", key, value)) for key, value in self.strings.items())
         live, ring = self._live(), self._serviceable()
-        if live and self.keys.lanes not in self.told:
+        if live and self.keys.lanes not in self.explicit_keys:
             found[self.keys.lanes] = Entry("zset", dict.fromkeys(live, 0))
-        if ring and self.keys.ring not in self.told:
+        if ring and self.keys.ring not in self.explicit_keys:
             found[self.keys.ring] = Entry("list", ring)
         return found
 
@@ -147,7 +147,7 @@ class Seed:
 
     def _tell(self, key: bytes) -> None:
         if key in (self.keys.ring, self.keys.lanes):
-            self.told.add(key)
+            self.explicit_keys.add(key)
 
     def _entry(self, kind: str, key: bytes, value: Value) -> Entry:
         return Entry(kind, value, self.ttls.get(key), tuple(sorted(self.field_ttls.get(key, {}).items())))
@@ -156,29 +156,29 @@ class Seed:
 
     def pending(self, job: JobId, attempts: bytes | int | None = None, **fields: bytes | int) -> Self:
         """The job is ready: in its lane when its row has a group, else in pending."""
-        self.out(job).row(job, state=b"pending", attempts=attempts, **fields)
+        self.remove_from_sets(job).row(job, state=b"pending", attempts=attempts, **fields)
         return self.member(self.ready_key(job), job, 0)
 
-    def active(self, job: JobId, attempts: bytes | int | None = None, *, ends: int, **fields: bytes | int) -> Self:
-        """The job is leased until the instant `ends`."""
-        self.out(job).row(job, state=b"active", attempts=attempts, **fields)
-        return self.member(self.keys.active, job, ends)
+    def active(self, job: JobId, attempts: bytes | int | None = None, *, expires: int, **fields: bytes | int) -> Self:
+        """The job is leased until the instant `expires`."""
+        self.remove_from_sets(job).row(job, state=b"active", attempts=attempts, **fields)
+        return self.member(self.keys.active, job, expires)
 
     def scheduled(self, job: JobId, attempts: bytes | int | None = None, *, due: int, **fields: bytes | int) -> Self:
         """The job waits until the instant `due`."""
-        self.out(job).row(job, state=b"scheduled", attempts=attempts, **fields)
+        self.remove_from_sets(job).row(job, state=b"scheduled", attempts=attempts, **fields)
         return self.member(self.keys.schedule, job, due)
 
     def dead(self, job: JobId, attempts: bytes | int | None = None, **fields: bytes | int) -> Self:
         """The job lies in dead."""
-        self.out(job).row(job, state=b"dead", attempts=attempts, **fields)
+        self.remove_from_sets(job).row(job, state=b"dead", attempts=attempts, **fields)
         return self.member(self.keys.dead, job, 0)
 
-    def awaits(self, job: JobId, left: int, **fields: bytes | int) -> Self:
+    def awaiting_children(self, job: JobId, left: int, **fields: bytes | int) -> Self:
         """The job is the parent of a flow, and waits for so many of its children."""
-        return self.row(job, state=b"awaiting_children", **fields).left(job, left)
+        return self.row(job, state=b"awaiting_children", **fields).remaining_children(job, left)
 
-    def left(self, job: JobId, count: int) -> Self:
+    def remaining_children(self, job: JobId, count: int) -> Self:
         """So many of the job's children are still to end."""
         return self.string(self.keys.job(job) + b":dependencies", b"%d" % count)
 
@@ -204,21 +204,21 @@ class Seed:
             self.hashes.get(key, {}).pop(field, None)
         return self
 
-    def out(self, job: JobId) -> Self:
+    def remove_from_sets(self, job: JobId) -> Self:
         """The job is in no set and no lane."""
         for members in self.zsets.values():
             members.pop(job, None)
         return self
 
-    def forget(self, job: JobId) -> Self:
+    def delete_job(self, job: JobId) -> Self:
         """Nothing of the job is left."""
-        self.out(job)
+        self.remove_from_sets(job)
         row = self.keys.job(job)
         for key in [row, *(row + b":" + s for s in _SUBKEYS)]:
-            self.drop(key)
+            self.delete_key(key)
         return self
 
-    def drop(self, key: bytes) -> Self:
+    def delete_key(self, key: bytes) -> Self:
         """The key does not exist."""
         self._tell(key)
         for keys in (self.zsets, self.hashes, self.lists, self.sets, self.strings, self.ttls, self.field_ttls):
@@ -271,40 +271,40 @@ class Seed:
             self.ttls[key] = ttl
         return self
 
-    def lines(self, key: bytes, *lines: bytes) -> Self:
+    def list_items(self, key: bytes, *lines: bytes) -> Self:
         self._tell(key)
         self.lists[key] = list(lines)
         return self
 
-    def wakes(self, *worths: int) -> Self:
+    def wake_tokens(self, *worths: int) -> Self:
         """Exactly these tokens lie there, the one that is popped first being the first."""
-        return self.lines(self.keys.wake, *(b"%d" % worth for worth in worths))
+        return self.list_items(self.keys.wake, *(b"%d" % worth for worth in worths))
 
-    def watched(self, watcher: str, *, until: int, left: int | None = None) -> Self:
-        """The watcher looks after what is due or lapses at the instant `until`; in `left` hours, if not in as many."""
+    def watched(self, watcher: str, *, until: int, ttl: int | None = None) -> Self:
+        """The watcher looks after what is due or lapses at the instant `until`; in `ttl` hours, if not in as many."""
         text = b"%b %d" % (watcher.encode(), until)
-        return self.string(self.keys.watch, text, ttl=until if left is None else left)
+        return self.string(self.keys.watch, text, ttl=until if ttl is None else ttl)
 
     # --- lanes ------------------------------------------------------------------------------------------------------
 
     def ring(self, *groups: str) -> Self:
         """Exactly these groups are on the ring, whether they can be served or not."""
-        return self.lines(self.keys.ring, *(group.encode() for group in groups))
+        return self.list_items(self.keys.ring, *(group.encode() for group in groups))
 
-    def live(self, *groups: str) -> Self:
+    def live_lanes(self, *groups: str) -> Self:
         """Exactly these groups are in `lanes`, whether they have jobs or not."""
-        self.drop(self.keys.lanes)
+        self.delete_key(self.keys.lanes)
         for group in groups:
             self.member(self.keys.lanes, group.encode(), 0)
         return self
 
-    def rota(self, *, flat: int | None = None, turn: str | None = None, left: int | None = None) -> Self:
+    def rotation(self, *, flat: int | None = None, turn: str | None = None, left: int | None = None) -> Self:
         """The rota has exactly these fields."""
-        self.drop(self.keys.rota)
+        self.delete_key(self.keys.rota)
         told = {"flat": flat, "turn": None if turn is None else turn.encode(), "left": left}
         return self.fields(self.keys.rota, **{name: value for name, value in told.items() if value is not None})
 
-    def owes_fresh(self, *groups: str) -> Self:
+    def fresh_next(self, *groups: str) -> Self:
         """Exactly these lanes (the flat set: the empty name) owe their next place to a fresh job."""
         self.sets[self.keys.fresh_next] = {group.encode() for group in groups}
         return self
@@ -312,7 +312,7 @@ class Seed:
     def weight(self, group: str, weight: int) -> Self:
         return self.fields(self.keys.group_weight, **{group: weight})
 
-    def parked(self, *groups: str) -> Self:
+    def paused_lanes(self, *groups: str) -> Self:
         self.sets[self.keys.paused] = {group.encode() for group in groups}
         return self
 
@@ -341,9 +341,9 @@ class Seed:
     def failed(self, count: int) -> Self:
         return self.fields(self.keys.metrics_failed, count=count)
 
-    def broken(self, job: JobId) -> Self:
+    def corrupt_row(self, job: JobId) -> Self:
         """The job's row is overwritten by another program: a key of another type."""
-        self.drop(self.keys.job(job))
+        self.delete_key(self.keys.job(job))
         return self.string(self.keys.job(job), b"another program's")
 
 

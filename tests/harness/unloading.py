@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 
 from echomq.resp.reply import Reply
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 
-__all__ = ["UNLOAD", "go_on", "unload"]
+__all__ = ["UNLOAD", "assert_server_survives", "unload"]
 
 UNLOAD: Sequence[str] = ("MULTI", "CLIENT KILL TYPE normal", "MODULE UNLOAD echomq", "EXEC")
 
 
-def unload(wire: Wire) -> Reply:
+def unload(wire: RawConnection) -> Reply:
     """Cut off every other client and unload, in one transaction. Returns what the unload is answered."""
     *queued, told = wire.pipeline([line.split() for line in UNLOAD])
     assert queued == [b"OK", b"QUEUED", b"QUEUED"], queued
@@ -19,8 +19,8 @@ def unload(wire: Wire) -> Reply:
     return told[1]
 
 
-def go_on(wire: Wire) -> None:
+def assert_server_survives(wire: RawConnection) -> None:
     """Have the server use its memory anew and look at each client, over which it falls when something of it is gone."""
     wire.pipeline([("SET", "unloading", "x" * length) for length in range(300)] + [("DEL", "unloading")])
     wire.pipeline([("CLIENT", "LIST")] * 10)
-    assert wire.ask("PING") == b"PONG"
+    assert wire.execute("PING") == b"PONG"

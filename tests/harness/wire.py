@@ -13,14 +13,14 @@ import hiredis
 
 from echomq.resp.reply import ErrorReply, Reply
 
-__all__ = ["Part", "Wire"]
+__all__ = ["CommandPart", "RawConnection"]
 
-Part = bytes | str | int
+CommandPart = bytes | str | int
 
 _TIMEOUT_S = 60.0
 
 
-class Wire:
+class RawConnection:
     """One RESP2 connection over a unix socket. An error reply is returned as an `ErrorReply`, not raised."""
 
     def __init__(self, unix_path: str) -> None:
@@ -46,21 +46,21 @@ class Wire:
         """Whether something lies there to be received. Of what the server says last it may not have come yet."""
         return bool(select.select([self._socket], [], [], 0)[0])
 
-    def ask(self, *parts: Part) -> Reply:
+    def execute(self, *parts: CommandPart) -> Reply:
         """Send one command and return its reply."""
         return self.pipeline([parts])[0]
 
     def now_ms(self) -> int:
         """Return the server's clock."""
-        seconds, micros = cast("list[bytes]", self.ask("TIME"))
+        seconds, micros = cast("list[bytes]", self.execute("TIME"))
         return int(seconds) * 1000 + int(micros) // 1000
 
-    def pipeline(self, commands: Sequence[Sequence[Part]]) -> list[Reply]:
+    def pipeline(self, commands: Sequence[Sequence[CommandPart]]) -> list[Reply]:
         """Send commands in one write and return their replies in order."""
         self.send(commands)
         return [self.receive() for _ in commands]
 
-    def send(self, commands: Sequence[Sequence[Part]]) -> None:
+    def send(self, commands: Sequence[Sequence[CommandPart]]) -> None:
         packed = [hiredis.pack_command(tuple(command)) for command in commands]  # type: ignore[arg-type]  # stub: one part
         self._socket.sendall(b"".join(packed))
 

@@ -8,7 +8,7 @@ from echomq.keys import QueueKeys
 from tests.harness.case import Case
 from tests.harness.lua import LuaBody
 from tests.harness.module import ModuleBody
-from tests.interop.speaker import Speaker
+from tests.interop.speaker import ForeignClient
 from tests.servers import RealServer
 
 
@@ -20,12 +20,12 @@ def echo(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[Case]:
     try:
         yield Case(lua, keys)
     finally:
-        lua.drop()
+        lua.flush()
         lua.close()
 
 
 @pytest.fixture
-def other(echo: Case) -> Speaker:
+def other(echo: Case) -> ForeignClient:
     """The other side, on the same queue."""
     assert isinstance(echo.body, LuaBody)
-    return Speaker(echo.body.wire, echo.keys.queue)
+    return ForeignClient(echo.body.connection, echo.keys.queue)

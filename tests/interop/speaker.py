@@ -7,15 +7,15 @@ echomq. It behaves as published, weaknesses included, since it stands for progra
 from typing import cast
 
 from echomq.resp.reply import ErrorReply, Reply
-from tests.harness.wire import Part, Wire
+from tests.harness.wire import CommandPart, RawConnection
 
-__all__ = ["Speaker"]
+__all__ = ["ForeignClient"]
 
 
-class Speaker:
+class ForeignClient:
     """Verbs of the published protocol on one queue. Error replies come back as values."""
 
-    def __init__(self, wire: Wire, queue: str) -> None:
+    def __init__(self, wire: RawConnection, queue: str) -> None:
         self.wire = wire
         self.queue = queue
         self.base = "emq:{" + queue + "}:"
@@ -29,8 +29,8 @@ class Speaker:
     def lane(self, group: str) -> str:
         return f"{self.base}g:{group}:pending"
 
-    def _run(self, script: str, keys: list[Part], args: list[Part]) -> Reply:
-        return self.wire.ask("EVAL", _PRELUDE + script, len(keys), *keys, *args)
+    def _run(self, script: str, keys: list[CommandPart], args: list[CommandPart]) -> Reply:
+        return self.wire.execute("EVAL", _PRELUDE + script, len(keys), *keys, *args)
 
     # --- flat set ---------------------------------------------------------------------------------------------------
 
@@ -41,7 +41,7 @@ class Speaker:
         return self._run(_SCHEDULE, [self.row(job), self.key("schedule")], [job, payload, mode, value])
 
     def is_paused(self) -> bool:
-        return self.wire.ask("HGET", self.key("meta"), "paused") is not None
+        return self.wire.execute("HGET", self.key("meta"), "paused") is not None
 
     def claim(self, lease_ms: int) -> Reply:
         """The three-key edition."""
@@ -63,7 +63,7 @@ class Speaker:
         return self._run(_COMPLETE, [self.key("active"), self.row(job)], [job, token, self.base])
 
     def retry(self, job: bytes, token: int, delay_ms: int, max_attempts: int, error: bytes) -> Reply:
-        keys: list[Part] = [self.key("active"), self.key("schedule"), self.key("dead"), self.row(job)]
+        keys: list[CommandPart] = [self.key("active"), self.key("schedule"), self.key("dead"), self.row(job)]
         return self._run(_RETRY, keys, [job, token, delay_ms, max_attempts, error, self.base])
 
     def delay(self, job: bytes, token: int, mode: str, value: int) -> Reply:
@@ -76,7 +76,7 @@ class Speaker:
         return self._run(_REAP, [self.key("active"), self.key("pending")], [self.base])
 
     def sweep_stalled(self, max_stalled: int = 1, limit: int = 100) -> Reply:
-        keys: list[Part] = [self.key("active"), self.key("pending"), self.key("dead")]
+        keys: list[CommandPart] = [self.key("active"), self.key("pending"), self.key("dead")]
         return self._run(_SWEEP, keys, [self.base, max_stalled, limit])
 
     def extend(self, job: bytes, token: int, lease_ms: int) -> Reply:
@@ -85,27 +85,27 @@ class Speaker:
     # --- operators --------------------------------------------------------------------------------------------------
 
     def remove(self, job: bytes, did: str = "") -> Reply:
-        sets: list[Part] = [self.key(name) for name in ("pending", "active", "schedule", "dead")]
+        sets: list[CommandPart] = [self.key(name) for name in ("pending", "active", "schedule", "dead")]
         return self._run(_REMOVE, [self.row(job), *sets, self.key("de:" + did)], [job, did])
 
     def reprocess(self, job: bytes) -> Reply:
         return self._run(_REPROCESS, [self.row(job), self.key("dead"), self.key("pending")], [job])
 
     def state(self, job: bytes) -> Reply:
-        sets: list[Part] = [self.key(name) for name in ("pending", "active", "schedule", "dead")]
+        sets: list[CommandPart] = [self.key(name) for name in ("pending", "active", "schedule", "dead")]
         return self._run(_STATE, [*sets, self.row(job)], [job])
 
     def browse(self, count: int) -> Reply:
-        return self.wire.ask("ZRANGE", self.key("pending"), "+", "-", "BYLEX", "REV", "LIMIT", 0, count)
+        return self.wire.execute("ZRANGE", self.key("pending"), "+", "-", "BYLEX", "REV", "LIMIT", 0, count)
 
     def fields(self, job: bytes) -> dict[bytes, bytes]:
-        flat = cast("list[bytes]", self.wire.ask("HGETALL", self.row(job)))
+        flat = cast("list[bytes]", self.wire.execute("HGETALL", self.row(job)))
         return dict(zip(flat[::2], flat[1::2], strict=True))
 
     # --- lanes ------------------------------------------------------------------------------------------------------
 
     def genqueue(self, job: bytes, payload: bytes, group: str) -> Reply:
-        keys: list[Part] = [self.row(job), self.lane(group)]
+        keys: list[CommandPart] = [self.row(job), self.lane(group)]
         keys += [self.key(name) for name in ("ring", "paused", "glimit", "gactive", "wake")]
         return self._run(_GENQUEUE, keys, [job, payload, group, self.base])
 
@@ -135,15 +135,15 @@ class Speaker:
         return self._run(script, [self.key("paused"), self.key("ring")], [group])
 
     def gresume(self, group: str) -> Reply:
-        keys: list[Part] = [self.key(name) for name in ("paused", "ring", "glimit", "gactive", "wake")]
+        keys: list[CommandPart] = [self.key(name) for name in ("paused", "ring", "glimit", "gactive", "wake")]
         return self._run(_GRESUME, keys, [self.base, group])
 
     def glimit(self, group: str, most: int) -> Reply:
-        keys: list[Part] = [self.key(name) for name in ("glimit", "gactive", "ring", "paused", "wake")]
+        keys: list[CommandPart] = [self.key(name) for name in ("glimit", "gactive", "ring", "paused", "wake")]
         return self._run(_GLIMIT, keys, [self.base, group, most])
 
     def greassign(self, job: bytes, group: str) -> Reply:
-        keys: list[Part] = [self.row(job), self.lane(group)]
+        keys: list[CommandPart] = [self.row(job), self.lane(group)]
         keys += [self.key(name) for name in ("ring", "paused", "glimit", "gactive", "wake")]
         return self._run(_GREASSIGN, keys, [job, group, self.base])
 
@@ -154,17 +154,17 @@ class Speaker:
         return self._run(_GREAP, [self.key("active"), self.base], [group, limit])
 
     def depth(self, group: str) -> Reply:
-        return self.wire.ask("ZCARD", self.lane(group))
+        return self.wire.execute("ZCARD", self.lane(group))
 
     def in_flight(self, group: str) -> int:
-        return int(cast("bytes | None", self.wire.ask("HGET", self.key("gactive"), group)) or b"0")
+        return int(cast("bytes | None", self.wire.execute("HGET", self.key("gactive"), group)) or b"0")
 
     def ring(self) -> list[bytes]:
-        return cast("list[bytes]", self.wire.ask("LRANGE", self.key("ring"), 0, -1))
+        return cast("list[bytes]", self.wire.execute("LRANGE", self.key("ring"), 0, -1))
 
     def word_of(self, reply: Reply) -> str:
         assert isinstance(reply, ErrorReply), reply
-        return reply.word
+        return reply.code
 
 
 _PRELUDE = """

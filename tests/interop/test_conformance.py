@@ -4,12 +4,11 @@ import json
 
 import pytest
 
-from echomq.drivers.blocking import BlockingClient
-from echomq.errors import BadInput, KindRefused
-from echomq.keys import VERSION
+from echomq.drivers.blocking import SyncConnector
+from echomq.errors import IdNamespaceError, ValidationError
+from echomq.keys import VERSION_KEY
 from echomq.options import ConnectionOptions
 from echomq.records import (
-    ActiveJobs,
     Claimed,
     ClaimedMany,
     Completed,
@@ -22,6 +21,7 @@ from echomq.records import (
     Enqueued,
     Extended,
     Gone,
+    HasActiveJobs,
     Locked,
     Logged,
     Logs,
@@ -67,13 +67,13 @@ from echomq.transitions.retry import retry
 from echomq.transitions.schedule import enqueue_in
 from echomq.transitions.update_data import update_data
 from echomq.transitions.update_progress import update_progress
-from tests.harness.case import Case, published_form
+from tests.harness.case import Case, with_args
 from tests.harness.jobs import J1, J2, J3, J4
 from tests.harness.lua import LuaBody
-from tests.harness.published import as_published
+from tests.harness.published import without_extensions
 from tests.harness.state import HOUR
-from tests.harness.wire import Wire
-from tests.interop.speaker import Speaker
+from tests.harness.wire import RawConnection
+from tests.interop.speaker import ForeignClient
 from tests.servers import RealServer
 
 ONE, TWO = Token(1), Token(2)
@@ -81,14 +81,14 @@ ONE, TWO = Token(1), Token(2)
 
 def begin(case: Case, *jobs: bytes) -> None:
     for job in jobs:
-        call = as_published(enqueue(case.keys, job, b"p"), case.keys)  # type: ignore[arg-type]  # job ids
+        call = without_extensions(enqueue(case.keys, job, b"p"), case.keys)  # type: ignore[arg-type]  # job ids
         case.body.run(call)
 
 
 def test_01_fence(real_server: RealServer) -> None:
-    BlockingClient.connect(ConnectionOptions(url=real_server.url)).close()
-    with Wire(real_server.unix_path) as wire:
-        assert wire.ask("GET", VERSION) == b"echomq:2.4.2"
+    SyncConnector.connect(ConnectionOptions(url=real_server.url)).close()
+    with RawConnection(real_server.unix_path) as wire:
+        assert wire.execute("GET", VERSION_KEY) == b"echomq:2.4.2"
 
 
 def test_02_mint(case: Case) -> None:
@@ -99,18 +99,18 @@ def test_02_mint(case: Case) -> None:
 
 def test_03_duplicate(case: Case) -> None:
     begin(case, J1)
-    case.keeps(enqueue(case.keys, J1, b"other"), Duplicate(J1))
+    case.assert_no_change(enqueue(case.keys, J1, b"other"), Duplicate(J1))
 
 
 def test_04_kind(case: Case) -> None:
     call = enqueue(case.keys, J1, b"p")
-    case.refuses(published_form(call, b"ORD" + J1[3:], b"p"), KindRefused)
+    case.assert_raises(with_args(call, b"ORD" + J1[3:], b"p"), IdNamespaceError)
 
 
 def test_05_order(case: Case) -> None:
     begin(case, J2, J3, J1)
     page = case.body.run(browse(case.keys, SetName.PENDING))
-    assert [job.job for job in page.jobs] == [J3, J2, J1]
+    assert [job.job_id for job in page.jobs] == [J3, J2, J1]
 
 
 def test_06_claim(case: Case) -> None:
@@ -122,23 +122,23 @@ def test_06_claim(case: Case) -> None:
 def test_07_stale(case: Case) -> None:
     begin(case, J1)
     case.body.run(claim(case.keys, lease_ms=HOUR))
-    case.keeps(complete(case.keys, J1, TWO), Stale(J1))
+    case.assert_no_change(complete(case.keys, J1, TWO), Stale(J1))
     if isinstance(case.body, LuaBody):
-        case.body.wire.ask("SCRIPT", "FLUSH")
+        case.body.connection.execute("SCRIPT", "FLUSH")
     assert case.body.run(complete(case.keys, J1, ONE)) == Completed(J1)
 
 
 def test_08_complete(case: Case) -> None:
     begin(case, J1)
     case.body.run(claim(case.keys, lease_ms=HOUR))
-    case.step(complete(case.keys, J1, ONE), Completed(J1), case.seed().completed(1))
+    case.assert_step(complete(case.keys, J1, ONE), Completed(J1), case.seed().completed(1))
 
 
 def test_09_retry(case: Case) -> None:
     begin(case, J1)
     case.body.run(claim(case.keys, lease_ms=HOUR))
     call = retry(case.keys, J1, ONE, delay_ms=0, max_attempts=3, error="boom")
-    case.step(call, Scheduled(J1), case.seed().scheduled(J1, 1, due=0, last_error=b"boom"))
+    case.assert_step(call, Scheduled(J1), case.seed().scheduled(J1, 1, due=0, last_error=b"boom"))
     assert case.body.run(promote(case.keys)) == PromotedMany(1, more=False)
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
 
@@ -147,14 +147,14 @@ def test_10_dead(case: Case) -> None:
     begin(case, J1)
     case.body.run(claim(case.keys, lease_ms=HOUR))
     call = retry(case.keys, J1, ONE, delay_ms=0, max_attempts=1, error="boom")
-    case.step(call, Dead(J1), case.seed().dead(J1, 1, last_error=b"boom", died_at=0).failed(1))
+    case.assert_step(call, Dead(J1), case.seed().dead(J1, 1, last_error=b"boom", died_at=0).failed(1))
 
 
 def test_11_reap(case: Case) -> None:
     begin(case, J1)
     case.body.run(claim(case.keys, lease_ms=HOUR))
     case.body.advance(1)
-    case.step(reap(case.keys), Reaped((J1,), (), (), more=False), case.seed().pending(J1, 1).wakes(1))
+    case.assert_step(reap(case.keys), Reaped((J1,), (), (), more=False), case.seed().pending(J1, 1).wake_tokens(1))
 
 
 def test_15_schedule(case: Case) -> None:
@@ -177,11 +177,11 @@ def test_17_backoff(case: Case, cap: int) -> None:
 
 
 def test_19_counts(case: Case) -> None:
-    case.given(case.seed().pending(J1).pending(J2).active(J3, 1, ends=1).dead(J4))
+    case.given(case.seed().pending(J1).pending(J2).active(J3, 1, expires=1).dead(J4))
     assert case.body.run(counts(case.keys, ["pending", "active", "schedule", "dead"])) == Counts(
         {CountName.PENDING: 2, CountName.ACTIVE: 1, CountName.SCHEDULE: 0, CountName.DEAD: 1}
     )
-    with pytest.raises(BadInput):
+    with pytest.raises(ValidationError):
         counts(case.keys, ["waiting"])
 
 
@@ -200,74 +200,74 @@ def test_21_metrics(case: Case) -> None:
     assert case.body.run(metrics(case.keys, CountName.COMPLETED)) == Metrics(1, 0)
 
 
-def test_22_dedup(echo: Case, other: Speaker) -> None:
+def test_22_dedup(echo: Case, other: ForeignClient) -> None:
     begin(echo, J1)
-    other.wire.ask("SET", echo.keys.dedup("d"), J1, "NX", "PX", HOUR)
-    assert other.wire.ask("GET", other.key("de:d")) == J1
-    assert other.wire.ask("GET", other.key("de:absent")) is None
+    other.wire.execute("SET", echo.keys.dedup("d"), J1, "NX", "PX", HOUR)
+    assert other.wire.execute("GET", other.key("de:d")) == J1
+    assert other.wire.execute("GET", other.key("de:absent")) is None
 
 
 def test_25_queue_pause(case: Case) -> None:
     begin(case, J1)
     case.body.run(pause(case.keys))
     assert case.body.run(is_paused(case.keys)) is True
-    case.keeps(claim_many(case.keys, lease_ms=HOUR, size=9), Paused())
+    case.assert_no_change(claim_many(case.keys, lease_ms=HOUR, size=9), Paused())
     case.body.run(resume(case.keys))
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", ONE)
 
 
 def test_26_drain(case: Case) -> None:
-    seed = case.seed().active(J3, 1, ends=1)
+    seed = case.seed().active(J3, 1, expires=1)
     case.given(seed.copy().pending(J1).pending(J2))
-    case.step(drain(case.keys), Drained(2, more=False), seed)
+    case.assert_step(drain(case.keys), Drained(2, more=False), seed)
 
 
 def test_27_obliterate(case: Case) -> None:
-    case.given(case.seed().paused().active(J1, 1, ends=1).pending(J2).scheduled(J3, due=1).dead(J4))
-    case.keeps(obliterate(case.keys), ActiveJobs())
+    case.given(case.seed().paused().active(J1, 1, expires=1).pending(J2).scheduled(J3, due=1).dead(J4))
+    case.assert_no_change(obliterate(case.keys), HasActiveJobs())
     cursor: str | None = None
     while (answer := case.body.run(obliterate(case.keys, force=True, cursor=cursor))) != Obliterated():
         cursor = getattr(answer, "cursor", None)
-    case.shows(case.seed())
+    case.assert_state(case.seed())
 
 
 def test_28_update_data(case: Case) -> None:
     begin(case, J1)
-    case.step(update_data(case.keys, J1, b"new"), Updated(J1), case.seed().pending(J1, payload=b"new"))
-    case.keeps(update_data(case.keys, J2, b"new"), Gone(J2))
+    case.assert_step(update_data(case.keys, J1, b"new"), Updated(J1), case.seed().pending(J1, payload=b"new"))
+    case.assert_no_change(update_data(case.keys, J2, b"new"), Gone(J2))
 
 
 def test_29_update_progress(case: Case) -> None:
     begin(case, J1)
-    case.body.listen()
-    case.step(update_progress(case.keys, J1, b"50"), Updated(J1), case.seed().pending(J1, progress=b"50"))
+    case.body.subscribe()
+    case.assert_step(update_progress(case.keys, J1, b"50"), Updated(J1), case.seed().pending(J1, progress=b"50"))
     ((channel, message),) = case.body.published()
     assert channel == case.keys.events
     assert json.loads(message) == {"event": "progress", "job": str(J1), "progress": "50"}
-    case.keeps(update_progress(case.keys, J2, b"50"), Gone(J2))
+    case.assert_no_change(update_progress(case.keys, J2, b"50"), Gone(J2))
 
 
 def test_30_job_logs(case: Case) -> None:
     begin(case, J1)
     answers = [case.body.run(add_log(case.keys, J1, line, keep=2)) for line in (b"a", b"b", b"c")]
     assert answers == [Logged(J1, 1), Logged(J1, 2), Logged(J1, 2)]
-    case.keeps(logs(case.keys, J1), Logs((b"b", b"c"), 2))
-    case.keeps(logs(case.keys, J2), Gone(J2))
+    case.assert_no_change(logs(case.keys, J1), Logs((b"b", b"c"), 2))
+    case.assert_no_change(logs(case.keys, J2), Gone(J2))
 
 
 def test_31_remove_job(case: Case) -> None:
     seed = case.seed().pending(J1).string(case.keys.dedup("d"), J1).pending(J2).string(case.keys.job_lock(J2), b"1")
     case.given(seed)
-    case.keeps(remove(case.keys, J2), Locked(J2))
-    after = seed.copy().forget(J1).drop(case.keys.dedup("d"))
-    case.step(remove(case.keys, J1, dedup_id="d"), Removed(J1), after)
+    case.assert_no_change(remove(case.keys, J2), Locked(J2))
+    after = seed.copy().delete_job(J1).delete_key(case.keys.dedup("d"))
+    case.assert_step(remove(case.keys, J1, dedup_id="d"), Removed(J1), after)
 
 
 def test_32_reprocess_job(case: Case) -> None:
     case.given(case.seed().dead(J1, 3, last_error=b"e").pending(J2))
-    case.keeps(reprocess(case.keys, J2), NotDead(J2))
-    after = case.seed().pending(J1, 3).pending(J2).wakes(1)
-    case.step(reprocess(case.keys, J1), Reprocessed(J1), after)
+    case.assert_no_change(reprocess(case.keys, J2), NotDead(J2))
+    after = case.seed().pending(J1, 3).pending(J2).wake_tokens(1)
+    case.assert_step(reprocess(case.keys, J1), Reprocessed(J1), after)
 
 
 def test_33_lock_extend(case: Case) -> None:
@@ -275,9 +275,9 @@ def test_33_lock_extend(case: Case) -> None:
     case.body.run(claim(case.keys, lease_ms=HOUR))
     assert case.body.run(extend(case.keys, J1, ONE, lease_ms=3 * HOUR)) == Extended(J1)
     case.body.advance(2)
-    case.keeps(reap(case.keys), Reaped((), (), (), more=False))
-    case.keeps(extend(case.keys, J1, TWO, lease_ms=HOUR), Stale(J1))
-    case.keeps(extend(case.keys, J2, ONE, lease_ms=HOUR), Gone(J2))
+    case.assert_no_change(reap(case.keys), Reaped((), (), (), more=False))
+    case.assert_no_change(extend(case.keys, J1, TWO, lease_ms=HOUR), Stale(J1))
+    case.assert_no_change(extend(case.keys, J2, ONE, lease_ms=HOUR), Gone(J2))
 
 
 def test_38_unknown_state(case: Case) -> None:
@@ -286,26 +286,26 @@ def test_38_unknown_state(case: Case) -> None:
 
 
 def test_41_extend_locks_batch(case: Case) -> None:
-    case.given(case.seed().active(J1, 1, ends=1).active(J2, 2, ends=1))
+    case.given(case.seed().active(J1, 1, expires=1).active(J2, 2, expires=1))
     call = extend_many(case.keys, [(J1, ONE), (J2, ONE), (J3, ONE)], lease_ms=2 * HOUR)
-    case.step(call, NotExtended((J2, J3)), case.seed().active(J1, 1, ends=2).active(J2, 2, ends=1))
+    case.assert_step(call, NotExtended((J2, J3)), case.seed().active(J1, 1, expires=2).active(J2, 2, expires=1))
 
 
 def test_62_batch_claim(case: Case) -> None:
     begin(case, J3, J1, J2)
     answer = case.body.run(claim_many(case.keys, lease_ms=HOUR, size=2))
-    assert answer == ClaimedMany((Claimed(J1, b"p", ONE), Claimed(J2, b"p", ONE)), left=1)
-    assert len({job.at_ms for job in case.body.ask(browse(case.keys, SetName.ACTIVE)).jobs}) == 1
+    assert answer == ClaimedMany((Claimed(J1, b"p", ONE), Claimed(J2, b"p", ONE)), remaining=1)
+    assert len({job.at_ms for job in case.body.run_exact(browse(case.keys, SetName.ACTIVE)).jobs}) == 1
 
 
 def test_63_batch_claim_short(case: Case) -> None:
     call = claim_many(case.keys, lease_ms=HOUR, size=9)
-    case.keeps(call, ClaimedMany((), left=0))
+    case.assert_no_change(call, ClaimedMany((), remaining=0))
     begin(case, J1)
     case.body.run(pause(case.keys))
-    case.keeps(call, Paused())
+    case.assert_no_change(call, Paused())
     case.body.run(resume(case.keys))
-    assert case.body.run(call) == ClaimedMany((Claimed(J1, b"p", ONE),), left=0)
+    assert case.body.run(call) == ClaimedMany((Claimed(J1, b"p", ONE),), remaining=0)
 
 
 def test_64_batch_partial_failure(case: Case) -> None:
@@ -314,23 +314,23 @@ def test_64_batch_partial_failure(case: Case) -> None:
     case.body.run(retry(case.keys, J2, ONE, delay_ms=HOUR, max_attempts=3, error="e"))
     assert case.body.run(complete(case.keys, J1, ONE)) == Completed(J1)
     assert case.body.run(complete(case.keys, J3, ONE)) == Completed(J3)
-    case.shows(case.seed().scheduled(J2, 1, due=1, last_error=b"e").completed(2))
+    case.assert_state(case.seed().scheduled(J2, 1, due=1, last_error=b"e").completed(2))
 
 
 def test_72_batch_delay(case: Case) -> None:
     begin(case, J1)
     case.body.run(claim_many(case.keys, lease_ms=HOUR, size=1))
     assert case.body.run(delay(case.keys, J1, ONE, delay_ms=HOUR)) == Delayed(J1)
-    case.shows(case.seed().scheduled(J1, 1, due=1))
+    case.assert_state(case.seed().scheduled(J1, 1, due=1))
     case.body.advance(1)
     case.body.run(promote(case.keys))
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
 
 
 def test_73_batch_delay_stale(case: Case) -> None:
-    case.given(case.seed().active(J1, 2, ends=1))
-    case.keeps(delay(case.keys, J1, ONE, delay_ms=HOUR), Stale(J1))
-    case.keeps(delay(case.keys, J2, ONE, delay_ms=HOUR), Gone(J2))
+    case.given(case.seed().active(J1, 2, expires=1))
+    case.assert_no_change(delay(case.keys, J1, ONE, delay_ms=HOUR), Stale(J1))
+    case.assert_no_change(delay(case.keys, J2, ONE, delay_ms=HOUR), Gone(J2))
     assert isinstance(case.body.reply(delay(case.keys, J2, ONE, delay_ms=HOUR)), ErrorReply)
 
 

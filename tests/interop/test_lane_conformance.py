@@ -11,8 +11,8 @@ import pytest
 from tests.harness.case import Case
 from tests.harness.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.harness.model import ModelBody
-from tests.harness.state import HOUR, job_number
-from tests.interop.speaker import Speaker
+from tests.harness.state import HOUR, make_job_id
+from tests.interop.speaker import ForeignClient
 from tests.interop.verbs import Ours, Theirs, Verbs
 
 GREEN = "PRT00000000003"
@@ -27,7 +27,7 @@ class Scene:
 
     def fill(self, group: str, *numbers: int) -> None:
         for number in numbers:
-            assert self.sets.put(job_number(number), group)
+            assert self.sets.put(make_job_id(number), group)
 
     def run_one(self) -> str | None:
         """Claim one job and complete it; return its group."""
@@ -39,7 +39,7 @@ class Scene:
 
 
 @pytest.fixture(params=PAIRS)
-def scene(request: pytest.FixtureRequest, echo: Case, other: Speaker) -> Scene:
+def scene(request: pytest.FixtureRequest, echo: Case, other: ForeignClient) -> Scene:
     """One of the pairs on an empty queue; echomq by its scripts and by the module."""
     ours, theirs = Ours(echo), Theirs(other)
     match request.param:

@@ -54,12 +54,12 @@ from tests.features import needs
 from tests.harness.case import Case
 from tests.harness.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.harness.state import HOUR
-from tests.interop.speaker import Speaker
+from tests.interop.speaker import ForeignClient
 
 ONE, TWO = Token(1), Token(2)
 
 
-def lease_by(who: str, echo: Case, other: Speaker, job: JobId, *, lease_ms: int = HOUR) -> None:
+def lease_by(who: str, echo: Case, other: ForeignClient, job: JobId, *, lease_ms: int = HOUR) -> None:
     """One of the two admits a job and leases it with the token 1."""
     if who == "other":
         assert other.enqueue(job, b"p") == 1
@@ -75,33 +75,37 @@ both = pytest.mark.parametrize("who", ["echomq", "other"])
 # --- admission and claims ---------------------------------------------------------------------------------------------
 
 
-def test_each_claims_what_the_other_admits(echo: Case, other: Speaker) -> None:
+def test_each_claims_what_the_other_admits(echo: Case, other: ForeignClient) -> None:
     assert other.enqueue(J1, b"\x00one") == 1
     assert echo.body.run(enqueue(echo.keys, J2, b"\xfftwo", max_attempts=4)) == Enqueued(J2)
     assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"\x00one", ONE)
     assert other.claim(2 * HOUR) == [J2, b"\xfftwo", 1]
-    echo.shows_but_tokens(
-        echo.seed().active(J1, 1, ends=1, payload=b"\x00one").active(J2, 1, ends=2, payload=b"\xfftwo", max_attempts=4)
+    echo.assert_state_except_wakeups(
+        echo.seed()
+        .active(J1, 1, expires=1, payload=b"\x00one")
+        .active(J2, 1, expires=2, payload=b"\xfftwo", max_attempts=4)
     )
 
 
-def test_every_edition_of_the_claim_serves_our_jobs(echo: Case, other: Speaker) -> None:
+def test_every_edition_of_the_claim_serves_our_jobs(echo: Case, other: ForeignClient) -> None:
     for job in (J1, J2, J3):
         echo.body.run(enqueue(echo.keys, job, b"p"))
     assert other.claim_two_keys(HOUR) == [J1, b"p", 1]
     assert other.claim_batch(HOUR, 5) == [[J2, b"p", 1], [J3, b"p", 1]]
-    echo.shows_but_tokens(echo.seed().active(J1, 1, ends=1).active(J2, 1, ends=1).active(J3, 1, ends=1))
+    echo.assert_state_except_wakeups(
+        echo.seed().active(J1, 1, expires=1).active(J2, 1, expires=1).active(J3, 1, expires=1)
+    )
 
 
-def test_both_call_the_others_job_a_duplicate(echo: Case, other: Speaker) -> None:
+def test_both_call_the_others_job_a_duplicate(echo: Case, other: ForeignClient) -> None:
     other.enqueue(J1, b"first")
-    echo.keeps(enqueue(echo.keys, J1, b"second"), Duplicate(J1))
+    echo.assert_no_change(enqueue(echo.keys, J1, b"second"), Duplicate(J1))
     echo.body.run(enqueue(echo.keys, J2, b"first"))
     assert other.enqueue(J2, b"second") == 0
     assert other.fields(J2)[b"payload"] == b"first"
 
 
-def test_a_row_admitted_by_either_is_the_same_row(echo: Case, other: Speaker) -> None:
+def test_a_row_admitted_by_either_is_the_same_row(echo: Case, other: ForeignClient) -> None:
     other.enqueue(J1, b"p")
     echo.body.run(enqueue(echo.keys, J2, b"p"))
     assert other.fields(J1) == other.fields(J2)
@@ -114,25 +118,25 @@ def test_a_row_admitted_by_either_is_the_same_row(echo: Case, other: Speaker) ->
 
 
 @both
-def test_each_completes_what_the_other_leased(echo: Case, other: Speaker, who: str) -> None:
+def test_each_completes_what_the_other_leased(echo: Case, other: ForeignClient, who: str) -> None:
     lease_by(who, echo, other, J1)
     if who == "other":
         assert echo.body.run(complete(echo.keys, J1, ONE)) == Completed(J1)
         assert other.complete(J1, 1) == 0
     else:
         assert other.complete(J1, 1) == 1
-    echo.shows_but_tokens(echo.seed().completed(1))
+    echo.assert_state_except_wakeups(echo.seed().completed(1))
 
 
 @both
-def test_each_retries_what_the_other_leased_and_both_promote(echo: Case, other: Speaker, who: str) -> None:
+def test_each_retries_what_the_other_leased_and_both_promote(echo: Case, other: ForeignClient, who: str) -> None:
     lease_by(who, echo, other, J1)
     if who == "other":
         answer = echo.body.run(retry(echo.keys, J1, ONE, delay_ms=HOUR, max_attempts=3, error="boom"))
         assert answer == Scheduled(J1)
     else:
         assert other.retry(J1, 1, HOUR, 3, b"boom") == b"scheduled"
-    echo.shows_but_tokens(echo.seed().scheduled(J1, 1, due=1, last_error=b"boom"))
+    echo.assert_state_except_wakeups(echo.seed().scheduled(J1, 1, due=1, last_error=b"boom"))
     echo.body.advance(1)
     if who == "other":
         assert other.promote() == 1
@@ -143,41 +147,43 @@ def test_each_retries_what_the_other_leased_and_both_promote(echo: Case, other: 
 
 
 @both
-def test_each_buries_what_the_other_leased_and_both_reprocess(echo: Case, other: Speaker, who: str) -> None:
+def test_each_buries_what_the_other_leased_and_both_reprocess(echo: Case, other: ForeignClient, who: str) -> None:
     lease_by(who, echo, other, J1)
     if who == "other":
         assert echo.body.run(retry(echo.keys, J1, ONE, delay_ms=HOUR, max_attempts=1, error="boom")) == Dead(J1)
-        echo.shows_but_tokens(echo.seed().dead(J1, 1, last_error=b"boom", died_at=0).failed(1))
+        echo.assert_state_except_wakeups(echo.seed().dead(J1, 1, last_error=b"boom", died_at=0).failed(1))
         assert other.reprocess(J1) == 1
         assert other.fields(J1)[b"state"] == b"pending"
     else:
         assert other.retry(J1, 1, HOUR, 1, b"boom") == b"dead"
         assert echo.body.run(reprocess(echo.keys, J1)) == Reprocessed(J1)
-        echo.shows_but_tokens(echo.seed().pending(J1, 1).failed(1))
+        echo.assert_state_except_wakeups(echo.seed().pending(J1, 1).failed(1))
 
 
 @both
-def test_each_postpones_what_the_other_leased(echo: Case, other: Speaker, who: str) -> None:
+def test_each_postpones_what_the_other_leased(echo: Case, other: ForeignClient, who: str) -> None:
     lease_by(who, echo, other, J1)
     if who == "other":
         assert echo.body.run(delay(echo.keys, J1, ONE, delay_ms=2 * HOUR)) == Delayed(J1)
     else:
         assert other.delay(J1, 1, "in", 2 * HOUR) == 1
-    echo.shows_but_tokens(echo.seed().scheduled(J1, 1, due=2))
+    echo.assert_state_except_wakeups(echo.seed().scheduled(J1, 1, due=2))
 
 
 @both
-def test_each_extends_what_the_other_leased(echo: Case, other: Speaker, who: str) -> None:
+def test_each_extends_what_the_other_leased(echo: Case, other: ForeignClient, who: str) -> None:
     lease_by(who, echo, other, J1)
     if who == "other":
         assert echo.body.run(extend(echo.keys, J1, ONE, lease_ms=3 * HOUR)) == Extended(J1)
     else:
         assert other.extend(J1, 1, 3 * HOUR) == 1
-    echo.shows_but_tokens(echo.seed().active(J1, 1, ends=3))
+    echo.assert_state_except_wakeups(echo.seed().active(J1, 1, expires=3))
 
 
 @both
-def test_each_reaps_what_the_other_leased_and_the_fence_holds_across(echo: Case, other: Speaker, who: str) -> None:
+def test_each_reaps_what_the_other_leased_and_the_fence_holds_across(
+    echo: Case, other: ForeignClient, who: str
+) -> None:
     lease_by(who, echo, other, J1)
     echo.body.advance(1)
     if who == "other":
@@ -187,18 +193,18 @@ def test_each_reaps_what_the_other_leased_and_the_fence_holds_across(echo: Case,
     else:
         assert other.reap() == 1
         assert other.claim(HOUR) == [J1, b"p", 2]
-        echo.keeps(complete(echo.keys, J1, ONE), Stale(J1))
-    echo.shows_but_tokens(echo.seed().active(J1, 2, ends=2))
+        echo.assert_no_change(complete(echo.keys, J1, ONE), Stale(J1))
+    echo.assert_state_except_wakeups(echo.seed().active(J1, 2, expires=2))
 
 
-def test_a_released_job_goes_on_with_the_other(echo: Case, other: Speaker) -> None:
+def test_a_released_job_goes_on_with_the_other(echo: Case, other: ForeignClient) -> None:
     lease_by("other", echo, other, J1)
     assert echo.body.run(release(echo.keys, J1, ONE)) == Released(J1)
     assert other.claim(HOUR) == [J1, b"p", 2]
     assert other.fields(J1)[b"unspent"] == b"1"
 
 
-def test_what_the_stalled_sweep_recovers_or_kills_is_ours_to_go_on_with(echo: Case, other: Speaker) -> None:
+def test_what_the_stalled_sweep_recovers_or_kills_is_ours_to_go_on_with(echo: Case, other: ForeignClient) -> None:
     lease_by("echomq", echo, other, J1)
     lease_by("echomq", echo, other, J2)
     echo.body.advance(1)
@@ -206,14 +212,14 @@ def test_what_the_stalled_sweep_recovers_or_kills_is_ours_to_go_on_with(echo: Ca
     assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
     assert other.sweep_stalled(1) == [[], [J2]]
     assert echo.body.run(get_state(echo.keys, J2)) is JobState.DEAD
-    assert echo.body.run(reprocess(echo.keys, J2, fresh=True)) == Reprocessed(J2)
+    assert echo.body.run(reprocess(echo.keys, J2, reset_attempts=True)) == Reprocessed(J2)
     assert b"stalled" not in other.fields(J2)
 
 
 # --- schedules, pauses, operators -------------------------------------------------------------------------------------
 
 
-def test_each_promotes_what_the_other_scheduled(echo: Case, other: Speaker) -> None:
+def test_each_promotes_what_the_other_scheduled(echo: Case, other: ForeignClient) -> None:
     assert other.schedule(J1, b"p", "in", HOUR) == 1
     echo.body.run(enqueue_at(echo.keys, J2, b"p", at_ms=echo.body.at_ms(1)))
     echo.body.run(enqueue_in(echo.keys, J3, b"p", delay_ms=2 * HOUR))
@@ -221,51 +227,51 @@ def test_each_promotes_what_the_other_scheduled(echo: Case, other: Speaker) -> N
     assert echo.body.run(promote(echo.keys)) == PromotedMany(2, more=False)
     echo.body.advance(1)
     assert other.promote() == 1
-    echo.shows_but_tokens(echo.seed().pending(J1).pending(J2).pending(J3))
+    echo.assert_state_except_wakeups(echo.seed().pending(J1).pending(J2).pending(J3))
 
 
-def test_a_pause_by_either_is_heard_by_both(echo: Case, other: Speaker) -> None:
+def test_a_pause_by_either_is_heard_by_both(echo: Case, other: ForeignClient) -> None:
     other.enqueue(J1, b"p")
     echo.body.run(pause(echo.keys))
     assert other.claim(HOUR) == []
-    other.wire.ask("HDEL", other.key("meta"), "paused")
-    other.wire.ask("HSET", other.key("meta"), "paused", "1")
+    other.wire.execute("HDEL", other.key("meta"), "paused")
+    other.wire.execute("HSET", other.key("meta"), "paused", "1")
     assert echo.body.run(is_paused(echo.keys)) is True
     assert not isinstance(echo.body.run(claim_many(echo.keys, lease_ms=HOUR, size=1)), ClaimedMany)
 
 
-def test_a_job_held_by_the_others_lock_plane_is_not_removed(echo: Case, other: Speaker) -> None:
+def test_a_job_held_by_the_others_lock_plane_is_not_removed(echo: Case, other: ForeignClient) -> None:
     lease_by("other", echo, other, J1)
-    other.wire.ask("SET", other.row(J1) + b":lock", "1", "PX", 2 * HOUR)
-    echo.keeps(remove(echo.keys, J1), Locked(J1))
-    other.wire.ask("DEL", other.row(J1) + b":lock")
+    other.wire.execute("SET", other.row(J1) + b":lock", "1", "PX", 2 * HOUR)
+    echo.assert_no_change(remove(echo.keys, J1), Locked(J1))
+    other.wire.execute("DEL", other.row(J1) + b":lock")
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
 
 
 @needs("field_ttl")
-def test_a_job_held_by_the_others_lock_field_is_not_removed(echo: Case, other: Speaker) -> None:
+def test_a_job_held_by_the_others_lock_field_is_not_removed(echo: Case, other: ForeignClient) -> None:
     lease_by("other", echo, other, J1)
-    other.wire.ask("HSET", other.row(J1), "lock", "1")
-    other.wire.ask("HPEXPIRE", other.row(J1), 2 * HOUR, "FIELDS", 1, "lock")
-    echo.keeps(remove(echo.keys, J1), Locked(J1))
-    other.wire.ask("HDEL", other.row(J1), "lock")
+    other.wire.execute("HSET", other.row(J1), "lock", "1")
+    other.wire.execute("HPEXPIRE", other.row(J1), 2 * HOUR, "FIELDS", 1, "lock")
+    echo.assert_no_change(remove(echo.keys, J1), Locked(J1))
+    other.wire.execute("HDEL", other.row(J1), "lock")
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
 
 
-def test_each_removes_what_the_other_admitted(echo: Case, other: Speaker) -> None:
+def test_each_removes_what_the_other_admitted(echo: Case, other: ForeignClient) -> None:
     other.enqueue(J1, b"p")
     echo.body.run(enqueue(echo.keys, J2, b"p", max_attempts=2))
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
     assert other.remove(J2) == 1
-    echo.shows_but_tokens(echo.seed())
+    echo.assert_state_except_wakeups(echo.seed())
 
 
 # --- rows -------------------------------------------------------------------------------------------------------------
 
 
-def test_unknown_fields_of_others_are_preserved_through_a_whole_life(echo: Case, other: Speaker) -> None:
+def test_unknown_fields_of_others_are_preserved_through_a_whole_life(echo: Case, other: ForeignClient) -> None:
     other.enqueue(J1, b"p")
-    other.wire.ask("HSET", other.row(J1), "served_at", "123", "x-theirs", b"\x00\xff")
+    other.wire.execute("HSET", other.row(J1), "served_at", "123", "x-theirs", b"\x00\xff")
     theirs = {b"served_at": b"123", b"x-theirs": b"\x00\xff"}
     body, keys = echo.body, echo.keys
     steps = (
@@ -280,7 +286,7 @@ def test_unknown_fields_of_others_are_preserved_through_a_whole_life(echo: Case,
         lambda: body.run(promote(keys)),
         lambda: body.run(claim(keys, lease_ms=HOUR)),
         lambda: body.run(retry(keys, J1, Token(4), delay_ms=0, max_attempts=4, error="e")),
-        lambda: body.run(reprocess(keys, J1, fresh=True)),
+        lambda: body.run(reprocess(keys, J1, reset_attempts=True)),
     )
     for step in steps:
         step()
@@ -293,8 +299,8 @@ def test_unknown_fields_of_others_are_preserved_through_a_whole_life(echo: Case,
 # --- lanes ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_lane_job_of_the_other_lives_and_ends_with_us(echo: Case, other: Speaker) -> None:
-    other.wire.ask("HSET", other.key("glimit"), RED, 1)
+def test_a_lane_job_of_the_other_lives_and_ends_with_us(echo: Case, other: ForeignClient) -> None:
+    other.wire.execute("HSET", other.key("glimit"), RED, 1)
     for job in (J1, J2):
         assert other.genqueue(job, b"p", RED) == 1
     assert other.genqueue(J3, b"p", BLUE) == 1
@@ -308,8 +314,10 @@ def test_a_lane_job_of_the_other_lives_and_ends_with_us(echo: Case, other: Speak
 
 
 @pytest.mark.parametrize("verb", ["retry", "delay", "release", "reap"])
-def test_w06_w08_a_lane_at_its_limit_goes_on_whatever_we_do_with_its_job(echo: Case, other: Speaker, verb: str) -> None:
-    other.wire.ask("HSET", other.key("glimit"), RED, 1)
+def test_w06_w08_a_lane_at_its_limit_goes_on_whatever_we_do_with_its_job(
+    echo: Case, other: ForeignClient, verb: str
+) -> None:
+    other.wire.execute("HSET", other.key("glimit"), RED, 1)
     other.genqueue(J1, b"p", RED)
     other.genqueue(J2, b"p", RED)
     other.gclaim(HOUR)
@@ -330,7 +338,7 @@ def test_w06_w08_a_lane_at_its_limit_goes_on_whatever_we_do_with_its_job(echo: C
     assert other.gclaim(HOUR) == [], "the limit holds"
 
 
-def test_our_promotion_puts_a_grouped_job_back_on_the_others_ring(echo: Case, other: Speaker) -> None:
+def test_our_promotion_puts_a_grouped_job_back_on_the_others_ring(echo: Case, other: ForeignClient) -> None:
     other.genqueue(J1, b"p", RED)
     other.gclaim(HOUR)
     assert other.retry(J1, 1, 0, 3, b"e") == b"scheduled"
@@ -338,7 +346,7 @@ def test_our_promotion_puts_a_grouped_job_back_on_the_others_ring(echo: Case, ot
     assert other.gclaim(HOUR) == [J1, b"p", 2, RED.encode()]
 
 
-def test_w07_a_grouped_job_removed_by_us_leaves_no_ghost_to_the_other(echo: Case, other: Speaker) -> None:
+def test_w07_a_grouped_job_removed_by_us_leaves_no_ghost_to_the_other(echo: Case, other: ForeignClient) -> None:
     other.genqueue(J1, b"p", RED)
     other.genqueue(J2, b"p", RED)
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
@@ -348,14 +356,14 @@ def test_w07_a_grouped_job_removed_by_us_leaves_no_ghost_to_the_other(echo: Case
     assert other.gclaim(HOUR) == []
 
 
-def test_a_take_serves_lanes_and_flat_jobs_of_the_other_and_lists_the_lanes(echo: Case, other: Speaker) -> None:
+def test_a_take_serves_lanes_and_flat_jobs_of_the_other_and_lists_the_lanes(echo: Case, other: ForeignClient) -> None:
     other.genqueue(J1, b"p", RED)
     other.genqueue(J2, b"p", RED)
     other.enqueue(J3, b"p")
     assert echo.body.run(lanes(echo.keys)).lanes[0].lane == RED, "the ring tells of it before a take does"
     answer = echo.body.run(take(echo.keys, lease_ms=HOUR, size=2))
     assert isinstance(answer, Taken)
-    assert [(claimed.job, claimed.lane) for claimed in answer.jobs] == [(J1, RED), (J3, None)]
+    assert [(claimed.job_id, claimed.lane) for claimed in answer.jobs] == [(J1, RED), (J3, None)]
     assert echo.body.dump()[echo.keys.lanes].value == {RED.encode(): 0}
     assert other.complete(J1, 1) == 1
     assert other.complete(J3, 1) == 1
@@ -365,7 +373,9 @@ def test_a_take_serves_lanes_and_flat_jobs_of_the_other_and_lists_the_lanes(echo
     assert other.in_flight(RED) == 0
 
 
-def test_w08_a_grouped_job_that_the_other_sent_to_the_flat_set_passes_no_limit(echo: Case, other: Speaker) -> None:
+def test_w08_a_grouped_job_that_the_other_sent_to_the_flat_set_passes_no_limit(
+    echo: Case, other: ForeignClient
+) -> None:
     other.glimit(RED, 1)
     for job in (J1, J2):
         other.genqueue(job, b"p", RED)
@@ -373,7 +383,7 @@ def test_w08_a_grouped_job_that_the_other_sent_to_the_flat_set_passes_no_limit(e
     assert other.retry(J1, 1, 0, 1, b"e") == b"dead"
     assert other.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
     assert other.reprocess(J1) == 1
-    assert other.wire.ask("ZCARD", other.key("pending")) == 1
+    assert other.wire.execute("ZCARD", other.key("pending")) == 1
     answer = echo.body.run(take(echo.keys, lease_ms=HOUR, size=5))
     assert isinstance(answer, Taken)
     assert answer.jobs == ()
@@ -382,27 +392,27 @@ def test_w08_a_grouped_job_that_the_other_sent_to_the_flat_set_passes_no_limit(e
     assert other.gclaim(HOUR) == [J1, b"p", 2, RED.encode()]
 
 
-def test_the_other_serves_lanes_whose_names_are_no_branded_ids(echo: Case, other: Speaker) -> None:
+def test_the_other_serves_lanes_whose_names_are_no_branded_ids(echo: Case, other: ForeignClient) -> None:
     echo.body.run(genqueue(echo.keys, J1, b"p", lane="acme@eu"))
     assert other.gclaim(HOUR) == [J1, b"p", 1, b"acme@eu"]
     assert other.complete(J1, 1) == 1
     assert other.in_flight("acme@eu") == 0
 
 
-def test_each_is_woken_by_the_other(echo: Case, other: Speaker) -> None:
+def test_each_is_woken_by_the_other(echo: Case, other: ForeignClient) -> None:
     """Speakers that ignore the text of a token take each for one; one that we cannot read is worth one to us."""
     echo.body.run(enqueue_many(echo.keys, [NewJob(job, b"p", lane=RED) for job in (J1, J2, J3)]))
-    token = other.wire.ask("BLPOP", other.key("wake"), 1)
+    token = other.wire.execute("BLPOP", other.key("wake"), 1)
     assert token == [echo.keys.wake, b"2"]
     other.genqueue(J4, b"p", BLUE)
-    popped = other.wire.ask("LPOP", other.key("wake"))
+    popped = other.wire.execute("LPOP", other.key("wake"))
     assert popped == b"1"
-    answer = echo.body.run(take(echo.keys, lease_ms=HOUR, size=9, worth=b"1"))
+    answer = echo.body.run(take(echo.keys, lease_ms=HOUR, size=9, wakeups=b"1"))
     assert isinstance(answer, Taken)
     assert len(answer.jobs) == 4
 
 
-def test_limits_weights_and_pauses_by_either_are_heard_by_both(echo: Case, other: Speaker) -> None:
+def test_limits_weights_and_pauses_by_either_are_heard_by_both(echo: Case, other: ForeignClient) -> None:
     for job in (J1, J2, J3):
         other.genqueue(job, b"p", RED)
     echo.body.run(gweight(echo.keys, RED, 2))
@@ -418,11 +428,11 @@ def test_limits_weights_and_pauses_by_either_are_heard_by_both(echo: Case, other
     assert other.gwclaim(HOUR) == [[J2, b"p", 1, RED.encode()], [J3, b"p", 1, RED.encode()]]
 
 
-def test_w04_what_the_other_makes_of_ghosts_never_reaches_our_workers(echo: Case, other: Speaker) -> None:
+def test_w04_what_the_other_makes_of_ghosts_never_reaches_our_workers(echo: Case, other: ForeignClient) -> None:
     other.schedule(J1, b"p", "in", 0)
-    other.wire.ask("DEL", other.row(J1))
+    other.wire.execute("DEL", other.row(J1))
     assert other.promote() == 1, "the other speaker mints a skeleton"
     assert other.fields(J1) == {b"state": b"pending"}
-    assert echo.body.run(claim_many(echo.keys, lease_ms=HOUR, size=5)) == ClaimedMany((), left=0)
+    assert echo.body.run(claim_many(echo.keys, lease_ms=HOUR, size=5)) == ClaimedMany((), remaining=0)
     assert echo.body.run(enqueue(echo.keys, J1, b"anew")) == Enqueued(J1)
-    echo.shows_but_tokens(echo.seed().pending(J1, payload=b"anew"))
+    echo.assert_state_except_wakeups(echo.seed().pending(J1, payload=b"anew"))

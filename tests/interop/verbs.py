@@ -5,7 +5,7 @@ from typing import Protocol
 
 from echomq.ids import JobId
 from echomq.records import (
-    AlreadyThere,
+    AlreadyInLane,
     Claimed,
     Empty,
     Enqueued,
@@ -34,7 +34,7 @@ from echomq.transitions.reap import reap
 from echomq.transitions.resume import resume
 from tests.harness.case import Case
 from tests.harness.state import HOUR
-from tests.interop.speaker import Speaker
+from tests.interop.speaker import ForeignClient
 
 __all__ = ["Ours", "Part", "Theirs", "Verbs"]
 
@@ -85,7 +85,7 @@ class Ours:
         return [] if isinstance(answer, Paused) else [_part(one) for one in answer]
 
     def complete(self, job: bytes, token: int) -> bool:
-        return type(self.body.run(complete(self.keys, JobId.of_server(job), Token(token)))).__name__ == "Completed"
+        return type(self.body.run(complete(self.keys, JobId.from_server(job), Token(token)))).__name__ == "Completed"
 
     def weight(self, group: str, weight: int) -> None:
         self.body.run(gweight(self.keys, group, weight))
@@ -109,7 +109,7 @@ class Ours:
         match self.body.run(greassign(self.keys, job, group)):
             case Reassigned():
                 return 1
-            case AlreadyThere():
+            case AlreadyInLane():
                 return 0
             case Gone():
                 return -1
@@ -132,13 +132,13 @@ class Ours:
 def _part(claimed: Claimed) -> Part:
     assert claimed.payload == b"p"
     assert claimed.lane is not None
-    return bytes(claimed.job), claimed.token, claimed.lane
+    return bytes(claimed.job_id), claimed.token, claimed.lane
 
 
 class Theirs:
     """The verbs of the protocol, from the second speaker."""
 
-    def __init__(self, other: Speaker) -> None:
+    def __init__(self, other: ForeignClient) -> None:
         self.other = other
 
     def put(self, job: JobId, group: str) -> bool:
@@ -170,10 +170,10 @@ class Theirs:
         assert self.other.gresume(group) == 1
 
     def pause_queue(self) -> None:
-        self.other.wire.ask("HSET", self.other.key("meta"), "paused", "1")
+        self.other.wire.execute("HSET", self.other.key("meta"), "paused", "1")
 
     def resume_queue(self) -> None:
-        self.other.wire.ask("HDEL", self.other.key("meta"), "paused")
+        self.other.wire.execute("HDEL", self.other.key("meta"), "paused")
 
     def reassign(self, job: JobId, group: str) -> int:
         return _number(self.other.greassign(job, group))

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, Self, cast
 
-from echomq.carriers.lua import LuaCarrier
-from echomq.drivers.blocking import BlockingClient
+from echomq.carriers.lua import LuaDispatcher
+from echomq.drivers.blocking import SyncConnector
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
@@ -36,12 +36,12 @@ from echomq.transitions.resume import resume
 from echomq.transitions.retry import retry
 from echomq.transitions.schedule import enqueue_in
 from echomq.transitions.set_concurrency import set_concurrency
-from tests.harness.state import job_number
-from tests.harness.wire import Wire
-from tests.module.waiters import Asked, Told, Waiter, blocked_clients, take_words
+from tests.harness.state import make_job_id
+from tests.harness.wire import RawConnection
+from tests.module.waiters import BlockingTaker, TakeReply, TakeRequest, blocked_clients, take_command
 from tests.servers import RealServer
 
-__all__ = ["Program"]
+__all__ = ["Simulation"]
 
 _LANES: Final = ("PRT00000000001", "mail", "z")
 _ROUNDS_MAX: Final = 300
@@ -53,7 +53,7 @@ _DEADLINE_S: Final = 20.0
 class _Worker:
     """One connection: it waits on the server, or is parked on the list, or is busy."""
 
-    line: Waiter
+    line: BlockingTaker
     size: int
     is_parked_on_list: bool
     waits: bool = False
@@ -62,7 +62,7 @@ class _Worker:
 
 
 @dataclass(slots=True)
-class Program:
+class Simulation:
     """See the module. `exact`: only speakers that keep rule 12 to the letter take part, so the list strands nobody."""
 
     server: RealServer
@@ -79,16 +79,16 @@ class Program:
     outside: int = 0
 
     def __post_init__(self) -> None:
-        self.wire = self.stack.enter_context(Wire(self.server.unix_path))
+        self.wire = self.stack.enter_context(RawConnection(self.server.unix_path))
         options = ConnectionOptions(url=self.server.url)
         self.clients = [
-            self.stack.enter_context(BlockingClient(options)),
-            self.stack.enter_context(BlockingClient(options, new_carrier=LuaCarrier)),
+            self.stack.enter_context(SyncConnector(options)),
+            self.stack.enter_context(SyncConnector(options, dispatcher_factory=LuaDispatcher)),
         ]
         self.outside = blocked_clients(self.wire)
 
-    wire: Wire = field(init=False)
-    clients: list[BlockingClient] = field(init=False)
+    wire: RawConnection = field(init=False)
+    clients: list[SyncConnector] = field(init=False)
 
     def __enter__(self) -> Self:
         return self
@@ -97,14 +97,14 @@ class Program:
         self.stack.close()
 
     @property
-    def client(self) -> BlockingClient:
+    def client(self) -> SyncConnector:
         """Somebody who speaks by the module's commands, or by the scripts."""
         return self.random.choice(self.clients)
 
     # --- workers ----------------------------------------------------------------------------------------------------
 
     def hire(self, *, on_list: bool) -> None:
-        line = self.stack.enter_context(closing(Waiter(self.server.unix_path)))
+        line = self.stack.enter_context(closing(BlockingTaker(self.server.unix_path)))
         worker = _Worker(line, self.random.choice((1, 1, 2, 5)), on_list)
         self.workers.append(worker)
         self._ask(worker)
@@ -116,29 +116,29 @@ class Program:
                 return
             worker.line.wire.send([("BLPOP", self.keys.wake, 600)])
         else:
-            worker.line.ask(self.keys, Asked(size=worker.size, park_ms=_HOUR_MS, block_ms=_HOUR_MS))
+            worker.line.send(self.keys, TakeRequest(size=worker.size, park_ms=_HOUR_MS, block_ms=_HOUR_MS))
         worker.waits = True
         self.order.append(worker)
         self._await_calm()
-        worker.has_waited = not worker.line.is_answered()
+        worker.has_waited = not worker.line.has_reply()
 
     def _await_calm(self) -> None:
         """Return when each of those who asked waits or has its answer."""
         deadline = time.monotonic() + _DEADLINE_S
-        while blocked_clients(self.wire) - self.outside != sum(not each.line.is_answered() for each in self.order):
+        while blocked_clients(self.wire) - self.outside != sum(not each.line.has_reply() for each in self.order):
             assert time.monotonic() < deadline, "somebody neither waits nor is answered"
 
     def _take(self, worker: _Worker, worth: bytes) -> bool:
         """A take that does not wait. Whether it may park then."""
-        reply = worker.line.wire.ask(*take_words(self.keys, _HOUR_MS, worker.size, worth, "", _HOUR_MS))
+        reply = worker.line.wire.execute(*take_command(self.keys, _HOUR_MS, worker.size, worth, "", _HOUR_MS))
         assert isinstance(reply, list), reply
-        told = Told.of([*reply, 0])
+        told = TakeReply.decode([*reply, 0])
         self._note(told)
         if told.more and not told.ids:
             return self._take(worker, b"")
         return not told.more and len(told.ids) < worker.size
 
-    def _note(self, told: Told) -> None:
+    def _note(self, told: TakeReply) -> None:
         for job, token, _ in told.jobs:
             assert job not in self.held, f"{job!r} is held by two"
             self.held[job] = token
@@ -155,7 +155,7 @@ class Program:
             if self._take(worker, cast("bytes", reply[1])) or self.random.random() < 0.5:
                 self._ask(worker)
             return
-        told = worker.line.answer()
+        told = worker.line.receive()
         self._note(told)
         if not told.ids or self.random.random() < 0.5:
             self._ask(worker)
@@ -165,9 +165,9 @@ class Program:
     def settle(self) -> None:
         """Read all answers until there are none, and look whether anybody waits for what is there."""
         for _ in range(_ROUNDS_MAX):
-            self.wire.ask("PING")
+            self.wire.execute("PING")
             on_server = [worker for worker in self.order if worker.has_waited and not worker.is_parked_on_list]
-            answered = [worker for worker in self.order if worker.line.is_answered()]
+            answered = [worker for worker in self.order if worker.line.has_reply()]
             first = [worker for worker in on_server if worker in answered]
             assert first == on_server[: len(first)], "somebody was answered before one who has waited longer"
             if not answered:
@@ -182,15 +182,15 @@ class Program:
         stranded = [worker for worker in self.order if not worker.is_parked_on_list or self.exact]
         assert not (servable and stranded), f"{servable} can be served and somebody waits"
         if any(not worker.is_parked_on_list for worker in self.order):
-            assert self.wire.ask("LRANGE", self.keys.wake, 0, -1) == [], "a token lies there and somebody waits"
+            assert self.wire.execute("LRANGE", self.keys.wake, 0, -1) == [], "a token lies there and somebody waits"
 
     def _check_leases(self) -> None:
-        active = cast("list[bytes]", self.wire.ask("ZRANGE", self.keys.active, 0, -1))
+        active = cast("list[bytes]", self.wire.execute("ZRANGE", self.keys.active, 0, -1))
         assert set(active) == set(self.held)
 
     def _servable(self) -> list[bytes]:
         """Names of what a take would serve from, read key by key."""
-        ask, keys = self.wire.ask, self.keys
+        ask, keys = self.wire.execute, self.keys
         ceiling = cast("bytes | None", ask("HGET", keys.meta, "concurrency"))
         if ask("HEXISTS", keys.meta, "paused") or (ceiling and cast("int", ask("ZCARD", keys.active)) >= int(ceiling)):
             return []
@@ -198,7 +198,7 @@ class Program:
         return flat + [lane.encode() for lane in _LANES if self._is_serviceable(lane)]
 
     def _is_serviceable(self, lane: str) -> bool:
-        ask, keys = self.wire.ask, self.keys
+        ask, keys = self.wire.execute, self.keys
         limit, flying = ask("HGET", keys.group_limit, lane), ask("HGET", keys.group_active, lane)
         is_full = limit is not None and int(cast("bytes", flying or b"0")) >= int(cast("bytes", limit))
         return bool(ask("ZCARD", keys.lane(lane))) and not ask("SISMEMBER", keys.paused, lane) and not is_full
@@ -220,7 +220,7 @@ class Program:
 
     def _new(self) -> JobId:
         self.admitted += 1
-        return job_number(self.admitted)
+        return make_job_id(self.admitted)
 
     def _lane(self) -> str:
         return self.random.choice(_LANES)
@@ -248,17 +248,17 @@ class Program:
 
     def _plain_job(self) -> None:
         job = self._new()
-        self.wire.ask("HSET", self.keys.job(job), "state", "pending", "attempts", 0, "payload", "x")
-        self.wire.ask("ZADD", self.keys.pending, 0, job)
+        self.wire.execute("HSET", self.keys.job(job), "state", "pending", "attempts", 0, "payload", "x")
+        self.wire.execute("ZADD", self.keys.pending, 0, job)
 
     def _misplaced(self) -> None:
         job = self._new()
         fields = ("state", "pending", "attempts", 0, "payload", "x", "group", self._lane())
-        self.wire.ask("HSET", self.keys.job(job), *fields)
-        self.wire.ask("ZADD", self.keys.pending, 0, job)
+        self.wire.execute("HSET", self.keys.job(job), *fields)
+        self.wire.execute("ZADD", self.keys.pending, 0, job)
 
     def _ghost(self) -> None:
-        self.wire.ask("ZADD", self.keys.pending, 0, job_number(1_000_000 + self.random.randint(0, 9)))
+        self.wire.execute("ZADD", self.keys.pending, 0, make_job_id(1_000_000 + self.random.randint(0, 9)))
 
     def _complete(self) -> None:
         if one := self._some():
@@ -285,14 +285,14 @@ class Program:
         self.client.run(enqueue_in(self.keys, self._new(), b"x", delay_ms=_HOUR_MS, lane=lane))
 
     def _promote(self) -> None:
-        waiting = cast("list[bytes]", self.wire.ask("ZRANGE", self.keys.schedule, 0, 3))
+        waiting = cast("list[bytes]", self.wire.execute("ZRANGE", self.keys.schedule, 0, 3))
         for job in waiting:
-            self.wire.ask("ZADD", self.keys.schedule, 1, job)
+            self.wire.execute("ZADD", self.keys.schedule, 1, job)
         self.client.run(promote(self.keys))
 
     def _lapse(self) -> None:
         if one := self._some():
-            self.wire.ask("ZADD", self.keys.active, 1, one[0])
+            self.wire.execute("ZADD", self.keys.active, 1, one[0])
             self.client.run(reap(self.keys))
 
     def _pause(self) -> None:
@@ -318,7 +318,7 @@ class Program:
 
     def _reassign(self) -> None:
         lane = self.keys.lane(self._lane())
-        waiting = cast("list[bytes]", self.wire.ask("ZRANGE", lane, 0, 0))
+        waiting = cast("list[bytes]", self.wire.execute("ZRANGE", lane, 0, 0))
         for job in waiting:
             self.client.run(greassign(self.keys, JobId.parse(job.decode()), self._lane()))
 
@@ -331,7 +331,7 @@ class Program:
         if not self.order or self.random.random() < 0.7:
             return
         gone = self.random.choice(self.order)
-        assert self.wire.ask("CLIENT", "KILL", "ID", gone.line.id) == 1
+        assert self.wire.execute("CLIENT", "KILL", "ID", gone.line.id) == 1
         self.order.remove(gone)
         self.workers.remove(gone)
         gone.line.close()
@@ -342,7 +342,7 @@ class Program:
         """The first who waits on the server: the others would be answered out of their order."""
         first = next((worker for worker in self.order if not worker.is_parked_on_list), None)
         if first is not None:
-            assert self.wire.ask("CLIENT", "UNBLOCK", first.line.id) == 1
+            assert self.wire.execute("CLIENT", "UNBLOCK", first.line.id) == 1
 
     # --- the end ----------------------------------------------------------------------------------------------------
 
@@ -367,5 +367,5 @@ class Program:
             while self.held:
                 self._complete()
             self.settle()
-        left: Reply = self.wire.ask("ZCARD", self.keys.schedule)
+        left: Reply = self.wire.execute("ZCARD", self.keys.schedule)
         assert (self.completed, left) == (self.admitted, 0)

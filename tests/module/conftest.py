@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from tests.harness.module import ModuleBody
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 from tests.servers import RealServer, valkey_server
 
 
@@ -21,14 +21,14 @@ def own_server(module: str) -> Iterator[RealServer]:
 def server(own_server: RealServer) -> Iterator[RealServer]:
     """That server, empty, and emptied afterwards."""
     yield own_server
-    with Wire(own_server.unix_path) as wire:
-        assert wire.ask("FLUSHALL") == b"OK"
+    with RawConnection(own_server.unix_path) as wire:
+        assert wire.execute("FLUSHALL") == b"OK"
 
 
 @pytest.fixture
-def wire(server: RealServer) -> Iterator[Wire]:
+def wire(server: RealServer) -> Iterator[RawConnection]:
     """A line to it."""
-    with Wire(server.unix_path) as wire:
+    with RawConnection(server.unix_path) as wire:
         yield wire
 
 
@@ -37,4 +37,4 @@ def body(server: RealServer) -> Iterator[ModuleBody]:
     """The commands of its module, over a database that is empty in the end."""
     with closing(ModuleBody(server.unix_path)) as body:
         yield body
-        body.drop()
+        body.flush()

@@ -27,28 +27,28 @@ from random import Random
 from typing import cast
 
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.catalogue import TRANSITIONS
-from tests.harness.module import served_commands
-from tests.harness.wire import Wire
-from tests.module.fuzz_calls import Vector, vector
-from tests.module.fuzz_server import fuzz_server, wait_for_link
-from tests.module.fuzz_state import Finding, State, compare_replica, difference, dump, tokens, unclaimed
-from tests.module.fuzz_world import world
+from tests.harness.module import native_commands
+from tests.harness.wire import RawConnection
+from tests.module.fuzz_calls import FuzzCall, random_call
+from tests.module.fuzz_server import fuzz_server, wait_for_replication
+from tests.module.fuzz_state import FuzzError, State, compare_replica, difference, dump, tokens, unclaimed
+from tests.module.fuzz_world import random_database
 from tests.servers import free_port
 
-__all__ = ["STARVED", "Fuzz", "main"]
+__all__ = ["ALLOCATION_FAILED", "Fuzzer", "main"]
 
 _ROOT = Path(__file__).parents[2]
 _CALLS = 12
 _STRICTER = ("must be a whole number", "longer than 64 KiB", "is no queue's", "of another queue", "base must be")
-STARVED = "the machine gave no memory"
+ALLOCATION_FAILED = "the machine gave no memory"
 _STARVE_ONE_IN = 60
 
 
 def _without_texts(reply: Reply) -> object:
     """A reply as far as both speakers must agree: of an error the first word."""
-    return ("error", reply.word) if isinstance(reply, ErrorReply) else reply
+    return ("error", reply.code) if isinstance(reply, ErrorReply) else reply
 
 
 _USERS = {"whole": ["~emq:{q}:*"], "part": ["~emq:{q}:[a-z]*"], "stranger": ["~emq:{x}:*", "~{q}:*", "~x*"]}
@@ -61,26 +61,26 @@ _ENCODINGS = {
 }
 
 
-class Fuzz:
+class Fuzzer:
     """One run: its servers' lines, and how much it has tried."""
 
-    def __init__(self, wire: Wire, replica: Wire, seed: int, path: str) -> None:
+    def __init__(self, wire: RawConnection, replica: RawConnection, seed: int, path: str) -> None:
         self.wire, self.replica, self.seed, self.path = wire, replica, seed, path
-        served = served_commands(wire)
+        served = native_commands(wire)
         self.transitions = [t for t in TRANSITIONS if t.name in served]
         self.calls = self.compared = self.refused = self.starved = self.worlds = 0
         self.history: list[list[bytes]] = []
-        version = cast("bytes", wire.ask("INFO", "server")).split(b"redis_version:")[1].split(b".")
+        version = cast("bytes", wire.execute("INFO", "server")).split(b"redis_version:")[1].split(b".")
         self.has_one_clock = (int(version[0]), int(version[1])) >= (7, 2)
-        self.lets_fields_expire = wire.ask("COMMAND", "INFO", "HPEXPIRE") != [None]
-        wire.ask("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+        self.lets_fields_expire = wire.execute("COMMAND", "INFO", "HPEXPIRE") != [None]
+        wire.execute("DEBUG", "SET-ACTIVE-EXPIRE", 0)
         for transition in self.transitions:
-            wire.ask("SCRIPT", "LOAD", body_of(transition).text)
-        self.users: dict[str, Wire] = {}
+            wire.execute("SCRIPT", "LOAD", load_script(transition).text)
+        self.users: dict[str, RawConnection] = {}
         for name, patterns in _USERS.items():
-            wire.ask("ACL", "SETUSER", name, "on", "nopass", "+@all", *patterns)
-            self.users[name] = Wire(path)
-            self.users[name].ask("AUTH", name, "")
+            wire.execute("ACL", "SETUSER", name, "on", "nopass", "+@all", *patterns)
+            self.users[name] = RawConnection(path)
+            self.users[name].execute("AUTH", name, "")
 
     @property
     def summary(self) -> str:
@@ -92,15 +92,15 @@ class Fuzz:
 
     def begin(self, rng: Random) -> list[list[bytes]]:
         """Empty the databases, choose the encodings, and return the commands of a world."""
-        self.wire.ask("FLUSHALL")
+        self.wire.execute("FLUSHALL")
         for name, sizes in _ENCODINGS.items():
-            self.wire.ask("CONFIG", "SET", name, rng.choice(sizes))
+            self.wire.execute("CONFIG", "SET", name, rng.choice(sizes))
         self.worlds += 1
-        commands = world(rng, self.wire.now_ms())
+        commands = random_database(rng, self.wire.now_ms())
         return [command for command in commands if self.lets_fields_expire or command[0] != b"HPEXPIRE"]
 
     def run_world(self, number: int) -> None:
-        """Make the database of this number and try calls on it. Raises `Finding`."""
+        """Make the database of this number and try calls on it. Raises `FuzzError`."""
         rng = Random(f"{self.seed}/{number}")
         commands = self.begin(rng)
         self.history = commands
@@ -111,7 +111,7 @@ class Fuzz:
         time.sleep(0.003)  # what expires in a millisecond is gone
         before = dump(self.wire)
         for _ in range(_CALLS):
-            call = vector(rng, self.transitions, tokens(before[0]))
+            call = random_call(rng, self.transitions, tokens(before[0]))
             self.history = [*commands, call.command]
             user = rng.choice([*_USERS]) if rng.random() < 0.05 else ""
             before = self._try(call, before, user=user, bare=rng.random() < 0.1)
@@ -119,52 +119,52 @@ class Fuzz:
                 break
         compare_replica(self.wire, self.replica)
 
-    def _try(self, call: Vector, before: list[State], *, user: str, bare: bool) -> list[State]:
+    def _try(self, call: FuzzCall, before: list[State], *, user: str, bare: bool) -> list[State]:
         self.calls += 1
         transition, keys = call.transition, len(call.transition.keys)
-        script: list[bytes | int] = [b"EVALSHA", body_of(transition).sha1, min(keys, len(call.parts)), *call.parts]
+        script: list[bytes | int] = [b"EVALSHA", load_script(transition).sha1, min(keys, len(call.parts)), *call.parts]
         others: list[Reply] = []
         if user:
-            reply = self.users[user].ask(*call.command)
+            reply = self.users[user].execute(*call.command)
             is_free = transition.name in ("enqueue", "extend") and user == "part"
             if user != "whole" and not is_free and not isinstance(reply, ErrorReply):
-                raise Finding(f"{user} is served: {reply!r:.300}")
+                raise FuzzError(f"{user} is served: {reply!r:.300}")
         elif bare:
-            reply = self.wire.ask(*call.command)
+            reply = self.wire.execute(*call.command)
         else:
             lines: list[list[bytes | int]] = [[b"SELECT", 0], [*call.command], [b"SELECT", 1], script, [b"SELECT", 0]]
             replies = self.wire.pipeline([[b"MULTI"], *lines, [b"EXEC"]])
             done = replies[-1]
             if isinstance(done, ErrorReply):
-                raise Finding(f"EXEC: {done}")
+                raise FuzzError(f"EXEC: {done}")
             reply, others = cast("list[Reply]", done)[1], cast("list[Reply]", done)[3:4]
         after = dump(self.wire)
         if isinstance(reply, ErrorReply):
             self.refused += 1
-            self.starved += STARVED in reply.text
+            self.starved += ALLOCATION_FAILED in reply.text
             left = {key: entry for key, entry in before[0].items() if key in after[0] or cast("int", entry[2]) < 0}
             if left != after[0]:
-                raise Finding(f"refused ({reply}), and yet:{difference(left, after[0])}")
+                raise FuzzError(f"refused ({reply}), and yet:{difference(left, after[0])}")
         if others and call.is_proper and self.has_one_clock:  # else two commands of one transaction have two instants
             self.compared += 1
             self._compare(reply, others[0], after)
         return after
 
     def _compare(self, reply: Reply, other: Reply, after: list[State]) -> None:
-        if isinstance(reply, ErrorReply) and any(text in str(reply) for text in (*_STRICTER, STARVED)):
+        if isinstance(reply, ErrorReply) and any(text in str(reply) for text in (*_STRICTER, ALLOCATION_FAILED)):
             return  # of a number the scripts read more spellings; no name is that long; all keys are of one queue
         if _without_texts(reply) != _without_texts(other):
-            raise Finding(f"the module says {reply!r:.2000}\n   the script says {other!r:.2000}")
+            raise FuzzError(f"the module says {reply!r:.2000}\n   the script says {other!r:.2000}")
         one, two = unclaimed(after[0]), unclaimed(after[1])
         if one != two:
-            raise Finding(f"the module leaves another state than the script ({reply!r:.300}):{difference(one, two)}")
+            raise FuzzError(f"the module leaves another state than the script ({reply!r:.300}):{difference(one, two)}")
 
 
 def _told(history: list[list[bytes]]) -> str:
     return json.dumps([[part.decode("latin-1") for part in command] for command in history])
 
 
-def main(new_fuzz: type[Fuzz] = Fuzz) -> int:
+def main(new_fuzz: type[Fuzzer] = Fuzzer) -> int:
     """Run the program, by this class."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=120.0)
@@ -189,18 +189,18 @@ def main(new_fuzz: type[Fuzz] = Fuzz) -> int:
             fuzz_server(
                 directory / "r", "--port", "0", "--replicaof", f"127.0.0.1 {port}", sanitized=False
             ) as following,
-            Wire(started[0]) as wire,
-            Wire(following[0]) as replica,
+            RawConnection(started[0]) as wire,
+            RawConnection(following[0]) as replica,
         ):
             process = started[1]
-            wait_for_link(replica)
+            wait_for_replication(replica)
             fuzz = new_fuzz(wire, replica, options.seed, started[0])
             end, number = time.monotonic() + options.seconds, 0
             while time.monotonic() < end:
                 number = options.world if options.world is not None else number
                 try:
                     fuzz.run_world(number)
-                except Finding as finding:
+                except FuzzError as finding:
                     findings += 1
                     print(
                         f"FINDING seed {options.seed} world {number}: {fuzz.history[-1]!r:.1500}\n   {finding}",

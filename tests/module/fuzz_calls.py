@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from random import Random
 
 from echomq.transitions.call import Transition
-from tests.module.fuzz_world import BASE, GROUPS, HANGERS, IDS, NUMBERS, any_key
+from tests.module.fuzz_world import BASE, GROUPS, IDS, JOB_KEY_SUFFIXES, NUMBERS, random_key
 
-__all__ = ["Vector", "vector"]
+__all__ = ["FuzzCall", "random_call"]
 
 _BELOW = {"job", "lane", "base"}
 _PLAIN: dict[str, list[bytes]] = {
@@ -30,7 +30,7 @@ _PLAIN: dict[str, list[bytes]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Vector:
+class FuzzCall:
     """A command, the transition it is of, and whether its keys are those that the script's caller would name."""
 
     transition: Transition
@@ -72,7 +72,7 @@ class _Draw:
         self.job, self.group = self.rng.choice(IDS), self.rng.choice([b"", *GROUPS])
 
 
-def vector(rng: Random, transitions: list[Transition], tokens: dict[bytes, bytes]) -> Vector:
+def random_call(rng: Random, transitions: list[Transition], tokens: dict[bytes, bytes]) -> FuzzCall:
     """Return one call. `tokens` tells the attempts of the rows by their ids."""
     transition, draw = rng.choice(transitions), _Draw(rng, tokens)
     keys = [draw.key(name) for name in transition.keys]
@@ -83,13 +83,13 @@ def vector(rng: Random, transitions: list[Transition], tokens: dict[bytes, bytes
         ):
             draw.again()
             args += [draw.arg(name) for name in transition.more_args]
-    elif transition.optional and rng.random() < 0.5:
-        args = args[: len(args) - rng.randint(1, transition.optional)]
+    elif transition.optional_args and rng.random() < 0.5:
+        args = args[: len(args) - rng.randint(1, transition.optional_args)]
     if rng.random() < 0.8:
         # Where genqueue's row is another job's, the script takes something for the base that is none.
         is_told = transition.name != "genqueue" or keys[0] == BASE + b"job:" + args[0]
-        return Vector(transition, keys + args, is_proper=is_told)
-    return Vector(transition, _spoiled(rng, keys, args, draw.job), is_proper=False)
+        return FuzzCall(transition, keys + args, is_proper=is_told)
+    return FuzzCall(transition, _spoiled(rng, keys, args, draw.job), is_proper=False)
 
 
 def _spoiled(rng: Random, keys: list[bytes], args: list[bytes], job: bytes) -> list[bytes]:
@@ -98,9 +98,9 @@ def _spoiled(rng: Random, keys: list[bytes], args: list[bytes], job: bytes) -> l
         at = rng.randrange(len(parts)) if parts else 0
         match rng.randrange(10):
             case 9 if parts:
-                parts[rng.randrange(min(len(keys), len(parts)))] = BASE + b"job:" + job + rng.choice(HANGERS)
+                parts[rng.randrange(min(len(keys), len(parts)))] = BASE + b"job:" + job + rng.choice(JOB_KEY_SUFFIXES)
             case 0 | 1 | 2 if parts:
-                parts[at] = any_key(rng)
+                parts[at] = random_key(rng)
             case 3 if parts:
                 parts[at] = rng.choice(parts)
             case 4 if parts:

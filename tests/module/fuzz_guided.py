@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 from tests.module.fuzz_server import fuzz_server
 
 __all__ = ["main"]
@@ -69,7 +69,7 @@ def _run(asan: str, flags: list[str]) -> tuple[int, str]:
     settings = ("--port", "0", "--loadmodule", str(_ROOT / "module" / "emq-guided.so"), "--crash-log-enabled", "no")
     with tempfile.TemporaryDirectory(prefix="emq-") as directory:
         home = Path(directory, "m")
-        with fuzz_server(home, *settings, sanitized=True, asan=asan) as (path, process), Wire(path) as wire:
+        with fuzz_server(home, *settings, sanitized=True, asan=asan) as (path, process), RawConnection(path) as wire:
             wire.send([["FUZZ", *flags]])
             code = process.wait()
         log = (home / "log").read_text(errors="replace")[-1000:] if code else ""

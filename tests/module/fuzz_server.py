@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import cast
 
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 from tests.servers import server_binary
 
-__all__ = ["fuzz_server", "wait_for_link"]
+__all__ = ["fuzz_server", "wait_for_replication"]
 
 
 def _preloaded(directory: Path, asan: str) -> str:
@@ -58,7 +58,7 @@ def fuzz_server(
     try:
         for _ in range(2000):
             try:
-                Wire(path).close()
+                RawConnection(path).close()
                 break
             except OSError:
                 if process.poll() is not None:
@@ -72,10 +72,10 @@ def fuzz_server(
         process.wait()
 
 
-def wait_for_link(replica: Wire) -> None:
+def wait_for_replication(replica: RawConnection) -> None:
     """Return once the replica follows."""
     for _ in range(2000):
-        if b"master_link_status:up" in cast("bytes", replica.ask("INFO", "replication")):
+        if b"master_link_status:up" in cast("bytes", replica.execute("INFO", "replication")):
             return
         time.sleep(0.01)  # a replica that catches up gives no signal to wait for
     raise RuntimeError("the replica does not follow")

@@ -4,10 +4,10 @@ import time
 from typing import cast
 
 from echomq.resp.reply import ErrorReply, Reply
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 from tests.module.fuzz_world import BASE
 
-__all__ = ["Finding", "State", "compare_replica", "difference", "dump", "tokens", "unclaimed"]
+__all__ = ["FuzzError", "State", "compare_replica", "difference", "dump", "tokens", "unclaimed"]
 
 _DUMP = b"""
 local out = {}
@@ -36,7 +36,7 @@ return out
 State = dict[bytes, tuple[object, ...]]
 
 
-class Finding(Exception):
+class FuzzError(Exception):
     """What must not be."""
 
 
@@ -59,9 +59,9 @@ def tokens(state: State) -> dict[bytes, bytes]:
     }
 
 
-def dump(wire: Wire) -> list[State]:
+def dump(wire: RawConnection) -> list[State]:
     """Return the whole of databases 0 and 1: kind, value and instant of expiry of each key, and of fields."""
-    reply = wire.ask(b"EVAL", _DUMP, 0)
+    reply = wire.execute(b"EVAL", _DUMP, 0)
     if isinstance(reply, ErrorReply):
         raise reply
     found: list[State] = []
@@ -98,15 +98,15 @@ def _staying(state: State, until_ms: int) -> State:
     return {key: entry for key, entry in state.items() if not 0 <= cast("int", entry[2]) <= until_ms}
 
 
-def compare_replica(wire: Wire, replica: Wire) -> None:
-    """Raise `Finding` when the replica is not equal once it has everything."""
-    wire.ask("SET", "fuzz:marker", "1")  # the server waits for the writes of the line that asks
-    wire.ask("DEL", "fuzz:marker")
-    if wire.ask("WAIT", 1, 20000) != 1:
-        raise Finding("the replica does not follow")
+def compare_replica(wire: RawConnection, replica: RawConnection) -> None:
+    """Raise `FuzzError` when the replica is not equal once it has everything."""
+    wire.execute("SET", "fuzz:marker", "1")  # the server waits for the writes of the line that asks
+    wire.execute("DEL", "fuzz:marker")
+    if wire.execute("WAIT", 1, 20000) != 1:
+        raise FuzzError("the replica does not follow")
     state, found = dump(wire), dump(replica)
     soon = int(time.time() * 1000) + 5000  # what expires by then may be gone in the later of two looks
     for number in (0, 1):
         one, two = _staying(state[number], soon), _staying(found[number], soon)
         if one != two:
-            raise Finding(f"the replica differs in database {number}:{difference(one, two)}")
+            raise FuzzError(f"the replica differs in database {number}:{difference(one, two)}")

@@ -12,11 +12,11 @@ from typing import cast
 
 from echomq.resp.reply import ErrorReply, Reply
 from echomq.transitions import take
-from tests.harness.wire import Wire
-from tests.module.fuzz import STARVED, Fuzz, main
-from tests.module.fuzz_calls import vector
-from tests.module.fuzz_state import Finding, compare_replica, dump, tokens
-from tests.module.fuzz_world import BASE, IDS, any_key
+from tests.harness.wire import RawConnection
+from tests.module.fuzz import ALLOCATION_FAILED, Fuzzer, main
+from tests.module.fuzz_calls import random_call
+from tests.module.fuzz_state import FuzzError, compare_replica, dump, tokens
+from tests.module.fuzz_world import BASE, IDS, random_key
 
 _WAITERS = 3
 _DEADLINE_S = 20.0
@@ -25,7 +25,7 @@ _FORMS = {1: (b"paused",), 7: (b"taken", b"empty", b"full")}
 
 def _disturbance(rng: Random) -> list[list[bytes]]:
     """Something that another program may do to the keys, or an operator to the server."""
-    keys = [BASE + b"pending", BASE + b"ring", BASE + b"wake", any_key(rng)]
+    keys = [BASE + b"pending", BASE + b"ring", BASE + b"wake", random_key(rng)]
     key, other, job = rng.choice(keys), rng.choice(keys), rng.choice(IDS)
     ways: list[list[list[bytes]]] = [
         [[b"SET", key, b"text"]],
@@ -46,12 +46,12 @@ class _Waiter:
     """One who asks again and again."""
 
     def __init__(self, path: str) -> None:
-        self.wire = Wire(path)
-        self.id = cast("int", self.wire.ask("CLIENT", "ID"))
+        self.wire = RawConnection(path)
+        self.id = cast("int", self.wire.execute("CLIENT", "ID"))
         self.asks = False
 
 
-class WaitingFuzz(Fuzz):
+class WaitingFuzz(Fuzzer):
     """One run: see the module."""
 
     waiters: list[_Waiter]
@@ -72,13 +72,13 @@ class WaitingFuzz(Fuzz):
             if rng.random() < 0.3:
                 self._interfere(rng)
         self._let_go()
-        self.wire.ask("CONFIG", "SET", "echomq.blocking", "yes")
+        self.wire.execute("CONFIG", "SET", "echomq.blocking", "yes")
         time.sleep(0.003)  # what expires in a millisecond is gone
         compare_replica(self.wire, self.replica)
 
     def _do(self, command: list[bytes]) -> None:
         self.history.append(command)
-        reply = self.wire.ask(*command)
+        reply = self.wire.execute(*command)
         self.calls += 1
         self.refused += isinstance(reply, ErrorReply)
         self._read_answers()
@@ -107,7 +107,7 @@ class WaitingFuzz(Fuzz):
                 for command in _disturbance(rng):
                     self._do(command)
             case _:
-                self._do(vector(rng, self.transitions, tokens(dump(self.wire)[0])).command)
+                self._do(random_call(rng, self.transitions, tokens(dump(self.wire)[0])).command)
 
     # --- those who wait ---------------------------------------------------------------------------------------------
 
@@ -115,8 +115,8 @@ class WaitingFuzz(Fuzz):
         for waiter in self.waiters:
             if waiter.asks:
                 continue
-            parts = vector(rng, [take.TRANSITION], {}).parts
-            parts += [b""] * (len(take.TRANSITION.keys) + len(take.TRANSITION.args) - len(parts))
+            parts = random_call(rng, [take.TAKE], {}).parts
+            parts += [b""] * (len(take.TAKE.keys) + len(take.TAKE.args) - len(parts))
             parts += [
                 rng.choice([b"BLOCK", b"BLOCK", b"BLOCK", b"block", b"BLOC"]),
                 rng.choice([b"1", b"3600000", b"0"]),
@@ -131,15 +131,15 @@ class WaitingFuzz(Fuzz):
         """Return when it waits, or has its answer."""
         deadline = time.monotonic() + _DEADLINE_S
         while not waiter.wire.has_reply():
-            told = cast("bytes", self.wire.ask("CLIENT", "LIST", "ID", waiter.id))
+            told = cast("bytes", self.wire.execute("CLIENT", "LIST", "ID", waiter.id))
             if b"b" in told.partition(b" flags=")[2].partition(b" ")[0]:
                 return
             if time.monotonic() > deadline:
-                raise Finding(f"it neither waits nor is answered: {told!r}")
+                raise FuzzError(f"it neither waits nor is answered: {told!r}")
         self._read_answers()
 
     def _read_answers(self) -> None:
-        self.wire.ask("PING")
+        self.wire.execute("PING")
         for waiter in self.waiters:
             if waiter.asks and waiter.wire.has_reply():
                 self._judge(waiter.wire.receive())
@@ -148,21 +148,21 @@ class WaitingFuzz(Fuzz):
     def _judge(self, reply: Reply) -> None:
         self.answers += 1
         if isinstance(reply, ErrorReply):
-            self.starved += STARVED in reply.text
+            self.starved += ALLOCATION_FAILED in reply.text
             return
         if not isinstance(reply, list) or not isinstance(reply[-1], int):
-            raise Finding(f"an answer of another form: {reply!r:.500}")
+            raise FuzzError(f"an answer of another form: {reply!r:.500}")
         if reply[0] not in _FORMS.get(len(reply) if len(reply) > 2 else 1, ()):
-            raise Finding(f"an answer of another form: {reply!r:.500}")
+            raise FuzzError(f"an answer of another form: {reply!r:.500}")
 
     def _let_go(self) -> None:
         """Each has exactly the answers that it asked for."""
         for waiter in self.waiters:
             if waiter.asks:
-                self.wire.ask("CLIENT", "UNBLOCK", waiter.id)
+                self.wire.execute("CLIENT", "UNBLOCK", waiter.id)
                 self._judge(waiter.wire.receive())
-            if waiter.wire.ask("PING") != b"PONG":
-                raise Finding("there is an answer that nobody asked for")
+            if waiter.wire.execute("PING") != b"PONG":
+                raise FuzzError("there is an answer that nobody asked for")
             waiter.wire.close()
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from random import Random
 
-__all__ = ["BASE", "GROUPS", "HANGERS", "IDS", "NUMBERS", "Command", "any_key", "world"]
+__all__ = ["BASE", "GROUPS", "IDS", "JOB_KEY_SUFFIXES", "NUMBERS", "Command", "random_database", "random_key"]
 
 Command = list[bytes]
 
@@ -38,16 +38,16 @@ _PLACES: list[tuple[bytes, bytes]] = [
     *[(b"gactive", b"hash"), (b"glimit", b"hash"), (b"gweight", b"hash"), (b"meta", b"hash"), (b"rota", b"hash")],
     *[(b"metrics:completed", b"hash"), (b"metrics:failed", b"hash"), (b"watch", b"string")],
 ]
-HANGERS = [b":logs", b":lock", b":dependencies", b":processed", b":failed", b":unsuccessful", b":result"]
+JOB_KEY_SUFFIXES = [b":logs", b":lock", b":dependencies", b":processed", b":failed", b":unsuccessful", b":result"]
 
 
-def any_key(rng: Random) -> bytes:
+def random_key(rng: Random) -> bytes:
     """Return some key of the queue, of any type."""
     row = BASE + b"job:" + rng.choice(IDS)
     kinds: list[Callable[[], bytes]] = [
         lambda: BASE + rng.choice(_PLACES)[0],
         lambda: row,
-        lambda: row + rng.choice(HANGERS),
+        lambda: row + rng.choice(JOB_KEY_SUFFIXES),
         lambda: BASE + b"g:" + rng.choice(GROUPS) + b":pending",
     ]
     return rng.choice(kinds)()
@@ -173,7 +173,7 @@ def _damage(rng: Random) -> list[Command]:
     """A key of another type, one that is gone, one that is about to be."""
     commands: list[Command] = []
     for _ in range(rng.choice([0, 0, 0, 1, 1, 2, 4])):
-        key = any_key(rng)
+        key = random_key(rng)
         ruin: list[list[Command]] = [
             [[b"SET", key, rng.choice(NUMBERS)]],
             [[b"DEL", key], [b"RPUSH", key, rng.choice(IDS)]],
@@ -209,7 +209,7 @@ def _crowd(rng: Random) -> list[Command]:
     return commands
 
 
-def world(rng: Random, now_ms: int) -> list[Command]:
+def random_database(rng: Random, now_ms: int) -> list[Command]:
     """Return commands that fill an empty database. Some of them may fail on what others made."""
     commands = _crowd(rng) + _shared(rng, now_ms)
     for job in rng.sample(IDS, rng.randint(1, len(IDS))):

@@ -11,18 +11,18 @@ import pytest
 
 from echomq.keys import QueueKeys
 from tests.harness.jobs import J1, J2
-from tests.harness.wire import Part, Wire
-from tests.module.blocking_program import Program
-from tests.module.waiters import Asked, Waiter, await_blocked, waiting
+from tests.harness.wire import CommandPart, RawConnection
+from tests.module.blocking_program import Simulation
+from tests.module.waiters import BlockingTaker, TakeRequest, blocked_takers, wait_for_blocked
 from tests.servers import RealServer, valkey_server
 
-ONE = Asked()
+ONE = TakeRequest()
 
 
-def _await_replica(wire: Wire) -> None:
+def _await_replica(wire: RawConnection) -> None:
     """Return when the replica has all that was written up to here: WAIT is for what the own line has written."""
-    wire.ask("SET", "{emq}:joined", "1")
-    assert wire.ask("WAIT", 1, 20_000) == 1
+    wire.execute("SET", "{emq}:joined", "1")
+    assert wire.execute("WAIT", 1, 20_000) == 1
 
 
 def test_a_replica_and_the_append_only_file_need_no_module(module: str, keys: QueueKeys) -> None:
@@ -31,24 +31,24 @@ def test_a_replica_and_the_append_only_file_need_no_module(module: str, keys: Qu
         valkey_server(*loads, "--repl-diskless-sync-delay", "0", tcp=True, persistent=True) as primary,
         valkey_server("--replicaof", f"127.0.0.1 {primary.port}") as replica,
     ):
-        with Wire(primary.unix_path) as wire, Wire(replica.unix_path) as copy:
+        with RawConnection(primary.unix_path) as wire, RawConnection(replica.unix_path) as copy:
             _await_replica(wire)
-            with Program(primary, keys, Random(7), exact=False) as program:
+            with Simulation(primary, keys, Random(7), exact=False) as program:
                 for _ in range(4):
                     program.hire(on_list=False)
                 for _ in range(150):
                     program.step()
                     program.settle()
                     _await_replica(wire)
-                    assert copy.ask("DEBUG", "DIGEST") == wire.ask("DEBUG", "DIGEST"), program.done[-3:]
+                    assert copy.execute("DEBUG", "DIGEST") == wire.execute("DEBUG", "DIGEST"), program.done[-3:]
                 assert program.completed > 10
-            with_module = wire.ask("DEBUG", "DIGEST")
-            assert copy.ask("COMMAND", "INFO", "EMQ.TAKE") == [None], "the replica has it too, so nothing was shown"
+            with_module = wire.execute("DEBUG", "DIGEST")
+            assert copy.execute("COMMAND", "INFO", "EMQ.TAKE") == [None], "the replica has it too, so nothing was shown"
         primary._arguments = tuple(word for word in primary._arguments if word not in loads)
         primary.restart()
-        with Wire(primary.unix_path) as alone:
-            assert alone.ask("COMMAND", "INFO", "EMQ.TAKE") == [None]
-            assert alone.ask("DEBUG", "DIGEST") == with_module
+        with RawConnection(primary.unix_path) as alone:
+            assert alone.execute("COMMAND", "INFO", "EMQ.TAKE") == [None]
+            assert alone.execute("DEBUG", "DIGEST") == with_module
 
 
 def _transactions(directory: Path) -> list[list[list[bytes]]]:
@@ -74,8 +74,8 @@ def _transactions(directory: Path) -> list[list[list[bytes]]]:
 def test_each_take_of_one_who_waits_is_one_transaction(module: str, keys: QueueKeys, token: str) -> None:
     with (
         valkey_server("--loadmodule", module, "--appendfsync", "always", persistent=True) as server,
-        Wire(server.unix_path) as wire,
-        waiting(server, keys, ONE, ONE) as waiters,
+        RawConnection(server.unix_path) as wire,
+        blocked_takers(server, keys, ONE, ONE) as waiters,
     ):
         row = ("state", "pending", "attempts", 0, "payload", "x")
         wire.pipeline([("HSET", keys.job(job), *row) for job in (J1, J2)])
@@ -87,7 +87,7 @@ def test_each_take_of_one_who_waits_is_one_transaction(module: str, keys: QueueK
                 ("EXEC",),
             ]
         )
-        assert [waiter.answer().ids for waiter in waiters] == [[J1], [J2]]
+        assert [waiter.receive().ids for waiter in waiters] == [[J1], [J2]]
         takes = [each for each in _transactions(server.directory) if any(words[0] == b"ZREM" for words in each)]
     assert len(takes) == 2
     for take, job in zip(takes, (J1, J2), strict=True):
@@ -97,7 +97,7 @@ def test_each_take_of_one_who_waits_is_one_transaction(module: str, keys: QueueK
         assert any(words[0] in (b"LPOP", b"RPOP") for words in take) == (token == "a token")
 
 
-def _enqueue(keys: QueueKeys) -> tuple[Part, ...]:
+def _enqueue(keys: QueueKeys) -> tuple[CommandPart, ...]:
     return ("EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, J1, "x")
 
 
@@ -108,30 +108,30 @@ def test_a_job_of_the_transaction_that_pauses_writes_is_taken_when_the_pause_end
     """The server looks after those who wait at once, and falls over whatever is written for them then."""
     with (
         valkey_server("--loadmodule", module, persistent=True) as server,
-        Wire(server.unix_path) as wire,
-        waiting(server, keys, ONE, ONE) as waiters,
+        RawConnection(server.unix_path) as wire,
+        blocked_takers(server, keys, ONE, ONE) as waiters,
     ):
-        words: list[tuple[Part, ...]] = [("MULTI",), _enqueue(keys), ("CLIENT", "PAUSE", 300, mode), ("EXEC",)]
+        words: list[tuple[CommandPart, ...]] = [("MULTI",), _enqueue(keys), ("CLIENT", "PAUSE", 300, mode), ("EXEC",)]
         assert wire.pipeline(words)[-1] == [1, b"OK"]
-        assert [waiter.answer().word for waiter in waiters] == [b"empty", b"empty"]
-        assert waiters[1].asked(keys, ONE).ids == [J1]
+        assert [waiter.receive().status for waiter in waiters] == [b"empty", b"empty"]
+        assert waiters[1].take(keys, ONE).ids == [J1]
 
 
-def _await_primary(wire: Wire) -> None:
+def _await_primary(wire: RawConnection) -> None:
     deadline = time.monotonic() + 20
-    while b"role:master" not in cast("bytes", wire.ask("INFO", "replication")):
+    while b"role:master" not in cast("bytes", wire.execute("INFO", "replication")):
         assert time.monotonic() < deadline, "the replica does not take over"
 
 
 @contextmanager
-def _successors(module: str) -> Iterator[tuple[RealServer, Wire, RealServer, Wire]]:
+def _successors(module: str) -> Iterator[tuple[RealServer, RawConnection, RealServer, RawConnection]]:
     """Give a primary and the replica that can take its place, each with a line to it."""
     loads = ("--loadmodule", module)
     with (
         valkey_server(*loads, "--repl-diskless-sync-delay", "0", tcp=True) as old,
         valkey_server(*loads, "--replicaof", f"127.0.0.1 {old.port}", tcp=True) as new,
-        Wire(old.unix_path) as before,
-        Wire(new.unix_path) as after,
+        RawConnection(old.unix_path) as before,
+        RawConnection(new.unix_path) as after,
     ):
         _await_replica(before)
         yield old, before, new, after
@@ -142,27 +142,27 @@ def test_a_server_that_is_a_replica_from_now_on_sends_away_whoever_waits(
     module: str, keys: QueueKeys, how: str
 ) -> None:
     with _successors(module) as (old, before, new, after):
-        with waiting(old, keys, ONE) as (waiter,):
+        with blocked_takers(old, keys, ONE) as (waiter,):
             if how == "failover":
-                assert before.ask("FAILOVER") == b"OK"
+                assert before.execute("FAILOVER") == b"OK"
             else:
-                assert after.ask("REPLICAOF", "NO", "ONE") == b"OK"
-                assert before.ask("REPLICAOF", "127.0.0.1", new.port) == b"OK"
-            assert waiter.error().word == "UNBLOCKED"
+                assert after.execute("REPLICAOF", "NO", "ONE") == b"OK"
+                assert before.execute("REPLICAOF", "127.0.0.1", new.port) == b"OK"
+            assert waiter.receive_error().code == "UNBLOCKED"
         _await_primary(after)
-        with waiting(new, keys, ONE) as (waiter,):
-            assert after.ask(*_enqueue(keys)) == 1
-            assert waiter.answer().ids == [J1]
+        with blocked_takers(new, keys, ONE) as (waiter,):
+            assert after.execute(*_enqueue(keys)) == 1
+            assert waiter.receive().ids == [J1]
 
 
 def test_a_job_of_the_transaction_that_hands_over_is_taken_at_the_new_primary(module: str, keys: QueueKeys) -> None:
     with _successors(module) as (old, before, new, after):
-        with waiting(old, keys, ONE) as (waiter,):
+        with blocked_takers(old, keys, ONE) as (waiter,):
             assert before.pipeline([("MULTI",), _enqueue(keys), ("FAILOVER",), ("EXEC",)])[-1] == [1, b"OK"]
-            assert waiter.answer().word == b"empty"
+            assert waiter.receive().status == b"empty"
         _await_primary(after)
-        waiter = Waiter(new.unix_path)
-        assert waiter.asked(keys, ONE).ids == [J1]
+        waiter = BlockingTaker(new.unix_path)
+        assert waiter.take(keys, ONE).ids == [J1]
         waiter.close()
 
 
@@ -171,10 +171,10 @@ def test_a_replica_lets_nobody_wait(module: str, keys: QueueKeys) -> None:
     with (
         valkey_server(*loads, tcp=True) as primary,
         valkey_server(*loads, "--replicaof", f"127.0.0.1 {primary.port}") as replica,
-        Wire(replica.unix_path) as wire,
+        RawConnection(replica.unix_path) as wire,
     ):
-        waiter = Waiter(replica.unix_path)
-        waiter.ask(keys)
-        assert waiter.error().word == "READONLY"
+        waiter = BlockingTaker(replica.unix_path)
+        waiter.send(keys)
+        assert waiter.receive_error().code == "READONLY"
         waiter.close()
-        await_blocked(wire, 0)
+        wait_for_blocked(wire, 0)

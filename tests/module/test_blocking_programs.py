@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from echomq.keys import QueueKeys
-from tests.module.blocking_program import Program
+from tests.module.blocking_program import Simulation
 from tests.servers import RealServer
 
 _STEPS = 120
@@ -14,7 +14,7 @@ _STEPS = 120
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("others", ["waiting alone", "parked ones", "every speaker"])
 def test_nobody_waits_for_what_is_there(server: RealServer, keys: QueueKeys, others: str, seed: int) -> None:
-    with Program(server, keys, Random(f"{others} {seed}"), exact=others != "every speaker") as program:
+    with Simulation(server, keys, Random(f"{others} {seed}"), exact=others != "every speaker") as program:
         for _ in range(4):
             program.hire(on_list=False)
         for _ in range(0 if others == "waiting alone" else 3):

@@ -8,25 +8,25 @@ from typing import cast
 
 import pytest
 
-from echomq.keys import QueueKeys, slot_of
+from echomq.keys import QueueKeys, key_slot
 from echomq.resp.reply import ErrorReply, Reply
 from tests.harness.jobs import J1, J2, J3
-from tests.harness.wire import Part, Wire
-from tests.module.waiters import Asked, take_words, waiting
+from tests.harness.wire import CommandPart, RawConnection
+from tests.module.waiters import TakeRequest, blocked_takers, take_command
 from tests.servers import RealServer, free_port, valkey_server
 
 KEYS = QueueKeys("moving")
-SETSLOT = ("CLUSTER", "SETSLOT", slot_of(KEYS.base))
+SETSLOT = ("CLUSTER", "SETSLOT", key_slot(KEYS.base))
 LANE = KEYS.base + b"g:a:pending"
 ROWS = [KEYS.job(job) for job in (J1, J2, J3)]
 SETS = [KEYS.pending, KEYS.schedule, KEYS.active, KEYS.ring, KEYS.meta, LANE]
-CALLS: dict[str, tuple[Part, ...]] = {
+CALLS: dict[str, tuple[CommandPart, ...]] = {
     "promote": ("EMQ.PROMOTE", KEYS.schedule, KEYS.pending, KEYS.base),
     "reap": ("EMQ.REAP", KEYS.active, KEYS.pending, KEYS.base),
     "gclaim": ("EMQ.GCLAIM", KEYS.ring, KEYS.active, KEYS.meta, KEYS.base, 1000),
     "extend_many": ("EMQ.EXTEND_MANY", KEYS.active, KEYS.base, 1000, J2, 1),
     "claim": ("EMQ.CLAIM", KEYS.pending, KEYS.active, KEYS.base, 1000),
-    "take": take_words(KEYS, 1000, 1),
+    "take": take_command(KEYS, 1000, 1),
     "enqueue_many": ("EMQ.ENQUEUE_MANY", KEYS.pending, KEYS.base, J1, "again", "", ""),
 }
 
@@ -36,23 +36,25 @@ class Cluster:
     """Two nodes, and a line to each. The source has all slots."""
 
     servers: list[RealServer]
-    source: Wire
-    target: Wire
+    source: RawConnection
+    target: RawConnection
 
     @contextmanager
     def moving(self, keys: list[bytes]) -> Iterator[None]:
         """The slot of the queue is on its way, and these keys have arrived."""
         source, target = (cast("bytes", name) for name in self.ask_both("CLUSTER", "MYID"))
-        assert self.target.ask(*SETSLOT, "IMPORTING", source) == b"OK"
-        assert self.source.ask(*SETSLOT, "MIGRATING", target) == b"OK"
+        assert self.target.execute(*SETSLOT, "IMPORTING", source) == b"OK"
+        assert self.source.execute(*SETSLOT, "MIGRATING", target) == b"OK"
         try:
-            assert self.source.ask("MIGRATE", "127.0.0.1", self.servers[1].port, "", 0, 20_000, "KEYS", *keys) == b"OK"
+            assert (
+                self.source.execute("MIGRATE", "127.0.0.1", self.servers[1].port, "", 0, 20_000, "KEYS", *keys) == b"OK"
+            )
             yield
         finally:
             self.ask_both(*SETSLOT, "STABLE")
 
-    def ask_both(self, *words: Part) -> list[Reply]:
-        return [self.source.ask(*words), self.target.ask(*words)]
+    def ask_both(self, *words: CommandPart) -> list[Reply]:
+        return [self.source.execute(*words), self.target.execute(*words)]
 
 
 @pytest.fixture(scope="module")
@@ -63,9 +65,9 @@ def nodes(module: str) -> Iterator[Cluster]:
             buses.append(free_port())
             settings = ("--loadmodule", module, "--cluster-enabled", "yes", "--cluster-port", str(buses[-1]))
             servers.append(stack.enter_context(valkey_server(*settings, tcp=True)))
-        nodes = Cluster(servers, *(stack.enter_context(Wire(server.unix_path)) for server in servers))
-        assert nodes.source.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
-        assert nodes.source.ask("CLUSTER", "MEET", "127.0.0.1", servers[1].port, buses[1]) == b"OK"
+        nodes = Cluster(servers, *(stack.enter_context(RawConnection(server.unix_path)) for server in servers))
+        assert nodes.source.execute("CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
+        assert nodes.source.execute("CLUSTER", "MEET", "127.0.0.1", servers[1].port, buses[1]) == b"OK"
         deadline = time.monotonic() + 30
         while not all(b"cluster_state:ok" in cast("bytes", told) for told in nodes.ask_both("CLUSTER", "INFO")):
             assert time.monotonic() < deadline, "the nodes do not meet"
@@ -99,38 +101,38 @@ def test_a_node_that_has_the_sets_and_not_the_rows_changes_nothing(cluster: Clus
     wire, moved = (cluster.source, ROWS) if node == "source" else (cluster.target, SETS)
     with cluster.moving(moved):
         before = cluster.ask_both("DEBUG", "DIGEST")
-        assert wire.ask("ASKING") == b"OK"
-        reply = wire.ask(*CALLS[name])
+        assert wire.execute("ASKING") == b"OK"
+        reply = wire.execute(*CALLS[name])
         assert cluster.ask_both("DEBUG", "DIGEST") == before
     assert isinstance(reply, ErrorReply)
-    assert reply.word == "TRYAGAIN"
+    assert reply.code == "TRYAGAIN"
 
 
 @pytest.mark.parametrize("name", CALLS)
 def test_a_queue_whose_slot_rests_is_served(cluster: Cluster, name: str) -> None:
-    assert not isinstance(cluster.source.ask(*CALLS[name]), ErrorReply)
+    assert not isinstance(cluster.source.execute(*CALLS[name]), ErrorReply)
 
 
 def test_who_waits_is_served_while_the_slot_rests(cluster: Cluster) -> None:
-    cluster.source.ask("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
-    with waiting(cluster.servers[0], KEYS, Asked()) as [waiter]:
-        assert cluster.source.ask("ZADD", KEYS.pending, 0, J1) == 1
-        assert waiter.answer().ids == [J1]
+    cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
+    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter]:
+        assert cluster.source.execute("ZADD", KEYS.pending, 0, J1) == 1
+        assert waiter.receive().ids == [J1]
 
 
 def test_who_is_woken_while_the_slot_moves_drops_no_job(cluster: Cluster) -> None:
     """No key is made in a slot that leaves. So it rests for a transaction, after which the caller is looked at."""
-    cluster.source.ask("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
-    with waiting(cluster.servers[0], KEYS, Asked()) as [waiter], cluster.moving(ROWS):
-        target = cast("bytes", cluster.target.ask("CLUSTER", "MYID"))
-        cluster.source.ask(*SETSLOT, "STABLE")
+    cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
+    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter], cluster.moving(ROWS):
+        target = cast("bytes", cluster.target.execute("CLUSTER", "MYID"))
+        cluster.source.execute(*SETSLOT, "STABLE")
         cluster.source.pipeline([["MULTI"], ["ZADD", KEYS.pending, 0, J1], [*SETSLOT, "MIGRATING", target], ["EXEC"]])
-        assert cluster.source.ask("ZRANGE", KEYS.pending, 0, -1) == [J1]
-        assert waiter.error().word == "TRYAGAIN"
+        assert cluster.source.execute("ZRANGE", KEYS.pending, 0, -1) == [J1]
+        assert waiter.receive_error().code == "TRYAGAIN"
 
 
 def test_who_leaves_while_the_slot_moves_is_told_so(cluster: Cluster) -> None:
-    cluster.source.ask("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
-    with waiting(cluster.servers[0], KEYS, Asked()) as [waiter], cluster.moving([KEYS.meta]):
-        assert cluster.source.ask("CLIENT", "UNBLOCK", waiter.id) == 1
-        assert waiter.error().word == "TRYAGAIN"
+    cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
+    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter], cluster.moving([KEYS.meta]):
+        assert cluster.source.execute("CLIENT", "UNBLOCK", waiter.id) == 1
+        assert waiter.receive_error().code == "TRYAGAIN"

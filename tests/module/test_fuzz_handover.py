@@ -7,26 +7,26 @@ from typing import cast
 import pytest
 
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.catalogue import TRANSITIONS
-from tests.harness.module import served_commands
-from tests.harness.unloading import go_on, unload
-from tests.harness.wire import Wire
-from tests.module.fuzz_calls import vector
+from tests.harness.module import native_commands
+from tests.harness.unloading import assert_server_survives, unload
+from tests.harness.wire import RawConnection
+from tests.module.fuzz_calls import random_call
 from tests.module.fuzz_state import State, dump, tokens
-from tests.module.fuzz_world import world
+from tests.module.fuzz_world import random_database
 from tests.servers import RealServer
 
 _BY_SCRIPT = ("enqueue", "claim", "gclaim", "complete", "retry", "reap", "promote")
 _LOG = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
 
 
-def _load(wire: Wire, rng: Random, calls: int) -> None:
+def _load(wire: RawConnection, rng: Random, calls: int) -> None:
     """Run a mixed load by the module over a world of every state."""
-    served = [t for t in TRANSITIONS if t.name in served_commands(wire)]
-    wire.pipeline(world(rng, wire.now_ms()))
+    served = [t for t in TRANSITIONS if t.name in native_commands(wire)]
+    wire.pipeline(random_database(rng, wire.now_ms()))
     for _ in range(calls):
-        wire.ask(*vector(rng, served, tokens(dump(wire)[0])).command)
+        wire.execute(*random_call(rng, served, tokens(dump(wire)[0])).command)
 
 
 def _server(directory: Path, *arguments: str) -> RealServer:
@@ -39,14 +39,14 @@ def test_a_log_of_the_module_loads_without_it_and_scripts_go_on(tmp_path: Path, 
     server = _server(tmp_path, "--loadmodule", module)
     server.start()
     try:
-        with Wire(server.unix_path) as wire:
+        with RawConnection(server.unix_path) as wire:
             _load(wire, rng, 150)
             left = dump(wire)
         server.kill()
         server = _server(tmp_path)
         server.start()
-        with Wire(server.unix_path) as wire:
-            assert "unknown command" in str(wire.ask("EMQ.WAKE"))
+        with RawConnection(server.unix_path) as wire:
+            assert "unknown command" in str(wire.execute("EMQ.WAKE"))
             assert _lasting(dump(wire)[0]) == _lasting(left[0])
             _go_on(wire, rng)
     finally:
@@ -58,16 +58,16 @@ def test_the_module_is_unloaded_with_jobs_in_every_state_and_comes_back(tmp_path
     server = _server(tmp_path, "--loadmodule", module, "--enable-module-command", "yes")
     server.start()
     try:
-        with Wire(server.unix_path) as wire:
+        with RawConnection(server.unix_path) as wire:
             for _ in range(3):
                 _load(wire, rng, 60)
                 left = dump(wire)
                 assert unload(wire) == b"OK"
-                go_on(wire)
+                assert_server_survives(wire)
                 assert _lasting(dump(wire)[0]) == _lasting(left[0])
-                assert "unknown command" in str(wire.ask("EMQ.WAKE"))
+                assert "unknown command" in str(wire.execute("EMQ.WAKE"))
                 _go_on(wire, rng)
-                assert wire.ask("MODULE", "LOAD", module) in (b"OK", "OK")
+                assert wire.execute("MODULE", "LOAD", module) in (b"OK", "OK")
     finally:
         server.kill()
 
@@ -77,12 +77,12 @@ def _lasting(state: State) -> State:
     return {key: entry for key, entry in state.items() if cast("int", entry[2]) < 0}
 
 
-def _go_on(wire: Wire, rng: Random) -> None:
+def _go_on(wire: RawConnection, rng: Random) -> None:
     """Run scripts over whatever was left: a call in its usual form is answered, or refused for what is damaged."""
     transitions = [t for t in TRANSITIONS if t.name in _BY_SCRIPT]
     for _ in range(60):
-        call = vector(rng, transitions, tokens(dump(wire)[0]))
+        call = random_call(rng, transitions, tokens(dump(wire)[0]))
         keys = len(call.transition.keys)
-        reply: Reply = wire.ask(b"EVAL", body_of(call.transition).text, min(keys, len(call.parts)), *call.parts)
+        reply: Reply = wire.execute(b"EVAL", load_script(call.transition).text, min(keys, len(call.parts)), *call.parts)
         if call.is_proper and isinstance(reply, ErrorReply):
-            assert reply.word in ("ERR", "EMQSTALE", "EMQKIND", "WRONGTYPE"), reply
+            assert reply.code in ("ERR", "EMQSTALE", "EMQKIND", "WRONGTYPE"), reply

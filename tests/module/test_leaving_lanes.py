@@ -12,9 +12,9 @@ import pytest
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.resp.reply import Reply
-from echomq.transitions._bodies import body_of
-from echomq.transitions.complete_many import TRANSITION
-from tests.harness.wire import Part, Wire
+from echomq.transitions._bodies import load_script
+from echomq.transitions.complete_many import COMPLETE_MANY
+from tests.harness.wire import CommandPart, RawConnection
 from tests.servers import valkey_server
 
 BY_MODULE, BY_SCRIPT = QueueKeys("module"), QueueKeys("script")
@@ -22,10 +22,10 @@ _CHUNK = 5000
 
 
 @pytest.fixture
-def wire(module: str) -> Iterator[Wire]:
+def wire(module: str) -> Iterator[RawConnection]:
     """A line to a server of its own that writes an append-only file."""
     words = ("--loadmodule", module, "--enable-debug-command", "yes", "--save", "", "--appendonly", "yes")
-    with valkey_server(*words) as server, Wire(server.unix_path) as wire:
+    with valkey_server(*words) as server, RawConnection(server.unix_path) as wire:
         yield wire
 
 
@@ -37,11 +37,11 @@ def lane(number: int) -> bytes:
     return b"lane%d" % number
 
 
-def fill(wire: Wire, keys: QueueKeys, ring: Sequence[int]) -> None:
+def fill(wire: RawConnection, keys: QueueKeys, ring: Sequence[int]) -> None:
     """Make a queue of lanes with one job each, which was claimed once. The ring names them in this order."""
     lanes = sorted(set(ring))
     for at in range(0, len(lanes), _CHUNK):
-        words: list[tuple[Part, ...]] = []
+        words: list[tuple[CommandPart, ...]] = []
         for number in lanes[at : at + _CHUNK]:
             row = ("payload", "x", "state", "pending", "attempts", 1, "group", lane(number))
             words.append(("HSET", keys.job(job(number)), *row))
@@ -49,27 +49,27 @@ def fill(wire: Wire, keys: QueueKeys, ring: Sequence[int]) -> None:
         names = [lane(number) for number in lanes[at : at + _CHUNK]]
         wire.pipeline([*words, ("ZADD", keys.base + b"lanes", *[part for name in names for part in (0, name)])])
     for at in range(0, len(ring), _CHUNK):
-        wire.ask("RPUSH", keys.ring, *[lane(number) for number in ring[at : at + _CHUNK]])
+        wire.execute("RPUSH", keys.ring, *[lane(number) for number in ring[at : at + _CHUNK]])
 
 
-def complete(wire: Wire, keys: QueueKeys, leaving: Sequence[int]) -> Reply:
+def complete(wire: RawConnection, keys: QueueKeys, leaving: Sequence[int]) -> Reply:
     settlings = [part for number in leaving for part in (job(number), 1, "", "")]
     if keys is BY_MODULE:
-        return wire.ask("EMQ.COMPLETE_MANY", keys.active, keys.base, *settlings)
-    return wire.ask("EVAL", body_of(TRANSITION).text, 2, keys.active, keys.base, *settlings)
+        return wire.execute("EMQ.COMPLETE_MANY", keys.active, keys.base, *settlings)
+    return wire.execute("EVAL", load_script(COMPLETE_MANY).text, 2, keys.active, keys.base, *settlings)
 
 
-def spent_us(wire: Wire, keys: QueueKeys, leaving: Sequence[int]) -> int:
+def spent_us(wire: RawConnection, keys: QueueKeys, leaving: Sequence[int]) -> int:
     """Return the server's own time for it."""
-    wire.ask("CONFIG", "RESETSTAT")
+    wire.execute("CONFIG", "RESETSTAT")
     complete(wire, keys, leaving)
-    stats = cast("bytes", wire.ask("INFO", "commandstats")).lower()
+    stats = cast("bytes", wire.execute("INFO", "commandstats")).lower()
     name = b"emq.complete_many" if keys is BY_MODULE else b"eval"
     return int(stats.split(b"cmdstat_%b:calls=1,usec=" % name)[1].split(b",")[0])
 
 
-def ring_of(wire: Wire, keys: QueueKeys) -> Reply:
-    return wire.ask("LRANGE", keys.ring, 0, -1)
+def ring_of(wire: RawConnection, keys: QueueKeys) -> Reply:
+    return wire.execute("LRANGE", keys.ring, 0, -1)
 
 
 FAR = list(range(300))
@@ -91,7 +91,7 @@ FAR = list(range(300))
     ],
     ids=["all", "all of many", "near", "far", "few", "more", "half", "twice", "twice and few", "thrice"],
 )
-def test_the_ring_is_what_the_script_leaves(wire: Wire, ring: list[int], leaving: list[int]) -> None:
+def test_the_ring_is_what_the_script_leaves(wire: RawConnection, ring: list[int], leaving: list[int]) -> None:
     for keys in (BY_MODULE, BY_SCRIPT):
         fill(wire, keys, ring)
     replies = [complete(wire, keys, leaving) for keys in (BY_MODULE, BY_SCRIPT)]
@@ -100,24 +100,24 @@ def test_the_ring_is_what_the_script_leaves(wire: Wire, ring: list[int], leaving
     assert ring_of(wire, BY_MODULE) == left
     assert isinstance(left, list)
     assert len(left) == len(ring) - len(leaving)
-    wire.ask("DEBUG", "LOADAOF")
+    wire.execute("DEBUG", "LOADAOF")
     assert ring_of(wire, BY_MODULE) == left
 
 
-def test_a_lane_that_does_not_stand_on_the_ring_is_looked_for_and_nothing_else_leaves(wire: Wire) -> None:
+def test_a_lane_that_does_not_stand_on_the_ring_is_looked_for_and_nothing_else_leaves(wire: RawConnection) -> None:
     for keys in (BY_MODULE, BY_SCRIPT):
         fill(wire, keys, FAR)
         for number in (0, 10, 20):
-            wire.ask("LREM", keys.ring, 0, lane(number))
+            wire.execute("LREM", keys.ring, 0, lane(number))
         for leaving in ([0], [10, *range(30, 40)], list(range(20, 30))):
             assert complete(wire, keys, leaving) == [b"completed"] * len(leaving)
     assert ring_of(wire, BY_MODULE) == ring_of(wire, BY_SCRIPT)
 
 
 @pytest.mark.parametrize("leaves", [1, 4, 300])
-def test_it_costs_the_server_no_other_order_than_the_script(wire: Wire, leaves: int) -> None:
+def test_it_costs_the_server_no_other_order_than_the_script(wire: RawConnection, leaves: int) -> None:
     """Each lane stands at the head, which is farthest from where the search begins: 20 000 steps away."""
-    wire.ask("CONFIG", "SET", "appendonly", "no")
+    wire.execute("CONFIG", "SET", "appendonly", "no")
     lanes = list(range(20_000))
     for keys in (BY_MODULE, BY_SCRIPT):
         fill(wire, keys, lanes)

@@ -6,8 +6,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.features import has
-from tests.harness.wire import Wire
+from tests.features import has_feature
+from tests.harness.wire import RawConnection
 from tests.module.fuzz_server import fuzz_server
 from tests.servers import free_port
 
@@ -26,9 +26,9 @@ def loads_without(module: str, command: str, *settings: str) -> bool:
     with (
         TemporaryDirectory(prefix="emq-") as directory,
         fuzz_server(Path(directory, "m"), *renamed, sanitized=False) as (path, _),
-        Wire(path) as wire,
+        RawConnection(path) as wire,
     ):
-        loads = wire.ask("MODULE", "LOAD", module) == b"OK"
+        loads = wire.execute("MODULE", "LOAD", module) == b"OK"
         assert loads or f"the command {command} is renamed" in Path(directory, "m", "log").read_text(encoding="utf-8")
     return loads
 
@@ -39,7 +39,7 @@ def test_what_it_calls_or_tells_replicas_must_be_there(module: str, command: str
 
 
 def test_ping_must_be_there_on_the_servers_where_it_is_called(module: str) -> None:
-    assert loads_without(module, "PING") == has("prefix_rights")
+    assert loads_without(module, "PING") == has_feature("prefix_rights")
 
 
 def test_exists_must_be_there_in_a_cluster(module: str) -> None:

@@ -12,13 +12,13 @@ from typing import cast
 
 import pytest
 
-from echomq.carriers.module import COMMANDS
-from echomq.drivers.blocking import BlockingClient
+from echomq.carriers.module import NATIVE_COMMANDS
+from echomq.drivers.blocking import SyncConnector
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
 from echomq.records import Claimed, Token
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.call import Call
 from echomq.transitions.claim import claim
 from echomq.transitions.complete import complete
@@ -29,8 +29,8 @@ from tests.harness.case import Case
 from tests.harness.jobs import J1, PARENT
 from tests.harness.module import ModuleBody
 from tests.harness.state import HOUR, State
-from tests.harness.wire import Part, Wire
-from tests.module.waiters import Asked, Told, await_blocked
+from tests.harness.wire import CommandPart, RawConnection
+from tests.module.waiters import TakeReply, TakeRequest, wait_for_blocked
 from tests.servers import RealServer, valkey_server
 
 MINE, THEIRS = QueueKeys("a"), QueueKeys("b")
@@ -52,12 +52,12 @@ USERS = {
 HERE = Path(__file__).parent
 
 
-def command(call: Call[object]) -> list[Part]:
+def command(call: Call[object]) -> list[CommandPart]:
     return [f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args]
 
 
-def script(call: Call[object], parts: list[Part]) -> list[Part]:
-    return ["EVAL", body_of(call.transition).text, len(call.keys), *parts]
+def script(call: Call[object], parts: list[CommandPart]) -> list[CommandPart]:
+    return ["EVAL", load_script(call.transition).text, len(call.keys), *parts]
 
 
 @pytest.fixture(scope="module")
@@ -73,9 +73,9 @@ def relay(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture(scope="module")
 def server(module: str, relay: str) -> Iterator[RealServer]:
     with valkey_server("--loadmodule", module, "--loadmodule", relay) as server:
-        with Wire(server.unix_path) as wire:
+        with RawConnection(server.unix_path) as wire:
             for name, patterns in USERS.items():
-                assert wire.ask("ACL", "SETUSER", name, "on", "nopass", "+@all", *patterns) == b"OK"
+                assert wire.execute("ACL", "SETUSER", name, "on", "nopass", "+@all", *patterns) == b"OK"
         yield server
 
 
@@ -85,14 +85,14 @@ def body(server: RealServer) -> Iterator[ModuleBody]:
     try:
         yield body
     finally:
-        body.drop()
+        body.flush()
         body.close()
 
 
-def line(server: RealServer, user: str) -> Wire:
-    wire = Wire(server.unix_path)
-    assert wire.ask("AUTH", user, "") == b"OK"
-    assert wire.ask("SELECT", DATABASE) == b"OK"
+def line(server: RealServer, user: str) -> RawConnection:
+    wire = RawConnection(server.unix_path)
+    assert wire.execute("AUTH", user, "") == b"OK"
+    assert wire.execute("SELECT", DATABASE) == b"OK"
     return wire
 
 
@@ -107,12 +107,12 @@ def both(body: ModuleBody, sample: Sample) -> tuple[Call[object], Call[object], 
     for key, entry in state.items():
         if key.startswith(THEIRS.base) and isinstance(entry.value, dict) and b"payload" in entry.value:
             entry.value[b"payload"] = SECRET
-    body.drop()
+    body.flush()
     body.load(state)
     return my_call, their_call, body.dump()
 
 
-def mixtures(mine: list[Part], theirs: list[Part]) -> Iterator[list[Part]]:
+def mixtures(mine: list[CommandPart], theirs: list[CommandPart]) -> Iterator[list[CommandPart]]:
     """Yield the one call with each part, and each two, in the other's words; and the other way round."""
     places = [at for at, (one, other) in enumerate(zip(mine, theirs, strict=True)) if one != other]
     for count in (1, 2, len(places) - 1):
@@ -125,7 +125,7 @@ def told(reply: Reply) -> str:
     return f"{reply.text}" if isinstance(reply, ErrorReply) else repr(reply)
 
 
-SERVED = [sample for sample in SAMPLES if sample.name.split()[0] in COMMANDS]
+SERVED = [sample for sample in SAMPLES if sample.name.split()[0] in NATIVE_COMMANDS]
 
 
 @pytest.mark.parametrize("sample", SERVED, ids=str)
@@ -136,21 +136,21 @@ def test_who_may_use_one_queue_reaches_no_other(server: RealServer, body: Module
         for parts in mixtures([*mine.keys, *mine.args], [*theirs.keys, *theirs.args]):
             for words in ([f"EMQ.{mine.transition.name.upper()}", *parts], script(mine, parts)):
                 tried += 1
-                reply = wire.ask(*words)
+                reply = wire.execute(*words)
                 assert SECRET.decode() not in told(reply)
                 after = body.dump()
                 assert of(after, THEIRS) == of(before, THEIRS), words
                 if words[0] != "EVAL":
                     assert isinstance(reply, ErrorReply), words
                     assert of(after, MINE) == of(before, MINE), words
-                body.drop()
+                body.flush()
                 body.load(before)
     assert tried >= 4
 
 
 def test_the_samples_are_of_every_command() -> None:
     names = {sample.build(Case(cast("ModuleBody", _Clock()), MINE))[1].transition.name for sample in SERVED}
-    assert names == COMMANDS
+    assert names == NATIVE_COMMANDS
 
 
 class _Clock:
@@ -165,12 +165,12 @@ def test_who_may_use_a_whole_queue_is_served_as_by_the_script(
 ) -> None:
     call, _, before = both(body, sample)
     with line(server, user) as wire:
-        reply = wire.ask(*command(call))
+        reply = wire.execute(*command(call))
         assert not isinstance(reply, ErrorReply), reply.text
         after = of(body.dump(), MINE)
-        body.drop()
+        body.flush()
         body.load(before)
-        reply = wire.ask(*script(call, [*call.keys, *call.args]))
+        reply = wire.execute(*script(call, [*call.keys, *call.args]))
         assert not isinstance(reply, ErrorReply), reply.text
     assert of(body.dump(), MINE).keys() == after.keys()
 
@@ -182,22 +182,22 @@ def test_who_may_use_a_part_is_sent_to_the_script_and_nothing_is_changed(
 ) -> None:
     call, _, before = both(body, sample)
     with line(server, user) as wire:
-        reply = wire.ask(*command(call))
+        reply = wire.execute(*command(call))
         if call.transition.name in ("enqueue", "extend"):
             assert not isinstance(reply, ErrorReply), "it opens nothing that it does not declare"
             return
         assert isinstance(reply, ErrorReply)
-        assert reply.word == "NOPERM"
+        assert reply.code == "NOPERM"
         assert body.dump() == before
 
 
 def test_the_connector_goes_on_by_the_script_for_who_may_use_a_part(server: RealServer, body: ModuleBody) -> None:
     body.load(Case(body, MINE).seed().pending(J1).state())
     options = ConnectionOptions(url=f"unix://part:x@{server.unix_path}?db={DATABASE}")
-    with BlockingClient(options) as client:
+    with SyncConnector(options) as client:
         answer = client.run(claim(MINE, lease_ms=HOUR))
     assert isinstance(answer, Claimed)
-    assert answer.job == J1
+    assert answer.job_id == J1
 
 
 @pytest.mark.parametrize("by", [pytest.param("command", marks=needs("prefix_rights")), "script"])
@@ -207,11 +207,12 @@ def test_a_claim_needs_the_base_too_and_adding_a_flat_job_does_not(
     with line(server, "bare") as wire:
         calls: list[Call[object]] = [enqueue(MINE, J1, b"x"), claim(MINE, lease_ms=HOUR)]
         added, claimed = (
-            wire.ask(*(command(call) if by == "command" else script(call, [*call.keys, *call.args]))) for call in calls
+            wire.execute(*(command(call) if by == "command" else script(call, [*call.keys, *call.args])))
+            for call in calls
         )
     assert added == 1
     assert isinstance(claimed, ErrorReply)
-    assert claimed.word == "NOPERM"
+    assert claimed.code == "NOPERM"
 
 
 @pytest.mark.parametrize("by", ["command", "script", "transaction"])
@@ -220,15 +221,15 @@ def test_a_parent_in_another_queue_is_told_by_the_own_outbox_alone(
 ) -> None:
     """So nobody writes into a queue that he may not write, whatever a row says."""
     case, there = Case(body, MINE), Case(body, THEIRS)
-    own = case.seed().active(J1, 1, ends=1, parent=bytes(PARENT), parent_queue=b"b")
+    own = case.seed().active(J1, 1, expires=1, parent=bytes(PARENT), parent_queue=b"b")
     body.load({**own.state(), **there.seed().row(PARENT, state=b"awaiting_children").state()})
     before, call = body.dump(), complete(MINE, J1, Token(1), result=b"r")
     with line(server, "whole") as wire:
         match by:
             case "command":
-                reply = wire.ask(*command(call))
+                reply = wire.execute(*command(call))
             case "script":
-                reply = wire.ask(*script(call, [*call.keys, *call.args]))
+                reply = wire.execute(*script(call, [*call.keys, *call.args]))
             case _:
                 reply = cast("list[Reply]", wire.pipeline([["MULTI"], command(call), ["EXEC"]])[-1])[0]
     assert reply == 1
@@ -239,7 +240,7 @@ def test_a_parent_in_another_queue_is_told_by_the_own_outbox_alone(
 
 # --- keys of another form ---------------------------------------------------------------------------------------------
 
-ODD: dict[str, list[Part]] = {
+ODD: dict[str, list[CommandPart]] = {
     "is no queue's": ["pending", "emq:{a}:active", "emq:{a}:"],
     "is no queue's: ": ["emq:{}:pending", "emq:{}:active", "emq:{}:"],
     "is no queue's: it": ["emq:{a}", "emq:{a}:active", "emq:{a}:"],
@@ -257,7 +258,7 @@ ODD: dict[str, list[Part]] = {
 def test_keys_of_no_queue_are_refused(server: RealServer, body: ModuleBody, sentence: str) -> None:
     body.load(Case(body, MINE).seed().pending(J1).state())
     before = body.dump()
-    reply = body.wire.ask("EMQ.CLAIM", *ODD[sentence], "1000")
+    reply = body.connection.execute("EMQ.CLAIM", *ODD[sentence], "1000")
     assert isinstance(reply, ErrorReply)
     assert sentence in reply.text
     assert body.dump() == before
@@ -267,7 +268,7 @@ def test_a_name_ends_at_the_first_brace_and_colon(server: RealServer, body: Modu
     """So a key of one queue that has the end of another name in it is of the first."""
     with line(server, "whole") as wire:
         inner = "emq:{a}:job:x}:"
-        reply = wire.ask("EMQ.CLAIM", f"{inner}pending", f"{inner}active", inner, "1000")
+        reply = wire.execute("EMQ.CLAIM", f"{inner}pending", f"{inner}active", inner, "1000")
         assert isinstance(reply, ErrorReply)
         assert "base must be" in reply.text
 
@@ -278,10 +279,10 @@ def test_a_name_ends_at_the_first_brace_and_colon(server: RealServer, body: Modu
 @pytest.mark.parametrize("inside", [False, True])
 def test_another_module_is_served_without_a_user(server: RealServer, body: ModuleBody, inside: bool) -> None:
     body.load(Case(body, MINE).seed().pending(J1).state())
-    words: list[Part] = ["RELAY", *command(claim(MINE, lease_ms=HOUR))]
+    words: list[CommandPart] = ["RELAY", *command(claim(MINE, lease_ms=HOUR))]
     if inside:
         words = ["EVAL", "return redis.call(unpack(ARGV))", 0, *words]
-    reply = body.wire.ask(*words)
+    reply = body.connection.execute(*words)
     assert not isinstance(reply, ErrorReply), reply.text
     assert cast("list[Reply]", reply)[0] == bytes(J1)
 
@@ -289,32 +290,32 @@ def test_another_module_is_served_without_a_user(server: RealServer, body: Modul
 @needs("module_categories")
 def test_another_module_that_takes_a_promise_is_answered_at_once(server: RealServer, body: ModuleBody) -> None:
     """Servers fall over a promise that is given up while a command of a module waits."""
-    told = Told.of(body.wire.ask("RELAYK", *Asked(block_ms=60_000).words(MINE)))
+    told = TakeReply.decode(body.connection.execute("RELAYK", *TakeRequest(block_ms=60_000).command(MINE)))
     assert told.waited_ms == -1
-    assert body.wire.ask("INFO", "clients") is not None
+    assert body.connection.execute("INFO", "clients") is not None
 
 
 @contextmanager
-def waiting_guest(server: RealServer, admin: Wire) -> Iterator[Wire]:
-    assert admin.ask("ACL", "SETUSER", "guest", "on", "nopass", "+@all", "~emq:{a}:*") == b"OK"
+def waiting_guest(server: RealServer, admin: RawConnection) -> Iterator[RawConnection]:
+    assert admin.execute("ACL", "SETUSER", "guest", "on", "nopass", "+@all", "~emq:{a}:*") == b"OK"
     try:
         with line(server, "guest") as wire:
-            wire.send([Asked(block_ms=60_000).words(MINE)])
-            await_blocked(admin, 1)
+            wire.send([TakeRequest(block_ms=60_000).command(MINE)])
+            wait_for_blocked(admin, 1)
             yield wire
     finally:
-        admin.ask("ACL", "DELUSER", "guest")
+        admin.execute("ACL", "DELUSER", "guest")
 
 
 @needs("database_rights")
 def test_a_user_that_is_limited_to_its_database_is_served_when_it_has_waited(
     server: RealServer, body: ModuleBody
 ) -> None:
-    admin = body.wire
+    admin = body.connection
     with waiting_guest(server, admin) as wire:
-        assert admin.ask("ACL", "SETUSER", "guest", "resetdbs", f"db={DATABASE}") == b"OK"
-        assert admin.ask(*command(enqueue(MINE, J1, b"x"))) == 1
-        assert Told.of(wire.receive()).ids == [J1]
+        assert admin.execute("ACL", "SETUSER", "guest", "resetdbs", f"db={DATABASE}") == b"OK"
+        assert admin.execute(*command(enqueue(MINE, J1, b"x"))) == 1
+        assert TakeReply.decode(wire.receive()).ids == [J1]
 
 
 @pytest.mark.parametrize(
@@ -328,13 +329,13 @@ def test_a_user_that_is_limited_to_its_database_is_served_when_it_has_waited(
     ],
 )
 def test_rights_that_were_taken_away_meanwhile_end_a_wait(server: RealServer, body: ModuleBody, less: str) -> None:
-    admin = body.wire
+    admin = body.connection
     with waiting_guest(server, admin) as wire:
-        assert admin.ask("ACL", "SETUSER", "guest", *less.split()) == b"OK"
-        assert admin.ask(*command(enqueue(MINE, J1, b"x"))) == 1
+        assert admin.execute("ACL", "SETUSER", "guest", *less.split()) == b"OK"
+        assert admin.execute(*command(enqueue(MINE, J1, b"x"))) == 1
         reply = wire.receive()
     assert isinstance(reply, ErrorReply)
-    assert reply.word == "NOPERM"
+    assert reply.code == "NOPERM"
     assert "EMQ.TAKE" in reply.text
     assert set(body.dump()) == {MINE.job(J1), MINE.pending, MINE.wake}
 
@@ -343,18 +344,23 @@ def test_a_user_that_is_deleted_in_the_transaction_that_admits_takes_nothing(
     server: RealServer, body: ModuleBody
 ) -> None:
     """Until its link is closed it belongs to the default user, who may do everything."""
-    admin = body.wire
+    admin = body.connection
     with waiting_guest(server, admin):
-        words: list[list[Part]] = [["MULTI"], ["ACL", "DELUSER", "guest"], command(enqueue(MINE, J1, b"x")), ["EXEC"]]
+        words: list[list[CommandPart]] = [
+            ["MULTI"],
+            ["ACL", "DELUSER", "guest"],
+            command(enqueue(MINE, J1, b"x")),
+            ["EXEC"],
+        ]
         assert admin.pipeline(words)[-1] == [1, 1]
-        await_blocked(admin, 0)
+        wait_for_blocked(admin, 0)
     assert set(body.dump()) == {MINE.job(J1), MINE.pending, MINE.wake}
 
 
 def test_a_user_that_is_turned_off_meanwhile_is_served_on_its_link(server: RealServer, body: ModuleBody) -> None:
     """As with each other command of a link that is there."""
-    admin = body.wire
+    admin = body.connection
     with waiting_guest(server, admin) as wire:
-        assert admin.ask("ACL", "SETUSER", "guest", "off") == b"OK"
-        assert admin.ask(*command(enqueue(MINE, J1, b"x"))) == 1
-        assert Told.of(wire.receive()).ids == [J1]
+        assert admin.execute("ACL", "SETUSER", "guest", "off") == b"OK"
+        assert admin.execute(*command(enqueue(MINE, J1, b"x"))) == 1
+        assert TakeReply.decode(wire.receive()).ids == [J1]

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from echomq.carriers.module import COMMANDS
+from echomq.carriers.module import NATIVE_COMMANDS
 from echomq.keys import QueueKeys
 from echomq.resp.reply import ErrorReply
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.call import Call
 from echomq.transitions.claim import claim
 from echomq.transitions.claim_many import claim_many
@@ -23,7 +23,7 @@ from tests.harness.case import Case
 from tests.harness.jobs import J1
 from tests.harness.model import ModelBody
 from tests.harness.module import ModuleBody
-from tests.harness.wire import Part
+from tests.harness.wire import CommandPart
 from tests.servers import RealServer
 
 SECTION = " ".join(
@@ -46,7 +46,7 @@ CLAIMS: dict[str, Callable[[QueueKeys], Call[object]]] = {
 CALLS: dict[str, Call[object]] = {
     sample.name.split()[0]: sample.build(Case(ModelBody(), QueueKeys("q")))[1]
     for sample in SAMPLES
-    if sample.name.split()[0] in COMMANDS
+    if sample.name.split()[0] in NATIVE_COMMANDS
 }
 
 
@@ -56,18 +56,18 @@ def body(module_server: RealServer) -> Iterator[ModuleBody]:
     try:
         yield body
     finally:
-        body.drop()
+        body.flush()
         body.close()
 
 
-def packed(call: Call[object]) -> list[Part]:
+def packed(call: Call[object]) -> list[CommandPart]:
     return [f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args]
 
 
-def refused(body: ModuleBody, *command: Part) -> str:
+def refused(body: ModuleBody, *command: CommandPart) -> str:
     """Send a command that must be refused and change nothing; return why."""
     before = body.dump()
-    reply = body.wire.ask(*command)
+    reply = body.connection.execute(*command)
     assert isinstance(reply, ErrorReply), reply
     assert body.dump() == before
     return reply.text
@@ -100,7 +100,7 @@ def test_a_number_has_one_spelling(body: ModuleBody, keys: QueueKeys, spelling: 
 
 @pytest.mark.parametrize("place", range(1, 5))
 def test_what_is_longer_than_64_kib_is_no_key_id_or_number(body: ModuleBody, keys: QueueKeys, place: int) -> None:
-    command: list[Part] = ["EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, bytes(J1), b"x"]
+    command: list[CommandPart] = ["EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, bytes(J1), b"x"]
     command[place] = LONG
 
     text = refused(body, *command)
@@ -109,7 +109,7 @@ def test_what_is_longer_than_64_kib_is_no_key_id_or_number(body: ModuleBody, key
 
 
 def test_a_payload_may_be_longer(body: ModuleBody, keys: QueueKeys) -> None:
-    assert body.wire.ask("EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, bytes(J1), LONG) == 1
+    assert body.connection.execute("EMQ.ENQUEUE", keys.job(J1), keys.pending, keys.wake, bytes(J1), LONG) == 1
 
 
 def test_one_key_for_two_types_is_refused(body: ModuleBody, keys: QueueKeys) -> None:
@@ -122,11 +122,11 @@ def test_one_key_for_two_types_is_refused(body: ModuleBody, keys: QueueKeys) -> 
 def test_a_claim_by_a_command_writes_when_it_was(body: ModuleBody, keys: QueueKeys, name: str) -> None:
     in_a_lane = name.startswith("g")
     body.run(genqueue(keys, J1, b"x", lane="a") if in_a_lane else enqueue(keys, J1, b"x"))
-    server_ms = body.wire.ask("TIME")
+    server_ms = body.connection.execute("TIME")
 
-    assert body.wire.ask("HGET", keys.job(J1), "claimed_at") is None
-    assert not isinstance(body.wire.ask(*packed(CLAIMS[name](keys))), ErrorReply)
-    claimed_at = body.wire.ask("HGET", keys.job(J1), "claimed_at")
+    assert body.connection.execute("HGET", keys.job(J1), "claimed_at") is None
+    assert not isinstance(body.connection.execute(*packed(CLAIMS[name](keys))), ErrorReply)
+    claimed_at = body.connection.execute("HGET", keys.job(J1), "claimed_at")
     assert isinstance(claimed_at, bytes)
     assert isinstance(server_ms, list)
     assert 0 <= int(claimed_at) - int(server_ms[0]) * 1000 < LEASE_MS
@@ -135,14 +135,14 @@ def test_a_claim_by_a_command_writes_when_it_was(body: ModuleBody, keys: QueueKe
 
 def test_a_claim_by_a_script_leaves_it_as_it_stands(body: ModuleBody, keys: QueueKeys) -> None:
     body.run(enqueue(keys, J1, b"x"))
-    body.wire.ask("HSET", keys.job(J1), "claimed_at", "12345")
+    body.connection.execute("HSET", keys.job(J1), "claimed_at", "12345")
     call = claim(keys, lease_ms=LEASE_MS)
 
-    assert body.wire.ask("EVAL", body_of(call.transition).text, len(call.keys), *call.keys, *call.args)
-    assert body.wire.ask("HGET", keys.job(J1), "claimed_at") == b"12345"
+    assert body.connection.execute("EVAL", load_script(call.transition).text, len(call.keys), *call.keys, *call.args)
+    assert body.connection.execute("HGET", keys.job(J1), "claimed_at") == b"12345"
 
 
 def test_who_greets_finds_the_module(body: ModuleBody) -> None:
-    modules = body.wire.ask("HELLO")
+    modules = body.connection.execute("HELLO")
     assert isinstance(modules, list)
     assert [b"name", b"echomq", b"ver", 1] in [told[:4] for told in modules[modules.index(b"modules") + 1]]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq.carriers.module import COMMANDS
+from echomq.carriers.module import NATIVE_COMMANDS
 from echomq.keys import QueueKeys
 from echomq.resp.reply import ErrorReply
 from tests.contract.samples import SAMPLES, Sample
@@ -18,7 +18,7 @@ from tests.harness.module import ModuleBody
 from tests.servers import RealServer, valkey_server
 
 MODULE = Path(__file__).parents[2] / "module"
-SERVED = [sample for sample in SAMPLES if sample.name.split()[0] in COMMANDS]
+SERVED = [sample for sample in SAMPLES if sample.name.split()[0] in NATIVE_COMMANDS]
 ONE_IN = 8
 TRIES = 40
 
@@ -43,14 +43,14 @@ def starved_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealSer
 def starved(starved_server: RealServer) -> Iterator[ModuleBody]:
     with closing(ModuleBody(starved_server.unix_path)) as body:
         yield body
-        body.drop()
+        body.flush()
 
 
 @pytest.fixture
 def script(real_server: RealServer) -> Iterator[LuaBody]:
     with closing(LuaBody(real_server.unix_path)) as body:
         yield body
-        body.drop()
+        body.flush()
 
 
 @pytest.mark.parametrize("sample", SERVED, ids=str)
@@ -59,11 +59,11 @@ def test_a_command_does_nothing_or_all_of_it(
 ) -> None:
     seed, call = sample.build(Case(script, keys))
     script.load(seed.state())
-    right, after = script.ask(call), script.dump()
+    right, after = script.run_exact(call), script.dump()
     refused = done = 0
     while refused + done < TRIES or not (refused and done):
         _, call = sample.build(Case(starved, keys))
-        starved.drop()
+        starved.flush()
         starved.load(seed.state())
         reply = starved.reply(call)
         if isinstance(reply, ErrorReply):

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from echomq.carriers.module import COMMANDS
-from echomq.drivers.blocking import BlockingClient
+from echomq.carriers.module import NATIVE_COMMANDS
+from echomq.drivers.blocking import SyncConnector
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
 from echomq.records import Claimed, Completed
@@ -19,12 +19,12 @@ from echomq.resp.reply import ErrorReply
 from echomq.transitions.claim import claim
 from echomq.transitions.complete import complete
 from echomq.transitions.enqueue import enqueue
-from tests.contract.test_rights import rights as documented
-from tests.features import has
+from tests.contract.test_rights import documented_acl as documented
+from tests.features import has_feature
 from tests.harness.jobs import J1
-from tests.harness.unloading import go_on, unload
-from tests.harness.wire import Wire
-from tests.module.waiters import Asked, await_blocked
+from tests.harness.unloading import assert_server_survives, unload
+from tests.harness.wire import RawConnection
+from tests.module.waiters import TakeRequest, wait_for_blocked
 from tests.pages import page
 from tests.servers import RealServer, valkey_server
 
@@ -36,7 +36,7 @@ def line(name: str) -> list[str]:
     """Return the line of rights under a name, without the word that the page says to leave out on some servers."""
     found = re.search(rf"<!-- {name}: [^>]*-->\n```\n(ACL SETUSER app [^\n]*)\n```\n", PAGE)
     assert found is not None
-    return [word for word in found[1].split() if has("field_ttl") or word != "+hpttl"]
+    return [word for word in found[1].split() if has_feature("field_ttl") or word != "+hpttl"]
 
 
 @pytest.fixture
@@ -54,10 +54,10 @@ def server(config: Path) -> Iterator[RealServer]:
 
 
 @pytest.fixture
-def admin(server: RealServer) -> Iterator[Wire]:
-    with Wire(server.unix_path) as wire:
-        assert wire.ask("ACL", "SETUSER", "app", *documented()[1:]) == b"OK"
-        assert wire.ask(*line("rights")) == b"OK"
+def admin(server: RealServer) -> Iterator[RawConnection]:
+    with RawConnection(server.unix_path) as wire:
+        assert wire.execute("ACL", "SETUSER", "app", *documented()[1:]) == b"OK"
+        assert wire.execute(*line("rights")) == b"OK"
         yield wire
 
 
@@ -66,21 +66,21 @@ def settings(config: Path) -> list[str]:
     return [each for each in config.read_text(encoding="utf-8").splitlines() if "emq.so" in each or "echomq." in each]
 
 
-def live(server: RealServer, admin: Wire) -> set[str]:
+def live(server: RealServer, admin: RawConnection) -> set[str]:
     """Have the user of the page run a job. Returns the commands of the module that were called for it."""
-    admin.ask("CONFIG", "RESETSTAT")
-    with BlockingClient(ConnectionOptions(url=f"unix://app:secret@{server.unix_path}")) as client:
+    admin.execute("CONFIG", "RESETSTAT")
+    with SyncConnector(ConnectionOptions(url=f"unix://app:secret@{server.unix_path}")) as client:
         client.run(enqueue(KEYS, J1, b"x"))
         claimed = client.run(claim(KEYS, lease_ms=10_000))
         assert isinstance(claimed, Claimed)
         assert client.run(complete(KEYS, J1, claimed.token)) == Completed(J1)
-    stats = admin.ask("INFO", "commandstats")
+    stats = admin.execute("INFO", "commandstats")
     assert isinstance(stats, bytes)
     return set(re.findall(r"cmdstat_EMQ\.(\w+):calls=[1-9]", stats.decode()))
 
 
-def listed(admin: Wire) -> str:
-    rules = admin.ask("ACL", "LIST")
+def listed(admin: RawConnection) -> str:
+    rules = admin.execute("ACL", "LIST")
     assert isinstance(rules, list)
     return "\n".join(rule.decode().lower() for rule in rules if isinstance(rule, bytes))
 
@@ -92,32 +92,32 @@ def test_each_line_of_rights_in_the_pages_can_be_pasted() -> None:
 
 
 def test_the_module_is_taken_out_and_put_back_by_the_lines_of_the_page(
-    server: RealServer, admin: Wire, module: str
+    server: RealServer, admin: RawConnection, module: str
 ) -> None:
     assert live(server, admin) == {"ENQUEUE", "CLAIM", "COMPLETE"}
-    assert admin.ask(*line("without")) == b"OK"
+    assert admin.execute(*line("without")) == b"OK"
     assert live(server, admin) == set()
-    assert admin.ask("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
+    assert admin.execute("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
     assert unload(admin) == b"OK"
-    go_on(admin)
+    assert_server_survives(admin)
     assert "emq." not in listed(admin)
-    assert admin.ask("CONFIG", "REWRITE") == b"OK"
+    assert admin.execute("CONFIG", "REWRITE") == b"OK"
     assert live(server, admin) == set()
 
-    assert admin.ask("MODULE", "LOAD", module) == b"OK"
-    assert admin.ask("CONFIG", "GET", "echomq.blocking") == [b"echomq.blocking", b"yes"]
-    assert admin.ask(*line("rights")) == b"OK"
+    assert admin.execute("MODULE", "LOAD", module) == b"OK"
+    assert admin.execute("CONFIG", "GET", "echomq.blocking") == [b"echomq.blocking", b"yes"]
+    assert admin.execute(*line("rights")) == b"OK"
     assert live(server, admin) == {"ENQUEUE", "CLAIM", "COMPLETE"}
 
 
-def test_without_the_line_a_server_does_not_unload_it(admin: Wire) -> None:
+def test_without_the_line_a_server_does_not_unload_it(admin: RawConnection) -> None:
     """On Redis 7.0 it does, and crashes later, which nobody needs to see again."""
-    if not has("module_categories"):
+    if not has_feature("module_categories"):
         pytest.skip("this server unloads a module whose commands the rights of a user name")
     sentence = "one or more ACL users reference commands from this module"
     assert f"`{sentence}`" in PAGE
-    assert admin.ask("ACL", "SETUSER", "app", *(f"-emq.{name}" for name in COMMANDS)) == b"OK"
-    reply = admin.ask("MODULE", "UNLOAD", "echomq")
+    assert admin.execute("ACL", "SETUSER", "app", *(f"-emq.{name}" for name in NATIVE_COMMANDS)) == b"OK"
+    reply = admin.execute("MODULE", "UNLOAD", "echomq")
     assert isinstance(reply, ErrorReply)
     assert sentence in reply.text
 
@@ -127,20 +127,20 @@ def test_without_the_line_a_server_does_not_unload_it(admin: Wire) -> None:
     [(["+@all", "-emq.claim"], ["allcommands"]), (["(+emq.claim ~*)"], ["clearselectors", *line("without")[3:]])],
     ids=["denied", "in brackets"],
 )
-def test_a_name_in_another_kind_of_rule_goes_too(admin: Wire, given: list[str], anew: list[str]) -> None:
+def test_a_name_in_another_kind_of_rule_goes_too(admin: RawConnection, given: list[str], anew: list[str]) -> None:
     assert f"`{anew[0]}`" in PAGE
-    assert admin.ask("ACL", "SETUSER", "app", *given) == b"OK"
-    assert admin.ask("ACL", "SETUSER", "app", *anew) == b"OK"
+    assert admin.execute("ACL", "SETUSER", "app", *given) == b"OK"
+    assert admin.execute("ACL", "SETUSER", "app", *anew) == b"OK"
     assert unload(admin) == b"OK"
-    go_on(admin)
+    assert_server_survives(admin)
     assert "emq." not in listed(admin)
 
 
-def test_rights_are_kept_over_a_restart_with_the_module(server: RealServer, admin: Wire, config: Path) -> None:
-    assert admin.ask("CONFIG", "REWRITE") == b"OK"
+def test_rights_are_kept_over_a_restart_with_the_module(server: RealServer, admin: RawConnection, config: Path) -> None:
+    assert admin.execute("CONFIG", "REWRITE") == b"OK"
     assert "+emq.take" in config.read_text(encoding="utf-8").lower()
     server.restart()
-    with Wire(server.unix_path) as again:
+    with RawConnection(server.unix_path) as again:
         assert live(server, again) == {"ENQUEUE", "CLAIM", "COMPLETE"}
 
 
@@ -150,9 +150,9 @@ def test_rights_are_kept_over_a_restart_with_the_module(server: RealServer, admi
 def test_the_settings_of_a_module_that_is_not_loaded_keep_a_server_from_starting(
     server: RealServer, config: Path
 ) -> None:
-    with Wire(server.unix_path) as wire:
-        assert wire.ask("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
-        assert wire.ask("CONFIG", "REWRITE") == b"OK"
+    with RawConnection(server.unix_path) as wire:
+        assert wire.execute("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
+        assert wire.execute("CONFIG", "REWRITE") == b"OK"
     found = settings(config)
     assert [each.split()[0] for each in found] == ["loadmodule", "echomq.blocking"]
     text = config.read_text(encoding="utf-8")
@@ -169,11 +169,11 @@ def test_the_settings_of_a_module_that_is_not_loaded_keep_a_server_from_starting
 def test_settings_that_are_written_after_the_unload_let_a_server_start_without_it(
     server: RealServer, config: Path
 ) -> None:
-    with Wire(server.unix_path) as wire:
+    with RawConnection(server.unix_path) as wire:
         for words in ("CONFIG SET echomq.blocking no", "CONFIG REWRITE"):
-            assert wire.ask(*words.split()) == b"OK"
+            assert wire.execute(*words.split()) == b"OK"
         assert unload(wire) == b"OK"
-        assert wire.ask("CONFIG", "REWRITE") == b"OK"
+        assert wire.execute("CONFIG", "REWRITE") == b"OK"
     assert [each for each in settings(config) if not each.startswith("#")] == []
     with valkey_server(config=config):
         pass
@@ -190,14 +190,14 @@ def test_the_log_says_what_the_page_says(server: RealServer, other_one: str) -> 
     sentences = re.findall(r"^- `(.*?)` at a (?:load|shutdown)", PAGE, re.MULTILINE)
     assert len(sentences) == 1 + len(OTHERS)
     waits = other_one == "waits"
-    with Wire(server.unix_path) as other, Wire(server.unix_path) as admin:
-        other.send([Asked(block_ms=60_000).words(KEYS) if waits else ("PING",)])
-        await_blocked(admin, 1 if waits else 0)
+    with RawConnection(server.unix_path) as other, RawConnection(server.unix_path) as admin:
+        other.send([TakeRequest(block_ms=60_000).command(KEYS) if waits else ("PING",)])
+        wait_for_blocked(admin, 1 if waits else 0)
         if other_one == "has rights":
-            assert admin.ask("ACL", "SETUSER", "named", "+emq.claim") == b"OK"
+            assert admin.execute("ACL", "SETUSER", "named", "+emq.claim") == b"OK"
         server.stop()
     log = (server.directory / "server.log").read_text(encoding="utf-8")
     told = [re.search(re.escape(sentence).replace("…", ".*"), log) is not None for sentence in sentences]
-    ends = has("prefix_rights")
-    assert told == [has("module_categories"), *(ends and each == other_one for each in OTHERS)]
+    ends = has_feature("prefix_rights")
+    assert told == [has_feature("module_categories"), *(ends and each == other_one for each in OTHERS)]
     assert re.search("ready to exit, bye bye", log)

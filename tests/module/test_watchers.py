@@ -9,17 +9,17 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Completion, Failed, Finished, Gone, Token
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.call import Call
 from echomq.transitions.complete import complete
 from echomq.transitions.complete_many import complete_many
 from echomq.transitions.reap import reap
 from echomq.transitions.retry import bury
-from echomq.transitions.watch_many import ending_told
+from echomq.transitions.watch_many import decode_notification
 from tests.harness.case import Case
 from tests.harness.jobs import J1
 from tests.harness.module import ModuleBody
-from tests.harness.wire import Part, Wire
+from tests.harness.wire import CommandPart, RawConnection
 from tests.servers import RealServer, valkey_server
 
 KEYS, DATABASE, ONE = QueueKeys("a"), 9, Token(1)
@@ -36,10 +36,10 @@ ways = pytest.mark.parametrize("way", ["command", "script", "transaction"])
 @pytest.fixture(scope="module")
 def primary(module: str) -> Iterator[RealServer]:
     with valkey_server("--loadmodule", module, "--repl-diskless-sync-delay", "0", tcp=True) as server:
-        with Wire(server.unix_path) as wire:
+        with RawConnection(server.unix_path) as wire:
             for user, channels in {"heard": ["&emq:{a}:*"], "mute": [], "partly": ["&emq:{a}:done:b"]}.items():
                 rights = ["on", "nopass", "+@all", "~emq:{a}:*", "resetchannels", *channels]
-                assert wire.ask("ACL", "SETUSER", user, *rights) == b"OK"
+                assert wire.execute("ACL", "SETUSER", user, *rights) == b"OK"
         yield server
 
 
@@ -47,30 +47,30 @@ def primary(module: str) -> Iterator[RealServer]:
 def body(primary: RealServer) -> Iterator[ModuleBody]:
     body = ModuleBody(primary.unix_path)
     try:
-        body.listen()
+        body.subscribe()
         yield body
     finally:
-        body.drop()
+        body.flush()
         body.close()
 
 
 def give(body: ModuleBody, name: str) -> None:
-    body.load(Case(body, KEYS).seed().active(J1, 1, ends=-1 if name == "reap" else 1, watchers=b"a b").state())
+    body.load(Case(body, KEYS).seed().active(J1, 1, expires=-1 if name == "reap" else 1, watchers=b"a b").state())
 
 
-def end(wire: Wire, call: Call[object], way: str) -> Reply:
-    command: list[Part] = [f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args]
+def end(wire: RawConnection, call: Call[object], way: str) -> Reply:
+    command: list[CommandPart] = [f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args]
     match way:
         case "command":
-            return wire.ask(*command)
+            return wire.execute(*command)
         case "script":
-            return wire.ask("EVAL", body_of(call.transition).text, len(call.keys), *call.keys, *call.args)
+            return wire.execute("EVAL", load_script(call.transition).text, len(call.keys), *call.keys, *call.args)
         case _:
             return cast("list[Reply]", wire.pipeline([["MULTI"], command, ["EXEC"]])[-1])[0]
 
 
 def kind(message: bytes) -> type[Finished | Failed | Gone | JobId | None]:
-    return type(ending_told(message))
+    return type(decode_notification(message))
 
 
 @endings
@@ -80,9 +80,9 @@ def test_an_ending_succeeds_and_is_told_as_far_as_its_user_may(
     primary: RealServer, body: ModuleBody, name: str, way: str, user: str, channels: str
 ) -> None:
     give(body, name)
-    with Wire(primary.unix_path) as wire:
-        assert wire.ask("AUTH", user, "") == b"OK"
-        assert wire.ask("SELECT", DATABASE) == b"OK"
+    with RawConnection(primary.unix_path) as wire:
+        assert wire.execute("AUTH", user, "") == b"OK"
+        assert wire.execute("SELECT", DATABASE) == b"OK"
         assert not isinstance(end(wire, ENDINGS[name](), way), ErrorReply)
     assert J1 not in cast("dict[bytes, int]", body.dump()[KEYS.active].value if KEYS.active in body.dump() else {})
     heard = body.published()
@@ -93,15 +93,15 @@ def test_an_ending_succeeds_and_is_told_as_far_as_its_user_may(
 @endings
 @ways
 def test_who_listens_at_a_replica_hears_the_same(primary: RealServer, body: ModuleBody, name: str, way: str) -> None:
-    with valkey_server("--replicaof", f"127.0.0.1 {primary.port}") as replica, Wire(replica.unix_path) as ears:
+    with valkey_server("--replicaof", f"127.0.0.1 {primary.port}") as replica, RawConnection(replica.unix_path) as ears:
         ears.send([["PSUBSCRIBE", "emq:*"]])
         ears.receive()
-        assert body.wire.ask("SET", "{emq}:joined", "1") == b"OK"
-        assert body.wire.ask("WAIT", 1, 10_000) == 1
+        assert body.connection.execute("SET", "{emq}:joined", "1") == b"OK"
+        assert body.connection.execute("WAIT", 1, 10_000) == 1
         give(body, name)
-        assert not isinstance(end(body.wire, ENDINGS[name](), way), ErrorReply)
+        assert not isinstance(end(body.connection, ENDINGS[name](), way), ErrorReply)
         heard = body.published()
         assert len(heard) == 2
         for channel, message in heard:
             assert cast("list[bytes]", ears.receive())[-2:] == [channel, message]
-        body.wire.ask("DEL", "{emq}:joined")
+        body.connection.execute("DEL", "{emq}:joined")

@@ -8,47 +8,55 @@ from typing import cast
 
 from echomq.keys import QueueKeys
 from echomq.resp.reply import ErrorReply, Reply
-from tests.harness.wire import Part, Wire
+from tests.harness.wire import CommandPart, RawConnection
 from tests.servers import RealServer
 
-__all__ = ["Asked", "Told", "Waiter", "await_blocked", "blocked_clients", "take_words", "waiting"]
+__all__ = [
+    "BlockingTaker",
+    "TakeReply",
+    "TakeRequest",
+    "blocked_clients",
+    "blocked_takers",
+    "take_command",
+    "wait_for_blocked",
+]
 
 _DEADLINE_S = 20.0
 _LEASE_MS = 60_000
 
 
-def take_words(keys: QueueKeys, *args: Part) -> tuple[Part, ...]:
+def take_command(keys: QueueKeys, *args: CommandPart) -> tuple[CommandPart, ...]:
     """Return the words of EMQ.TAKE with these arguments."""
     lists = (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
     return ("EMQ.TAKE", *lists, *args)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Asked:
+class TakeRequest:
     """The arguments of a take that blocks. Its lease is a minute."""
 
     size: int = 1
-    worth: bytes = b""
+    wakeups: bytes = b""
     watcher: str = ""
     park_ms: int | bytes = 60_000
     block_ms: int = 30_000
 
-    def words(self, keys: QueueKeys) -> tuple[Part, ...]:
+    def command(self, keys: QueueKeys) -> tuple[CommandPart, ...]:
         """Return the whole command."""
-        args = (_LEASE_MS, self.size, self.worth, self.watcher, self.park_ms, "BLOCK", self.block_ms)
-        return take_words(keys, *args)
+        args = (_LEASE_MS, self.size, self.wakeups, self.watcher, self.park_ms, "BLOCK", self.block_ms)
+        return take_command(keys, *args)
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class TakeReply:
     """An answer: `word` is ``paused`` as well; jobs are (id, token, lane)."""
 
-    word: bytes
+    status: bytes
     waited_ms: int
     more: bool = False
     due: bool = False
     wait_ms: int = 0
-    broken: tuple[bytes, ...] = ()
+    corrupt: tuple[bytes, ...] = ()
     jobs: tuple[tuple[bytes, int, bytes], ...] = ()
 
     @property
@@ -56,7 +64,7 @@ class Told:
         return [job for job, _, _ in self.jobs]
 
     @classmethod
-    def of(cls, reply: Reply) -> "Told":
+    def decode(cls, reply: Reply) -> "TakeReply":
         """Read a reply with its further element; anything else fails the test."""
         assert isinstance(reply, list), reply
         if len(reply) == 2:
@@ -71,33 +79,33 @@ class Told:
         return cls(word, waited, more == 1, due == 1, wait_ms, tuple(broken), got)
 
 
-class Waiter:
+class BlockingTaker:
     """One connection that asks with BLOCK, and reads the reply when it comes."""
 
     def __init__(self, unix_path: str, *, db: int = 0) -> None:
-        self.wire = Wire(unix_path)
-        self.id = cast("int", self.wire.ask("CLIENT", "ID"))
+        self.wire = RawConnection(unix_path)
+        self.id = cast("int", self.wire.execute("CLIENT", "ID"))
         if db:
-            assert self.wire.ask("SELECT", db) == b"OK"
+            assert self.wire.execute("SELECT", db) == b"OK"
 
-    def ask(self, keys: QueueKeys, asked: Asked | None = None) -> None:
+    def send(self, keys: QueueKeys, asked: TakeRequest | None = None) -> None:
         """Send the command; nothing is read."""
-        self.wire.send([(asked or Asked()).words(keys)])
+        self.wire.send([(asked or TakeRequest()).command(keys)])
 
-    def is_answered(self) -> bool:
+    def has_reply(self) -> bool:
         """Whether a reply lies there. The server has to have gone round since: ask it something before."""
         return self.wire.has_reply()
 
-    def answer(self) -> Told:
+    def receive(self) -> TakeReply:
         """Return the reply, once there is one, which is no error."""
-        return Told.of(self.wire.receive())
+        return TakeReply.decode(self.wire.receive())
 
-    def asked(self, keys: QueueKeys, asked: Asked) -> Told:
+    def take(self, keys: QueueKeys, asked: TakeRequest) -> TakeReply:
         """Ask, and return the answer, once there is one."""
-        self.ask(keys, asked)
-        return self.answer()
+        self.send(keys, asked)
+        return self.receive()
 
-    def error(self) -> ErrorReply:
+    def receive_error(self) -> ErrorReply:
         """Return the reply, once there is one, which is an error."""
         reply = self.wire.receive()
         assert isinstance(reply, ErrorReply), reply
@@ -107,13 +115,13 @@ class Waiter:
         self.wire.close()
 
 
-def blocked_clients(wire: Wire) -> int:
+def blocked_clients(wire: RawConnection) -> int:
     """Return how many clients of the server wait for keys."""
-    told = cast("bytes", wire.ask("INFO", "clients"))
+    told = cast("bytes", wire.execute("INFO", "clients"))
     return int(told.split(b"blocked_clients:")[1].split()[0])
 
 
-def await_blocked(wire: Wire, count: int) -> None:
+def wait_for_blocked(wire: RawConnection, count: int) -> None:
     """Return once so many clients wait; raise when the server never says so."""
     deadline = time.monotonic() + _DEADLINE_S
     while (now := blocked_clients(wire)) != count:
@@ -121,13 +129,15 @@ def await_blocked(wire: Wire, count: int) -> None:
 
 
 @contextmanager
-def waiting(server: RealServer, keys: QueueKeys, *asked: Asked, db: int = 0) -> Iterator[list[Waiter]]:
+def blocked_takers(
+    server: RealServer, keys: QueueKeys, *asked: TakeRequest, db: int = 0
+) -> Iterator[list[BlockingTaker]]:
     """Callers that wait, in this order."""
-    with ExitStack() as stack, Wire(server.unix_path) as wire:
+    with ExitStack() as stack, RawConnection(server.unix_path) as wire:
         before, waiters = blocked_clients(wire), []
         for number, each in enumerate(asked, 1):
-            waiter = stack.enter_context(closing(Waiter(server.unix_path, db=db)))
-            waiter.ask(keys, each)
-            await_blocked(wire, before + number)
+            waiter = stack.enter_context(closing(BlockingTaker(server.unix_path, db=db)))
+            waiter.send(keys, each)
+            wait_for_blocked(wire, before + number)
             waiters.append(waiter)
         yield waiters

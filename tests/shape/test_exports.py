@@ -64,6 +64,6 @@ def test_the_blocking_face_has_every_method_of_the_other() -> None:
             if not name.startswith("_")
         }
 
-    assert methods(echomq.BlockingJobs) == methods(echomq.Jobs)
-    assert methods(echomq.BlockingLanes) == methods(echomq.Lanes)
-    assert methods(echomq.BlockingSchedules) == methods(echomq.Schedules)
+    assert methods(echomq.SyncJobs) == methods(echomq.AsyncJobs)
+    assert methods(echomq.SyncLanes) == methods(echomq.AsyncLanes)
+    assert methods(echomq.SyncSchedules) == methods(echomq.AsyncSchedules)

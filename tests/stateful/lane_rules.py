@@ -71,7 +71,7 @@ class LaneRules(Machine):
             case "gwclaim":
                 served = self.step(gwclaim(self.keys, lease_ms=lease * HOUR))
             case _:
-                served = self.step(gbclaim(self.keys, lease_ms=lease * HOUR, cap=cap))
+                served = self.step(gbclaim(self.keys, lease_ms=lease * HOUR, size=cap))
         if isinstance(served, tuple):
             jobs = cast("tuple[Claimed, ...]", served)
             self.check_served(before, jobs)
@@ -86,7 +86,7 @@ class LaneRules(Machine):
     def taken(self, size: int, lease: int, worth: bytes, watcher: str | None, park: int) -> tuple[Claimed, ...]:
         """Take, judge the answer by the page, and return the jobs."""
         before = View(self.keys, self.state)
-        call = take(self.keys, lease_ms=lease * HOUR, size=size, worth=worth, watcher=watcher, park_ms=park)
+        call = take(self.keys, lease_ms=lease * HOUR, size=size, wakeups=worth, watcher=watcher, park_ms=park)
         taken = self.step(call)
         if isinstance(taken, Paused):
             assert self.state == before.state, "the queue is paused, and something was touched"
@@ -114,20 +114,20 @@ class LaneRules(Machine):
     def settle(self, one: Claimed, end: str) -> None:
         match end:
             case "well":
-                self.step(complete(self.keys, one.job, one.token), leaves=[one.job])
+                self.step(complete(self.keys, one.job_id, one.token), leaves=[one.job_id])
             case "fail":
-                self.step(retry(self.keys, one.job, one.token, delay_ms=0, max_attempts=9, error="boom"))
+                self.step(retry(self.keys, one.job_id, one.token, delay_ms=0, max_attempts=9, error="boom"))
             case "hand back":
-                self.step(release(self.keys, one.job, one.token))
+                self.step(release(self.keys, one.job_id, one.token))
             case _:
                 pass
 
     def check_served(self, before: View, jobs: tuple[Claimed, ...]) -> None:
         """Nobody is served twice, nor a parked lane, and no lane beyond its limit."""
         leased, after = before.members(self.keys.active), View(self.keys, self.state)
-        assert len({one.job for one in jobs}) == len(jobs), "a job was served twice"
+        assert len({one.job_id for one in jobs}) == len(jobs), "a job was served twice"
         for one in jobs:
-            assert one.job not in leased or one.job in self.haunted, f"{one.job!r} was leased already"
+            assert one.job_id not in leased or one.job_id in self.haunted, f"{one.job_id!r} was leased already"
         for lane in {one.lane for one in jobs if one.lane is not None and not before.is_spoilt()}:
             group = lane.encode()
             limit = after.limit(group)
@@ -166,14 +166,14 @@ class LaneRules(Machine):
     def wake(self, worth: int, watcher: str | None) -> None:
         view = View(self.keys, self.state)
         if view.is_spoilt():
-            self.step(wake(self.keys, worth=worth, watcher=watcher))
+            self.step(wake(self.keys, wakeups=worth, watcher=watcher))
             return
         servable = bool(view.ring() or view.members(self.keys.pending))
         ahead = (self.keys.schedule, self.keys.active, self.keys.schedules, self.keys.repeat)
         watched = any(view.members(key) for key in ahead)
         gives_up_the_watch = watcher is not None and view.watcher() == watcher.encode()
         wanted = self.keys.wake not in self.state and (servable or (gives_up_the_watch and watched))
-        assert self.step(wake(self.keys, worth=worth, watcher=watcher)) is wanted
+        assert self.step(wake(self.keys, wakeups=worth, watcher=watcher)) is wanted
         assert watcher is None or View(self.keys, self.state).watcher() != watcher.encode()
 
     # --- operating --------------------------------------------------------------------------------------------------
@@ -210,9 +210,9 @@ class LaneRules(Machine):
         self.time_passes(span)
         before = View(self.keys, self.state)
         call = greap_group(self.keys, lane, limit=limit, max_attempts=cap)
-        self.look(call.about, [answer_of(body, call) for body in self.bodies])
+        self.look(call.description, [answer_of(body, call) for body in self.bodies])
         self.count_lapsed(self.members(self.keys.dead) - before.members(self.keys.dead).keys())
-        self.check(call.about, before, set())
+        self.check(call.description, before, set())
 
     # --- reading ----------------------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from echomq.keys import QueueKeys
 from echomq.records import Claimed, ClaimedMany, Completion, NewJob
 from echomq.states import SetName
 from echomq.transitions.add_log import add_log
-from echomq.transitions.begin import begin
+from echomq.transitions.begin import mark_started
 from echomq.transitions.browse import browse
 from echomq.transitions.call import Call
 from echomq.transitions.cancel import cancel
@@ -35,7 +35,7 @@ from echomq.transitions.extend_many import extend_many
 from echomq.transitions.get_job import get_job
 from echomq.transitions.get_result import get_result
 from echomq.transitions.get_state import get_state
-from echomq.transitions.glance import glance
+from echomq.transitions.glance import get_summaries
 from echomq.transitions.logs import logs
 from echomq.transitions.pause import pause
 from echomq.transitions.promote import promote
@@ -49,13 +49,13 @@ from echomq.transitions.reprocess_many import reprocess_many
 from echomq.transitions.reschedule import reschedule
 from echomq.transitions.resume import resume
 from echomq.transitions.retry import bury, retry
-from echomq.transitions.revisit import revisit
+from echomq.transitions.revisit import get_attempt_info
 from echomq.transitions.save_checkpoint import save_checkpoint
 from echomq.transitions.schedule import enqueue_at, enqueue_in
 from echomq.transitions.update_data import update_data
 from echomq.transitions.update_progress import update_progress
 from echomq.transitions.watch_many import watch_many
-from tests.features import has
+from tests.features import has_feature
 from tests.harness.state import HOUR, State
 from tests.stateful import foreign
 from tests.stateful.invariants import View
@@ -69,7 +69,7 @@ hours = st.integers(0, 2)
 policies = st.sampled_from([b"fp", b"id"])
 caps = st.sampled_from([None, 1, 2, 3])
 places = st.sampled_from([None, *GROUPS])
-locks = st.sampled_from(["string", *(["field"] if has("field_ttl") else []), "field without a TTL"])
+locks = st.sampled_from(["string", *(["field"] if has_feature("field_ttl") else []), "field without a TTL"])
 
 
 class LockStep(ScheduleRules):
@@ -120,7 +120,7 @@ class LockStep(ScheduleRules):
         leased = self.members(self.keys.active)
         answer = self.step(claim(self.keys, lease_ms=lease * HOUR))
         if isinstance(answer, Claimed):
-            assert answer.job not in leased or answer.job in self.haunted, f"{answer.job!r} was leased already"
+            assert answer.job_id not in leased or answer.job_id in self.haunted, f"{answer.job_id!r} was leased already"
 
     @rule(lease=leases, size=st.sampled_from([1, 2, 5]))
     def claim_many(self, lease: int, size: int) -> None:
@@ -129,7 +129,7 @@ class LockStep(ScheduleRules):
         if isinstance(answer, ClaimedMany):
             self.check_ceiling(before, len(answer.jobs))
             for one in answer.jobs:
-                assert one.job not in leased or one.job in self.haunted, f"{one.job!r} was leased already"
+                assert one.job_id not in leased or one.job_id in self.haunted, f"{one.job_id!r} was leased already"
 
     # --- settling ---------------------------------------------------------------------------------------------------
 
@@ -142,7 +142,7 @@ class LockStep(ScheduleRules):
     def complete_many(self, crowd: list[tuple[int, int]], ttl: int | None) -> None:
         kept = None if ttl is None else ttl * HOUR
         items = [Completion(*self.holder(who), result=b"m", result_ttl_ms=kept) for who in crowd]
-        self.step(complete_many(self.keys, items), leaves=[item.job for item in items])
+        self.step(complete_many(self.keys, items), leaves=[item.job_id for item in items])
 
     @rule(who=holders, delay=hours, cap=st.integers(0, 3))
     def retry(self, who: tuple[int, int], delay: int, cap: int) -> None:
@@ -158,7 +158,7 @@ class LockStep(ScheduleRules):
     def cancel(self, pick: int, crowd: list[int]) -> None:
         job = self.job(pick)
         self.step(cancel(self.keys, job, reason="why"), leaves=[job])
-        self.step(revisit(self.keys, [job, *(self.job(other) for other in crowd)]))
+        self.step(get_attempt_info(self.keys, [job, *(self.job(other) for other in crowd)]))
 
     @rule(crowd=st.lists(picks, min_size=1, max_size=5), listener=st.sampled_from(["me", "you"]))
     def watch(self, crowd: list[int], listener: str) -> None:
@@ -169,16 +169,16 @@ class LockStep(ScheduleRules):
         """The long way round that children of a flow must be counted once on."""
         job, token = self.holder(who)
         self.step(retry(self.keys, job, token, delay_ms=0, max_attempts=0, error="fatal"))
-        self.step(reprocess(self.keys, job, fresh=fresh))
+        self.step(reprocess(self.keys, job, reset_attempts=fresh))
         self.step(claim_many(self.keys, lease_ms=HOUR, size=5))
 
     @rule(who=holders, unbegun=st.booleans())
     def release(self, who: tuple[int, int], unbegun: bool) -> None:
-        self.step(release(self.keys, *self.holder(who), unbegun=unbegun))
+        self.step(release(self.keys, *self.holder(who), not_started=unbegun))
 
     @rule(who=holders, due=hours, unspent=st.booleans(), unknown=st.sampled_from([None, 1, 2]))
     def delay(self, who: tuple[int, int], due: int, unspent: bool, unknown: int | None) -> None:
-        call = delay(self.keys, *self.holder(who), delay_ms=due * HOUR, unspent=unspent, unknown=unknown)
+        call = delay(self.keys, *self.holder(who), delay_ms=due * HOUR, uncounted=unspent, unknown_deferrals=unknown)
         self.step(call)
 
     @rule(who=holders, lease=leases)
@@ -203,11 +203,11 @@ class LockStep(ScheduleRules):
     @rule(limit=limits, cap=caps, span=hours, begins=st.booleans())
     def reap(self, limit: int, cap: int | None, span: int, begins: bool) -> None:
         self.time_passes(span)
-        self.step(reap(self.keys, limit=limit, max_attempts=cap, begins=begins))
+        self.step(reap(self.keys, limit=limit, max_attempts=cap, track_starts=begins))
 
     @rule(who=holders)
     def begin_the_last_attempt(self, who: tuple[int, int]) -> None:
-        self.step(begin(self.keys, *self.holder(who)))
+        self.step(mark_started(self.keys, *self.holder(who)))
 
     @rule(pick=picks, offset=st.integers(-1, 2))
     def move_a_scheduled_one(self, pick: int, offset: int) -> None:
@@ -221,12 +221,14 @@ class LockStep(ScheduleRules):
 
     @rule(pick=picks, fresh=st.booleans())
     def reprocess(self, pick: int, fresh: bool) -> None:
-        self.step(reprocess(self.keys, self.one_of(self.keys.dead, pick), fresh=fresh))
+        self.step(reprocess(self.keys, self.one_of(self.keys.dead, pick), reset_attempts=fresh))
 
     @rule(limit=limits, pick=picks, fresh=st.booleans())
     def reprocess_many(self, limit: int, pick: int, fresh: bool) -> None:
         spared = ("cancelled",) if pick % 2 else ()
-        self.step(reprocess_many(self.keys, limit=limit, after=self.cursor(pick), fresh=fresh, spared=spared))
+        self.step(
+            reprocess_many(self.keys, limit=limit, after=self.cursor(pick), reset_attempts=fresh, skip_reasons=spared)
+        )
 
     @rule(age=hours, limit=limits, pick=picks)
     def purge(self, age: int, limit: int, pick: int) -> None:
@@ -288,7 +290,7 @@ class LockStep(ScheduleRules):
             get_state(self.keys, job),
             get_result(self.keys, job),
             logs(self.keys, job),
-            glance(self.keys, [job, self.job(pick)], error_bytes=5, payload_bytes=1),
+            get_summaries(self.keys, [job, self.job(pick)], error_bytes=5, payload_bytes=1),
         ):
             self.step(cast("Call[object]", call))
         self.step(counts(self.keys))

@@ -18,7 +18,7 @@ from echomq.records import Completed, Dead, Reaped, Token
 from echomq.transitions.call import Call
 from echomq.transitions.repair import repair
 from tests.harness.body import Body
-from tests.harness.state import State, job_number
+from tests.harness.state import State, make_job_id
 from tests.stateful.invariants import View, check_places
 from tests.stateful.lane_invariants import check_counts, check_lanes, check_ring, check_wakes, untrue_lanes
 
@@ -27,8 +27,8 @@ __all__ = ["GROUPS", "PARENTS", "POOL", "Machine", "Refused", "answer_of", "hold
 Answer = TypeVar("Answer")
 Held = tuple[JobId, Token]
 
-POOL = [job_number(number) for number in range(1, 15)]
-PARENTS = [job_number(number) for number in (50, 51)]
+POOL = [make_job_id(number) for number in range(1, 15)]
+PARENTS = [make_job_id(number) for number in (50, 51)]
 GROUPS = ["PRT00000000001", "PRT00000000002", "a@b.c"]
 
 picks = st.integers(0, 19)
@@ -45,8 +45,8 @@ class Machine(RuleBasedStateMachine):
         self.bodies = tuple(bodies)
         self.keys = keys
         for body in self.bodies:
-            body.restart()
-            body.listen()
+            body.reset()
+            body.subscribe()
             body.published()
         self.now = 0
         self.state: State = {}
@@ -63,7 +63,7 @@ class Machine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         for body in self.bodies:
-            body.drop()
+            body.flush()
 
     # --- one step ---------------------------------------------------------------------------------------------------
 
@@ -74,13 +74,13 @@ class Machine(RuleBasedStateMachine):
         """
         before = View(self.keys, self.state)
         answers = [answer_of(body, call) for body in self.bodies]
-        self.look(call.about, answers)
+        self.look(call.description, answers)
         answer = answers[0]
         if isinstance(answer, Refused):
-            assert self.state == before.state, f"{call.about} was refused and changed something"
+            assert self.state == before.state, f"{call.description} was refused and changed something"
             return None
         self.count(answer)
-        self.check(call.about, before, set(leaves))
+        self.check(call.description, before, set(leaves))
         return cast("Answer", answer)
 
     def at_an_instant(self, offset: int, call_at: Callable[[int], Call[Answer]]) -> None:
@@ -88,8 +88,8 @@ class Machine(RuleBasedStateMachine):
         before = View(self.keys, self.state)
         calls = [call_at(body.at_ms(self.now + offset)) for body in self.bodies]
         answers = [answer_of(body, call) for body, call in zip(self.bodies, calls, strict=True)]
-        self.look(calls[0].about, answers)
-        self.check(calls[0].about, before, set())
+        self.look(calls[0].description, answers)
+        self.check(calls[0].description, before, set())
 
     def look(self, about: str, answers: list[object]) -> None:
         """Compare what the bodies answered and published and where they are, and take that as the state."""
@@ -106,7 +106,7 @@ class Machine(RuleBasedStateMachine):
         """Keep the true counts of completions and deaths."""
         for one in answer if isinstance(answer, tuple) else (answer,):
             match one:
-                case Completed(job=job):
+                case Completed(job_id=job):
                     self.completed += 1
                     self.ended = job
                 case Dead():
@@ -256,7 +256,7 @@ def _repaired(body: Body, keys: QueueKeys) -> set[JobId]:
     cursor: str | None = None
     while True:
         part = body.run(repair(keys, cursor=cursor))
-        found.update(part.jobs)
+        found.update(part.job_ids)
         cursor = part.cursor
         if cursor is None:
             return found

@@ -79,7 +79,7 @@ def check_take(before: View, after: View, size: int, taken: Taken) -> None:
     assert after.fields(after.keys.rota) == told.rota, f"rota is {after.fields(after.keys.rota)} and not {told.rota}"
     assert taken.more is told.more, f"more is {taken.more} and not {told.more}"
     for lane in dict.fromkeys(got):
-        _check_manners(before, after, lane, [one.job for one in taken.jobs if (one.lane or "").encode() == lane])
+        _check_manners(before, after, lane, [one.job_id for one in taken.jobs if (one.lane or "").encode() == lane])
 
 
 def _check_manners(before: View, after: View, lane: bytes, got: list[bytes]) -> None:

@@ -11,14 +11,14 @@ from hypothesis.stateful import rule
 
 from echomq.ids import JobId
 from echomq.records import NewSchedule, ScheduleFired
-from echomq.schedules import Cron, Every, Missed, Plan
+from echomq.schedules import Cron, Every, FiringPlan, MisfirePolicy
 from echomq.transitions.call import Call
 from echomq.transitions.due_schedules import due_schedules
 from echomq.transitions.fire_repeats import fire_repeats
 from echomq.transitions.fire_schedule import fire_schedule
 from echomq.transitions.list_schedules import get_schedule, list_schedules
 from echomq.transitions.pause_schedule import pause_schedule
-from echomq.transitions.register_schedule import TRANSITION as REGISTER
+from echomq.transitions.register_schedule import REGISTER_SCHEDULE as REGISTER
 from echomq.transitions.register_schedule import register_schedule
 from echomq.transitions.remove_schedule import remove_schedule
 from echomq.transitions.resume_schedule import resume_schedule
@@ -34,7 +34,14 @@ __all__ = ["ScheduleRules"]
 NAMES = ["s1", "s2"]
 names = st.sampled_from(NAMES)
 hands = st.lists(st.sampled_from(POOL), min_size=0, max_size=4)
-policies = st.sampled_from([Missed.once(), Missed.all(most=2), Missed.all(), Missed.skip(grace_ms=HOUR // 2)])
+policies = st.sampled_from(
+    [
+        MisfirePolicy.once(),
+        MisfirePolicy.all(max_catch_up=2),
+        MisfirePolicy.all(),
+        MisfirePolicy.skip(grace_ms=HOUR // 2),
+    ]
+)
 hourly = Cron("0 * * * *")
 
 
@@ -46,8 +53,8 @@ class ScheduleRules(LaneRules):
         before = View(self.keys, self.state)
         calls = [call_for(body) for body in self.bodies]
         answers = [answer_of(body, call) for body, call in zip(self.bodies, calls, strict=True)]
-        self.look(calls[0].about, answers)
-        self.check(calls[0].about, before, set())
+        self.look(calls[0].description, answers)
+        self.check(calls[0].description, before, set())
         return answers[0]
 
     @rule(
@@ -59,11 +66,11 @@ class ScheduleRules(LaneRules):
         overlaps=st.booleans(),
     )
     def register(
-        self, name: str, period: int, phase: int | None, missed: Missed, lane: str | None, overlaps: bool
+        self, name: str, period: int, phase: int | None, missed: MisfirePolicy, lane: str | None, overlaps: bool
     ) -> None:
         def call_for(body: Body) -> Call[object]:
             timing = Every(period * HOUR, None if phase is None else body.at_ms(self.now + phase))
-            new = NewSchedule(name=name, timing=timing, payload=b"t", lane=lane, missed=missed, overlaps=overlaps,
+            new = NewSchedule(name=name, trigger=timing, payload=b"t", lane=lane, misfire=missed, overlaps=overlaps,
                               source=None if phase is None else f"code{phase}")  # fmt: skip
             return register_schedule(self.keys, new)
 
@@ -72,7 +79,7 @@ class ScheduleRules(LaneRules):
     @rule(name=names, after=st.integers(-1, 1), span=st.integers(1, 3))
     def register_a_text(self, name: str, after: int, span: int) -> None:
         def call_for(body: Body) -> Call[object]:
-            call = register_schedule(self.keys, NewSchedule(name=name, timing=hourly, payload=b"c"))
+            call = register_schedule(self.keys, NewSchedule(name=name, trigger=hourly, payload=b"c"))
             assert REGISTER.args[-2:] == ("after_ms", "next_ms")
             at = self.now + after
             return Call(call.transition, call.keys, [*call.args[:-2], body.at_ms(at), body.at_ms(at + span)],
@@ -113,31 +120,31 @@ class ScheduleRules(LaneRules):
         """Time passes, and what is due is fired, by whoever saw it: some are called twice."""
         self.time_passes(span)
         before = View(self.keys, self.state)
-        seen = [body.ask(due_schedules(self.keys, limit=limit)) for body in self.bodies]
+        seen = [body.run_exact(due_schedules(self.keys, limit=limit)) for body in self.bodies]
         told = [answer_of(body, due_schedules(self.keys, limit=limit)) for body in self.bodies]
         self.look("due_schedules", told)
         self.check("due_schedules", before, set())
         for place, one in enumerate(seen[0].schedules):
             due = self.members_of(self.keys.schedules)[one.name.encode()]
-            made = None if isinstance(one.timing, Every) else self.plan(due, len(ids), dropped)
+            made = None if isinstance(one.trigger, Every) else self.plan(due, len(ids), dropped)
 
-            def call_for(body: Body, place: int = place, made: Plan | None = made) -> Call[object]:
+            def call_for(body: Body, place: int = place, made: FiringPlan | None = made) -> Call[object]:
                 mine = seen[self.bodies.index(body)].schedules[place]
                 jobs = ids if made is None else ids[: len(made.ticks)]
                 start = mine.due_at_ms
-                plan = None if made is None else Plan(
+                plan = None if made is None else FiringPlan(
                     tuple(start + tick * HOUR for tick in made.ticks), made.dropped, start + made.next_ms * HOUR
                 )  # fmt: skip
                 return fire_schedule(self.keys, mine.name, due_ms=start, jobs=jobs, plan=plan)
 
-            self.check_fired(one.timing, due, self.each(call_for), len(ids))
+            self.check_fired(one.trigger, due, self.each(call_for), len(ids))
             self.each(call_for)
 
-    def plan(self, due: int, count: int, dropped: int) -> Plan:
+    def plan(self, due: int, count: int, dropped: int) -> FiringPlan:
         """Return a plan for a cron text in hours from its next run: the last hours, as many as there are ids."""
         late = self.now - due
         ticks = range(max(late + 1 - count, 0), late + 1)
-        return Plan(tuple(ticks), dropped, late + 1)
+        return FiringPlan(tuple(ticks), dropped, late + 1)
 
     def check_fired(self, timing: Every | Cron, due: int, answer: object, ids: int) -> None:
         if not isinstance(answer, ScheduleFired):

@@ -28,11 +28,11 @@ class FullLua(LuaBody):
     def reply(self, call: Call[object]) -> Reply:
         if call.transition.name in NEEDS_MEMORY:
             return super().reply(call)
-        self.wire.ask("CONFIG", "SET", "maxmemory", "1")
+        self.connection.execute("CONFIG", "SET", "maxmemory", "1")
         try:
             return super().reply(call)
         finally:
-            self.wire.ask("CONFIG", "SET", "maxmemory", "0")
+            self.connection.execute("CONFIG", "SET", "maxmemory", "0")
 
 
 class FullModule(FullLua, ModuleBody):
@@ -56,5 +56,5 @@ def test_a_full_server_and_the_model_agree_on_random_programs(
     try:
         run_state_machine_as_test(Programs, settings=settings)
     finally:
-        served.drop()
+        served.flush()
         served.close()

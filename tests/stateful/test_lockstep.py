@@ -38,5 +38,5 @@ def test_a_server_and_the_model_agree_on_random_programs(
         for _ in range(rounds):
             run_state_machine_as_test(Programs, settings=settings)
     finally:
-        served.drop()
+        served.flush()
         served.close()

@@ -7,7 +7,7 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from echomq.keys import NODE_OWNERS, NODES
+from echomq.keys import NODE_OWNERS_KEY, NODES_KEY
 from echomq.records import NodeLeased, NodeReturned
 from echomq.transitions.lease_node import lease_node
 from echomq.transitions.return_node import return_node
@@ -34,19 +34,19 @@ class NodeLeases(RuleBasedStateMachine):
     def __init__(self, body: Body) -> None:
         super().__init__()
         self.body = body
-        body.restart()
+        body.reset()
         self.processes: dict[bytes, Process] = {}
         self.granted: dict[int, list[tuple[int, int]]] = {}
 
     def teardown(self) -> None:
-        self.body.drop()
+        self.body.flush()
 
     @initialize()
     def begin(self) -> None:
         """All numbers have been leased, so that they are handed on from one holder to the next."""
         ends = {b"%d" % node: -1 if node < _FREE else 9999 for node in range(1024)}
         owners = {b"%d" % node: b"early%d %d" % (node, _EARLY + node) for node in range(1024)}
-        self.body.load({NODES: Entry("zset", ends), NODE_OWNERS: Entry("hash", owners)})
+        self.body.load({NODES_KEY: Entry("zset", ends), NODE_OWNERS_KEY: Entry("hash", owners)})
         self.granted = {node: [(0, _EARLY + node)] for node in range(1024)}
 
     @rule(name=st.sampled_from([b"a", b"b", b"c", b"d", b"e"]), clock=st.integers(-3, 3), lease=st.integers(1, 2))
@@ -54,7 +54,7 @@ class NodeLeases(RuleBasedStateMachine):
         held = self.processes.get(name)
         mark = _EARLY + clock * HOUR
         call = lease_node(name, node=held.node if held else None, mark_ms=mark, lease_ms=lease * HOUR)
-        answer = self.body.ask(call)
+        answer = self.body.run_exact(call)
         if isinstance(answer, NodeLeased):
             self.grant(name, held, answer)
         else:
@@ -76,7 +76,7 @@ class NodeLeases(RuleBasedStateMachine):
         if held is None:
             return
         last = held.after + (held.mark - held.after) * share // 2
-        if isinstance(self.body.ask(return_node(name, held.node, last_ms=last)), NodeReturned):
+        if isinstance(self.body.run_exact(return_node(name, held.node, last_ms=last)), NodeReturned):
             cut = [(low, min(high, last)) for low, high in self.granted[held.node]]
             self.granted[held.node] = [(low, high) for low, high in cut if high > low]
 

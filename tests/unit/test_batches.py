@@ -2,7 +2,7 @@
 
 import pytest
 
-from echomq.batches import BATCH_BYTES_MAX, BATCH_MAX, in_batches
+from echomq.batches import MAX_BATCH_BYTES, MAX_BATCH_SIZE, split_batches
 
 MIB = 1024 * 1024
 
@@ -12,20 +12,20 @@ MIB = 1024 * 1024
     [
         ([], []),
         ([0], [1]),
-        ([1] * BATCH_MAX, [BATCH_MAX]),
-        ([1] * (2 * BATCH_MAX + 1), [BATCH_MAX, BATCH_MAX, 1]),
-        ([BATCH_BYTES_MAX], [1]),
-        ([BATCH_BYTES_MAX + 1], [1]),
+        ([1] * MAX_BATCH_SIZE, [MAX_BATCH_SIZE]),
+        ([1] * (2 * MAX_BATCH_SIZE + 1), [MAX_BATCH_SIZE, MAX_BATCH_SIZE, 1]),
+        ([MAX_BATCH_BYTES], [1]),
+        ([MAX_BATCH_BYTES + 1], [1]),
         ([MIB] * 4, [4]),
         ([MIB] * 9, [4, 4, 1]),
-        ([1, BATCH_BYTES_MAX + 1, 1], [1, 1, 1]),
-        ([BATCH_BYTES_MAX + 1] * 3, [1, 1, 1]),
-        ([*[4096] * BATCH_MAX, MIB], [BATCH_MAX, 1]),
-        ([MIB, *[4096] * BATCH_MAX], [769, 232]),
+        ([1, MAX_BATCH_BYTES + 1, 1], [1, 1, 1]),
+        ([MAX_BATCH_BYTES + 1] * 3, [1, 1, 1]),
+        ([*[4096] * MAX_BATCH_SIZE, MIB], [MAX_BATCH_SIZE, 1]),
+        ([MIB, *[4096] * MAX_BATCH_SIZE], [769, 232]),
     ],
 )
 def test_batches_hold_as_much_as_they_may_and_all_in_order(sizes: list[int], counts: list[int]) -> None:
     items = list(enumerate(sizes))
-    batches = list(in_batches(items, lambda item: item[1]))
+    batches = list(split_batches(items, lambda item: item[1]))
     assert [len(batch) for batch in batches] == counts
     assert [item for batch in batches for item in batch] == items

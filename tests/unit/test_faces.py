@@ -6,16 +6,16 @@ from typing import TypeVar
 
 import pytest
 
-from echomq import BlockingJobs, BlockingLanes, BlockingSchedules
-from echomq.errors import EchoMQError, InvalidId, WrongType
+from echomq import SyncJobs, SyncLanes, SyncSchedules
+from echomq.errors import EchoMQError, InvalidIdError, WrongTypeError
 from echomq.ids import JobId
-from echomq.nodes import NodeHolder
+from echomq.nodes import NodeIdLease
 from echomq.records import Completed, Completion, Gone, Token
 from echomq.resp.reply import Reply
 from echomq.transitions.call import Call
 
 A = TypeVar("A")
-IDS = [JobId.of_snowflake(number) for number in range(1, 2_501)]
+IDS = [JobId.from_snowflake(number) for number in range(1, 2_501)]
 
 
 class Told:
@@ -45,15 +45,15 @@ class Told:
 
     def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
         self.together.append(len(calls))
-        refusal = WrongType("WRONGTYPE of a test", about="a call")
+        refusal = WrongTypeError("WRONGTYPE of a test", operation="a call")
         return [refusal if len(self.asked) in self.refuses else self.run(call) for call in calls]
 
     def wait(self, future: "Future[None]") -> None:
         raise AssertionError(f"{future} is waited for")
 
 
-def jobs_of(told: Told) -> BlockingJobs:
-    return BlockingJobs("mail", told, NodeHolder(node=1), payload_bytes_max=10)
+def jobs_of(told: Told) -> SyncJobs:
+    return SyncJobs("mail", told, NodeIdLease(node_id=1), max_payload_bytes=10)
 
 
 @pytest.mark.parametrize(
@@ -66,9 +66,9 @@ def test_what_an_answer_leaves_out_is_asked_next(most: int, asked: list[int]) ->
         answers: Sequence[object]
         match ask:
             case "revisit":
-                answers = jobs.revisit(IDS)
+                answers = jobs.get_attempt_info(IDS)
             case "glance":
-                answers = jobs.glance(IDS)
+                answers = jobs.get_summaries(IDS)
             case _:
                 answers = jobs.watch_many(IDS, listener="me")
         assert answers == [Gone(job) for job in IDS]
@@ -79,14 +79,18 @@ def test_nothing_is_asked_about_no_jobs() -> None:
     told = Told()
     jobs = jobs_of(told)
     assert (
-        jobs.revisit([]) == jobs.watch_many([], listener="me") == jobs.get_results([]) == jobs.complete_many([]) == []
+        jobs.get_attempt_info([])
+        == jobs.watch_many([], listener="me")
+        == jobs.get_results([])
+        == jobs.complete_many([])
+        == []
     )
     assert (told.asked, told.together) == ([], [])
 
 
 def test_an_id_that_is_none_is_refused_before_anything_is_sent() -> None:
     told = Told()
-    with pytest.raises(InvalidId):
+    with pytest.raises(InvalidIdError):
         jobs_of(told).watch_many([*IDS, "nobody"], listener="me")
     assert told.asked == []
 
@@ -100,7 +104,7 @@ def test_many_looks_go_out_a_thousand_at_a_time_in_order() -> None:
 def test_many_batches_go_out_sixteen_at_a_time() -> None:
     told = Told()
     done = [Completion(IDS[number % 1_000], Token(1)) for number in range(17_001)]
-    assert jobs_of(told).complete_many(done) == [Completed(one.job) for one in done]
+    assert jobs_of(told).complete_many(done) == [Completed(one.job_id) for one in done]
     assert told.together == [16, 2]
     assert told.asked == [*[1_000] * 17, 1]
 
@@ -108,14 +112,14 @@ def test_many_batches_go_out_sixteen_at_a_time() -> None:
 def test_the_first_refusal_is_raised_and_no_more_is_sent() -> None:
     told = Told()
     told.refuses = {700}
-    with pytest.raises(WrongType):
+    with pytest.raises(WrongTypeError):
         jobs_of(told).get_results(IDS)
     assert told.together == [1_000]
 
 
 def test_a_face_says_which_queue_it_speaks_of() -> None:
     told, jobs = Told(), jobs_of(Told())
-    schedules = BlockingSchedules(jobs, told, NodeHolder(node=1), payload_bytes_max=10)
-    for face in (jobs, BlockingLanes("mail", told), schedules):
+    schedules = SyncSchedules(jobs, told, NodeIdLease(node_id=1), max_payload_bytes=10)
+    for face in (jobs, SyncLanes("mail", told), schedules):
         assert (face.queue, face.keys.queue) == ("mail", "mail")
         assert repr(face) == f"{type(face).__name__}('mail')"

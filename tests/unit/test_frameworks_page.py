@@ -103,7 +103,7 @@ from django.conf import settings
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}})
 django.setup()
 from django.db import connection
-from echomq import JobFailed, TaskWorker, WorkerOptions
+from echomq import JobFailedError, Worker, WorkerOptions
 from ledger import app, tables
 
 @app.task(queue="ledger")
@@ -116,13 +116,13 @@ def careless() -> list[str]:
     return connection.introspection.table_names()
 
 async def main():
-    async with app, TaskWorker(app, "ledger", options=WorkerOptions(concurrency=1)):
+    async with app, Worker(app, "ledger", options=WorkerOptions(concurrency=1)):
         for task in (restart, careless, tables):
             try:
                 print(await (await task.enqueue()).result(timeout=30))
-            except JobFailed as error:
+            except JobFailedError as error:
                 assert "closed database" in error.error, error
-                print("JobFailed")
+                print("JobFailedError")
 
 asyncio.run(main())
 """

@@ -6,9 +6,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.errors import InvalidId, InvalidName
+from echomq.errors import InvalidIdError, InvalidNameError
 from echomq.ids import BrandedId, JobId
-from echomq.keys import NODE_OWNERS, NODES, VERSION, QueueKeys, check_dedup_id, check_group, check_queue, slot_of
+from echomq.keys import (
+    NODE_OWNERS_KEY,
+    NODES_KEY,
+    VERSION_KEY,
+    QueueKeys,
+    check_dedup_id,
+    check_lane,
+    check_queue,
+    key_slot,
+)
 
 JOB = JobId.parse("JOB0JZGkP8smrw")
 
@@ -69,7 +78,7 @@ def test_the_other_keys_are_built_as_the_protocol_says() -> None:
 
 @pytest.mark.parametrize("job", ["JOB0JZGkP8smrw", b"JOB0JZGkP8smrw", BrandedId.parse("PRT0KHTOWnGLuC"), None, 7])
 def test_a_row_is_named_by_a_job_id_only(job: JobId) -> None:
-    with pytest.raises(InvalidId, match=r"JobId\.parse makes one from text"):
+    with pytest.raises(InvalidIdError, match=r"JobId\.parse makes one from text"):
         QueueKeys("q").job(job)
 
 
@@ -83,24 +92,24 @@ BAD_NAMES = ["", "a:b", "a:b:c", "{x}", "a b", "a\n", "\n", "é", "a\x00b", "a/b
 
 @pytest.mark.parametrize("name", [*BAD_NAMES, "emq", "a@b", "a+b", "q" * 129])
 def test_an_invalid_queue_name_is_refused_and_says_what_is_allowed(name: str) -> None:
-    with pytest.raises(InvalidName, match="queue name: allowed is 1 to 128 of the characters"):
+    with pytest.raises(InvalidNameError, match="queue name: allowed is 1 to 128 of the characters"):
         QueueKeys(name)
 
 
 @pytest.mark.parametrize("name", [*BAD_NAMES, "a@b", "q" * 256])
 def test_an_invalid_dedup_id_is_refused_and_says_what_is_allowed(name: str) -> None:
-    with pytest.raises(InvalidName, match="dedup id: allowed is 1 to 255"):
+    with pytest.raises(InvalidNameError, match="dedup id: allowed is 1 to 255"):
         check_dedup_id(name)
 
 
 @pytest.mark.parametrize("name", [*BAD_NAMES, "q" * 129])
 def test_an_invalid_group_is_refused_and_says_what_is_allowed(name: str) -> None:
-    with pytest.raises(InvalidName, match=r"lane name: allowed is 1 to 128 .* use the customer's id"):
-        check_group(name)
+    with pytest.raises(InvalidNameError, match=r"lane name: allowed is 1 to 128 .* use the customer's id"):
+        check_lane(name)
 
 
 @pytest.mark.parametrize(
-    ("check", "what"), [(check_queue, "queue"), (check_dedup_id, "dedup id"), (check_group, "lane")]
+    ("check", "what"), [(check_queue, "queue"), (check_dedup_id, "dedup id"), (check_lane, "lane")]
 )
 @pytest.mark.parametrize(
     ("name", "said"), [(17, "int: str(17)"), (None, "NoneType"), (b"raw", "bytes")], ids=["int", "None", "bytes"]
@@ -108,14 +117,14 @@ def test_an_invalid_group_is_refused_and_says_what_is_allowed(name: str) -> None
 def test_a_name_that_is_no_text_is_refused_and_says_what_it_is(
     check: Callable[[object], object], what: str, name: object, said: str
 ) -> None:
-    with pytest.raises(InvalidName) as caught:
+    with pytest.raises(InvalidNameError) as caught:
         check(name)
     assert str(caught.value) == f"a {what} must be a str, not {said}"
 
 
 @pytest.mark.parametrize("name", ["acme-eu", "a@b.example", "x+y", "PRT0KHTOWnGLuC", "q" * 128])
 def test_a_valid_group_is_taken(name: str) -> None:
-    assert check_group(name) == name.encode()
+    assert check_lane(name) == name.encode()
 
 
 @pytest.mark.parametrize(
@@ -125,20 +134,20 @@ def test_a_valid_group_is_taken(name: str) -> None:
         (b"orders", 105),
         (b"emq", 9051),
         (b"emq:{orders}:pending", 105),
-        (VERSION, 9051),
-        (NODES, 9051),
-        (NODE_OWNERS, 9051),
-        (b"a{}b", slot_of(b"a{}b")),
+        (VERSION_KEY, 9051),
+        (NODES_KEY, 9051),
+        (NODE_OWNERS_KEY, 9051),
+        (b"a{}b", key_slot(b"a{}b")),
         (b"", 0),
     ],
 )
 def test_slots_are_those_of_the_vectors(key: bytes, slot: int) -> None:
-    assert slot_of(key) == slot
+    assert key_slot(key) == slot
 
 
 def test_an_empty_tag_is_no_tag() -> None:
-    assert slot_of(b"{}x") != slot_of(b"")
-    assert slot_of(b"{}{x}") != slot_of(b"x")
+    assert key_slot(b"{}x") != key_slot(b"")
+    assert key_slot(b"{}{x}") != key_slot(b"x")
 
 
 @given(st.from_regex(r"[A-Za-z0-9._-]{1,128}", fullmatch=True).filter(lambda name: name != "emq"))
@@ -151,4 +160,4 @@ def test_all_keys_of_a_queue_lie_in_one_slot(name: str) -> None:
         keys.dedup("d"),
         keys.lane("acme"),
     ]
-    assert {slot_of(key) for key in everything} == {slot_of(name.encode())}
+    assert {key_slot(key) for key in everything} == {key_slot(name.encode())}

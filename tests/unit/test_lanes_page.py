@@ -8,10 +8,10 @@ from xml.etree import ElementTree
 import pytest
 
 from echomq import EchoMQ
-from echomq.blocking_jobs import BlockingJobs
+from echomq.blocking_jobs import SyncJobs
 from echomq.keys import QueueKeys
 from echomq.records import Claimed, Taken
-from tests.harness.wire import Wire
+from tests.harness.wire import RawConnection
 from tests.pages import ROOT, check_program, page, programs_of, promised
 from tests.servers import RealServer
 
@@ -77,11 +77,11 @@ def started_in(path: str) -> list[str]:
 def app(real_server: RealServer) -> Iterator[EchoMQ]:
     with EchoMQ(real_server.url) as app:
         yield app
-    with Wire(real_server.unix_path) as wire:
-        wire.ask("FLUSHDB")
+    with RawConnection(real_server.unix_path) as wire:
+        wire.execute("FLUSHDB")
 
 
-def took(mail: BlockingJobs, size: int) -> tuple[Claimed, ...]:
+def took(mail: SyncJobs, size: int) -> tuple[Claimed, ...]:
     taken = mail.take(lease_ms=30_000, size=size)
     assert isinstance(taken, Taken)
     return taken.jobs
@@ -92,9 +92,9 @@ def names(jobs: tuple[Claimed, ...]) -> list[str]:
 
 
 def test_the_first_picture_shows_what_starts(app: EchoMQ, keys: QueueKeys) -> None:
-    mail, lanes = app.blocking_jobs(keys.queue), app.blocking_lanes(keys.queue)
+    mail, lanes = app.jobs_sync(keys.queue), app.lanes_sync(keys.queue)
     lanes.pause("dora")
-    lanes.limit("emil", 2)
+    lanes.set_limit("emil", 2)
     mail.enqueue_many([b"e-running"] * 2, lane="emil")
     assert len(took(mail, 2)) == 2
     for lane, count in {"acme": 9, "bolt": 8, "cora": 1, None: 3, "dora": 3, "emil": 3}.items():
@@ -105,8 +105,8 @@ def test_the_first_picture_shows_what_starts(app: EchoMQ, keys: QueueKeys) -> No
 
 
 def test_the_second_picture_shows_what_starts(app: EchoMQ, keys: QueueKeys) -> None:
-    mail, lanes = app.blocking_jobs(keys.queue), app.blocking_lanes(keys.queue)
-    lanes.weight("acme", 3)
+    mail, lanes = app.jobs_sync(keys.queue), app.lanes_sync(keys.queue)
+    lanes.set_weight("acme", 3)
     for lane in ("acme", "bolt"):
         mail.enqueue_many([f"{lane[0]}{number}".encode() for number in range(1, 20)], lane=lane)
 

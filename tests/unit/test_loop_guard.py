@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, StillWaiting
+from echomq import EchoMQ, ResultTimeoutError
 from echomq.testing import memory_app
 
 
@@ -44,7 +44,7 @@ async def test_so_it_is_of_a_result(caplog: pytest.LogCaptureFixture) -> None:
     app, task = new_app()
     with memory_app(app):
         handle = await task.enqueue(1)
-        with pytest.raises(StillWaiting):
+        with pytest.raises(ResultTimeoutError):
             handle.result_sync(timeout=0)
     assert [text.split()[0] for text in caplog.messages] == ["`result_sync`"]
 
@@ -54,6 +54,6 @@ def test_plain_code_is_not_told(name: str, call: Callable[[Any], object], caplog
     app, task = new_app()
     with memory_app(app):
         call(task)
-        with pytest.raises(StillWaiting):
+        with pytest.raises(ResultTimeoutError):
             task.enqueue_sync(1).result_sync(timeout=0)
     assert not caplog.records, name

@@ -11,28 +11,27 @@ from pathlib import Path
 
 import pytest
 
-from echomq import EchoMQ, Run, Worker
-from echomq.carriers.carrier import NewCarrier
-from echomq.carriers.lua import LuaCarrier
-from echomq.carriers.module import COMMANDS, ModuleCarrier
-from echomq.doctor.carrier import COST
-from echomq.drivers.blocking import BlockingClient
+from echomq import EchoMQ, RawContext, RawWorker
+from echomq.carriers.carrier import DispatcherFactory
+from echomq.carriers.lua import LuaDispatcher
+from echomq.carriers.module import NATIVE_COMMANDS, ModuleDispatcher
+from echomq.doctor.carrier import SCRIPT_COST
+from echomq.drivers.blocking import SyncConnector
 from echomq.embedded.module import module_path
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
 from echomq.records import Claimed, Completed
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import body_of
-from echomq.transitions.claim import TRANSITION as CLAIM
-from echomq.transitions.claim import claim
+from echomq.transitions._bodies import load_script
+from echomq.transitions.claim import CLAIM, claim
 from echomq.transitions.complete import complete
 from echomq.transitions.enqueue import enqueue
-from tests.contract.test_rights import rights as documented
-from tests.faults.worker.scene import eventually, quick, serving
+from tests.contract.test_rights import documented_acl as documented
+from tests.faults.worker.scene import eventually, fast_options, running_worker
 from tests.harness.jobs import J1
 from tests.harness.module import documented_usage
-from tests.harness.unloading import go_on
-from tests.harness.wire import Wire
+from tests.harness.unloading import assert_server_survives
+from tests.harness.wire import RawConnection
 from tests.pages import ROOT, environment, page
 from tests.servers import RealServer, built_module, valkey_server
 from tools import module_page
@@ -61,10 +60,10 @@ def fits(text: str, promised: str) -> bool:
     return re.fullmatch(re.escape(promised).replace("…", ".*"), text) is not None
 
 
-def play(wire: Wire, block: str) -> None:
+def play(wire: RawConnection, block: str) -> None:
     """Send what stands behind each `> ` and hold the reply to what stands below; `…` is any text."""
     for command, promised in re.findall(r"^> (.*)\n((?:(?!> ).*\n)*)", block, re.MULTILINE):
-        said = shown(wire.ask(*command.replace(SO, module()).split())).splitlines()
+        said = shown(wire.execute(*command.replace(SO, module()).split())).splitlines()
         for line in promised.splitlines():
             assert any(fits(each, line) for each in said), (command, line, said)
 
@@ -104,13 +103,13 @@ def server(tmp_path: Path) -> Iterator[RealServer]:
 
 
 @pytest.fixture
-def wire(server: RealServer) -> Iterator[Wire]:
-    with Wire(server.unix_path) as wire:
+def wire(server: RealServer) -> Iterator[RawConnection]:
+    with RawConnection(server.unix_path) as wire:
         yield wire
 
 
-def served_calls(wire: Wire) -> list[str]:
-    stats = wire.ask("INFO", "commandstats")
+def served_calls(wire: RawConnection) -> list[str]:
+    stats = wire.execute("INFO", "commandstats")
     assert isinstance(stats, bytes)
     return re.findall(r"cmdstat_EMQ\.(\w+):calls=", stats.decode(), re.IGNORECASE)
 
@@ -125,12 +124,12 @@ def test_the_list_and_the_line_of_rights_are_those_of_the_module() -> None:
 def test_the_list_has_exactly_the_commands_there_are() -> None:
     commands = module_page.commands_of((ROOT / "module" / "emq.c").read_text(encoding="utf-8"))
 
-    assert {name.removeprefix("EMQ.").lower() for name in commands} == COMMANDS
-    assert len(COMMANDS) == 18
+    assert {name.removeprefix("EMQ.").lower() for name in commands} == NATIVE_COMMANDS
+    assert len(NATIVE_COMMANDS) == 18
     assert "**Eighteen steps**" in PAGE
 
 
-def test_the_server_tells_the_keys_and_arguments_of_the_list(wire: Wire) -> None:
+def test_the_server_tells_the_keys_and_arguments_of_the_list(wire: RawConnection) -> None:
     for usage in re.findall(r"^\| `(EMQ\..*?)` \|", PAGE, re.MULTILINE):
         name, _, words = usage.partition(" ")
         assert documented_usage(wire, name) == words
@@ -149,7 +148,7 @@ def test_each_step_of_the_page_has_its_figures_and_the_doctor_says_the_same() ->
 
     assert [(name, size) for name, (size, *_) in found] == list(module_page.SHOWN)
     assert all(times == pytest.approx(script / module, abs=0.3) for _, (_, script, module, times) in found)
-    assert COST == "two to seven times as much of its time"
+    assert SCRIPT_COST == "two to seven times as much of its time"
     assert all(1.5 <= times < 7.5 for _, (_, _, _, times) in found)
 
 
@@ -209,21 +208,21 @@ def test_what_a_compiler_warns_of_is_an_error_only_for_who_asks_for_it(tmp_path:
     assert "warning" in done.stderr or "error" in done.stderr
 
 
-def test_the_lines_of_the_settings_load_it(wire: Wire) -> None:
-    modules = wire.ask("MODULE", "LIST")
+def test_the_lines_of_the_settings_load_it(wire: RawConnection) -> None:
+    modules = wire.execute("MODULE", "LIST")
     assert isinstance(modules, list)
     assert b"echomq" in [name for told in modules for name in told]
 
 
 def test_it_is_loaded_at_once_and_seen_by_who_connects_afterwards(keys: QueueKeys) -> None:
-    with valkey_server("--enable-module-command", "local") as server, Wire(server.unix_path) as wire:
-        with BlockingClient(ConnectionOptions(url=server.url)) as before:
+    with valkey_server("--enable-module-command", "local") as server, RawConnection(server.unix_path) as wire:
+        with SyncConnector(ConnectionOptions(url=server.url)) as before:
             before.command("PING")
             load, _ = blocks("valkey-cli", "Load it")
             play(wire, load)
             before.run(enqueue(keys, J1, b"x"))
             assert served_calls(wire) == []
-        with BlockingClient(ConnectionOptions(url=server.url)) as after:
+        with SyncConnector(ConnectionOptions(url=server.url)) as after:
             after.run(enqueue(keys, J1, b"x"))
         assert served_calls(wire) == ["ENQUEUE"]
 
@@ -233,41 +232,43 @@ async def test_those_who_are_cut_off_go_on_by_the_module(keys: QueueKeys) -> Non
     load, kill = blocks("valkey-cli", "Load it")
     ran: asyncio.Queue[bytes | None] = asyncio.Queue()
 
-    async def note(run: Run) -> None:
+    async def note(run: RawContext) -> None:
         ran.put_nowait(run.payload)
 
-    with valkey_server("--enable-module-command", "local") as server, Wire(server.unix_path) as wire:
-        async with EchoMQ(server.url) as app, serving(Worker(app, keys.queue, note, options=quick())):
+    with valkey_server("--enable-module-command", "local") as server, RawConnection(server.unix_path) as wire:
+        async with EchoMQ(server.url) as app, running_worker(RawWorker(app, keys.queue, note, options=fast_options())):
             jobs = app.jobs(keys.queue)
             await jobs.enqueue(b"by scripts")
             assert await ran.get() == b"by scripts"
             play(wire, load)
             assert kill == "> CLIENT KILL TYPE normal\n"
-            assert wire.ask(*kill.removeprefix("> ").split())
+            assert wire.execute(*kill.removeprefix("> ").split())
             await jobs.enqueue(b"by the module")
             assert await ran.get() == b"by the module"
             await eventually(lambda: is_served(wire, {"ENQUEUE", "TAKE"}))
 
 
-async def is_served(wire: Wire, commands: set[str]) -> bool:
+async def is_served(wire: RawConnection, commands: set[str]) -> bool:
     return commands <= set(served_calls(wire))
 
 
-def test_a_job_is_claimed_by_hand_with_the_line_of_the_page(server: RealServer, wire: Wire) -> None:
+def test_a_job_is_claimed_by_hand_with_the_line_of_the_page(server: RealServer, wire: RawConnection) -> None:
     (block,) = blocks("shell", "The commands")
     line, *promised = block.splitlines()
-    with BlockingClient(ConnectionOptions(url=server.url)) as client:
+    with SyncConnector(ConnectionOptions(url=server.url)) as client:
         client.run(enqueue(QueueKeys("mail"), J1, b"to everybody"))
 
-    reply = wire.ask(*line.removeprefix("$ valkey-cli ").split())
+    reply = wire.execute(*line.removeprefix("$ valkey-cli ").split())
     assert isinstance(reply, list)
     parts = [f'"{part.decode()}"' if isinstance(part, bytes) else f"(integer) {part}" for part in reply]
     shown = [f"{number}) {part}" for number, part in enumerate(parts, 1)]
     assert [fits(*pair) for pair in zip(shown, promised, strict=True)] == [True] * 3
 
 
-def test_it_is_seen_that_the_module_is_used(server: RealServer, wire: Wire, keys: QueueKeys, tmp_path: Path) -> None:
-    with BlockingClient(ConnectionOptions(url=server.url)) as client:
+def test_it_is_seen_that_the_module_is_used(
+    server: RealServer, wire: RawConnection, keys: QueueKeys, tmp_path: Path
+) -> None:
+    with SyncConnector(ConnectionOptions(url=server.url)) as client:
         client.run(enqueue(keys, J1, b"x"))
     (counted,) = blocks("valkey-cli", "See that it is used")
     play(wire, counted)
@@ -279,21 +280,23 @@ def test_it_is_seen_that_the_module_is_used(server: RealServer, wire: Wire, keys
     assert [line for line in promised if " ".join(line.split()) not in [" ".join(each.split()) for each in said]] == []
 
 
-def test_the_line_of_rights_lets_a_user_use_all_commands(server: RealServer, wire: Wire, keys: QueueKeys) -> None:
+def test_the_line_of_rights_lets_a_user_use_all_commands(
+    server: RealServer, wire: RawConnection, keys: QueueKeys
+) -> None:
     (line,) = blocks("", "Rights")
     words = line.split()
-    assert wire.ask("ACL", "SETUSER", "app", "reset", *documented()[1:]) == b"OK"
-    with BlockingClient(ConnectionOptions(url=f"unix://app:secret@{server.unix_path}")) as client:
+    assert wire.execute("ACL", "SETUSER", "app", "reset", *documented()[1:]) == b"OK"
+    with SyncConnector(ConnectionOptions(url=f"unix://app:secret@{server.unix_path}")) as client:
         client.run(enqueue(keys, J1, b"x"))
     assert set(served_calls(wire)) <= {"ENQUEUE"}
-    wire.ask("CONFIG", "RESETSTAT")
+    wire.execute("CONFIG", "RESETSTAT")
 
-    assert wire.ask(*words) == b"OK"
+    assert wire.execute(*words) == b"OK"
     with EchoMQ(f"unix://app:secret@{server.unix_path}") as app:
-        jobs = app.blocking_jobs(keys.queue)
+        jobs = app.jobs_sync(keys.queue)
         claimed = jobs.claim(lease_ms=10_000)
         assert isinstance(claimed, Claimed)
-        assert jobs.complete(claimed.job, claimed.token) == Completed(claimed.job)
+        assert jobs.complete(claimed.job_id, claimed.token) == Completed(claimed.job_id)
     assert sorted(served_calls(wire)) == ["CLAIM", "COMPLETE"]
 
 
@@ -308,16 +311,16 @@ def test_a_server_without_the_module_does_not_start_with_its_commands_in_an_acce
 
 
 async def test_a_worker_goes_on_while_the_module_is_taken_out_and_put_back(
-    server: RealServer, wire: Wire, keys: QueueKeys
+    server: RealServer, wire: RawConnection, keys: QueueKeys
 ) -> None:
     ran: asyncio.Queue[bytes | None] = asyncio.Queue()
 
-    async def note(run: Run) -> None:
+    async def note(run: RawContext) -> None:
         ran.put_nowait(run.payload)
 
     off, unload = blocks("valkey-cli", "Take it out")
     (load,) = blocks("valkey-cli", "Upgrade it")
-    async with EchoMQ(server.url) as app, serving(Worker(app, keys.queue, note, options=quick())):
+    async with EchoMQ(server.url) as app, running_worker(RawWorker(app, keys.queue, note, options=fast_options())):
         jobs = app.jobs(keys.queue)
         await jobs.enqueue(b"by the module")
         assert await ran.get() == b"by the module"
@@ -325,49 +328,49 @@ async def test_a_worker_goes_on_while_the_module_is_taken_out_and_put_back(
         play(wire, off)
         await eventually(lambda: waits_nobody(wire))
         play(wire, unload)
-        go_on(wire)
+        assert_server_survives(wire)
         await jobs.enqueue(b"by scripts")
         assert await ran.get() == b"by scripts"
         play(wire, load)
         await jobs.enqueue(b"by scripts still")
         assert await ran.get() == b"by scripts still"
-    wire.ask("CONFIG", "RESETSTAT")
-    async with EchoMQ(server.url) as app, serving(Worker(app, keys.queue, note, options=quick())):
+    wire.execute("CONFIG", "RESETSTAT")
+    async with EchoMQ(server.url) as app, running_worker(RawWorker(app, keys.queue, note, options=fast_options())):
         await app.jobs(keys.queue).enqueue(b"by the module again")
         assert await ran.get() == b"by the module again"
     assert {"ENQUEUE", "TAKE"} <= set(served_calls(wire))
 
 
-async def waits_nobody(wire: Wire) -> bool:
+async def waits_nobody(wire: RawConnection) -> bool:
     """Whether nobody waits in a command of the module."""
-    listed = wire.ask("CLIENT", "LIST")
+    listed = wire.execute("CLIENT", "LIST")
     assert isinstance(listed, bytes)
     return b"cmd=EMQ.TAKE" not in listed
 
 
 @pytest.mark.parametrize("first", ["module", "script"])
 def test_a_job_may_be_claimed_by_the_one_and_completed_by_the_other(
-    server: RealServer, wire: Wire, keys: QueueKeys, first: str
+    server: RealServer, wire: RawConnection, keys: QueueKeys, first: str
 ) -> None:
-    carriers: dict[str, NewCarrier] = {"module": ModuleCarrier, "script": LuaCarrier}
+    carriers: dict[str, DispatcherFactory] = {"module": ModuleDispatcher, "script": LuaDispatcher}
     options = ConnectionOptions(url=server.url)
     with (
-        BlockingClient(options, new_carrier=carriers.pop(first)) as one,
-        BlockingClient(options, new_carrier=carriers.popitem()[1]) as other,
+        SyncConnector(options, dispatcher_factory=carriers.pop(first)) as one,
+        SyncConnector(options, dispatcher_factory=carriers.popitem()[1]) as other,
     ):
         one.run(enqueue(keys, J1, b"x"))
         claimed = other.run(claim(keys, lease_ms=10_000))
         assert isinstance(claimed, Claimed)
-        assert (wire.ask("HEXISTS", keys.job(J1), "claimed_at") == 1) == (first == "script")
+        assert (wire.execute("HEXISTS", keys.job(J1), "claimed_at") == 1) == (first == "script")
         assert one.run(complete(keys, J1, claimed.token)) == Completed(J1)
 
 
-def test_numbers_have_one_spelling_for_the_module_and_many_for_a_script(wire: Wire, keys: QueueKeys) -> None:
+def test_numbers_have_one_spelling_for_the_module_and_many_for_a_script(wire: RawConnection, keys: QueueKeys) -> None:
     named = [keys.pending, keys.active, keys.base]
     for text in ("1e3", " 7"):
         assert f"`{text}`" in PAGE
-        assert wire.ask("EVAL", body_of(CLAIM).text, 3, *named, text) == []
-        refused = wire.ask("EMQ.CLAIM", *named, text)
+        assert wire.execute("EVAL", load_script(CLAIM).text, 3, *named, text) == []
+        refused = wire.execute("EMQ.CLAIM", *named, text)
         assert isinstance(refused, ErrorReply)
         assert refused.text.startswith("ERR lease_ms must be a whole number")
-    assert wire.ask("EMQ.CLAIM", *named, "1000") == wire.ask("EMQ.CLAIM", *named, "7") == []
+    assert wire.execute("EMQ.CLAIM", *named, "1000") == wire.execute("EMQ.CLAIM", *named, "7") == []

@@ -10,23 +10,23 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ, Enqueued, Scheduled
-from echomq.blocking_jobs import BlockingJobs
-from echomq.codec import PAYLOAD_BYTES_MAX
-from echomq.errors import ClockOutOfRange, Disconnected, NodeLeaseLapsed, NodesExhausted
-from echomq.ids import EPOCH_MS, LAST_MS, JobId
+from echomq.blocking_jobs import SyncJobs
+from echomq.codec import MAX_PAYLOAD_BYTES
+from echomq.errors import ClockOutOfRangeError, DisconnectedError, NodeIdsExhaustedError, NodeLeaseExpiredError
+from echomq.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
 from echomq.model.keyspace import Keyspace
 from echomq.model.queue import Model
-from echomq.nodes import LEASE_PATIENCE_MS, Lease, NodeHolder
-from echomq.records import NodesTaken
-from tests.hands import HandClock
+from echomq.nodes import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
+from echomq.records import NoNodeAvailable
+from tests.hands import FakeClock
 from tests.servers import RealServer, valkey_server
 
 LEASE_MS = 60_000
 
 
 @pytest.fixture
-def clock() -> HandClock:
-    return HandClock(EPOCH_MS + 1_000_000)
+def clock() -> FakeClock:
+    return FakeClock(EPOCH_MS + 1_000_000)
 
 
 @pytest.fixture
@@ -34,197 +34,197 @@ def model() -> Model:
     return Model(Keyspace())
 
 
-def right_to_lease(holder: NodeHolder) -> Lease:
-    due = holder.due()
-    assert isinstance(due, Lease)
+def right_to_lease(holder: NodeIdLease) -> LeaseRequest:
+    due = holder.prepare()
+    assert isinstance(due, LeaseRequest)
     return due
 
 
-def lease(holder: NodeHolder, model: Model) -> None:
+def lease(holder: NodeIdLease, model: Model) -> None:
     right = right_to_lease(holder)
     holder.accept(right, model.run(right.call))
 
 
-def test_a_lease_is_due_before_the_first_mint_only(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
-    with pytest.raises(NodeLeaseLapsed):
+def test_a_lease_is_due_before_the_first_mint_only(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
+    with pytest.raises(NodeLeaseExpiredError):
         holder.mint()
     lease(holder, model)
-    assert holder.due() is None
-    assert holder.mint().node == holder.node
+    assert holder.prepare() is None
+    assert holder.mint().node == holder.node_id
 
 
-def test_two_holders_get_two_numbers(clock: HandClock, model: Model) -> None:
-    first, second = NodeHolder(clock=clock), NodeHolder(clock=clock)
+def test_two_holders_get_two_numbers(clock: FakeClock, model: Model) -> None:
+    first, second = NodeIdLease(clock=clock), NodeIdLease(clock=clock)
     lease(first, model)
     lease(second, model)
-    assert first.node != second.node
+    assert first.node_id != second.node_id
 
 
-def test_a_lease_is_renewed_after_half_of_it_and_keeps_its_number(clock: HandClock, model: Model) -> None:
-    holder, other = NodeHolder(clock=clock), NodeHolder(clock=clock)
+def test_a_lease_is_renewed_after_half_of_it_and_keeps_its_number(clock: FakeClock, model: Model) -> None:
+    holder, other = NodeIdLease(clock=clock), NodeIdLease(clock=clock)
     lease(holder, model)
-    node = holder.node
+    node = holder.node_id
     lease(other, model)
     clock.now_ms += LEASE_MS // 2
     lease(holder, model)
-    assert holder.node == node
+    assert holder.node_id == node
     clock.now_ms += LEASE_MS // 2 - 1
     assert holder.mint().node == node
 
 
-def test_a_lapsed_number_is_taken_over_above_its_mark(clock: HandClock, model: Model) -> None:
-    holders = [NodeHolder(clock=clock) for _ in range(1024)]
+def test_a_lapsed_number_is_taken_over_above_its_mark(clock: FakeClock, model: Model) -> None:
+    holders = [NodeIdLease(clock=clock) for _ in range(1024)]
     for holder in holders:
         lease(holder, model)
-    late = NodeHolder(clock=clock)
+    late = NodeIdLease(clock=clock)
     right = right_to_lease(late)
-    with pytest.raises(NodesExhausted) as refused:
+    with pytest.raises(NodeIdsExhaustedError) as refused:
         late.accept(right, model.run(right.call))
     assert 0 < refused.value.retry_after_ms <= LEASE_MS
     mark_ms = clock.now_ms + LEASE_MS
     model.keyspace.advance(LEASE_MS)
     lease(late, model)
-    assert late.node in {holder.node for holder in holders}
+    assert late.node_id in {holder.node_id for holder in holders}
     assert late.mint().minted_at_ms == mark_ms + 1
 
 
 def test_a_holder_whose_number_was_taken_over_gets_another_or_the_same_above_every_mark(
-    clock: HandClock, model: Model
+    clock: FakeClock, model: Model
 ) -> None:
-    first = NodeHolder(clock=clock)
+    first = NodeIdLease(clock=clock)
     lease(first, model)
     before = first.mint()
     clock.now_ms += 10 * LEASE_MS
     model.keyspace.advance(10 * LEASE_MS)
-    with pytest.raises(NodeLeaseLapsed):
+    with pytest.raises(NodeLeaseExpiredError):
         first.mint()
     lease(first, model)
     assert first.mint() > before
 
 
-def test_a_returned_number_is_free_at_once_and_its_mark_is_the_last_mint(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
+def test_a_returned_number_is_free_at_once_and_its_mark_is_the_last_mint(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
     lease(holder, model)
     last = holder.mint()
-    call = holder.call_to_return()
+    call = holder.release()
     assert call is not None
     model.run(call)
     entry = model.keyspace.dump()[b"{emq}:node_owners"]
     assert str(last.minted_at_ms).encode() in repr(entry).encode()
-    assert holder.call_to_return() is None
+    assert holder.release() is None
 
 
-def test_ids_that_run_ahead_of_the_clock_are_leased_ahead_too(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock, lease_ms=10)
+def test_ids_that_run_ahead_of_the_clock_are_leased_ahead_too(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock, lease_ms=10)
     lease(holder, model)
     minted: list[JobId] = []
     while len(minted) < 4096 * 20:
-        if (due := holder.due()) is not None:
-            assert isinstance(due, Lease)
+        if (due := holder.prepare()) is not None:
+            assert isinstance(due, LeaseRequest)
             holder.accept(due, model.run(due.call))
         minted.append(holder.mint())
     assert minted == sorted(set(minted))
     assert minted[-1].minted_at_ms > clock.now_ms + 10
 
 
-def test_a_number_given_by_hand_is_never_leased_or_returned(clock: HandClock) -> None:
-    holder = NodeHolder(node=7, clock=clock)
-    assert holder.due() is None
+def test_a_number_given_by_hand_is_never_leased_or_returned(clock: FakeClock) -> None:
+    holder = NodeIdLease(node_id=7, clock=clock)
+    assert holder.prepare() is None
     assert holder.mint().node == 7
-    assert holder.call_to_return() is None
+    assert holder.release() is None
 
 
 def test_exhaustion_says_when_to_try_again() -> None:
-    holder = NodeHolder()
+    holder = NodeIdLease()
     right = right_to_lease(holder)
-    with pytest.raises(NodesExhausted, match="may lapse in 1234 ms"):
-        holder.accept(right, NodesTaken(1234))
+    with pytest.raises(NodeIdsExhaustedError, match="may lapse in 1234 ms"):
+        holder.accept(right, NoNodeAvailable(1234))
 
 
-def test_one_leases_for_all_and_the_others_wait(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
+def test_one_leases_for_all_and_the_others_wait(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
     right = right_to_lease(holder)
-    waiting = [holder.due() for _ in range(3)]
+    waiting = [holder.prepare() for _ in range(3)]
     assert waiting == [right.done] * 3
     holder.accept(right, model.run(right.call))
     assert right.done.result(0) is None
-    assert holder.due() is None
+    assert holder.prepare() is None
 
 
-def test_a_lease_that_failed_is_told_to_those_who_wait_and_tried_by_the_next(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
+def test_a_lease_that_failed_is_told_to_those_who_wait_and_tried_by_the_next(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
     right = right_to_lease(holder)
-    holder.failed(right, Disconnected("away"))
-    with pytest.raises(Disconnected, match="away"):
+    holder.fail(right, DisconnectedError("away"))
+    with pytest.raises(DisconnectedError, match="away"):
         right.done.result(0)
     right = right_to_lease(holder)
-    holder.failed(right, KeyboardInterrupt())
+    holder.fail(right, KeyboardInterrupt())
     assert right.done.result(0) is None
     lease(holder, model)
-    assert holder.mint().node == holder.node
+    assert holder.mint().node == holder.node_id
 
 
-def test_a_leaser_that_was_given_up_loses_its_right(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
+def test_a_leaser_that_was_given_up_loses_its_right(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
     given_up = right_to_lease(holder)
-    clock.now_ms += LEASE_PATIENCE_MS
+    clock.now_ms += LEASE_WAIT_MS
     lease(holder, model)
-    node = holder.node
-    holder.failed(given_up, Disconnected("late"))
-    assert holder.node == node
+    node = holder.node_id
+    holder.fail(given_up, DisconnectedError("late"))
+    assert holder.node_id == node
 
 
-def test_while_one_renews_the_others_mint_up_to_the_mark(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
+def test_while_one_renews_the_others_mint_up_to_the_mark(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
     lease(holder, model)
     clock.now_ms += LEASE_MS // 2
     right = right_to_lease(holder)
-    assert holder.due() is None
+    assert holder.prepare() is None
     holder.mint()
     clock.now_ms += LEASE_MS // 2
     assert right_to_lease(holder) is not right  # nobody answered for a whole half of the lease
 
 
-def test_an_answer_that_comes_after_the_number_was_given_up_is_not_taken(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
+def test_an_answer_that_comes_after_the_number_was_given_up_is_not_taken(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
     lease(holder, model)
     twice = holder.mint()
     clock.now_ms += LEASE_MS // 2
     right = right_to_lease(holder)
     answer = model.run(right.call)
-    holder.collided(twice)
+    holder.report_collision(twice)
     holder.accept(right, answer)
-    assert holder.node is None
+    assert holder.node_id is None
 
 
-def test_a_number_whose_id_was_minted_twice_is_given_up(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
+def test_a_number_whose_id_was_minted_twice_is_given_up(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
     lease(holder, model)
     twice = holder.mint()
-    holder.collided(twice)
-    with pytest.raises(NodeLeaseLapsed):
+    holder.report_collision(twice)
+    with pytest.raises(NodeLeaseExpiredError):
         holder.mint()
     lease(holder, model)
     assert holder.mint() > twice
-    holder.collided(twice)
-    assert (holder.node == twice.node) == (holder.due() is not None)
+    holder.report_collision(twice)
+    assert (holder.node_id == twice.node) == (holder.prepare() is not None)
 
 
-def test_a_clock_after_2093_mints_nothing_and_leaves_no_mark_behind(clock: HandClock, model: Model) -> None:
-    holder = NodeHolder(clock=clock)
+def test_a_clock_after_2093_mints_nothing_and_leaves_no_mark_behind(clock: FakeClock, model: Model) -> None:
+    holder = NodeIdLease(clock=clock)
     lease(holder, model)
     before = holder.mint()
-    right_ms, clock.now_ms = clock.now_ms, LAST_MS + 1
-    with pytest.raises(ClockOutOfRange, match="set the clock right"):
-        holder.due()
-    with pytest.raises(ClockOutOfRange):
+    right_ms, clock.now_ms = clock.now_ms, MAX_ID_TIMESTAMP_MS + 1
+    with pytest.raises(ClockOutOfRangeError, match="set the clock right"):
+        holder.prepare()
+    with pytest.raises(ClockOutOfRangeError):
         holder.mint()
     clock.now_ms = right_ms
     assert before < holder.mint() < JobId.smallest_at(right_ms + 1)
-    fixed = NodeHolder(node=3, clock=clock)
-    clock.now_ms = LAST_MS + 1
-    with pytest.raises(ClockOutOfRange):
+    fixed = NodeIdLease(node_id=3, clock=clock)
+    clock.now_ms = MAX_ID_TIMESTAMP_MS + 1
+    with pytest.raises(ClockOutOfRangeError):
         fixed.mint()
     clock.now_ms = right_ms
     assert fixed.mint().minted_at_ms == right_ms
@@ -235,16 +235,16 @@ def test_threads_that_ask_at_once_get_one_right_to_lease() -> None:
     sys.setswitchinterval(1e-6)
     try:
         for _ in range(200):
-            holder = NodeHolder()
+            holder = NodeIdLease()
             got: list[object] = []
             threads = [
-                threading.Thread(target=lambda got=got, holder=holder: got.append(holder.due())) for _ in range(4)
+                threading.Thread(target=lambda got=got, holder=holder: got.append(holder.prepare())) for _ in range(4)
             ]
             for thread in threads:
                 thread.start()
             for thread in threads:
                 thread.join()
-            assert sum(isinstance(due, Lease) for due in got) == 1
+            assert sum(isinstance(due, LeaseRequest) for due in got) == 1
     finally:
         sys.setswitchinterval(interval)
 
@@ -368,26 +368,26 @@ def test_many_first_mints_at_once_lease_one_number() -> None:
 
         asyncio.run(crowd())
         with EchoMQ(fresh.url) as app:
-            jobs = app.blocking_jobs("q")
+            jobs = app.jobs_sync("q")
             threads = [threading.Thread(target=jobs.mint) for _ in range(50)]
             for thread in threads:
                 thread.start()
             for thread in threads:
                 thread.join()
             assert jobs.counts()["pending"] == 1500
-        assert fresh.ask("ZCARD", "{emq}:nodes") == b":2\r\n"
+        assert fresh.execute("ZCARD", "{emq}:nodes") == b":2\r\n"
 
 
 def test_no_job_is_lost_when_the_server_loses_its_node_leases() -> None:
     """FLUSHALL between two producers, both of which go on as if nothing had happened (W1)."""
     with valkey_server() as forgetful, EchoMQ(forgetful.url) as first, EchoMQ(forgetful.url) as second:
-        first.blocking_jobs("q").mint()
-        forgetful.ask("FLUSHALL")
+        first.jobs_sync("q").mint()
+        forgetful.execute("FLUSHALL")
         # The second is given the very number that the first goes on minting with.
-        held = first._nodes.node
+        held = first._nodes.node_id
         assert held is not None
-        second._nodes._held._wish = held
-        one, other = first.blocking_jobs("q"), second.blocking_jobs("q")
+        second._nodes._state._preferred_id = held
+        one, other = first.jobs_sync("q"), second.jobs_sync("q")
         answers: list[object] = []
         for _ in range(40):
             answers += one.enqueue_many([b"x"] * 50)
@@ -406,5 +406,5 @@ def test_jobs_mints_over_the_model_as_over_a_server(model: Model) -> None:
         def run_all(calls: object) -> list[object]:
             raise AssertionError(calls)
 
-    jobs = BlockingJobs("q", OverModel(), NodeHolder(), payload_bytes_max=PAYLOAD_BYTES_MAX)  # type: ignore[arg-type]  # a stand-in
+    jobs = SyncJobs("q", OverModel(), NodeIdLease(), max_payload_bytes=MAX_PAYLOAD_BYTES)  # type: ignore[arg-type]  # a stand-in
     assert jobs.mint() < jobs.mint()

@@ -8,7 +8,7 @@ import pytest
 from mypy import api
 
 from echomq import WorkerOptions
-from echomq.process.plan import Plan
+from echomq.process.plan import RuntimeConfig
 from tests.pages import PAGES, ROOT, check_program, files_of, operate, page, programs_of, serving
 
 QUEUE = re.compile(
@@ -103,8 +103,8 @@ def test_services_wait_for_as_long_as_a_worker_may_take_to_stop() -> None:
 
     assert (len(graces), len(waits)) == (2, 4)
     for grace in graces:
-        plan = Plan(app="shop.jobs:app", options=WorkerOptions(grace_ms=int(grace) * 1000))
-        assert all(int(wait) > plan.patience_s for wait in waits)
+        plan = RuntimeConfig(app="shop.jobs:app", options=WorkerOptions(grace_ms=int(grace) * 1000))
+        assert all(int(wait) > plan.kill_timeout for wait in waits)
 
 
 def test_the_worker_of_the_operating_page_serves_until_it_is_told_to_stop(tmp_path: Path) -> None:

@@ -32,6 +32,6 @@ def test_the_command_shows_what_the_page_says(home: Path) -> None:
     shown = re.search(r"^    \$ echomq (schedule next .*)\n((?:    .*\n)+)", PAGE, re.MULTILINE)
     assert shown is not None
     with EchoMQ(home=home, environ={}) as app:
-        app.blocking_schedules("mail").register("nightly", Cron("30 2 * * *", "Europe/Berlin"), b"")
+        app.schedules_sync("mail").register("nightly", Cron("30 2 * * *", "Europe/Berlin"), b"")
         told = operate(home, *shown[1].split())
     assert told.splitlines() == [line[4:] for line in shown[2].splitlines()]

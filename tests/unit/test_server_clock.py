@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from echomq.errors import UnexpectedReply
-from echomq.links import AioLink, BlockingLink
+from echomq.errors import UnexpectedReplyError
+from echomq.links import AsyncConnectionManager, SyncConnectionManager
 from echomq.resp.reply import Reply
-from echomq.server_clock import READING_AGE_MAX_MS, ServerClock
+from echomq.server_clock import MAX_READING_AGE_MS, ServerClock
 
 SERVER_MS = 1_900_000_000_123
 
@@ -36,14 +36,14 @@ class Clocks:
 
 
 def clock_over(clocks: Clocks) -> ServerClock:
-    class Aio(AioLink):
+    class Aio(AsyncConnectionManager):
         def __init__(self) -> None: ...
 
         async def command(self, *parts: bytes | str | int) -> Reply:
             assert parts == ("TIME",)
             return clocks.ask()
 
-    class Blocking(BlockingLink):
+    class Blocking(SyncConnectionManager):
         def __init__(self) -> None: ...
 
         def command(self, *parts: bytes | str | int) -> Reply:
@@ -56,10 +56,10 @@ def clock_over(clocks: Clocks) -> ServerClock:
 def test_it_asks_once_and_carries_the_answer_on() -> None:
     clocks = Clocks()
     clock = clock_over(clocks)
-    assert clock.known_ms() is None
+    assert clock.cached_ms() is None
     assert clock.now_ms_sync() == SERVER_MS
-    clocks.passes(READING_AGE_MAX_MS - 1)
-    assert asyncio.run(clock.now_ms()) == clock.known_ms() == SERVER_MS + READING_AGE_MAX_MS - 1
+    clocks.passes(MAX_READING_AGE_MS - 1)
+    assert asyncio.run(clock.now_ms()) == clock.cached_ms() == SERVER_MS + MAX_READING_AGE_MS - 1
     assert clocks.asked == 1
 
 
@@ -67,8 +67,8 @@ def test_it_asks_again_after_a_minute() -> None:
     clocks = Clocks()
     clock = clock_over(clocks)
     asyncio.run(clock.now_ms())
-    clocks.passes(READING_AGE_MAX_MS)
-    assert clock.known_ms() is None
+    clocks.passes(MAX_READING_AGE_MS)
+    assert clock.cached_ms() is None
     clock.now_ms_sync()
     assert clocks.asked == 2
 
@@ -79,16 +79,16 @@ def test_it_asks_again_when_the_machine_slept_or_its_clock_was_set(jump_ms: int)
     clock = clock_over(clocks)
     clock.now_ms_sync()
     clocks.wall += jump_ms
-    assert clock.known_ms() is None
+    assert clock.cached_ms() is None
 
 
 def test_half_of_the_way_is_added_to_what_the_server_said() -> None:
     clock = clock_over(Clocks(way_ms=40))
     assert clock.now_ms_sync() == SERVER_MS + 20
-    assert clock.known_ms() == SERVER_MS + 20
+    assert clock.cached_ms() == SERVER_MS + 20
 
 
 @pytest.mark.parametrize("reply", [b"1900000000", [b"1900000000"], [b"x", b"1"], [1, 2]])
 def test_what_is_no_time_is_refused(reply: Reply) -> None:
-    with pytest.raises(UnexpectedReply, match="TIME"):
+    with pytest.raises(UnexpectedReplyError, match="TIME"):
         clock_over(Clocks(reply)).now_ms_sync()

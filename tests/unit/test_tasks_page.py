@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, WorkerOptions
-from echomq.tasks import Kind, SendOptions, TaskOptions
-from echomq.tasks.definition import define
+from echomq.tasks import EnqueueOptions, TaskKind, TaskOptions
+from echomq.tasks.definition import define_task
 from tests.pages import check_program, environment, page, programs_of, promised
 
 PAGE = page("docs/tasks.md")
@@ -66,7 +66,7 @@ HEAD = "| option | unit | default | meaning |"
 
 
 def test_the_table_of_enqueueing_has_each_option_in_order() -> None:
-    assert list(table("## Declaring and enqueueing", HEAD)) == list(SendOptions.__annotations__)
+    assert list(table("## Declaring and enqueueing", HEAD)) == list(EnqueueOptions.__annotations__)
 
 
 def test_the_table_of_a_task_has_each_option_in_order_with_its_default() -> None:
@@ -78,7 +78,7 @@ def test_the_table_of_a_task_has_each_option_in_order_with_its_default() -> None
 
 def defaults() -> dict[str, str]:
     """Return what holds for a task without options, as the pages write it."""
-    without = define(_plain, {})
+    without = define_task(_plain, {})
     policy = without.policy
     assert without.name == "_plain"
     values = {
@@ -89,12 +89,12 @@ def defaults() -> dict[str, str]:
         "backoff": policy.backoff,
         "retry_on": policy.retry_on,
         "never_retry": policy.never_retry,
-        "decide": policy.decide,
-        "v": without.v,
+        "decide": policy.retry_strategy,
+        "v": without.version,
         "encoding": without.encoding,
         "result_ttl": (without.result_ttl_ms or 0) // 1000,
         "expires_in": without.expires_in_ms,
-        "cpu": without.kind is Kind.PROCESS,
+        "cpu": without.kind is TaskKind.PROCESS,
     }
     return {"name": "the function's"} | {name: repr(value).replace("'", '"') for name, value in values.items()}
 
@@ -108,7 +108,7 @@ def test_the_help_of_the_decorator_and_of_enqueueing_has_each_option() -> None:
     shown = pydoc.plain(pydoc.render_doc(app.task))
     assert dict(re.findall(r"^ \|  (\w+) \((.*?)\): ", shown, re.MULTILINE)) == defaults()
     shown = pydoc.plain(pydoc.render_doc(app.task(_plain).enqueue))
-    assert re.findall(r"^ \|  (\w+): ", shown, re.MULTILINE) == list(SendOptions.__annotations__)
+    assert re.findall(r"^ \|  (\w+): ", shown, re.MULTILINE) == list(EnqueueOptions.__annotations__)
 
 
 def test_the_waits_of_an_absent_server_are_the_settings() -> None:

@@ -68,7 +68,7 @@ def test_the_web_application_its_workers_and_its_operator_work_together(tmp_path
         if "resume" not in command:
             operate(home, *shlex.split(command))
     with EchoMQ(home=home, environ={}) as app:
-        jobs, lanes = app.blocking_jobs("reports"), app.blocking_lanes("reports")
+        jobs, lanes = app.jobs_sync("reports"), app.lanes_sync("reports")
         assert {lane.lane: (lane.depth, lane.limit, lane.weight, lane.paused) for lane in lanes.list_all()} == {
             "acme": (4, None, 2, False),
             "bolt": (4, None, 1, True),

@@ -15,16 +15,16 @@ from echomq.blocking_jobs.moving import Moving
 from echomq.blocking_jobs.reading import Reading
 from echomq.blocking_jobs.whole import Whole
 
-__all__ = ["BlockingJobs"]
+__all__ = ["SyncJobs"]
 
 
-class BlockingJobs(Admission, Attempts, Moving, Data, Reading, Endings, Whole):
+class SyncJobs(Admission, Attempts, Moving, Data, Reading, Endings, Whole):
     """The jobs of one queue.
 
     Made by `EchoMQ.blocking_jobs`.
 
     Ids may be given as `JobId` or as text; text is checked first. Payloads, results, progress and log lines are bytes
-    of at most `payload_bytes_max`. Every method can raise `ConnectionFailed` (nothing was sent), `Unknown` (sent, but
+    of at most `max_payload_bytes`. Every method can raise `ConnectionFailedError` (nothing was sent), `OutcomeUnknownError` (sent, but
     the link was lost: the exception says whether repeating is safe) and `ServerError` (the server refused the
     transition as a whole).
     """

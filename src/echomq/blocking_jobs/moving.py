@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from echomq.blocking_jobs.part import Part
 from echomq.ids import JobId
 from echomq.records import (
-    CancelAsked,
+    AlreadyDead,
     Cancelled,
-    Ended,
+    CancelRequested,
     Gone,
     Locked,
     NotDead,
@@ -43,58 +43,69 @@ class Moving(Part):
     """What moves and removes jobs."""
 
     def reschedule(
-        self, job: JobId | str, *, delay_ms: int | None = None, at_ms: int | None = None
+        self, job_id: JobId | str, *, delay_ms: int | None = None, at_ms: int | None = None
     ) -> Rescheduled | NotScheduled | Gone:
         """Give a scheduled job another instant, sooner or later (ours)."""
-        return self._runner.run(reschedule(self._keys, JobId.parse(job), delay_ms=delay_ms, at_ms=at_ms))
+        return self._executor.run(reschedule(self._keys, JobId.parse(job_id), delay_ms=delay_ms, at_ms=at_ms))
 
     def promote(self, *, limit: int = 100) -> PromotedMany:
         """Make due jobs ready, the longest due first, at most `limit` (protocol 4.9). A worker does this by itself."""
-        return self._runner.run(promote(self._keys, limit=limit))
+        return self._executor.run(promote(self._keys, limit=limit))
 
-    def promote_now(self, job: JobId | str) -> Promoted | NotScheduled | Gone:
+    def promote_now(self, job_id: JobId | str) -> Promoted | NotScheduled | Gone:
         """Make one scheduled job ready at once (ours)."""
-        return self._runner.run(promote_now(self._keys, JobId.parse(job)))
+        return self._executor.run(promote_now(self._keys, JobId.parse(job_id)))
 
-    def reap(self, *, limit: int = 100, max_attempts: int | None = None, begins: bool = False) -> Reaped:
+    def reap(self, *, limit: int = 100, max_attempts: int | None = None, track_starts: bool = False) -> Reaped:
         """Take back jobs whose lease lapsed (protocol 4.10). A worker does this by itself.
 
         A job that has spent its attempts goes to `dead`: by its own cap, or else by `max_attempts`, if that is given.
-        `begins`: whoever runs the jobs calls `begin`, so that none dies of what ended its worker before it began.
+        `track_starts`: whoever runs the jobs calls `begin`, so that none dies of what ended its worker before it began.
         """
-        return self._runner.run(reap(self._keys, limit=limit, max_attempts=max_attempts, begins=begins))
+        return self._executor.run(reap(self._keys, limit=limit, max_attempts=max_attempts, track_starts=track_starts))
 
-    def remove(self, job: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
+    def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
         """Delete a job from wherever it is, with its logs, result and, if named, its dedup key (protocol 4.14)."""
-        return self._runner.run(remove(self._keys, JobId.parse(job), dedup_id=dedup_id))
+        return self._executor.run(remove(self._keys, JobId.parse(job_id), dedup_id=dedup_id))
 
-    def cancel(self, job: JobId | str, *, reason: str = "") -> Cancelled | CancelAsked | Ended | Gone | Locked:
+    def cancel(
+        self, job_id: JobId | str, *, reason: str = ""
+    ) -> Cancelled | CancelRequested | AlreadyDead | Gone | Locked:
         """Take a job back: one that waits is deleted, and who runs one is asked to end it (ours).
 
         A flow parent is told of a cancelled child as of a dead one. `remove` deletes a job from wherever it is.
         """
-        return self._runner.run(cancel(self._keys, JobId.parse(job), reason=reason))
+        return self._executor.run(cancel(self._keys, JobId.parse(job_id), reason=reason))
 
-    def reprocess(self, job: JobId | str, *, fresh: bool = False) -> Reprocessed | NotDead | Gone:
-        """Make a dead job ready again (protocol 4.15). With `fresh` its cap counts from zero again."""
-        return self._runner.run(reprocess(self._keys, JobId.parse(job), fresh=fresh))
+    def reprocess(self, job_id: JobId | str, *, reset_attempts: bool = False) -> Reprocessed | NotDead | Gone:
+        """Make a dead job ready again (protocol 4.15). With `reset_attempts` its cap counts from zero again."""
+        return self._executor.run(reprocess(self._keys, JobId.parse(job_id), reset_attempts=reset_attempts))
 
     def reprocess_many(
-        self, *, limit: int = 100, after: JobId | None = None, fresh: bool = False, spared: Sequence[str] = ()
+        self,
+        *,
+        limit: int = 100,
+        after: JobId | None = None,
+        reset_attempts: bool = False,
+        skip_reasons: Sequence[str] = (),
     ) -> ReprocessedMany:
         """Make a slice of the dead ready again, oldest first. Call again with the answer's `after` (ours).
 
         Those that somebody cancelled are dead too: `spared=("cancelled", "expired")` leaves what did not fail.
         """
-        return self._runner.run(reprocess_many(self._keys, limit=limit, after=after, fresh=fresh, spared=spared))
+        return self._executor.run(
+            reprocess_many(
+                self._keys, limit=limit, after=after, reset_attempts=reset_attempts, skip_reasons=skip_reasons
+            )
+        )
 
     def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
         """Delete a slice of those dead for `age_ms` or longer. Call again with the answer's `after` (ours)."""
-        return self._runner.run(purge(self._keys, age_ms=age_ms, limit=limit, after=after))
+        return self._executor.run(purge(self._keys, age_ms=age_ms, limit=limit, after=after))
 
     def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Put back jobs that are in no set, after somebody deleted entries by hand (ours).
 
         Walks the keyspace in slices: for operators, not for a hot path. Call again with the answer's `cursor`.
         """
-        return self._runner.run(repair(self._keys, cursor=cursor, budget=budget))
+        return self._executor.run(repair(self._keys, cursor=cursor, budget=budget))

@@ -8,23 +8,23 @@ Lua one.
 from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
-from echomq.resp.greeting import Greeted
+from echomq.resp.greeting import ServerInfo
 from echomq.resp.reply import ErrorReply, Reply
 from echomq.transitions.call import Call, Transition
 
-__all__ = ["AnyCall", "Carrier", "NewCarrier"]
+__all__ = ["AnyCall", "Dispatcher", "DispatcherFactory"]
 
 AnyCall: TypeAlias = Call[object]
 
 
-class Carrier(Protocol):
+class Dispatcher(Protocol):
     """How calls travel on one connection."""
 
-    def greeted(self, found: Greeted) -> None:
+    def on_handshake(self, found: ServerInfo) -> None:
         """Take what the greeting found. It comes once, before everything else."""
         ...
 
-    def carries(self, transition: Transition) -> bool:
+    def supports(self, transition: Transition) -> bool:
         """Say whether it can carry calls of a transition: each that does not wait, and that where a command does."""
         ...
 
@@ -39,21 +39,21 @@ class Carrier(Protocol):
         """
         ...
 
-    def prepared(self, transition: Transition, reply: Reply) -> None:
+    def on_prepared(self, transition: Transition, reply: Reply) -> None:
         """Take the reply of `prepare`. Raises `ProtocolError` when the peer cannot be trusted with the call."""
         ...
 
-    def carry(self, call: AnyCall) -> bytes:
+    def encode(self, call: AnyCall) -> bytes:
         """Return the command of a call, packed."""
         ...
 
-    def again(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
+    def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return what to send once more because of this reply, or None when the reply stands."""
         ...
 
-    def explain(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
+    def annotate_error(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
         """Return the reply with all that is known about its cause, for the person who reads the exception."""
         ...
 
 
-NewCarrier: TypeAlias = Callable[[], Carrier]
+DispatcherFactory: TypeAlias = Callable[[], Dispatcher]

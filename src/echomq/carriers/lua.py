@@ -13,21 +13,21 @@ of the batch may run in another order than they were given. Atomicity is per cal
 """
 
 from echomq.carriers.carrier import AnyCall
-from echomq.carriers.packing import LONG, joined
+from echomq.carriers.packing import MAX_TEMPLATE_ARGS, pack_large
 from echomq.errors import ProtocolError
 from echomq.resp.connection import pack
-from echomq.resp.greeting import Greeted
+from echomq.resp.greeting import ServerInfo
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import body_of, locate
+from echomq.transitions._bodies import load_script, locate_error
 from echomq.transitions.call import Transition
 
-__all__ = ["LuaCarrier"]
+__all__ = ["LuaDispatcher"]
 
 _PART = b"$%d\r\n%b\r\n"
-_TEMPLATES_MAX = 64
+_MAX_SCRIPT_TEMPLATES = 64
 
 
-class LuaCarrier:
+class LuaDispatcher:
     """Carries calls on one connection by EVALSHA. Knows which scripts were loaded there."""
 
     __slots__ = ("_loaded", "_templates")
@@ -36,14 +36,14 @@ class LuaCarrier:
         # By the identity of the transition, which is a constant of its module: hashing it costs more than packing the
         # call. Each entry holds the transition too, so that no identity is ever given to another one.
         self._loaded: dict[int, Transition] = {}
-        self._templates: dict[int, tuple[Transition, _Template]] = {}
+        self._templates: dict[int, tuple[Transition, _EvalshaTemplate]] = {}
 
-    def greeted(self, found: Greeted) -> None:
+    def on_handshake(self, found: ServerInfo) -> None:
         """Every server has scripts."""
 
-    def carries(self, transition: Transition) -> bool:
+    def supports(self, transition: Transition) -> bool:
         """No script can wait."""
-        return not transition.waits
+        return not transition.blocking
 
     def way(self, transition: Transition) -> str:
         """Return the only way that it knows."""
@@ -54,43 +54,43 @@ class LuaCarrier:
         if id(transition) in self._loaded:
             return None
         self._loaded[id(transition)] = transition
-        return pack((b"SCRIPT", b"LOAD", body_of(transition).text))
+        return pack((b"SCRIPT", b"LOAD", load_script(transition).text))
 
-    def prepared(self, transition: Transition, reply: Reply) -> None:
+    def on_prepared(self, transition: Transition, reply: Reply) -> None:
         """Check the digest. A refused load is left to the call itself, which comes next and says more."""
         if isinstance(reply, ErrorReply):
             return
-        if reply != body_of(transition).sha1:
+        if reply != load_script(transition).sha1:
             raise ProtocolError(
                 f"the server gave the script of {transition.name} the digest {reply!r:.60}, which is not its SHA-1"
             )
 
-    def carry(self, call: AnyCall) -> bytes:
+    def encode(self, call: AnyCall) -> bytes:
         """Return EVALSHA with the call's keys and arguments."""
         transition = call.transition
         known = self._templates.get(id(transition))
         if known is None:
-            known = self._templates[id(transition)] = (transition, _Template(transition))
+            known = self._templates[id(transition)] = (transition, _EvalshaTemplate(transition))
         return known[1].fill(call)
 
-    def again(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
+    def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return EVAL with the whole text when the server has forgotten the script."""
-        if reply.word != "NOSCRIPT":
+        if reply.code != "NOSCRIPT":
             return None
         self._loaded.pop(id(call.transition), None)
-        return self.whole(call)
+        return self.encode_eval(call)
 
-    def whole(self, call: AnyCall) -> bytes:
+    def encode_eval(self, call: AnyCall) -> bytes:
         """Return EVAL, which carries all that the call needs."""
-        return pack((b"EVAL", body_of(call.transition).text, len(call.keys), *call.keys, *call.args))
+        return pack((b"EVAL", load_script(call.transition).text, len(call.keys), *call.keys, *call.args))
 
-    def explain(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
+    def annotate_error(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
         """Name the file and line of the body where the server names a line of the whole script."""
-        place = locate(call.transition, reply.text)
+        place = locate_error(call.transition, reply.text)
         return reply if place is None else ErrorReply(f"{reply.text} [at {place}]")
 
 
-class _Template:
+class _EvalshaTemplate:
     """EVALSHA of one transition as bytes with holes, one for each key and argument.
 
     Filling it costs a third less than packing all parts, which shows at a hundred thousand calls a second. There is one
@@ -100,14 +100,14 @@ class _Template:
     __slots__ = ("_by_width", "_sha1")
 
     def __init__(self, transition: Transition) -> None:
-        self._sha1 = body_of(transition).sha1
+        self._sha1 = load_script(transition).sha1
         self._by_width: dict[tuple[int, int], bytes] = {}
 
     def fill(self, call: AnyCall) -> bytes:
         keys, args = call.keys, call.args
-        if len(args) > LONG:
-            return joined((b"EVALSHA", self._sha1, b"%d" % len(keys)), keys, args)
-        template = self._by_width.get((len(keys), len(args))) or self._made(len(keys), len(args))
+        if len(args) > MAX_TEMPLATE_ARGS:
+            return pack_large((b"EVALSHA", self._sha1, b"%d" % len(keys)), keys, args)
+        template = self._by_width.get((len(keys), len(args))) or self._build_template(len(keys), len(args))
         parts: list[int | bytes] = []
         for key in keys:
             parts += (len(key), key)
@@ -116,14 +116,14 @@ class _Template:
             parts += (len(text), text)
         return template % tuple(parts)
 
-    def _made(self, keys: int, args: int) -> bytes:
-        template = _with_holes(self._sha1, keys, args)
-        if len(self._by_width) < _TEMPLATES_MAX:
+    def _build_template(self, keys: int, args: int) -> bytes:
+        template = _build_evalsha_template(self._sha1, keys, args)
+        if len(self._by_width) < _MAX_SCRIPT_TEMPLATES:
             self._by_width[keys, args] = template
         return template
 
 
-def _with_holes(sha1: bytes, keys: int, args: int) -> bytes:
+def _build_evalsha_template(sha1: bytes, keys: int, args: int) -> bytes:
     count = b"%d" % keys
     head = b"*%d\r\n$7\r\nEVALSHA\r\n$40\r\n%b\r\n$%d\r\n%b\r\n" % (3 + keys + args, sha1, len(count), count)
     return head + _PART * (keys + args)

@@ -17,15 +17,15 @@ import re
 from typing import Final
 
 from echomq.carriers.carrier import AnyCall
-from echomq.carriers.lua import LuaCarrier
-from echomq.carriers.packing import LONG, joined
-from echomq.resp.greeting import Greeted
+from echomq.carriers.lua import LuaDispatcher
+from echomq.carriers.packing import MAX_TEMPLATE_ARGS, pack_large
+from echomq.resp.greeting import ServerInfo
 from echomq.resp.reply import ErrorReply, Reply
 from echomq.transitions.call import Transition
 
-__all__ = ["COMMANDS", "ModuleCarrier"]
+__all__ = ["NATIVE_COMMANDS", "ModuleDispatcher"]
 
-COMMANDS: Final = frozenset(
+NATIVE_COMMANDS: Final = frozenset(
     {
         "claim",
         "claim_many",
@@ -49,55 +49,55 @@ COMMANDS: Final = frozenset(
 )
 """The transitions that the module has commands for: its table in module/emq.c, and a test compares them."""
 
-_NOT_HERE: Final = re.compile(
+_COMMAND_UNAVAILABLE: Final = re.compile(
     r"^(ERR unknown command|NOPERM .* permissions? to run).*\bemq\.|^ERR \w+ takes the keys ", re.IGNORECASE
 )
 
 _PART: Final = b"$%d\r\n%b\r\n"
-_TEMPLATES_MAX: Final = 256
+_MAX_COMMAND_TEMPLATES: Final = 256
 
 
-class ModuleCarrier:
+class ModuleDispatcher:
     """Carries calls on one connection by commands of the module, as far as the server has them."""
 
-    __slots__ = ("_lua", "_served", "_templates", "_version", "_waits")
+    __slots__ = ("_can_block", "_lua", "_native", "_templates", "_version")
 
     def __init__(self) -> None:
-        self._lua = LuaCarrier()
+        self._lua = LuaDispatcher()
         self._version: int | None = None
-        self._served: frozenset[str] = frozenset()
-        self._waits = True
+        self._native: frozenset[str] = frozenset()
+        self._can_block = True
         self._templates: dict[tuple[str, int], bytes] = {}
 
-    def greeted(self, found: Greeted) -> None:
+    def on_handshake(self, found: ServerInfo) -> None:
         """Use the commands if the server has the module."""
-        self._version = found.module
-        self._served = COMMANDS if found.module is not None else frozenset()
+        self._version = found.module_version
+        self._native = NATIVE_COMMANDS if found.module_version is not None else frozenset()
 
-    def carries(self, transition: Transition) -> bool:
+    def supports(self, transition: Transition) -> bool:
         """Say whether it can carry calls of a transition: one that waits, as long as the server did not refuse it."""
-        return not transition.waits or (self._waits and transition.name in self._served)
+        return not transition.blocking or (self._can_block and transition.name in self._native)
 
     def way(self, transition: Transition) -> str:
         """Return the module, as far as the server has it and did not refuse this command; else scripts."""
-        return f"the module (version {self._version})" if transition.name in self._served else self._lua.way(transition)
+        return f"the module (version {self._version})" if transition.name in self._native else self._lua.way(transition)
 
     def prepare(self, transition: Transition) -> bytes | None:
         """Return SCRIPT LOAD for a transition that goes by its script and was not loaded on this connection."""
-        return None if transition.name in self._served else self._lua.prepare(transition)
+        return None if transition.name in self._native else self._lua.prepare(transition)
 
-    def prepared(self, transition: Transition, reply: Reply) -> None:
+    def on_prepared(self, transition: Transition, reply: Reply) -> None:
         """Check the digest of a script."""
-        self._lua.prepared(transition, reply)
+        self._lua.on_prepared(transition, reply)
 
-    def carry(self, call: AnyCall) -> bytes:
+    def encode(self, call: AnyCall) -> bytes:
         """Return EMQ.<NAME> with the call's keys and arguments, or EVALSHA."""
         transition, keys, args = call.transition, call.keys, call.args
-        if transition.name not in self._served or len(keys) != len(transition.keys):
-            return self._lua.carry(call)
-        if len(args) > LONG:
-            return joined((f"EMQ.{transition.name.upper()}".encode(),), keys, args)
-        template = self._templates.get((transition.name, len(args))) or self._made(transition, len(args))
+        if transition.name not in self._native or len(keys) != len(transition.keys):
+            return self._lua.encode(call)
+        if len(args) > MAX_TEMPLATE_ARGS:
+            return pack_large((f"EMQ.{transition.name.upper()}".encode(),), keys, args)
+        template = self._templates.get((transition.name, len(args))) or self._build_template(transition, len(args))
         parts: list[int | bytes] = []
         for key in keys:
             parts += (len(key), key)
@@ -106,26 +106,26 @@ class ModuleCarrier:
             parts += (len(text), text)
         return template % tuple(parts)
 
-    def again(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
+    def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return EVAL with the whole text when the server has not the command, or has forgotten the script."""
         transition = call.transition
-        if transition.waits:
-            if _NOT_HERE.match(reply.text):
-                self._waits = False
+        if transition.blocking:
+            if _COMMAND_UNAVAILABLE.match(reply.text):
+                self._can_block = False
             return None
-        if transition.name in COMMANDS and _NOT_HERE.match(reply.text):
-            self._served -= {transition.name}
-            return self._lua.whole(call)
-        return self._lua.again(call, reply)
+        if transition.name in NATIVE_COMMANDS and _COMMAND_UNAVAILABLE.match(reply.text):
+            self._native -= {transition.name}
+            return self._lua.encode_eval(call)
+        return self._lua.fallback(call, reply)
 
-    def explain(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
+    def annotate_error(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
         """Name the file and line of the body where the server names a line of the script."""
-        return self._lua.explain(call, reply)
+        return self._lua.annotate_error(call, reply)
 
-    def _made(self, transition: Transition, args: int) -> bytes:
+    def _build_template(self, transition: Transition, args: int) -> bytes:
         name = f"EMQ.{transition.name.upper()}".encode()
         parts = len(transition.keys) + args
         template = b"*%d\r\n$%d\r\n%b\r\n" % (1 + parts, len(name), name) + _PART * parts
-        if len(self._templates) < _TEMPLATES_MAX:
+        if len(self._templates) < _MAX_COMMAND_TEMPLATES:
             self._templates[transition.name, args] = template
         return template

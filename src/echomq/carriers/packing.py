@@ -9,21 +9,21 @@ from typing import Final
 
 from echomq.transitions.call import Arg
 
-__all__ = ["LONG", "joined"]
+__all__ = ["MAX_TEMPLATE_ARGS", "pack_large"]
 
-LONG: Final = 64
+MAX_TEMPLATE_ARGS: Final = 64
 """So many arguments are better joined than filled into a template."""
 
 # What begins a part of so many bytes, and ends the one before it.
-_HEADS: Final = tuple([b"\r\n$%d\r\n" % size for size in range(1024)])
+_BULK_HEADERS: Final = tuple([b"\r\n$%d\r\n" % size for size in range(1024)])
 
 
-def joined(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
+def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
     """Return a command: its name and what else stands before the keys, the keys, and the arguments."""
     texts: list[bytes] = [*name, *keys, *args]  # type: ignore[list-item]  # numbers are written below
     pieces = [b""] * (2 * len(texts))
     try:
-        pieces[::2] = map(_HEADS.__getitem__, map(len, texts))
+        pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, texts))
     except (IndexError, TypeError):  # one of them is long, or a number
         texts = [text if isinstance(text, bytes) else b"%d" % text for text in texts]
         pieces[::2] = [b"\r\n$%d\r\n" % len(text) for text in texts]

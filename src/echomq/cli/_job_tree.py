@@ -12,8 +12,8 @@ from echomq.cli.job_list import list_jobs
 from echomq.cli.job_retry import retry as retry_one
 from echomq.cli.job_retry import retry_all
 from echomq.cli.render import View
-from echomq.codec import PAYLOAD_BYTES_MAX
-from echomq.errors import BadInput
+from echomq.codec import MAX_PAYLOAD_BYTES
+from echomq.errors import ValidationError
 
 __all__ = ["job_app"]
 
@@ -177,11 +177,11 @@ def retry(
 
 
 def _refuse_retry() -> int:
-    raise BadInput("give either the ID of a job or --all")
+    raise ValidationError("give either the ID of a job or --all")
 
 
 def _payload(text: str) -> bytes:
     if text != "-":
         return text.encode("utf-8", "surrogateescape")
     # One byte over the limit is enough to be refused for its size.
-    return sys.stdin.buffer.read(PAYLOAD_BYTES_MAX + 1)
+    return sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1)

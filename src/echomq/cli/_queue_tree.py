@@ -33,8 +33,8 @@ def list_(*, url: Url = None, json: Json = False) -> None:
         url,
         lambda app, client: verbs.list_queues(
             client,
-            lambda name: app.blocking_jobs(name).counts(),
-            lambda name: app.blocking_lanes(name).waiting(),
+            lambda name: app.jobs_sync(name).counts(),
+            lambda name: app.lanes_sync(name).waiting(),
             view,
         ),
     )

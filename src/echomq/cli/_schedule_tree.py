@@ -10,11 +10,11 @@ from echomq.cli import schedule as verbs
 from echomq.cli.arguments import Json, Limit, Queue, Url, Yes, examples, noun, on_app, on_schedules
 from echomq.cli.render import View
 from echomq.cli.timings import instant_ms, span_ms, timing_of
-from echomq.codec import PAYLOAD_BYTES_MAX
-from echomq.errors import InvalidOption, Unfit
+from echomq.codec import MAX_PAYLOAD_BYTES
+from echomq.errors import DecodeError, InvalidOptionError
 from echomq.records import NewSchedule
-from echomq.schedules import Missed, MissedWord, Repeated, Skipped
-from echomq.tasks.envelope import open_envelope
+from echomq.schedules import DstFoldPolicy, DstGapPolicy, MisfireMode, MisfirePolicy
+from echomq.tasks.envelope import decode_envelope
 
 __all__ = ["schedule_app"]
 
@@ -101,14 +101,15 @@ def add(
         str, typer.Option("--zone", "--tz", envvar="ECHOMQ_ZONE", help="Whose clock --cron reads.")
     ] = "UTC",
     skipped: Annotated[
-        Skipped, typer.Option(envvar="ECHOMQ_SKIPPED", help="What becomes of times that the zone's clock leaves out.")
-    ] = Skipped.CRON,
+        DstGapPolicy,
+        typer.Option(envvar="ECHOMQ_SKIPPED", help="What becomes of times that the zone's clock leaves out."),
+    ] = DstGapPolicy.CRON,
     repeated: Annotated[
-        Repeated, typer.Option(envvar="ECHOMQ_REPEATED", help="And of those that it shows twice.")
-    ] = Repeated.CRON,
+        DstFoldPolicy, typer.Option(envvar="ECHOMQ_REPEATED", help="And of those that it shows twice.")
+    ] = DstFoldPolicy.CRON,
     missed: Annotated[
-        MissedWord, typer.Option(envvar="ECHOMQ_MISSED", help="What becomes of runs that came while no worker ran.")
-    ] = MissedWord.ONCE,
+        MisfireMode, typer.Option(envvar="ECHOMQ_MISSED", help="What becomes of runs that came while no worker ran.")
+    ] = MisfireMode.ONCE,
     grace: Annotated[
         str, typer.Option(envvar="ECHOMQ_GRACE", help="With --missed skip: how late one may still run.")
     ] = "1m",
@@ -149,11 +150,11 @@ def add(
     def new() -> NewSchedule:
         return NewSchedule(
             name=name,
-            timing=timing_of(every, cron, zone, skipped, repeated),
+            trigger=timing_of(every, cron, zone, skipped, repeated),
             payload=_payload(task, args, payload),
             lane=lane,
             max_attempts=max_attempts,
-            missed=Missed(missed, span_ms("grace", grace), most),
+            misfire=MisfirePolicy(missed, span_ms("grace", grace), most),
             overlaps=not no_overlap,
         )
 
@@ -194,9 +195,7 @@ def run(
     view = View.of_terminal(is_json=json)
     on_app(
         url,
-        lambda app, client: verbs.run(
-            app.blocking_schedules(queue), app.blocking_jobs(queue), client, view, name, job=job
-        ),
+        lambda app, client: verbs.run(app.schedules_sync(queue), app.jobs_sync(queue), client, view, name, job=job),
     )
 
 
@@ -210,22 +209,22 @@ def remove(queue: Queue, name: Name, *, yes: Yes = False, url: Url = None, json:
 
 
 def _payload(task: str | None, args: str | None, payload: str | None) -> bytes:
-    """Return what was given as the payload, or an envelope for a task. Raises `InvalidOption`."""
+    """Return what was given as the payload, or an envelope for a task. Raises `InvalidOptionError`."""
     if task is None:
         if args is not None:
-            raise InvalidOption("args", args, "given together with --task")
+            raise InvalidOptionError("args", args, "given together with --task")
         if payload == "-":
-            return sys.stdin.buffer.read(PAYLOAD_BYTES_MAX + 1)
+            return sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1)
         return (payload or "").encode()
     if payload is not None:
-        raise InvalidOption("payload", payload, "for jobs of no task: give --task and --args, or --payload")
+        raise InvalidOptionError("payload", payload, "for jobs of no task: give --task and --args, or --payload")
     try:
         arguments = msgspec.json.decode(args or "{}", type=dict[str, msgspec.Raw])
         written = msgspec.json.encode({"task": task, "args": arguments})
     except (msgspec.DecodeError, UnicodeError):
-        raise InvalidOption("args", args, 'a JSON object of arguments by name, as {"user": 7}') from None
+        raise InvalidOptionError("args", args, 'a JSON object of arguments by name, as {"user": 7}') from None
     try:
-        open_envelope(written)
-    except Unfit:
-        raise InvalidOption("task", task, "a task's name, 1 to 128 characters") from None
+        decode_envelope(written)
+    except DecodeError:
+        raise InvalidOptionError("task", task, "a task's name, 1 to 128 characters") from None
     return written

@@ -19,9 +19,9 @@ from echomq.cli.module import show_path
 from echomq.cli.render import View
 from echomq.cli.server import serve
 from echomq.cli.version import show_version, show_version_line
-from echomq.demo.files import LIMIT
+from echomq.demo.files import DEFAULT_MAX_FILES
 from echomq.demo.play import DemoOptions
-from echomq.embedded import default_home
+from echomq.embedded import default_state_dir
 from echomq.server_address import ServerAddress
 
 __all__ = ["app"]
@@ -123,7 +123,9 @@ def demo(
             metavar="[DIR]", help="Whose files to read; Python's own library if left out.", show_default=False
         ),
     ] = None,
-    limit: Annotated[int, typer.Option(min=1, envvar="ECHOMQ_LIMIT", help="How many files at most.")] = LIMIT,
+    limit: Annotated[
+        int, typer.Option(min=1, envvar="ECHOMQ_LIMIT", help="How many files at most.")
+    ] = DEFAULT_MAX_FILES,
     url: Url = None,
     json: Json = False,
 ) -> None:
@@ -175,7 +177,7 @@ def server(
     ] = None,
 ) -> None:
     """Run the private server in the foreground until it is told to stop. Its addresses go to standard output."""
-    raise typer.Exit(serve(home=default_home(os.environ), port=port, socket=socket, data_dir=data_dir, bind=bind))
+    raise typer.Exit(serve(home=default_state_dir(os.environ), port=port, socket=socket, data_dir=data_dir, bind=bind))
 
 
 app.command(epilog=WORKER_EXAMPLES)(worker)

@@ -6,10 +6,10 @@ import typer
 
 from echomq.cli.arguments import end_with, examples
 from echomq.cli.worker import run
-from echomq.errors import BadInput
+from echomq.errors import ValidationError
 from echomq.process.log_format import LogFormat
 from echomq.process.logs import LEVELS
-from echomq.process.plan import Plan, parse_queues, parse_size
+from echomq.process.plan import RuntimeConfig, parse_queues, parse_size
 from echomq.tasks.durations import to_ms
 from echomq.worker import WorkerOptions
 
@@ -27,7 +27,7 @@ def _refuse_url(url: str | None) -> None:
     """Lead on who tries the flag that the other commands have."""
 
     def refuse() -> NoReturn:
-        raise BadInput(
+        raise ValidationError(
             "a worker takes no --url, since its application says where the server is: set ECHOMQ_URL, which `EchoMQ()`"
             ' takes, or write `EchoMQ("valkey://host:6379")`'
         )
@@ -152,7 +152,7 @@ def worker(
     """
     raise typer.Exit(
         run(
-            lambda: Plan(
+            lambda: RuntimeConfig(
                 app=app,
                 queues=None if queues is None else parse_queues(queues),
                 strict=strict,
@@ -162,19 +162,19 @@ def worker(
                     lease_ms=to_ms("lease", lease),
                     max_attempts=max_attempts,
                     processes=cpu_processes,
-                    purge_dead_after_ms=None if purge_dead is None else to_ms("purge_dead", purge_dead, least=1),
+                    purge_dead_after_ms=None if purge_dead is None else to_ms("purge_dead", purge_dead, minimum=1),
                 ),
                 processes=processes,
-                is_burst=burst,
-                watches=watch,
+                burst=burst,
+                reload=watch,
                 jobs_max=max_jobs,
-                memory_max_bytes=None if max_memory is None else parse_size("max_memory", max_memory),
+                max_memory_bytes=None if max_memory is None else parse_size("max_memory", max_memory),
                 health_port=health_port,
                 health_host=health_host,
                 health_stall_ms=to_ms("health_stall", health_stall),
                 log_format=log_format,
                 log_level=log_level,
-                logs_done=log_done,
+                log_completed=log_done,
             )
         )
     )

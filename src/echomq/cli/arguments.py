@@ -9,13 +9,13 @@ from typing import Annotated, NoReturn, TypeVar
 import typer
 
 from echomq.app import EchoMQ
-from echomq.blocking_jobs import BlockingJobs
-from echomq.blocking_lanes import BlockingLanes
-from echomq.blocking_scheduling import BlockingSchedules
+from echomq.blocking_jobs import SyncJobs
+from echomq.blocking_lanes import SyncLanes
+from echomq.blocking_scheduling import SyncSchedules
 from echomq.cli.exits import exit_code_of, terminable
 from echomq.cli.names import Asker
-from echomq.drivers.blocking import BlockingClient
-from echomq.errors import EchoMQError, InvalidOption
+from echomq.drivers.blocking import SyncConnector
+from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.resp.reply import Reply
 from echomq.server_address import ServerAddress
 from echomq.transitions.call import Call
@@ -64,7 +64,7 @@ Answer = TypeVar("Answer")
 class _Client:
     """A client and the name of its server."""
 
-    client: BlockingClient
+    client: SyncConnector
     server: str
 
     def command(self, *parts: bytes | str | int) -> Reply:
@@ -88,11 +88,11 @@ def examples(*lines: str) -> str:
 
 
 def number_or_none(name: str, text: str) -> int | None:
-    """Return the number that a `NumberOrNone` says. Raises `InvalidOption`."""
+    """Return the number that a `NumberOrNone` says. Raises `InvalidOptionError`."""
     if text == "none":
         return None
     if not text.isascii() or not text.isdigit() or len(text) > _DIGITS_MAX:
-        raise InvalidOption(name, text, f"none, or a whole number of at most {_DIGITS_MAX} digits")
+        raise InvalidOptionError(name, text, f"none, or a whole number of at most {_DIGITS_MAX} digits")
     return int(text)
 
 
@@ -128,21 +128,21 @@ def server_of(url: str | None, environ: Mapping[str, str]) -> str:
     return str(ServerAddress(url, home=None, environ=environ))
 
 
-def on_queue(url: str | None, queue: str, command: Callable[[BlockingJobs, Asker], int]) -> NoReturn:
+def on_queue(url: str | None, queue: str, command: Callable[[SyncJobs, Asker], int]) -> NoReturn:
     """Run a command on the jobs of a queue and end with its exit code."""
-    on_app(url, lambda app, client: command(app.blocking_jobs(queue), client))
+    on_app(url, lambda app, client: command(app.jobs_sync(queue), client))
 
 
-def on_lanes(url: str | None, queue: str, command: Callable[[BlockingLanes, Asker], int]) -> NoReturn:
+def on_lanes(url: str | None, queue: str, command: Callable[[SyncLanes, Asker], int]) -> NoReturn:
     """Run a command on the lanes of a queue and end with its exit code."""
-    on_app(url, lambda app, client: command(app.blocking_lanes(queue), client))
+    on_app(url, lambda app, client: command(app.lanes_sync(queue), client))
 
 
-def on_schedules(url: str | None, queue: str, command: Callable[[BlockingSchedules, Asker], int]) -> NoReturn:
+def on_schedules(url: str | None, queue: str, command: Callable[[SyncSchedules, Asker], int]) -> NoReturn:
     """Run a command on the schedules of a queue and end with its exit code."""
-    on_app(url, lambda app, client: command(app.blocking_schedules(queue), client))
+    on_app(url, lambda app, client: command(app.schedules_sync(queue), client))
 
 
-def on_both(url: str | None, queue: str, command: Callable[[BlockingJobs, BlockingLanes, Asker], int]) -> NoReturn:
+def on_both(url: str | None, queue: str, command: Callable[[SyncJobs, SyncLanes, Asker], int]) -> NoReturn:
     """Run a command on the jobs and the lanes of a queue and end with its exit code."""
-    on_app(url, lambda app, client: command(app.blocking_jobs(queue), app.blocking_lanes(queue), client))
+    on_app(url, lambda app, client: command(app.jobs_sync(queue), app.lanes_sync(queue), client))

@@ -3,14 +3,14 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields
 
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.render import Plain, View, printable
-from echomq.demo.fairness import Fairness, LaneFigures
-from echomq.demo.play import DemoOptions, play
-from echomq.demo.report import Figures, Problem
-from echomq.demo.show import show_on
+from echomq.demo.fairness import Fairness, LaneStats
+from echomq.demo.play import DemoOptions, run_demo
+from echomq.demo.report import DemoReport, Problem
+from echomq.demo.show import create_display
 
-__all__ = ["as_plain", "demo", "sentences"]
+__all__ = ["demo", "format_report", "report_to_json"]
 
 _PROBLEMS_SHOWN = 20
 _LARGEST_SHOWN = 6
@@ -20,18 +20,18 @@ _FOLDER_MAX = 32
 
 def demo(url: str, options: DemoOptions, view: View) -> int:
     """Play the demo on the server at `url`. 1 when anything is missing or different."""
-    with show_on(view.err) as show:
-        figures = play(url, options, show)
+    with create_display(view.err) as show:
+        figures = run_demo(url, options, show)
     if view.is_json:
-        view.record(as_plain(figures))
+        view.record(report_to_json(figures))
     else:
-        view.lines({}, "", sentences(figures))
-    return Exit.DONE if figures.is_good else Exit.FAILED
+        view.lines({}, "", format_report(figures))
+    return ExitCode.OK if figures.is_ok else ExitCode.FAILED
 
 
-def as_plain(figures: Figures) -> dict[str, Plain]:
+def report_to_json(figures: DemoReport) -> dict[str, Plain]:
     """Return the figures under their names, as JSON can hold them."""
-    plain: dict[str, Plain] = {"good": figures.is_good}
+    plain: dict[str, Plain] = {"good": figures.is_ok}
     own = ("lanes", "fairness", "problems")
     plain |= {each.name: getattr(figures, each.name) for each in fields(figures) if each.name not in own}
     plain["lanes"] = [asdict(lane) for lane in figures.lanes]
@@ -40,7 +40,7 @@ def as_plain(figures: Figures) -> dict[str, Plain]:
     return plain
 
 
-def sentences(figures: Figures) -> list[str]:
+def format_report(figures: DemoReport) -> list[str]:
     """Return the figures as a person reads them."""
     said = [
         "",
@@ -65,28 +65,28 @@ def sentences(figures: Figures) -> list[str]:
         f"{figures.run_s:.1f} s of work with the wait for the dead worker's leases, {figures.total_s:.1f} s in all."
     )
     said += [
-        f"{problem.kind}: {problem.path} (job {problem.job}): {problem.reason}"
+        f"{problem.kind}: {problem.path} (job {problem.job_id}): {problem.reason}"
         for problem in figures.problems[:_PROBLEMS_SHOWN]
     ]
     rest = figures.lost + figures.different + figures.failed + figures.changed - _PROBLEMS_SHOWN
     if rest > 0:
         said.append(f"and {rest:,} more")
     said.append(
-        "Nothing was lost, and every result is right." if figures.is_good else "SOMETHING IS MISSING OR DIFFERENT."
+        "Nothing was lost, and every result is right." if figures.is_ok else "SOMETHING IS MISSING OR DIFFERENT."
     )
     return said
 
 
-def _about_the_kill(figures: Figures) -> str:
+def _about_the_kill(figures: DemoReport) -> str:
     if not figures.killed:
         return "No worker was killed: the jobs were over before one could be caught with a job in its hands."
     return (
-        f"The killed worker held {figures.held:,} of them; {figures.held_back:,} of these came back and were done by"
+        f"The killed worker held {figures.held:,} of them; {figures.held_recovered:,} of these came back and were done by"
         f" others. {figures.recovered:,} results in all needed a second attempt."
     )
 
 
-def _table(lanes: Sequence[LaneFigures]) -> list[str]:
+def _table(lanes: Sequence[LaneStats]) -> list[str]:
     """Return the waits of the largest lanes and of the smallest ones, in columns."""
     rows = [_row(lane) for lane in lanes]
     left_out = len(rows) - _LARGEST_SHOWN - _SMALLEST_SHOWN
@@ -97,7 +97,7 @@ def _table(lanes: Sequence[LaneFigures]) -> list[str]:
     return [_line(row, widths) for row in rows]
 
 
-def _row(lane: LaneFigures) -> tuple[str, str, str, str]:
+def _row(lane: LaneStats) -> tuple[str, str, str, str]:
     folder = "(in no folder)" if lane.folder is None else printable(lane.folder, most=None)
     if len(folder) > _FOLDER_MAX:
         folder = f"{folder[: _FOLDER_MAX - 1]}…"
@@ -125,4 +125,4 @@ def _about_fairness(fairness: Fairness | None) -> list[str]:
 
 
 def _problem(problem: Problem) -> Mapping[str, Plain]:
-    return {"kind": problem.kind, "path": problem.path, "job": str(problem.job), "reason": problem.reason}
+    return {"kind": problem.kind, "path": problem.path, "job": str(problem.job_id), "reason": problem.reason}

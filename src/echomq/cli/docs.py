@@ -5,9 +5,9 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Final
 
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.render import View
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 
 __all__ = ["pages", "show_pages"]
 
@@ -23,22 +23,22 @@ def pages(places: Sequence[Path] = _PLACES) -> dict[str, Path]:
 
 
 def show_pages(name: str | None, view: View) -> int:
-    """List the pages with what each is about, or show one as it is written. Raises `InvalidOption` for no page."""
+    """List the pages with what each is about, or show one as it is written. Raises `InvalidOptionError` for no page."""
     there = pages()
     if not there:
         view.say("echomq: this installation has no pages: they are in the directory docs of the sources")
-        return Exit.NOT_SO
+        return ExitCode.PRECONDITION_FAILED
     if name is None:
         view.rows(
             {}, "pages", [{"page": each, "about": _title(path), "path": str(path)} for each, path in there.items()]
         )
-        return Exit.DONE
+        return ExitCode.OK
     path = there.get(name.removesuffix(".md"))
     if path is None:
         near = get_close_matches(name, there, n=1)
-        raise InvalidOption("page", name, ", ".join(there) + (f" (did you mean {near[0]}?)" if near else ""))
+        raise InvalidOptionError("page", name, ", ".join(there) + (f" (did you mean {near[0]}?)" if near else ""))
     view.lines({"page": path.stem, "path": str(path)}, "lines", path.read_text("utf-8").splitlines())
-    return Exit.DONE
+    return ExitCode.OK
 
 
 def _title(path: Path) -> str:

@@ -6,16 +6,16 @@ from textwrap import wrap
 from typing import Final
 
 from echomq.cli.arguments import server_of
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.render import Plain, View
-from echomq.doctor.ask import examine
+from echomq.doctor.ask import collect_snapshot
 from echomq.doctor.diagnosis import diagnose
 from echomq.doctor.finding import Finding, Level
-from echomq.doctor.reach import unreachable
-from echomq.doctor.told import Place
+from echomq.doctor.reach import connection_failure
+from echomq.doctor.told import ServerLocation
 from echomq.drivers.address import parse_address
-from echomq.drivers.blocking import BlockingClient
-from echomq.errors import BadInput, EchoMQError
+from echomq.drivers.blocking import SyncConnector
+from echomq.errors import EchoMQError, ValidationError
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
 from echomq.server_address import ServerAddress
@@ -29,7 +29,7 @@ def doctor(url: str | None, environ: Mapping[str, str], queue: str | None, view:
     """Look at the server of an address and say what was found. 1 when there is a problem, no connection included.
 
     Without an address that is the embedded server, which is started or joined. Writes nothing but the deployment's
-    version where there is none, as every connection does. Raises `BadInput` for an address or a name that cannot be.
+    version where there is none, as every connection does. Raises `ValidationError` for an address or a name that cannot be.
     """
     name = server_of(url, environ)
     if queue is not None:
@@ -37,7 +37,7 @@ def doctor(url: str | None, environ: Mapping[str, str], queue: str | None, view:
     findings = _look(ServerAddress(url, home=None, environ=environ), name, queue, is_embedded=url is None)
     levels = Counter(finding.level for finding in findings)
     _show(findings, {"server": name, "problems": levels[Level.PROBLEM], "notes": levels[Level.NOTE]}, view)
-    return Exit.FAILED if levels[Level.PROBLEM] else Exit.DONE
+    return ExitCode.FAILED if levels[Level.PROBLEM] else ExitCode.OK
 
 
 def _look(address: ServerAddress, name: str, queue: str | None, *, is_embedded: bool) -> list[Finding]:
@@ -46,13 +46,13 @@ def _look(address: ServerAddress, name: str, queue: str | None, *, is_embedded: 
         url = address.resolve()
         # Whatever the deployment's version is, it is a finding here and no reason to stay away.
         options = ConnectionOptions(url=url, accepted_versions=("*",))
-        with BlockingClient.connect(options) as client:
-            place = Place(name=name, address=parse_address(url), is_embedded=is_embedded)
-            return diagnose(examine(client, place, queue=queue))
-    except BadInput:
+        with SyncConnector.connect(options) as client:
+            place = ServerLocation(name=name, address=parse_address(url), is_embedded=is_embedded)
+            return diagnose(collect_snapshot(client, place, queue=queue))
+    except ValidationError:
         raise
     except EchoMQError as error:
-        return [unreachable(name, error)]
+        return [connection_failure(name, error)]
     finally:
         address.close()
 
@@ -70,8 +70,8 @@ def _plain(finding: Finding) -> dict[str, Plain]:
     return {
         "check": finding.check,
         "level": str(finding.level),
-        "says": finding.says,
-        "todo": finding.todo,
+        "says": finding.message,
+        "todo": finding.actions,
         "facts": finding.facts,
     }
 
@@ -83,8 +83,8 @@ def _lines(finding: Finding, width: int, most: int | None) -> list[str]:
     """
     head = f"{finding.level:7}  {finding.check:{width}}  "
     space = " " * len(head)
-    says = [finding.says] if most is None else wrap(finding.says, max(most - len(head), _NARROWEST))
-    return [head + says[0], *(space + line for line in says[1:]), *(f"{space}- {step}" for step in finding.todo)]
+    says = [finding.message] if most is None else wrap(finding.message, max(most - len(head), _NARROWEST))
+    return [head + says[0], *(space + line for line in says[1:]), *(f"{space}- {step}" for step in finding.actions)]
 
 
 def _count(count: Plain, what: str) -> str:

@@ -4,7 +4,7 @@ from typing import Final
 
 from echomq.cli.names import Asker, Queues, find_queues, near
 from echomq.cli.render import View
-from echomq.errors import EchoMQError, UnexpectedReply, Unknown
+from echomq.errors import EchoMQError, OutcomeUnknownError, UnexpectedReplyError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import LaneInfo
@@ -45,13 +45,13 @@ def nothing_in(queue: str, client: Asker) -> str | None:
     return f"there is nothing in {queue} on {client.server}" + _or(near(queue, found.names))
 
 
-def say_how_to_repeat(error: Unknown, job: JobId, view: View) -> None:
+def say_how_to_repeat(error: OutcomeUnknownError, job: JobId, view: View) -> None:
     """Say that a job may have been added or not, and which id makes the same command add it once.
 
     The words of the error are about the same call. Without that id the same command is another call, and another job.
     """
     view.say(
-        f"echomq: {error.about} was sent, but {error.reason} before the answer came, so it may or may not have"
+        f"echomq: {error.operation} was sent, but {error.reason} before the answer came, so it may or may not have"
         f" happened: repeat the command with `--id {job}`, and the job is added once"
     )
 
@@ -91,7 +91,7 @@ def count_lanes(client: Asker, keys: QueueKeys) -> int:
     """Return how many lanes have jobs that wait or run."""
     reply = client.command("ZCARD", keys.lanes)
     if not isinstance(reply, int):
-        raise UnexpectedReply(f"ZCARD of the lanes of {keys.queue}", reply)
+        raise UnexpectedReplyError(f"ZCARD of the lanes of {keys.queue}", reply)
     return reply
 
 

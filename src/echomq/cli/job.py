@@ -3,14 +3,14 @@
 from collections.abc import Mapping
 from typing import Final, assert_never
 
-from echomq.batches import BATCH_MAX
-from echomq.blocking_jobs import BlockingJobs
-from echomq.cli.exits import Exit
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.blocking_jobs import SyncJobs
+from echomq.cli.exits import ExitCode
 from echomq.cli.hints import say_how_to_repeat
 from echomq.cli.names import Asker
 from echomq.cli.places import instant_of
 from echomq.cli.render import Plain, View, as_json_bytes, created_at, instant
-from echomq.errors import Unknown
+from echomq.errors import OutcomeUnknownError
 from echomq.ids import JobId
 from echomq.records import (
     Absent,
@@ -37,7 +37,7 @@ _RUNS_ON: Final = (
 
 
 def add(
-    jobs: BlockingJobs,
+    jobs: SyncJobs,
     view: View,
     payload: bytes,
     *,
@@ -54,12 +54,12 @@ def add(
     answer: Enqueued | Scheduled | Duplicate
     try:
         if delay_ms is None:
-            answer = jobs.enqueue(payload, job=jid, lane=lane, max_attempts=max_attempts)
+            answer = jobs.enqueue(payload, job_id=jid, lane=lane, max_attempts=max_attempts)
         else:
-            answer = jobs.enqueue_in(payload, job=jid, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts)
-    except Unknown as error:
+            answer = jobs.enqueue_in(payload, job_id=jid, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts)
+    except OutcomeUnknownError as error:
         say_how_to_repeat(error, jid, view)
-        return Exit.FAILED
+        return ExitCode.FAILED
     match answer:
         case Enqueued():
             word = "enqueued"
@@ -70,10 +70,10 @@ def add(
         case _:
             assert_never(answer)
     view.record({"queue": jobs.queue, "job": str(jid), "answer": word})
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def show(jobs: BlockingJobs, client: Asker, view: View, job: str) -> int:
+def show(jobs: SyncJobs, client: Asker, view: View, job: str) -> int:
     """Show all that is stored about a job: its row, or its kept result once it has ended."""
     jid = JobId.parse(job)
     row = jobs.get_job(jid)
@@ -82,14 +82,14 @@ def show(jobs: BlockingJobs, client: Asker, view: View, job: str) -> int:
             where = jobs.get_state(jid)
             place = instant_of(client, jobs.keys, jid, where)
             view.record({**_head(jobs, jid, where), **place, **_row(row)}, texts=["last_error"])
-            return Exit.DONE
+            return ExitCode.OK
         case Absent():
             return _show_ending(jobs, client, view, jid)
         case _:
             assert_never(row)
 
 
-def state(jobs: BlockingJobs, client: Asker, view: View, job: str) -> int:
+def state(jobs: SyncJobs, client: Asker, view: View, job: str) -> int:
     """Show where a job is: one word."""
     jid = JobId.parse(job)
     word = str(jobs.get_state(jid))
@@ -99,33 +99,33 @@ def state(jobs: BlockingJobs, client: Asker, view: View, job: str) -> int:
         view.record({"queue": jobs.queue, "job": str(jid), "state": word})
     else:
         view.lines({}, "", [word])
-    return Exit.NOT_SO if word == JobState.ABSENT else Exit.DONE
+    return ExitCode.PRECONDITION_FAILED if word == JobState.ABSENT else ExitCode.OK
 
 
-def logs(jobs: BlockingJobs, client: Asker, view: View, job: str, *, limit: int) -> int:
+def logs(jobs: SyncJobs, client: Asker, view: View, job: str, *, limit: int) -> int:
     """Show a job's last log lines, oldest first."""
     jid = JobId.parse(job)
     answer = jobs.logs(jid, count=1)
     match answer:
         case Logs(total=total):
-            found = jobs.logs(jid, start=max(total - limit, 0), count=min(limit, BATCH_MAX))
+            found = jobs.logs(jid, start=max(total - limit, 0), count=min(limit, MAX_BATCH_SIZE))
             lines = found.lines if isinstance(found, Logs) else ()
             text = [line.decode("utf-8", "backslashreplace") for line in lines]
             view.lines({"queue": jobs.queue, "job": str(jid), "total": total}, "lines", text)
             if not total:
                 view.say(f"echomq: job {jid} has logged nothing")
-            return Exit.DONE
+            return ExitCode.OK
         case Gone():
             if not isinstance(jobs.get_result(jid), Finished):
                 return no_such(jobs, client, view, jid)
             view.lines({"queue": jobs.queue, "job": str(jid), "total": 0}, "lines", [])
             view.say(f"echomq: job {jid} is completed, and what a job has logged is deleted when it completes")
-            return Exit.DONE
+            return ExitCode.OK
         case _:
             assert_never(answer)
 
 
-def remove(jobs: BlockingJobs, client: Asker, view: View, job: str, *, yes: bool) -> int:
+def remove(jobs: SyncJobs, client: Asker, view: View, job: str, *, yes: bool) -> int:
     """Delete a job from wherever it is, with its logs and result.
 
     The worker of one that runs is not told, and finds out as it renews the lease.
@@ -135,14 +135,14 @@ def remove(jobs: BlockingJobs, client: Asker, view: View, job: str, *, yes: bool
     if where is JobState.ABSENT and isinstance(jobs.get_result(jid), Gone):
         return no_such(jobs, client, view, jid)
     if not view.may(f"delete job {jid} of {jobs.queue}, which is {where}", yes=yes):
-        return Exit.NOT_CONFIRMED
+        return ExitCode.NOT_CONFIRMED
     answer = jobs.remove(jid)
     match answer:
         case Removed():
             view.record({"queue": jobs.queue, "job": str(jid), "removed": True})
             if where is JobState.ACTIVE:
                 view.say(_RUNS_ON)
-            return Exit.DONE
+            return ExitCode.OK
         case Gone():
             return no_such(jobs, client, view, jid)
         case Locked():
@@ -151,7 +151,7 @@ def remove(jobs: BlockingJobs, client: Asker, view: View, job: str, *, yes: bool
             assert_never(answer)
 
 
-def _head(jobs: BlockingJobs, job: JobId, where: str) -> dict[str, Plain]:
+def _head(jobs: SyncJobs, job: JobId, where: str) -> dict[str, Plain]:
     return {"queue": jobs.queue, "job": str(job), "state": str(where), "created_at": created_at(job)}
 
 
@@ -159,7 +159,7 @@ def _row(row: StoredJob) -> Mapping[str, Plain]:
     return {
         "attempts": row.attempts,
         "max_attempts": row.max_attempts,
-        "unspent": row.unspent or None,
+        "unspent": row.uncounted or None,
         "lane": row.lane,
         "last_error": row.last_error,
         "died_at": instant(row.died_at_ms),
@@ -168,7 +168,7 @@ def _row(row: StoredJob) -> Mapping[str, Plain]:
     }
 
 
-def _show_ending(jobs: BlockingJobs, client: Asker, view: View, job: JobId) -> int:
+def _show_ending(jobs: SyncJobs, client: Asker, view: View, job: JobId) -> int:
     ending = jobs.get_result(job)
     match ending:
         case Finished():
@@ -180,20 +180,20 @@ def _show_ending(jobs: BlockingJobs, client: Asker, view: View, job: JobId) -> i
                     **as_json_bytes("result", ending.result),
                 }
             )
-            return Exit.DONE
+            return ExitCode.OK
         case Gone() | Failed() | Waiting():  # the latter two came and went between two questions
             return no_such(jobs, client, view, job)
         case _:
             assert_never(ending)
 
 
-def no_such(jobs: BlockingJobs, client: Asker, view: View, job: JobId) -> int:
+def no_such(jobs: SyncJobs, client: Asker, view: View, job: JobId) -> int:
     """Say that there is no job of an id, and return the exit code of that."""
     view.say(f"echomq: {jobs.queue} has no job {job}, and no kept result of it, on {client.server}")
-    return Exit.NOT_SO
+    return ExitCode.PRECONDITION_FAILED
 
 
 def say_locked(view: View, job: JobId) -> int:
     """Say that a worker of another speaker holds a job, and return the exit code of that."""
     view.say(f"echomq: a worker holds the lock of job {job}, so it stays: try again when that has expired")
-    return Exit.NOT_SO
+    return ExitCode.PRECONDITION_FAILED

@@ -7,19 +7,19 @@ time, and no long payload travels, since it tells only the task's name here.
 from collections.abc import Sequence
 from typing import Final, assert_never
 
-from echomq.batches import BATCH_MAX
-from echomq.blocking_jobs import BlockingJobs
-from echomq.cli.exits import Exit
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.blocking_jobs import SyncJobs
+from echomq.cli.exits import ExitCode
 from echomq.cli.hints import hint, hint_at_lanes, is_known, say_unknown_lane
 from echomq.cli.names import Asker, set_of
 from echomq.cli.render import Plain, View, created_at, instant
-from echomq.errors import BadInput, EchoMQError, InvalidName
-from echomq.keys import check_group
-from echomq.records import Broken, BrowsedJob, Glanced, Gone, LaneInfo
+from echomq.errors import EchoMQError, InvalidNameError, ValidationError
+from echomq.keys import check_lane
+from echomq.records import BrowsedJob, Corrupt, Gone, JobSummary, LaneInfo
 from echomq.states import SetName
-from echomq.tasks.envelope import task_in
+from echomq.tasks.envelope import peek_task_name
 from echomq.transitions.browse import browse
-from echomq.transitions.lanes import lanes, one_lane
+from echomq.transitions.lanes import get_lane, lanes
 
 __all__ = ["list_jobs"]
 
@@ -33,7 +33,7 @@ _ERROR_BYTES_MAX: Final = 1024 * 1024
 
 
 def list_jobs(
-    jobs: BlockingJobs,
+    jobs: SyncJobs,
     client: Asker,
     view: View,
     word: str,
@@ -50,7 +50,7 @@ def list_jobs(
     """
     name = set_of(word)
     if lane is not None and lane_from and name is not SetName.PENDING:
-        raise BadInput(
+        raise ValidationError(
             f"{lane_from} names the lane {lane}, and a lane goes with what is pending only: take {lane_from} out of the"
             f" environment to list what is {word}"
         )
@@ -64,7 +64,7 @@ def list_jobs(
     head: dict[str, Plain] = {"queue": jobs.queue, "state": str(name), **of_lane, "is_complete": is_complete}
     view.rows(head, "jobs", _rows(jobs, view, name, found[:limit]), ends_in_text=name is SetName.DEAD)
     if not found and lane is not None:
-        if is_known(client.run(one_lane(jobs.keys, lane))):
+        if is_known(client.run(get_lane(jobs.keys, lane))):
             view.say(f"echomq: no job of {jobs.queue} waits in lane {lane}")
         else:
             say_unknown_lane(jobs.keys, lane, client, view)
@@ -75,11 +75,11 @@ def list_jobs(
         view.say(f"echomq: there are more; these are {limit:,} (--limit)")
         if has_lanes:
             hint_at_lanes(jobs.keys, "what waits in lanes is listed last", client, view)
-    return Exit.DONE
+    return ExitCode.OK
 
 
 def _in_set(
-    jobs: BlockingJobs,
+    jobs: SyncJobs,
     name: SetName,
     lane: str | None,
     most: int,
@@ -90,7 +90,7 @@ def _in_set(
     """Return up to `most` jobs of a set or a lane, page by page."""
     found: list[BrowsedJob] = []
     while len(found) < most:
-        size = min(most - len(found), BATCH_MAX)
+        size = min(most - len(found), MAX_BATCH_SIZE)
         page = jobs.browse(name, lane=lane, limit=size, newest_first=newest_first, after=after)
         found += page.jobs
         after = page.after
@@ -99,7 +99,7 @@ def _in_set(
     return found
 
 
-def _in_lanes(jobs: BlockingJobs, client: Asker, most: int, *, newest_first: bool | None) -> list[BrowsedJob]:
+def _in_lanes(jobs: SyncJobs, client: Asker, most: int, *, newest_first: bool | None) -> list[BrowsedJob]:
     """Return up to `most` jobs that wait in lanes, one lane after the other. Many lanes are asked in one round trip."""
     found: list[BrowsedJob] = []
     cursor: str | None = None
@@ -113,7 +113,7 @@ def _in_lanes(jobs: BlockingJobs, client: Asker, most: int, *, newest_first: boo
 
 
 def _in_these(
-    jobs: BlockingJobs, client: Asker, infos: Sequence[LaneInfo], most: int, *, newest_first: bool | None
+    jobs: SyncJobs, client: Asker, infos: Sequence[LaneInfo], most: int, *, newest_first: bool | None
 ) -> list[BrowsedJob]:
     wanted: dict[str, int] = {}
     for info in infos:
@@ -121,7 +121,7 @@ def _in_these(
             wanted[info.lane] = min(info.depth, most)
             most -= wanted[info.lane]
     calls = [
-        browse(jobs.keys, SetName.PENDING, lane=lane, limit=min(size, BATCH_MAX), newest_first=newest_first)
+        browse(jobs.keys, SetName.PENDING, lane=lane, limit=min(size, MAX_BATCH_SIZE), newest_first=newest_first)
         for lane, size in wanted.items()
     ]
     found: list[BrowsedJob] = []
@@ -138,29 +138,29 @@ def _in_these(
 def _can_be_named(lane: str) -> bool:
     """Say whether a lane can be asked for: other speakers may have others, which `lane list` shows."""
     try:
-        check_group(lane)
-    except InvalidName:
+        check_lane(lane)
+    except InvalidNameError:
         return False
     return True
 
 
-def _rows(jobs: BlockingJobs, view: View, name: SetName, found: Sequence[BrowsedJob]) -> list[dict[str, Plain]]:
-    told = jobs.glance(
-        [one.job for one in found],
+def _rows(jobs: SyncJobs, view: View, name: SetName, found: Sequence[BrowsedJob]) -> list[dict[str, Plain]]:
+    told = jobs.get_summaries(
+        [one.job_id for one in found],
         error_bytes=_ERROR_BYTES_MAX if name is SetName.DEAD else 0,
         payload_bytes=_PAYLOAD_BYTES_MAX,
     )
     return [_row(view, name, one, about) for one, about in zip(found, told, strict=True)]
 
 
-def _row(view: View, name: SetName, one: BrowsedJob, about: Glanced | Gone | Broken) -> dict[str, Plain]:
+def _row(view: View, name: SetName, one: BrowsedJob, about: JobSummary | Gone | Corrupt) -> dict[str, Plain]:
     """Return what is told of a job: of a ghost, and of one whose row is damaged, only where it is."""
-    known = about if isinstance(about, Glanced) else Glanced(one.job, 0)
+    known = about if isinstance(about, JobSummary) else JobSummary(one.job_id, 0)
     row: dict[str, Plain] = {
-        "job": str(one.job),
-        "task": task_in(known.payload),
+        "job": str(one.job_id),
+        "task": peek_task_name(known.payload),
         "lane": known.lane,
-        "created_at": created_at(one.job),
+        "created_at": created_at(one.job_id),
     }
     match name:
         case SetName.PENDING:

@@ -8,16 +8,16 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, assert_never
 
-from echomq.batches import BATCH_MAX
-from echomq.blocking_jobs import BlockingJobs
-from echomq.cli.exits import Exit
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.blocking_jobs import SyncJobs
+from echomq.cli.exits import ExitCode
 from echomq.cli.job import no_such
 from echomq.cli.names import Asker
 from echomq.cli.render import Plain, View
-from echomq.counted import counted
-from echomq.deaths import CANCELLED, EXPIRED, death_of
+from echomq.counted import pluralize
+from echomq.deaths import CANCELLED, EXPIRED, parse_dead_reason
 from echomq.ids import JobId
-from echomq.records import BrowsedJob, Glanced, Gone, NotDead, Reprocessed
+from echomq.records import BrowsedJob, Gone, JobSummary, NotDead, Reprocessed
 from echomq.states import SetName
 
 __all__ = ["retry", "retry_all"]
@@ -26,24 +26,24 @@ _WORD_BYTES: Final = 32
 """How much of an error is read to tell whether it is one: more than the longest word and a colon."""
 
 
-def retry(jobs: BlockingJobs, client: Asker, view: View, job: str, *, fresh: bool) -> int:
+def retry(jobs: SyncJobs, client: Asker, view: View, job: str, *, fresh: bool) -> int:
     """Make a dead job ready again, however it ended: it was named."""
     jid = JobId.parse(job)
-    answer = jobs.reprocess(jid, fresh=fresh)
+    answer = jobs.reprocess(jid, reset_attempts=fresh)
     match answer:
         case Reprocessed():
             view.record({"queue": jobs.queue, "job": str(jid), "ready": True})
-            return Exit.DONE
+            return ExitCode.OK
         case NotDead():
             view.say(f"echomq: job {jid} is {jobs.get_state(jid)} and not dead, so there is nothing to retry")
-            return Exit.NOT_SO
+            return ExitCode.PRECONDITION_FAILED
         case Gone():
             return no_such(jobs, client, view, jid)
         case _:
             assert_never(answer)
 
 
-def retry_all(jobs: BlockingJobs, view: View, *, fresh: bool, yes: bool, cancelled: bool = False) -> int:
+def retry_all(jobs: SyncJobs, view: View, *, fresh: bool, yes: bool, cancelled: bool = False) -> int:
     """Make all dead jobs ready again that failed, oldest first; with `cancelled` those too that somebody cancelled.
 
     What is cancelled between the question and the retry stays dead as well: the server judges each job as it moves it.
@@ -52,11 +52,11 @@ def retry_all(jobs: BlockingJobs, view: View, *, fresh: bool, yes: bool, cancell
     due = found[""] + (found[CANCELLED] if cancelled else 0)
     spared = (EXPIRED,) if cancelled else (CANCELLED, EXPIRED)
     if due and not view.may(_question(jobs.queue, found, due, spared), yes=yes):
-        return Exit.NOT_CONFIRMED
+        return ExitCode.NOT_CONFIRMED
     count = 0
     after: JobId | None = None
     while due:
-        step = jobs.reprocess_many(limit=BATCH_MAX, after=after, fresh=fresh, spared=spared)
+        step = jobs.reprocess_many(limit=MAX_BATCH_SIZE, after=after, reset_attempts=fresh, skip_reasons=spared)
         count += step.count
         after = step.after
         if after is None:
@@ -65,18 +65,18 @@ def retry_all(jobs: BlockingJobs, view: View, *, fresh: bool, yes: bool, cancell
     view.record({"queue": jobs.queue, "ready": count, **left})
     if CANCELLED in spared and found[CANCELLED]:
         view.say("echomq: what was cancelled stays dead: --cancelled runs that again too")
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def _count(jobs: BlockingJobs) -> Counter[str]:
+def _count(jobs: SyncJobs) -> Counter[str]:
     """Count the dead jobs by how they ended, under the words of `deaths`, and those that failed under none."""
     found = Counter[str]()
     after: BrowsedJob | None = None
     while True:
-        page = jobs.browse(SetName.DEAD, limit=BATCH_MAX, newest_first=False, after=after)
-        for told in jobs.glance([one.job for one in page.jobs], error_bytes=_WORD_BYTES):
-            if isinstance(told, Glanced):
-                death = death_of(told.error or "")
+        page = jobs.browse(SetName.DEAD, limit=MAX_BATCH_SIZE, newest_first=False, after=after)
+        for told in jobs.get_summaries([one.job_id for one in page.jobs], error_bytes=_WORD_BYTES):
+            if isinstance(told, JobSummary):
+                death = parse_dead_reason(told.error or "")
                 found["" if death is None else death.kind] += 1
         after = page.after
         if after is None:
@@ -84,7 +84,7 @@ def _count(jobs: BlockingJobs) -> Counter[str]:
 
 
 def _question(queue: str, found: Counter[str], due: int, spared: Sequence[str]) -> str:
-    again = f"run {counted(due, 'dead job')} of {queue} again"
+    again = f"run {pluralize(due, 'dead job')} of {queue} again"
     if CANCELLED not in spared and found[CANCELLED]:
         again += f", of which {found[CANCELLED]:,} {_was(found[CANCELLED])} cancelled"
     staying = [f"{found[word]:,} {word}" for word in spared if found[word]]

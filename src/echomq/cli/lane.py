@@ -9,15 +9,15 @@ from enum import StrEnum
 from itertools import islice
 from typing import Final, assert_never
 
-from echomq.batches import BATCH_MAX
-from echomq.blocking_jobs import BlockingJobs
-from echomq.blocking_lanes import BlockingLanes
-from echomq.cli.exits import Exit
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.blocking_jobs import SyncJobs
+from echomq.blocking_lanes import SyncLanes
+from echomq.cli.exits import ExitCode
 from echomq.cli.hints import count_lanes, hint, hint_at_queue, is_known, say_unknown_lane, unknown_lane
 from echomq.cli.names import Asker
 from echomq.cli.render import Plain, View, created_at, none_for_people
 from echomq.ids import JobId
-from echomq.records import AlreadyThere, Gone, LaneInfo, NotInLane, Reassigned
+from echomq.records import AlreadyInLane, Gone, LaneInfo, NotInLane, Reassigned
 from echomq.states import JobState
 
 __all__ = ["Sort", "drain", "limit", "list_lanes", "move", "pause", "resume", "show", "weight"]
@@ -35,7 +35,7 @@ class Sort(StrEnum):
 
 
 def list_lanes(
-    lanes: BlockingLanes,
+    lanes: SyncLanes,
     client: Asker,
     view: View,
     *,
@@ -51,7 +51,7 @@ def list_lanes(
     """
     chooses = paused or limited
     bound = READ_MAX if chooses or sort is not Sort.NAME else most
-    read = list(islice(lanes.list_all(limit=min(bound + 1, BATCH_MAX)), bound + 1))
+    read = list(islice(lanes.list_all(limit=min(bound + 1, MAX_BATCH_SIZE)), bound + 1))
     is_all = len(read) <= bound
     found = sorted(
         (info for info in read[:bound] if (info.paused or not paused) and (info.limit is not None or not limited)),
@@ -62,7 +62,7 @@ def list_lanes(
     if not read:
         view.say(f"echomq: {lanes.queue} has no lanes on {client.server}")
         hint(lanes.queue, client, view)
-        return Exit.DONE
+        return ExitCode.OK
     if not found:
         chosen = " and ".join(word for word, asked in (("paused", paused), ("limited", limited)) if asked)
         view.say(f"echomq: no lane of {lanes.queue} is {chosen}")
@@ -71,7 +71,7 @@ def list_lanes(
     elif not is_all:
         view.say(f"echomq: only the first {bound:,} lanes were read")
     view.say(f"echomq: {_total(lanes, client, read if is_all else None)}")
-    return Exit.DONE
+    return ExitCode.OK
 
 
 def _age(info: LaneInfo) -> tuple[bool, bytes]:
@@ -86,7 +86,7 @@ _KEYS: Final[Mapping[Sort, Callable[[LaneInfo], tuple[object, ...]]]] = {
 }
 
 
-def _total(lanes: BlockingLanes, client: Asker, read: Sequence[LaneInfo] | None) -> str:
+def _total(lanes: SyncLanes, client: Asker, read: Sequence[LaneInfo] | None) -> str:
     """Return how many lanes have jobs and how many wait in them, in all: from what was read if that is everything."""
     if read is None:
         live, waiting = count_lanes(client, lanes.keys), lanes.waiting()
@@ -96,67 +96,67 @@ def _total(lanes: BlockingLanes, client: Asker, read: Sequence[LaneInfo] | None)
     return f"in all {live:,} {have} jobs, and {waiting:,} {wait} in lanes"
 
 
-def show(lanes: BlockingLanes, client: Asker, view: View, lane: str) -> int:
+def show(lanes: SyncLanes, client: Asker, view: View, lane: str) -> int:
     """Show one lane: its jobs and its settings."""
     found = lanes.get(lane)
     if not is_known(found):
         say_unknown_lane(lanes.keys, lane, client, view)
-        return Exit.NOT_SO
+        return ExitCode.PRECONDITION_FAILED
     view.record({"queue": lanes.queue, **_row(view, found)})
     hint_at_queue(lanes.keys, client, view)
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def pause(lanes: BlockingLanes, client: Asker, view: View, lane: str) -> int:
+def pause(lanes: SyncLanes, client: Asker, view: View, lane: str) -> int:
     """Park a lane: its jobs wait until it is resumed, those that run go on."""
     unknown = _unknown(lanes, client, lane)
     lanes.pause(lane)
     _tell(lanes, view, lane, {"paused": True})
     _warn(lanes, view, lane, unknown, "is paused now", "resume", "")
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def resume(lanes: BlockingLanes, client: Asker, view: View, lane: str) -> int:
+def resume(lanes: SyncLanes, client: Asker, view: View, lane: str) -> int:
     """End a lane's pause."""
     unknown = _unknown(lanes, client, lane)
     lanes.resume(lane)
     _tell(lanes, view, lane, {"paused": False})
     _warn(lanes, view, lane, unknown)
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def limit(lanes: BlockingLanes, client: Asker, view: View, lane: str, most: int | None) -> int:
+def limit(lanes: SyncLanes, client: Asker, view: View, lane: str, most: int | None) -> int:
     """Set how many jobs of a lane may run at once, or take the limit away."""
     unknown = _unknown(lanes, client, lane)
-    lanes.limit(lane, most)
+    lanes.set_limit(lane, most)
     _tell(lanes, view, lane, {"limit": none_for_people(view, most)})
     done = "" if most is None else f"has the limit {most:,} now"
     _warn(lanes, view, lane, unknown, done, "limit", " none")
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def weight(lanes: BlockingLanes, client: Asker, view: View, lane: str, share: int | None) -> int:
+def weight(lanes: SyncLanes, client: Asker, view: View, lane: str, share: int | None) -> int:
     """Set how many jobs of a lane are served in one turn, or take the weight away: then it is 1."""
     unknown = _unknown(lanes, client, lane)
-    lanes.weight(lane, share)
+    lanes.set_weight(lane, share)
     _tell(lanes, view, lane, {"weight": 1 if share is None else share})
     done = "" if share is None else f"has the weight {share:,} now"
     _warn(lanes, view, lane, unknown, done, "weight", " none")
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def move(jobs: BlockingJobs, lanes: BlockingLanes, client: Asker, view: View, job: str, lane: str) -> int:
+def move(jobs: SyncJobs, lanes: SyncLanes, client: Asker, view: View, job: str, lane: str) -> int:
     """Move a waiting job into another lane."""
     jid = JobId.parse(job)
     answer = lanes.reassign(jid, lane)
     match answer:
-        case Reassigned() | AlreadyThere():
+        case Reassigned() | AlreadyInLane():
             moved = isinstance(answer, Reassigned)
             view.record({"queue": jobs.queue, "job": str(jid), "lane": answer.lane, "moved": moved})
-            return Exit.DONE
+            return ExitCode.OK
         case NotInLane():
             view.say(f"echomq: job {jid} is {jobs.get_state(jid)}: only a job that waits in a lane can be moved")
-            return Exit.NOT_SO
+            return ExitCode.PRECONDITION_FAILED
         case Gone():
             is_there = jobs.get_state(jid) is not JobState.ABSENT
             view.say(
@@ -164,19 +164,19 @@ def move(jobs: BlockingJobs, lanes: BlockingLanes, client: Asker, view: View, jo
                 if is_there
                 else f"echomq: {jobs.queue} has no job {jid} on {client.server}"
             )
-            return Exit.NOT_SO
+            return ExitCode.PRECONDITION_FAILED
         case _:
             assert_never(answer)
 
 
-def drain(lanes: BlockingLanes, client: Asker, view: View, lane: str, *, yes: bool) -> int:
+def drain(lanes: SyncLanes, client: Asker, view: View, lane: str, *, yes: bool) -> int:
     """Delete the jobs that wait in a lane. Those that run stay, and so do its settings."""
     due = lanes.depth(lane)
     if not due:
         if not is_known(lanes.get(lane)):
             say_unknown_lane(lanes.keys, lane, client, view)
     elif not view.may(f"delete {_jobs_that_wait(due)} in lane {lane} of {lanes.queue}", yes=yes):
-        return Exit.NOT_CONFIRMED
+        return ExitCode.NOT_CONFIRMED
     drained = 0
     while due:  # what is there; jobs that come faster than they are deleted are not chased for ever
         step = lanes.drain(lane)
@@ -184,7 +184,7 @@ def drain(lanes: BlockingLanes, client: Asker, view: View, lane: str, *, yes: bo
         if not step.more or drained >= due:
             break
     view.record({"queue": lanes.queue, "lane": lane, "drained": drained})
-    return Exit.DONE
+    return ExitCode.OK
 
 
 def _row(view: View, info: LaneInfo) -> dict[str, Plain]:
@@ -200,17 +200,17 @@ def _row(view: View, info: LaneInfo) -> dict[str, Plain]:
     }
 
 
-def _unknown(lanes: BlockingLanes, client: Asker, lane: str) -> tuple[str, ...]:
+def _unknown(lanes: SyncLanes, client: Asker, lane: str) -> tuple[str, ...]:
     """Return what a person must be told before a setting makes the lane, and maybe the queue, a known one."""
     return () if is_known(lanes.get(lane)) else unknown_lane(lanes.keys, lane, client)
 
 
-def _tell(lanes: BlockingLanes, view: View, lane: str, setting: dict[str, Plain]) -> None:
+def _tell(lanes: SyncLanes, view: View, lane: str, setting: dict[str, Plain]) -> None:
     view.record({"queue": lanes.queue, "lane": lane, **setting, "waiting": lanes.depth(lane)})
 
 
 def _warn(
-    lanes: BlockingLanes, view: View, lane: str, unknown: Sequence[str], done: str = "", verb: str = "", rest: str = ""
+    lanes: SyncLanes, view: View, lane: str, unknown: Sequence[str], done: str = "", verb: str = "", rest: str = ""
 ) -> None:
     """Say that a lane was not known, what was `done` all the same, and the command that undoes it; "": nothing was."""
     if unknown and done:

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.render import View
-from echomq.embedded.module import module_path, why_absent
+from echomq.embedded.module import missing_module_reason, module_path
 
 __all__ = ["TODO", "show_path"]
 
@@ -18,10 +18,12 @@ def show_path(view: View) -> int:
     """Show the path of the module, as ``--loadmodule`` takes it; the exit is NOT_SO when there is none."""
     path = module_path()
     if path is None:
-        view.say(f"echomq: this installation has no module: {why_absent()}. Everything works through scripts; {TODO}")
-        return Exit.NOT_SO
+        view.say(
+            f"echomq: this installation has no module: {missing_module_reason()}. Everything works through scripts; {TODO}"
+        )
+        return ExitCode.PRECONDITION_FAILED
     if view.is_json:
         view.record({"path": str(path)})
     else:
         view.lines({}, "path", [str(path)])
-    return Exit.DONE
+    return ExitCode.OK

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Final, Protocol, TypeVar
 
-from echomq.errors import BadInput, EchoMQError, InvalidOption, UnexpectedReply
+from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, ValidationError
 from echomq.resp.reply import Reply
 from echomq.states import SetName
 from echomq.transitions.call import Call
@@ -77,10 +77,10 @@ def near(name: str, names: Iterable[str]) -> str | None:
 def set_of(word: str) -> SetName:
     """Return the set that a word names: a set's own name or a state's, so both `schedule` and `scheduled`.
 
-    Raises `InvalidOption`, with the near word if there is one, and `BadInput` for what no set holds.
+    Raises `InvalidOptionError`, with the near word if there is one, and `ValidationError` for what no set holds.
     """
     if word in ("completed", "failed"):
-        raise BadInput(
+        raise ValidationError(
             f"jobs that are {word} cannot be listed: "
             + (
                 "a completed job is deleted, and what is kept of it is its result, under its id (`echomq job show`)"
@@ -92,7 +92,7 @@ def set_of(word: str) -> SetName:
     if word in known:
         return known[word]
     guess = near(word, known)
-    raise InvalidOption(
+    raise InvalidOptionError(
         "state", word, ", ".join(name.value for name in SetName) + (f" (did you mean {guess}?)" if guess else "")
     )
 
@@ -102,4 +102,4 @@ def _slice(reply: Reply) -> tuple[bytes, Sequence[bytes]]:
         case [bytes(cursor), list(keys)]:
             return cursor, [key for key in keys if isinstance(key, bytes)]
         case _:
-            raise UnexpectedReply("SCAN of the server", reply)
+            raise UnexpectedReplyError("SCAN of the server", reply)

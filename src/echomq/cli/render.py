@@ -16,7 +16,7 @@ from typing import Final, Self, TextIO, TypeAlias
 
 import msgspec
 
-from echomq.errors import InvalidId
+from echomq.errors import InvalidIdError
 from echomq.ids import JobId
 
 __all__ = [
@@ -218,5 +218,5 @@ def created_at(job: JobId | None) -> str | None:
     """Return when an id was minted, as `instant`; None for no id, and for one of another speaker that is none."""
     try:
         return None if job is None else instant(JobId.parse(bytes(job)).minted_at_ms)
-    except InvalidId:
+    except InvalidIdError:
         return None

@@ -4,14 +4,14 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Final, assert_never
 
-from echomq.blocking_jobs import BlockingJobs
-from echomq.blocking_scheduling import BlockingSchedules
-from echomq.cli.exits import Exit
+from echomq.blocking_jobs import SyncJobs
+from echomq.blocking_scheduling import SyncSchedules
+from echomq.cli.exits import ExitCode
 from echomq.cli.hints import nothing_in, say_how_to_repeat
 from echomq.cli.names import Asker, near
 from echomq.cli.render import Plain, View, as_json_bytes, instant
 from echomq.cli.timings import policies, run_rows, timing_text
-from echomq.errors import Unknown
+from echomq.errors import OutcomeUnknownError
 from echomq.ids import JobId
 from echomq.records import (
     Duplicate,
@@ -23,7 +23,7 @@ from echomq.records import (
     ScheduleResumed,
     StoredSchedule,
 )
-from echomq.tasks.envelope import task_in
+from echomq.tasks.envelope import peek_task_name
 
 __all__ = ["add", "list_schedules", "next_runs", "pause", "remove", "resume", "run", "show"]
 
@@ -35,7 +35,7 @@ _ONE_START_MS: Final = 60_000
 """Within this one start of a worker declares all that its code does."""
 
 
-def list_schedules(schedules: BlockingSchedules, client: Asker, view: View, *, most: int) -> int:
+def list_schedules(schedules: SyncSchedules, client: Asker, view: View, *, most: int) -> int:
     """List the schedules, the soonest first: when each runs next, and what it has done so far."""
     now_ms = schedules.list(limit=1).now_ms
     read = list(islice(schedules.list_all(limit=min(most + 1, _READ_MAX)), most + 1))
@@ -55,10 +55,10 @@ def list_schedules(schedules: BlockingSchedules, client: Asker, view: View, *, m
         view.say(f"echomq: due for more than a minute: {', '.join(late)}; does a worker serve {schedules.queue}?")
     if len(read) > most:
         view.say(f"echomq: there are more; these are {most:,} (--limit)")
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def show(schedules: BlockingSchedules, client: Asker, view: View, name: str) -> int:
+def show(schedules: SyncSchedules, client: Asker, view: View, name: str) -> int:
     """Show all that is stored of a schedule."""
     found = schedules.get(name)
     if isinstance(found, ScheduleGone):
@@ -68,17 +68,17 @@ def show(schedules: BlockingSchedules, client: Asker, view: View, name: str) -> 
         {
             "queue": schedules.queue,
             **_row(view, found, now_ms, {}),
-            **policies(found.timing, found.missed, overlaps=found.overlaps),
+            **policies(found.trigger, found.misfire, overlaps=found.overlaps),
             "max_attempts": found.max_attempts,
             **as_json_bytes("payload", found.payload),
-            "fault": found.fault,
+            "fault": found.error,
         }
     )
-    return Exit.DONE
+    return ExitCode.OK
 
 
 def next_runs(
-    schedules: BlockingSchedules, client: Asker, view: View, name: str, *, count: int, after_ms: int | None
+    schedules: SyncSchedules, client: Asker, view: View, name: str, *, count: int, after_ms: int | None
 ) -> int:
     """Show when a schedule runs next, also on the clock of its zone, and what becomes of ticks that a jump moves."""
     found = schedules.get(name)
@@ -89,20 +89,20 @@ def next_runs(
     head = {
         "queue": schedules.queue,
         "schedule": name,
-        "timing": timing_text(found.timing),
+        "timing": timing_text(found.trigger),
         "state": _state(found, now_ms),
-        **policies(found.timing, found.missed, overlaps=found.overlaps),
+        **policies(found.trigger, found.misfire, overlaps=found.overlaps),
     }
-    rows = [] if found.timing is None else run_rows(found.timing, runs, now_ms if after_ms is None else after_ms)
+    rows = [] if found.trigger is None else run_rows(found.trigger, runs, now_ms if after_ms is None else after_ms)
     view.rows(head, "runs", rows if view.is_json else [_short(row) for row in rows])
     if not rows:
         view.say(f"echomq: {name} has no next run: it is {_state(found, now_ms)}")
-    for what, then in policies(found.timing, found.missed, overlaps=found.overlaps).items():
+    for what, then in policies(found.trigger, found.misfire, overlaps=found.overlaps).items():
         view.say(f"echomq: {what.replace('_', ' ')}: {then}")
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def add(schedules: BlockingSchedules, view: View, new: NewSchedule) -> int:
+def add(schedules: SyncSchedules, view: View, new: NewSchedule) -> int:
     """Declare a schedule, or change the one of this name; its next run stays where the timing is the same."""
     done = schedules.register_many([new])[0]
     view.record(
@@ -115,72 +115,70 @@ def add(schedules: BlockingSchedules, view: View, new: NewSchedule) -> int:
     )
     if done.next_at_ms is None:
         view.say(f"echomq: {new.name} is paused: `echomq schedule resume {schedules.queue} {new.name}` ends that")
-    return Exit.DONE
+    return ExitCode.OK
 
 
-def pause(schedules: BlockingSchedules, client: Asker, view: View, name: str) -> int:
+def pause(schedules: SyncSchedules, client: Asker, view: View, name: str) -> int:
     """Keep a schedule from running until it is resumed."""
     answer = schedules.pause(name)
     match answer:
         case SchedulePaused():
             view.record({"queue": schedules.queue, "schedule": name, "paused": True})
-            return Exit.DONE
+            return ExitCode.OK
         case ScheduleGone():
             return _none_such(schedules, client, view, name)
         case _:
             assert_never(answer)
 
 
-def resume(schedules: BlockingSchedules, client: Asker, view: View, name: str) -> int:
+def resume(schedules: SyncSchedules, client: Asker, view: View, name: str) -> int:
     """End a pause."""
     answer = schedules.resume(name)
     match answer:
         case ScheduleResumed(next_at_ms=next_at_ms):
             view.record({"queue": schedules.queue, "schedule": name, "paused": False, "next_at": instant(next_at_ms)})
-            return Exit.DONE
+            return ExitCode.OK
         case ScheduleGone():
             return _none_such(schedules, client, view, name)
         case _:
             assert_never(answer)
 
 
-def run(
-    schedules: BlockingSchedules, jobs: BlockingJobs, client: Asker, view: View, name: str, *, job: str | None
-) -> int:
+def run(schedules: SyncSchedules, jobs: SyncJobs, client: Asker, view: View, name: str, *, job: str | None) -> int:
     """Insert a job as the schedule declares it, now; its runs go on as they are.
 
     The id is known before anything is sent, as in `job.add`; `jobs` are those of the same queue, which mint it.
     """
     jid = jobs.mint() if job is None else JobId.parse(job)
     try:
-        answer = schedules.run_now(name, job=jid)
-    except Unknown as error:
+        answer = schedules.run_now(name, job_id=jid)
+    except OutcomeUnknownError as error:
         say_how_to_repeat(error, jid, view)
-        return Exit.FAILED
+        return ExitCode.FAILED
     match answer:
-        case Occurrence(job=inserted):
+        case Occurrence(job_id=inserted):
             view.record({"queue": schedules.queue, "schedule": name, "job": str(inserted), "answer": "enqueued"})
-            return Exit.DONE
-        case Duplicate(job=inserted):
+            return ExitCode.OK
+        case Duplicate(job_id=inserted):
             view.record({"queue": schedules.queue, "schedule": name, "job": str(inserted), "answer": "duplicate"})
-            return Exit.DONE
+            return ExitCode.OK
         case ScheduleGone():
             return _none_such(schedules, client, view, name)
         case _:
             assert_never(answer)
 
 
-def remove(schedules: BlockingSchedules, client: Asker, view: View, name: str, *, yes: bool) -> int:
+def remove(schedules: SyncSchedules, client: Asker, view: View, name: str, *, yes: bool) -> int:
     """Delete a schedule. Jobs that it has made stay."""
     if isinstance(schedules.get(name), ScheduleGone):
         return _none_such(schedules, client, view, name)
     if not view.may(f"delete the schedule {name} of {schedules.queue}", yes=yes):
-        return Exit.NOT_CONFIRMED
+        return ExitCode.NOT_CONFIRMED
     answer = schedules.remove(name)
     match answer:
         case ScheduleRemoved():
             view.record({"queue": schedules.queue, "schedule": name, "removed": True})
-            return Exit.DONE
+            return ExitCode.OK
         case ScheduleGone():
             return _none_such(schedules, client, view, name)
         case _:
@@ -193,15 +191,15 @@ def remove(schedules: BlockingSchedules, client: Asker, view: View, name: str, *
 def _row(view: View, stored: StoredSchedule, now_ms: int, last_at: Mapping[str, int]) -> dict[str, Plain]:
     row: dict[str, Plain] = {
         "schedule": stored.name,
-        "timing": timing_text(stored.timing),
+        "timing": timing_text(stored.trigger),
         "next_at": instant(stored.next_at_ms),
         "state": _state(stored, now_ms),
-        "task": task_in(stored.payload),
+        "task": peek_task_name(stored.payload),
         "lane": stored.lane,
         "fires": stored.fires,
         "dropped": stored.dropped,
         "last_at": instant(stored.last_at_ms),
-        "last_job": None if stored.last_job is None else str(stored.last_job),
+        "last_job": None if stored.last_job_id is None else str(stored.last_job_id),
         "declared_by": stored.source,
     }
     if view.is_json:
@@ -234,7 +232,7 @@ def _is_gone(stored: StoredSchedule, last_at: Mapping[str, int]) -> bool:
 
 
 def _state(stored: StoredSchedule, now_ms: int) -> str:
-    if stored.fault is not None:
+    if stored.error is not None:
         return "broken"
     if stored.paused:
         return "paused"
@@ -247,7 +245,7 @@ def _short(row: dict[str, Plain]) -> dict[str, Plain]:
     return {name: value for name, value in row.items() if name != "at_ms"}
 
 
-def _none_such(schedules: BlockingSchedules, client: Asker, view: View, name: str) -> int:
+def _none_such(schedules: SyncSchedules, client: Asker, view: View, name: str) -> int:
     """Say that there is no such schedule, and which one may have been meant."""
     names = [one.name for one in islice(schedules.list_all(limit=_READ_MAX), _READ_MAX)]
     guess = near(name, names)
@@ -257,4 +255,4 @@ def _none_such(schedules: BlockingSchedules, client: Asker, view: View, name: st
     )
     if not names and (about_queue := nothing_in(schedules.queue, client)):
         view.say(f"echomq: {about_queue}")
-    return Exit.NOT_SO
+    return ExitCode.PRECONDITION_FAILED

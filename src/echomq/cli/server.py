@@ -11,14 +11,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TextIO
 
-from echomq.cli.exits import give_up_output
+from echomq.cli.exits import discard_stdout
 from echomq.embedded import binary
 from echomq.embedded.locks import FileLock
-from echomq.embedded.paths import Layout, socket_url
-from echomq.embedded.server import Server, bring_up, has_unwritten, relinked, shut_down
-from echomq.embedded.settings import Listen
-from echomq.embedded.signals import StopRequest, Wake
-from echomq.errors import BadInput, EchoMQError, EmbeddedFailed, InvalidOption
+from echomq.embedded.paths import ServerPaths, socket_url
+from echomq.embedded.server import RunningServer, has_unsaved_writes, reconnect, shut_down, start_or_adopt
+from echomq.embedded.settings import ServerConfig
+from echomq.embedded.signals import StopSignal, WakeReason
+from echomq.errors import EchoMQError, EmbeddedServerError, InvalidOptionError, ValidationError
 
 __all__ = ["DEFAULT_BIND", "serve"]
 
@@ -61,7 +61,7 @@ def serve(
         if bind is not None and port is not None and bind != DEFAULT_BIND:
             say(f"anybody who reaches {bind} port {port} can read and write every job: there is no password")
         return _hold(layout, listen, out, say)
-    except BadInput as error:
+    except ValidationError as error:
         say(str(error))
         return 2
     except EchoMQError as error:
@@ -69,31 +69,31 @@ def serve(
         return 1
 
 
-def _listen(port: int | None, bind: str | None) -> Listen:
+def _listen(port: int | None, bind: str | None) -> ServerConfig:
     if port is None:
         if bind is not None:
-            raise BadInput(f"--bind {bind} is possible only together with a port: give --port too")
-        return Listen(log_to_stderr=True)
+            raise ValidationError(f"--bind {bind} is possible only together with a port: give --port too")
+        return ServerConfig(log_to_stderr=True)
     if not 1 <= port <= _PORT_MAX:
-        raise InvalidOption("port", port, f"1 to {_PORT_MAX}")
+        raise InvalidOptionError("port", port, f"1 to {_PORT_MAX}")
     addresses = tuple((DEFAULT_BIND if bind is None else bind).split())
     if not addresses:
-        raise InvalidOption("bind", bind, "one or more addresses of this machine, separated by spaces")
-    return Listen(port=port, bind=addresses, protected=bind is None, log_to_stderr=True)
+        raise InvalidOptionError("bind", bind, "one or more addresses of this machine, separated by spaces")
+    return ServerConfig(port=port, bind=addresses, protected=bind is None, log_to_stderr=True)
 
 
-def _layout(home: Path, socket: Path | None, data_dir: Path | None) -> Layout:
+def _layout(home: Path, socket: Path | None, data_dir: Path | None) -> ServerPaths:
     if data_dir is None:
-        return Layout.of_home(home, socket=socket)
-    return Layout.of_data_dir(data_dir, socket=socket)
+        return ServerPaths.for_state_dir(home, socket=socket)
+    return ServerPaths.for_data_dir(data_dir, socket=socket)
 
 
-def _hold(layout: Layout, listen: Listen, out: TextIO | None, say: Callable[[str], None]) -> int:
+def _hold(layout: ServerPaths, listen: ServerConfig, out: TextIO | None, say: Callable[[str], None]) -> int:
     """Be the keeper of this layout, so that no other watches or serves it."""
     layout.prepare()
-    executable = binary.find(layout.home / "bin")
-    with StopRequest() as stop:
-        keeper = FileLock.wait(layout.keeper_lock, shared=False, deadline=time.monotonic() + _LOCK_WAIT_MS / 1000)
+    executable = binary.find_server(layout.state_dir / "bin")
+    with StopSignal() as stop:
+        keeper = FileLock.acquire(layout.daemon_lock, shared=False, deadline=time.monotonic() + _LOCK_WAIT_MS / 1000)
         if keeper is None:
             keeper = _outlast(layout, stop, say)
         if keeper is None:
@@ -104,18 +104,18 @@ def _hold(layout: Layout, listen: Listen, out: TextIO | None, say: Callable[[str
             keeper.close()
 
 
-def _outlast(layout: Layout, stop: StopRequest, say: Callable[[str], None]) -> FileLock | None:
+def _outlast(layout: ServerPaths, stop: StopSignal, say: Callable[[str], None]) -> FileLock | None:
     """Wait until the embedded server stops that nobody uses any more; None when told to stop first.
 
-    Raises `EmbeddedFailed` when somebody uses it, or when it stays all the same: then it is no embedded one.
+    Raises `EmbeddedServerError` when somebody uses it, or when it stays all the same: then it is no embedded one.
     """
     runs = f"a server for {layout.data} runs already, on {layout.socket}"
     if not layout.private:  # only the user's own directory has a server that stops by itself
-        raise EmbeddedFailed(f"{runs}: use that one, stop it, or give another --data-dir")
+        raise EmbeddedServerError(f"{runs}: use that one, stop it, or give another --data-dir")
     say(f"{runs}: if nobody uses it, it stops within some seconds, and then this one starts")
     last_free = last_used = time.monotonic()
     while not stop.is_set:
-        if keeper := FileLock.take(layout.keeper_lock, shared=False):
+        if keeper := FileLock.try_acquire(layout.daemon_lock, shared=False):
             return keeper
         now = time.monotonic()
         if _is_used(layout):
@@ -123,11 +123,11 @@ def _outlast(layout: Layout, stop: StopRequest, say: Callable[[str], None]) -> F
         else:
             last_free = now
         if (now - last_free) * 1000 > _USED_MS:
-            raise EmbeddedFailed(
+            raise EmbeddedServerError(
                 "other programs use it: end them and it stops by itself within ten seconds, or give another --data-dir"
             )
         if (now - last_used) * 1000 > _UNUSED_MS:
-            raise EmbeddedFailed(
+            raise EmbeddedServerError(
                 "it does not stop: it is another `echomq server`, or a program without echomq is connected to it. End"
                 " that one, or give another --data-dir"
             )
@@ -135,13 +135,13 @@ def _outlast(layout: Layout, stop: StopRequest, say: Callable[[str], None]) -> F
     return None
 
 
-def _is_used(layout: Layout) -> bool:
+def _is_used(layout: ServerPaths) -> bool:
     """Tell whether a client has a share. A keeper that shuts its server down holds the lock alone: that is no use."""
-    alone = FileLock.take(layout.users_lock, shared=False)
+    alone = FileLock.try_acquire(layout.clients_lock, shared=False)
     if alone is not None:
         alone.close()
         return False
-    shared = FileLock.take(layout.users_lock, shared=True)
+    shared = FileLock.try_acquire(layout.clients_lock, shared=True)
     if shared is None:
         return False
     shared.close()
@@ -149,40 +149,45 @@ def _is_used(layout: Layout) -> bool:
 
 
 def _run(
-    executable: Path, layout: Layout, listen: Listen, stop: StopRequest, out: TextIO | None, say: Callable[[str], None]
+    executable: Path,
+    layout: ServerPaths,
+    listen: ServerConfig,
+    stop: StopSignal,
+    out: TextIO | None,
+    say: Callable[[str], None],
 ) -> int:
     server = _own_server(executable, layout, listen, stop)
     if server is None:
         return 0
-    if server.lacks is not None:
-        say(f"warning: {server.lacks}")
+    if server.warning is not None:
+        say(f"warning: {server.warning}")
     _print_addresses(layout, listen, sys.stdout if out is None else out)
     while True:
-        match stop.wait(server.link, timeout_ms=None):
-            case Wake.STOP:
+        match stop.wait(server.connection, timeout_ms=None):
+            case WakeReason.STOP:
                 return _stop(server, layout, say)
-            case Wake.SERVER_GONE:
-                if (again := relinked(server, layout)) is None:
+            case WakeReason.DISCONNECTED:
+                if (again := reconnect(server, layout)) is None:
                     say("the server has ended by itself; its log says why")
                     return 1
                 server = again
-            case Wake.TIME:
+            case WakeReason.TIMEOUT:
                 continue
 
 
-def _own_server(executable: Path, layout: Layout, listen: Listen, stop: StopRequest) -> Server | None:
+def _own_server(executable: Path, layout: ServerPaths, listen: ServerConfig, stop: StopSignal) -> RunningServer | None:
     with_log = _stderr_fd()
-    server = bring_up(executable, layout, listen, is_stopping=lambda: stop.is_set, log_fd=with_log)
+    server = start_or_adopt(executable, layout, listen, is_stopping=lambda: stop.is_set, log_fd=with_log)
     if server is None or server.child is not None:
         return server
     # Left behind by a keeper or an `echomq server` that was killed. Its settings may be others, so it makes room.
     if refused := shut_down(server, layout):
-        raise EmbeddedFailed(f"a server that was left behind on {layout.socket} does not stop: {refused}")
-    return bring_up(executable, layout, listen, is_stopping=lambda: stop.is_set, log_fd=with_log)
+        raise EmbeddedServerError(f"a server that was left behind on {layout.socket} does not stop: {refused}")
+    return start_or_adopt(executable, layout, listen, is_stopping=lambda: stop.is_set, log_fd=with_log)
 
 
-def _stop(server: Server, layout: Layout, say: Callable[[str], None]) -> int:
-    loses = has_unwritten(server)
+def _stop(server: RunningServer, layout: ServerPaths, say: Callable[[str], None]) -> int:
+    loses = has_unsaved_writes(server)
     if refused := shut_down(server, layout):
         say(f"the server does not stop in good order ({refused}) and is left running")
         return 1
@@ -192,7 +197,7 @@ def _stop(server: Server, layout: Layout, say: Callable[[str], None]) -> int:
     return 0
 
 
-def _print_addresses(layout: Layout, listen: Listen, out: TextIO | None) -> None:
+def _print_addresses(layout: ServerPaths, listen: ServerConfig, out: TextIO | None) -> None:
     addresses = [socket_url(layout.socket)]
     if listen.port:
         host = listen.bind[0].lstrip("-")
@@ -205,7 +210,7 @@ def _print_addresses(layout: Layout, listen: Listen, out: TextIO | None) -> None
     except (OSError, ValueError):
         # Nobody reads it; the server is there all the same.
         if out is sys.stdout:
-            give_up_output()
+            discard_stdout()
 
 
 def _sayer(err: TextIO | None) -> Callable[[str], None]:

@@ -3,9 +3,9 @@
 import platform
 from importlib.metadata import PackageNotFoundError, version
 
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.render import Plain, View
-from echomq.options import OWN_VERSION
+from echomq.options import PROTOCOL_VERSION
 
 __all__ = ["show_version", "show_version_line"]
 
@@ -16,17 +16,17 @@ def show_version(view: View) -> int:
     """Show the versions of echomq, of its protocol, of Python and of the packages it uses where they are installed."""
     found: dict[str, Plain] = {
         "echomq": _version_of("echomq"),
-        "protocol": OWN_VERSION,
+        "protocol": PROTOCOL_VERSION,
         "python": platform.python_version(),
     }
     view.record({**found, **{name: _version_of(name) for name in _PARTS}})
-    return Exit.DONE
+    return ExitCode.OK
 
 
 def show_version_line(view: View) -> int:
     """Show the version of echomq on one line, as `--version` is expected to."""
     view.lines({}, "", [f"echomq {_version_of('echomq')}"])
-    return Exit.DONE
+    return ExitCode.OK
 
 
 def _version_of(name: str) -> str | None:

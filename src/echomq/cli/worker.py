@@ -5,15 +5,15 @@ import sys
 from collections.abc import Callable
 
 from echomq.cli.exits import exit_code_of, terminable
-from echomq.process import Plan, start
-from echomq.process.deadline import Deadline
+from echomq.process import RuntimeConfig, start
+from echomq.process.deadline import ForceExitTimer
 
 __all__ = ["run"]
 
 
-def run(plan: Callable[[], Plan]) -> int:
+def run(plan: Callable[[], RuntimeConfig]) -> int:
     """Run a worker by its plan until it is told to stop, and return the exit code. Call it in the main thread."""
-    deadline = Deadline()
+    deadline = ForceExitTimer()
     with terminable():
         code = exit_code_of(lambda: start(plan(), sys.stdout, deadline), sys.stderr)
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -13,18 +13,26 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from echomq.demo.files import shown
-from echomq.demo.journal import Started
+from echomq.demo.files import display_path
+from echomq.demo.journal import JournalEntry
 from echomq.demo.lanes import lane_of
 from echomq.demo.waits import percentile, waits_ms
 from echomq.ids import JobId
 
-__all__ = ["LANES_KEPT", "WINDOW_MIN", "Fairness", "LaneFigures", "fairness_of", "jain", "lane_figures"]
+__all__ = [
+    "MAX_REPORTED_LANES",
+    "MIN_WINDOW_STARTS",
+    "Fairness",
+    "LaneStats",
+    "jain_index",
+    "lane_stats",
+    "measure_fairness",
+]
 
-WINDOW_MIN: Final = 100
+MIN_WINDOW_STARTS: Final = 100
 """How many starts a window has at least."""
 
-LANES_KEPT: Final = 1_000
+MAX_REPORTED_LANES: Final = 1_000
 """How many lanes the figures tell of; all are served."""
 
 _TURNS: Final = 5
@@ -32,7 +40,7 @@ _TURNS: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LaneFigures:
+class LaneStats:
     """What one lane got. `lane` and `folder` are None for the files in no folder; the waits as in `Figures`, in ms."""
 
     lane: str | None
@@ -52,44 +60,46 @@ class Fairness:
     window_starts: int
 
 
-def lane_figures(
-    started: Iterable[Started], folders: Mapping[JobId, bytes | None], again: AbstractSet[JobId]
-) -> tuple[LaneFigures, ...]:
+def lane_stats(
+    started: Iterable[JournalEntry], folders: Mapping[JobId, bytes | None], again: AbstractSet[JobId]
+) -> tuple[LaneStats, ...]:
     """Return what each lane got, without the jobs in `again`, in the order of `folders`."""
     jobs: dict[bytes | None, list[JobId]] = {}
     for job, folder in folders.items():
         jobs.setdefault(folder, []).append(job)
-    starts: dict[bytes | None, list[Started]] = {}
+    starts: dict[bytes | None, list[JournalEntry]] = {}
     for record in started:
-        starts.setdefault(folders[record.job], []).append(record)
-    return tuple(_figures(folder, jobs[folder], starts.get(folder, []), again) for folder in islice(jobs, LANES_KEPT))
+        starts.setdefault(folders[record.job_id], []).append(record)
+    return tuple(
+        _figures(folder, jobs[folder], starts.get(folder, []), again) for folder in islice(jobs, MAX_REPORTED_LANES)
+    )
 
 
 def _figures(
-    folder: bytes | None, jobs: Sequence[JobId], starts: Sequence[Started], again: AbstractSet[JobId]
-) -> LaneFigures:
+    folder: bytes | None, jobs: Sequence[JobId], starts: Sequence[JournalEntry], again: AbstractSet[JobId]
+) -> LaneStats:
     waits = waits_ms(starts, (job for job in jobs if job not in again))
-    return LaneFigures(
+    return LaneStats(
         lane=lane_of(folder),
-        folder=None if folder is None else shown(folder),
+        folder=None if folder is None else display_path(folder),
         files=len(jobs),
         start_p50_ms=percentile(waits, 50),
         start_p99_ms=percentile(waits, 99),
     )
 
 
-def fairness_of(
-    started: Iterable[Started], folders: Mapping[JobId, bytes | None], fed_ms: Mapping[bytes | None, int]
+def measure_fairness(
+    started: Iterable[JournalEntry], folders: Mapping[JobId, bytes | None], fed_ms: Mapping[bytes | None, int]
 ) -> Fairness | None:
     """Return how equal the shares were, or None when there was no window in which two lanes had work all the time.
 
     `fed_ms` is when the last job of each folder was in the queue. Only first attempts count: what a killed worker held
     starts again when its lease has ended, and not when its lane has a turn.
     """
-    starts = sorted(((record.at_ms, folders[record.job]) for record in started if record.token == 1), key=_instant)
-    width = max(WINDOW_MIN, _TURNS * len(fed_ms))
+    starts = sorted(((record.at_ms, folders[record.job_id]) for record in started if record.token == 1), key=_instant)
+    width = max(MIN_WINDOW_STARTS, _TURNS * len(fed_ms))
     found = [
-        jain(shares)
+        jain_index(shares)
         for at in range(0, len(starts) - width + 1, width)
         if len(shares := _shares(starts, at, at + width, fed_ms)) > 1
     ]
@@ -100,7 +110,7 @@ def fairness_of(
     )
 
 
-def jain(shares: Sequence[int]) -> float:
+def jain_index(shares: Sequence[int]) -> float:
     """Return Jain's index of at least one share; shares of nothing are equal."""
     squares = sum(share * share for share in shares)
     return sum(shares) ** 2 / (len(shares) * squares) if squares else 1.0

@@ -12,18 +12,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from echomq.errors import InvalidOption, NoFiles
+from echomq.errors import InvalidOptionError, NoFilesError
 
-__all__ = ["LIMIT", "Found", "default_directory", "find_files", "shown"]
+__all__ = ["DEFAULT_MAX_FILES", "FileSet", "default_directory", "display_path", "find_files"]
 
-LIMIT: Final = 20_000
+DEFAULT_MAX_FILES: Final = 20_000
 """How many files the demo takes at most, unless told otherwise."""
 
 _NOT_OF_PYTHON: Final = frozenset((b"site-packages", b"dist-packages", b"__pycache__"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Found:
+class FileSet:
     """The regular files of a directory, in the order of their names.
 
     `unreadable` are files and directories that this user may not read. `is_cut` says that there were more than allowed.
@@ -33,7 +33,7 @@ class Found:
     files: tuple[bytes, ...]
     size_bytes: int
     unreadable: tuple[bytes, ...]
-    is_cut: bool
+    is_truncated: bool
 
 
 def default_directory() -> Path:
@@ -41,17 +41,17 @@ def default_directory() -> Path:
     return Path(sysconfig.get_path("stdlib"))
 
 
-def find_files(directory: Path | None, *, limit: int = LIMIT) -> Found:
+def find_files(directory: Path | None, *, limit: int = DEFAULT_MAX_FILES) -> FileSet:
     """Return the regular files below a directory, at most `limit`; None stands for Python's own library.
 
     Of the library everything but installed packages and caches is taken, of any other directory everything. Raises
-    `NoFiles` for what is no directory and when there is no file at all.
+    `NoFilesError` for what is no directory and when there is no file at all.
     """
     if limit < 1:
-        raise InvalidOption("limit", limit, "a whole number from 1 on")
+        raise InvalidOptionError("limit", limit, "a whole number from 1 on")
     root = default_directory() if directory is None else directory
     if not root.is_dir():
-        raise NoFiles(str(root), "is not a directory that exists")
+        raise NoFilesError(str(root), "is not a directory that exists")
     files: list[bytes] = []
     unreadable: list[bytes] = []
     size_bytes = 0
@@ -69,11 +69,13 @@ def find_files(directory: Path | None, *, limit: int = LIMIT) -> Found:
         elif len(unreadable) < limit:
             unreadable.append(path)
     if not files:
-        raise NoFiles(str(root), "has no file that you can read")
-    return Found(directory=root, files=tuple(files), size_bytes=size_bytes, unreadable=tuple(unreadable), is_cut=is_cut)
+        raise NoFilesError(str(root), "has no file that you can read")
+    return FileSet(
+        directory=root, files=tuple(files), size_bytes=size_bytes, unreadable=tuple(unreadable), is_truncated=is_cut
+    )
 
 
-def shown(path: bytes) -> str:
+def display_path(path: bytes) -> str:
     """Return a path as text that any terminal and any JSON reader can take."""
     text = os.fsdecode(path)
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

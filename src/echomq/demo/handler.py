@@ -14,7 +14,7 @@ from echomq.demo.journal import JournalWriter
 from echomq.ids import JobId
 from echomq.records import Token
 
-__all__ = ["FileFacts", "FileJob", "FileReader", "Gate", "RunningJob", "decode_facts", "encode_job", "facts_of"]
+__all__ = ["DigestHandler", "FileDigest", "FileJob", "Gate", "RunningJob", "decode_digest", "digest_file", "encode_job"]
 
 CHUNK_BYTES: Final = 1024 * 1024
 """How much of a file is in memory at once."""
@@ -28,20 +28,20 @@ class FileJob(msgspec.Struct, frozen=True, array_like=True):
     path: bytes
 
 
-class FileFacts(msgspec.Struct, frozen=True, array_like=True):
+class FileDigest(msgspec.Struct, frozen=True, array_like=True):
     """The result. A last line without an end counts as a line. `trouble` says why the file could not be read, if so."""
 
     size_bytes: int
     lines: int
     sha256: bytes
-    trouble: str = ""
+    error: str = ""
 
 
 class RunningJob(Protocol):
     """What the handler needs of `echomq.worker.Run`."""
 
     @property
-    def job(self) -> JobId: ...  # noqa: D102 - the names say it
+    def job_id(self) -> JobId: ...  # noqa: D102 - the names say it
     @property
     def token(self) -> Token: ...  # noqa: D102
     @property
@@ -56,7 +56,7 @@ class Gate(Protocol):
         ...
 
 
-class FileReader:
+class DigestHandler:
     """The handler of one worker process: notes that it starts the job, reads the file, returns the facts."""
 
     def __init__(self, journal: JournalWriter, gate: Gate) -> None:
@@ -65,10 +65,10 @@ class FileReader:
 
     def handle(self, run: RunningJob) -> bytes:
         """Read the job's file and return its facts. Runs in a thread, several at once."""
-        started = self._journal.note(run.job, run.token)
+        started = self._journal.append(run.job_id, run.token)
         self._gate(started)
         job = msgspec.msgpack.decode(run.payload or b"", type=FileJob)
-        return msgspec.msgpack.encode(facts_of(job.path))
+        return msgspec.msgpack.encode(digest_file(job.path))
 
 
 def encode_job(path: bytes) -> bytes:
@@ -76,15 +76,15 @@ def encode_job(path: bytes) -> bytes:
     return msgspec.msgpack.encode(FileJob(path))
 
 
-def decode_facts(result: bytes) -> FileFacts | None:
+def decode_digest(result: bytes) -> FileDigest | None:
     """Return the facts of a kept result, or None for bytes that no demo worker wrote."""
     try:
-        return msgspec.msgpack.decode(result, type=FileFacts)
+        return msgspec.msgpack.decode(result, type=FileDigest)
     except msgspec.DecodeError:
         return None
 
 
-def facts_of(path: bytes) -> FileFacts:
+def digest_file(path: bytes) -> FileDigest:
     """Read a file in chunks and return its facts. Never raises for a file that cannot be read."""
     size_bytes = lines = 0
     digest = hashlib.sha256()
@@ -97,8 +97,8 @@ def facts_of(path: bytes) -> FileFacts:
                 digest.update(chunk)
                 last = chunk[-1:]
     except OSError as error:
-        return FileFacts(0, 0, b"", error.strerror or type(error).__name__)
-    return FileFacts(size_bytes, lines + (last != b"\n"), digest.digest())
+        return FileDigest(0, 0, b"", error.strerror or type(error).__name__)
+    return FileDigest(size_bytes, lines + (last != b"\n"), digest.digest())
 
 
 def _open(path: str, flags: int) -> int:

@@ -16,16 +16,16 @@ from echomq.clock import SYSTEM_CLOCK, Clock
 from echomq.ids import JobId
 from echomq.records import Token
 
-__all__ = ["JournalReader", "JournalWriter", "Started"]
+__all__ = ["JournalEntry", "JournalReader", "JournalWriter"]
 
 _RECORD: Final = struct.Struct(">14sQQ")
 
 
 @dataclass(frozen=True, slots=True)
-class Started:
+class JournalEntry:
     """A worker started this attempt of a job, at an instant of this machine's clock, in Unix ms."""
 
-    job: JobId
+    job_id: JobId
     token: Token
     at_ms: int
 
@@ -39,7 +39,7 @@ class JournalWriter:
         self._lock = threading.Lock()
         self._count = 0
 
-    def note(self, job: JobId, token: Token) -> int:
+    def append(self, job: JobId, token: Token) -> int:
         """Note that an attempt starts, and return how many this worker has started with it."""
         with self._lock:
             os.write(self._fd, _RECORD.pack(job, token, self._clock.unix_ms()))
@@ -64,7 +64,7 @@ class JournalReader:
         except FileNotFoundError:
             return 0
 
-    def read(self) -> list[Started]:
+    def read(self) -> list[JournalEntry]:
         """Return every record so far, in order of starting."""
         try:
             content = self._path.read_bytes()
@@ -72,5 +72,6 @@ class JournalReader:
             return []
         whole = len(content) // _RECORD.size * _RECORD.size
         return [
-            Started(JobId.parse(job), Token(token), at_ms) for job, token, at_ms in _RECORD.iter_unpack(content[:whole])
+            JournalEntry(JobId.parse(job), Token(token), at_ms)
+            for job, token, at_ms in _RECORD.iter_unpack(content[:whole])
         ]

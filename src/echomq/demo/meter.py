@@ -5,13 +5,13 @@ from typing import Final
 
 from echomq.clock import SYSTEM_CLOCK, Clock
 
-__all__ = ["Meter"]
+__all__ = ["ThroughputMeter"]
 
-LOOK_EVERY_MS: Final = 50
+SAMPLE_INTERVAL_MS: Final = 50
 _MARKS: Final = 20  # the speed is that of the last second
 
 
-class Meter:
+class ThroughputMeter:
     """Takes the number of jobs done at each look."""
 
     def __init__(self, *, clock: Clock = SYSTEM_CLOCK) -> None:
@@ -25,10 +25,10 @@ class Meter:
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_ms:
             return False
-        self._next_ms = now_ms + LOOK_EVERY_MS
+        self._next_ms = now_ms + SAMPLE_INTERVAL_MS
         return True
 
-    def note(self, done: int) -> None:
+    def record(self, done: int) -> None:
         """Take the number of jobs done so far."""
         now_ms = self._clock.monotonic_ms()
         if not self._marks or done != self._marks[-1][1]:
@@ -44,6 +44,6 @@ class Meter:
         return (to_done - from_done) / max((to_ms - from_ms) / 1000, 0.001)
 
     @property
-    def standstill_ms(self) -> int:
+    def stalled_ms(self) -> int:
         """How long the number has been the same, in ms."""
         return self._clock.monotonic_ms() - self._moved_ms

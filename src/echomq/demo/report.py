@@ -9,18 +9,18 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, assert_never
 
-from echomq.demo.fairness import Fairness, LaneFigures
-from echomq.demo.files import shown
-from echomq.demo.handler import FileFacts, decode_facts, facts_of
+from echomq.demo.fairness import Fairness, LaneStats
+from echomq.demo.files import display_path
+from echomq.demo.handler import FileDigest, decode_digest, digest_file
 from echomq.ids import JobId
 from echomq.records import Failed, Finished, Gone, Waiting
 
-__all__ = ["Ending", "Figures", "Problem", "compare", "jobs_per_second"]
+__all__ = ["DemoReport", "Problem", "ResultVerdict", "jobs_per_second", "verify_results"]
 
-Ending: TypeAlias = Finished | Failed | Waiting | Gone
+ResultVerdict: TypeAlias = Finished | Failed | Waiting | Gone
 Kind: TypeAlias = Literal["lost", "failed", "different", "changed"]
 
-PROBLEMS_KEPT: Final = 1000
+MAX_REPORTED_PROBLEMS: Final = 1000
 """How many problems a report names; all are counted."""
 
 
@@ -30,12 +30,12 @@ class Problem:
 
     kind: Kind
     path: str
-    job: JobId
+    job_id: JobId
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Figures:
+class DemoReport:
     """All that a run has shown. Times in ms or s as named; `None` where nothing was measured.
 
     `killed_at` is how many jobs had started when a worker was killed, `held` how many it provably held, `held_back` how
@@ -55,7 +55,7 @@ class Figures:
     killed: bool
     killed_at: int
     held: int
-    held_back: int
+    held_recovered: int
     recovered: int
     jobs_per_s: float | None
     start_p50_ms: int | None
@@ -63,22 +63,22 @@ class Figures:
     run_s: float
     total_s: float
     queue: str
-    lanes: tuple[LaneFigures, ...] = ()
+    lanes: tuple[LaneStats, ...] = ()
     fairness: Fairness | None = None
     problems: tuple[Problem, ...] = ()
 
     @property
-    def is_good(self) -> bool:
+    def is_ok(self) -> bool:
         """Whether nothing is missing, nothing failed and nothing is different."""
-        return not (self.lost or self.failed or self.different) and self.held == self.held_back
+        return not (self.lost or self.failed or self.different) and self.held == self.held_recovered
 
 
-def compare(
+def verify_results(
     paths: Mapping[JobId, bytes],
-    endings: Mapping[JobId, Ending],
-    own: Mapping[JobId, FileFacts],
+    endings: Mapping[JobId, ResultVerdict],
+    own: Mapping[JobId, FileDigest],
     *,
-    read_again: Callable[[bytes], FileFacts] = facts_of,
+    read_again: Callable[[bytes], FileDigest] = digest_file,
 ) -> list[Problem]:
     """Return what is wrong: each job's ending against the demo's own reading of its file, in order of the jobs."""
     found: list[Problem] = []
@@ -86,16 +86,16 @@ def compare(
         problem = _judge(endings.get(job, Gone(job)), own[job], paths[job], read_again)
         if problem is not None:
             kind, reason = problem
-            found.append(Problem(kind=kind, path=shown(paths[job]), job=job, reason=reason))
+            found.append(Problem(kind=kind, path=display_path(paths[job]), job_id=job, reason=reason))
     return found
 
 
 def _judge(
-    ending: Ending, own: FileFacts, path: bytes, read_again: Callable[[bytes], FileFacts]
+    ending: ResultVerdict, own: FileDigest, path: bytes, read_again: Callable[[bytes], FileDigest]
 ) -> tuple[Kind, str] | None:
     match ending:
         case Finished():
-            return _judge_facts(decode_facts(ending.result), own, path, read_again)
+            return _judge_facts(decode_digest(ending.result), own, path, read_again)
         case Failed():
             return "failed", f"the job died after {ending.attempts} attempts: {ending.error}"
         case Waiting():
@@ -107,7 +107,7 @@ def _judge(
 
 
 def _judge_facts(
-    facts: FileFacts | None, own: FileFacts, path: bytes, read_again: Callable[[bytes], FileFacts]
+    facts: FileDigest | None, own: FileDigest, path: bytes, read_again: Callable[[bytes], FileDigest]
 ) -> tuple[Kind, str] | None:
     if facts == own:
         return None
@@ -121,13 +121,13 @@ def _judge_facts(
     return "different", f"the worker found {_in_words(facts)} and the file has {_in_words(own)}"
 
 
-def _in_words(facts: FileFacts) -> str:
-    if facts.trouble:
-        return f"no way to read it ({facts.trouble})"
+def _in_words(facts: FileDigest) -> str:
+    if facts.error:
+        return f"no way to read it ({facts.error})"
     return f"{facts.size_bytes} bytes, {facts.lines} lines, SHA-256 {facts.sha256.hex()}"
 
 
-def jobs_per_second(endings: Iterable[Ending]) -> float | None:
+def jobs_per_second(endings: Iterable[ResultVerdict]) -> float | None:
     """Return how fast results came, by the server's clock, from the first to the last job that needed one attempt.
 
     The recovered ones are left out: after the work is done they come when the killed worker's leases end, and how long

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Final
 
 from echomq.embedded.locks import FileLock
-from echomq.errors import EmbeddedFailed
+from echomq.errors import EmbeddedServerError
 
-__all__ = ["remove_leftovers", "scratch"]
+__all__ = ["remove_stale_directories", "scratch_directory"]
 
 _PREFIX: Final = "echomq-demo-"
 _LOCK: Final = "alive.lock"
@@ -29,10 +29,10 @@ _LOOKED_AT_MAX: Final = 1_000
 
 
 @contextmanager
-def scratch(root: Path | None = None) -> Iterator[Path]:
+def scratch_directory(root: Path | None = None) -> Iterator[Path]:
     """Make a private directory below `root` (None: the system's place for such), and remove it in the end."""
     with tempfile.TemporaryDirectory(prefix=_PREFIX, dir=root) as name:
-        lock = FileLock.take(Path(name) / _LOCK, shared=False)
+        lock = FileLock.try_acquire(Path(name) / _LOCK, shared=False)
         try:
             yield Path(name)
         finally:
@@ -40,14 +40,14 @@ def scratch(root: Path | None = None) -> Iterator[Path]:
                 lock.close()
 
 
-def remove_leftovers(root: Path | None = None) -> int:
+def remove_stale_directories(root: Path | None = None) -> int:
     """Remove the directories of this user's demos that live no more, and return how many. Never raises for them."""
     count = 0
     base = Path(tempfile.gettempdir()) if root is None else root
     for at, path in enumerate(base.glob(f"{_PREFIX}*")):
         if at == _LOOKED_AT_MAX:
             break
-        with contextlib.suppress(OSError, EmbeddedFailed):
+        with contextlib.suppress(OSError, EmbeddedServerError):
             count += _remove_if_left(path)
     return count
 
@@ -62,7 +62,7 @@ def _remove_if_left(path: Path) -> bool:
             return False
         shutil.rmtree(path)
         return True
-    lock = FileLock.take(lock_path, shared=False)
+    lock = FileLock.try_acquire(lock_path, shared=False)
     if lock is None:
         return False
     try:

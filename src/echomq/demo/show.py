@@ -14,13 +14,13 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextC
 
 from echomq.clock import SYSTEM_CLOCK, Clock
 
-__all__ = ["LineShow", "LiveShow", "Moment", "Show", "show_on"]
+__all__ = ["DemoProgress", "Display", "LineDisplay", "LiveDisplay", "create_display"]
 
-LINE_EVERY_MS: Final = 1_000
+LINE_INTERVAL_MS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Moment:
+class DemoProgress:
     """Where the jobs are at an instant: `total` of them in all, `per_s` done a second lately."""
 
     total: int
@@ -28,22 +28,22 @@ class Moment:
     running: int
     done: int
     per_s: float
-    doing: str
+    phase: str
 
 
-class Show(Protocol):
+class Display(Protocol):
     """Whatever tells a person what happens."""
 
     def say(self, sentence: str) -> None:
         """Tell that something happened."""
         ...
 
-    def update(self, moment: Moment) -> None:
+    def update(self, moment: DemoProgress) -> None:
         """Show where the jobs are. May be called many times a second."""
         ...
 
 
-class LineShow:
+class LineDisplay:
     """Plain lines: every sentence, and where the jobs are about once a second."""
 
     def __init__(self, stream: TextIO, *, clock: Clock = SYSTEM_CLOCK) -> None:
@@ -55,15 +55,15 @@ class LineShow:
         """Print a sentence."""
         print(sentence, file=self._stream, flush=True)
 
-    def update(self, moment: Moment) -> None:
+    def update(self, moment: DemoProgress) -> None:
         """Print where the jobs are, unless that was done within the last second."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_ms:
             return
-        self._next_ms = now_ms + LINE_EVERY_MS
+        self._next_ms = now_ms + LINE_INTERVAL_MS
         self.say(
             f"  {moment.done:,} of {moment.total:,} done, {moment.running:,} running, {moment.waiting:,} waiting,"
-            f" {moment.per_s:,.0f} a second; {moment.doing}"
+            f" {moment.per_s:,.0f} a second; {moment.phase}"
         )
 
     def __enter__(self) -> Self:
@@ -75,7 +75,7 @@ class LineShow:
         pass
 
 
-class LiveShow:
+class LiveDisplay:
     """A live line at the bottom of a terminal, with the sentences above it."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -96,13 +96,13 @@ class LiveShow:
         """Print a sentence above the live line."""
         self._console.print(sentence, markup=False, emoji=False, soft_wrap=True)
 
-    def update(self, moment: Moment) -> None:
+    def update(self, moment: DemoProgress) -> None:
         """Show where the jobs are."""
         if self._task is None:
-            self._task = self._progress.add_task(moment.doing, total=moment.total, rest="")
+            self._task = self._progress.add_task(moment.phase, total=moment.total, rest="")
         rest = f"{moment.running:,} running  {moment.waiting:,} waiting  {moment.per_s:,.0f}/s"
         self._progress.update(
-            self._task, description=moment.doing, completed=moment.done, total=moment.total, rest=rest
+            self._task, description=moment.phase, completed=moment.done, total=moment.total, rest=rest
         )
 
     def __enter__(self) -> Self:
@@ -115,6 +115,6 @@ class LiveShow:
         self._open.close()
 
 
-def show_on(stream: TextIO) -> LiveShow | LineShow:
+def create_display(stream: TextIO) -> LiveDisplay | LineDisplay:
     """Return the show that suits a stream."""
-    return LiveShow(stream) if stream.isatty() else LineShow(stream)
+    return LiveDisplay(stream) if stream.isatty() else LineDisplay(stream)

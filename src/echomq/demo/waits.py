@@ -3,17 +3,17 @@
 import math
 from collections.abc import Iterable, Sequence
 
-from echomq.demo.journal import Started
+from echomq.demo.journal import JournalEntry
 from echomq.ids import JobId
 
 __all__ = ["percentile", "waits_ms"]
 
 
-def waits_ms(started: Iterable[Started], jobs: Iterable[JobId]) -> list[int]:
+def waits_ms(started: Iterable[JournalEntry], jobs: Iterable[JobId]) -> list[int]:
     """Return, for each job that started, the time from its minting to its first start, in ms, ascending."""
     first: dict[JobId, int] = {}
     for record in started:
-        first[record.job] = min(record.at_ms, first.get(record.job, record.at_ms))
+        first[record.job_id] = min(record.at_ms, first.get(record.job_id, record.at_ms))
     return sorted(max(first[job] - job.minted_at_ms, 0) for job in jobs if job in first)
 
 

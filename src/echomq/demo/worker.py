@@ -15,16 +15,16 @@ from typing import IO, Final
 import msgspec
 
 from echomq.app import EchoMQ
-from echomq.demo.handler import FileReader
+from echomq.demo.handler import DigestHandler
 from echomq.demo.journal import JournalWriter
-from echomq.worker import Worker, WorkerOptions
+from echomq.worker import RawWorker, WorkerOptions
 
-__all__ = ["Holder", "Orders", "main", "serve"]
+__all__ = ["DemoWorkerConfig", "KillGate", "main", "serve"]
 
 _HOLD_S: Final = 20.0
 
 
-class Orders(msgspec.Struct, frozen=True, kw_only=True):
+class DemoWorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """What a worker is told: where the jobs are, and how to treat them.
 
     `hold_at`: the job that it starts as its so-manieth is held until the demo says go; None holds none.
@@ -39,7 +39,7 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True):
     hold_at: int | None = None
 
 
-class Holder:
+class KillGate:
     """Keeps the thread of one job until it is let go, so that even a small run has a middle to be killed in.
 
     The other threads go on. A worker that nobody lets go or kills goes on by itself after a while.
@@ -59,7 +59,7 @@ class Holder:
         self._may_go.set()
 
 
-async def serve(orders: Orders, commands: IO[bytes], reader: FileReader, holder: Holder) -> None:
+async def serve(orders: DemoWorkerConfig, commands: IO[bytes], reader: DigestHandler, holder: KillGate) -> None:
     """Work until the input ends."""
     options = WorkerOptions(
         lease_ms=orders.lease_ms,
@@ -67,18 +67,18 @@ async def serve(orders: Orders, commands: IO[bytes], reader: FileReader, holder:
         result_ttl_ms=orders.result_ttl_ms,
         # On a machine that stands still for seconds, short leases lapse although nobody was killed. That is no failure.
         max_attempts=10,
-        reap_every_ms=250,
+        reap_interval_ms=250,
         grace_ms=5_000,
     )
     async with EchoMQ(orders.url) as app:
-        worker = Worker(app, orders.queue, reader.handle, options=options)
+        worker = RawWorker(app, orders.queue, reader.handle, options=options)
         # A daemon, because a read of the input cannot be called off.
         threading.Thread(target=_obey, args=(commands, worker, holder), daemon=True).start()
         print("ready", flush=True)
         await worker.run()
 
 
-def _obey(commands: IO[bytes], worker: Worker, holder: Holder) -> None:
+def _obey(commands: IO[bytes], worker: RawWorker, holder: KillGate) -> None:
     for line in commands:
         if line == b"go\n":
             holder.let_go()
@@ -92,11 +92,11 @@ def main() -> int:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # Unbuffered: a thread that still reads a buffered input when Python ends is a fatal error.
     commands = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115 - standard input stays open
-    orders = msgspec.json.decode(commands.readline(), type=Orders)
+    orders = msgspec.json.decode(commands.readline(), type=DemoWorkerConfig)
     journal = JournalWriter(Path(orders.journal))
-    holder = Holder(orders.hold_at)
+    holder = KillGate(orders.hold_at)
     try:
-        asyncio.run(serve(orders, commands, FileReader(journal, holder), holder))
+        asyncio.run(serve(orders, commands, DigestHandler(journal, holder), holder))
     finally:
         journal.close()
     return 0

@@ -9,17 +9,17 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from echomq.doctor.questions import Questions, Sender, lines_of, pairs_of, text_of, texts_of
-from echomq.doctor.rights_asked import rights_of
-from echomq.doctor.told import LoadedModule, OwnModule, Place, Right, Told
-from echomq.embedded.module import module_path, why_absent
-from echomq.keys import VERSION
+from echomq.doctor.questions import CommandSender, Prober, lines_of, pairs_of, text_of, texts_of
+from echomq.doctor.rights_asked import probe_permissions
+from echomq.doctor.told import BundledModule, LoadedModule, Permission, ServerLocation, ServerSnapshot
+from echomq.embedded.module import missing_module_reason, module_path
+from echomq.keys import VERSION_KEY
 from echomq.options import ConnectionOptions
 from echomq.resp.reply import Reply
 
-__all__ = ["CONFIG", "examine"]
+__all__ = ["CONFIG_SETTINGS", "collect_snapshot"]
 
-CONFIG: Final = (
+CONFIG_SETTINGS: Final = (
     "appendfsync",
     "echomq.blocking",
     "enable-module-command",
@@ -34,19 +34,21 @@ _SECTIONS: Final = ("server", "clients", "memory", "persistence", "stats", "repl
 _ROUND_TRIPS: Final = 7
 
 
-def examine(sender: Sender, place: Place, *, queue: str | None = None, now_s: Callable[[], float] = time.time) -> Told:
+def collect_snapshot(
+    sender: CommandSender, place: ServerLocation, *, queue: str | None = None, now_s: Callable[[], float] = time.time
+) -> ServerSnapshot:
     """Ask a server for all that the findings need. `now_s` is this machine's clock, in Unix seconds.
 
     `queue` is the one whose keys the rights are asked about, None: one that stands for all; nothing of it is read.
     Raises what losing the connection raises; a refusal is no reason to stop.
     """
-    ask = Questions(sender)
+    ask = Prober(sender)
     hello = pairs_of(ask.ask("HELLO", "HELLO"))
-    version = ask.ask("GET", "GET", VERSION)
-    rights = rights_of(ask, queue)
-    return Told(
-        place=place,
-        user=_user(ask, place, may_ask=rights.of("acl|whoami") is Right.GRANTED),
+    version = ask.ask("GET", "GET", VERSION_KEY)
+    rights = probe_permissions(ask, queue)
+    return ServerSnapshot(
+        location=place,
+        user=_user(ask, place, may_ask=rights.for_command("acl|whoami") is Permission.GRANTED),
         resp=3 if hello.get("proto") == 3 else 2,
         version=version if isinstance(version, bytes) else None,
         accepted_versions=ConnectionOptions().accepted_versions,
@@ -54,38 +56,38 @@ def examine(sender: Sender, place: Place, *, queue: str | None = None, now_s: Ca
         round_trip_ms=_round_trip_ms(ask),
         clock_ahead_ms=_clock_ahead_ms(ask, now_s),
         hello=texts_of(hello),
-        loaded=_loaded(hello),
-        own=_own(),
+        loaded_module=_loaded(hello),
+        bundled_module=_own(),
         info=_info(ask),
         config=_config(ask),
         cluster=lines_of(ask.ask("CLUSTER INFO", "CLUSTER", "INFO")) if hello.get("mode") == b"cluster" else {},
-        rights=rights,
-        refused=tuple(ask.refused),
+        permissions=rights,
+        rejected_commands=tuple(ask.refused),
     )
 
 
-def _own() -> OwnModule:
+def _own() -> BundledModule:
     path, system = module_path(), f"{platform.system()} {platform.machine()}"
-    return OwnModule(path=path, system=system, why_not=why_absent() if path is None else "")
+    return BundledModule(path=path, system=system, missing_reason=missing_module_reason() if path is None else "")
 
 
-def _user(ask: Questions, place: Place, *, may_ask: bool) -> str:
+def _user(ask: Prober, place: ServerLocation, *, may_ask: bool) -> str:
     """Return who we are there: the server knows best, since a certificate may name a user too."""
     reply = ask.ask("ACL WHOAMI", "ACL", "WHOAMI") if may_ask else None
     return text_of(reply) if isinstance(reply, bytes) else place.address.username or "default"
 
 
-def _round_trip_ms(ask: Questions) -> float:
+def _round_trip_ms(ask: Prober) -> float:
     """Return what an exchange takes: the median of some, since the first may find caches cold."""
     taken: list[float] = []
     for _ in range(_ROUND_TRIPS):
         start = time.perf_counter()
-        ask.ask("GET", "GET", VERSION)
+        ask.ask("GET", "GET", VERSION_KEY)
         taken.append(time.perf_counter() - start)
     return statistics.median(taken) * 1000
 
 
-def _clock_ahead_ms(ask: Questions, now_s: Callable[[], float]) -> int | None:
+def _clock_ahead_ms(ask: Prober, now_s: Callable[[], float]) -> int | None:
     """Return by how much the server's clock is ahead of ours, as in the middle of the exchange."""
     before = now_s()
     reply = ask.ask("TIME", "TIME")
@@ -108,15 +110,15 @@ def _loaded(hello: Mapping[str, Reply]) -> LoadedModule | None:
     return None
 
 
-def _info(ask: Questions) -> dict[str, str]:
+def _info(ask: Prober) -> dict[str, str]:
     found: dict[str, str] = {}
     for section in _SECTIONS:
         found |= lines_of(ask.ask("INFO", "INFO", section))
     return found
 
 
-def _config(ask: Questions) -> dict[str, str]:
+def _config(ask: Prober) -> dict[str, str]:
     found: dict[str, str] = {}
-    for name in CONFIG:
+    for name in CONFIG_SETTINGS:
         found |= texts_of(pairs_of(ask.ask("CONFIG GET", "CONFIG", "GET", name)))
     return found

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TypeAlias
 
-__all__ = ["Fact", "Facts", "Finding", "Level", "listed", "note", "ok", "problem"]
+__all__ = ["Fact", "Facts", "Finding", "Level", "join_words", "note", "ok", "problem"]
 
 Fact: TypeAlias = "str | int | float | bool | Sequence[str] | None"
 Facts: TypeAlias = dict[str, Fact]
@@ -29,26 +29,26 @@ class Finding:
 
     check: str
     level: Level
-    says: str
-    todo: tuple[str, ...] = ()
+    message: str
+    actions: tuple[str, ...] = ()
     facts: Mapping[str, Fact] = field(default_factory=dict)
 
 
 def ok(check: str, says: str, **facts: Fact) -> Finding:
     """Return a finding about which nothing has to be done."""
-    return Finding(check=check, level=Level.OK, says=says, facts=facts)
+    return Finding(check=check, level=Level.OK, message=says, facts=facts)
 
 
 def note(check: str, says: str, *todo: str, **facts: Fact) -> Finding:
     """Return a finding that somebody may want to know of."""
-    return Finding(check=check, level=Level.NOTE, says=says, todo=todo, facts=facts)
+    return Finding(check=check, level=Level.NOTE, message=says, actions=todo, facts=facts)
 
 
 def problem(check: str, says: str, *todo: str, **facts: Fact) -> Finding:
     """Return a finding that loses, endangers or refuses jobs."""
-    return Finding(check=check, level=Level.PROBLEM, says=says, todo=todo, facts=facts)
+    return Finding(check=check, level=Level.PROBLEM, message=says, actions=todo, facts=facts)
 
 
-def listed(words: Sequence[str]) -> str:
+def join_words(words: Sequence[str]) -> str:
     """Return words as a sentence lists them: `a`, `a and b`, `a, b and c`."""
     return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))

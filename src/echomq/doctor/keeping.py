@@ -1,20 +1,20 @@
 """Findings: does the server keep what it is given. Eviction, persistence, and whether it takes writes at all."""
 
 from echomq.doctor.finding import Facts, Finding, note, ok, problem
-from echomq.doctor.told import Told
+from echomq.doctor.told import ServerSnapshot
 
-__all__ = ["NEARLY", "cluster", "memory", "persistence", "role"]
+__all__ = ["NEARLY", "check_cluster", "check_memory", "check_persistence", "check_role"]
 
 NEARLY = 0.9
 """From which part of a limit on it is mentioned."""
 
 
-def memory(told: Told) -> Finding | None:
+def check_memory(told: ServerSnapshot) -> Finding | None:
     """Return whether a full server throws jobs away, and how full it is."""
-    policy, most, used = told.info.get("maxmemory_policy"), told.number("maxmemory"), told.number("used_memory")
+    policy, most, used = told.info.get("maxmemory_policy"), told.info_int("maxmemory"), told.info_int("used_memory")
     if policy is None or most is None or used is None:
         return None
-    evicted = told.number("evicted_keys")
+    evicted = told.info_int("evicted_keys")
     facts: Facts = {"policy": policy, "maxmemory_bytes": most, "used_bytes": used, "evicted_keys": evicted}
     if policy != "noeviction":
         return _evicting(policy, facts, has_limit=most > 0, evicted=evicted or 0)
@@ -43,7 +43,7 @@ def _evicting(policy: str, facts: Facts, *, has_limit: bool, evicted: int) -> Fi
     return note("memory", says + so_far, todo, **facts)
 
 
-def persistence(told: Told) -> Finding | None:
+def check_persistence(told: ServerSnapshot) -> Finding | None:
     """Return what a crash or a restart of the server costs."""
     logs, saves = told.info.get("aof_enabled") == "1", told.config.get("save")
     if "aof_enabled" not in told.info:
@@ -57,11 +57,11 @@ def persistence(told: Told) -> Finding | None:
     return _logged(told, facts) if logs else _unlogged(saves, facts)
 
 
-def _failing(told: Told, name: str) -> str | None:
+def _failing(told: ServerSnapshot, name: str) -> str | None:
     return name if told.info.get(name) == "err" else None
 
 
-def _logged(told: Told, facts: Facts) -> Finding:
+def _logged(told: ServerSnapshot, facts: Facts) -> Finding:
     match told.config.get("appendfsync"):
         case "always":
             says = "Every write is on disk before it is answered (appendonly yes, appendfsync always)."
@@ -85,7 +85,7 @@ def _unlogged(saves: str | None, facts: Facts) -> Finding:
     return note("persistence", says, todo, **facts)
 
 
-def role(told: Told) -> Finding | None:
+def check_role(told: ServerSnapshot) -> Finding | None:
     """Return whether the server takes writes."""
     found = told.info.get("role") or told.hello.get("role")
     if found is None:
@@ -99,12 +99,12 @@ def role(told: Told) -> Finding | None:
     return problem("role", says, f"give the address of its primary{where}", role="replica", **nothing)
 
 
-def _primary(told: Told) -> Finding:
+def _primary(told: ServerSnapshot) -> Finding:
     """Return whether a primary takes writes, which it may want enough replicas for."""
-    count, good, least = told.number("connected_slaves"), told.number("min_slaves_good_slaves"), _least(told)
+    count, good, least = told.info_int("connected_slaves"), told.info_int("min_slaves_good_slaves"), _least(told)
     facts: Facts = {"role": "primary", "replicas": count, "replicas_in_step": good, "min_replicas_to_write": least}
     says = f"It is a primary{'' if count is None else f' with {_replicas(count)}'}"
-    if "INFO" in told.refused and least != 0:
+    if "INFO" in told.rejected_commands and least != 0:
         return ok("role", f"{says}. Whether it wants replicas before it takes writes may not be asked.", **facts)
     if good is None or least == 0:  # the server counts those in step only where it wants some
         return ok("role", f"{says}, and takes writes.", **facts)
@@ -119,7 +119,7 @@ def _primary(told: Told) -> Finding:
     return ok("role", f"{says}.", **facts)
 
 
-def _least(told: Told) -> int | None:
+def _least(told: ServerSnapshot) -> int | None:
     text = told.config.get("min-replicas-to-write", "")
     return int(text) if text.isascii() and text.isdigit() else None
 
@@ -128,7 +128,7 @@ def _replicas(count: int) -> str:
     return f"{count} replica{'' if count == 1 else 's'}"
 
 
-def cluster(told: Told) -> Finding | None:
+def check_cluster(told: ServerSnapshot) -> Finding | None:
     """Return what it means that the server is a node of a cluster; nothing where it is none."""
     if told.hello.get("mode") != "cluster":
         return None

@@ -5,13 +5,13 @@ from typing import Final
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 
-__all__ = ["kinds_of"]
+__all__ = ["sample_keys"]
 
-_JOB: Final = JobId.of_snowflake(0)
+_JOB: Final = JobId.from_snowflake(0)
 _ANY: Final = "x"
 
 
-def kinds_of(keys: QueueKeys) -> dict[str, bytes]:
+def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
     """Return an example of each kind, by what a person reads: ``emq:{mail}:g:<lane>:pending``.
 
     Those first that every queue has. A user who may use all of these may use all keys of the queue, unless the access

@@ -2,17 +2,17 @@
 
 from echomq.doctor.finding import Facts, Finding, note, ok
 from echomq.doctor.keeping import NEARLY
-from echomq.doctor.told import Told
+from echomq.doctor.told import ServerSnapshot
 
-__all__ = ["clients", "notifications"]
+__all__ = ["check_clients", "check_notifications"]
 
 
-def clients(told: Told) -> Finding | None:
+def check_clients(told: ServerSnapshot) -> Finding | None:
     """Return how many connections the server has room for."""
-    used, most = told.number("connected_clients"), told.number("maxclients")
+    used, most = told.info_int("connected_clients"), told.info_int("maxclients")
     if used is None or most is None:
         return None
-    refused = told.number("rejected_connections")
+    refused = told.info_int("rejected_connections")
     facts: Facts = {"connected": used, "maxclients": most, "refused": refused}
     says = f"{used:,} of {most:,} connections are in use."
     if used >= most * NEARLY:
@@ -24,7 +24,7 @@ def clients(told: Told) -> Finding | None:
     return ok("clients", says, **facts)
 
 
-def notifications(told: Told) -> Finding | None:
+def check_notifications(told: ServerSnapshot) -> Finding | None:
     """Return whether the server publishes what happens to keys, which echomq does not need."""
     events = told.config.get("notify-keyspace-events")
     if events is None:

@@ -4,13 +4,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from echomq.errors import NoPermission, ServerError
+from echomq.errors import NoPermissionError, ServerError
 from echomq.resp.reply import Reply
 
-__all__ = ["Questions", "Sender", "lines_of", "pairs_of", "text_of", "texts_of"]
+__all__ = ["CommandSender", "Prober", "lines_of", "pairs_of", "text_of", "texts_of"]
 
 
-class Sender(Protocol):
+class CommandSender(Protocol):
     """What sends plain commands."""
 
     def command(self, *parts: bytes | str | int) -> Reply:
@@ -19,10 +19,10 @@ class Sender(Protocol):
 
 
 @dataclass(slots=True)
-class Questions:
+class Prober:
     """Asks. `refused` has the names of the questions that were refused, and whether it was for want of a right."""
 
-    sender: Sender
+    sender: CommandSender
     refused: dict[str, bool] = field(default_factory=dict)
 
     def ask(self, name: str, *parts: bytes | str | int) -> Reply:
@@ -30,7 +30,7 @@ class Questions:
         try:
             return self.sender.command(*parts)
         except ServerError as error:
-            self.refused[name] = isinstance(error, NoPermission)
+            self.refused[name] = isinstance(error, NoPermissionError)
             return None
 
 

@@ -3,13 +3,27 @@
 import re
 from typing import Final
 
-from echomq.doctor.finding import Facts, Finding, listed, note, ok, problem
-from echomq.doctor.told import Right, Told
-from echomq.errors import AuthRefused, BootRefused, EchoMQError, EmbeddedFailed, EmbeddedUnavailable
+from echomq.doctor.finding import Facts, Finding, join_words, note, ok, problem
+from echomq.doctor.told import Permission, ServerSnapshot
+from echomq.errors import (
+    AuthenticationError,
+    EchoMQError,
+    EmbeddedServerError,
+    EmbeddedUnavailableError,
+    HandshakeError,
+)
 
-__all__ = ["TESTED", "clock", "connection", "product", "protocol", "server", "unreachable"]
+__all__ = [
+    "TESTED_SERVERS",
+    "check_clock",
+    "check_connection",
+    "check_server",
+    "check_version",
+    "connection_failure",
+    "product",
+]
 
-TESTED: Final = ("Valkey 9.1", "Valkey 8.1", "Redis 7.0")
+TESTED_SERVERS: Final = ("Valkey 9.1", "Valkey 8.1", "Redis 7.0")
 """The servers that the tests run on; docs/operating.md names the same."""
 
 FAR_MS: Final = 5.0
@@ -19,7 +33,7 @@ _OLDEST: Final = (7, 0)
 _NUMBERS: Final = re.compile(r"(\d+)\.(\d+)")
 
 
-def unreachable(name: str, error: EchoMQError) -> Finding:
+def connection_failure(name: str, error: EchoMQError) -> Finding:
     """Return the finding that no connection stands. Its text is the error's, which has no password."""
     where = "" if name in str(error) else f" to {name}"
     return problem("connection", f"No connection{where}: {error}.", *_advice(error), error=type(error).__name__)
@@ -27,13 +41,13 @@ def unreachable(name: str, error: EchoMQError) -> Finding:
 
 def _advice(error: EchoMQError) -> tuple[str, ...]:
     match error:
-        case EmbeddedUnavailable() | EmbeddedFailed():
+        case EmbeddedUnavailableError() | EmbeddedServerError():
             return ()  # it says itself what to do
-        case AuthRefused():
+        case AuthenticationError():
             return (
                 "name and password stand in the address: valkey://user:password@host:port/db, special signs as %xx",
             )
-        case BootRefused():
+        case HandshakeError():
             return (
                 "give the user the rights that `echomq docs wire` lists, and see that the server has that database",
             )
@@ -44,10 +58,10 @@ def _advice(error: EchoMQError) -> tuple[str, ...]:
             )
 
 
-def connection(told: Told) -> Finding:
+def check_connection(told: ServerSnapshot) -> Finding:
     """Return how the server was reached and how long a round trip takes."""
-    tls, took_ms = told.place.address.tls, told.round_trip_ms
-    name = told.place.name[:1].upper() + told.place.name[1:] if told.place.is_embedded else told.place.name
+    tls, took_ms = told.location.address.tls, told.round_trip_ms
+    name = told.location.name[:1].upper() + told.location.name[1:] if told.location.is_embedded else told.location.name
     says = f"{name} answers {_way(told)}, and a round trip takes {took_ms:.2f} ms."
     facts: Facts = {"round_trip_ms": round(took_ms, 3), "tls": tls is not None, "user": told.user}
     if tls is not None and tls.verify == "none":
@@ -61,14 +75,14 @@ def connection(told: Told) -> Finding:
     return ok("connection", says, **facts)
 
 
-def _way(told: Told) -> str:
-    address = told.place.address
+def _way(told: ServerSnapshot) -> str:
+    address = told.location.address
     if address.unix_path is not None:
         return "on its unix socket"
     return "without TLS" if address.tls is None else "over TLS"
 
 
-def product(told: Told) -> tuple[str, str | None]:
+def product(told: ServerSnapshot) -> tuple[str, str | None]:
     """Return the server's product and version. INFO tells a Valkey also where it is told to call itself Redis."""
     if "valkey_version" in told.info:
         return "Valkey", told.info["valkey_version"]
@@ -77,19 +91,19 @@ def product(told: Told) -> tuple[str, str | None]:
     return {"valkey": "Valkey", "redis": "Redis"}.get(name, name), version
 
 
-def server(told: Told) -> Finding:
+def check_server(told: ServerSnapshot) -> Finding:
     """Return which server that is, and what it lacks."""
     name, version = product(told)
     says = f"It is {name} {version or 'of an unknown version'} and speaks RESP{told.resp}."
     facts: Facts = {"product": name, "version": version, "resp": told.resp}
     remarks: list[str] = []
-    if not any(f"{name} {version}.".startswith(f"{tested}.") for tested in TESTED):
-        remarks.append(f"The tests of echomq run on {listed(TESTED)}, not on this one.")
+    if not any(f"{name} {version}.".startswith(f"{tested}.") for tested in TESTED_SERVERS):
+        remarks.append(f"The tests of echomq run on {join_words(TESTED_SERVERS)}, not on this one.")
     if _is_older(version):
         remarks.append("It is older than 7.0, and may not have all that echomq needs.")
     if told.resp == 2:
         remarks.append("With RESP2 nobody can subscribe, and the module is not used.")
-    if told.rights.of("hpttl") is Right.ABSENT:
+    if told.permissions.for_command("hpttl") is Permission.ABSENT:
         remarks.append("It has no TTLs of fields: a `lock` of another speaker counts only while its job runs.")
     return note("server", " ".join([says, *remarks]), **facts) if remarks else ok("server", says, **facts)
 
@@ -99,7 +113,7 @@ def _is_older(version: str | None) -> bool:
     return found is not None and (int(found[1]), int(found[2])) < _OLDEST
 
 
-def protocol(told: Told) -> Finding:
+def check_version(told: ServerSnapshot) -> Finding:
     """Return whether the deployment's version is one that this echomq accepts (protocol 3.2)."""
     if told.version is None:
         says = "The deployment has no version yet, and none could be written here: whoever may write first sets it."
@@ -116,7 +130,7 @@ def protocol(told: Told) -> Finding:
     )
 
 
-def clock(told: Told) -> Finding | None:
+def check_clock(told: ServerSnapshot) -> Finding | None:
     """Return whether the clocks agree. Leases and due times are the server's alone; ids are minted by ours."""
     ahead = told.clock_ahead_ms
     if ahead is None:

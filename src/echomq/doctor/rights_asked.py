@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from echomq.carriers.module import COMMANDS
-from echomq.doctor.key_kinds import kinds_of
-from echomq.doctor.questions import Questions, text_of
-from echomq.doctor.told import Right, Rights
-from echomq.keys import NODE_OWNERS, QueueKeys
+from echomq.carriers.module import NATIVE_COMMANDS
+from echomq.doctor.key_kinds import sample_keys
+from echomq.doctor.questions import Prober, text_of
+from echomq.doctor.told import AclPermissions, Permission
+from echomq.keys import NODE_OWNERS_KEY, QueueKeys
 from echomq.transitions.catalogue import TRANSITIONS
 
-__all__ = ["ON_KEYS", "QUEUE", "RIGHTS", "rights_of"]
+__all__ = ["KEYED_COMMANDS", "REQUIRED_COMMANDS", "SAMPLE_QUEUE", "probe_permissions"]
 
 _KEY, _CHANNEL = "<key>", "<channel>"
 
@@ -47,10 +47,10 @@ _USES: Final = {
     _named(use.split()): tuple(use.split()) for use in _EXAMPLES.replace("\n", "|").split("|") if use.strip()
 }
 
-RIGHTS: Final = tuple(sorted(_USES))
+REQUIRED_COMMANDS: Final = tuple(sorted(_USES))
 """The rights that echomq needs, by their names in the access lists."""
 
-ON_KEYS: Final = frozenset(name for name, use in _USES.items() if _KEY in use)
+KEYED_COMMANDS: Final = frozenset(name for name, use in _USES.items() if _KEY in use)
 """Those that have a key."""
 
 _WRITES: Final = tuple(_USES[name] for name in ("set", "hset", "zadd", "lpush", "sadd", "del", "unlink"))
@@ -61,13 +61,13 @@ _OPEN: Final = 2
 
 _DEPLOYMENT: Final = "{emq}:*"
 
-QUEUE: Final = "doctor"
+SAMPLE_QUEUE: Final = "doctor"
 """The queue whose keys are asked about unless one is named. Nothing is read or written there."""
 
 _OWN: Final = {
     f"emq.{each.name}": (f"emq.{each.name}", *(_KEY for _ in each.keys), *("1" for _ in (*each.args, *each.more_args)))
     for each in TRANSITIONS
-    if each.name in COMMANDS
+    if each.name in NATIVE_COMMANDS
 }
 
 _ACL_CHECK: Final = """
@@ -82,23 +82,23 @@ while at < #ARGV do
 end
 return told
 """
-"""KEYS none. ARGV the number of words of a command, and these words, repeated. Reply: a `Right` for each.
+"""KEYS none. ARGV the number of words of a command, and these words, repeated. Reply: a `Permission` for each.
 
 {} where the server cannot be asked.
 """
 
 
-def rights_of(ask: Questions, queue: str | None) -> Rights:
+def probe_permissions(ask: Prober, queue: str | None) -> AclPermissions:
     """Return what the user may do, on the keys and the channel of a queue; None: of one that stands for all.
 
     First which keys, of each kind that a queue has; then which commands, on one of those that are open.
     """
-    keys = QueueKeys(QUEUE if queue is None else queue)
-    unknown = Rights(queue=keys.queue, is_named=queue is not None)
-    places = {**kinds_of(keys), _DEPLOYMENT: NODE_OWNERS}
+    keys = QueueKeys(SAMPLE_QUEUE if queue is None else queue)
+    unknown = AclPermissions(queue=keys.queue, is_explicit_queue=queue is not None)
+    places = {**sample_keys(keys), _DEPLOYMENT: NODE_OWNERS_KEY}
     told = _ask(ask, [_on(use, key, keys) for key in places.values() for use in (*_WRITES, *_READS)])
     if ask.refused.get("EVAL"):
-        return replace(unknown, commands={"eval": Right.DENIED})
+        return replace(unknown, commands={"eval": Permission.DENIED})
     if told is None:
         return unknown
     step = len(_WRITES) + len(_READS)
@@ -108,20 +108,24 @@ def rights_of(ask: Questions, queue: str | None) -> Rights:
     return replace(
         unknown,
         commands=_commands(ask, keys, places[widest] if openness[widest] else None),
-        keys=Right.GRANTED if not closed else Right.DENIED if len(closed) == len(places) - 1 else Right.PARTLY,
-        closed=closed,
-        deployment=Right.GRANTED if openness[_DEPLOYMENT] == _OPEN else Right.DENIED,
+        keys=Permission.GRANTED
+        if not closed
+        else Permission.DENIED
+        if len(closed) == len(places) - 1
+        else Permission.PARTIAL,
+        denied_keys=closed,
+        deployment=Permission.GRANTED if openness[_DEPLOYMENT] == _OPEN else Permission.DENIED,
     )
 
 
-def _commands(ask: Questions, keys: QueueKeys, key: bytes | None) -> dict[str, Right]:
+def _commands(ask: Prober, keys: QueueKeys, key: bytes | None) -> dict[str, Permission]:
     """Return what the user may run on a key. None: no key is open, so what has one cannot be told."""
     uses = {**_USES, **_OWN, "acl|whoami": ("acl", "whoami")}
     told = _ask(ask, [_on(use, keys.wake if key is None else key, keys) for use in uses.values()]) or []
     commands = dict(zip(uses, told, strict=False))
     if key is None:
-        closed = [name for name in commands if name in ON_KEYS or name in _OWN]
-        commands |= {name: Right.UNKNOWN for name in closed if commands[name] is Right.DENIED}
+        closed = [name for name in commands if name in KEYED_COMMANDS or name in _OWN]
+        commands |= {name: Permission.UNKNOWN for name in closed if commands[name] is Permission.DENIED}
     return commands
 
 
@@ -130,18 +134,18 @@ def _on(use: Sequence[str], key: bytes, keys: QueueKeys) -> list[str]:
     return [stands_for.get(word, word) for word in use]
 
 
-def _openness(told: Sequence[Right]) -> int:
+def _openness(told: Sequence[Permission]) -> int:
     """Return how far a key is open, `_OPEN` or less, as the answers about `_WRITES` and `_READS` have it.
 
     One command of each is enough, since a user may lack the others whatever the key is.
     """
-    return (Right.GRANTED in told[: len(_WRITES)]) + (Right.GRANTED in told[len(_WRITES) :])
+    return (Permission.GRANTED in told[: len(_WRITES)]) + (Permission.GRANTED in told[len(_WRITES) :])
 
 
-def _ask(ask: Questions, uses: Sequence[Sequence[str]]) -> list[Right] | None:
+def _ask(ask: Prober, uses: Sequence[Sequence[str]]) -> list[Permission] | None:
     """Return a right for each use of a command; None where the server cannot be asked."""
     words = [word for use in uses for word in (str(len(use)), *use)]
     reply = ask.ask("EVAL", "EVAL", _ACL_CHECK, 0, *words)
     if not isinstance(reply, list) or len(reply) != len(uses):
         return None
-    return [Right(text_of(each)) for each in reply]
+    return [Permission(text_of(each)) for each in reply]

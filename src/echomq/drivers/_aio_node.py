@@ -6,30 +6,38 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from echomq.carriers.carrier import NewCarrier
-from echomq.clock import Dice
-from echomq.drivers._aio_link import Link
-from echomq.drivers._aio_socket import tcp_socket
-from echomq.drivers._guess import if_silent, if_tls_refused, if_unanswered
-from echomq.drivers._raw import greeting_of
+from echomq.carriers.carrier import DispatcherFactory
+from echomq.clock import RandomSource
+from echomq.drivers._aio_link import AsyncConnection
+from echomq.drivers._aio_socket import open_tcp_socket
+from echomq.drivers._guess import no_reply_hint, timeout_hint, tls_error_hint
+from echomq.drivers._raw import handshake_settings
 from echomq.drivers.address import Address
-from echomq.drivers.backoff import delay_ms
+from echomq.drivers.backoff import backoff_delay_ms
 from echomq.drivers.tls import tls_context
-from echomq.errors import Closed, ConnectionFailed, ConnectTimeout, Disconnected, EchoMQError, Overloaded, ProtocolError
+from echomq.errors import (
+    ClosedError,
+    ConnectionFailedError,
+    ConnectTimeoutError,
+    DisconnectedError,
+    EchoMQError,
+    OverloadedError,
+    ProtocolError,
+)
 from echomq.options import ConnectionOptions
 from echomq.resp.reply import ErrorReply, Reply
 
-__all__ = ["Node", "is_fatal"]
+__all__ = ["ReconnectingConnection", "is_fatal"]
 
-_CLOSE_S: Final = 1.0
+_CLOSE_TIMEOUT_S: Final = 1.0
 
 
 def is_fatal(error: EchoMQError) -> bool:
     """Say whether connecting again cannot help: the greeting was refused (protocol 3.3)."""
-    return not isinstance(error, Disconnected | ConnectTimeout | Closed | ProtocolError)
+    return not isinstance(error, DisconnectedError | ConnectTimeoutError | ClosedError | ProtocolError)
 
 
-class Node:
+class ReconnectingConnection:
     """Keeps one link. Calls that find none wait here until one is there, their time is up, or a refusal is final."""
 
     def __init__(
@@ -37,61 +45,61 @@ class Node:
         address: Address,
         options: ConnectionOptions,
         *,
-        new_carrier: NewCarrier,
-        dice: Dice,
+        dispatcher_factory: DispatcherFactory,
+        rng: RandomSource,
         on_error: Callable[[Address, ErrorReply], bool],
         on_push: Callable[[list[Reply]], None] | None = None,
-        on_link_end: Callable[[], None] | None = None,
+        on_disconnect: Callable[[], None] | None = None,
     ) -> None:
         self.address = address
-        self.link: Link | None = None
+        self.connection: AsyncConnection | None = None
         self._options = options
-        self._new_carrier = new_carrier
-        self._dice = dice
+        self._dispatcher_factory = dispatcher_factory
+        self._rng = rng
         self._on_error = partial(on_error, address)
         self._on_push = on_push
-        self._on_link_end = on_link_end
+        self._on_disconnect = on_disconnect
         self.loop = asyncio.get_running_loop()
         self._tls: ssl.SSLContext | None = None if address.tls is None else tls_context(address.tls)
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._connecting: asyncio.Task[None] | None = None
         self._attempt = 0
-        self._final: EchoMQError | None = None
-        self._last: EchoMQError | None = None
-        self._ending: set[Link] = set()
+        self._fatal_error: EchoMQError | None = None
+        self._last_error: EchoMQError | None = None
+        self._open_connections: set[AsyncConnection] = set()
 
     async def connect(self) -> None:
         """Make a link by one attempt. Raises its failure."""
-        self.link = await self._connect_once()
+        self.connection = await self._connect_once()
 
-    async def usable(self, deadline: float | None) -> Link:
-        """Return a link that takes calls. Raises `Disconnected` at the deadline (None: never), or the final refusal."""
-        while (link := self.link) is None:
-            if self._final is not None:
-                raise self._final.with_traceback(None)
-            if len(self._waiters) >= self._options.in_flight_max:
-                raise Overloaded(f"{len(self._waiters)} calls wait for a connection to {self.address} already")
-            self._keep_connecting()
+    async def wait_connected(self, deadline: float | None) -> AsyncConnection:
+        """Return a link that takes calls. Raises `DisconnectedError` at the deadline (None: never), or the final refusal."""
+        while (link := self.connection) is None:
+            if self._fatal_error is not None:
+                raise self._fatal_error.with_traceback(None)
+            if len(self._waiters) >= self._options.max_in_flight:
+                raise OverloadedError(f"{len(self._waiters)} calls wait for a connection to {self.address} already")
+            self._start_reconnecting()
             await self._wait(deadline)
         return link
 
     async def close(self) -> None:
-        """Let the calls in flight end, then close. Calls that wait for a link get `Closed`."""
-        self._final = Closed(f"the client of {self.address} was closed")
+        """Let the calls in flight end, then close. Calls that wait for a link get `ClosedError`."""
+        self._fatal_error = ClosedError(f"the client of {self.address} was closed")
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait([self._connecting])
         self._wake()
-        if self.link is not None:
-            self.link.retire()
-        for link in list(self._ending):
-            await self._see_off(link)
+        if self.connection is not None:
+            self.connection.close()
+        for link in list(self._open_connections):
+            await self._wait_closed(link)
 
-    def disown(self) -> list[Link]:
+    def detach(self) -> list[AsyncConnection]:
         """Let go of this process's copies of the sockets, after a fork, and return the links, to be kept unused."""
-        links = list(self._ending)
+        links = list(self._open_connections)
         for link in links:
-            link.disown()
+            link.detach()
         return links
 
     async def _wait(self, deadline: float | None) -> None:
@@ -101,8 +109,10 @@ class Node:
             async with asyncio.timeout_at(deadline):
                 await waiter
         except TimeoutError:
-            why = "" if self._last is None else f" ({self._last})"
-            raise Disconnected(f"no connection to {self.address} within the time of this call{why}") from self._last
+            why = "" if self._last_error is None else f" ({self._last_error})"
+            raise DisconnectedError(
+                f"no connection to {self.address} within the time of this call{why}"
+            ) from self._last_error
         finally:
             self._waiters.pop(waiter, None)
 
@@ -111,15 +121,15 @@ class Node:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _keep_connecting(self, *, delayed: bool = False) -> None:
-        if self._connecting is None and self._final is None:
-            self._connecting = self.loop.create_task(self._connect_until_final(delayed=delayed))
+    def _start_reconnecting(self, *, delayed: bool = False) -> None:
+        if self._connecting is None and self._fatal_error is None:
+            self._connecting = self.loop.create_task(self._reconnect(delayed=delayed))
 
-    async def _connect_until_final(self, *, delayed: bool) -> None:
+    async def _reconnect(self, *, delayed: bool) -> None:
         try:
-            while self.link is None and self._final is None:
+            while self.connection is None and self._fatal_error is None:
                 if delayed:
-                    await self._pause()
+                    await self._back_off()
                 await self._try_once()
                 delayed = True
         finally:
@@ -128,27 +138,27 @@ class Node:
 
     async def _try_once(self) -> None:
         try:
-            self.link = await self._connect_once()
-        except (ConnectionFailed, ProtocolError) as error:
-            self._last = error
+            self.connection = await self._connect_once()
+        except (ConnectionFailedError, ProtocolError) as error:
+            self._last_error = error
             if is_fatal(error):
-                self._final = error
+                self._fatal_error = error
 
-    async def _pause(self) -> None:
+    async def _back_off(self) -> None:
         options = self._options
-        wait_ms = delay_ms(
-            self._attempt, self._dice, first_ms=options.reconnect_first_ms, last_ms=options.reconnect_last_ms
+        wait_ms = backoff_delay_ms(
+            self._attempt, self._rng, initial_ms=options.reconnect_first_ms, max_ms=options.reconnect_last_ms
         )
         self._attempt += 1
         await asyncio.sleep(wait_ms / 1000)
 
-    async def _connect_once(self) -> Link:
-        link = Link(
+    async def _connect_once(self) -> AsyncConnection:
+        link = AsyncConnection(
             self.loop,
-            greeting_of(self.address, self._options),
-            self._new_carrier(),
+            handshake_settings(self.address, self._options),
+            self._dispatcher_factory(),
             name=str(self.address),
-            on_end=self._ended,
+            on_disconnect=self._handle_disconnect,
             on_error=self._on_error,
             on_push=self._on_push,
         )
@@ -156,56 +166,56 @@ class Node:
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 await self._open(link)
-                self._ending.add(link)
-                link.ended.add_done_callback(lambda _: self._ending.discard(link))
+                self._open_connections.add(link)
+                link.closed.add_done_callback(lambda _: self._open_connections.discard(link))
                 await asyncio.shield(link.ready)
         except TimeoutError:
-            guess = "" if link.transport is not None else if_silent(self.address)
-            late = ConnectTimeout(f"no connection to {self.address} within {timeout_ms} ms{guess}")
-            link.drop(late)
+            guess = "" if link.transport is not None else timeout_hint(self.address)
+            late = ConnectTimeoutError(f"no connection to {self.address} within {timeout_ms} ms{guess}")
+            link.abort(late)
             raise late from None
         except (OSError, UnicodeError) as error:
-            link.drop(Disconnected(str(error)))
-            raise Disconnected(f"{self.address} cannot be reached ({error}){if_tls_refused(error)}") from error
-        except Disconnected as error:
-            link.drop(error)
-            guess = "" if link.connection.was_answered else if_unanswered(self.address)
+            link.abort(DisconnectedError(str(error)))
+            raise DisconnectedError(f"{self.address} cannot be reached ({error}){tls_error_hint(error)}") from error
+        except DisconnectedError as error:
+            link.abort(error)
+            guess = "" if link.protocol.has_replied else no_reply_hint(self.address)
             if not guess:
                 raise
-            raise Disconnected(f"{error}{guess}") from error
+            raise DisconnectedError(f"{error}{guess}") from error
         except BaseException:
-            link.drop(Closed("connecting was cancelled"))
+            link.abort(ClosedError("connecting was cancelled"))
             raise
-        if not link.connection.is_ready:
+        if not link.protocol.is_ready:
             # It ended between its greeting and this turn of the loop, and nobody was told since nobody had it.
-            raise Disconnected(f"the connection to {self.address} was lost as it was made ({link.connection.error})")
+            raise DisconnectedError(f"the connection to {self.address} was lost as it was made ({link.protocol.error})")
         return link
 
-    async def _open(self, link: Link) -> None:
+    async def _open(self, link: AsyncConnection) -> None:
         address, loop = self.address, self.loop
         if address.unix_path is not None:
             await loop.create_unix_connection(lambda: link, address.unix_path)
         else:
             name = None if self._tls is None else address.host
-            plain = await tcp_socket(address)
+            plain = await open_tcp_socket(address)
             await loop.create_connection(lambda: link, sock=plain, ssl=self._tls, server_hostname=name)
 
-    def _ended(self, link: Link) -> None:
-        if self.link is not link:
+    def _handle_disconnect(self, link: AsyncConnection) -> None:
+        if self.connection is not link:
             return
-        self.link = None
-        self._last = link.connection.error
-        if link.has_answered:
+        self.connection = None
+        self._last_error = link.protocol.error
+        if link.has_replied:
             self._attempt = 0
-        self._keep_connecting(delayed=True)
-        if self._on_link_end is not None:
-            self._on_link_end()
+        self._start_reconnecting(delayed=True)
+        if self._on_disconnect is not None:
+            self._on_disconnect()
 
-    async def _see_off(self, link: Link) -> None:
+    async def _wait_closed(self, link: AsyncConnection) -> None:
         """Wait for a link that drains; its own deadlines end that, with a moment to do so. Then wait for the socket."""
         options = self._options
-        for seconds in (options.reply_timeout_ms / 1000 + _CLOSE_S, _CLOSE_S):
-            await asyncio.wait([link.ended], timeout=seconds)
-            if link.ended.done():
+        for seconds in (options.reply_timeout_ms / 1000 + _CLOSE_TIMEOUT_S, _CLOSE_TIMEOUT_S):
+            await asyncio.wait([link.closed], timeout=seconds)
+            if link.closed.done():
                 return
-            link.drop(Closed(f"the client of {self.address} was closed"))
+            link.abort(ClosedError(f"the client of {self.address} was closed"))

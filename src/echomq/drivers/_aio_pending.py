@@ -4,17 +4,17 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from echomq.carriers.carrier import AnyCall
-from echomq.errors import Disconnected, EchoMQError
+from echomq.errors import DisconnectedError, EchoMQError
 from echomq.resp.reply import Reply
 
-__all__ = ["Batch", "NotSent", "OfBatch", "OneCall", "Own", "Pending"]
+__all__ = ["NotSentError", "Pending", "PendingBatch", "PendingBatchItem", "PendingCall", "PendingInternal"]
 
 
-class NotSent(Disconnected):
+class NotSentError(DisconnectedError):
     """The link was lost before the call was written, so another link may carry it."""
 
 
-class OneCall:
+class PendingCall:
     """A call that a task waits for. A cancelled one keeps its place in the pipeline; its reply is dropped."""
 
     __slots__ = ("call", "deadline", "future", "is_raw")
@@ -25,7 +25,7 @@ class OneCall:
         self.deadline = deadline
         self.is_raw = is_raw
 
-    def settle(self, reply: Reply) -> None:
+    def resolve(self, reply: Reply) -> None:
         """Give the task its reply."""
         if not self.future.done():
             self.future.set_result(reply)
@@ -36,7 +36,7 @@ class OneCall:
             self.future.set_exception(error)
 
 
-class Batch:
+class PendingBatch:
     """Calls that one task waits for together: one future for all of them."""
 
     __slots__ = ("_missing", "future", "results")
@@ -53,25 +53,25 @@ class Batch:
         if not self._missing and not self.future.done():
             self.future.set_result(None)
 
-    def of(self, calls: Sequence[AnyCall], deadline: float) -> "list[OfBatch]":
+    def create_items(self, calls: Sequence[AnyCall], deadline: float) -> "list[PendingBatchItem]":
         """Return what waits for each of the calls."""
-        return [OfBatch(call, self, index, deadline) for index, call in enumerate(calls)]
+        return [PendingBatchItem(call, self, index, deadline) for index, call in enumerate(calls)]
 
 
-class OfBatch:
+class PendingBatchItem:
     """One call of a batch."""
 
     __slots__ = ("_batch", "_index", "call", "deadline")
 
     is_raw = False
 
-    def __init__(self, call: AnyCall, batch: Batch, index: int, deadline: float) -> None:
+    def __init__(self, call: AnyCall, batch: PendingBatch, index: int, deadline: float) -> None:
         self.call = call
         self.deadline = deadline
         self._batch = batch
         self._index = index
 
-    def settle(self, reply: Reply) -> None:
+    def resolve(self, reply: Reply) -> None:
         """Store the reply."""
         self._batch.put(self._index, reply)
 
@@ -80,23 +80,23 @@ class OfBatch:
         self._batch.put(self._index, error)
 
 
-class Own:
+class PendingInternal:
     """A command of the link itself: a PING, a SUBSCRIBE or the loading of a script. `then` takes the reply."""
 
-    __slots__ = ("deadline", "then")
+    __slots__ = ("callback", "deadline")
 
     call = None
 
-    def __init__(self, deadline: float, then: Callable[[Reply], None]) -> None:
+    def __init__(self, deadline: float, callback: Callable[[Reply], None]) -> None:
         self.deadline = deadline
-        self.then = then
+        self.callback = callback
 
-    def settle(self, reply: Reply) -> None:
+    def resolve(self, reply: Reply) -> None:
         """Hand the reply on."""
-        self.then(reply)
+        self.callback(reply)
 
     def fail(self, error: EchoMQError) -> None:
         """Say nothing: the link's end tells its owner."""
 
 
-Pending = OneCall | OfBatch | Own
+Pending = PendingCall | PendingBatchItem | PendingInternal

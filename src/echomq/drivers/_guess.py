@@ -5,25 +5,27 @@ from typing import Final
 
 from echomq.drivers.address import Address
 
-__all__ = ["if_silent", "if_tls_refused", "if_unanswered"]
+__all__ = ["no_reply_hint", "timeout_hint", "tls_error_hint"]
 
-_NO_TLS: Final = "; perhaps that port speaks no TLS: then the address begins with valkey://"
-_TLS: Final = "; perhaps that port speaks TLS: then the address begins with valkeys://"
+_NO_TLS_HINT: Final = "; perhaps that port speaks no TLS: then the address begins with valkey://"
+_TLS_HINT: Final = "; perhaps that port speaks TLS: then the address begins with valkeys://"
 
-_NOT_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"})
+_NOT_TLS_REASONS: Final = frozenset(
+    {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
+)
 """The reasons of OpenSSL for bytes that are no TLS at all."""
 
 
-def if_silent(address: Address) -> str:
+def timeout_hint(address: Address) -> str:
     """Return what it means that a connection is not made in time: a plain server waits for more of a handshake."""
-    return "" if address.tls is None else _NO_TLS
+    return "" if address.tls is None else _NO_TLS_HINT
 
 
-def if_tls_refused(error: Exception) -> str:
+def tls_error_hint(error: Exception) -> str:
     """Return what it means that the handshake failed so."""
-    return _NO_TLS if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS else ""
+    return _NO_TLS_HINT if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS_REASONS else ""
 
 
-def if_unanswered(address: Address) -> str:
+def no_reply_hint(address: Address) -> str:
     """Return what it means that the peer ended a connection without a word, after our greeting."""
-    return _TLS if address.tls is None and address.unix_path is None else ""
+    return _TLS_HINT if address.tls is None and address.unix_path is None else ""

@@ -12,19 +12,19 @@ never shows its password. A user without a password logs in with an empty one: t
 from dataclasses import dataclass, field
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 
-__all__ = ["Address", "Tls", "parse_address"]
+__all__ = ["Address", "TlsConfig", "parse_address"]
 
-_PLAIN = frozenset({"valkey", "redis"})
-_WITH_TLS = frozenset({"valkeys", "rediss"})
-_LATER = frozenset({"sentinel", "sentinels", "cluster", "clusters"})
-_VERIFY = ("full", "ca", "none")
-_PORT = 6379
+_TCP_SCHEMES = frozenset({"valkey", "redis"})
+_TLS_SCHEMES = frozenset({"valkeys", "rediss"})
+_UNSUPPORTED_SCHEMES = frozenset({"sentinel", "sentinels", "cluster", "clusters"})
+_VERIFY_MODES = ("full", "ca", "none")
+_DEFAULT_PORT = 6379
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Tls:
+class TlsConfig:
     """How to protect a link. Files are paths of PEM files; without `ca_file` the system's authorities are trusted."""
 
     ca_file: str | None = None
@@ -43,7 +43,7 @@ class Address:
     username: str | None = None
     password: str | None = field(default=None, repr=False)
     database: int = 0
-    tls: Tls | None = None
+    tls: TlsConfig | None = None
 
     def __str__(self) -> str:
         """Return the address as a URL, without the password."""
@@ -57,38 +57,38 @@ class Address:
 
 
 def parse_address(url: str) -> Address:
-    """Take a URL apart. Raises `InvalidOption`, whose text shows no more of the URL than is safe."""
+    """Take a URL apart. Raises `InvalidOptionError`, whose text shows no more of the URL than is safe."""
     if not isinstance(url, str):
-        raise InvalidOption("url", url, "an address as text, such as valkey://host:6379")
+        raise InvalidOptionError("url", url, "an address as text, such as valkey://host:6379")
     try:
         parts = urlsplit(url)
         port = parts.port
     except ValueError:
         # The reason would quote what stands where the port should, which may be half a password.
-        raise InvalidOption("url", "…", "scheme://user:password@host:port/db, special characters as %xx") from None
+        raise InvalidOptionError("url", "…", "scheme://user:password@host:port/db, special characters as %xx") from None
     scheme = parts.scheme
-    if scheme in _LATER:
-        raise InvalidOption("url", f"{scheme}://…", "a single server (Sentinel and Cluster addresses come later)")
-    query = _query_of(parts)
+    if scheme in _UNSUPPORTED_SCHEMES:
+        raise InvalidOptionError("url", f"{scheme}://…", "a single server (Sentinel and Cluster addresses come later)")
+    query = _parse_query(parts)
     if scheme == "unix":
-        return _unix(parts, query)
-    if scheme not in _PLAIN | _WITH_TLS:
+        return _parse_unix(parts, query)
+    if scheme not in _TCP_SCHEMES | _TLS_SCHEMES:
         raise _unknown_scheme(url, scheme)
     return Address(
         host=unquote(parts.hostname or "127.0.0.1"),
-        port=_PORT if port is None else port,
-        username=_decoded(parts.username),
-        password=_decoded(parts.password),
-        database=_database(parts.path.strip("/"), query.pop("db", None)),
-        tls=_tls(scheme, query),
+        port=_DEFAULT_PORT if port is None else port,
+        username=_unquote_optional(parts.username),
+        password=_unquote_optional(parts.password),
+        database=_parse_database(parts.path.strip("/"), query.pop("db", None)),
+        tls=_parse_tls(scheme, query),
     )
 
 
-def _unknown_scheme(url: str, scheme: str) -> InvalidOption:
+def _unknown_scheme(url: str, scheme: str) -> InvalidOptionError:
     """Return the error of an address without a scheme, or of one with another; it shows nothing that may be secret."""
     kinds = "valkey://, valkeys:// (TLS), redis://, rediss:// or unix://"
     if "://" in url:
-        return InvalidOption("url", f"{scheme}://…", f"{kinds}, as in valkey://localhost:6379")
+        return InvalidOptionError("url", f"{scheme}://…", f"{kinds}, as in valkey://localhost:6379")
     is_plain = url and "@" not in url and not url.startswith(("/", "."))
     meant = (
         f"valkey://{url}"
@@ -97,63 +97,66 @@ def _unknown_scheme(url: str, scheme: str) -> InvalidOption:
         if url[:1] in "/." and url
         else "valkey://localhost:6379"
     )
-    return InvalidOption(
+    return InvalidOptionError(
         "url", url if is_plain or not url else "…", f"an address that begins with {kinds}, as in {meant}"
     )
 
 
-def _unix(parts: SplitResult, query: dict[str, str]) -> Address:
-    database = _database("", query.pop("db", None))
+def _parse_unix(parts: SplitResult, query: dict[str, str]) -> Address:
+    database = _parse_database("", query.pop("db", None))
     path = unquote(parts.path)
     if not path.strip("/") or parts.hostname is not None:
-        raise InvalidOption("url", "unix://…", "an absolute path after unix://, as in unix:///run/valkey.sock")
-    _refuse_rest(query)
+        raise InvalidOptionError("url", "unix://…", "an absolute path after unix://, as in unix:///run/valkey.sock")
+    _reject_unknown_options(query)
     return Address(
-        unix_path=path, username=_decoded(parts.username), password=_decoded(parts.password), database=database
+        unix_path=path,
+        username=_unquote_optional(parts.username),
+        password=_unquote_optional(parts.password),
+        database=database,
     )
 
 
-def _query_of(parts: SplitResult) -> dict[str, str]:
+def _parse_query(parts: SplitResult) -> dict[str, str]:
     pairs = parse_qsl(parts.query, keep_blank_values=True)
     query = dict(pairs)
     if len(query) != len(pairs):
-        raise InvalidOption("url", f"{parts.scheme}://…", "each option after ? once")
+        raise InvalidOptionError("url", f"{parts.scheme}://…", "each option after ? once")
     if parts.fragment:
-        raise InvalidOption("url", f"{parts.scheme}://…", "no # (write %23 for one in a password)")
+        raise InvalidOptionError("url", f"{parts.scheme}://…", "no # (write %23 for one in a password)")
     return query
 
 
-def _database(path: str, option: str | None) -> int:
+def _parse_database(path: str, option: str | None) -> int:
     if path and option is not None:
-        raise InvalidOption("db", option, "the database as a path or as ?db=, not both")
+        raise InvalidOptionError("db", option, "the database as a path or as ?db=, not both")
     text = path or option or "0"
     if not (text.isascii() and text.isdigit()) or len(text) > 9:
-        raise InvalidOption("db", text, "a whole number from 0 on")
+        raise InvalidOptionError("db", text, "a whole number from 0 on")
     return int(text)
 
 
-def _tls(scheme: str, query: dict[str, str]) -> Tls | None:
-    if scheme in _PLAIN:
-        _refuse_rest(query)
+def _parse_tls(scheme: str, query: dict[str, str]) -> TlsConfig | None:
+    if scheme in _TCP_SCHEMES:
+        _reject_unknown_options(query)
         return None
-    tls = Tls(
+    tls = TlsConfig(
         ca_file=query.pop("ca_file", None),
         cert_file=query.pop("cert_file", None),
         key_file=query.pop("key_file", None),
         verify=query.pop("verify", "full"),
     )
-    _refuse_rest(query)
-    if tls.verify not in _VERIFY:
-        raise InvalidOption("verify", tls.verify, f"one of {', '.join(_VERIFY)}")
+    _reject_unknown_options(query)
+    if tls.verify not in _VERIFY_MODES:
+        raise InvalidOptionError("verify", tls.verify, f"one of {', '.join(_VERIFY_MODES)}")
     if tls.key_file is not None and tls.cert_file is None:
-        raise InvalidOption("key_file", tls.key_file, "a key together with its cert_file")
+        raise InvalidOptionError("key_file", tls.key_file, "a key together with its cert_file")
     return tls
 
 
-def _refuse_rest(query: dict[str, str]) -> None:
+def _reject_unknown_options(query: dict[str, str]) -> None:
     for name in query:
-        raise InvalidOption("url", f"…?{name}=", "db; with TLS also ca_file, cert_file, key_file and verify")
+        raise InvalidOptionError("url", f"…?{name}=", "db; with TLS also ca_file, cert_file, key_file and verify")
 
 
-def _decoded(text: str | None) -> str | None:
+def _unquote_optional(text: str | None) -> str | None:
     return unquote(text) if text else None

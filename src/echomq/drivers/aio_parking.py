@@ -3,7 +3,7 @@
 For a token of a list (protocol 6.1, step 5), and for the answer to a call that the server keeps until it has one:
 
     token = await parking.park(wait_ms)
-    answer = await parking.ask(call, block_ms) if await parking.can_ask(call.transition, wait_ms) else None
+    answer = await parking.ask(call, block_ms) if await parking.wait_until_supported(call.transition, wait_ms) else None
 
 A token is waited for by `BLPOP`. The time-out is kept here, to the millisecond: a server looks at the time-outs of
 those who are blocked about ten times a second only. So a `BLPOP` may outlive the wait that it was sent for, by a tenth
@@ -21,33 +21,33 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar
 
-from echomq.carriers.carrier import NewCarrier
-from echomq.clock import Dice
-from echomq.drivers._aio_link import Link
-from echomq.drivers._aio_node import Node
-from echomq.drivers._aio_pending import OneCall
-from echomq.drivers._aio_recall import Unblock, recall, say_goodbye
+from echomq.carriers.carrier import DispatcherFactory
+from echomq.clock import RandomSource
+from echomq.drivers._aio_link import AsyncConnection
+from echomq.drivers._aio_node import ReconnectingConnection
+from echomq.drivers._aio_pending import PendingCall
+from echomq.drivers._aio_recall import Unblock, _half_close, _interrupt_call
 from echomq.drivers._raw import command_call
 from echomq.drivers.address import Address
-from echomq.errors import Closed, Disconnected, EchoMQError, UnexpectedReply
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, UnexpectedReplyError
 from echomq.options import ConnectionOptions
 from echomq.resp.connection import pack
 from echomq.resp.reply import ErrorReply, Reply
 from echomq.transitions.call import Call, Transition
 
-__all__ = ["AioParking"]
+__all__ = ["LongPollConnection"]
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 # A server dates a time-out from the clock that it read when its turn began. The wait here ends first, so that none is
 # asked for twice.
 _SLACK_MS: Final = 10
 
 # So late a server may look at the time-outs of those who wait.
-_SERVER_LATE_MS: Final = 100
+_SERVER_TIMER_RESOLUTION_MS: Final = 100
 
 
-class AioParking:
+class LongPollConnection:
     """Takes tokens from the list `key`, one after the other, or asks. One task may wait at a time.
 
     `unblock` has the server answer the call that the connection of this number waits with; whether it did.
@@ -62,126 +62,131 @@ class AioParking:
         options: ConnectionOptions,
         key: bytes,
         *,
-        new_carrier: NewCarrier,
-        dice: Dice,
+        dispatcher_factory: DispatcherFactory,
+        rng: RandomSource,
         on_error: Callable[[Address, ErrorReply], bool],
-        on_close: "Callable[[AioParking], None]",
+        on_close: "Callable[[LongPollConnection], None]",
         unblock: Unblock,
     ) -> None:
         self._key = key
         self._unblock = unblock
-        self._asking: tuple[Link, asyncio.Future[Reply]] | None = None
-        self._recalling: asyncio.Task[None] | None = None
-        self._parks_only_on: Link | None = None
-        self._patience_s = options.reply_timeout_ms / 1000
+        self._blocked_call: tuple[AsyncConnection, asyncio.Future[Reply]] | None = None
+        self._interrupt_task: asyncio.Task[None] | None = None
+        self._blpop_only_connection: AsyncConnection | None = None
+        self._reply_timeout = options.reply_timeout_ms / 1000
         self._on_close = on_close
-        self._on_held: Callable[[], None] | None = None
-        self._held: bytes | None = None
+        self._on_token: Callable[[], None] | None = None
+        self._token: bytes | None = None
         self._error: EchoMQError | None = None
-        self._asked: Link | None = None
-        self._limit: asyncio.Timeout | None = None
-        self._news = asyncio.Event()
+        self._blpop_connection: AsyncConnection | None = None
+        self._timeout: asyncio.Timeout | None = None
+        self._changed = asyncio.Event()
         self._pid = os.getpid()
         self._is_closed = False
-        self._node = Node(
-            address, options, new_carrier=new_carrier, dice=dice, on_error=on_error, on_link_end=self._link_ended
+        self._node = ReconnectingConnection(
+            address,
+            options,
+            dispatcher_factory=dispatcher_factory,
+            rng=rng,
+            on_error=on_error,
+            on_disconnect=self._handle_disconnect,
         )
 
     @property
-    def holds_token(self) -> bool:
-        """Whether a token came while nobody was parked. The next `park` returns it at once, and so does `take_held`."""
-        return self._held is not None
+    def has_token(self) -> bool:
+        """Whether a token came while nobody was parked. The next `park` returns it at once, and so does `take_token`."""
+        return self._token is not None
 
-    def when_held(self, on_held: Callable[[], None]) -> None:
+    def set_token_callback(self, on_held: Callable[[], None]) -> None:
         """Have `on_held` called when a token comes while nobody is parked."""
-        self._on_held = on_held
+        self._on_token = on_held
 
-    def take_held(self) -> bytes | None:
+    def take_token(self) -> bytes | None:
         """Return the token that is held, if there is one, and hold it no longer."""
-        token, self._held = self._held, None
+        token, self._token = self._token, None
         return token
 
     async def park(self, wait_ms: float) -> bytes | None:
         """Wait for a token and return its text; None when `wait_ms` are over, after `wake`, or when the link was lost.
 
         A lost link may have taken a token with it. While there is no link, one is waited for as long as `wait_ms`.
-        Raises `ServerError` when the server refuses to wait (`WrongType`, `NoPermission`, …), what a refused greeting
-        raises (`AuthRefused`, …), and `Closed`.
+        Raises `ServerError` when the server refuses to wait (`WrongTypeError`, `NoPermissionError`, …), what a refused greeting
+        raises (`AuthenticationError`, …), and `ClosedError`.
         """
         self._check_open()
         try:
-            async with asyncio.timeout(wait_ms / 1000) as self._limit:
+            async with asyncio.timeout(wait_ms / 1000) as self._timeout:
                 await self._wait()
-        except (TimeoutError, Disconnected):
+        except (TimeoutError, DisconnectedError):
             pass
         finally:
-            self._limit = None
+            self._timeout = None
         error, self._error = self._error, None
         if error is not None:
             raise error
         self._check_open()
-        return self.take_held()
+        return self.take_token()
 
-    def keeps(self, transition: Transition) -> bool | None:
+    def supports(self, transition: Transition) -> bool | None:
         """Say whether calls of this transition can wait on the link that stands. None: there is none."""
-        link = self._node.link
-        return None if link is None else link is not self._parks_only_on and link.carries(transition)
+        link = self._node.connection
+        return None if link is None else link is not self._blpop_only_connection and link.supports(transition)
 
-    async def can_ask(self, transition: Transition, wait_ms: float) -> bool:
+    async def wait_until_supported(self, transition: Transition, wait_ms: float) -> bool:
         """Wait for a link, `wait_ms` at most or until `wake`, and say whether calls of this transition can wait there.
 
         They can not while the server still has a `BLPOP` of an earlier wait. Raises what a refused greeting raises, and
-        `Closed`.
+        `ClosedError`.
         """
         self._check_open()
-        link = self._node.link
+        link = self._node.connection
         if link is None:
             try:
-                async with asyncio.timeout(wait_ms / 1000) as self._limit:
-                    link = await self._node.usable(None)
+                async with asyncio.timeout(wait_ms / 1000) as self._timeout:
+                    link = await self._node.wait_connected(None)
             except TimeoutError:
                 return False
             finally:
-                self._limit = None
-        return self._asked is None and link is not self._parks_only_on and link.carries(transition)
+                self._timeout = None
+        return self._blpop_connection is None and link is not self._blpop_only_connection and link.supports(transition)
 
-    async def ask(self, call: Call[Answer], block_ms: int) -> Answer | None:
+    async def run_blocking(self, call: Call[T], block_ms: int) -> T | None:
         """Send a call that the server may keep for `block_ms`, and return its answer, after `wake` at once.
 
-        None: the server does not know, or not allow, calls of this transition; on this link `can_ask` says so from here
-        on. Raises what `Call.decode` raises; with nothing sent `Disconnected` and `Closed`; `Unknown` when the link was
-        lost, or had to be given up after `wake`; its kind `ReplyTimeout` when the server has been silent for `block_ms`
+        None: the server does not know, or not allow, calls of this transition; on this link `wait_until_supported` says so from here
+        on. Raises what `Call.decode` raises; with nothing sent `DisconnectedError` and `ClosedError`; `OutcomeUnknownError` when the link was
+        lost, or had to be given up after `wake`; its kind `ReplyTimeoutError` when the server has been silent for `block_ms`
         and the patience.
         """
         self._check_open()
-        link, loop = self._node.link, self._node.loop
+        link, loop = self._node.connection, self._node.loop
         if link is None:
-            raise Disconnected(f"{call.about} was not sent: there is no link")
+            raise DisconnectedError(f"{call.description} was not sent: there is no link")
         answer: asyncio.Future[Reply] = loop.create_future()
-        deadline_s = loop.time() + (block_ms + _SERVER_LATE_MS) / 1000 + self._patience_s
-        link.submit(OneCall(call, answer, deadline_s, is_raw=False))
-        self._asking = (link, answer)
+        deadline_s = loop.time() + (block_ms + _SERVER_TIMER_RESOLUTION_MS) / 1000 + self._reply_timeout
+        link.submit(PendingCall(call, answer, deadline_s, is_raw=False))
+        self._blocked_call = (link, answer)
         try:
             reply = await answer
         finally:
-            self._asking = None
-            if self._recalling is not None:
-                await asyncio.wait([self._recalling])
-                self._recalling = None
-        if isinstance(reply, ErrorReply) and not link.carries(call.transition):
+            self._blocked_call = None
+            if self._interrupt_task is not None:
+                await asyncio.wait([self._interrupt_task])
+                self._interrupt_task = None
+        if isinstance(reply, ErrorReply) and not link.supports(call.transition):
             return None
         return call.decode(reply)
 
-    def park_only(self) -> None:
-        """Have `can_ask` say no as long as this link lasts."""
-        self._parks_only_on = self._node.link
+    def disable_blocking_calls(self) -> None:
+        """Have `wait_until_supported` say no as long as this link lasts."""
+        self._blpop_only_connection = self._node.connection
 
     def wake(self) -> None:
         """End the wait of whoever waits, now. Nothing happens when nobody does."""
-        if self._limit is not None and not self._limit.expired():
-            self._limit.reschedule(0)
-        if self._asking is not None and self._recalling is None:
-            self._recalling = asyncio.ensure_future(recall(*self._asking, self._unblock))
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(0)
+        if self._blocked_call is not None and self._interrupt_task is None:
+            self._interrupt_task = asyncio.ensure_future(_interrupt_call(*self._blocked_call, self._unblock))
 
     async def close(self) -> bytes | None:
         """Leave, within a second or so, and return the token that came last and was not taken, if one did. Repeatable.
@@ -195,67 +200,67 @@ class AioParking:
         if self._pid != os.getpid():
             return None
         if is_first:
-            self._on_held = None
+            self._on_token = None
             self.wake()
             self._on_close(self)
-            if self._recalling is not None:
-                await asyncio.wait([self._recalling])
-            if self._asked is not None:
-                await say_goodbye(self._asked)
+            if self._interrupt_task is not None:
+                await asyncio.wait([self._interrupt_task])
+            if self._blpop_connection is not None:
+                await _half_close(self._blpop_connection)
             await self._node.close()
-        return self.take_held()
+        return self.take_token()
 
-    def disown(self) -> list[Link]:
+    def detach(self) -> list[AsyncConnection]:
         """Let go of this process's copy of the socket, after a fork, and return the links, to be kept unused."""
         self._is_closed = True
-        return self._node.disown()
+        return self._node.detach()
 
     async def _wait(self) -> None:
-        assert self._limit is not None
-        until_s = self._limit.when()
+        assert self._timeout is not None
+        until_s = self._timeout.when()
         assert until_s is not None
-        while self._held is None and self._error is None:
-            link = await self._node.usable(None)
-            self._news.clear()
-            if self._asked is None:
-                self._ask(link, until_s)
-            await self._news.wait()
-            if self._asked is None and self._node.link is not link:
+        while self._token is None and self._error is None:
+            link = await self._node.wait_connected(None)
+            self._changed.clear()
+            if self._blpop_connection is None:
+                self._send_blpop(link, until_s)
+            await self._changed.wait()
+            if self._blpop_connection is None and self._node.connection is not link:
                 return  # the link was lost
 
-    def _ask(self, link: Link, until_s: float) -> None:
+    def _send_blpop(self, link: AsyncConnection, until_s: float) -> None:
         now_s = self._node.loop.time()
         wait_ms = max(0, math.ceil((until_s - now_s) * 1000)) + _SLACK_MS  # 0 would mean for ever
         call = command_call((b"BLPOP", self._key, b"%d.%03d" % divmod(wait_ms, 1000)))
-        deadline_s = now_s + wait_ms / 1000 + self._patience_s
-        link.ask(pack(call.args), deadline=deadline_s, then=partial(self._answered, call))
-        self._asked = link
+        deadline_s = now_s + wait_ms / 1000 + self._reply_timeout
+        link.send_command(pack(call.args), deadline=deadline_s, callback=partial(self._handle_blpop_reply, call))
+        self._blpop_connection = link
 
-    def _answered(self, call: Call[Reply], reply: Reply) -> None:
-        self._asked = None
-        self._news.set()
+    def _handle_blpop_reply(self, call: Call[Reply], reply: Reply) -> None:
+        self._blpop_connection = None
+        self._changed.set()
         match reply:
-            case None | ErrorReply(word="UNBLOCKED"):
+            case None | ErrorReply(code="UNBLOCKED"):
                 pass  # its time is over, or an operator or a failover ended it
             case [_, bytes(token)]:
-                self._held = token
-                if self._limit is None and self._on_held is not None:
-                    self._on_held()
+                self._token = token
+                if self._timeout is None and self._on_token is not None:
+                    self._on_token()
             case _:
-                self._error = _error_of(call, reply)
+                self._error = _reply_error(call, reply)
 
-    def _link_ended(self) -> None:
-        self._asked = None
-        self._news.set()
+    def _handle_disconnect(self) -> None:
+        self._blpop_connection = None
+        self._changed.set()
 
     def _check_open(self) -> None:
         if self._is_closed or self._pid != os.getpid():
-            raise Closed("this parking link was closed, or belongs to the process that this one was forked from")
+            raise ClosedError("this parking link was closed, or belongs to the process that this one was forked from")
 
 
-def _error_of(call: Call[Reply], reply: Reply) -> EchoMQError:
+def _reply_error(call: Call[Reply], reply: Reply) -> EchoMQError:
     try:
         call.decode(reply)
     except EchoMQError as error:
         return error
-    return UnexpectedReply(call.about, reply)
+    return UnexpectedReplyError(call.description, reply)

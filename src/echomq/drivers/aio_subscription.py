@@ -11,13 +11,13 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from echomq.carriers.carrier import NewCarrier
-from echomq.clock import Dice
-from echomq.drivers._aio_link import Link
-from echomq.drivers._aio_node import Node
+from echomq.carriers.carrier import DispatcherFactory
+from echomq.clock import RandomSource
+from echomq.drivers._aio_link import AsyncConnection
+from echomq.drivers._aio_node import ReconnectingConnection
 from echomq.drivers.address import Address
-from echomq.drivers.message import Message, message_of
-from echomq.errors import BadInput, Closed, EchoMQError, RequiresResp3, ServerError
+from echomq.drivers.message import PubSubMessage, parse_push
+from echomq.errors import ClosedError, EchoMQError, RequiresResp3Error, ServerError, ValidationError
 from echomq.options import ConnectionOptions
 from echomq.resp.reply import ErrorReply, Reply
 
@@ -25,13 +25,13 @@ __all__ = ["AioSubscription"]
 
 
 class AioSubscription:
-    """Yields `Message`s until it is closed. One task may read it.
+    """Yields `PubSubMessage`s until it is closed. One task may read it.
 
     Entering it (or taking the first message) connects and returns once the server has confirmed every channel, so
     nothing published after that is missed while the link holds. When the link is lost the channels are subscribed
     again by itself; what was published in between is lost, since the server keeps no history, and `gaps` counts how
-    often that was so. Raises `RequiresResp3` on a server without RESP3, `ServerError` when a channel is refused, and
-    what `AioClient` raises when there is no link.
+    often that was so. Raises `RequiresResp3Error` on a server without RESP3, `ServerError` when a channel is refused, and
+    what `AsyncConnector` raises when there is no link.
 
     When `messages_max` messages wait to be taken, reading pauses and the server buffers.
     """
@@ -42,29 +42,29 @@ class AioSubscription:
         options: ConnectionOptions,
         channels: list[bytes],
         *,
-        new_carrier: NewCarrier,
-        dice: Dice,
+        dispatcher_factory: DispatcherFactory,
+        rng: RandomSource,
         on_close: "Callable[[AioSubscription], None]",
     ) -> None:
         if not channels:
-            raise BadInput("subscribe needs one channel or more")
-        self.gaps = 0
+            raise ValidationError("subscribe needs one channel or more")
+        self.reconnects = 0
         self._channels = channels
         self._options = options
         self._on_close = on_close
-        self._messages: deque[Message] = deque()
+        self._messages: deque[PubSubMessage] = deque()
         self._news = asyncio.Event()
         self._is_closed = False
         self._error: EchoMQError | None = None
-        self._link: Link | None = None
-        self._node = Node(
+        self._link: AsyncConnection | None = None
+        self._node = ReconnectingConnection(
             address,
             options,
-            new_carrier=new_carrier,
-            dice=dice,
+            dispatcher_factory=dispatcher_factory,
+            rng=rng,
             on_error=lambda _address, _reply: False,
             on_push=self._push,
-            on_link_end=self._wake,
+            on_disconnect=self._wake,
         )
 
     async def __aenter__(self) -> Self:
@@ -83,12 +83,12 @@ class AioSubscription:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Message:
+    async def __anext__(self) -> PubSubMessage:
         """Return the next message; subscribe again first when the link was lost."""
         while not self._messages:
             if self._is_closed:
                 raise StopAsyncIteration
-            if self._link is None or self._node.link is not self._link:
+            if self._link is None or self._node.connection is not self._link:
                 await self._subscribed()
                 continue
             self._news.clear()
@@ -111,34 +111,34 @@ class AioSubscription:
         The first time there is a limit to it; later on the reader waits as it would for a message.
         """
         if self._is_closed:
-            raise Closed("this subscription was closed")
+            raise ClosedError("this subscription was closed")
         deadline = None
         if self._link is None:
             deadline = asyncio.get_running_loop().time() + self._options.reply_timeout_ms / 1000
-        while not await self._subscribed_on(await self._node.usable(deadline)):
+        while not await self._subscribed_on(await self._node.wait_connected(deadline)):
             pass
 
-    async def _subscribed_on(self, link: Link) -> bool:
+    async def _subscribed_on(self, link: AsyncConnection) -> bool:
         """Subscribe on a link and return whether it lived to confirm it."""
-        greeted = link.connection.greeted
+        greeted = link.protocol.server_info
         if greeted is not None and greeted.resp != 3:
-            raise RequiresResp3(f"{self._node.address} speaks RESP2 only, and messages need RESP3")
+            raise RequiresResp3Error(f"{self._node.address} speaks RESP2 only, and messages need RESP3")
         confirmed: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         link.subscribe(self._channels, confirmed.set_result)
-        link.ended.add_done_callback(lambda _: confirmed.cancel())
+        link.closed.add_done_callback(lambda _: confirmed.cancel())
         await asyncio.wait([confirmed])
         if confirmed.cancelled():
             return False
         reply = confirmed.result()
         if isinstance(reply, ErrorReply):
-            raise ServerError(reply.text, about=f"subscribe to {len(self._channels)} channels")
+            raise ServerError(reply.text, operation=f"subscribe to {len(self._channels)} channels")
         if self._link is not None:
-            self.gaps += 1
+            self.reconnects += 1
         self._link = link
         return True
 
     def _push(self, push: list[Reply]) -> None:
-        message = message_of(push)
+        message = parse_push(push)
         if message is not None:
             self._messages.append(message)
             self._news.set()

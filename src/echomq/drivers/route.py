@@ -1,7 +1,7 @@
 """Which node answers for a key, and what an answer says about that.
 
 The drivers keep one link for each address that a route names and ask it again before each call, so a route that learns
-(from MOVED, from a Sentinel, from CLUSTER SLOTS) changes where the next call goes and nothing else. `SingleNode` is the
+(from MOVED, from a Sentinel, from CLUSTER SLOTS) changes where the next call goes and nothing else. `Standalone` is the
 route of one server.
 """
 
@@ -10,10 +10,10 @@ from typing import Protocol
 from echomq.drivers.address import Address
 from echomq.resp.reply import ErrorReply
 
-__all__ = ["Route", "SingleNode"]
+__all__ = ["Standalone", "Topology"]
 
 
-class Route(Protocol):
+class Topology(Protocol):
     """Knows the nodes of a deployment."""
 
     def node_for(self, key: bytes | None) -> Address:
@@ -23,15 +23,15 @@ class Route(Protocol):
         """
         ...
 
-    def refused(self, node: Address, reply: ErrorReply) -> bool:
+    def handle_error(self, node: Address, reply: ErrorReply) -> bool:
         """Learn from an error reply. Return whether the link to that node should be given up and made anew."""
         ...
 
 
-_NOT_HERE = frozenset({"READONLY", "LOADING", "CLUSTERDOWN", "MASTERDOWN"})
+_UNAVAILABLE_CODES = frozenset({"READONLY", "LOADING", "CLUSTERDOWN", "MASTERDOWN"})
 
 
-class SingleNode:
+class Standalone:
     """The route of one server: it answers for every key.
 
     A server that says it is a replica, or not ready, may be another one at the next connect: its name may point
@@ -48,6 +48,6 @@ class SingleNode:
         """Return the one server."""
         return self._address
 
-    def refused(self, node: Address, reply: ErrorReply) -> bool:
+    def handle_error(self, node: Address, reply: ErrorReply) -> bool:
         """Ask for a new link when the server cannot serve."""
-        return reply.word in _NOT_HERE
+        return reply.code in _UNAVAILABLE_CODES

@@ -11,10 +11,10 @@ from typing import Self
 
 from echomq.embedded import binary, logs
 from echomq.embedded.locks import POLL_MS, FileLock, is_held
-from echomq.embedded.paths import Layout, socket_url
-from echomq.embedded.probe import Health, health
-from echomq.embedded.starter import start_keeper
-from echomq.errors import EchoMQError, EmbeddedFailed, InvalidOption
+from echomq.embedded.paths import ServerPaths, socket_url
+from echomq.embedded.probe import ServerStatus, server_status
+from echomq.embedded.starter import start_daemon
+from echomq.errors import EchoMQError, EmbeddedServerError, InvalidOptionError
 
 __all__ = ["LINGER_MS", "START_TIMEOUT_MS", "EmbeddedServer", "acquire"]
 
@@ -24,7 +24,7 @@ START_TIMEOUT_MS = 60_000
 LINGER_MS = 3_000
 """How long the server outlives its last user at least, so that short commands in a row share one server."""
 
-_LINGER_MS_MIN = 50
+_MIN_LINGER_MS = 50
 _CLOSE_TIMEOUT_MS = 5_000
 
 
@@ -38,15 +38,15 @@ class EmbeddedServer:
 
     __slots__ = ("_layout", "_linger_ms", "_users")
 
-    def __init__(self, layout: Layout, users: FileLock, *, linger_ms: int) -> None:
+    def __init__(self, layout: ServerPaths, users: FileLock, *, linger_ms: int) -> None:
         self._layout = layout
         self._users: FileLock | None = users
         self._linger_ms = linger_ms
 
     @property
-    def home(self) -> Path:
+    def state_dir(self) -> Path:
         """The state directory."""
-        return self._layout.home
+        return self._layout.state_dir
 
     @property
     def socket_path(self) -> Path:
@@ -65,7 +65,7 @@ class EmbeddedServer:
             return
         try:
             users.touch()
-            _leave_a_keeper(self._layout, self._linger_ms)
+            _replace_dead_daemon(self._layout, self._linger_ms)
         finally:
             users.close()
 
@@ -81,57 +81,57 @@ class EmbeddedServer:
         return f"<EmbeddedServer {self.url}{' closed' if self._users is None else ''}>"
 
 
-def acquire(home: Path, *, start_timeout_ms: int = START_TIMEOUT_MS, linger_ms: int = LINGER_MS) -> EmbeddedServer:
+def acquire(state_dir: Path, *, start_timeout_ms: int = START_TIMEOUT_MS, linger_ms: int = LINGER_MS) -> EmbeddedServer:
     """Start or join the embedded server of this user and return a share in it. Blocks; in a loop, use a thread.
 
-    All processes with the same `home` get the same server. `linger_ms` counts for whoever starts it. Raises
-    `EmbeddedUnavailable` when this platform or installation has no server, and `EmbeddedFailed` when it did not start
+    All processes with the same `state_dir` get the same server. `linger_ms` counts for whoever starts it. Raises
+    `EmbeddedUnavailableError` when this platform or installation has no server, and `EmbeddedServerError` when it did not start
     within `start_timeout_ms` or not at all, with the end of its log. Both are safe to repeat.
     """
-    if linger_ms < _LINGER_MS_MIN:
-        raise InvalidOption("linger_ms", linger_ms, f"{_LINGER_MS_MIN} or more")
+    if linger_ms < _MIN_LINGER_MS:
+        raise InvalidOptionError("linger_ms", linger_ms, f"{_MIN_LINGER_MS} or more")
     if start_timeout_ms <= 0:
-        raise InvalidOption("start_timeout_ms", start_timeout_ms, "1 or more")
+        raise InvalidOptionError("start_timeout_ms", start_timeout_ms, "1 or more")
     binary.require_package()
-    layout = Layout.of_home(home)
+    layout = ServerPaths.for_state_dir(state_dir)
     layout.prepare()
     deadline = time.monotonic() + start_timeout_ms / 1000
-    users = FileLock.wait(layout.users_lock, shared=True, deadline=deadline)
+    users = FileLock.acquire(layout.clients_lock, shared=True, deadline=deadline)
     if users is None:
-        raise EmbeddedFailed(
-            f"the embedded server in {layout.home} is shutting down and did not end within {start_timeout_ms} ms: look"
-            f" at {layout.keeper_log}"
+        raise EmbeddedServerError(
+            f"the embedded server in {layout.state_dir} is shutting down and did not end within {start_timeout_ms} ms: look"
+            f" at {layout.daemon_log}"
         )
     try:
         users.touch()
-        _join(layout, deadline, linger_ms)
+        _wait_for_server(layout, deadline, linger_ms)
         return EmbeddedServer(layout, users, linger_ms=linger_ms)
     except BaseException:
         users.close()
         raise
 
 
-def _join(layout: Layout, deadline: float, linger_ms: int) -> None:
+def _wait_for_server(layout: ServerPaths, deadline: float, linger_ms: int) -> None:
     while True:
-        if is_held(layout.keeper_lock):
-            if (found := health(layout.socket)) is Health.READY:
+        if is_held(layout.daemon_lock):
+            if (found := server_status(layout.socket)) is ServerStatus.READY:
                 return
         else:
-            found = Health.ABSENT
+            found = ServerStatus.ABSENT
             _start_once(layout, deadline, linger_ms)
         if time.monotonic() >= deadline:
-            raise _late(layout, found)
+            raise _timeout_error(layout, found)
         time.sleep(POLL_MS / 1000)
 
 
-def _start_once(layout: Layout, deadline: float, linger_ms: int) -> None:
+def _start_once(layout: ServerPaths, deadline: float, linger_ms: int) -> None:
     """Start a keeper, unless somebody else is about to."""
-    start = FileLock.take(layout.start_lock, shared=False)
+    start = FileLock.try_acquire(layout.start_lock, shared=False)
     if start is None:
         return
     try:
-        if not is_held(layout.keeper_lock):
-            start_keeper(layout, deadline=deadline, linger_ms=linger_ms)
+        if not is_held(layout.daemon_lock):
+            start_daemon(layout, deadline=deadline, linger_ms=linger_ms)
     finally:
         # Explicitly, for a child that another thread forked in the meantime holds a share.
         try:
@@ -141,21 +141,21 @@ def _start_once(layout: Layout, deadline: float, linger_ms: int) -> None:
             raise
 
 
-def _leave_a_keeper(layout: Layout, linger_ms: int) -> None:
+def _replace_dead_daemon(layout: ServerPaths, linger_ms: int) -> None:
     # If the keeper was killed, the server would outlive its last user for ever. Without a server nothing is to be done.
     try:
-        if not is_held(layout.keeper_lock) and health(layout.socket) is not Health.ABSENT:
+        if not is_held(layout.daemon_lock) and server_status(layout.socket) is not ServerStatus.ABSENT:
             _start_once(layout, time.monotonic() + _CLOSE_TIMEOUT_MS / 1000, linger_ms)
     except EchoMQError as error:
-        logs.note(layout.keeper_log, f"no keeper could be left behind: {error}")
+        logs.append(layout.daemon_log, f"no keeper could be left behind: {error}")
 
 
-def _late(layout: Layout, found: Health) -> EmbeddedFailed:
-    if found is Health.LOADING:
-        return EmbeddedFailed(
-            f"the embedded server in {layout.home} is still loading its data: give it more time with start_timeout_ms"
+def _timeout_error(layout: ServerPaths, found: ServerStatus) -> EmbeddedServerError:
+    if found is ServerStatus.LOADING:
+        return EmbeddedServerError(
+            f"the embedded server in {layout.state_dir} is still loading its data: give it more time with start_timeout_ms"
         )
-    return EmbeddedFailed(
-        f"the embedded server in {layout.home} does not answer; the end of {layout.keeper_log}:"
-        f"\n{logs.tail(layout.keeper_log)}"
+    return EmbeddedServerError(
+        f"the embedded server in {layout.state_dir} does not answer; the end of {layout.daemon_log}:"
+        f"\n{logs.tail(layout.daemon_log)}"
     )

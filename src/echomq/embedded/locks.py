@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Self
 
-from echomq.errors import EmbeddedFailed
+from echomq.errors import EmbeddedServerError
 
 if sys.platform != "win32":
     import fcntl
@@ -38,7 +38,7 @@ class FileLock:
         self._fd = fd
 
     @classmethod
-    def take(cls, path: Path, *, shared: bool) -> Self | None:
+    def try_acquire(cls, path: Path, *, shared: bool) -> Self | None:
         """Return the lock, or None when somebody holds it the other way. Does not wait."""
         lock = cls(path, _open(path))
         try:
@@ -49,7 +49,7 @@ class FileLock:
             pass
         except OSError as error:
             lock.close()
-            raise EmbeddedFailed(
+            raise EmbeddedServerError(
                 f"{path} cannot be locked ({error.strerror}): the state directory must be on a local file system"
             ) from error
         except BaseException:  # a signal handler has raised, maybe just after it was locked
@@ -59,9 +59,9 @@ class FileLock:
         return None
 
     @classmethod
-    def wait(cls, path: Path, *, shared: bool, deadline: float) -> Self | None:
+    def acquire(cls, path: Path, *, shared: bool, deadline: float) -> Self | None:
         """Return the lock, or None when `deadline` (on `time.monotonic`) passed first."""
-        while (lock := cls.take(path, shared=shared)) is None:
+        while (lock := cls.try_acquire(path, shared=shared)) is None:
             if time.monotonic() >= deadline:
                 return None
             time.sleep(POLL_MS / 1000)
@@ -80,7 +80,7 @@ class FileLock:
         held = os.fstat(self._fd)
         return (named.st_dev, named.st_ino) == (held.st_dev, held.st_ino)
 
-    def stamp_ns(self) -> int:
+    def mtime_ns(self) -> int:
         """Return when the file was last touched; only good for telling whether it changed."""
         return os.fstat(self._fd).st_mtime_ns
 
@@ -104,7 +104,7 @@ class FileLock:
 
 def is_held(path: Path) -> bool:
     """Tell whether somebody holds the lock alone. The shared look disturbs no other look."""
-    lock = FileLock.take(path, shared=True)
+    lock = FileLock.try_acquire(path, shared=True)
     if lock is None:
         return True
     # Not by `close`: a signal handler may raise as that begins, and nobody could take the lock alone any more.
@@ -116,7 +116,7 @@ def _open(path: Path) -> int:
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        raise EmbeddedFailed(
+        raise EmbeddedServerError(
             f"{path} cannot be opened ({error.strerror}): the state directory must be writable and have room"
         ) from error
     if fd >= _FIRST_FD:

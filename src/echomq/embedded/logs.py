@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
 
-from echomq.errors import EmbeddedFailed
+from echomq.errors import EmbeddedServerError
 
-__all__ = ["LOG_BYTES_MAX", "diagnosis", "note", "opened", "rotate", "size_bytes", "tail"]
+__all__ = ["MAX_LOG_BYTES", "append", "describe_start_failure", "open_log", "rotate", "size_bytes", "tail"]
 
-LOG_BYTES_MAX = 1_000_000
+MAX_LOG_BYTES = 1_000_000
 """A log above this is renamed to `.1`, replacing the one before: two files of about this size at most."""
 
 _TAIL_LINES = 8
@@ -35,13 +35,13 @@ _CAUSES = (
 
 
 def rotate(path: Path) -> None:
-    """Rename a log that has grown above `LOG_BYTES_MAX`. Its writers open it by name for each line."""
+    """Rename a log that has grown above `MAX_LOG_BYTES`. Its writers open it by name for each line."""
     with contextlib.suppress(OSError):
-        if path.stat().st_size > LOG_BYTES_MAX:
+        if path.stat().st_size > MAX_LOG_BYTES:
             path.replace(path.with_name(path.name + ".1"))
 
 
-def _private(path: str, flags: int) -> int:
+def _private_opener(path: str, flags: int) -> int:
     """Open a file that only its user may read, also where an earlier one was made otherwise: a log can name jobs."""
     fd = os.open(path, flags, 0o600)
     with contextlib.suppress(OSError):
@@ -49,22 +49,22 @@ def _private(path: str, flags: int) -> int:
     return fd
 
 
-def opened(path: Path) -> IO[bytes]:
-    """Open a log for a child to append to; only its user may read it. `EmbeddedFailed` when that cannot be done."""
+def open_log(path: Path) -> IO[bytes]:
+    """Open a log for a child to append to; only its user may read it. `EmbeddedServerError` when that cannot be done."""
     try:
-        return open(path, "ab", opener=_private)
+        return open(path, "ab", opener=_private_opener)
     except OSError as error:
-        raise EmbeddedFailed(
+        raise EmbeddedServerError(
             f"the log {path} cannot be written ({error.strerror}): make room, or set ECHOMQ_HOME to another place"
         ) from error
 
 
-def note(path: Path, line: str) -> None:
+def append(path: Path, line: str) -> None:
     """Append a line with its time. A log that cannot be written is no reason to stop."""
     rotate(path)
     stamp = datetime.now(UTC).isoformat(timespec="milliseconds")
     text = f"{stamp} [{os.getpid()}] {line}\n"
-    with contextlib.suppress(OSError), open(path, "ab", opener=_private) as log:
+    with contextlib.suppress(OSError), open(path, "ab", opener=_private_opener) as log:
         log.write(text.encode("utf-8", "backslashreplace"))
 
 
@@ -87,18 +87,18 @@ def tail(path: Path, *, since_bytes: int = 0) -> str:
     return "\n".join(lines[-_TAIL_LINES:])
 
 
-def diagnosis(end_of_log: str, *, data: Path, exit_code: int | None) -> str:
+def describe_start_failure(log_tail: str, *, data: Path, exit_code: int | None) -> str:
     """Return a sentence about why a server did not start, with the end of its log below it.
 
     `exit_code` is negative for a signal, as `subprocess` gives it.
     """
     for sign, cause in _CAUSES:
-        if sign in end_of_log:
+        if sign in log_tail:
             reason = cause.format(data=data)
             break
     else:
         reason = "the end of its log says why"
         if exit_code is not None and exit_code < 0:
             reason = f"it was ended by signal {-exit_code}, by another program or for want of memory"
-    shown = end_of_log or "(the log is empty)"
+    shown = log_tail or "(the log is empty)"
     return f"the embedded server did not start: {reason}\n{shown}"

@@ -6,33 +6,33 @@ that was built; without it all goes by scripts, and the wheel says why.
 
 from pathlib import Path
 
-__all__ = ["module_path", "why_absent"]
+__all__ = ["missing_module_reason", "module_path"]
 
 _PACKAGE = Path(__file__).parents[1]
 
 
 def module_path() -> Path | None:
     """Return the file that a server loads with ``--loadmodule`` or ``MODULE LOAD``; None when there is none."""
-    return _found("emq.so")
+    return _find_build_output("emq.so")
 
 
-def why_absent() -> str:
+def missing_module_reason() -> str:
     """Return why this installation has no module: the end of a sentence, after a colon or a comma."""
-    told = _found("why_not.txt")
+    told = _find_build_output("why_not.txt")
     if told is not None:
         return told.read_text("utf-8", "replace").strip()
-    if _sources() is not None:
+    if _module_source_dir() is not None:
         return "it runs from its sources, where nobody has built it yet (make -C module)"
     return "it was built without, and did not keep the reason"
 
 
-def _found(name: str) -> Path | None:
-    sources = _sources()
+def _find_build_output(name: str) -> Path | None:
+    sources = _module_source_dir()
     places = [_PACKAGE / "_native" / name, *([] if sources is None else [sources / name])]
     return next((place for place in places if place.is_file()), None)
 
 
-def _sources() -> Path | None:
+def _module_source_dir() -> Path | None:
     """Return the directory of the sources in C, in a source tree."""
     beside = _PACKAGE.parents[1] / "module"
     return beside if (beside / "emq.h").is_file() else None

@@ -15,13 +15,13 @@ import hiredis
 
 from echomq.errors import ProtocolError
 
-__all__ = ["EXCHANGE_TIMEOUT_MS", "Health", "Link", "field_of", "health"]
+__all__ = ["REPLY_TIMEOUT_MS", "ProbeConnection", "ServerStatus", "info_field", "server_status"]
 
-EXCHANGE_TIMEOUT_MS = 2_000
+REPLY_TIMEOUT_MS = 2_000
 """How long one answer of a server on the same machine may take."""
 
 
-class Health(enum.Enum):
+class ServerStatus(enum.Enum):
     """What a look at the socket found."""
 
     READY = "ready"
@@ -29,7 +29,7 @@ class Health(enum.Enum):
     ABSENT = "absent"
 
 
-class Link:
+class ProbeConnection:
     """An open connection. Any `OSError` from a method means that it is gone; `close` it then."""
 
     __slots__ = ("_reader", "_socket")
@@ -43,7 +43,7 @@ class Link:
         """Connect. `OSError` when nobody listens."""
         connecting = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            connecting.settimeout(EXCHANGE_TIMEOUT_MS / 1000)  # a stopped server's queue of connections can be full
+            connecting.settimeout(REPLY_TIMEOUT_MS / 1000)  # a stopped server's queue of connections can be full
             connecting.connect(str(path))
         except BaseException:
             connecting.close()
@@ -56,7 +56,7 @@ class Link:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def call(self, *words: str, timeout_ms: int = EXCHANGE_TIMEOUT_MS) -> object:
+    def call(self, *words: str, timeout_ms: int = REPLY_TIMEOUT_MS) -> object:
         """Send one command and return its reply; an error reply is returned as `hiredis.ReplyError`."""
         deadline = time.monotonic() + timeout_ms / 1000
         self._socket.settimeout(timeout_ms / 1000)
@@ -87,19 +87,19 @@ class Link:
             ) from error
 
 
-def health(path: Path) -> Health:
+def server_status(path: Path) -> ServerStatus:
     """Look whether the server behind a socket takes commands."""
     try:
-        with Link.open(path) as link:
+        with ProbeConnection.open(path) as link:
             reply = link.call("PING")
     except OSError:
-        return Health.ABSENT
+        return ServerStatus.ABSENT
     if isinstance(reply, hiredis.ReplyError):
-        return Health.LOADING if str(reply).startswith("LOADING") else Health.READY
-    return Health.READY
+        return ServerStatus.LOADING if str(reply).startswith("LOADING") else ServerStatus.READY
+    return ServerStatus.READY
 
 
-def field_of(report: object, field: str) -> str:
+def info_field(report: object, field: str) -> str:
     """Return a value from an `INFO` report, empty when it is not there."""
     for line in str(report).splitlines():
         name, _, value = line.partition(":")

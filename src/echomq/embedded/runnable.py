@@ -8,30 +8,30 @@ import os
 import shutil
 from pathlib import Path
 
-from echomq.errors import EmbeddedFailed
+from echomq.errors import EmbeddedServerError
 
-__all__ = ["runnable"]
+__all__ = ["ensure_executable"]
 
 
-def runnable(installed: Path, bin_dir: Path) -> Path:
+def ensure_executable(installed: Path, bin_dir: Path) -> Path:
     """Return the file, with the execute bit, or a copy of it in `bin_dir` where it cannot be given one.
 
-    Raises `EmbeddedFailed` when there is no room for the copy.
+    Raises `EmbeddedServerError` when there is no room for the copy.
     """
     if os.access(installed, os.X_OK):
         return installed
     try:
         installed.chmod(installed.stat().st_mode | 0o555)
     except OSError:
-        return _copy(installed, bin_dir)
+        return _executable_copy(installed, bin_dir)
     return installed
 
 
-def _copy(installed: Path, bin_dir: Path) -> Path:
+def _executable_copy(installed: Path, bin_dir: Path) -> Path:
     target = bin_dir / installed.name
     try:
         found = installed.stat()
-        if os.access(target, os.X_OK) and _version(target.stat()) == _version(found):
+        if os.access(target, os.X_OK) and _fingerprint(target.stat()) == _fingerprint(found):
             return target
         bin_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         # Under a name of its own until it is whole, so that nobody runs half a copy, and a server that runs from the
@@ -42,12 +42,12 @@ def _copy(installed: Path, bin_dir: Path) -> Path:
         os.utime(partial, ns=(found.st_atime_ns, found.st_mtime_ns))
         partial.replace(target)
     except OSError as error:
-        raise EmbeddedFailed(
+        raise EmbeddedServerError(
             f"{installed} is not executable and no copy of it can be made in {bin_dir} ({error.strerror}): make it"
             " executable"
         ) from error
     return target
 
 
-def _version(found: os.stat_result) -> tuple[int, int]:
+def _fingerprint(found: os.stat_result) -> tuple[int, int]:
     return found.st_size, found.st_mtime_ns

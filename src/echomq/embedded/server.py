@@ -13,15 +13,23 @@ from pathlib import Path
 
 from echomq.embedded import logs
 from echomq.embedded.locks import POLL_MS, FileLock
-from echomq.embedded.paths import Layout
-from echomq.embedded.probe import Health, Link, field_of, health
-from echomq.embedded.runnable import runnable
-from echomq.embedded.settings import Listen, server_arguments
-from echomq.errors import EmbeddedFailed, EmbeddedUnavailable
+from echomq.embedded.paths import ServerPaths
+from echomq.embedded.probe import ProbeConnection, ServerStatus, info_field, server_status
+from echomq.embedded.runnable import ensure_executable
+from echomq.embedded.settings import ServerConfig, server_arguments
+from echomq.errors import EmbeddedServerError, EmbeddedUnavailableError
 
-__all__ = ["SHUTDOWN_TIMEOUT_MS", "SILENCE_MAX_MS", "Server", "bring_up", "has_unwritten", "relinked", "shut_down"]
+__all__ = [
+    "SHUTDOWN_TIMEOUT_MS",
+    "UNRESPONSIVE_TIMEOUT_MS",
+    "RunningServer",
+    "has_unsaved_writes",
+    "reconnect",
+    "shut_down",
+    "start_or_adopt",
+]
 
-SILENCE_MAX_MS = 30_000
+UNRESPONSIVE_TIMEOUT_MS = 30_000
 """How long a server may neither answer, nor say that it is loading, nor exit."""
 
 SHUTDOWN_TIMEOUT_MS = 60_000
@@ -29,58 +37,63 @@ SHUTDOWN_TIMEOUT_MS = 60_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Server:
+class RunningServer:
     """A running server: an idle connection that ends when it does, and the process if it is ours."""
 
-    link: Link
+    connection: ProbeConnection
     child: subprocess.Popen[bytes] | None  # None: another process started it
-    lacks: str | None = None  # a sentence, when it started only without its modules
+    warning: str | None = None  # a sentence, when it started only without its modules
 
 
-def bring_up(
-    binary: Path, layout: Layout, listen: Listen, *, is_stopping: Callable[[], bool], log_fd: int | None = None
-) -> Server | None:
+def start_or_adopt(
+    binary: Path,
+    layout: ServerPaths,
+    listen: ServerConfig,
+    *,
+    is_stopping: Callable[[], bool],
+    log_fd: int | None = None,
+) -> RunningServer | None:
     """Return a server that takes commands; None when `is_stopping` became true first, and then none was left running.
 
     A server that already writes this data and answers on this socket is taken over. One that ends over its modules is
-    started without them, and `Server.lacks` says so. `log_fd` receives what the server prints. Raises `EmbeddedFailed`
-    or `EmbeddedUnavailable` with one sentence and the end of the log.
+    started without them, and `RunningServer.lacks` says so. `log_fd` receives what the server prints. Raises `EmbeddedServerError`
+    or `EmbeddedUnavailableError` with one sentence and the end of the log.
     """
-    deadline = time.monotonic() + SILENCE_MAX_MS / 1000
+    deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
     while not is_stopping():
-        if lock := FileLock.take(layout.server_lock, shared=False):
+        if lock := FileLock.try_acquire(layout.server_lock, shared=False):
             try:
-                return _start_best(binary, layout, listen, lock, is_stopping, log_fd)
+                return _start_with_fallback(binary, layout, listen, lock, is_stopping, log_fd)
             finally:
                 lock.close()
-        match health(layout.socket):
-            case Health.READY:
-                if link := _connected(layout.socket):
-                    return Server(link=link, child=None)
-            case Health.LOADING:
-                deadline = time.monotonic() + SILENCE_MAX_MS / 1000
-            case Health.ABSENT:
-                _refuse_after(deadline, layout)
+        match server_status(layout.socket):
+            case ServerStatus.READY:
+                if link := _try_connect(layout.socket):
+                    return RunningServer(connection=link, child=None)
+            case ServerStatus.LOADING:
+                deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
+            case ServerStatus.ABSENT:
+                _raise_if_unresponsive(deadline, layout)
         time.sleep(POLL_MS / 1000)
     return None
 
 
-def has_unwritten(server: Server) -> bool:
+def has_unsaved_writes(server: RunningServer) -> bool:
     """Tell whether the server holds answered writes that it could not write to disk; they would end with it."""
     try:
-        report = server.link.call("INFO", "persistence")
+        report = server.connection.call("INFO", "persistence")
     except OSError:
         return False
-    return field_of(report, "aof_last_write_status") == "err"
+    return info_field(report, "aof_last_write_status") == "err"
 
 
-def relinked(server: Server, layout: Layout) -> Server | None:
+def reconnect(server: RunningServer, layout: ServerPaths) -> RunningServer | None:
     """Return the server with a new connection if only the connection has ended, None if the process has."""
-    server.link.close()
-    deadline = time.monotonic() + SILENCE_MAX_MS / 1000
-    while (lock := FileLock.take(layout.server_lock, shared=False)) is None:
-        if link := _connected(layout.socket):
-            return replace(server, link=link)
+    server.connection.close()
+    deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
+    while (lock := FileLock.try_acquire(layout.server_lock, shared=False)) is None:
+        if link := _try_connect(layout.socket):
+            return replace(server, connection=link)
         if time.monotonic() >= deadline:
             return None
         time.sleep(POLL_MS / 1000)
@@ -90,10 +103,10 @@ def relinked(server: Server, layout: Layout) -> Server | None:
     return None
 
 
-def shut_down(server: Server, layout: Layout) -> str | None:
+def shut_down(server: RunningServer, layout: ServerPaths) -> str | None:
     """Stop a server after it has written and flushed everything; return None, or why it goes on running."""
     try:
-        reply = server.link.call("SHUTDOWN", timeout_ms=SHUTDOWN_TIMEOUT_MS)
+        reply = server.connection.call("SHUTDOWN", timeout_ms=SHUTDOWN_TIMEOUT_MS)
     except TimeoutError:
         return f"no end within {SHUTDOWN_TIMEOUT_MS} ms"
     except OSError:
@@ -102,7 +115,7 @@ def shut_down(server: Server, layout: Layout) -> str | None:
         return str(reply)
     # The lock tells the end of a process that is not our child, too.
     deadline = time.monotonic() + SHUTDOWN_TIMEOUT_MS / 1000
-    while (lock := FileLock.take(layout.server_lock, shared=False)) is None:
+    while (lock := FileLock.try_acquire(layout.server_lock, shared=False)) is None:
         if time.monotonic() >= deadline:
             return f"the process did not exit within {SHUTDOWN_TIMEOUT_MS} ms"
         if server.child is not None:
@@ -111,53 +124,58 @@ def shut_down(server: Server, layout: Layout) -> str | None:
     lock.close()
     if server.child is not None:
         server.child.wait()
-    server.link.close()
+    server.connection.close()
     return None
 
 
-def _refuse_after(deadline: float, layout: Layout) -> None:
+def _raise_if_unresponsive(deadline: float, layout: ServerPaths) -> None:
     if time.monotonic() < deadline:
         return
     try:
         process = f"process {layout.pid_file.read_text().strip()}"
     except OSError:
         process = "another process"
-    raise EmbeddedFailed(
+    raise EmbeddedServerError(
         f"{process} writes the data in {layout.data} and does not answer on {layout.socket}: if it is an"
         " `echomq server` with another --socket, give its address in ECHOMQ_URL, otherwise stop it"
     )
 
 
-class _EndedAtOnce(EmbeddedFailed):
+class _EarlyExitError(EmbeddedServerError):
     """The server ended before it answered at all. It loads its modules in that time, and no data yet."""
 
 
-def _start_best(
-    binary: Path, layout: Layout, listen: Listen, lock: FileLock, is_stopping: Callable[[], bool], log_fd: int | None
-) -> Server | None:
+def _start_with_fallback(
+    binary: Path,
+    layout: ServerPaths,
+    listen: ServerConfig,
+    lock: FileLock,
+    is_stopping: Callable[[], bool],
+    log_fd: int | None,
+) -> RunningServer | None:
     """Start the server with its modules, or without them where it does not start otherwise: scripts do the same.
 
     Its log need not be ours to read, so whether the modules were the reason is found out by leaving them out.
     """
-    modules = [_executable(module, layout.home / "bin") for module in listen.modules]
+    modules = [_loadable_module(module, layout.state_dir / "bin") for module in listen.modules]
     try:
         arguments = server_arguments(binary, layout, replace(listen, modules=tuple(modules)))
         return _start(arguments, layout, lock, is_stopping, log_fd)
-    except _EndedAtOnce:
+    except _EarlyExitError:
         if not modules:
             raise
     server = _start(server_arguments(binary, layout, replace(listen, modules=())), layout, lock, is_stopping, log_fd)
-    return None if server is None else replace(server, lacks=_without(modules))
+    return None if server is None else replace(server, warning=_fallback_warning(modules))
 
 
-def _executable(module: Path, bin_dir: Path) -> Path:
+def _loadable_module(module: Path, bin_dir: Path) -> Path:
     try:
-        return runnable(module, bin_dir)
-    except EmbeddedFailed:
+        return ensure_executable(module, bin_dir)
+    except EmbeddedServerError:
         return module  # the server refuses it, and says why in its log
 
 
-def _without(modules: Sequence[Path]) -> str:
+def _fallback_warning(modules: Sequence[Path]) -> str:
     return (
         f"the server did not start with the module {' and '.join(map(str, modules))} and runs without it, so everything"
         " goes by scripts, which cost it more time; its log says why. Most often the module was built for another"
@@ -167,89 +185,95 @@ def _without(modules: Sequence[Path]) -> str:
 
 
 def _start(
-    arguments: Sequence[str], layout: Layout, lock: FileLock, is_stopping: Callable[[], bool], log_fd: int | None
-) -> Server | None:
-    _refuse_foreign(layout.socket)
+    arguments: Sequence[str], layout: ServerPaths, lock: FileLock, is_stopping: Callable[[], bool], log_fd: int | None
+) -> RunningServer | None:
+    _check_socket_unused(layout.socket)
     logs.rotate(layout.server_log)
     since_bytes = logs.size_bytes(layout.server_log)
     child = _spawn(arguments, layout, lock, log_fd)
     try:
-        found = _await_ready(child, layout.socket, is_stopping)
+        found = _wait_until_ready(child, layout.socket, is_stopping)
     except BaseException:
-        _end(child)
+        _terminate(child)
         raise
-    if isinstance(found, Link):
-        return Server(link=found, child=child)
+    if isinstance(found, ProbeConnection):
+        return RunningServer(connection=found, child=child)
     was_running = child.poll() is None
-    _end(child)
+    _terminate(child)
     if is_stopping():
         return None
-    failed = _EndedAtOnce if found is Health.ABSENT and not was_running else EmbeddedFailed
+    failed = _EarlyExitError if found is ServerStatus.ABSENT and not was_running else EmbeddedServerError
     if log_fd is not None:
         raise failed("the server did not start: its log, which stands above, says why")
     end_of_log = logs.tail(layout.server_log, since_bytes=since_bytes)
     if was_running:
-        raise EmbeddedFailed(f"the embedded server was silent for {SILENCE_MAX_MS} ms and was stopped\n{end_of_log}")
-    raise failed(logs.diagnosis(end_of_log, data=layout.data, exit_code=child.returncode))
+        raise EmbeddedServerError(
+            f"the embedded server was silent for {UNRESPONSIVE_TIMEOUT_MS} ms and was stopped\n{end_of_log}"
+        )
+    raise failed(logs.describe_start_failure(end_of_log, data=layout.data, exit_code=child.returncode))
 
 
-def _refuse_foreign(socket: Path) -> None:
+def _check_socket_unused(socket: Path) -> None:
     # The server removes whatever stands at its socket's path, so that path is checked before it starts.
     if socket.exists() and not socket.is_socket():
-        raise EmbeddedFailed(f"{socket} is a file and no socket: move it away or choose another path")
-    if health(socket) is not Health.ABSENT:
-        raise EmbeddedFailed(f"another server listens on {socket} already: stop it or choose another path")
+        raise EmbeddedServerError(f"{socket} is a file and no socket: move it away or choose another path")
+    if server_status(socket) is not ServerStatus.ABSENT:
+        raise EmbeddedServerError(f"another server listens on {socket} already: stop it or choose another path")
 
 
-def _spawn(arguments: Sequence[str], layout: Layout, lock: FileLock, log_fd: int | None) -> subprocess.Popen[bytes]:
+def _spawn(
+    arguments: Sequence[str], layout: ServerPaths, lock: FileLock, log_fd: int | None
+) -> subprocess.Popen[bytes]:
     # A session of its own: Ctrl-C in a terminal ends the watcher, which then stops the server in good order.
-    with logs.opened(layout.server_log) as log:
+    with logs.open_log(layout.server_log) as log:
         try:
             return subprocess.Popen(  # noqa: S603 - the arguments are ours
                 arguments,
                 stdin=subprocess.DEVNULL,
                 stdout=log if log_fd is None else log_fd,
                 stderr=subprocess.STDOUT,
-                cwd=layout.home,
+                cwd=layout.state_dir,
                 pass_fds=(lock.fileno(),),
                 start_new_session=True,
                 umask=0o077,
             )
         except OSError as error:
-            raise EmbeddedUnavailable(
+            raise EmbeddedUnavailableError(
                 f"{arguments[0]} cannot be run here ({error}): start a Valkey yourself and give its address in"
                 " ECHOMQ_URL"
             ) from error
 
 
-def _await_ready(child: subprocess.Popen[bytes], socket: Path, is_stopping: Callable[[], bool]) -> Link | Health:
+def _wait_until_ready(
+    child: subprocess.Popen[bytes], socket: Path, is_stopping: Callable[[], bool]
+) -> ProbeConnection | ServerStatus:
     """Return a connection to the server, or how far it came: `ABSENT` when it never answered."""
     # The server tells nobody that it is ready, so its socket is tried. Loading may take as long as the data needs.
-    furthest = Health.ABSENT
-    deadline = time.monotonic() + SILENCE_MAX_MS / 1000
+    furthest = ServerStatus.ABSENT
+    deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
     while child.poll() is None and not is_stopping() and time.monotonic() < deadline:
-        match health(socket):
-            case Health.READY:
-                furthest = Health.READY
-                if link := _connected(socket):
+        match server_status(socket):
+            case ServerStatus.READY:
+                furthest = ServerStatus.READY
+                if link := _try_connect(socket):
                     return link
-            case Health.LOADING:
-                furthest = Health.LOADING
-                deadline = time.monotonic() + SILENCE_MAX_MS / 1000
-            case Health.ABSENT:
+            case ServerStatus.LOADING:
+                furthest = ServerStatus.LOADING
+                deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
+            case ServerStatus.ABSENT:
                 pass
         time.sleep(POLL_MS / 1000)
     return furthest
 
 
-def _connected(socket: Path) -> Link | None:
+def _try_connect(socket: Path) -> ProbeConnection | None:
     try:
-        return Link.open(socket)
+        return ProbeConnection.open(socket)
     except OSError:
         return None  # it ended between the look and this
 
 
-def _end(child: subprocess.Popen[bytes]) -> None:
+def _terminate(child: subprocess.Popen[bytes]) -> None:
     # SIGTERM first: the server writes its data out. One that does not react is killed.
     child.terminate()
     try:

@@ -5,29 +5,29 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from echomq.embedded.module import module_path
-from echomq.embedded.paths import Layout
+from echomq.embedded.paths import ServerPaths
 
-__all__ = ["Listen", "own_modules", "server_arguments"]
+__all__ = ["ServerConfig", "default_modules", "server_arguments"]
 
 
-def own_modules() -> tuple[Path, ...]:
+def default_modules() -> tuple[Path, ...]:
     """Return the modules that every server of ours loads: echomq's, where it was built."""
     path = module_path()
     return () if path is None else (path,)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Listen:
+class ServerConfig:
     """Where a server listens beside its unix socket, and what it loads."""
 
     port: int = 0  # 0: no TCP at all
     bind: tuple[str, ...] = ("127.0.0.1",)
     protected: bool = True  # False: clients from other machines are let in without a password
     log_to_stderr: bool = False  # False: to the log file
-    modules: tuple[Path, ...] = field(default_factory=own_modules)  # loaded in this order
+    modules: tuple[Path, ...] = field(default_factory=default_modules)  # loaded in this order
 
 
-def server_arguments(binary: Path, layout: Layout, listen: Listen) -> Sequence[str]:
+def server_arguments(binary: Path, layout: ServerPaths, listen: ServerConfig) -> Sequence[str]:
     """Return the whole command line. The server quotes each argument itself, so any path will do.
 
     Every write goes to the append-only file before it is answered, and the file is flushed to disk once a second. A

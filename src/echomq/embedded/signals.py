@@ -8,20 +8,20 @@ import signal
 from types import FrameType, TracebackType
 from typing import Self
 
-from echomq.embedded.probe import Link
+from echomq.embedded.probe import ProbeConnection
 
-__all__ = ["StopRequest", "Wake"]
+__all__ = ["StopSignal", "WakeReason"]
 
 
-class Wake(enum.Enum):
+class WakeReason(enum.Enum):
     """Why a wait ended."""
 
     STOP = "stop"
-    SERVER_GONE = "server gone"
-    TIME = "time"
+    DISCONNECTED = "server gone"
+    TIMEOUT = "time"
 
 
-class StopRequest:
+class StopSignal:
     """SIGTERM and SIGINT as a flag that can be waited for. A context manager; main thread only.
 
     The handler writes to a pipe, so a signal that arrives just before the wait ends it too. After the first signal the
@@ -32,30 +32,30 @@ class StopRequest:
     def __init__(self) -> None:
         self.is_set = False
         self._read, self._write = os.pipe()
-        self._before: dict[signal.Signals, signal._HANDLER] = {}
+        self._previous_handlers: dict[signal.Signals, signal._HANDLER] = {}
 
     def __enter__(self) -> Self:
         for number in (signal.SIGTERM, signal.SIGINT):
-            self._before[number] = signal.signal(number, self._told)
+            self._previous_handlers[number] = signal.signal(number, self._handle_signal)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for number, handler in self._before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, signal.SIG_IGN if self.is_set else handler)
         os.close(self._read)
         os.close(self._write)
 
-    def wait(self, link: Link | None, *, timeout_ms: int | None) -> Wake:
+    def wait(self, link: ProbeConnection | None, *, timeout_ms: int | None) -> WakeReason:
         """Wait for a signal, for the end of `link`'s server, or for the time, whichever comes first."""
-        watched: list[int | Link] = [self._read] if link is None else [self._read, link]
+        watched: list[int | ProbeConnection] = [self._read] if link is None else [self._read, link]
         ready, _, _ = select.select(watched, [], [], None if timeout_ms is None else timeout_ms / 1000)
         if self.is_set:
-            return Wake.STOP
-        return Wake.SERVER_GONE if link in ready else Wake.TIME
+            return WakeReason.STOP
+        return WakeReason.DISCONNECTED if link in ready else WakeReason.TIMEOUT
 
-    def _told(self, _number: int, _frame: FrameType | None) -> None:
+    def _handle_signal(self, _number: int, _frame: FrameType | None) -> None:
         self.is_set = True
         with contextlib.suppress(OSError):
             os.write(self._write, b"!")

@@ -10,44 +10,44 @@ from pathlib import Path
 from typing import IO
 
 from echomq.embedded import logs
-from echomq.embedded.paths import Layout
-from echomq.errors import EmbeddedFailed, EmbeddedUnavailable
+from echomq.embedded.paths import ServerPaths
+from echomq.errors import EmbeddedServerError, EmbeddedUnavailableError
 
-__all__ = ["start_keeper"]
+__all__ = ["start_daemon"]
 
 
-def start_keeper(layout: Layout, *, deadline: float, linger_ms: int) -> None:
+def start_daemon(layout: ServerPaths, *, deadline: float, linger_ms: int) -> None:
     """Start a keeper and return when its server is ready, or when another keeper turned out to live.
 
-    Raises `EmbeddedFailed` or `EmbeddedUnavailable` as the keeper says, or when it says nothing until `deadline` (on
+    Raises `EmbeddedServerError` or `EmbeddedUnavailableError` as the keeper says, or when it says nothing until `deadline` (on
     `time.monotonic`); it then goes on, and leaves when nobody has come.
     """
-    since_bytes = logs.size_bytes(layout.keeper_log)
+    since_bytes = logs.size_bytes(layout.daemon_log)
     answer = _run(layout, deadline=deadline, linger_ms=linger_ms)
     if answer is None:
-        raise EmbeddedFailed(
-            f"the embedded server in {layout.home} was not ready in time: give it more with start_timeout_ms, or look"
+        raise EmbeddedServerError(
+            f"the embedded server in {layout.state_dir} was not ready in time: give it more with start_timeout_ms, or look"
             f" at {layout.server_log}\n{logs.tail(layout.server_log)}"
         )
     if not answer:
-        raise EmbeddedFailed(
-            f"the keeper of the embedded server ended at once\n{logs.tail(layout.keeper_log, since_bytes=since_bytes)}"
+        raise EmbeddedServerError(
+            f"the keeper of the embedded server ended at once\n{logs.tail(layout.daemon_log, since_bytes=since_bytes)}"
         )
     told = json.loads(answer)
     match told["outcome"]:
         case "ready" | "taken":
             return
         case "unavailable":
-            raise EmbeddedUnavailable(told["text"])
+            raise EmbeddedUnavailableError(told["text"])
         case _:
-            raise EmbeddedFailed(told["text"])
+            raise EmbeddedServerError(told["text"])
 
 
-def _run(layout: Layout, *, deadline: float, linger_ms: int) -> bytes | None:
+def _run(layout: ServerPaths, *, deadline: float, linger_ms: int) -> bytes | None:
     """Return the keeper's line, empty when it died without one, None when the time is up."""
-    with logs.opened(layout.keeper_log) as log, _spawn(layout.home, linger_ms, log) as process:
+    with logs.open_log(layout.daemon_log) as log, _spawn(layout.state_dir, linger_ms, log) as process:
         assert process.stdout is not None
-        return _line(process.stdout, deadline)
+        return _read_line(process.stdout, deadline)
 
 
 def _spawn(home: Path, linger_ms: int, log: IO[bytes]) -> subprocess.Popen[bytes]:
@@ -63,12 +63,12 @@ def _spawn(home: Path, linger_ms: int, log: IO[bytes]) -> subprocess.Popen[bytes
             start_new_session=True,
         )
     except OSError as error:
-        raise EmbeddedFailed(f"the keeper of the embedded server cannot be started ({error})") from error
+        raise EmbeddedServerError(f"the keeper of the embedded server cannot be started ({error})") from error
 
 
 def _command(home: Path, linger_ms: int) -> list[str]:
     if getattr(sys, "frozen", False) or not sys.executable:
-        raise EmbeddedUnavailable(
+        raise EmbeddedUnavailableError(
             "the embedded server needs a Python interpreter to run its keeper, and this program is packed without one:"
             " start `echomq server` or a Valkey yourself and give its address in ECHOMQ_URL"
         )
@@ -83,7 +83,7 @@ def _environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(places)}
 
 
-def _line(stream: IO[bytes], deadline: float) -> bytes | None:
+def _read_line(stream: IO[bytes], deadline: float) -> bytes | None:
     received = b""
     with selectors.DefaultSelector() as selector:
         selector.register(stream, selectors.EVENT_READ)

@@ -15,16 +15,16 @@ from echomq.jobs.moving import Moving
 from echomq.jobs.reading import Reading
 from echomq.jobs.whole import Whole
 
-__all__ = ["Jobs"]
+__all__ = ["AsyncJobs"]
 
 
-class Jobs(Admission, Attempts, Moving, Data, Reading, Endings, Whole):
+class AsyncJobs(Admission, Attempts, Moving, Data, Reading, Endings, Whole):
     """The jobs of one queue.
 
     Made by `EchoMQ.jobs`.
 
     Ids may be given as `JobId` or as text; text is checked first. Payloads, results, progress and log lines are bytes
-    of at most `payload_bytes_max`. Every method can raise `ConnectionFailed` (nothing was sent), `Unknown` (sent, but
+    of at most `max_payload_bytes`. Every method can raise `ConnectionFailedError` (nothing was sent), `OutcomeUnknownError` (sent, but
     the link was lost: the exception says whether repeating is safe) and `ServerError` (the server refused the
     transition as a whole).
     """

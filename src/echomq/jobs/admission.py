@@ -8,15 +8,15 @@ from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
-from echomq.batches import failure_among, in_batches, leaves_doubt
+from echomq.batches import is_outcome_unknown, select_batch_error, split_batches
 from echomq.codec import check_size, check_sizes
-from echomq.errors import EchoMQError, NotAllEnqueued
+from echomq.errors import EchoMQError, PartialEnqueueError
 from echomq.ids import JobId
 from echomq.jobs.minting import Minting
 from echomq.records import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.transitions.call import Call
 from echomq.transitions.enqueue import enqueue
-from echomq.transitions.enqueue_many import enqueue_alike, enqueue_many
+from echomq.transitions.enqueue_many import enqueue_many, enqueue_uniform
 from echomq.transitions.genqueue import genqueue
 from echomq.transitions.schedule import enqueue_at, enqueue_in
 
@@ -37,21 +37,21 @@ class Admission(Minting):
         payload: bytes,
         *,
         lane: str | None = None,
-        job: JobId | str | None = None,
+        job_id: JobId | str | None = None,
         max_attempts: int | None = None,
     ) -> Enqueued | Duplicate:
-        """Admit a job that is ready to run, under `job` or a new id (protocol 4.1, 4.16.1).
+        """Admit a job that is ready to run, under `job_id` or a new id (protocol 4.1, 4.16.1).
 
         With `lane` it waits in that lane, and lanes are served in turns; else it waits in the flat set, which has turns
-        as one lane more. Repeating with the same `job` is safe until it has completed: the answer is then `Duplicate`,
-        a success, and the job stays in the lane where it is. Without `job` the answer is never `Duplicate`: a fresh id
+        as one lane more. Repeating with the same `job_id` is safe until it has completed: the answer is then `Duplicate`,
+        a success, and the job stays in the lane where it is. Without `job_id` the answer is never `Duplicate`: a fresh id
         that exists already was minted twice, and another is minted. `max_attempts` is the job's own cap; without it the
-        worker's applies. Raises `InvalidName` for what is no name of a lane.
+        worker's applies. Raises `InvalidNameError` for what is no name of a lane.
         """
-        check_size("payload", payload, self._payload_bytes_max)
-        new = self._nodes.mint_at_once() or await self.mint() if job is None else JobId.parse(job)
-        answer = await self._runner.run(self._ready(new, payload, lane, max_attempts))
-        if job is not None or type(answer) is Enqueued:
+        check_size("payload", payload, self._max_payload_bytes)
+        new = self._nodes.try_mint() or await self.mint() if job_id is None else JobId.parse(job_id)
+        answer = await self._executor.run(self._ready(new, payload, lane, max_attempts))
+        if job_id is not None or type(answer) is Enqueued:
             return answer
         return await self._admit_anew(new, lambda other: self._ready(other, payload, lane, max_attempts), answer)
 
@@ -61,16 +61,16 @@ class Admission(Minting):
         *,
         at_ms: int,
         lane: str | None = None,
-        job: JobId | str | None = None,
+        job_id: JobId | str | None = None,
         max_attempts: int | None = None,
     ) -> Scheduled | Duplicate:
         """Admit a job that is due at an instant, in Unix ms; a past one is due at once (protocol 4.2).
 
         With `lane` it goes into that lane when it is due (ours).
         """
-        check_size("payload", payload, self._payload_bytes_max)
+        check_size("payload", payload, self._max_payload_bytes)
         return await self._admit(
-            job, lambda new: enqueue_at(self._keys, new, payload, at_ms=at_ms, lane=lane, max_attempts=max_attempts)
+            job_id, lambda new: enqueue_at(self._keys, new, payload, at_ms=at_ms, lane=lane, max_attempts=max_attempts)
         )
 
     async def enqueue_in(
@@ -79,16 +79,16 @@ class Admission(Minting):
         *,
         delay_ms: int,
         lane: str | None = None,
-        job: JobId | str | None = None,
+        job_id: JobId | str | None = None,
         max_attempts: int | None = None,
     ) -> Scheduled | Duplicate:
         """Admit a job that is due after a delay, in ms on the server's clock (protocol 4.2).
 
         With `lane` it goes into that lane when it is due (ours).
         """
-        check_size("payload", payload, self._payload_bytes_max)
+        check_size("payload", payload, self._max_payload_bytes)
         return await self._admit(
-            job,
+            job_id,
             lambda new: enqueue_in(self._keys, new, payload, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts),
         )
 
@@ -100,7 +100,7 @@ class Admission(Minting):
         An item is a payload, which gets a new id, `lane` and `max_attempts`; or a `NewJob`, which says all of that
         itself, so that one call can fill many lanes. Up to 1000 jobs or 4 MiB are one atomic step; the steps of a call
         go out together. All items are checked before the first is sent. When a step fails and no job was admitted its
-        exception is raised; when some were, or may have been, `NotAllEnqueued`: its `answers` are those so far, and its
+        exception is raised; when some were, or may have been, `PartialEnqueueError`: its `answers` are those so far, and its
         `rest` are the others, as `NewJob`s to repeat the call with.
         """
         items = list(jobs)
@@ -109,8 +109,8 @@ class Admission(Minting):
         minted = {at for at, item in enumerate(items) if not isinstance(item, NewJob)}
         ids = iter(await self.mint_many(len(minted)))
         new = [item if isinstance(item, NewJob) else NewJob(next(ids), item, max_attempts, lane) for item in items]
-        check_sizes("payload", [one.payload for one in new], self._payload_bytes_max)
-        calls = [enqueue_many(self._keys, batch) for batch in in_batches(new, _payload_bytes)]
+        check_sizes("payload", [one.payload for one in new], self._max_payload_bytes)
+        calls = [enqueue_many(self._keys, batch) for batch in split_batches(new, _payload_bytes)]
         answers = await self._admit_steps(calls, lambda: new)
         again = [at for at, answer in enumerate(answers) if at in minted and isinstance(answer, Duplicate)]
         return await self._admit_again(answers, {at: new[at] for at in again}) if again else answers
@@ -119,12 +119,12 @@ class Admission(Minting):
         self, payloads: list[bytes], lane: str | None, max_attempts: int | None
     ) -> list[Enqueued | Duplicate]:
         """Admit jobs that differ in their payloads only."""
-        check_sizes("payload", payloads, self._payload_bytes_max)
+        check_sizes("payload", payloads, self._max_payload_bytes)
         ids = await self.mint_many(len(payloads))
         calls, start = [], 0
-        for batch in in_batches(payloads, len):
+        for batch in split_batches(payloads, len):
             some = ids[start : start + len(batch)]
-            calls.append(enqueue_alike(self._keys, some, batch, max_attempts=max_attempts, lane=lane))
+            calls.append(enqueue_uniform(self._keys, some, batch, max_attempts=max_attempts, lane=lane))
             start += len(batch)
         answers = await self._admit_steps(
             calls, lambda: [NewJob(*each, max_attempts, lane) for each in zip(ids, payloads, strict=True)]
@@ -138,18 +138,18 @@ class Admission(Minting):
         self, calls: Sequence[Call[tuple[Enqueued | Duplicate, ...]]], new: Callable[[], list[NewJob]]
     ) -> list[Enqueued | Duplicate]:
         """Admit jobs in steps and return the answer for each. `new` gives all of them, should a step fail."""
-        told = await self._each(calls)
-        failure = failure_among(told)
+        told = await self._run_until_failure(calls)
+        failure = select_batch_error(told)
         if failure is None:
             return [answer for some in cast("list[tuple[Enqueued | Duplicate, ...]]", told) for answer in some]
         jobs = new()
         answers: list[Enqueued | Duplicate | None] = []
-        for some, answer in zip(in_batches(jobs, _payload_bytes), told, strict=True):
+        for some, answer in zip(split_batches(jobs, _payload_bytes), told, strict=True):
             answers += [None] * len(some) if isinstance(answer, EchoMQError) else answer
-        if not any(answers) and not leaves_doubt(failure):
+        if not any(answers) and not is_outcome_unknown(failure):
             raise failure
         rest = [one for one, answer in zip(jobs, answers, strict=True) if answer is None]
-        raise NotAllEnqueued(answers, rest, failure) from failure
+        raise PartialEnqueueError(answers, rest, failure) from failure
 
     async def _admit_again(
         self, answers: list[Enqueued | Duplicate], twice: dict[int, NewJob]
@@ -157,9 +157,9 @@ class Admission(Minting):
         """Return the answers with others for these jobs, by place, whose fresh ids were minted twice."""
         for _ in range(_COLLISIONS_MAX):
             for at, one in twice.items():
-                twice[at] = replace(one, job=await self._mint_after_collision(one.job))
-            calls = [enqueue_many(self._keys, batch) for batch in in_batches(list(twice.values()), _payload_bytes)]
-            for at, answer in zip(twice, [each for some in await self._all(calls) for each in some], strict=True):
+                twice[at] = replace(one, job_id=await self._mint_after_collision(one.job_id))
+            calls = [enqueue_many(self._keys, batch) for batch in split_batches(list(twice.values()), _payload_bytes)]
+            for at, answer in zip(twice, [each for some in await self._run_all(calls) for each in some], strict=True):
                 answers[at] = answer
             twice = {at: one for at, one in twice.items() if isinstance(answers[at], Duplicate)}
             if not twice:
@@ -167,25 +167,25 @@ class Admission(Minting):
         return answers
 
     def _ready(
-        self, job: JobId, payload: bytes, lane: str | None, max_attempts: int | None
+        self, job_id: JobId, payload: bytes, lane: str | None, max_attempts: int | None
     ) -> Call[Enqueued | Duplicate]:
         if lane is None:
-            return enqueue(self._keys, job, payload, max_attempts=max_attempts)
-        return genqueue(self._keys, job, payload, lane=lane, max_attempts=max_attempts)
+            return enqueue(self._keys, job_id, payload, max_attempts=max_attempts)
+        return genqueue(self._keys, job_id, payload, lane=lane, max_attempts=max_attempts)
 
-    async def _admit(self, job: JobId | str | None, call_for: Callable[[JobId], Call[A]]) -> A:
+    async def _admit(self, job_id: JobId | str | None, call_for: Callable[[JobId], Call[A]]) -> A:
         """Admit under the id given, or under a new one: then "duplicate" means that the id was minted twice."""
-        new = await self.mint() if job is None else JobId.parse(job)
-        answer = await self._runner.run(call_for(new))
-        return answer if job is not None else await self._admit_anew(new, call_for, answer)
+        new = await self.mint() if job_id is None else JobId.parse(job_id)
+        answer = await self._executor.run(call_for(new))
+        return answer if job_id is not None else await self._admit_anew(new, call_for, answer)
 
-    async def _admit_anew(self, job: JobId, call_for: Callable[[JobId], Call[A]], answer: A) -> A:
+    async def _admit_anew(self, job_id: JobId, call_for: Callable[[JobId], Call[A]], answer: A) -> A:
         """Admit under other ids while the answer says that the new id was minted twice."""
         for _ in range(_COLLISIONS_MAX):
             if not isinstance(answer, Duplicate):
                 break
-            job = await self._mint_after_collision(job)
-            answer = await self._runner.run(call_for(job))
+            job_id = await self._mint_after_collision(job_id)
+            answer = await self._executor.run(call_for(job_id))
         return answer
 
 

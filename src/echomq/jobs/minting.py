@@ -5,11 +5,11 @@
 
 from concurrent.futures import Future
 
-from echomq.batches import BATCH_MAX
-from echomq.errors import Disconnected, NodeLeaseLapsed, Unknown
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.errors import DisconnectedError, NodeLeaseExpiredError, OutcomeUnknownError
 from echomq.ids import JobId
 from echomq.jobs.part import Part
-from echomq.nodes import Lease
+from echomq.nodes import LeaseRequest
 from echomq.transitions.checks import check_number
 
 __all__ = ["Minting"]
@@ -25,59 +25,61 @@ class Minting(Part):
     async def mint(self) -> JobId:
         """Return a new id, later than every id minted here before. Leases a node number first when none is held.
 
-        Mint an id yourself and pass it on to make an admission repeatable: see `enqueue`. Raises `NodesExhausted` when
+        Mint an id yourself and pass it on to make an admission repeatable: see `enqueue`. Raises `NodeIdsExhaustedError` when
         all 1024 numbers of the deployment are leased.
         """
         for _ in range(_LEASES_MAX):
-            due = self._nodes.due()
+            due = self._nodes.prepare()
             if due is not None:
                 await self._lease(due)
             try:
                 return self._nodes.mint()
-            except NodeLeaseLapsed:  # the clock jumped, or another thread returned the number
+            except NodeLeaseExpiredError:  # the clock jumped, or another thread returned the number
                 continue
-        raise NodeLeaseLapsed
+        raise NodeLeaseExpiredError
 
     async def mint_many(self, count: int) -> list[JobId]:
         """Return so many new ids, ascending, later than every id minted here before. Else as `mint`, but cheaper."""
         left = check_number("count", count)
         ids: list[JobId] = []
         while left:
-            some = await self._mint_some(min(left, BATCH_MAX))
+            some = await self._mint_some(min(left, MAX_BATCH_SIZE))
             ids += some
             left -= len(some)
         return ids
 
     async def _mint_some(self, count: int) -> list[JobId]:
         for _ in range(_LEASES_MAX):
-            due = self._nodes.due()
+            due = self._nodes.prepare()
             if due is not None:
                 await self._lease(due)
             try:
                 return self._nodes.mint_many(count)
-            except NodeLeaseLapsed:
+            except NodeLeaseExpiredError:
                 continue
-        raise NodeLeaseLapsed
+        raise NodeLeaseExpiredError
 
-    async def _mint_after_collision(self, job: JobId) -> JobId:
+    async def _mint_after_collision(self, job_id: JobId) -> JobId:
         """Give up the node number that made an id twice, and mint with another."""
-        self._nodes.collided(job)
+        self._nodes.report_collision(job_id)
         return await self.mint()
 
-    async def _lease(self, due: "Lease | Future[None]") -> None:
+    async def _lease(self, due: "LeaseRequest | Future[None]") -> None:
         """Lease a node number, or wait for whoever does."""
-        if not isinstance(due, Lease):
-            await self._runner.wait(due)
+        if not isinstance(due, LeaseRequest):
+            await self._executor.wait(due)
             return
         try:
-            self._nodes.accept(due, await self._runner.run(due.call))
-        except Unknown as error:  # a number that nobody knows of lapses, so nothing is in doubt for the caller
-            unsent = Disconnected(
+            self._nodes.accept(due, await self._executor.run(due.call))
+        except (
+            OutcomeUnknownError
+        ) as error:  # a number that nobody knows of lapses, so nothing is in doubt for the caller
+            unsent = DisconnectedError(
                 f"no id could be minted, since {error.reason} while a node number was asked for; the job that needed"
                 " the id was not sent: try again"
             )
-            self._nodes.failed(due, unsent)
+            self._nodes.fail(due, unsent)
             raise unsent from error
         except BaseException as error:
-            self._nodes.failed(due, error)
+            self._nodes.fail(due, error)
             raise

@@ -1,4 +1,4 @@
-"""What the parts of `Jobs` stand on: the protocol face for asyncio.
+"""What the parts of `AsyncJobs` stand on: the protocol face for asyncio.
 
 `blocking_jobs/part.py` is made from this file by `tools/blocking.py`; change this one.
 """
@@ -6,10 +6,10 @@
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from echomq.batches import BATCH_MAX
-from echomq.face import Face, Runner
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.face import AsyncCallExecutor, AsyncQueueBase
 from echomq.ids import JobId
-from echomq.nodes import NodeHolder
+from echomq.nodes import NodeIdLease
 from echomq.transitions.call import Call
 
 __all__ = ["Part"]
@@ -17,13 +17,13 @@ __all__ = ["Part"]
 A = TypeVar("A")
 
 
-class Part(Face):
-    """A part of the methods of `Jobs`, which are all its parts together."""
+class Part(AsyncQueueBase):
+    """A part of the methods of `AsyncJobs`, which are all its parts together."""
 
-    def __init__(self, queue: str, runner: Runner, nodes: NodeHolder, *, payload_bytes_max: int) -> None:
-        super().__init__(queue, runner)
+    def __init__(self, queue: str, executor: AsyncCallExecutor, nodes: NodeIdLease, *, max_payload_bytes: int) -> None:
+        super().__init__(queue, executor)
         self._nodes = nodes
-        self._payload_bytes_max = payload_bytes_max
+        self._max_payload_bytes = max_payload_bytes
 
     async def _told(
         self, jobs: Sequence[JobId | str], call_for: Callable[[list[JobId]], Call[tuple[A, ...]]]
@@ -32,7 +32,7 @@ class Part(Face):
         left = [JobId.parse(job) for job in jobs]
         answers: list[A] = []
         while left:
-            told = await self._runner.run(call_for(left[:BATCH_MAX]))
+            told = await self._executor.run(call_for(left[:MAX_BATCH_SIZE]))
             answers += told
             left = left[len(told) :]
         return answers

@@ -3,12 +3,12 @@
 `blocking_jobs/whole.py` is made from this file by `tools/blocking.py`; change this one.
 """
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 from echomq.jobs.part import Part
 from echomq.records import (
-    ActiveJobs,
-    ConcurrencySet,
+    ConcurrencyUpdated,
     Drained,
+    HasActiveJobs,
     MoreToObliterate,
     NotPaused,
     Obliterated,
@@ -30,37 +30,37 @@ class Whole(Part):
 
     async def pause(self) -> Paused:
         """Pause the queue: claims answer `Paused`, running jobs go on (protocol 4.18.2). Safe to repeat."""
-        return await self._runner.run(pause(self._keys))
+        return await self._executor.run(pause(self._keys))
 
     async def resume(self) -> Resumed:
         """End a pause (protocol 4.18.2). Safe to repeat."""
-        return await self._runner.run(resume(self._keys))
+        return await self._executor.run(resume(self._keys))
 
     async def is_paused(self) -> bool:
         """Return whether the queue is paused (protocol 4.18.2)."""
-        return await self._runner.run(is_paused(self._keys))
+        return await self._executor.run(is_paused(self._keys))
 
-    async def set_concurrency(self, most: int | None) -> ConcurrencySet:
+    async def set_concurrency(self, limit: int | None) -> ConcurrencyUpdated:
         """Set how many jobs of the queue may be in flight at once, or take the ceiling away with None (ours).
 
         `take` and `claim_many` honour it, so workers do; the published claims do not. A lower ceiling ends nothing that
         runs. Safe to repeat.
         """
-        return await self._runner.run(set_concurrency(self._keys, most))
+        return await self._executor.run(set_concurrency(self._keys, limit))
 
-    async def drain(self, *, schedule: bool = False, limit: int = BATCH_MAX) -> Drained:
+    async def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
         """Delete a slice of the waiting jobs, and of the scheduled ones if asked (protocol 4.18.3).
 
-        The lanes keep theirs: `Lanes.drain`.
+        The lanes keep theirs: `AsyncLanes.drain`.
         """
-        return await self._runner.run(drain(self._keys, schedule=schedule, limit=limit))
+        return await self._executor.run(drain(self._keys, schedule=schedule, limit=limit))
 
     async def obliterate(
-        self, *, force: bool = False, budget: int = BATCH_MAX, cursor: str | None = None
-    ) -> Obliterated | MoreToObliterate | NotPaused | ActiveJobs:
+        self, *, force: bool = False, budget: int = MAX_BATCH_SIZE, cursor: str | None = None
+    ) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:
         """Delete a slice of a paused queue with all it has. Call again with the answer's `cursor` (protocol 4.18.4).
 
-        Pause it first: the answer is `NotPaused` else, also with `force`, and nothing was deleted. `ActiveJobs` means
+        Pause it first: the answer is `NotPaused` else, also with `force`, and nothing was deleted. `HasActiveJobs` means
         that jobs are running; `force` deletes them too.
         """
-        return await self._runner.run(obliterate(self._keys, force=force, budget=budget, cursor=cursor))
+        return await self._executor.run(obliterate(self._keys, force=force, budget=budget, cursor=cursor))

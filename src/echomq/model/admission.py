@@ -4,10 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from echomq.model.given import Bodies, Given
-from echomq.model.jobs import broken_row, is_broken
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.jobs import corrupt_row_error, has_corrupt_row
 from echomq.model.keyspace import Keyspace
-from echomq.model.lanes import Place
+from echomq.model.lanes import ReadySet
 from echomq.model.script import Script
 from echomq.model.values import Hash
 from echomq.model.zset import ZSet
@@ -16,7 +16,7 @@ from echomq.resp.reply import ErrorReply, Reply
 __all__ = ["BODIES", "due_at", "is_job_id"]
 
 
-def enqueue(space: Keyspace, given: Given) -> Reply:
+def enqueue(space: Keyspace, given: CallArgs) -> Reply:
     """Admit one job that is ready to run. 1, 0 for a duplicate, or EMQKIND: policy, then existence, then write.
 
     With the key `wake`, one wake-up is left when no token lies there (rule 12).
@@ -24,20 +24,20 @@ def enqueue(space: Keyspace, given: Given) -> Reply:
     script = Script(space, given.names)
     answer = _admit_one(script, given, lambda: _ready_place(script, given), b"pending", None)
     if answer == 1 and "wake" in given.keys:
-        script.close()
+        script.flush()
     return answer
 
 
-def genqueue(space: Keyspace, given: Given) -> Reply:
+def genqueue(space: Keyspace, given: CallArgs) -> Reply:
     """Admit one job that is ready to run into a lane. As `enqueue`; without the key `lanes` just what is published."""
     script, group = Script(space, given.names), given.args["group"]
-    answer = _admit_one(script, given, lambda: script.place(group), b"pending", group)
+    answer = _admit_one(script, given, lambda: script.ready_set(group), b"pending", group)
     if answer == 1:
-        script.close(published="lanes" not in given.keys)
+        script.flush(published="lanes" not in given.keys)
     return answer
 
 
-def schedule(space: Keyspace, given: Given) -> Reply:
+def schedule(space: Keyspace, given: CallArgs) -> Reply:
     """Admit one job that waits for an instant, for its lane when it has a group. As `enqueue`, at the due ms.
 
     With the key `wake`, a job that is the first of all leaves one wake-up, so that somebody watches for it.
@@ -51,11 +51,11 @@ def schedule(space: Keyspace, given: Given) -> Reply:
 
     answer = _admit_one(script, given, place, b"scheduled", given.args["group"] or None)
     if answer == 1 and wakes and space.zset(given.keys["schedule"]).heads(1) == (given.args["id"],):
-        script.leave_wakes(worth=1)
+        script.push_wakeups(worth=1)
     return answer
 
 
-def enqueue_many(space: Keyspace, given: Given) -> Reply:
+def enqueue_many(space: Keyspace, given: CallArgs) -> Reply:
     """Admit jobs in one step: 1 or 0 for each in order. One foreign id refuses them all, and nothing is written.
 
     So does one broken row, and one damaged lane of a job that is to be admitted.
@@ -65,18 +65,18 @@ def enqueue_many(space: Keyspace, given: Given) -> Reply:
     for job, _payload, _cap, group in given.more_args:
         if not is_job_id(job):
             return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} is no job id")
-        if is_broken(script, job):
-            return broken_row(job)
+        if has_corrupt_row(script, job):
+            return corrupt_row_error(job)
         if b"attempts" not in space.hash(given.names.row(job)) and job not in fresh:
-            script.ready_place(group or None)
+            script.ready_set_for_insert(group or None)
             fresh.add(job)
     answers: list[Reply] = []
     for job, payload, cap, group in given.more_args:
         row = space.hash(given.names.row(job))
         answers.append(0 if b"attempts" in row else 1)
         if b"attempts" not in row:
-            _admit(row, script.place(group or None), job, b"pending", payload, cap, group or None)
-    script.close()
+            _admit(row, script.ready_set(group or None), job, b"pending", payload, cap, group or None)
+    script.flush()
     return answers
 
 
@@ -85,7 +85,7 @@ def is_job_id(job: bytes) -> bool:
     return job.startswith(b"JOB")
 
 
-def due_at(space: Keyspace, given: Given) -> int:
+def due_at(space: Keyspace, given: CallArgs) -> int:
     """Return the instant that `mode` and `value` name: ``in`` counts from the server's clock, ``at`` is absolute."""
     value = given.number("value")
     return space.now_ms + value if given.args["mode"] == b"in" else value
@@ -108,17 +108,19 @@ class _Schedule:
         self.waiting.add(job, self.due_ms)
 
 
-def _ready_place(script: Script, given: Given) -> Place:
-    return script.ready_place(None) if "wake" in given.keys else script.place(None)
+def _ready_place(script: Script, given: CallArgs) -> ReadySet:
+    return script.ready_set_for_insert(None) if "wake" in given.keys else script.ready_set(None)
 
 
-def _admit_one(script: Script, given: Given, target: Callable[[], _Target], state: bytes, group: bytes | None) -> Reply:
+def _admit_one(
+    script: Script, given: CallArgs, target: Callable[[], _Target], state: bytes, group: bytes | None
+) -> Reply:
     """Admit one job where `target` says, which is asked, and may raise `Damage`, when there is something to write."""
     job = given.args["id"]
     if not is_job_id(job):
         return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
-    if is_broken(script, job):
-        return broken_row(job)
+    if has_corrupt_row(script, job):
+        return corrupt_row_error(job)
     row = script.space.hash(given.keys["job"])
     if b"attempts" in row:
         return 0

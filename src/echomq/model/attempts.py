@@ -2,61 +2,61 @@
 
 from typing import Final
 
-from echomq.model.each_row import each_row
-from echomq.model.given import Bodies, Given
-from echomq.model.jobs import Job, take
+from echomq.model.each_row import describe_jobs
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.jobs import Job, load_job
 from echomq.model.keyspace import Keyspace
 from echomq.model.script import Script
-from echomq.model.view import counted
+from echomq.model.view import parse_int
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions.checks import CHECKPOINT_BYTES_MAX
+from echomq.transitions.checks import MAX_CHECKPOINT_BYTES
 
 __all__ = ["BODIES"]
 
 
-def save_checkpoint(space: Keyspace, given: Given) -> Reply:
+def save_checkpoint(space: Keyspace, given: CallArgs) -> Reply:
     """Keep how far the attempt has come: [saved], [stale] or [gone]. Who holds the job is told as for complete."""
     checkpoint = given.args["checkpoint"]
-    if len(checkpoint) > CHECKPOINT_BYTES_MAX:
-        return ErrorReply(f"ERR the checkpoint has {len(checkpoint)} bytes and the limit is {CHECKPOINT_BYTES_MAX}")
-    job = take(Script(space, given.names), given.args["id"])
+    if len(checkpoint) > MAX_CHECKPOINT_BYTES:
+        return ErrorReply(f"ERR the checkpoint has {len(checkpoint)} bytes and the limit is {MAX_CHECKPOINT_BYTES}")
+    job = load_job(Script(space, given.names), given.args["id"])
     if job is None:
         return [b"gone"]
-    if not job.shown(given.args["token"]):
+    if not job.has_token(given.args["token"]):
         return [b"stale"]
-    ready = given.names.of(b"pending") if job.group is None else given.names.lane(job.group)
+    ready = given.names.key(b"pending") if job.group is None else given.names.lane(job.group)
     if job.id not in space.zset(given.keys["active"]) and job.id not in space.zset(ready):
         return [b"stale"]
     job.row.set(b"checkpoint", checkpoint)
     return [b"saved"]
 
 
-def begin(space: Keyspace, given: Given) -> Reply:
+def begin(space: Keyspace, given: CallArgs) -> Reply:
     """Let the last attempt of a job count: [begun], [stale] or [gone]."""
-    job = take(Script(space, given.names), given.args["id"])
+    job = load_job(Script(space, given.names), given.args["id"])
     if job is None:
         return [b"gone"]
-    if not job.shown(given.args["token"]) or job.id not in space.zset(given.keys["active"]):
+    if not job.has_token(given.args["token"]) or job.id not in space.zset(given.keys["active"]):
         return [b"stale"]
     job.row.remove(b"lapsed")
     return [b"begun"]
 
 
-def revisit(space: Keyspace, given: Given) -> Reply:
+def revisit(space: Keyspace, given: CallArgs) -> Reply:
     """Return of each of the first ids what its attempts left."""
-    return each_row(space, given, lambda job: (_left_by_others(job), len(job.row.get(b"checkpoint") or b"")))
+    return describe_jobs(space, given, lambda job: (_left_by_others(job), len(job.row.get(b"checkpoint") or b"")))
 
 
 def _left_by_others(job: Job) -> Reply:
-    unspent, lapsed, unbegun = (b"%d" % job.row.count(field) for field in (b"unspent", b"lapsed", b"unbegun"))
+    unspent, lapsed, unbegun = (b"%d" % job.row.get_int(field) for field in (b"unspent", b"lapsed", b"unbegun"))
     return [unspent, job.row.get(b"checkpoint"), job.row.get(b"cancel"), _put_off(job), lapsed, unbegun]
 
 
 def _put_off(job: Job) -> bytes:
     """Return how often in a row its task was not known, up to the last attempt; 0 when others had it since."""
     times, _, token = (job.row.get(b"unknown") or b"").partition(b" ")
-    last = counted(token)
-    goes_on = last is not None and counted(times) is not None and counted(job.token) == last + 1
+    last = parse_int(token)
+    goes_on = last is not None and parse_int(times) is not None and parse_int(job.token) == last + 1
     return times if goes_on and times.isdigit() and token.isdigit() else b"0"
 
 

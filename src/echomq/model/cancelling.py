@@ -4,26 +4,26 @@ import json
 from typing import Final
 
 from echomq.model.data import as_text
-from echomq.model.flows import Here, parent_of
-from echomq.model.given import Bodies, Given
-from echomq.model.jobs import Job, delete_job, is_broken, take
+from echomq.model.flows import LocalParent, load_parent
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.jobs import Job, delete_job, has_corrupt_row, load_job
 from echomq.model.keyspace import Keyspace
 from echomq.model.script import Script
 from echomq.model.watching import Watchers
 from echomq.model.zset import ZSet
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions.cancel import REASON_BYTES_MAX
+from echomq.transitions.cancel import MAX_REASON_BYTES
 
 __all__ = ["BODIES", "is_locked"]
 
 
-def cancel(space: Keyspace, given: Given) -> Reply:
+def cancel(space: Keyspace, given: CallArgs) -> Reply:
     """Delete a job that waits, ask the holder of one that runs: [cancelled], [asked], [dead], [gone] or [locked]."""
     reason = given.args["reason"]
-    if len(reason) > REASON_BYTES_MAX:
-        return ErrorReply(f"ERR the reason has {len(reason)} bytes and the limit is {REASON_BYTES_MAX}")
+    if len(reason) > MAX_REASON_BYTES:
+        return ErrorReply(f"ERR the reason has {len(reason)} bytes and the limit is {MAX_REASON_BYTES}")
     script = Script(space, given.names)
-    job = take(script, given.args["id"])
+    job = load_job(script, given.args["id"])
     if job is None:
         return [b"gone"]
     active = space.zset(given.keys["active"])
@@ -35,16 +35,16 @@ def cancel(space: Keyspace, given: Given) -> Reply:
     if is_locked(script, job.id, active):
         return [b"locked"]
     sets = [space.zset(given.keys[name]) for name in ("schedule", "pending")]
-    place, parent = script.place(job.group), parent_of(job)
+    place, parent = script.ready_set(job.group), load_parent(job)
     for zset in sets:
         zset.remove(job.id)
     place.take_out(job.id)
-    if parent is not None and not (isinstance(parent, Here) and parent.parent.id == job.id):
+    if parent is not None and not (isinstance(parent, LocalParent) and parent.parent.id == job.id):
         parent.died(job, b"cancelled: " + reason, now_ms=space.now_ms)
     watchers = Watchers(job)
     delete_job(space, given.names, job.id)
     watchers.told_of_removal()
-    script.close()
+    script.flush()
     return [b"cancelled"]
 
 
@@ -52,7 +52,7 @@ def _ask(job: Job, reason: bytes) -> None:
     job.row.set(b"cancel", reason)
     event = {"event": "cancel", "job": as_text(job.id), "reason": as_text(reason)}
     message = json.dumps(event, ensure_ascii=False, separators=(",", ":"))
-    job.space.publish(job.names.of(b"cancels"), message.encode())
+    job.space.publish(job.names.key(b"cancels"), message.encode())
 
 
 def is_locked(script: Script, job_id: bytes, active: ZSet) -> bool:
@@ -65,9 +65,9 @@ def is_locked(script: Script, job_id: bytes, active: ZSet) -> bool:
     space, names = script.space, script.names
     if not space.exists(names.row(job_id)):
         return False
-    if space.exists(names.beside_row(job_id, b"lock")):
+    if space.exists(names.subkey(job_id, b"lock")):
         return True
-    if is_broken(script, job_id):
+    if has_corrupt_row(script, job_id):
         return False
     row = space.hash(names.row(job_id))
     if b"lock" not in row:

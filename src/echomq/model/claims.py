@@ -7,11 +7,11 @@ speakers put here, go home to their lanes, so that no limit is passed (W8).
 
 from typing import Final
 
-from echomq.model.given import Bodies, Given
-from echomq.model.heads import Passed, judge_head, lease, paused
-from echomq.model.jobs import Job, NoJob, broken_row, judge
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.heads import SkippedJobs, check_candidate, is_queue_paused, lease
+from echomq.model.jobs import Job, NoJob, corrupt_row_error, inspect_job
 from echomq.model.keyspace import Keyspace
-from echomq.model.script import Script, ceiling_of
+from echomq.model.script import Script, concurrency_limit
 from echomq.model.zset import ZSet
 from echomq.resp.reply import Reply
 
@@ -24,61 +24,61 @@ SPARE_HEADS: Final = 100
 """How many heads claim_many looks at beyond those it may serve, for what cannot be served."""
 
 
-def is_paused(space: Keyspace, given: Given) -> Reply:
+def is_paused(space: Keyspace, given: CallArgs) -> Reply:
     """Return the field `paused`, or null: the pause gate as a beat of its own (protocol 0)."""
     return space.hash(given.keys["meta"]).get(b"paused")
 
 
-def claim(space: Keyspace, given: Given) -> Reply:
+def claim(space: Keyspace, given: CallArgs) -> Reply:
     """Lease the first job: [id, payload, token], or [] when nothing is ready."""
     script = Script(space, given.names)
     pending, active = space.zset(given.keys["pending"]), space.zset(given.keys["active"])
-    passed, gone = Passed(), list[bytes]()
+    passed, gone = SkippedJobs(), list[bytes]()
     served: Job | None = None
     for head in pending.heads(HEADS_MAX):
         gone.append(head)
-        match judge(script, head):
-            case NoJob.BROKEN:
-                return broken_row(head)
+        match inspect_job(script, head):
+            case NoJob.CORRUPT:
+                return corrupt_row_error(head)
             case Job() as job if job.group is None:
-                job.row.number(b"attempts")
+                job.row.require_int(b"attempts")
                 served = job
                 break
             case Job() as job:
-                passed.home.append(job.to_be_ready())
+                passed.misplaced.append(job.validate_requeue())
     _leave(pending, gone)
     reply: Reply = [] if served is None else lease(active, served, space.now_ms + given.number("lease_ms"))
-    passed.send_off(script)
-    script.close()
+    passed.relocate(script)
+    script.flush()
     return reply
 
 
-def claim_many(space: Keyspace, given: Given) -> Reply:
+def claim_many(space: Keyspace, given: CallArgs) -> Reply:
     """Lease up to `size` jobs on one deadline, unless the queue is paused; the gate is part of the step (W33).
 
     [word, left, [broken ids], [[id, payload, token]…]] with `claimed`, or `empty` and no jobs; or [paused].
     """
     script, size = Script(space, given.names), given.limit("size")
-    if paused(script):
+    if is_queue_paused(script):
         return [b"paused"]
     pending, active = space.zset(given.keys["pending"]), space.zset(given.keys["active"])
-    most = ceiling_of(space, given.names)
+    most = concurrency_limit(space, given.names)
     room = size if most is None else min(size, most - len(active))
-    passed, gone = Passed(), list[bytes]()
+    passed, gone = SkippedJobs(), list[bytes]()
     jobs: list[Job] = []
     for head in pending.heads(size + SPARE_HEADS):
         if len(jobs) >= room:
             break
         gone.append(head)
-        job = judge_head(script, head, None, passed)
+        job = check_candidate(script, head, None, passed)
         if job is not None:
             jobs.append(job)
     _leave(pending, gone)
     until_ms = space.now_ms + given.number("lease_ms")
     served: list[Reply] = [lease(active, job, until_ms) for job in jobs]
-    passed.send_off(script)
-    script.close()
-    return [b"claimed" if served else b"empty", len(pending), [*passed.broken], served]
+    passed.relocate(script)
+    script.flush()
+    return [b"claimed" if served else b"empty", len(pending), [*passed.corrupt_ids], served]
 
 
 def _leave(pending: ZSet, gone: list[bytes]) -> None:

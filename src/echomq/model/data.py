@@ -7,12 +7,12 @@ import json
 import re
 from typing import Final
 
-from echomq.model.given import Bodies, Given
+from echomq.model.given import Bodies, CallArgs
 from echomq.model.jobs import STALE
 from echomq.model.keyspace import Keyspace
 from echomq.model.values import Hash
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions.checks import PROGRESS_BYTES_MAX
+from echomq.transitions.checks import MAX_PROGRESS_BYTES
 
 __all__ = ["BODIES", "LINE_TOLD_BYTES_MAX", "as_text"]
 
@@ -20,7 +20,7 @@ LINE_TOLD_BYTES_MAX: Final = 4096
 """A line longer than this is not told to listeners, only that there is one."""
 
 
-def update_data(space: Keyspace, given: Given) -> Reply:
+def update_data(space: Keyspace, given: CallArgs) -> Reply:
     """Replace the payload: 1, -1 when the job is gone, or EMQSTALE."""
     row = space.hash(given.keys["job"])
     refusal = _refusal(row, given)
@@ -30,11 +30,11 @@ def update_data(space: Keyspace, given: Given) -> Reply:
     return 1
 
 
-def update_progress(space: Keyspace, given: Given) -> Reply:
+def update_progress(space: Keyspace, given: CallArgs) -> Reply:
     """Write the progress and publish it on the queue's channel: 1, -1 when the job is gone, or EMQSTALE."""
     job, progress = given.args["id"], given.args["progress"]
-    if len(progress) > PROGRESS_BYTES_MAX:
-        return ErrorReply(f"ERR the progress has {len(progress)} bytes and the limit is {PROGRESS_BYTES_MAX}")
+    if len(progress) > MAX_PROGRESS_BYTES:
+        return ErrorReply(f"ERR the progress has {len(progress)} bytes and the limit is {MAX_PROGRESS_BYTES}")
     row = space.hash(given.keys["job"])
     refusal = _refusal(row, given)
     if refusal is not None:
@@ -44,7 +44,7 @@ def update_progress(space: Keyspace, given: Given) -> Reply:
     return 1
 
 
-def add_log(space: Keyspace, given: Given) -> Reply:
+def add_log(space: Keyspace, given: CallArgs) -> Reply:
     """Append a line, keep the last `keep`, and publish it: how many are kept, -1 when the job is gone, or EMQSTALE."""
     row, lines = space.hash(given.keys["job"]), space.list(given.keys["logs"])
     refusal = _refusal(row, given)
@@ -62,7 +62,7 @@ def add_log(space: Keyspace, given: Given) -> Reply:
     return length
 
 
-def logs(space: Keyspace, given: Given) -> Reply:
+def logs(space: Keyspace, given: CallArgs) -> Reply:
     """Return a slice of the log and its whole length in one step (W38): [logs, total, [lines]] or [gone]."""
     row, lines = space.hash(given.keys["job"]), space.list(given.keys["logs"])
     if b"attempts" not in row:
@@ -70,12 +70,12 @@ def logs(space: Keyspace, given: Given) -> Reply:
     return [b"logs", len(lines), list(lines.slice(given.number("start"), given.limit("count")))]
 
 
-def _publish(space: Keyspace, given: Given, event: dict[str, str]) -> None:
+def _publish(space: Keyspace, given: CallArgs, event: dict[str, str]) -> None:
     message = json.dumps(event, ensure_ascii=False, separators=(",", ":"))
-    space.publish(given.names.of(b"events"), message.encode())
+    space.publish(given.names.key(b"events"), message.encode())
 
 
-def _refusal(row: Hash, given: Given) -> Reply:
+def _refusal(row: Hash, given: CallArgs) -> Reply:
     token = row.get(b"attempts")
     if token is None:
         return -1

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TypeAlias
 
-__all__ = ["Dump", "Dumped", "Kind", "Value"]
+__all__ = ["Dump", "KeyDump", "KeyType", "Value"]
 
 
-class Kind(StrEnum):
+class KeyType(StrEnum):
     """The kinds of value, in the words of the server's ``TYPE``."""
 
     ZSET = "zset"
@@ -26,7 +26,7 @@ Value: TypeAlias = bytes | tuple[bytes, ...] | tuple[tuple[bytes, bytes], ...] |
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Dumped:
+class KeyDump:
     """One key.
 
     `value` is, by kind: zset, pairs (member, score) in set order; hash, pairs (field, value) sorted by field; list, its
@@ -34,10 +34,10 @@ class Dumped:
     pairs (field, ms left), sorted, of those fields of a hash that expire by themselves.
     """
 
-    kind: Kind
+    kind: KeyType
     value: Value
     ttl_ms: int | None = None
     field_ttls: tuple[tuple[bytes, int], ...] = ()
 
 
-Dump: TypeAlias = Mapping[bytes, Dumped]
+Dump: TypeAlias = Mapping[bytes, KeyDump]

@@ -6,15 +6,15 @@ from math import inf, isfinite
 from typing import Final
 
 from echomq.model.admission import is_job_id
-from echomq.model.given import Bodies, Given
-from echomq.model.jobs import broken_row, is_broken
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.jobs import corrupt_row_error, has_corrupt_row
 from echomq.model.keyspace import Keyspace
-from echomq.model.occurrences import Target, put
-from echomq.model.schedule_records import TIMING, Record, record_of, run_text
-from echomq.model.script import Script, probe
-from echomq.model.view import counted
+from echomq.model.occurrences import OccurrenceTarget, insert_occurrences
+from echomq.model.schedule_records import TIMING, ScheduleRecord, format_next_run, load_schedule
+from echomq.model.script import Script, try_read
+from echomq.model.view import parse_int
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.schedules import EVERY_MS_MAX, Every, plan
+from echomq.schedules import MAX_PERIOD_MS, Every, plan_firing
 
 __all__ = ["BODIES"]
 
@@ -22,26 +22,26 @@ PASSED_OVER_MAX: Final = 100
 """How many repeatables that cannot be fired are passed over."""
 
 
-def run_schedule(space: Keyspace, given: Given) -> Reply:
+def run_schedule(space: Keyspace, given: CallArgs) -> Reply:
     """Insert an occurrence now: [enqueued, tick], [duplicate], [gone], or EMQKIND."""
     script, name, job = Script(space, given.names), given.args["name"], given.args["id"]
-    record = record_of(space, given.keys["record"])
+    record = load_schedule(space, given.keys["record"])
     if not is_job_id(job):
         return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
-    if is_broken(script, job):
-        return broken_row(job)
+    if has_corrupt_row(script, job):
+        return corrupt_row_error(job)
     if record is None:
         return [b"gone"]
     if b"attempts" in space.hash(given.keys["job"]):
         return [b"duplicate"]
-    place = script.ready_place(record.group)
+    place = script.ready_set_for_insert(record.group)
     tick = given.number("tick", space.now_ms)
-    put(script, name, record, Target(place), [(job, tick)])
-    script.close()
+    insert_occurrences(script, name, record, OccurrenceTarget(place), [(job, tick)])
+    script.flush()
     return [b"enqueued", b"%d" % tick]
 
 
-def due_schedules(space: Keyspace, given: Given) -> Reply:
+def due_schedules(space: Keyspace, given: CallArgs) -> Reply:
     """Tell what is due: [due, now, next, [[name, score, …]…], [broken], repeats]. A place without a record goes."""
     places, records = space.zset(given.keys["schedules"]), given.keys["schedules"] + b":"
     left = places.pairs()
@@ -53,28 +53,28 @@ def due_schedules(space: Keyspace, given: Given) -> Reply:
     due: list[Reply] = []
     broken: list[Reply] = []
     for name, score in heads:
-        record, damage = probe(partial(record_of, space, records + name))
+        record, damage = try_read(partial(load_schedule, space, records + name))
         if record is not None:
             fields = (*TIMING, b"missed", b"grace_ms", b"most")
-            due.append([name, run_text(score), *(record.row.get(field) or b"" for field in fields)])
+            due.append([name, format_next_run(score), *(record.row.get(field) or b"" for field in fields)])
         elif damage is None:
             places.remove(name)
         else:
             places.add(name, inf)
             broken.append(name)
-    after_text = run_text(after[0][1]) if after else b""
+    after_text = format_next_run(after[0][1]) if after else b""
     return [b"due", b"%d" % space.now_ms, after_text, due, broken, _repeats_due(space, given.keys["repeat"])]
 
 
 def _repeats_due(space: Keyspace, key: bytes) -> int:
-    repeats, damage = probe(partial(space.zset, key))
+    repeats, damage = try_read(partial(space.zset, key))
     return 1 if damage is not None or repeats is None else sum(score <= space.now_ms for _, score in repeats.pairs())
 
 
-def fire_schedule(space: Keyspace, given: Given) -> Reply:
+def fire_schedule(space: Keyspace, given: CallArgs) -> Reply:
     """Insert what is due and move on: [fired, next, dropped, [[id, tick, word]…]], or why nothing was done."""
     script, name, seen = Script(space, given.names), given.args["name"], given.number("due_ms")
-    record, places = record_of(space, given.keys["record"]), space.zset(given.keys["schedules"])
+    record, places = load_schedule(space, given.keys["record"]), space.zset(given.keys["schedules"])
     if record is None:
         places.remove(name)
         return [b"gone"]
@@ -96,30 +96,30 @@ def fire_schedule(space: Keyspace, given: Given) -> Reply:
     words = _words(script, record, pairs, target)
     inserted = [pair for pair, word in zip(pairs, words, strict=True) if word in (b"enqueued", b"dead")]
     if inserted:
-        target.judge(script)
-    put(script, name, record, target, inserted)
+        target.validate(script)
+    insert_occurrences(script, name, record, target, inserted)
     places.add(name, next_ms)
     without = misses + len(pairs) - len(inserted)
     if without:
         record.count(b"dropped", without)
-    script.close()
+    script.flush()
     told: list[Reply] = [[job, b"%d" % tick, word] for (job, tick), word in zip(pairs, words, strict=True)]
     return [b"fired", b"%d" % next_ms, b"%d" % misses, told]
 
 
 def _ticks_of_period(
-    space: Keyspace, given: Given, record: Record, timing: Every
+    space: Keyspace, given: CallArgs, record: ScheduleRecord, timing: Every
 ) -> tuple[list[int], int, int] | ErrorReply:
     """Return the ticks to fire as far as there are ids, the next run, and how many ticks are dropped."""
     if given.args["next_ms"] or given.args["dropped"]:
         return ErrorReply("ERR next_ms and dropped must be empty for a period")
-    made = plan(timing, record.missed, due_ms=given.number("due_ms"), now_ms=space.now_ms)
+    made = plan_firing(timing, record.missed, due_ms=given.number("due_ms"), now_ms=space.now_ms)
     count = len(given.more_args)
     next_ms = made.ticks[count] if count < len(made.ticks) else made.next_ms
     return list(made.ticks[:count]), next_ms, made.dropped
 
 
-def _ticks_of_text(given: Given) -> tuple[list[int], int, int] | ErrorReply:
+def _ticks_of_text(given: CallArgs) -> tuple[list[int], int, int] | ErrorReply:
     """Return what the caller has judged, if its instants can be."""
     ticks = [int(tick) for _, tick in given.more_args]
     seen, next_ms, misses = given.number("due_ms"), given.number("next_ms"), given.number("dropped")
@@ -130,15 +130,17 @@ def _ticks_of_text(given: Given) -> tuple[list[int], int, int] | ErrorReply:
     return ticks, next_ms, misses
 
 
-def _target(script: Script, record: Record) -> Target:
+def _target(script: Script, record: ScheduleRecord) -> OccurrenceTarget:
     """Return where occurrences go: the flat set, the lane, or dead when the lane is damaged (rule 3)."""
     if record.group is None:
-        return Target(None)
+        return OccurrenceTarget(None)
     lane = script.lane(record.group)
-    return Target(None if lane.trouble else lane, lane.trouble)
+    return OccurrenceTarget(None if lane.error else lane, lane.error)
 
 
-def _words(script: Script, record: Record, pairs: list[tuple[bytes, int]], target: Target) -> list[bytes]:
+def _words(
+    script: Script, record: ScheduleRecord, pairs: list[tuple[bytes, int]], target: OccurrenceTarget
+) -> list[bytes]:
     """Return what becomes of each occurrence, in order: one that does not overlap waits for the one before it."""
     last = record.row.get(b"last_id")
     is_held = not record.overlaps and last is not None and _runs_still(script, last)
@@ -147,18 +149,18 @@ def _words(script: Script, record: Record, pairs: list[tuple[bytes, int]], targe
     for job, _ in pairs:
         if is_held:
             words.append(b"overlap")
-        elif job in taken or is_broken(script, job) or b"attempts" in script.space.hash(script.names.row(job)):
+        elif job in taken or has_corrupt_row(script, job) or b"attempts" in script.space.hash(script.names.row(job)):
             words.append(b"duplicate")
         else:
-            words.append(b"enqueued" if target.damage is None else b"dead")
+            words.append(b"enqueued" if target.error is None else b"dead")
             taken.add(job)
-            is_held = not record.overlaps and target.damage is None
+            is_held = not record.overlaps and target.error is None
     return words
 
 
 def _runs_still(script: Script, job: bytes) -> bool:
     """Whether a job waits or runs: it is one, and it is not dead."""
-    if is_broken(script, job):
+    if has_corrupt_row(script, job):
         return False
     row = script.space.hash(script.names.row(job))
     return b"attempts" in row and row.get(b"state") != b"dead"
@@ -167,7 +169,7 @@ def _runs_still(script: Script, job: bytes) -> bool:
 # --- other speakers' repeatables ------------------------------------------------------------------------------------
 
 
-def fire_repeats(space: Keyspace, given: Given) -> Reply:
+def fire_repeats(space: Keyspace, given: CallArgs) -> Reply:
     """Fire what is due of the published repeatables: [fired, more, [[name, id]…], [broken]]."""
     script, places = Script(space, given.names), space.zset(given.keys["repeat"])
     ids = [job for (job,) in given.more_args]
@@ -184,17 +186,17 @@ def fire_repeats(space: Keyspace, given: Given) -> Reply:
     gone = [name for name in found[:end] if due[name] is None]
     broken: list[Reply] = [name for name in found[:end] if due[name] is _BROKEN]
     pairs = list(zip(sound, free, strict=False))
-    target = Target(None)
+    target = OccurrenceTarget(None)
     if pairs:
-        target.judge(script)
+        target.validate(script)
     for name, job in pairs:
         what = due[name]
         assert isinstance(what, _Repeatable)
-        target.put_plain(script, job, what.template)
+        target.insert(script, job, what.template)
         places.add(name, what.next_ms(space.now_ms))
     for name in gone:
         places.remove(name)
-    script.close()
+    script.flush()
     more = end < len(found) or (len(found) == window and bool(pairs or gone))
     return [b"fired", int(more), [[name, job] for name, job in pairs], broken]
 
@@ -216,20 +218,20 @@ _BROKEN: Final = "its record is no hash, has no template, or no period that is o
 
 def _repeatable(space: Keyspace, key: bytes, score: float | None) -> _Repeatable | str | None:
     """Return what a name of `repeat` stands for: None when it has no record, `_BROKEN` when it cannot be fired."""
-    record, damage = probe(partial(space.hash, key))
+    record, damage = try_read(partial(space.hash, key))
     if record is None or damage is not None:
         return _BROKEN
     every, template = record.get(b"every_ms"), record.get(b"template")
     if every is None and template is None:
         return None
-    period = counted(every or b"")
-    if period is None or not 1 <= period <= EVERY_MS_MAX or template is None or score is None or not isfinite(score):
+    period = parse_int(every or b"")
+    if period is None or not 1 <= period <= MAX_PERIOD_MS or template is None or score is None or not isfinite(score):
         return _BROKEN
     return _Repeatable(score, period, template)
 
 
 def _is_free(script: Script, job: bytes) -> bool:
-    return not is_broken(script, job) and b"attempts" not in script.space.hash(script.names.row(job))
+    return not has_corrupt_row(script, job) and b"attempts" not in script.space.hash(script.names.row(job))
 
 
 BODIES: Final[Bodies] = {

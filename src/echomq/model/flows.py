@@ -11,12 +11,12 @@ keeps the record and stays where it is.
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from echomq.model.jobs import Job, NoJob, judge, make_ready
+from echomq.model.jobs import Job, NoJob, inspect_job, make_ready
 from echomq.model.values import Hash, List, String
 from echomq.model.watching import Watchers
 from echomq.model.zset import ZSet
 
-__all__ = ["Elsewhere", "Here", "Parent", "parent_of"]
+__all__ = ["LocalParent", "Parent", "RemoteParent", "load_parent"]
 
 IGNORED: Final = b"id"
 """The policy of a child whose death its parent survives. Any other, and none, fails the parent (`fp`)."""
@@ -25,7 +25,7 @@ AWAITING: Final = b"awaiting_children"
 
 
 @dataclass(frozen=True, slots=True)
-class Elsewhere:
+class RemoteParent:
     """A parent in another queue, told by an entry in this queue's outbox."""
 
     outbox: List
@@ -42,7 +42,7 @@ class Elsewhere:
 
 
 @dataclass(frozen=True, slots=True)
-class Here:
+class LocalParent:
     """A parent in the child's own queue, in hand with all that may be written for it."""
 
     parent: Job
@@ -59,7 +59,7 @@ class Here:
 
         A child whose death was ignored has been counted then, and is not counted again when it runs once more.
         """
-        if self._is_job() and self.processed.set_new(child.id, result) and child.id not in self.unsuccessful:
+        if self._is_job() and self.processed.set_if_absent(child.id, result) and child.id not in self.unsuccessful:
             self._one_child_less()
 
     def died(self, child: Job, error: bytes, *, now_ms: int) -> None:
@@ -67,9 +67,9 @@ class Here:
         if not self._is_job():
             return
         if child.row.get(b"parent_policy") == IGNORED:
-            if self.unsuccessful.set_new(child.id, error):
+            if self.unsuccessful.set_if_absent(child.id, error):
                 self._one_child_less()
-        elif self.failed.set_new(child.id, error):
+        elif self.failed.set_if_absent(child.id, error):
             self._fail(error, now_ms)
 
     def _is_job(self) -> bool:
@@ -77,14 +77,14 @@ class Here:
         return b"attempts" in self.parent.row
 
     def _one_child_less(self) -> None:
-        if self.dependencies.add(-1) <= 0 and self.parent.state == AWAITING:
+        if self.dependencies.increment(-1) <= 0 and self.parent.state == AWAITING:
             make_ready(self.parent)
 
     def _fail(self, error: bytes, now_ms: int) -> None:
         """Move the parent to dead, and tell its own parent in the same step (W15), through the outbox."""
         if self.parent.state not in (AWAITING, b"pending"):
             return
-        self.parent.place.take_out(self.parent.id)
+        self.parent.ready_set.take_out(self.parent.id)
         self.pending.remove(self.parent.id)  # another speaker releases a parent to the flat set, grouped or not
         self.dead.add(self.parent.id, 0)
         self.parent.row.set(b"state", b"dead")
@@ -97,34 +97,34 @@ class Here:
             self.outbox.push(_failure_entry(queue, grandparent, self.parent, error))
 
 
-Parent: TypeAlias = Elsewhere | Here
+Parent: TypeAlias = RemoteParent | LocalParent
 
 
-def parent_of(child: Job) -> Parent | None:
+def load_parent(child: Job) -> Parent | None:
     """Take a child's parent in hand: None when it has none, or one that is no job any more. Raises `Damage`."""
     parent, names = child.row.get(b"parent"), child.names
     if not parent:
         return None
     queue = child.row.get(b"parent_queue")
     if queue is not None and queue != names.queue:
-        return Elsewhere(child.space.list(names.of(b"flow:outbox")), queue, parent)
-    found = judge(child.script, parent)
+        return RemoteParent(child.space.list(names.key(b"flow:outbox")), queue, parent)
+    found = inspect_job(child.script, parent)
     return None if isinstance(found, NoJob) else _here(found)
 
 
-def _here(parent: Job) -> Here:
+def _here(parent: Job) -> LocalParent:
     space, names = parent.space, parent.names
-    here = Here(
-        processed=space.hash(names.beside_row(parent.id, b"processed")),
-        failed=space.hash(names.beside_row(parent.id, b"failed")),
-        unsuccessful=space.hash(names.beside_row(parent.id, b"unsuccessful")),
-        dependencies=space.string(names.beside_row(parent.id, b"dependencies")),
-        pending=space.zset(names.of(b"pending")),
-        dead=space.zset(names.of(b"dead")),
-        outbox=space.list(names.of(b"flow:outbox")),
-        parent=parent.in_hand(),
+    here = LocalParent(
+        processed=space.hash(names.subkey(parent.id, b"processed")),
+        failed=space.hash(names.subkey(parent.id, b"failed")),
+        unsuccessful=space.hash(names.subkey(parent.id, b"unsuccessful")),
+        dependencies=space.string(names.subkey(parent.id, b"dependencies")),
+        pending=space.zset(names.key(b"pending")),
+        dead=space.zset(names.key(b"dead")),
+        outbox=space.list(names.key(b"flow:outbox")),
+        parent=parent.validate_ready_set(),
     )
-    here.dependencies.number()
+    here.dependencies.require_int()
     return here
 
 

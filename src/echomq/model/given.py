@@ -5,15 +5,15 @@ from dataclasses import dataclass
 from typing import Self, TypeAlias
 
 from echomq.model.keyspace import Keyspace
-from echomq.model.names import Names
+from echomq.model.names import KeyNames
 from echomq.resp.reply import Reply
 from echomq.transitions.call import Arg, Transition
 
-__all__ = ["Bodies", "Body", "Given"]
+__all__ = ["Bodies", "Body", "CallArgs"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Given:
+class CallArgs:
     """Keys and arguments by name, as bytes: numbers are decimal text, as on the wire.
 
     An argument that was left out is empty, which means the same for every optional one (docs/wire.md). A key that was
@@ -40,10 +40,10 @@ class Given:
         )
 
     @property
-    def names(self) -> Names:
+    def names(self) -> KeyNames:
         """The names of the queue: its base is a key or an argument, or can be read off the row's key (protocol 4)."""
         base = self.keys.get("base") or self.args.get("base")
-        return Names(base) if base else Names.from_row(self.keys["job"])
+        return KeyNames(base) if base else KeyNames.from_row(self.keys["job"])
 
     def number(self, name: str, default: int = 0) -> int:
         """Return an argument as a whole number, `default` when it is empty."""
@@ -55,7 +55,7 @@ class Given:
         return min(self.number(name, default), most)
 
 
-Body: TypeAlias = Callable[[Keyspace, Given], Reply]
+Body: TypeAlias = Callable[[Keyspace, CallArgs], Reply]
 """One transition in the model: it reads and writes the keyspace and returns the reply that a server would give."""
 
 Bodies: TypeAlias = Mapping[str, Body]

@@ -9,36 +9,36 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Self
 
-from echomq.model.keyspace import Damage, Keyspace, WrongKind
-from echomq.model.lanes import Place
-from echomq.model.names import Names
+from echomq.model.keyspace import CorruptDataError, Keyspace, KeyTypeError
+from echomq.model.lanes import ReadySet
+from echomq.model.names import KeyNames
 from echomq.model.script import Script
 from echomq.model.values import Hash
-from echomq.model.view import counted
+from echomq.model.view import parse_int
 from echomq.model.zset import ZSet
 from echomq.resp.reply import ErrorReply
 
 __all__ = [
-    "COMPANIONS",
+    "JOB_SUBKEYS",
     "STALE",
     "Job",
     "NoJob",
-    "broken_row",
-    "bury",
+    "bury_as_corrupt",
+    "bury_corrupt_rows",
+    "corrupt_row_error",
     "delete_job",
-    "is_broken",
-    "judge",
-    "lane_damage",
+    "has_corrupt_row",
+    "inspect_job",
+    "lane_error",
     "leave_active",
+    "load_job",
     "make_ready",
-    "set_aside",
-    "take",
 ]
 
-COMPANIONS: Final = (b"logs", b"lock", b"dependencies", b"processed", b"failed", b"unsuccessful")
+JOB_SUBKEYS: Final = (b"logs", b"lock", b"dependencies", b"processed", b"failed", b"unsuccessful")
 """The keys beside a row that live and die with the job (docs/wire.md, rule 8)."""
 
-SPARED_MAX: Final = 12
+MAX_FREE_EXPIRIES: Final = 12
 """For so many attempts after the lapse that left a job its last one, a lapse before `begin` spends nothing."""
 
 STALE: Final = "EMQSTALE the token is not that of a current holder"
@@ -48,7 +48,7 @@ class NoJob(Enum):
     """What an id in a set can be instead of a job."""
 
     GHOST = "the row is absent, or lacks `attempts`"
-    BROKEN = "the row is a key of another kind than hash"
+    CORRUPT = "the row is a key of another kind than hash"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,29 +65,29 @@ class Job:
         return self.script.space
 
     @property
-    def names(self) -> Names:
+    def names(self) -> KeyNames:
         """The keys of its queue."""
         return self.script.names
 
     @property
-    def place(self) -> Place:
-        """Where it waits when it is ready. Raises `Damage`."""
-        return self.script.place(self.group)
+    def ready_set(self) -> ReadySet:
+        """Where it waits when it is ready. Raises `CorruptDataError`."""
+        return self.script.ready_set(self.group)
 
-    def in_hand(self) -> Self:
-        """Return the job once all that taking it out of its place may write is judged. Raises `Damage`."""
-        self.script.place(self.group)
+    def validate_ready_set(self) -> Self:
+        """Return the job once all that taking it out of its place may write is judged. Raises `CorruptDataError`."""
+        self.script.ready_set(self.group)
         return self
 
-    def to_be_ready(self) -> Self:
-        """Return the job once all that making it ready may write is judged. Raises `Damage`."""
-        self.script.ready_place(self.group)
+    def validate_requeue(self) -> Self:
+        """Return the job once all that making it ready may write is judged. Raises `CorruptDataError`."""
+        self.script.ready_set_for_insert(self.group)
         return self
 
     @property
     def is_ready(self) -> bool:
-        """Whether it waits to be served. Raises `Damage`."""
-        ready = self.place.ready
+        """Whether it waits to be served. Raises `CorruptDataError`."""
+        ready = self.ready_set.ready
         return ready is not None and self.id in ready
 
     @property
@@ -107,69 +107,69 @@ class Job:
         return self.row.get(b"group")
 
     @property
-    def spent(self) -> int:
+    def counted_attempts(self) -> int:
         """How many attempts count against a cap (docs/wire.md, rule 5)."""
-        return self.row.number(b"attempts") - self.row.number(b"unspent")
+        return self.row.require_int(b"attempts") - self.row.require_int(b"unspent")
 
-    def is_spent(self, otherwise: int | None, *, after: int = 0) -> bool:
+    def is_exhausted(self, otherwise: int | None, *, after: int = 0) -> bool:
         """Whether no attempt is left, or none `after` so many more, under the job's own cap, or else the caller's.
 
-        Without any cap there is always one. Raises `NotANumber`.
+        Without any cap there is always one. Raises `NotAnIntegerError`.
         """
-        spent = self.spent + after
-        cap = self.row.number(b"max_attempts") if b"max_attempts" in self.row else otherwise
+        spent = self.counted_attempts + after
+        cap = self.row.require_int(b"max_attempts") if b"max_attempts" in self.row else otherwise
         return cap is not None and spent >= cap
 
     @property
-    def is_spared(self) -> bool:
+    def is_expiry_free(self) -> bool:
         """Whether a lapse spends nothing, since the last attempt was to come and has not begun."""
-        marked = counted(self.row.get(b"lapsed") or b"0") or 0
-        return 0 < marked < self.row.number(b"attempts") <= marked + SPARED_MAX
+        marked = parse_int(self.row.get(b"lapsed") or b"0") or 0
+        return 0 < marked < self.row.require_int(b"attempts") <= marked + MAX_FREE_EXPIRIES
 
-    def shown(self, token: bytes) -> bool:
+    def has_token(self, token: bytes) -> bool:
         """Whether this is the current attempt's token (docs/wire.md, rule 4). 0 is no attempt: nobody has claimed."""
         return token == self.token and token != b"0"
 
 
-def take(script: Script, job: bytes) -> Job | None:
-    """Take a job in hand; None when there is none (rule 2). Raises `WrongKind` for a broken row (rule 3)."""
+def load_job(script: Script, job: bytes) -> Job | None:
+    """Take a job in hand; None when there is none (rule 2). Raises `KeyTypeError` for a broken row (rule 3)."""
     row = script.space.hash(script.names.row(job))
     return Job(job, row, script) if b"attempts" in row else None
 
 
-def judge(script: Script, job: bytes) -> Job | NoJob:
+def inspect_job(script: Script, job: bytes) -> Job | NoJob:
     """Take a job in hand for a bulk transition, which a broken row must not stop (rule 3)."""
-    if is_broken(script, job):
-        return NoJob.BROKEN
-    return take(script, job) or NoJob.GHOST
+    if has_corrupt_row(script, job):
+        return NoJob.CORRUPT
+    return load_job(script, job) or NoJob.GHOST
 
 
-def is_broken(script: Script, job: bytes) -> bool:
+def has_corrupt_row(script: Script, job: bytes) -> bool:
     """Whether the key of the row holds something that is no hash."""
     try:
         script.space.hash(script.names.row(job))
-    except WrongKind:
+    except KeyTypeError:
         return True
     return False
 
 
-def broken_row(job: bytes) -> ErrorReply:
+def corrupt_row_error(job: bytes) -> ErrorReply:
     """Return the refusal of a transition that met a broken row."""
     return ErrorReply(f"WRONGTYPE the row of {job.decode('utf-8', 'replace')} is not a hash")
 
 
-def bury(script: Script, broken: Iterable[bytes]) -> None:
+def bury_corrupt_rows(script: Script, broken: Iterable[bytes]) -> None:
     """Put ids whose row is broken to dead, and write nothing to the row (rule 3)."""
     for job in broken:
         script.zset(b"dead").add(job, 0)
 
 
-def lane_damage(job: Job) -> Damage | None:
+def lane_error(job: Job) -> CorruptDataError | None:
     """Return what keeps a job's lane from being written, None for a sound lane and for an ungrouped job."""
-    return None if job.group is None else job.script.lane(job.group).trouble
+    return None if job.group is None else job.script.lane(job.group).error
 
 
-def set_aside(job: Job, damage: Damage) -> None:
+def bury_as_corrupt(job: Job, damage: CorruptDataError) -> None:
     """Put a job that cannot be served to dead with the reason (rule 3). Nothing is counted, and no parent is told."""
     job.script.zset(b"dead").add(job.id, 0)
     job.row.set(b"last_error", damage.text)
@@ -179,7 +179,7 @@ def set_aside(job: Job, damage: Damage) -> None:
 
 def leave_active(active: ZSet, job: Job) -> None:
     """Step `L(id, g)`: take a job out of flight, or out of its ready set when its lease lapsed (protocol 0)."""
-    place = job.place
+    place = job.ready_set
     if active.remove(job.id):
         place.fly(-1)
     else:
@@ -188,12 +188,12 @@ def leave_active(active: ZSet, job: Job) -> None:
 
 def make_ready(job: Job) -> None:
     """Put a job where it waits to be served (rule 7: W8)."""
-    job.place.put(job.id)
+    job.ready_set.put(job.id)
     job.row.set(b"state", b"pending")
 
 
-def delete_job(space: Keyspace, names: Names, job: bytes) -> None:
+def delete_job(space: Keyspace, names: KeyNames, job: bytes) -> None:
     """Delete a row, of whatever kind, and all that belongs to it (rule 8: W39)."""
     space.delete(names.row(job))
-    for what in COMPANIONS:
-        space.delete(names.beside_row(job, what))
+    for what in JOB_SUBKEYS:
+        space.delete(names.subkey(job, what))

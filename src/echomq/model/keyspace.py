@@ -4,13 +4,13 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final, assert_never
 
-from echomq.model.dump import Dump, Dumped, Kind, Value
+from echomq.model.dump import Dump, KeyDump, KeyType, Value
 from echomq.model.score_table import ScoreTable
-from echomq.model.store import KINDS, Damage, Data, Held, Store, WrongKind
+from echomq.model.store import KEY_TYPES, CorruptDataError, Data, KeyTypeError, Store, StoredValue
 from echomq.model.values import Hash, List, MemberSet, String
 from echomq.model.zset import ZSet
 
-__all__ = ["START_MS", "Damage", "Keyspace", "WrongKind"]
+__all__ = ["START_MS", "CorruptDataError", "KeyTypeError", "Keyspace"]
 
 START_MS: Final = 1_767_225_600_000
 """The instant at which a new keyspace stands unless told: 2026-01-01T00:00:00Z, in Unix ms."""
@@ -37,36 +37,36 @@ class Keyspace(Store):
         """Send a message to a channel (PUBLISH). It is recorded in `published`."""
         self.published.append((channel, message))
 
-    # --- views: each raises `WrongKind` when the key holds something else ---
+    # --- views: each raises `KeyTypeError` when the key holds something else ---
 
     def zset(self, key: bytes) -> ZSet:
-        """Return the sorted set at a key. Raises `WrongKind`."""
+        """Return the sorted set at a key. Raises `KeyTypeError`."""
         self.for_reading(key, ScoreTable)
         return ZSet(self, key)
 
     def hash(self, key: bytes) -> Hash:
-        """Return the hash at a key. Raises `WrongKind`."""
+        """Return the hash at a key. Raises `KeyTypeError`."""
         self.for_reading(key, dict)
         return Hash(self, key)
 
     def list(self, key: bytes) -> List:
-        """Return the list at a key. Raises `WrongKind`."""
+        """Return the list at a key. Raises `KeyTypeError`."""
         self.for_reading(key, list)
         return List(self, key)
 
     def set(self, key: bytes) -> MemberSet:
-        """Return the set at a key. Raises `WrongKind`."""
+        """Return the set at a key. Raises `KeyTypeError`."""
         self.for_reading(key, set)
         return MemberSet(self, key)
 
     def string(self, key: bytes) -> String:
-        """Return the string at a key. Raises `WrongKind`."""
+        """Return the string at a key. Raises `KeyTypeError`."""
         self.for_reading(key, bytearray)
         return String(self, key)
 
     # --- pictures ---
 
-    def dump(self) -> dict[bytes, Dumped]:
+    def dump(self) -> dict[bytes, KeyDump]:
         """Return a picture of everything, comparable with that of another keyspace or of a server."""
         alive = ((key, self._alive(key)) for key in tuple(self._held))
         return {key: self._picture(held) for key, held in alive if held is not None}
@@ -78,11 +78,11 @@ class Keyspace(Store):
             self._serial += 1
             expires_at = None if dumped.ttl_ms is None else self.now_ms + dumped.ttl_ms
             fields = {name: self.now_ms + ttl_ms for name, ttl_ms in dumped.field_ttls}
-            self._held[key] = Held(_data_of(dumped), self._serial, expires_at, fields)
+            self._held[key] = StoredValue(_data_of(dumped), self._serial, expires_at, fields)
 
-    def _picture(self, held: Held) -> Dumped:
-        return Dumped(
-            kind=KINDS[type(held.data)],
+    def _picture(self, held: StoredValue) -> KeyDump:
+        return KeyDump(
+            kind=KEY_TYPES[type(held.data)],
             value=_value_of(held.data),
             ttl_ms=None if held.expires_at is None else held.expires_at - self.now_ms,
             field_ttls=tuple(sorted((name, at - self.now_ms) for name, at in held.field_expiry.items())),
@@ -105,22 +105,22 @@ def _value_of(data: Data) -> Value:
             assert_never(data)
 
 
-def _data_of(dumped: Dumped) -> Data:
+def _data_of(dumped: KeyDump) -> Data:
     value = dumped.value
     if isinstance(value, bytes):
         return bytearray(value)
     match dumped.kind:
-        case Kind.ZSET:
+        case KeyType.ZSET:
             table = ScoreTable()
             for member, score in _pairs(value):
                 assert not isinstance(score, bytes), "a sorted set holds scores"
                 table.put(member, score)
             return table
-        case Kind.HASH:
+        case KeyType.HASH:
             return {name: text for name, text in _pairs(value) if isinstance(text, bytes)}
         case _:
             items = [item for item in value if isinstance(item, bytes)]
-            return set(items) if dumped.kind is Kind.SET else items
+            return set(items) if dumped.kind is KeyType.SET else items
 
 
 def _pairs(value: Value) -> Iterator[tuple[bytes, bytes | float]]:

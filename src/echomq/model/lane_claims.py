@@ -4,14 +4,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from echomq.model.given import Bodies, Given
-from echomq.model.heads import Passed, lease
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.heads import SkippedJobs, lease
 from echomq.model.jobs import Job
 from echomq.model.keyspace import Keyspace
-from echomq.model.manners import Reads
-from echomq.model.rota import Name
+from echomq.model.manners import ReadBudget
+from echomq.model.rota import LaneName
 from echomq.model.script import Script
-from echomq.model.stalls import StallOf, open_stall
+from echomq.model.stalls import ReadySetCursor, open_cursor
 from echomq.resp.reply import Reply
 
 __all__ = ["BODIES"]
@@ -26,7 +26,7 @@ CAP: Final = 100
 """How many jobs gbclaim takes at most unless told."""
 
 
-def gclaim(space: Keyspace, given: Given) -> Reply:
+def gclaim(space: Keyspace, given: CallArgs) -> Reply:
     """Lease the oldest job of the lane whose turn it is: [id, payload, token, group], or [], or [paused]."""
     if _is_paused(space, given):
         return [b"paused"]
@@ -34,22 +34,22 @@ def gclaim(space: Keyspace, given: Given) -> Reply:
     return jobs[0] if jobs else []
 
 
-def gwclaim(space: Keyspace, given: Given) -> Reply:
+def gwclaim(space: Keyspace, given: CallArgs) -> Reply:
     """Lease as many jobs as the lane whose turn it is weighs: [[id, payload, token, group]…], or [paused]."""
     return [b"paused"] if _is_paused(space, given) else _turn(space, given, lambda stall: stall.weight)
 
 
-def gbclaim(space: Keyspace, given: Given) -> Reply:
+def gbclaim(space: Keyspace, given: CallArgs) -> Reply:
     """Lease all jobs of the lane whose turn it is, up to a cap: [[id, payload, token, group]…], or [paused]."""
     cap = given.limit("cap", default=CAP)
     return [b"paused"] if _is_paused(space, given) else _turn(space, given, lambda _: cap)
 
 
-def _is_paused(space: Keyspace, given: Given) -> bool:
+def _is_paused(space: Keyspace, given: CallArgs) -> bool:
     return "meta" in given.keys and b"paused" in space.hash(given.keys["meta"])
 
 
-def _turn(space: Keyspace, given: Given, share: Callable[[StallOf], int]) -> list[Reply]:
+def _turn(space: Keyspace, given: CallArgs, share: Callable[[ReadySetCursor], int]) -> list[Reply]:
     script, ring, active = Script(space, given.names), space.list(given.keys["ring"]), space.zset(given.keys["active"])
     walk = _Walk(script, share)
     for group in ring.slice(0, ENTRIES_MAX):
@@ -62,12 +62,12 @@ def _turn(space: Keyspace, given: Given, share: Callable[[StallOf], int]) -> lis
     for group, stall in walk.met.items():
         if stall is not None:
             stall.leave()
-            script.lane(group).stands = script.lane(group).now.serviceable
+            script.lane(group).on_ring = script.lane(group).status.serviceable
     until_ms = space.now_ms + given.number("lease_ms")
     jobs: list[Reply] = [[*lease(active, job, until_ms), group] for group, job in walk.log]
-    script.met(walk.met)
-    walk.passed.send_off(script)
-    script.close()
+    script.flush_first(walk.met)
+    walk.passed.relocate(script)
+    script.flush()
     return jobs
 
 
@@ -76,11 +76,11 @@ class _Walk:
     """The search for the first lane that can be served. `tried` entries are done with, `back` go to the tail."""
 
     script: Script
-    share: Callable[[StallOf], int]
-    reads: Reads = field(default_factory=lambda: Reads(ROWS_MAX))
-    passed: Passed = field(default_factory=Passed)
-    met: dict[bytes, StallOf | None] = field(default_factory=dict)
-    log: list[tuple[Name, Job]] = field(default_factory=list)
+    share: Callable[[ReadySetCursor], int]
+    reads: ReadBudget = field(default_factory=lambda: ReadBudget(ROWS_MAX))
+    passed: SkippedJobs = field(default_factory=SkippedJobs)
+    met: dict[bytes, ReadySetCursor | None] = field(default_factory=dict)
+    log: list[tuple[LaneName, Job]] = field(default_factory=list)
     back: list[bytes] = field(default_factory=list)
     tried: int = 0
 
@@ -89,12 +89,12 @@ class _Walk:
         self.tried += 1
         if group in self.met:
             return
-        stall = open_stall(self.script, group, self.passed, self.log)
-        self.met[group] = stall if isinstance(stall, StallOf) else None
-        if not isinstance(stall, StallOf):
+        stall = open_cursor(self.script, group, self.passed, self.log)
+        self.met[group] = stall if isinstance(stall, ReadySetCursor) else None
+        if not isinstance(stall, ReadySetCursor):
             self.back.append(group)  # a damaged lane keeps its place
         elif stall.servable:
-            stall.line.has_manners = False
+            stall.line.enabled = False
             served = stall.serve(self.share(stall), self.reads)
             if stall.servable and served:
                 self.back.append(group)

@@ -3,11 +3,11 @@
 from functools import partial
 from typing import Final
 
-from echomq.model.given import Bodies, Given
-from echomq.model.jobs import broken_row, delete_job, is_broken
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.jobs import corrupt_row_error, delete_job, has_corrupt_row
 from echomq.model.keyspace import Keyspace
 from echomq.model.lanes import Lane
-from echomq.model.script import Script, ceiling_of, probe
+from echomq.model.script import Script, concurrency_limit, try_read
 from echomq.resp.reply import ErrorReply, Reply
 
 __all__ = ["BODIES"]
@@ -19,7 +19,7 @@ RING_LOOKED_AT: Final = 64
 # --- settings of one lane -------------------------------------------------------------------------------------------
 
 
-def gweight(space: Keyspace, given: Given) -> Reply:
+def gweight(space: Keyspace, given: CallArgs) -> Reply:
     """Set how many jobs a lane serves in a turn, or take the weight away. 1."""
     weights, group, weight = space.hash(given.keys["gweight"]), given.args["group"], given.args["weight"]
     if weight:
@@ -29,7 +29,7 @@ def gweight(space: Keyspace, given: Given) -> Reply:
     return 1
 
 
-def gpause(space: Keyspace, given: Given) -> Reply:
+def gpause(space: Keyspace, given: CallArgs) -> Reply:
     """Park a lane. 1. What waits and what runs stays."""
     parked, ring = space.set(given.keys["paused"]), space.list(given.keys["ring"])
     ring.remove_all(given.args["group"])
@@ -37,18 +37,18 @@ def gpause(space: Keyspace, given: Given) -> Reply:
     return 1
 
 
-def gresume(space: Keyspace, given: Given) -> Reply:
+def gresume(space: Keyspace, given: CallArgs) -> Reply:
     """Let a parked lane be served again. 1."""
     script = Script(space, given.names)
     lane = _sound(script, given.args["group"])
-    if lane.parked:
+    if lane.paused:
         space.set(given.keys["paused"]).remove(lane.group)
-        lane.parked = False
-        script.close()
+        lane.paused = False
+        script.flush()
     return 1
 
 
-def glimit(space: Keyspace, given: Given) -> Reply:
+def glimit(space: Keyspace, given: CallArgs) -> Reply:
     """Set the most jobs of a lane in flight, or take the limit away. 1. What runs above it ends in its own time."""
     script = Script(space, given.names)
     lane, limits = _sound(script, given.args["group"]), space.hash(given.keys["glimit"])
@@ -57,18 +57,18 @@ def glimit(space: Keyspace, given: Given) -> Reply:
         limits.remove(lane.group)
     else:
         limits.set(lane.group, lane.limit)
-    script.close()
+    script.flush()
     return 1
 
 
 # --- jobs of a lane -------------------------------------------------------------------------------------------------
 
 
-def greassign(space: Keyspace, given: Given) -> Reply:
+def greassign(space: Keyspace, given: CallArgs) -> Reply:
     """Move a waiting job to another lane: 1, 0 when it is of that lane, -1 gone or of no lane, -2 it does not wait."""
     script, job_id, destination = Script(space, given.names), given.args["id"], given.args["destination"]
-    if is_broken(script, job_id):
-        return broken_row(job_id)
+    if has_corrupt_row(script, job_id):
+        return corrupt_row_error(job_id)
     row = space.hash(given.keys["job"])
     group = row.get(b"group")
     if b"attempts" not in row or group is None:
@@ -80,11 +80,11 @@ def greassign(space: Keyspace, given: Given) -> Reply:
         return -2
     row.set(b"group", destination)
     target.put(job_id)
-    script.close()
+    script.flush()
     return 1
 
 
-def gdrain(space: Keyspace, given: Given) -> Reply:
+def gdrain(space: Keyspace, given: CallArgs) -> Reply:
     """Delete waiting jobs of a lane, oldest first: how many. Equal to the limit means: call again (W44)."""
     script, names = Script(space, given.names), given.names
     lane = _sound(script, given.args["group"])
@@ -92,11 +92,11 @@ def gdrain(space: Keyspace, given: Given) -> Reply:
     for job_id in heads:
         lane.take_out(job_id)
         delete_job(space, names, job_id)
-    script.close()
+    script.flush()
     return len(heads)
 
 
-def depth(space: Keyspace, given: Given) -> Reply:
+def depth(space: Keyspace, given: CallArgs) -> Reply:
     """Return how many jobs wait in a lane."""
     return len(space.zset(given.keys["lane"]))
 
@@ -104,15 +104,15 @@ def depth(space: Keyspace, given: Given) -> Reply:
 def _sound(script: Script, group: bytes) -> Lane:
     """Return a lane that can be kept in order. Raises `Damage`."""
     lane = script.lane(group)
-    if lane.trouble is not None:
-        raise lane.trouble
+    if lane.error is not None:
+        raise lane.error
     return lane
 
 
 # --- the list -------------------------------------------------------------------------------------------------------
 
 
-def lanes(space: Keyspace, given: Given) -> Reply:
+def lanes(space: Keyspace, given: CallArgs) -> Reply:
     """Return a page of the lanes: [lanes, next cursor, [[group, depth, in flight, limit, weight, parked, oldest]…]].
 
     Live ones first, then those that only have settings or an entry on the ring, both in byte order. A cursor is the
@@ -132,61 +132,61 @@ def lanes(space: Keyspace, given: Given) -> Reply:
 
 def _live(script: Script) -> list[bytes]:
     """Return the groups with jobs that wait or run, in byte order."""
-    listed, _ = probe(lambda: script.zset(b"lanes"))
+    listed, _ = try_read(lambda: script.zset(b"lanes"))
     return [] if listed is None else sorted(group for group, _ in listed.pairs())
 
 
 def _rest(script: Script, live: set[bytes]) -> list[bytes]:
     """Return the groups that any key of lanes names, but for the live ones."""
-    ring, _ = probe(lambda: script.space.list(script.names.of(b"ring")))
+    ring, _ = try_read(lambda: script.space.list(script.names.key(b"ring")))
     return sorted({*_set_up(script), *(() if ring is None else ring)} - live)
 
 
 def _is_known(script: Script, group: bytes) -> bool:
     """Whether jobs of a group wait or run, or it has a setting. The ring alone does not make it known."""
-    return script.lane(group).now.depth > 0 or group in _live(script) or group in _set_up(script)
+    return script.lane(group).status.depth > 0 or group in _live(script) or group in _set_up(script)
 
 
 def _set_up(script: Script) -> set[bytes]:
     """Return the groups that have a count of running jobs, a limit, a weight or a pause."""
     space, names = script.space, script.names
     found: set[bytes] = set()
-    for key in (names.of(b"gactive"), names.of(b"glimit"), names.of(b"gweight")):
-        fields, _ = probe(partial(space.hash, key))
+    for key in (names.key(b"gactive"), names.key(b"glimit"), names.key(b"gweight")):
+        fields, _ = try_read(partial(space.hash, key))
         found.update(group for group, _ in (() if fields is None else fields.pairs()))
-    parked, _ = probe(lambda: space.set(names.of(b"paused")))
+    parked, _ = try_read(lambda: space.set(names.key(b"paused")))
     found.update(() if parked is None else parked)
     return found
 
 
 def _info(script: Script, group: bytes) -> Reply:
     lane = script.lane(group)
-    weights, _ = probe(lambda: script.space.hash(script.names.of(b"gweight")))
-    weight = None if weights is None else weights.count_or_none(group)
+    weights, _ = try_read(lambda: script.space.hash(script.names.key(b"gweight")))
+    weight = None if weights is None else weights.get_int_or_none(group)
     oldest = () if lane.ready is None else lane.ready.heads(1)
     return [
         group,
-        lane.now.depth,
-        lane.now.in_flight,
+        lane.status.depth,
+        lane.status.in_flight,
         b"" if lane.limit is None else lane.limit,
         b"" if weight is None else weight,
-        int(lane.parked),
+        int(lane.paused),
         oldest[0] if oldest else b"",
     ]
 
 
-def waiting(space: Keyspace, given: Given) -> Reply:
+def waiting(space: Keyspace, given: CallArgs) -> Reply:
     """Return how many jobs wait in the next live lanes: [waiting, jobs, the last one looked at or empty]."""
     script, most = Script(space, given.names), given.limit("limit")
     groups = [group for group in _live(script) if group > given.args["after"]][:most]
-    jobs = sum(script.lane(group).now.depth for group in groups)
+    jobs = sum(script.lane(group).status.depth for group in groups)
     return [b"waiting", jobs, groups[-1] if len(groups) == most else b""]
 
 
 # --- who may be served at all ---------------------------------------------------------------------------------------
 
 
-def set_concurrency(space: Keyspace, given: Given) -> Reply:
+def set_concurrency(space: Keyspace, given: CallArgs) -> Reply:
     """Set the most jobs of the queue in flight, or take the ceiling away. 1. Who can be served now is woken."""
     script, meta = Script(space, given.names), space.hash(given.keys["meta"])
     most = given.number("most") or None
@@ -195,36 +195,36 @@ def set_concurrency(space: Keyspace, given: Given) -> Reply:
         meta.remove(b"concurrency")
     else:
         meta.set(b"concurrency", most)
-    script.leave_wakes(worth=servable)
+    script.push_wakeups(worth=servable)
     return 1
 
 
-def resume(space: Keyspace, given: Given) -> Reply:
+def resume(space: Keyspace, given: CallArgs) -> Reply:
     """Take the mark of a paused queue away. 1. With the key `base`, who can be served now is woken."""
     meta = space.hash(given.keys["meta"])
     if "base" not in given.keys:
         meta.remove(b"paused")
     elif b"paused" in meta:
         script = Script(space, given.names)
-        servable = _known_servable(script, ceiling_of(space, given.names))
+        servable = _known_servable(script, concurrency_limit(space, given.names))
         meta.remove(b"paused")
-        script.leave_wakes(worth=servable)
+        script.push_wakeups(worth=servable)
     return 1
 
 
 def _known_servable(script: Script, most: int | None) -> int:
     """Return how many jobs could be served now, as far as that is known from the first lanes of the ring.
 
-    Raises `WrongKind` when no wake-up could be left.
+    Raises `KeyTypeError` when no wake-up could be left.
     """
     space, names = script.space, script.names
-    space.list(names.of(b"wake"))
-    pending, _ = probe(lambda: script.zset(b"pending"))
-    active, _ = probe(lambda: script.zset(b"active"))
-    ring, _ = probe(lambda: space.list(names.of(b"ring")))
+    space.list(names.key(b"wake"))
+    pending, _ = try_read(lambda: script.zset(b"pending"))
+    active, _ = try_read(lambda: script.zset(b"active"))
+    ring, _ = try_read(lambda: space.list(names.key(b"ring")))
     groups = dict.fromkeys(() if ring is None else ring.slice(0, RING_LOOKED_AT))
     found = [script.lane(group) for group in groups]
-    jobs = sum(lane.now.servable for lane in found if lane.trouble is None) + (0 if pending is None else len(pending))
+    jobs = sum(lane.status.servable for lane in found if lane.error is None) + (0 if pending is None else len(pending))
     return jobs if most is None else max(min(jobs, most - (0 if active is None else len(active))), 0)
 
 

@@ -9,26 +9,26 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypeAlias
 
-from echomq.model.keyspace import Damage
+from echomq.model.keyspace import CorruptDataError
 from echomq.model.values import Hash
 from echomq.model.zset import ZSet
 
-__all__ = ["Flat", "Lane", "Place", "RingMove", "Standing", "ring_move"]
+__all__ = ["FlatSet", "Lane", "LaneStatus", "ReadySet", "RingMove", "ring_move"]
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class LaneStatus:
     """All that decides about a lane's place: how many wait, how many are in flight, the limit, and the parking."""
 
     depth: int
     in_flight: int
     limit: int | None = None
-    parked: bool = False
+    paused: bool = False
 
     @property
     def servable(self) -> int:
         """How many jobs could be served now: those that wait, as far as seats are free below the limit."""
-        if self.parked:
+        if self.paused:
             return 0
         return self.depth if self.limit is None else max(min(self.depth, self.limit - self.in_flight), 0)
 
@@ -51,15 +51,15 @@ class RingMove(Enum):
     STAY = "where it is, on the ring or off it"
 
 
-def ring_move(*, stands: bool, serviceable: bool) -> RingMove:
+def ring_move(*, on_ring: bool, serviceable: bool) -> RingMove:
     """Return what becomes of a group that stands on the ring or not, and can be served afterwards or not (rule 10)."""
-    if stands == serviceable:
+    if on_ring == serviceable:
         return RingMove.STAY
     return RingMove.ENTER if serviceable else RingMove.LEAVE
 
 
 @dataclass(slots=True)
-class Flat:
+class FlatSet:
     """The flat set of a queue, `pending`, where jobs without a group wait. `arrived` is how many joined it."""
 
     ready: ZSet
@@ -94,22 +94,22 @@ class Lane:
     counts: Hash | None
     in_flight: int | None
     limit: int | None
-    parked: bool
-    trouble: Damage | None
-    before: Standing = Standing(0, 0)
-    stands: bool = False
+    paused: bool
+    error: CorruptDataError | None
+    before: LaneStatus = LaneStatus(0, 0)
+    on_ring: bool = False
     listed: bool = False
     taken_from: bool = False
 
     def __post_init__(self) -> None:
-        self.before = self.now
-        self.stands, self.listed = self.before.serviceable, self.before.live
+        self.before = self.status
+        self.on_ring, self.listed = self.before.serviceable, self.before.live
 
     @property
-    def now(self) -> Standing:
+    def status(self) -> LaneStatus:
         """How it stands at this moment."""
         depth = 0 if self.ready is None else len(self.ready)
-        return Standing(depth, self.in_flight or 0, self.limit, self.parked)
+        return LaneStatus(depth, self.in_flight or 0, self.limit, self.paused)
 
     def put(self, job: bytes) -> None:
         """Let the job wait here, at its mint place."""
@@ -134,5 +134,5 @@ class Lane:
             self.counts.remove(self.group)
 
 
-Place: TypeAlias = Flat | Lane
+ReadySet: TypeAlias = FlatSet | Lane
 """Where a job waits when it is ready: the flat set, or the lane of its group (docs/wire.md, rule 7)."""

@@ -12,22 +12,22 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-__all__ = ["Head", "Line", "Reads", "first_fresh"]
+__all__ = ["EntryKind", "ReadBudget", "RetryInterleaver", "first_fresh"]
 
-NEAR: Final = 50
+LINEAR_SEARCH_WINDOW: Final = 50
 """How many jobs behind the oldest are looked at one by one."""
 
 
-class Head(Enum):
+class EntryKind(Enum):
     """What lies at a place."""
 
     FRESH = "a job none of whose attempts counts"
-    TRIED = "a job that was tried before"
-    NOTHING = "no job of this lane: it leaves the lane unserved"
+    RETRY = "a job that was tried before"
+    INVALID = "no job of this lane: it leaves the lane unserved"
 
 
 @dataclass(slots=True)
-class Reads:
+class ReadBudget:
     """How many rows a call may still read."""
 
     left: int
@@ -39,7 +39,7 @@ def first_fresh(oldest: int, newest: int, is_fresh: Callable[[int], bool]) -> in
     Else, and if the newest is fresh, by halving: as if all behind the first fresh one were fresh. Where fresh and tried
     jobs are mixed that far behind, it is one that has a tried job before it. None when nothing is found.
     """
-    for place in range(oldest + 1, min(oldest + NEAR, newest) + 1):
+    for place in range(oldest + 1, min(oldest + LINEAR_SEARCH_WINDOW, newest) + 1):
         if is_fresh(place):
             return place
     if oldest == newest or not is_fresh(newest):
@@ -55,7 +55,7 @@ def first_fresh(oldest: int, newest: int, is_fresh: Callable[[int], bool]) -> in
 
 
 @dataclass(slots=True)
-class Line:
+class RetryInterleaver:
     """The jobs of one lane as a call found them, and how far it has served them.
 
     `size` is how many there were, `waiting` how many are left. `look` judges what lies at a place, once for each;
@@ -65,10 +65,10 @@ class Line:
     """
 
     size: int
-    look: Callable[[int], Head]
+    classify: Callable[[int], EntryKind]
     peek: Callable[[int], bool]
-    owes: bool = False
-    has_manners: bool = True
+    fresh_next: bool = False
+    enabled: bool = True
     waiting: int = field(init=False)
     _oldest: int = field(init=False, default=0)
     _began: int | None = field(init=False, default=None)
@@ -81,7 +81,7 @@ class Line:
     def __post_init__(self) -> None:
         self.waiting = self.size
 
-    def serve(self, most: int, reads: Reads) -> list[int]:
+    def serve(self, most: int, reads: ReadBudget) -> list[int]:
         """Return the places of the next jobs, at most `most`, in the order in which they are served."""
         places: list[int] = []
         while len(places) < most and self.waiting and reads.left:
@@ -92,17 +92,17 @@ class Line:
                 places.append(place)
         return places
 
-    def _next(self, reads: Reads) -> int | None:
+    def _next(self, reads: ReadBudget) -> int | None:
         """Return the place of the next job, -1 when what lay there was none, None when no more rows may be read."""
         self._pass_the_run()
         oldest = self._oldest
         head = self._look(oldest, reads)
-        if head is Head.TRIED and self.owes and self.has_manners:
+        if head is EntryKind.RETRY and self.fresh_next and self.enabled:
             if not reads.left:
                 return None
             instead = self._next_of_the_run(reads)
             if instead is not None:
-                self.owes = False
+                self.fresh_next = False
                 return instead
             if self._runs:
                 return None
@@ -111,9 +111,9 @@ class Line:
         self._oldest += 1
         self._held.discard(oldest)
         self.waiting -= 1
-        if head is Head.NOTHING:
+        if head is EntryKind.INVALID:
             return -1
-        self.owes = self.has_manners and head is Head.TRIED
+        self.fresh_next = self.enabled and head is EntryKind.RETRY
         return oldest
 
     def _pass_the_run(self) -> None:
@@ -121,7 +121,7 @@ class Line:
         if self._oldest == self._began:
             self._oldest, self._began, self._runs = self._run, None, False
 
-    def _next_of_the_run(self, reads: Reads) -> int | None:
+    def _next_of_the_run(self, reads: ReadBudget) -> int | None:
         """Return the place of the next fresh job behind the oldest, None when there is none, or no more may be read."""
         if not self._searched:
             self._searched = True
@@ -130,23 +130,23 @@ class Line:
         while self._runs and reads.left:
             place = self._run
             head = None if place == self.size else self._look(place, reads)
-            if head is None or head is Head.TRIED:
+            if head is None or head is EntryKind.RETRY:
                 self._runs = False
                 return None
             self._run += 1
             self.waiting -= 1
-            if head is Head.FRESH:
+            if head is EntryKind.FRESH:
                 return place
         return None
 
-    def _look(self, place: int, reads: Reads) -> Head | None:
+    def _look(self, place: int, reads: ReadBudget) -> EntryKind | None:
         """Return what lies at a place, None when no more rows may be read."""
         if place in self._held:
-            return Head.TRIED
+            return EntryKind.RETRY
         if not reads.left:
             return None
         reads.left -= 1
-        head = self.look(place)
-        if head is Head.TRIED:
+        head = self.classify(place)
+        if head is EntryKind.RETRY:
             self._held.add(place)
         return head

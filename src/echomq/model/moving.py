@@ -8,12 +8,23 @@ from typing import Final
 from echomq.ids import JobId
 from echomq.model.admission import due_at
 from echomq.model.cancelling import is_locked
-from echomq.model.given import Bodies, Given
-from echomq.model.jobs import Job, NoJob, bury, delete_job, is_broken, judge, lane_damage, make_ready, set_aside, take
-from echomq.model.keyspace import Damage, Keyspace
-from echomq.model.script import Script, probe
-from echomq.model.settling import Death
-from echomq.model.view import counted
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.jobs import (
+    Job,
+    NoJob,
+    bury_as_corrupt,
+    bury_corrupt_rows,
+    delete_job,
+    has_corrupt_row,
+    inspect_job,
+    lane_error,
+    load_job,
+    make_ready,
+)
+from echomq.model.keyspace import CorruptDataError, Keyspace
+from echomq.model.script import Script, try_read
+from echomq.model.settling import DeadLetter
+from echomq.model.view import parse_int
 from echomq.model.watching import Watchers
 from echomq.model.zset import ZSet
 from echomq.resp.reply import ErrorReply, Reply
@@ -27,18 +38,18 @@ SLICE: Final = 100
 # --- promote, reschedule --------------------------------------------------------------------------------------------
 
 
-def promote(space: Keyspace, given: Given) -> Reply:
+def promote(space: Keyspace, given: CallArgs) -> Reply:
     """Make due jobs ready: how many ids left `schedule`, ghosts (dropped: W4) and broken ones (to dead) included.
 
     A job whose lane is damaged goes to dead with the reason (rule 3).
     """
     script, waiting = Script(space, given.names), space.zset(given.keys["schedule"])
     due = waiting.up_to(space.now_ms, given.limit("limit", default=SLICE))
-    found = [judge(script, job_id) for job_id in due]
+    found = [inspect_job(script, job_id) for job_id in due]
     if any(isinstance(what, Job) and what.group is None for what in found):
-        script.place(None)
-    damage = {what.id: lane_damage(what) for what in found if isinstance(what, Job)}
-    bury(script, _all_that_are(NoJob.BROKEN, due, found))
+        script.ready_set(None)
+    damage = {what.id: lane_error(what) for what in found if isinstance(what, Job)}
+    bury_corrupt_rows(script, _all_that_are(NoJob.CORRUPT, due, found))
     for job_id, what in zip(due, found, strict=True):
         waiting.remove(job_id)
         if isinstance(what, Job):
@@ -46,28 +57,28 @@ def promote(space: Keyspace, given: Given) -> Reply:
             if trouble is None:
                 make_ready(what)
             else:
-                set_aside(what, trouble)
-    script.close()
+                bury_as_corrupt(what, trouble)
+    script.flush()
     return len(due)
 
 
-def promote_now(space: Keyspace, given: Given) -> Reply:
+def promote_now(space: Keyspace, given: CallArgs) -> Reply:
     """Make one scheduled job ready at once: [promoted], [gone] or [not_scheduled]."""
     script = Script(space, given.names)
-    job = take(script, given.args["id"])
+    job = load_job(script, given.args["id"])
     if job is None:
         return [b"gone"]
     waiting = space.zset(given.keys["schedule"])
     if job.id not in waiting:
         return [b"not_scheduled"]
-    job.to_be_ready()
+    job.validate_requeue()
     make_ready(job)
     waiting.remove(job.id)
-    script.close()
+    script.flush()
     return [b"promoted"]
 
 
-def reschedule(space: Keyspace, given: Given) -> Reply:
+def reschedule(space: Keyspace, given: CallArgs) -> Reply:
     """Move a scheduled job to another instant: [scheduled, due ms], [gone] or [not_scheduled]."""
     if b"attempts" not in space.hash(given.keys["job"]):
         return [b"gone"]
@@ -79,14 +90,14 @@ def reschedule(space: Keyspace, given: Given) -> Reply:
         space.list(given.keys["wake"])
     waiting.add(job_id, due)
     if "wake" in given.keys and waiting.heads(1) == (job_id,):
-        script.leave_wakes(worth=1)
+        script.push_wakeups(worth=1)
     return [b"scheduled", b"%d" % due]
 
 
 # --- reap -----------------------------------------------------------------------------------------------------------
 
 
-def reap(space: Keyspace, given: Given) -> Reply:
+def reap(space: Keyspace, given: CallArgs) -> Reply:
     """Take back lapsed leases: how many left `active`; told `ids`, [reaped, n, [recovered], [dead], [ghosts]].
 
     A job that has lost its worker as often as its cap allows goes to dead with the reason (W20). So does one that is
@@ -96,37 +107,39 @@ def reap(space: Keyspace, given: Given) -> Reply:
     return [b"reaped", count, recovered, died, ghosts] if given.args["naming"] else count
 
 
-def greap_group(space: Keyspace, given: Given) -> Reply:
+def greap_group(space: Keyspace, given: CallArgs) -> Reply:
     """As `reap`, for those of the first lapsed ids whose row has the group: how many left `active`."""
     return _take_back(space, given, given.args["group"])[0]
 
 
-def _take_back(space: Keyspace, given: Given, only: bytes | None) -> tuple[int, list[Reply], list[Reply], list[Reply]]:
+def _take_back(
+    space: Keyspace, given: CallArgs, only: bytes | None
+) -> tuple[int, list[Reply], list[Reply], list[Reply]]:
     """Take back lapsed leases, of one group or of all: how many, the recovered ids, the dead ones and the ghosts."""
     script, active = Script(space, given.names), space.zset(given.keys["active"])
     otherwise = given.number("max_attempts") if given.args["max_attempts"] else None
     heads = active.up_to(space.now_ms, given.limit("limit", default=SLICE))
-    judged = [(job_id, judge(script, job_id)) for job_id in heads]
+    judged = [(job_id, inspect_job(script, job_id)) for job_id in heads]
     if only is not None:
         judged = [(job_id, what) for job_id, what in judged if isinstance(what, Job) and what.group == only]
     lapsed, found = [job_id for job_id, _ in judged], [what for _, what in judged]
     begins = given.args.get("begins") == b"1"
     fates = {what.id: _fate(what, otherwise, begins=begins) for what in found if isinstance(what, Job)}
-    broken, ghosts = (_all_that_are(what, lapsed, found) for what in (NoJob.BROKEN, NoJob.GHOST))
+    broken, ghosts = (_all_that_are(what, lapsed, found) for what in (NoJob.CORRUPT, NoJob.GHOST))
     if any(isinstance(what, Job) and what.group is None and isinstance(fates[what.id], _Ready) for what in found):
-        script.place(None)
+        script.ready_set(None)
     if broken or any(not isinstance(fate, _Ready) for fate in fates.values()):
         script.zset(b"dead")
-    with suppress(Damage):
-        script.ending_leases(active)
-    bury(script, broken)
+    with suppress(CorruptDataError):
+        script.track_freed_slots(active)
+    bury_corrupt_rows(script, broken)
     for job_id, what in judged:
         active.remove(job_id)
         if isinstance(what, Job):
             _end_lease(what, fates[job_id])
-    script.close()
+    script.flush()
     died: list[Reply] = [
-        job_id for job_id in lapsed if isinstance(fates.get(job_id), Death | Damage) or job_id in broken
+        job_id for job_id in lapsed if isinstance(fates.get(job_id), DeadLetter | CorruptDataError) or job_id in broken
     ]
     recovered: list[Reply] = [job_id for job_id in lapsed if job_id not in ghosts and job_id not in died]
     return len(lapsed), recovered, died, [*ghosts]
@@ -140,20 +153,20 @@ class _Ready:
     value: bytes = b""
 
 
-def _fate(job: Job, otherwise: int | None, *, begins: bool) -> Death | Damage | _Ready:
-    damage = lane_damage(job)
+def _fate(job: Job, otherwise: int | None, *, begins: bool) -> DeadLetter | CorruptDataError | _Ready:
+    damage = lane_error(job)
     try:
-        if job.is_spent(otherwise):
-            if not job.is_spared:
-                return damage or Death.of(job)
-            return damage or _Ready(b"unspent", b"%d" % (job.row.number(b"unspent") + 1))
-        is_marked = begins and job.is_spent(otherwise, after=1)
+        if job.is_exhausted(otherwise):
+            if not job.is_expiry_free:
+                return damage or DeadLetter.of(job)
+            return damage or _Ready(b"unspent", b"%d" % (job.row.require_int(b"unspent") + 1))
+        is_marked = begins and job.is_exhausted(otherwise, after=1)
         return damage or (_Ready(b"lapsed", job.token) if is_marked else _Ready())
-    except Damage as own:
+    except CorruptDataError as own:
         return own
 
 
-def _end_lease(job: Job, fate: Death | Damage | _Ready) -> None:
+def _end_lease(job: Job, fate: DeadLetter | CorruptDataError | _Ready) -> None:
     if job.group is not None:
         job.script.lane(job.group).fly(-1)
     match fate:
@@ -161,10 +174,10 @@ def _end_lease(job: Job, fate: Death | Damage | _Ready) -> None:
             make_ready(job)
             if field:
                 job.row.set(field, value)
-        case Death():
+        case DeadLetter():
             fate.come(b"lease lapsed on attempt %b, and no attempt is left" % job.token)
-        case Damage():
-            set_aside(job, fate)
+        case CorruptDataError():
+            bury_as_corrupt(job, fate)
 
 
 def _all_that_are(what: NoJob, job_ids: Sequence[bytes], found: Sequence[Job | NoJob]) -> list[bytes]:
@@ -174,7 +187,7 @@ def _all_that_are(what: NoJob, job_ids: Sequence[bytes], found: Sequence[Job | N
 # --- remove ---------------------------------------------------------------------------------------------------------
 
 
-def remove(space: Keyspace, given: Given) -> Reply:
+def remove(space: Keyspace, given: CallArgs) -> Reply:
     """Delete a job from wherever it is: 1, -1 when it is gone, or EMQLOCK while another speaker's worker holds it.
 
     A lane loses it too, and a lease that it had no longer counts for its group (W7). A result that was kept, and
@@ -186,27 +199,27 @@ def remove(space: Keyspace, given: Given) -> Reply:
     parked = space.string(given.keys["dedup"]) if given.args["did"] else None
     if is_locked(script, job_id, sets["active"]):
         return ErrorReply("EMQLOCK the job is held by a worker")
-    probe(lambda: script.ending_leases(sets["active"]))
-    if not space.exists(names.row(job_id)) and not space.exists(names.beside_row(job_id, b"result")):
+    try_read(lambda: script.track_freed_slots(sets["active"]))
+    if not space.exists(names.row(job_id)) and not space.exists(names.subkey(job_id, b"result")):
         for zset in sets.values():
             zset.remove(job_id)
-        script.close()
+        script.flush()
         return -1
     leased = sets["active"].remove(job_id)
-    group = None if is_broken(script, job_id) else space.hash(names.row(job_id)).get(b"group")
+    group = None if has_corrupt_row(script, job_id) else space.hash(names.row(job_id)).get(b"group")
     if group is not None:
         lane = script.lane(group)
         lane.take_out(job_id)
         lane.fly(-1 if leased else 0)
     for zset in sets.values():
         zset.remove(job_id)
-    script.close()
+    script.flush()
     if parked is not None and parked.get() == job_id:
         parked.delete()
-    job = judge(script, job_id)
+    job = inspect_job(script, job_id)
     watchers = Watchers(job) if isinstance(job, Job) else None
     delete_job(space, names, job_id)
-    space.delete(names.beside_row(job_id, b"result"))
+    space.delete(names.subkey(job_id, b"result"))
     if watchers is not None:
         watchers.told_of_removal()
     return 1
@@ -215,48 +228,48 @@ def remove(space: Keyspace, given: Given) -> Reply:
 # --- dead jobs ------------------------------------------------------------------------------------------------------
 
 
-def reprocess(space: Keyspace, given: Given) -> Reply:
+def reprocess(space: Keyspace, given: CallArgs) -> Reply:
     """Make a dead job ready again, in its own lane (W8): 1, -1 when it is gone, or EMQSTATE."""
     script = Script(space, given.names)
-    job = take(script, given.args["id"])
+    job = load_job(script, given.args["id"])
     if job is None:
         return -1
     dead = space.zset(given.keys["dead"])
     if job.id not in dead:
         return ErrorReply("EMQSTATE the job is not dead")
-    job.to_be_ready()
-    job.row.number(b"attempts")
+    job.validate_requeue()
+    job.row.require_int(b"attempts")
     _revive(dead, job, fresh=given.args["fresh"] == b"1")
-    script.close()
+    script.flush()
     return 1
 
 
-def reprocess_many(space: Keyspace, given: Given) -> Reply:
+def reprocess_many(space: Keyspace, given: CallArgs) -> Reply:
     """Make a slice of the dead jobs ready again: [reprocessed, count, next]. Broken, damaged and spared ones stay."""
     script, dead = Script(space, given.names), space.zset(given.keys["dead"])
     limit = given.limit("limit", default=SLICE)
     walked = dead.after(given.args["after"], limit)
     spared = given.args["spared"].split()
-    script.place(None)
-    found = [judge(script, job_id) for job_id in walked]
+    script.ready_set(None)
+    found = [inspect_job(script, job_id) for job_id in walked]
     sound = [what for what in found if isinstance(what, Job) and _is_sound(what) and not _is_spared(what, spared)]
     for job_id in _all_that_are(NoJob.GHOST, walked, found):
         dead.remove(job_id)
     for job in sound:
         _revive(dead, job, fresh=given.args["fresh"] == b"1")
-    script.close()
+    script.flush()
     return [b"reprocessed", len(sound), _next(walked, limit)]
 
 
 def _is_sound(job: Job) -> bool:
-    return counted(job.token) is not None and lane_damage(job) is None
+    return parse_int(job.token) is not None and lane_error(job) is None
 
 
 def _is_spared(job: Job, words: Sequence[bytes]) -> bool:
     return (job.row.get(b"last_error") or b"").partition(b":")[0] in words
 
 
-def purge(space: Keyspace, given: Given) -> Reply:
+def purge(space: Keyspace, given: CallArgs) -> Reply:
     """Delete a slice of what has been dead for `age_ms`: [purged, count, next] (W40).
 
     The walk ends at the first id minted after now - age: nothing from there on can have died before that.
@@ -279,10 +292,10 @@ def _died_by(script: Script, job_id: bytes, by: int) -> bool:
 
     A row that says another state is a job that lives elsewhere: its id was left here as a ghost and admitted again.
     """
-    job = judge(script, job_id)
+    job = inspect_job(script, job_id)
     if not isinstance(job, Job):
         return True
-    return (job.row.get(b"state") or b"dead") == b"dead" and job.row.count(b"died_at", by) <= by
+    return (job.row.get(b"state") or b"dead") == b"dead" and job.row.get_int(b"died_at", by) <= by
 
 
 def _revive(dead: ZSet, job: Job, *, fresh: bool) -> None:

@@ -6,17 +6,17 @@ puts them together.
 
 from dataclasses import dataclass
 
-__all__ = ["Names"]
+__all__ = ["KeyNames"]
 
 
 @dataclass(frozen=True, slots=True)
-class Names:
+class KeyNames:
     """The keys of the queue whose base, ``emq:{q}:``, this is."""
 
     base: bytes
 
     @classmethod
-    def from_row(cls, row_key: bytes) -> "Names":
+    def from_row(cls, row_key: bytes) -> "KeyNames":
         """Return the names of the queue that a row's key belongs to."""
         return cls(row_key[: row_key.rindex(b"job:")])
 
@@ -34,7 +34,7 @@ class Names:
         """Return ``row(id)``."""
         return self.rows + job
 
-    def beside_row(self, job: bytes, what: bytes) -> bytes:
+    def subkey(self, job: bytes, what: bytes) -> bytes:
         """Return the key of a row's companion: ``:logs``, ``:processed`` and so on."""
         return b"%b%b:%b" % (self.rows, job, what)
 
@@ -46,6 +46,6 @@ class Names:
         """Whether a key is some group's lane."""
         return key.startswith(self.base + b"g:") and key.endswith(b":pending")
 
-    def of(self, suffix: bytes) -> bytes:
+    def key(self, suffix: bytes) -> bytes:
         """Return a key that the queue has once: ``pending``, ``ring`` and so on."""
         return self.base + suffix

@@ -8,11 +8,11 @@ may have the number.
 from dataclasses import dataclass
 from typing import Final
 
-from echomq.ids import NODE_MAX
-from echomq.model.given import Bodies, Given
+from echomq.ids import MAX_NODE_ID
+from echomq.model.given import Bodies, CallArgs
 from echomq.model.keyspace import Keyspace
 from echomq.model.values import Hash
-from echomq.model.view import number
+from echomq.model.view import require_int
 from echomq.model.zset import ZSet
 from echomq.resp.reply import Reply
 
@@ -27,11 +27,11 @@ class _Registry:
     owners: Hash
 
     @classmethod
-    def of(cls, space: Keyspace, given: Given) -> "_Registry":
+    def of(cls, space: Keyspace, given: CallArgs) -> "_Registry":
         return cls(space.zset(given.keys["nodes"]), space.hash(given.keys["owners"]))
 
     def mark_of(self, node: bytes) -> int:
-        return number(self._owner_and_mark(node)[1], b"the mark of node %b" % node)
+        return require_int(self._owner_and_mark(node)[1], b"the mark of node %b" % node)
 
     def is_held(self, node: bytes, owner: bytes) -> bool:
         return bool(node) and self._owner_and_mark(node)[0] == owner
@@ -42,7 +42,7 @@ class _Registry:
 
     def never_leased(self, wish: int) -> bytes | None:
         """Return the first number from the wish upwards, around, that was never leased."""
-        numbers = (b"%d" % ((wish + step) % (NODE_MAX + 1)) for step in range(NODE_MAX + 1))
+        numbers = (b"%d" % ((wish + step) % (MAX_NODE_ID + 1)) for step in range(MAX_NODE_ID + 1))
         return next((node for node in numbers if node not in self.ends), None)
 
     def _owner_and_mark(self, node: bytes) -> tuple[bytes, bytes]:
@@ -50,7 +50,7 @@ class _Registry:
         return owner, mark
 
 
-def lease_node(space: Keyspace, given: Given) -> Reply:
+def lease_node(space: Keyspace, given: CallArgs) -> Reply:
     """Lease a number, or renew the one held: [leased, node, after, mark], or [exhausted, ms until a lease ends]."""
     registry, owner, asked = _Registry.of(space, given), given.args["owner"], given.number("mark_ms")
     lease_ms = given.number("lease_ms")
@@ -70,7 +70,7 @@ def lease_node(space: Keyspace, given: Given) -> Reply:
     return [b"leased", node, b"%d" % after, b"%d" % mark]
 
 
-def return_node(space: Keyspace, given: Given) -> Reply:
+def return_node(space: Keyspace, given: CallArgs) -> Reply:
     """Give a number back with the last instant minted for: [returned], or [not_held] with nothing changed."""
     registry, owner, node = _Registry.of(space, given), given.args["owner"], given.args["node"]
     if not registry.is_held(node, owner):

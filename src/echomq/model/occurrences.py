@@ -3,36 +3,36 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from echomq.model.keyspace import Damage
-from echomq.model.lanes import Place
-from echomq.model.schedule_records import Record
+from echomq.model.keyspace import CorruptDataError
+from echomq.model.lanes import ReadySet
+from echomq.model.schedule_records import ScheduleRecord
 from echomq.model.script import Script
 
-__all__ = ["Target", "put"]
+__all__ = ["OccurrenceTarget", "insert_occurrences"]
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class OccurrenceTarget:
     """Where jobs go: a place, None for the flat set, or dead when the lane has a damage (docs/wire.md, rule 3)."""
 
-    place: Place | None
-    damage: Damage | None = None
+    ready_set: ReadySet | None
+    error: CorruptDataError | None = None
 
-    def judge(self, script: Script) -> None:
-        """Look at what is going to be written. Raises `WrongKind`."""
-        if self.damage is not None:
+    def validate(self, script: Script) -> None:
+        """Look at what is going to be written. Raises `KeyTypeError`."""
+        if self.error is not None:
             script.zset(b"dead")
-        elif self.place is None:
-            script.ready_place(None)
+        elif self.ready_set is None:
+            script.ready_set_for_insert(None)
 
-    def put_plain(
+    def insert(
         self, script: Script, job: bytes, payload: bytes, group: bytes | None = None, cap: bytes | None = None
     ) -> None:
         """Insert a job that is ready to run, or dead."""
         row = script.space.hash(script.names.row(job))
         row.delete()  # a skeleton is no job (rule 2)
-        if self.damage is None:
-            (self.place or script.place(None)).put(job)
+        if self.error is None:
+            (self.ready_set or script.ready_set(None)).put(job)
         else:
             script.zset(b"dead").add(job, 0)
         row.set(b"state", b"pending")
@@ -42,18 +42,20 @@ class Target:
             row.set(b"group", group)
         if cap is not None:
             row.set(b"max_attempts", cap)
-        if self.damage is not None:
-            row.set(b"last_error", self.damage.text)
+        if self.error is not None:
+            row.set(b"last_error", self.error.text)
             row.set(b"state", b"dead")
             row.set(b"died_at", script.space.now_ms)
 
 
-def put(script: Script, name: bytes, record: Record, target: Target, jobs: Sequence[tuple[bytes, int]]) -> None:
+def insert_occurrences(
+    script: Script, name: bytes, record: ScheduleRecord, target: OccurrenceTarget, jobs: Sequence[tuple[bytes, int]]
+) -> None:
     """Insert occurrences, each an id and its tick, and note them in the record. The script has judged everything."""
     for job, tick in jobs:
         payload = record.row.get(b"template")
         assert payload is not None
-        target.put_plain(script, job, payload, record.group, record.row.get(b"max_attempts"))
+        target.insert(script, job, payload, record.group, record.row.get(b"max_attempts"))
         row = script.space.hash(script.names.row(job))
         row.set(b"schedule", name)
         row.set(b"tick", tick)

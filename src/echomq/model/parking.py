@@ -9,11 +9,11 @@ from contextlib import suppress
 from math import ceil, inf
 from typing import Final
 
-from echomq.model.keyspace import Keyspace, WrongKind
-from echomq.model.names import Names
+from echomq.model.keyspace import Keyspace, KeyTypeError
+from echomq.model.names import KeyNames
 from echomq.model.values import String
 
-__all__ = ["has_instants", "look_to_park", "park", "watch_of"]
+__all__ = ["has_deadlines", "owned_watch", "park", "prepare_park"]
 
 REPEATS_MS: Final = 60_000
 """How long what repeats counts as due: what nobody could fire until then keeps nobody from parking."""
@@ -25,17 +25,17 @@ _WATCH: Final = re.compile(rb"(\S+) ([0-9]+)")
 """Who watches, and until which instant in ms."""
 
 
-def look_to_park(space: Keyspace, names: Names, watcher: bytes) -> float:
+def prepare_park(space: Keyspace, names: KeyNames, watcher: bytes) -> float:
     """Return when something is due or lapses next, in ms, infinity for never; before anything is written.
 
-    Raises `WrongKind` for a key that `park` reads or writes.
+    Raises `KeyTypeError` for a key that `park` reads or writes.
     """
     if watcher:
-        space.string(names.of(b"watch"))
+        space.string(names.key(b"watch"))
     return _next_instant(space, names)
 
 
-def park(space: Keyspace, names: Names, watcher: bytes, instant: float, park_ms: int) -> tuple[int, int]:
+def park(space: Keyspace, names: KeyNames, watcher: bytes, instant: float, park_ms: int) -> tuple[int, int]:
     """Return whether something is due now, 1 or 0, and for how long the caller may park in ms.
 
     `instant` is when something is due or lapses next. The caller may have become the watcher, if it has a name.
@@ -47,7 +47,7 @@ def park(space: Keyspace, names: Names, watcher: bytes, instant: float, park_ms:
         return 0, park_ms
     until_ms = ceil(instant)
     if watcher:
-        key = space.string(names.of(b"watch"))
+        key = space.string(names.key(b"watch"))
         # What stands there in another form, or for an instant that is past, is nobody's watch.
         found = _WATCH.fullmatch(key.get() or b"")
         if found is not None and found[1] != watcher and now_ms < int(found[2]) <= until_ms:
@@ -57,28 +57,28 @@ def park(space: Keyspace, names: Names, watcher: bytes, instant: float, park_ms:
     return 0, until_ms - now_ms
 
 
-def watch_of(space: Keyspace, names: Names, watcher: bytes) -> String | None:
-    """Return the watch if it is this watcher's. Raises `WrongKind`."""
-    key = space.string(names.of(b"watch"))
+def owned_watch(space: Keyspace, names: KeyNames, watcher: bytes) -> String | None:
+    """Return the watch if it is this watcher's. Raises `KeyTypeError`."""
+    key = space.string(names.key(b"watch"))
     return key if (key.get() or b"").startswith(watcher + b" ") else None
 
 
-def has_instants(space: Keyspace, names: Names) -> bool:
-    """Whether anything is due or lapses at some time, or repeats. Raises `WrongKind`."""
-    return bool(space.zset(names.of(b"schedule"))) | bool(space.zset(names.of(b"active"))) | bool(_runs(space, names))
+def has_deadlines(space: Keyspace, names: KeyNames) -> bool:
+    """Whether anything is due or lapses at some time, or repeats. Raises `KeyTypeError`."""
+    return bool(space.zset(names.key(b"schedule"))) | bool(space.zset(names.key(b"active"))) | bool(_runs(space, names))
 
 
-def _next_instant(space: Keyspace, names: Names) -> float:
+def _next_instant(space: Keyspace, names: KeyNames) -> float:
     """Return when something is due or lapses next, in ms; infinity when nothing ever does."""
-    firsts = [space.zset(names.of(name)).pairs()[:1] for name in (b"schedule", b"active")]
+    firsts = [space.zset(names.key(name)).pairs()[:1] for name in (b"schedule", b"active")]
     runs = [run for run in _runs(space, names) if run >= space.now_ms - REPEATS_MS]
     return min([score for first in firsts for _, score in first] + runs, default=inf)
 
 
-def _runs(space: Keyspace, names: Names) -> list[float]:
+def _runs(space: Keyspace, names: KeyNames) -> list[float]:
     """Return the next runs of what repeats, ours and other speakers', never of a key of another kind."""
     runs: list[float] = []
     for name in (b"schedules", b"repeat"):
-        with suppress(WrongKind):
-            runs.extend(score for _, score in space.zset(names.of(name)).pairs())
+        with suppress(KeyTypeError):
+            runs.extend(score for _, score in space.zset(names.key(name)).pairs())
     return runs

@@ -30,8 +30,8 @@ from echomq.model import (
     taking,
     watching,
 )
-from echomq.model.given import Bodies, Given
-from echomq.model.keyspace import Damage, Keyspace
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.keyspace import CorruptDataError, Keyspace
 from echomq.resp.reply import ErrorReply, Reply
 from echomq.transitions.call import Call
 
@@ -80,16 +80,18 @@ class Model:
         before = self.keyspace.dump() if self._audit else None
         reply = self._reply(call)
         if before is not None and isinstance(reply, ErrorReply):
-            assert self.keyspace.dump() == before, f"{call.about} was refused ({reply.text}) and has changed something"
+            assert self.keyspace.dump() == before, (
+                f"{call.description} was refused ({reply.text}) and has changed something"
+            )
         return reply
 
     def _reply(self, call: Call[T]) -> Reply:
         body = BODIES.get(call.transition.name)
         assert body is not None, f"the model has no transition {call.transition.name}"
-        if not call.transition.takes(len(call.keys), len(call.args)):
-            return ErrorReply(f"ERR {call.transition.arity}")
-        given = Given.of(call.transition, tuple(call.keys), tuple(call.args))
+        if not call.transition.accepts(len(call.keys), len(call.args)):
+            return ErrorReply(f"ERR {call.transition.usage}")
+        given = CallArgs.of(call.transition, tuple(call.keys), tuple(call.args))
         try:
             return body(self.keyspace, given)
-        except Damage as damage:
+        except CorruptDataError as damage:
             return ErrorReply(damage.text.decode("utf-8", "replace"))

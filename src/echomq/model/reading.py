@@ -3,11 +3,11 @@
 from math import isfinite
 from typing import Final
 
-from echomq.model.each_row import each_row
-from echomq.model.given import Bodies, Given
+from echomq.model.each_row import describe_jobs
+from echomq.model.given import Bodies, CallArgs
 from echomq.model.jobs import Job
 from echomq.model.keyspace import Keyspace
-from echomq.model.view import counted
+from echomq.model.view import parse_int
 from echomq.resp.reply import Reply
 
 __all__ = ["BODIES"]
@@ -16,7 +16,7 @@ _SETS: Final = (("pending", b"pending"), ("active", b"active"), ("schedule", b"s
 """The sets in the order in which a job is looked for, and the state that each stands for."""
 
 
-def browse(space: Keyspace, given: Given) -> Reply:
+def browse(space: Keyspace, given: CallArgs) -> Reply:
     """Return a page of a set, strictly after the place given: [[id, score]…], scores as decimal text."""
     pairs = [(score, member) for member, score in space.zset(given.keys["set"]).pairs()]
     newest_first = given.args["newest_first"] == b"1"
@@ -28,19 +28,19 @@ def browse(space: Keyspace, given: Given) -> Reply:
     return [[member, _score_text(score)] for score, member in pairs[: given.limit("limit")]]
 
 
-def counts(space: Keyspace, given: Given) -> Reply:
+def counts(space: Keyspace, given: CallArgs) -> Reply:
     """Return the sizes of the sets asked for, then the counts of the metrics asked for, in order."""
     names = given.names
     sizes = [len(space.zset(key)) for key in given.more_keys]
-    return sizes + [space.hash(names.of(b"metrics:" + name)).count(b"count") for (name,) in given.more_args]
+    return sizes + [space.hash(names.key(b"metrics:" + name)).get_int(b"count") for (name,) in given.more_args]
 
 
-def get_job(space: Keyspace, given: Given) -> Reply:
+def get_job(space: Keyspace, given: CallArgs) -> Reply:
     """Return all fields and values of a row, one after the other."""
     return [text for pair in space.hash(given.keys["job"]).pairs() for text in pair]
 
 
-def get_state(space: Keyspace, given: Given) -> Reply:
+def get_state(space: Keyspace, given: CallArgs) -> Reply:
     """Return where a job is: the first set that holds it, its lane, or what the row alone tells (D11)."""
     job_id = given.args["id"]
     for name, state in _SETS:
@@ -55,12 +55,12 @@ def get_state(space: Keyspace, given: Given) -> Reply:
     return said if said == b"awaiting_children" else b"unknown"
 
 
-def metrics(space: Keyspace, given: Given) -> Reply:
+def metrics(space: Keyspace, given: CallArgs) -> Reply:
     """Return how often something happened and the length of the reserved series: [count, length]."""
-    return [space.hash(given.keys["metrics"]).count(b"count"), len(space.list(given.keys["data"]))]
+    return [space.hash(given.keys["metrics"]).get_int(b"count"), len(space.list(given.keys["data"]))]
 
 
-def get_result(space: Keyspace, given: Given) -> Reply:
+def get_result(space: Keyspace, given: CallArgs) -> Reply:
     """Return how a job ended, or that it has not: [completed, …], [dead, …], [waiting, …] or [gone]."""
     row, kept = space.hash(given.keys["job"]), space.hash(given.keys["result"])
     attempts = row.get(b"attempts")
@@ -74,7 +74,7 @@ def get_result(space: Keyspace, given: Given) -> Reply:
     return [b"gone"]
 
 
-def glance(space: Keyspace, given: Given) -> Reply:
+def glance(space: Keyspace, given: CallArgs) -> Reply:
     """Return of each of the first ids what a list tells."""
     error_bytes, payload_bytes = given.number("error_bytes"), given.number("payload_bytes")
 
@@ -83,15 +83,15 @@ def glance(space: Keyspace, given: Given) -> Reply:
         died_at, error = row.get(b"died_at"), row.get(b"last_error")
         payload = row.get(b"payload") if payload_bytes else None
         told: Reply = [
-            b"0" if counted(job.token) is None else job.token,
+            b"0" if parse_int(job.token) is None else job.token,
             job.group,
-            None if died_at is None or counted(died_at) is None else died_at,
+            None if died_at is None or parse_int(died_at) is None else died_at,
             None if error is None else error[:error_bytes],
             None if payload is None or len(payload) > payload_bytes else payload,
         ]
         return told, len(error or b"") + len(payload or b"")
 
-    return each_row(space, given, tell)
+    return describe_jobs(space, given, tell)
 
 
 def _score_text(score: float) -> bytes:

@@ -4,14 +4,14 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from echomq.model.keyspace import Damage, Keyspace
+from echomq.model.keyspace import CorruptDataError, Keyspace
 from echomq.model.values import Hash
-from echomq.model.view import NotANumber, counted
-from echomq.schedules import CATCH_UP_MAX, EVERY_MS_MAX, Every, Missed, MissedWord
-from echomq.schedules.missed import GRACE_MS_MAX
-from echomq.schedules.timing import PHASE_MS_MAX
+from echomq.model.view import NotAnIntegerError, parse_int
+from echomq.schedules import MAX_CATCH_UP, MAX_PERIOD_MS, Every, MisfireMode, MisfirePolicy
+from echomq.schedules.missed import MAX_GRACE_MS
+from echomq.schedules.timing import MAX_PHASE_MS
 
-__all__ = ["DECLARED", "FIELDS", "TIMING", "Record", "record_of", "run_text"]
+__all__ = ["DECLARED", "FIELDS", "TIMING", "ScheduleRecord", "format_next_run", "load_schedule"]
 
 TIMING: Final = (b"every_ms", b"phase_ms", b"cron", b"zone", b"skipped", b"repeated")
 """The fields that say when it is due."""
@@ -32,16 +32,16 @@ DECLARED: Final = (
 FIELDS: Final = (*DECLARED, b"paused", b"fires", b"dropped", b"last_id", b"last_tick", b"last_at", b"declared_at")
 """All fields, in the order of the page."""
 
-ATTEMPTS_MAX: Final = 10**15 - 1
+MAX_ATTEMPTS_LIMIT: Final = 10**15 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class ScheduleRecord:
     """A sound record. `timing` is None for a cron text, whose ticks no script knows."""
 
     row: Hash
     timing: Every | None
-    missed: Missed
+    missed: MisfirePolicy
 
     @property
     def group(self) -> bytes | None:
@@ -55,34 +55,34 @@ class Record:
 
     def count(self, field: bytes, by: int) -> None:
         """Count a field up; what is no number is 0."""
-        self.row.set(field, self.row.count(field) + by)
+        self.row.set(field, self.row.get_int(field) + by)
 
 
-def record_of(space: Keyspace, key: bytes) -> Record | None:
-    """Take a record in hand; None when there is none. Raises `Damage` for a broken one."""
+def load_schedule(space: Keyspace, key: bytes) -> ScheduleRecord | None:
+    """Take a record in hand; None when there is none. Raises `CorruptDataError` for a broken one."""
     row = space.hash(key)
     if not any(field in row for field in FIELDS):
         return None
-    period = _number(row, key, b"every_ms", 1, EVERY_MS_MAX)
-    phase = _number(row, key, b"phase_ms", 0, PHASE_MS_MAX, needed=period is not None)
-    _number(row, key, b"max_attempts", 1, ATTEMPTS_MAX)
-    grace = _number(row, key, b"grace_ms", 0, GRACE_MS_MAX, needed=True)
-    most = _number(row, key, b"most", 1, CATCH_UP_MAX, needed=True)
+    period = _number(row, key, b"every_ms", 1, MAX_PERIOD_MS)
+    phase = _number(row, key, b"phase_ms", 0, MAX_PHASE_MS, needed=period is not None)
+    _number(row, key, b"max_attempts", 1, MAX_ATTEMPTS_LIMIT)
+    grace = _number(row, key, b"grace_ms", 0, MAX_GRACE_MS, needed=True)
+    most = _number(row, key, b"most", 1, MAX_CATCH_UP, needed=True)
     word, overlap = row.get(b"missed") or b"", row.get(b"overlap")
-    if word.decode("utf-8", "replace") not in list(MissedWord) or overlap not in (b"allow", b"skip"):
-        raise Damage(b"ERR a field of %b is none of its words" % key)
+    if word.decode("utf-8", "replace") not in list(MisfireMode) or overlap not in (b"allow", b"skip"):
+        raise CorruptDataError(b"ERR a field of %b is none of its words" % key)
     if b"template" not in row or (period is None and (b"cron" not in row or b"zone" not in row)):
-        raise Damage(b"ERR the record %b has no template, or no timing" % key)
+        raise CorruptDataError(b"ERR the record %b has no template, or no timing" % key)
     assert grace is not None
     assert most is not None
-    return Record(
+    return ScheduleRecord(
         row=row,
         timing=None if period is None else Every(period, phase),
-        missed=Missed(MissedWord(word.decode()), grace, most),
+        missed=MisfirePolicy(MisfireMode(word.decode()), grace, most),
     )
 
 
-def run_text(tick: float) -> bytes:
+def format_next_run(tick: float) -> bytes:
     """Return a next run as it is told: decimal text, empty for none."""
     return b"" if tick == inf else b"%d" % tick
 
@@ -91,7 +91,7 @@ def _number(row: Hash, key: bytes, field: bytes, least: int, most: int, *, neede
     text = row.get(field)
     if text is None and not needed:
         return None
-    value = counted(text or b"")
+    value = parse_int(text or b"")
     if value is None or not least <= value <= most:
-        raise NotANumber(b"the field %b of %b" % (field, key))
+        raise NotAnIntegerError(b"the field %b of %b" % (field, key))
     return value

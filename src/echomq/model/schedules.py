@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from echomq.model.given import Bodies, Given
+from echomq.model.given import Bodies, CallArgs
 from echomq.model.keyspace import Keyspace
-from echomq.model.schedule_records import DECLARED, FIELDS, TIMING, record_of, run_text
-from echomq.model.script import probe
-from echomq.model.view import counted
+from echomq.model.schedule_records import DECLARED, FIELDS, TIMING, format_next_run, load_schedule
+from echomq.model.script import try_read
+from echomq.model.view import parse_int
 from echomq.resp.reply import Reply
 from echomq.schedules import Every
 
@@ -29,7 +29,7 @@ class _Instants:
     next_ms: int | None
 
     @classmethod
-    def of(cls, given: Given) -> "_Instants":
+    def of(cls, given: CallArgs) -> "_Instants":
         after, tick = given.args["after_ms"], given.args["next_ms"]
         return cls(int(after) if after else None, int(tick) if tick else None)
 
@@ -40,7 +40,7 @@ class _Instants:
         return self.next_ms if self.after_ms <= now_ms < self.next_ms else None
 
 
-def register_schedule(space: Keyspace, given: Given) -> Reply:
+def register_schedule(space: Keyspace, given: CallArgs) -> Reply:
     """Make a schedule what is declared: [created, kept, updated or retimed, next], or [now, now]."""
     name, row = given.args["name"], space.hash(given.keys["record"])
     places = space.zset(given.keys["schedules"])
@@ -63,7 +63,7 @@ def register_schedule(space: Keyspace, given: Given) -> Reply:
     elif not is_kept:
         row.remove(b"declared_at")
     if is_kept:
-        return [b"kept", run_text(tick)]
+        return [b"kept", format_next_run(tick)]
     for field, value in new.items():
         if value or field == b"template":
             row.set(field, value)
@@ -71,19 +71,25 @@ def register_schedule(space: Keyspace, given: Given) -> Reply:
             row.remove(field)
     if anew:
         _place(space, given, tick)
-    return [b"created" if not is_there else b"retimed" if anew else b"updated", run_text(tick)]
+    return [b"created" if not is_there else b"retimed" if anew else b"updated", format_next_run(tick)]
 
 
-def _declared(given: Given, was: dict[bytes, bytes]) -> dict[bytes, bytes]:
+def _declared(given: CallArgs, was: dict[bytes, bytes]) -> dict[bytes, bytes]:
     """Return the fields as they are to be. Without a phase, a period that is the same keeps the one it has."""
     new = {field: given.args[field.decode()] for field in DECLARED}
     if new[b"every_ms"] and not new[b"phase_ms"] and new[b"every_ms"] == was[b"every_ms"]:
-        new[b"phase_ms"] = was[b"phase_ms"] if counted(was[b"phase_ms"]) is not None else b""
+        new[b"phase_ms"] = was[b"phase_ms"] if parse_int(was[b"phase_ms"]) is not None else b""
     return new
 
 
 def _next(
-    now_ms: int, given: Given, new: dict[bytes, bytes], was: dict[bytes, bytes], stands: float | None, *, paused: bool
+    now_ms: int,
+    given: CallArgs,
+    new: dict[bytes, bytes],
+    was: dict[bytes, bytes],
+    stands: float | None,
+    *,
+    paused: bool,
 ) -> tuple[bool, float | None]:
     """Return whether the next run is computed anew, and what it is; None when the caller has to tell it."""
     anew = stands is None or any(new[field] != was[field] for field in TIMING)
@@ -92,7 +98,7 @@ def _next(
     if new[b"every_ms"]:
         period_ms = int(new[b"every_ms"])
         if anew or stands is None or stands - now_ms > period_ms:
-            return True, _first_tick(now_ms, period_ms, counted(new[b"phase_ms"]))
+            return True, _first_tick(now_ms, period_ms, parse_int(new[b"phase_ms"]))
         return False, stands
     if not anew and stands is not None and stands <= now_ms:
         return False, stands
@@ -104,7 +110,7 @@ def _first_tick(now_ms: int, period_ms: int, phase_ms: int | None) -> int:
     return now_ms + period_ms if phase_ms is None else next(Every(period_ms, phase_ms).runs_after(now_ms))
 
 
-def _place(space: Keyspace, given: Given, tick: float) -> None:
+def _place(space: Keyspace, given: CallArgs, tick: float) -> None:
     """Give a schedule its next run; one that is the first now leaves a wake-up, so that somebody watches for it."""
     places = space.zset(given.keys["schedules"])
     places.add(given.args["name"], tick)
@@ -114,14 +120,14 @@ def _place(space: Keyspace, given: Given, tick: float) -> None:
             wake.push_head(b"1")
 
 
-def remove_schedule(space: Keyspace, given: Given) -> Reply:
+def remove_schedule(space: Keyspace, given: CallArgs) -> Reply:
     """Delete a schedule, whatever its record holds: [removed] or [gone]."""
     stood = space.zset(given.keys["schedules"]).remove(given.args["name"])
     was_there = space.delete(given.keys["record"])
     return [b"removed" if stood or was_there else b"gone"]
 
 
-def pause_schedule(space: Keyspace, given: Given) -> Reply:
+def pause_schedule(space: Keyspace, given: CallArgs) -> Reply:
     """Take the next run away until it is resumed: [paused] or [gone]."""
     row, places = space.hash(given.keys["record"]), space.zset(given.keys["schedules"])
     if not len(row):
@@ -131,15 +137,15 @@ def pause_schedule(space: Keyspace, given: Given) -> Reply:
     return [b"paused"]
 
 
-def resume_schedule(space: Keyspace, given: Given) -> Reply:
+def resume_schedule(space: Keyspace, given: CallArgs) -> Reply:
     """Go on with the first tick after now: [resumed, next], [gone] or [now, now]."""
-    record, places = record_of(space, given.keys["record"]), space.zset(given.keys["schedules"])
+    record, places = load_schedule(space, given.keys["record"]), space.zset(given.keys["schedules"])
     space.list(given.keys["wake"])
     if record is None:
         return [b"gone"]
     score = places.score(given.args["name"])
     if b"paused" not in record.row and score is not None and score != inf:
-        return [b"resumed", run_text(score)]
+        return [b"resumed", format_next_run(score)]
     if isinstance(record.timing, Every):
         tick: int | None = next(record.timing.runs_after(space.now_ms))
     else:
@@ -154,7 +160,7 @@ def resume_schedule(space: Keyspace, given: Given) -> Reply:
 # --- reading --------------------------------------------------------------------------------------------------------
 
 
-def list_schedules(space: Keyspace, given: Given) -> Reply:
+def list_schedules(space: Keyspace, given: CallArgs) -> Reply:
     """Tell a page of the schedules, or one: [schedules, now, more, [[name, score, [field, value…]]…]]."""
     places, records, now = space.zset(given.keys["schedules"]), given.keys["schedules"] + b":", b"%d" % space.now_ms
     if name := given.args["name"]:
@@ -177,7 +183,7 @@ def list_schedules(space: Keyspace, given: Given) -> Reply:
 
 
 def _told(space: Keyspace, key: bytes) -> list[bytes]:
-    row, _ = probe(lambda: space.hash(key))
+    row, _ = try_read(lambda: space.hash(key))
     fields = {} if row is None else {field: row.get(field) for field in FIELDS}
     return [part for field, value in fields.items() if value is not None for part in (field, value)]
 

@@ -3,34 +3,34 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from echomq.model.heads import Passed, is_fresh, judge_head, peek
+from echomq.model.heads import SkippedJobs, check_candidate, is_fresh, peek_is_fresh
 from echomq.model.jobs import Job
-from echomq.model.keyspace import Damage
+from echomq.model.keyspace import CorruptDataError
 from echomq.model.lanes import Lane
-from echomq.model.manners import Head, Line, Reads
-from echomq.model.rota import Name
+from echomq.model.manners import EntryKind, ReadBudget, RetryInterleaver
+from echomq.model.rota import LaneName
 from echomq.model.script import Script
-from echomq.model.view import counted
+from echomq.model.view import parse_int
 from echomq.model.zset import ZSet
 
-__all__ = ["WEIGHT_MAX", "DamagedStall", "StallOf", "lane_weight", "open_stall"]
+__all__ = ["MAX_WEIGHT", "CorruptLaneCursor", "ReadySetCursor", "lane_weight", "open_cursor"]
 
-WEIGHT_MAX: Final = 1000
+MAX_WEIGHT: Final = 1000
 """The greatest weight, and the most that is left of a turn, whatever another program wrote."""
 
 
 @dataclass(slots=True)
-class StallOf:
+class ReadySetCursor:
     """See `rota.Stall`. `served` are the jobs that it has served so far; `log` has those of all stalls, in order."""
 
     script: Script
-    group: Name
+    group: LaneName
     ready: ZSet
     lane: Lane | None
     weight: int
-    passed: Passed
-    log: list[tuple[Name, Job]]
-    line: Line = field(init=False)
+    passed: SkippedJobs
+    log: list[tuple[LaneName, Job]]
+    line: RetryInterleaver = field(init=False)
     served: list[Job] = field(init=False, default_factory=list)
     _ids: tuple[bytes, ...] = field(init=False)
     _jobs: dict[int, Job] = field(init=False, default_factory=dict)
@@ -39,7 +39,9 @@ class StallOf:
 
     def __post_init__(self) -> None:
         self._ids = self.ready.heads(len(self.ready))
-        self.line = Line(len(self._ids), self._look, lambda place: peek(self.script, self._ids[place]))
+        self.line = RetryInterleaver(
+            len(self._ids), self._look, lambda place: peek_is_fresh(self.script, self._ids[place])
+        )
 
     @property
     def is_damaged(self) -> bool:
@@ -52,9 +54,9 @@ class StallOf:
         seats = self.line.waiting
         if self.lane is not None and self.lane.limit is not None:
             seats = min(seats, self.lane.limit - self.lane.before.in_flight - len(self.served))
-        return 0 if self.lane is not None and self.lane.parked else max(seats, 0)
+        return 0 if self.lane is not None and self.lane.paused else max(seats, 0)
 
-    def serve(self, most: int, reads: Reads) -> int:
+    def serve(self, most: int, reads: ReadBudget) -> int:
         """Plan up to so many jobs more, and say how many."""
         jobs = [self._jobs[place] for place in self.line.serve(min(most, self.servable), reads)]
         self.served += jobs
@@ -68,42 +70,44 @@ class StallOf:
         if self.lane is not None and self.served:
             self.lane.fly(len(self.served))
 
-    def _look(self, place: int) -> Head:
-        job = judge_head(self.script, self._ids[place], self.group, self.passed)
+    def _look(self, place: int) -> EntryKind:
+        job = check_candidate(self.script, self._ids[place], self.group, self.passed)
         if job is None:
             self._gone.append(self._ids[place])
-            return Head.NOTHING
+            return EntryKind.INVALID
         self._jobs[place] = job
-        return Head.FRESH if is_fresh(job) else Head.TRIED
+        return EntryKind.FRESH if is_fresh(job) else EntryKind.RETRY
 
 
 @dataclass(frozen=True, slots=True)
-class DamagedStall:
+class CorruptLaneCursor:
     """The stall of a damaged lane: it serves nothing."""
 
     is_damaged: bool = True
     weight: int = 1
     servable: int = 0
 
-    def serve(self, most: int, reads: Reads) -> int:
+    def serve(self, most: int, reads: ReadBudget) -> int:
         """Serve nothing."""
         return 0
 
 
-def open_stall(script: Script, group: Name, passed: Passed, log: list[tuple[Name, Job]]) -> StallOf | DamagedStall:
+def open_cursor(
+    script: Script, group: LaneName, passed: SkippedJobs, log: list[tuple[LaneName, Job]]
+) -> ReadySetCursor | CorruptLaneCursor:
     """Open the stall of a lane that a claim meets on the ring, or of the flat set. It adds to `passed` and `log`."""
     if group is None:
-        return StallOf(script, None, script.zset(b"pending"), None, 1, passed, log)
-    lane = script.meet(group)
-    if lane.ready is None or lane.trouble is not None:
-        return DamagedStall()
-    return StallOf(script, group, lane.ready, lane, lane_weight(script, group), passed, log)
+        return ReadySetCursor(script, None, script.zset(b"pending"), None, 1, passed, log)
+    lane = script.visit_lane(group)
+    if lane.ready is None or lane.error is not None:
+        return CorruptLaneCursor()
+    return ReadySetCursor(script, group, lane.ready, lane, lane_weight(script, group), passed, log)
 
 
 def lane_weight(script: Script, group: bytes) -> int:
     """Return how many jobs a lane serves in one turn, 1 to 1000: a weight that is no number of at least 1 is 1."""
     try:
-        weight = counted(script.space.hash(script.names.of(b"gweight")).get(group) or b"")
-    except Damage:
+        weight = parse_int(script.space.hash(script.names.key(b"gweight")).get(group) or b"")
+    except CorruptDataError:
         return 1
-    return min(weight, WEIGHT_MAX) if weight is not None and weight >= 1 else 1
+    return min(weight, MAX_WEIGHT) if weight is not None and weight >= 1 else 1

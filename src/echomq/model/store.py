@@ -7,23 +7,23 @@ deletes. Expired keys and fields vanish when they are looked at.
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from echomq.model.dump import Kind
+from echomq.model.dump import KeyType
 from echomq.model.score_table import ScoreTable
 
-__all__ = ["KINDS", "Damage", "Data", "Held", "Store", "WrongKind"]
+__all__ = ["KEY_TYPES", "CorruptDataError", "Data", "KeyTypeError", "Store", "StoredValue"]
 
 Data = ScoreTable | dict[bytes, bytes] | list[bytes] | set[bytes] | bytearray
-KINDS: Final[dict[type, Kind]] = {
-    ScoreTable: Kind.ZSET,
-    dict: Kind.HASH,
-    list: Kind.LIST,
-    set: Kind.SET,
-    bytearray: Kind.STRING,
+KEY_TYPES: Final[dict[type, KeyType]] = {
+    ScoreTable: KeyType.ZSET,
+    dict: KeyType.HASH,
+    list: KeyType.LIST,
+    set: KeyType.SET,
+    bytearray: KeyType.STRING,
 }
 T = TypeVar("T", bound=Data)
 
 
-class Damage(Exception):
+class CorruptDataError(Exception):
     """What another program left behind makes a step impossible. `text` is the error that a server answers."""
 
     def __init__(self, text: bytes) -> None:
@@ -31,7 +31,7 @@ class Damage(Exception):
         self.text = text
 
 
-class WrongKind(Damage):
+class KeyTypeError(CorruptDataError):
     """A key holds a value of another kind than the one asked for."""
 
     def __init__(self, key: bytes) -> None:
@@ -39,7 +39,7 @@ class WrongKind(Damage):
 
 
 @dataclass(slots=True)
-class Held:
+class StoredValue:
     """A value, its place in the order of creation, and when it or its fields vanish, in ms of the clock."""
 
     data: Data
@@ -53,15 +53,15 @@ class Store:
 
     def __init__(self, *, now_ms: int) -> None:
         self.now_ms = now_ms
-        self._held: dict[bytes, Held] = {}
+        self._held: dict[bytes, StoredValue] = {}
         self._serial = 0
 
     # --- keys of any kind ---
 
-    def kind(self, key: bytes) -> Kind | None:
+    def kind(self, key: bytes) -> KeyType | None:
         """Return what a key holds, None when it is absent (TYPE)."""
         held = self._alive(key)
-        return None if held is None else KINDS[type(held.data)]
+        return None if held is None else KEY_TYPES[type(held.data)]
 
     def exists(self, key: bytes) -> bool:
         """Whether the key is there (EXISTS)."""
@@ -109,21 +109,21 @@ class Store:
     # --- for the views ---
 
     def for_reading(self, key: bytes, kind: type[T]) -> T | None:
-        """Return what a key holds, None when it is absent. Raises `WrongKind`."""
+        """Return what a key holds, None when it is absent. Raises `KeyTypeError`."""
         held = self._alive(key)
         if held is None:
             return None
         if not isinstance(held.data, kind):
-            raise WrongKind(key)
+            raise KeyTypeError(key)
         return held.data
 
     def for_writing(self, key: bytes, kind: type[T]) -> T:
-        """Return what a key holds, making it when it is absent. Raises `WrongKind`."""
+        """Return what a key holds, making it when it is absent. Raises `KeyTypeError`."""
         data = self.for_reading(key, kind)
         if data is None:
             data = kind()
             self._serial += 1
-            self._held[key] = Held(data, self._serial)
+            self._held[key] = StoredValue(data, self._serial)
         return data
 
     def tidy(self, key: bytes) -> None:
@@ -132,7 +132,7 @@ class Store:
         if held is not None and not held.data:
             del self._held[key]
 
-    def _alive(self, key: bytes) -> Held | None:
+    def _alive(self, key: bytes) -> StoredValue | None:
         held = self._held.get(key)
         if held is None:
             return None
@@ -141,7 +141,7 @@ class Store:
             return None
         return held
 
-    def _gone(self, held: Held) -> bool:
+    def _gone(self, held: StoredValue) -> bool:
         """Drop the fields whose time is over, and say whether the whole key's is."""
         lapsed = [name for name, at in held.field_expiry.items() if at <= self.now_ms]
         for name in lapsed:

@@ -2,12 +2,12 @@
 
 from collections.abc import Iterable, Iterator
 
-from echomq.model.view import View, counted, number
+from echomq.model.view import KeyView, parse_int, require_int
 
 __all__ = ["Hash", "List", "MemberSet", "String"]
 
 
-class Hash(View):
+class Hash(KeyView):
     """A hash: fields and values, both bytes."""
 
     __slots__ = ()
@@ -16,19 +16,19 @@ class Hash(View):
         """Return a field's value, None without it (HGET)."""
         return self._fields().get(field)
 
-    def number(self, field: bytes, default: int = 0) -> int:
-        """Return a field as a whole number, `default` without it. Raises `NotANumber`."""
+    def require_int(self, field: bytes, default: int = 0) -> int:
+        """Return a field as a whole number, `default` without it. Raises `NotAnIntegerError`."""
         value = self.get(field)
-        return default if value is None else number(value, b"the field %b of %b" % (field, self._key))
+        return default if value is None else require_int(value, b"the field %b of %b" % (field, self._key))
 
-    def count(self, field: bytes, default: int = 0) -> int:
+    def get_int(self, field: bytes, default: int = 0) -> int:
         """Return a field as a whole number for reading only, `default` also for what is none."""
-        value = counted(self.get(field) or b"")
+        value = parse_int(self.get(field) or b"")
         return default if value is None else value
 
-    def count_or_none(self, field: bytes) -> int | None:
+    def get_int_or_none(self, field: bytes) -> int | None:
         """Return a field as a whole number for reading only, None without it or for what is none."""
-        return counted(self.get(field) or b"")
+        return parse_int(self.get(field) or b"")
 
     def set(self, field: bytes, value: bytes | int) -> None:
         """Write a field; numbers as decimal text (HSET). A TTL that the field had is gone."""
@@ -36,16 +36,16 @@ class Hash(View):
         self._space.for_writing(self._key, dict)[field] = text
         self._space.keep_field(self._key, field)
 
-    def set_new(self, field: bytes, value: bytes) -> bool:
+    def set_if_absent(self, field: bytes, value: bytes) -> bool:
         """Write a field unless it is there; say whether it was written (HSETNX)."""
         if self.get(field) is not None:
             return False
         self.set(field, value)
         return True
 
-    def add(self, field: bytes, by: int) -> int:
+    def increment(self, field: bytes, by: int) -> int:
         """Count a field up and return what it is then (HINCRBY)."""
-        value = self.number(field) + by
+        value = self.require_int(field) + by
         self.set(field, value)
         return value
 
@@ -79,7 +79,7 @@ class Hash(View):
         return self._space.for_reading(self._key, dict) or {}
 
 
-class List(View):
+class List(KeyView):
     """A list of bytes."""
 
     __slots__ = ()
@@ -150,7 +150,7 @@ class List(View):
         return [] if held is None else held
 
 
-class MemberSet(View):
+class MemberSet(KeyView):
     """An unordered set of bytes."""
 
     __slots__ = ()
@@ -173,7 +173,7 @@ class MemberSet(View):
         return member in (self._space.for_reading(self._key, set) or ())
 
 
-class String(View):
+class String(KeyView):
     """One value of bytes."""
 
     __slots__ = ()
@@ -188,16 +188,16 @@ class String(View):
         self._space.delete(self._key)
         self._store(value)
 
-    def add(self, by: int) -> int:
+    def increment(self, by: int) -> int:
         """Count the value up and return what it is then (INCRBY). The key's TTL stays."""
-        value = self.number() + by
+        value = self.require_int() + by
         self._store(value)
         return value
 
-    def number(self) -> int:
-        """Return the value as a whole number, 0 without the key. Raises `NotANumber`."""
+    def require_int(self) -> int:
+        """Return the value as a whole number, 0 without the key. Raises `NotAnIntegerError`."""
         held = self.get()
-        return 0 if held is None else number(held, self._key)
+        return 0 if held is None else require_int(held, self._key)
 
     def _store(self, value: bytes | int) -> None:
         text = value if isinstance(value, bytes) else b"%d" % value

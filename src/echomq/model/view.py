@@ -8,28 +8,28 @@ nothing; the first write creates it; a collection that becomes empty is deleted,
 import re
 from typing import Final
 
-from echomq.model.store import Damage, Store
+from echomq.model.store import CorruptDataError, Store
 
-__all__ = ["NotANumber", "View", "counted", "number"]
+__all__ = ["KeyView", "NotAnIntegerError", "parse_int", "require_int"]
 
 
-class NotANumber(Damage):
+class NotAnIntegerError(CorruptDataError):
     """A text was to be counted up and is no whole number. A server says the same and changes nothing."""
 
     def __init__(self, what: bytes) -> None:
         super().__init__(b"ERR %b is not a whole number" % what)
 
 
-def counted(text: bytes) -> int | None:
+def parse_int(text: bytes) -> int | None:
     """Return the whole number that a counter's text stands for, None for what a server could not count up."""
     return int(text) if len(text) <= _LENGTH_MAX and _DECIMAL.fullmatch(text) else None
 
 
-def number(text: bytes, what: bytes) -> int:
-    """Return the whole number that a counter's text stands for. Raises `NotANumber` saying what it is the text of."""
-    value = counted(text)
+def require_int(text: bytes, what: bytes) -> int:
+    """Return the whole number that a counter's text stands for. Raises `NotAnIntegerError` saying what it is the text of."""
+    value = parse_int(text)
     if value is None:
-        raise NotANumber(what)
+        raise NotAnIntegerError(what)
     return value
 
 
@@ -38,7 +38,7 @@ _LENGTH_MAX: Final = 15
 """The longest text of a counter: exact as a double, and far from the end of 64 bits (docs/wire.md, rule 1)."""
 
 
-class View:
+class KeyView:
     """One key of a keyspace."""
 
     __slots__ = ("_key", "_space")

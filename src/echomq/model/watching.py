@@ -4,13 +4,13 @@ import json
 import re
 from typing import Final
 
-from echomq.model.each_row import REPLY_BYTES
-from echomq.model.given import Bodies, Given
-from echomq.model.jobs import Job, NoJob, judge
+from echomq.model.each_row import MAX_REPLY_BYTES
+from echomq.model.given import Bodies, CallArgs
+from echomq.model.jobs import Job, NoJob, inspect_job
 from echomq.model.keyspace import Keyspace
-from echomq.model.script import Script, probe
+from echomq.model.script import Script, try_read
 from echomq.model.values import Hash
-from echomq.model.view import counted
+from echomq.model.view import parse_int
 from echomq.resp.reply import ErrorReply, Reply
 
 __all__ = ["BODIES", "Watchers"]
@@ -49,7 +49,7 @@ class Watchers:
         self._publish("removed", {}, None)
 
     def _count(self) -> int:
-        return counted(self._attempts) or 0
+        return parse_int(self._attempts) or 0
 
     def _publish(self, event: str, more: dict[str, int], body: bytes | None) -> None:
         if self._names is None or _PLAIN.fullmatch(self._job.id) is None:
@@ -60,10 +60,10 @@ class Watchers:
             message += b"\n" + body
         for name in _names(self._names)[:LISTENERS]:
             if len(name) <= LISTENER_BYTES:
-                self._job.space.publish(self._job.names.of(b"done:" + name), message)
+                self._job.space.publish(self._job.names.key(b"done:" + name), message)
 
 
-def watch_many(space: Keyspace, given: Given) -> Reply:
+def watch_many(space: Keyspace, given: CallArgs) -> Reply:
     """Return of each of the first ids how it ended, and remember who waits for the others."""
     listener = given.args["listener"]
     if _LISTENER.fullmatch(listener) is None:
@@ -76,20 +76,20 @@ def watch_many(space: Keyspace, given: Given) -> Reply:
         elif len(answer) > 2:
             weight += len(answer[1])
         answers.append([*answer])
-        if weight > REPLY_BYTES:
+        if weight > MAX_REPLY_BYTES:
             break
     return answers
 
 
 def _ending(script: Script, job_id: bytes) -> list[bytes]:
     """Return [completed, …], [dead, …], [waiting, …], [gone] or [broken]."""
-    found = judge(script, job_id)
+    found = inspect_job(script, job_id)
     if isinstance(found, Job):
         if found.state == b"dead":
             return [b"dead", found.row.get(b"last_error") or b"", found.token]
         return [b"waiting", found.state, found.token]
-    kept, _ = probe(lambda: script.space.hash(script.names.beside_row(job_id, b"result")))
-    if kept is None or found is NoJob.BROKEN:
+    kept, _ = try_read(lambda: script.space.hash(script.names.subkey(job_id, b"result")))
+    if kept is None or found is NoJob.CORRUPT:
         return [b"broken"]
     told = [kept.get(field) for field in (b"result", b"attempts", b"completed_at")]
     if told[0] is None:

@@ -3,12 +3,12 @@
 from math import isfinite
 
 from echomq.model.score_table import ScoreTable
-from echomq.model.view import View
+from echomq.model.view import KeyView
 
 __all__ = ["ZSet"]
 
 
-class ZSet(View):
+class ZSet(KeyView):
     """A sorted set. Scores are whole ms or 0, except where another speaker wrote something else."""
 
     __slots__ = ()

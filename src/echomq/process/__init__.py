@@ -3,8 +3,8 @@
 `echomq worker module:app` is its command; `docs/operating.md`, "The command", says what an operator needs to know.
 """
 
-from echomq.process.ends import End
-from echomq.process.plan import Plan
+from echomq.process.ends import WorkerExitCode
+from echomq.process.plan import RuntimeConfig
 from echomq.process.start import start
 
-__all__ = ["End", "Plan", "start"]
+__all__ = ["RuntimeConfig", "WorkerExitCode", "start"]

@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from echomq.clock import SYSTEM_CLOCK
 from echomq.process.code_files import imported_files
-from echomq.process.ending import Ending
-from echomq.process.ends import End
+from echomq.process.ending import ExitReason
+from echomq.process.ends import WorkerExitCode
 from echomq.process.log import LOG
-from echomq.process.pulse import Pulse
-from echomq.process.tether import Files, Tether
+from echomq.process.pulse import HealthReport
+from echomq.process.tether import ControlChannel, Files
 from echomq.process.watchdog import Watchdog
-from echomq.worker import TaskWorker
+from echomq.worker import Worker
 from echomq.worker.memory import rss_bytes
 
-__all__ = ["BURST_BEAT_MS", "beside", "end_with", "ends_when_idle", "ends_when_large", "tells_files"]
+__all__ = ["BURST_BEAT_MS", "end_with", "enforce_memory_limit", "run_monitors", "stop_when_idle", "tells_files"]
 
 BURST_BEAT_MS: Final = 100
 """The beat of a worker that is to end when it is idle: so soon does it ask again whether there is nothing."""
@@ -28,7 +28,7 @@ _IDLE_EVERY_S: Final = 0.02
 
 
 @contextlib.asynccontextmanager
-async def beside(ending: Ending, companions: list[Coroutine[Any, Any, None]]) -> AsyncIterator[None]:
+async def run_monitors(ending: ExitReason, companions: list[Coroutine[Any, Any, None]]) -> AsyncIterator[None]:
     """Run these while the block runs. One that fails has the worker stop: what it was to see to is seen to no more."""
     tasks = [asyncio.ensure_future(_or_end(ending, companion)) for companion in companions]
     try:
@@ -41,7 +41,9 @@ async def beside(ending: Ending, companions: list[Coroutine[Any, Any, None]]) ->
             companion.close()  # a block that ended at once left it no time to begin, of which Python would complain
 
 
-def end_with(tether: Tether, ending: Ending, pulse: Callable[[], Pulse], must_end: Callable[[], None]) -> None:
+def end_with(
+    tether: ControlChannel, ending: ExitReason, pulse: Callable[[], HealthReport], must_end: Callable[[], None]
+) -> None:
     """Answer the supervisor, from the event loop, and end when it is gone; `must_end` is called then at once."""
     loop = asyncio.get_running_loop()
 
@@ -58,12 +60,12 @@ def end_with(tether: Tether, ending: Ending, pulse: Callable[[], Pulse], must_en
 
     def end() -> None:
         LOG.warning("the supervisor is gone: the process ends")
-        ending.ask("the supervisor is gone")
+        ending.request_stop("the supervisor is gone")
 
     tether.listen(on_question=in_loop(lambda: tether.tell(pulse())), on_gone=gone)
 
 
-async def tells_files(tether: Tether) -> None:
+async def tells_files(tether: ControlChannel) -> None:
     """Tell the supervisor which files the program is made of, and again when it has imported more."""
     known = 0
     while True:
@@ -73,15 +75,15 @@ async def tells_files(tether: Tether) -> None:
         await asyncio.sleep(_FILES_EVERY_S)
 
 
-async def ends_when_large(memory_max_bytes: int, ending: Ending) -> None:
+async def enforce_memory_limit(memory_max_bytes: int, ending: ExitReason) -> None:
     """End when the process uses more memory than it may."""
     while (used := rss_bytes()) <= memory_max_bytes:  # noqa: ASYNC110 - a system tells nobody how much it has given
         await asyncio.sleep(_MEMORY_EVERY_S)
     LOG.warning("the process uses %s and may use %s: it ends", _mib(used), _mib(memory_max_bytes))
-    ending.ask(f"it uses {_mib(used)}", End.LIMIT)
+    ending.request_stop(f"it uses {_mib(used)}", WorkerExitCode.LIMIT_REACHED)
 
 
-async def ends_when_idle(worker: TaskWorker, ending: Ending, *, stall_ms: int) -> None:
+async def stop_when_idle(worker: Worker, ending: ExitReason, *, stall_ms: int) -> None:
     """End when no queue has anything to do: nothing runs, and an ask that was sent after that brought nothing.
 
     A worker all of whose slots are stuck for `stall_ms` ends as at a limit: its successor goes on.
@@ -89,26 +91,26 @@ async def ends_when_idle(worker: TaskWorker, ending: Ending, *, stall_ms: int) -
     watchdog = Watchdog(stall_ms=stall_ms)
     since_ms: int | None = None
     while True:
-        vitals = worker.vitals()
+        vitals = worker.health()
         if why := watchdog.why_clogged(vitals, SYSTEM_CLOCK.monotonic_ms()):
-            ending.ask(why, End.LIMIT)
+            ending.request_stop(why, WorkerExitCode.LIMIT_REACHED)
             return
         if not vitals or not all(each.is_idle for each in vitals):
             since_ms = None
         elif since_ms is None:
             since_ms = SYSTEM_CLOCK.monotonic_ms()
-        elif all(each.answered_ms > since_ms for each in vitals):
-            ending.ask("nothing is left to do")
+        elif all(each.last_successful_fetch_ms > since_ms for each in vitals):
+            ending.request_stop("nothing is left to do")
             return
         await asyncio.sleep(_IDLE_EVERY_S)
 
 
-async def _or_end(ending: Ending, companion: Coroutine[Any, Any, None]) -> None:
+async def _or_end(ending: ExitReason, companion: Coroutine[Any, Any, None]) -> None:
     try:
         await companion
     except Exception:
         LOG.critical("a part of the process failed, so it ends", exc_info=True)
-        ending.ask("a part of the process failed", End.FAILED)
+        ending.request_stop("a part of the process failed", WorkerExitCode.FAILED)
 
 
 def _mib(size_bytes: int) -> str:

@@ -13,12 +13,12 @@ from typing import Final
 
 import msgspec
 
-from echomq.process.farewell import Farewell
+from echomq.process.farewell import ExitReport
 from echomq.process.log import LOG
-from echomq.process.pulse import Pulse
-from echomq.process.tether import LINE_BYTES_MAX, VARIABLE, Files, Parting, Ready, read_message
+from echomq.process.pulse import HealthReport
+from echomq.process.tether import LINE_BYTES_MAX, VARIABLE, Files, Parting, WorkerReady, read_message
 
-__all__ = ["Child", "this_command"]
+__all__ = ["ChildProcess", "this_command"]
 
 _ASKED_MAX: Final = 16
 
@@ -28,7 +28,7 @@ def this_command() -> list[str]:
     return [sys.executable, *sys.orig_argv[1:]]
 
 
-class Child:
+class ChildProcess:
     """A process that was started as this one was. Made in an event loop; then `open` it. Raises OSError.
 
     It is a program of its own, made by exec: nothing of this process lives on in it. It has a process group of its
@@ -44,14 +44,14 @@ class Child:
     ) -> None:
         self.number = number
         self.ready_at: float | None = None
-        self.farewell: Farewell | None = None
+        self.farewell: ExitReport | None = None
         self.ended = asyncio.Event()
         self.told = asyncio.Event()
         self.hurried = asyncio.Event()
         self.code = 0
         """How it ended, once it has."""
         self._on_files = on_files
-        self._asked: deque[asyncio.Future[Pulse]] = deque()
+        self._asked: deque[asyncio.Future[HealthReport]] = deque()
         self._writer: asyncio.StreamWriter | None = None
         self._hearing: asyncio.Task[None] | None = None
         self._end, theirs = socket.socketpair()
@@ -112,11 +112,11 @@ class Child:
         self._hearing.cancel()
         self._writer.close()
 
-    async def pulse(self, within_s: float) -> Pulse | None:
+    async def pulse(self, within_s: float) -> HealthReport | None:
         """Ask how it is; None when it does not answer in time."""
         if self._writer is None or self.ended.is_set() or len(self._asked) >= _ASKED_MAX:
             return None
-        answer: asyncio.Future[Pulse] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[HealthReport] = asyncio.get_running_loop().create_future()
         self._asked.append(answer)
         self._writer.write(b"\n")
         await asyncio.wait({answer}, timeout=within_s)
@@ -134,12 +134,12 @@ class Child:
 
     def _take(self, line: bytes) -> None:
         match read_message(line):
-            case Ready():
+            case WorkerReady():
                 self.ready_at = asyncio.get_running_loop().time()
             case Files(paths):
                 self._on_files(paths)
             case Parting(farewell):
                 self.farewell = farewell
-            case Pulse() as pulse:
+            case HealthReport() as pulse:
                 if self._asked and not (answer := self._asked.popleft()).done():
                     answer.set_result(pulse)

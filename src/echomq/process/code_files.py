@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from echomq.errors import InvalidApp, LifespanFailed
+from echomq.errors import InvalidAppError, LifespanError
 
 __all__ = ["CodeFiles", "files_of_failure", "imported_files"]
 
@@ -31,11 +31,11 @@ def imported_files() -> list[str]:
     ]
 
 
-def files_of_failure(error: InvalidApp | LifespanFailed) -> list[str]:
+def files_of_failure(error: InvalidAppError | LifespanError) -> list[str]:
     """Return the files that an application could not be found in, or run with, so that a change of them is seen."""
-    if isinstance(error, LifespanFailed):
+    if isinstance(error, LifespanError):
         return [*imported_files(), *_in_traceback(error.__cause__)]
-    module = error.place.partition(":")[0].replace(".", os.sep)
+    module = error.target.partition(":")[0].replace(".", os.sep)
     wanted = [str(Path.cwd() / f"{module}.py"), str(Path.cwd() / module / "__init__.py")]
     return [*imported_files(), *wanted, *_in_traceback(error.__cause__)]
 

@@ -16,10 +16,10 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from typing import Final, NoReturn
 
-from echomq.process.ends import End
+from echomq.process.ends import WorkerExitCode
 from echomq.process.log import LOG
 
-__all__ = ["Deadline"]
+__all__ = ["ForceExitTimer"]
 
 _LEAVE_S: Final = 10.0
 """How long threads and `atexit` hooks may take when the worker has ended in order,"""
@@ -31,7 +31,7 @@ _NAMED_MAX: Final = 10
 _FRAMES_MAX: Final = 12
 
 
-class Deadline:
+class ForceExitTimer:
     """Ends the process by force when it has not ended by itself. Nothing of it runs before `start`.
 
     `last_words` is called first then, in another thread, and may hang.
@@ -41,7 +41,7 @@ class Deadline:
         self.last_words: Callable[[], None] = _nothing
         self.is_hurried = False
         self._times: SimpleQueue[float] = SimpleQueue()
-        self._code: int = End.FAILED
+        self._code: int = WorkerExitCode.FAILED
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
@@ -58,7 +58,7 @@ class Deadline:
 
     def leave(self, code: int) -> None:
         """Let the process end by itself with this code from here on, for a while. By force it ends with no success."""
-        self._code = code or End.FAILED
+        self._code = code or WorkerExitCode.FAILED
         self.within(_HURRY_S if self.is_hurried else _LEAVE_S)
 
     def end(self, what: str) -> NoReturn:

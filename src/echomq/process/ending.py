@@ -1,21 +1,21 @@
 """Why a worker process ends."""
 
-from echomq.process.ends import End
-from echomq.worker import TaskWorker
+from echomq.process.ends import WorkerExitCode
+from echomq.worker import Worker
 
-__all__ = ["Ending"]
+__all__ = ["ExitReason"]
 
 
-class Ending:
+class ExitReason:
     """The first reason for which a worker was asked to stop, and how its process is to end for it."""
 
-    def __init__(self, worker: TaskWorker) -> None:
+    def __init__(self, worker: Worker) -> None:
         self._worker = worker
-        self.why = "told to"
-        self.end = End.STOPPED
+        self.message = "told to"
+        self.code = WorkerExitCode.OK
 
-    def ask(self, why: str, end: End = End.STOPPED) -> None:
+    def request_stop(self, why: str, end: WorkerExitCode = WorkerExitCode.OK) -> None:
         """Have the worker stop in order, unless it is stopping already."""
         if not self._worker.is_stopping:
-            self.why, self.end = why, end
+            self.message, self.code = why, end
             self._worker.stop()

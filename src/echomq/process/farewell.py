@@ -6,9 +6,9 @@ from typing import Final
 
 import msgspec
 
-from echomq.worker import StopReport, WorkerCounts
+from echomq.worker import ShutdownReport, WorkerStats
 
-__all__ = ["Farewell", "as_lines"]
+__all__ = ["ExitReport", "format_exit_report"]
 
 _WORDS: Final = {
     "finished": "finished",
@@ -21,7 +21,7 @@ _WORDS: Final = {
 _COUNTED: Final = {"completed": "completed", "retried": "failed and to run again", "dead": "dead"}
 
 
-class Farewell(msgspec.Struct, frozen=True, kw_only=True):
+class ExitReport(msgspec.Struct, frozen=True, kw_only=True):
     """The ids of the jobs that ran when the stop began, by what became of them, and all counters.
 
     `why` is why the process ended. `killed` are processes that ended without a report: their jobs run again when their
@@ -34,14 +34,14 @@ class Farewell(msgspec.Struct, frozen=True, kw_only=True):
     killed: Sequence[int] = ()
 
     @classmethod
-    def of(cls, why: str, report: StopReport, counts: WorkerCounts) -> "Farewell":
+    def of(cls, why: str, report: ShutdownReport, counts: WorkerStats) -> "ExitReport":
         """Return that of one worker."""
         jobs = {field.name: [str(job) for job in getattr(report, field.name)] for field in fields(report)}
         return cls(why=why, jobs=jobs, counts=asdict(counts))
 
-    def __add__(self, other: "Farewell") -> "Farewell":
+    def __add__(self, other: "ExitReport") -> "ExitReport":
         """Return that of both."""
-        return Farewell(
+        return ExitReport(
             why=self.why,
             jobs={name: [*self.jobs.get(name, ()), *other.jobs.get(name, ())] for name in _WORDS},
             counts={
@@ -56,7 +56,7 @@ class Farewell(msgspec.Struct, frozen=True, kw_only=True):
         return not (self.jobs.get("abandoned") or self.jobs.get("still_running") or self.killed)
 
 
-def as_lines(farewell: Farewell, *, is_json: bool) -> list[str]:
+def format_exit_report(farewell: ExitReport, *, is_json: bool) -> list[str]:
     """Return the report as lines: a sentence, and one line for each fate with the ids of all its jobs."""
     if is_json:
         return [msgspec.json.encode({"stopped": farewell.why, **msgspec.to_builtins(farewell)}).decode()]

@@ -11,44 +11,44 @@ from types import ModuleType, TracebackType
 from typing import Final
 
 from echomq.app import EchoMQ
-from echomq.errors import BadInput, InvalidApp, InvalidOption
+from echomq.errors import InvalidAppError, InvalidOptionError, ValidationError
 
-__all__ = ["check_queues", "find_app"]
+__all__ = ["check_queues", "load_app"]
 
 _MACHINERY: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", str(Path(__file__).parent))
 _PACKAGE: Final = str(Path(__file__).parent.parent)
 _NAMED_MAX: Final = 10
 
 
-def find_app(place: str) -> EchoMQ:
+def load_app(place: str) -> EchoMQ:
     """Import the module and return its application. The current directory is looked in first, as `python -m` does.
 
-    Raises `InvalidApp`, in a sentence, for whatever goes wrong; of an error in the module's own code the traceback is
+    Raises `InvalidAppError`, in a sentence, for whatever goes wrong; of an error in the module's own code the traceback is
     written to standard error, and of one that echomq found in it, or that ends the program, the line is named.
     """
     module_name, colon, name = place.partition(":")
     if not all(part.isidentifier() for part in module_name.split(".")):
-        raise InvalidApp(place, "its module is no name such as `package.module`: write it as Python imports it")
+        raise InvalidAppError(place, "its module is no name such as `package.module`: write it as Python imports it")
     if (here := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, here)
     module = _imported(place, module_name)
     if not colon or not name:
-        raise InvalidApp(place, f"it names a module alone: name the application in it too{_instead(module)}")
+        raise InvalidAppError(place, f"it names a module alone: name the application in it too{_instead(module)}")
     app = _of_module(place, module, name)
     app.registry.check()
     if not len(app.registry):
-        raise InvalidApp(place, "it has no tasks: does its module import those that declare them?")
+        raise InvalidAppError(place, "it has no tasks: does its module import those that declare them?")
     return app
 
 
 def check_queues(app: EchoMQ, queues: Collection[str]) -> None:
-    """Raise `InvalidOption` for a queue that no task of the application has."""
+    """Raise `InvalidOptionError` for a queue that no task of the application has."""
     known = sorted(app.registry.queues)
     for queue in queues:
         if queue not in known:
             near = get_close_matches(queue, known, n=1)
             meant = f" (did you mean {near[0]}?)" if near else ""
-            raise InvalidOption("queues", queue, f"the queues of its tasks, {_some(known)}{meant}")
+            raise InvalidOptionError("queues", queue, f"the queues of its tasks, {_some(known)}{meant}")
 
 
 def _imported(place: str, name: str) -> ModuleType:
@@ -56,12 +56,12 @@ def _imported(place: str, name: str) -> ModuleType:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name is not None and f"{name}.".startswith(f"{error.name}."):
-            raise InvalidApp(place, _not_found(error.name)) from error
-        raise InvalidApp(place, _went_wrong(error)) from error
+            raise InvalidAppError(place, _not_found(error.name)) from error
+        raise InvalidAppError(place, _went_wrong(error)) from error
     except SystemExit as error:
-        raise InvalidApp(place, f"importing it ends the program{_own_line(error.__traceback__)}") from error
+        raise InvalidAppError(place, f"importing it ends the program{_own_line(error.__traceback__)}") from error
     except Exception as error:
-        raise InvalidApp(place, _went_wrong(error)) from error
+        raise InvalidAppError(place, _went_wrong(error)) from error
 
 
 def _not_found(name: str) -> str:
@@ -75,7 +75,7 @@ def _not_found(name: str) -> str:
 
 
 def _went_wrong(error: Exception) -> str:
-    if isinstance(error, BadInput):  # its sentence says all, so the line that it is about is enough
+    if isinstance(error, ValidationError):  # its sentence says all, so the line that it is about is enough
         return f"importing it failed{_own_line(error.__traceback__)}: {str(error)[:1000]}"
     trace = _own_part(error.__traceback__)
     traceback.print_exception(type(error), error, trace, file=sys.stderr)
@@ -103,10 +103,10 @@ def _of_module(place: str, module: ModuleType, name: str) -> EchoMQ:
         try:
             found = getattr(found, part)
         except AttributeError:
-            raise InvalidApp(place, f"{module.__name__} has no {name}{_instead(module, name)}") from None
+            raise InvalidAppError(place, f"{module.__name__} has no {name}{_instead(module, name)}") from None
     if not isinstance(found, EchoMQ):
         what = f"of the type {type(found).__name__}"
-        raise InvalidApp(place, f"{name} is {what} and no EchoMQ{_instead(module)}")
+        raise InvalidAppError(place, f"{name} is {what} and no EchoMQ{_instead(module)}")
     return found
 
 

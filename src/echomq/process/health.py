@@ -14,11 +14,11 @@ from typing import Final
 import msgspec
 
 from echomq.process.log import LOG
-from echomq.process.pulse import Pulse
+from echomq.process.pulse import HealthReport
 
-__all__ = ["Ask", "answer", "telling_health"]
+__all__ = ["Ask", "build_response", "serve_health"]
 
-Ask = Callable[[], Awaitable[Sequence[Pulse]]]
+Ask = Callable[[], Awaitable[Sequence[HealthReport]]]
 """Returns how each process is, at least one."""
 
 _HEAD_BYTES_MAX: Final = 8_192
@@ -27,7 +27,7 @@ _PATIENCE_S: Final = 5.0
 
 
 @contextlib.asynccontextmanager
-async def telling_health(ask: Ask, host: str, port: int) -> AsyncIterator[None]:
+async def serve_health(ask: Ask, host: str, port: int) -> AsyncIterator[None]:
     """Answer on this address while the block runs. Port 0 is any that is free, which the log tells.
 
     Raises OSError, which names the port and its flag.
@@ -41,7 +41,7 @@ async def telling_health(ask: Ask, host: str, port: int) -> AsyncIterator[None]:
             if open_now <= _CONNECTIONS_MAX:
                 async with asyncio.timeout(_PATIENCE_S):
                     head = await reader.readuntil(b"\r\n\r\n")
-                    writer.write(await answer(head, ask))
+                    writer.write(await build_response(head, ask))
                     await writer.drain()
         except (OSError, EOFError, TimeoutError, asyncio.LimitOverrunError):
             pass  # whoever asked has left, is too slow, or sent what is no question
@@ -61,7 +61,7 @@ async def telling_health(ask: Ask, host: str, port: int) -> AsyncIterator[None]:
         server.close()
 
 
-async def answer(head: bytes, ask: Ask) -> bytes:
+async def build_response(head: bytes, ask: Ask) -> bytes:
     """Return the response to a request's head."""
     method, _, rest = head.partition(b" ")
     path = rest.partition(b" ")[0].partition(b"?")[0]

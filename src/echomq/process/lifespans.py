@@ -6,7 +6,7 @@ from types import TracebackType
 from typing import Final
 
 from echomq.app import Lifespan
-from echomq.errors import LifespanFailed
+from echomq.errors import LifespanError
 from echomq.process.log import LOG
 
 __all__ = ["telling"]
@@ -15,7 +15,7 @@ _MACHINERY: Final = (__file__, contextlib.__file__)
 
 
 def telling(lifespan: Lifespan) -> Lifespan:
-    """Return a lifespan that does the same, but raises `LifespanFailed` for what it raises, and logs the traceback.
+    """Return a lifespan that does the same, but raises `LifespanError` for what it raises, and logs the traceback.
 
     What is raised within it, and only passes, stays as it is; so does what is no `Exception`.
     """
@@ -44,10 +44,10 @@ class _Telling(contextlib.AbstractAsyncContextManager[object]):
                 raise
             raise self._told(error) from error
 
-    def _told(self, error: Exception) -> LifespanFailed:
+    def _told(self, error: Exception) -> LifespanError:
         trace = error.__traceback__
         while trace is not None and trace.tb_next is not None and trace.tb_frame.f_code.co_filename in _MACHINERY:
             trace = trace.tb_next
         LOG.error("the application's lifespan %s failed", self._name, exc_info=(type(error), error, trace))
         (at,) = traceback.extract_tb(trace, limit=1)
-        return LifespanFailed(self._name, f"{at.filename}:{at.lineno}", error)
+        return LifespanError(self._name, f"{at.filename}:{at.lineno}", error)

@@ -7,12 +7,14 @@ from typing import Final
 
 import msgspec
 
-from echomq.worker.log_filter import BOUND
+from echomq.worker.log_filter import JOB_FIELDS
 
-__all__ = ["JsonLines", "LogFormat", "TextLines"]
+__all__ = ["JsonLogFormatter", "LogFormat", "TextLogFormatter"]
 
 _FIELD_CHARACTERS_MAX: Final = 10_000
-_OWN: Final = frozenset((*vars(logging.makeLogRecord({})), *BOUND, "message", "asctime", "taskName", "color_message"))
+_OWN: Final = frozenset(
+    (*vars(logging.makeLogRecord({})), *JOB_FIELDS, "message", "asctime", "taskName", "color_message")
+)
 """What every record has: anything else is what a program gave as `extra`."""
 
 
@@ -24,7 +26,7 @@ class LogFormat(Enum):
     NONE = "none"
 
 
-class TextLines(logging.Formatter):
+class TextLogFormatter(logging.Formatter):
     """Instant, level, the process if it is one of several, logger, the job that the record is about, message."""
 
     def __init__(self, *, with_pid: bool = False) -> None:
@@ -42,7 +44,7 @@ class TextLines(logging.Formatter):
         return super().format(record)
 
 
-class JsonLines(logging.Formatter):
+class JsonLogFormatter(logging.Formatter):
     """One JSON object on one line: `at`, `level`, `logger`, `message`, the job's fields, `error`, extras."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -53,7 +55,7 @@ class JsonLines(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
         }
-        fields |= {name: _plain(value) for name in BOUND if (value := _of(record, name))}
+        fields |= {name: _plain(value) for name in JOB_FIELDS if (value := _of(record, name))}
         fields["process"] = record.process
         if record.exc_info and record.exc_info[0] is not None:
             fields["error"] = self.formatException(record.exc_info)

@@ -5,14 +5,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.keys import check_queue
 from echomq.process.log_format import LogFormat
 from echomq.transitions.checks import check_number
 from echomq.worker import WorkerOptions
 from echomq.worker.slots import check_weights
 
-__all__ = ["Plan", "parse_queues", "parse_size"]
+__all__ = ["RuntimeConfig", "parse_queues", "parse_size"]
 
 _PROCESSES_MAX: Final = 256
 _STALL_MS_MIN: Final = 5_000
@@ -23,8 +23,8 @@ _SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
-    """What a worker process is to do. Raises `InvalidOption` for what cannot be.
+class RuntimeConfig:
+    """What a worker process is to do. Raises `InvalidOptionError` for what cannot be.
 
     `app` is where the application is: ``package.module:name``. `queues` are their weights by name; None: all that the
     application's tasks have. With `is_burst` it ends when there is nothing left to do; with
@@ -38,35 +38,35 @@ class Plan:
     strict: bool = False
     options: WorkerOptions = WorkerOptions()  # noqa: RUF009 - frozen
     processes: int = 1
-    is_burst: bool = False
-    watches: bool = False
+    burst: bool = False
+    reload: bool = False
     jobs_max: int | None = None
-    memory_max_bytes: int | None = None
+    max_memory_bytes: int | None = None
     health_port: int | None = None
     health_host: str = "127.0.0.1"
     health_stall_ms: int = 30_000
     log_format: LogFormat = LogFormat.TEXT
     log_level: str = "info"
-    logs_done: bool = True
+    log_completed: bool = True
 
     def __post_init__(self) -> None:
-        check_number("processes", self.processes, least=1, most=_PROCESSES_MAX)
-        check_number("health_stall_ms", self.health_stall_ms, least=_STALL_MS_MIN)
+        check_number("processes", self.processes, minimum=1, maximum=_PROCESSES_MAX)
+        check_number("health_stall_ms", self.health_stall_ms, minimum=_STALL_MS_MIN)
         if self.health_port is not None:
-            check_number("health_port", self.health_port, most=65_535)
+            check_number("health_port", self.health_port, maximum=65_535)
         for name in ("jobs_max", "memory_max_bytes"):
             if getattr(self, name) is not None:
-                check_number(name, getattr(self, name), least=1)
+                check_number(name, getattr(self, name), minimum=1)
 
     @property
-    def patience_s(self) -> float:
+    def kill_timeout(self) -> float:
         """How long after it was told to stop a process may take before it is ended by force."""
-        return self.options.grace_ms / 1000 + self.last_words_s
+        return self.options.grace_ms / 1000 + self.immediate_kill_timeout
 
     @property
-    def last_words_s(self) -> float:
+    def immediate_kill_timeout(self) -> float:
         """How long it may take when it was told to stop at once."""
-        return self.options.cancel_ms / 1000 + _LAST_WORDS_S
+        return self.options.cancel_timeout_ms / 1000 + _LAST_WORDS_S
 
     def stall_ms(self, queues: int) -> int:
         """Return after how long without an ask a worker of so many queues, which has room, is dead."""
@@ -76,27 +76,29 @@ class Plan:
 def parse_queues(text: str) -> dict[str, int]:
     """Return the weights of ``critical:6,default:3,low``: one where none is given, in the order given.
 
-    Raises `InvalidOption` and `InvalidName`.
+    Raises `InvalidOptionError` and `InvalidNameError`.
     """
     weights: dict[str, int] = {}
     for part in text.split(","):
         if len(part.split()) > 1:
-            raise InvalidOption("queues", text, "names with commas between them, as in critical:6,default:3,low")
+            raise InvalidOptionError("queues", text, "names with commas between them, as in critical:6,default:3,low")
         name, colon, weight = part.strip().partition(":")
         if colon and not (weight.isascii() and weight.isdigit() and len(weight) <= 4):
-            raise InvalidOption(
+            raise InvalidOptionError(
                 "queues", part.strip(), "NAME or NAME:WEIGHT, where a weight is a whole number from 1 on"
             )
         if check_queue(name) in weights:
-            raise InvalidOption("queues", text, f"each queue once, and {name} is named twice")
+            raise InvalidOptionError("queues", text, f"each queue once, and {name} is named twice")
         weights[name] = int(weight) if colon else 1
     return check_weights(weights)
 
 
 def parse_size(name: str, text: str) -> int:
-    """Return the bytes that ``512M`` says; K, M, G and T are powers of 1024. Raises `InvalidOption`."""
+    """Return the bytes that ``512M`` says; K, M, G and T are powers of 1024. Raises `InvalidOptionError`."""
     found = _SIZE.fullmatch(text.strip())
     size = int(found[1]) * 1024 ** " KMGT".index(found[2].upper() or " ") if found else 0
     if not size:
-        raise InvalidOption(name, text, "a number of bytes from 1 on, or one with K, M, G or T behind it, such as 512M")
+        raise InvalidOptionError(
+            name, text, "a number of bytes from 1 on, or one with K, M, G or T behind it, such as 512M"
+        )
     return size

@@ -2,10 +2,10 @@
 
 import msgspec
 
-__all__ = ["Pulse"]
+__all__ = ["HealthReport"]
 
 
-class Pulse(msgspec.Struct, frozen=True, kw_only=True, tag="pulse"):
+class HealthReport(msgspec.Struct, frozen=True, kw_only=True, tag="pulse"):
     """What a process says of itself. `why_dead` and `why_unready` are sentences, empty when all is well.
 
     `rss_bytes` is the memory that it uses.

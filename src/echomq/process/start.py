@@ -5,23 +5,23 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TextIO
 
-from echomq.errors import InvalidApp, LifespanFailed
+from echomq.errors import InvalidAppError, LifespanError
 from echomq.process.code_files import files_of_failure
-from echomq.process.deadline import Deadline
-from echomq.process.ends import End
-from echomq.process.farewell import Farewell, as_lines
+from echomq.process.deadline import ForceExitTimer
+from echomq.process.ends import WorkerExitCode
+from echomq.process.farewell import ExitReport, format_exit_report
 from echomq.process.log import LOG
 from echomq.process.log_format import LogFormat
-from echomq.process.logs import set_up_log
-from echomq.process.plan import Plan
+from echomq.process.logs import configure_logging
+from echomq.process.plan import RuntimeConfig
 from echomq.process.serve import serve
 from echomq.process.supervisor import supervise
-from echomq.process.tether import Files, Parting, Tether
+from echomq.process.tether import ControlChannel, Files, Parting
 
 __all__ = ["start"]
 
 
-def start(plan: Plan, out: TextIO | None, deadline: Deadline) -> End:
+def start(plan: RuntimeConfig, out: TextIO | None, deadline: ForceExitTimer) -> WorkerExitCode:
     """Do what a plan says, until the end, and write the report to `out`. Raises as `serve.serve` does.
 
     A process that runs tasks starts its `deadline`.
@@ -29,12 +29,14 @@ def start(plan: Plan, out: TextIO | None, deadline: Deadline) -> End:
     The first process of a container (PID 1) supervises always: nobody else reaps there what ends without a parent.
     """
     _fill_standard_descriptors()
-    tether = Tether.of_environment()
-    supervises = tether is None and (plan.processes > 1 or plan.watches or os.getpid() == 1)
-    set_up_log(plan.log_format, plan.log_level, done=plan.logs_done, with_pid=supervises or tether is not None)
+    tether = ControlChannel.of_environment()
+    supervises = tether is None and (plan.processes > 1 or plan.reload or os.getpid() == 1)
+    configure_logging(
+        plan.log_format, plan.log_level, done=plan.log_completed, with_pid=supervises or tether is not None
+    )
 
-    def tell(farewell: Farewell) -> None:
-        lines = as_lines(farewell, is_json=plan.log_format is LogFormat.JSON)
+    def tell(farewell: ExitReport) -> None:
+        lines = format_exit_report(farewell, is_json=plan.log_format is LogFormat.JSON)
         if (why := _unwritten(lines, out)) is not None:  # whoever read it has gone: that ends no process
             LOG.warning("the report could not be written (%s): %s", why, " ".join(lines))
 
@@ -44,8 +46,8 @@ def start(plan: Plan, out: TextIO | None, deadline: Deadline) -> End:
         return serve(plan, tell, deadline)
     try:
         return serve(replace(plan, health_port=None), lambda farewell: tether.tell(Parting(farewell)), deadline, tether)
-    except (InvalidApp, LifespanFailed) as error:
-        if plan.watches:
+    except (InvalidAppError, LifespanError) as error:
+        if plan.reload:
             tether.tell(Files(files_of_failure(error)))
         raise
 

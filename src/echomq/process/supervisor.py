@@ -16,16 +16,16 @@ from typing import Final
 
 import msgspec
 
-from echomq.clock import SYSTEM_DICE
-from echomq.drivers.backoff import delay_ms
-from echomq.process.child import Child, this_command
+from echomq.clock import SYSTEM_RANDOM
+from echomq.drivers.backoff import backoff_delay_ms
+from echomq.process.child import ChildProcess, this_command
 from echomq.process.code_files import CodeFiles
-from echomq.process.ends import End
-from echomq.process.farewell import Farewell
-from echomq.process.health import telling_health
+from echomq.process.ends import WorkerExitCode
+from echomq.process.farewell import ExitReport
+from echomq.process.health import serve_health
 from echomq.process.log import LOG
-from echomq.process.plan import Plan
-from echomq.process.pulse import Pulse
+from echomq.process.plan import RuntimeConfig
+from echomq.process.pulse import HealthReport
 
 __all__ = ["Supervisor", "supervise"]
 
@@ -40,7 +40,7 @@ _ANSWER_S: Final = 2.0
 _REAPED_MAX: Final = 1_000
 
 
-def supervise(plan: Plan, tell: Callable[[Farewell], None]) -> End:
+def supervise(plan: RuntimeConfig, tell: Callable[[ExitReport], None]) -> WorkerExitCode:
     """Run the processes of a plan until a signal comes, tell their reports, and return how this process is to end."""
     return asyncio.run(Supervisor(plan, tell).run())
 
@@ -48,28 +48,30 @@ def supervise(plan: Plan, tell: Callable[[Farewell], None]) -> End:
 class Supervisor:
     """Keeps processes. Used once, in the main thread."""
 
-    def __init__(self, plan: Plan, tell: Callable[[Farewell], None], command: Sequence[str] | None = None) -> None:
+    def __init__(
+        self, plan: RuntimeConfig, tell: Callable[[ExitReport], None], command: Sequence[str] | None = None
+    ) -> None:
         self._plan = plan
         self._tell = tell
         self._command = this_command() if command is None else command
-        self._children: dict[int, Child] = {}
+        self._children: dict[int, ChildProcess] = {}
         self._stopping = asyncio.Event()
         self._stops = 0
-        self._end = End.STOPPED
+        self._end = WorkerExitCode.OK
         self._files = CodeFiles()
         self._changes = 0
         self._changed = asyncio.Event()
         # Python takes what it compiled for what is written if both are of one second.
-        self._environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if plan.watches else os.environ
-        self._total = Farewell(why="", jobs={}, counts={})
+        self._environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if plan.reload else os.environ
+        self._total = ExitReport(why="", jobs={}, counts={})
 
-    async def run(self) -> End:
+    async def run(self) -> WorkerExitCode:
         """Keep the processes until told to stop and all have ended."""
         loop = asyncio.get_running_loop()
         for number in _SIGNALS:
             loop.add_signal_handler(number, self._told)
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
-        watching = asyncio.ensure_future(self._watch()) if self._plan.watches else None
+        watching = asyncio.ensure_future(self._watch()) if self._plan.reload else None
         try:
             async with self._health_told():
                 await asyncio.gather(*(self._keep(number) for number in range(1, self._plan.processes + 1)))
@@ -81,7 +83,7 @@ class Supervisor:
                 signal.signal(number, signal.SIG_IGN)  # all is done: what comes late changes nothing
         why = "told to" if self._stops else "nothing is left to do"
         self._tell(msgspec.structs.replace(self._total, why=why))
-        return self._end if self._end or self._total.is_complete else End.FAILED
+        return self._end if self._end or self._total.is_complete else WorkerExitCode.FAILED
 
     # --- one process after the other ---------------------------------------------------------------------------------
 
@@ -90,7 +92,7 @@ class Supervisor:
         while not self._stopping.is_set():
             changes = self._changes
             try:
-                child = Child(number, self._command, self._noted, self._environ)
+                child = ChildProcess(number, self._command, self._noted, self._environ)
             except OSError as error:
                 failures += 1
                 await self._until_next(f"process {number} cannot be started ({error})", failures, changes)
@@ -110,8 +112,12 @@ class Supervisor:
 
     async def _until_next(self, why: str, failures: int, changes: int) -> None:
         """Wait until another process may take the place of this one; not at all when the code has changed since."""
-        wait_s = delay_ms(failures - 1, SYSTEM_DICE, first_ms=_FIRST_MS, last_ms=_LAST_MS) / 1000 if failures else 0.0
-        if self._plan.watches and failures:
+        wait_s = (
+            backoff_delay_ms(failures - 1, SYSTEM_RANDOM, initial_ms=_FIRST_MS, max_ms=_LAST_MS) / 1000
+            if failures
+            else 0.0
+        )
+        if self._plan.reload and failures:
             LOG.error("%s: another one takes its place when the code changes", why)
             wait_s = math.inf
         else:
@@ -122,7 +128,7 @@ class Supervisor:
                 while self._changes == changes and not self._stopping.is_set():
                     await self._changed.wait()
 
-    async def _served(self, child: Child) -> None:
+    async def _served(self, child: ChildProcess) -> None:
         """Wait until a process has ended; kill it when it was told to and does not."""
         events = (child.told, child.hurried, child.ended)
         told, hurried, ended = (asyncio.ensure_future(event.wait()) for event in events)
@@ -130,9 +136,9 @@ class Supervisor:
         try:
             child.look()  # it may have ended before anybody waited for its signal
             await asyncio.wait({told, ended}, return_when=either)
-            await asyncio.wait({hurried, ended}, timeout=self._plan.patience_s, return_when=either)
+            await asyncio.wait({hurried, ended}, timeout=self._plan.kill_timeout, return_when=either)
             if hurried.done():
-                await asyncio.wait({ended}, timeout=self._plan.last_words_s)
+                await asyncio.wait({ended}, timeout=self._plan.immediate_kill_timeout)
             if not ended.done():
                 LOG.error("%r does not end and is killed", child)
                 child.signal(signal.SIGKILL)
@@ -141,29 +147,29 @@ class Supervisor:
                 each.cancel()
         await child.heard_out()
 
-    def _count(self, child: Child) -> None:
+    def _count(self, child: ChildProcess) -> None:
         farewell = child.farewell
         if farewell is None:
             if child.is_ready and self._stopping.is_set():
-                self._total += Farewell(why="", jobs={}, counts={}, killed=[child.pid])
+                self._total += ExitReport(why="", jobs={}, counts={}, killed=[child.pid])
         elif self._stopping.is_set() or self._has_done_its_burst(child):
             self._total += farewell
-            if child.code == End.FAILED:  # it ended by force: something in it did not end
-                self._end = End.FAILED
+            if child.code == WorkerExitCode.FAILED:  # it ended by force: something in it did not end
+                self._end = WorkerExitCode.FAILED
         else:  # told now, and not kept: over the years there may be many
             self._tell(farewell)
-            self._total += Farewell(why="", jobs={}, counts=farewell.counts)
+            self._total += ExitReport(why="", jobs={}, counts=farewell.counts)
 
-    def _may_go_on(self, child: Child) -> bool:
+    def _may_go_on(self, child: ChildProcess) -> bool:
         """Say whether another process may do better than this one."""
-        if child.code == End.USAGE and not child.is_ready and not self._plan.watches:
-            self._end = End.USAGE
+        if child.code == WorkerExitCode.USAGE and not child.is_ready and not self._plan.reload:
+            self._end = WorkerExitCode.USAGE
             self._told()
             return False
         return not self._has_done_its_burst(child)
 
-    def _has_done_its_burst(self, child: Child) -> bool:
-        return self._plan.is_burst and child.code == End.STOPPED and not child.told.is_set()
+    def _has_done_its_burst(self, child: ChildProcess) -> bool:
+        return self._plan.burst and child.code == WorkerExitCode.OK and not child.told.is_set()
 
     def _noted(self, paths: Sequence[str]) -> None:
         """Watch these files too."""
@@ -194,14 +200,14 @@ class Supervisor:
 
     def _health_told(self) -> contextlib.AbstractAsyncContextManager[None]:
         port = self._plan.health_port
-        return contextlib.nullcontext() if port is None else telling_health(self.pulses, self._plan.health_host, port)
+        return contextlib.nullcontext() if port is None else serve_health(self.pulses, self._plan.health_host, port)
 
-    async def pulses(self) -> Sequence[Pulse]:
+    async def pulses(self) -> Sequence[HealthReport]:
         """Ask all processes how they are. One that serves and does not answer is dead."""
         children = list(self._children.values())
         answers = await asyncio.gather(*(child.pulse(_ANSWER_S) for child in children))
         pulses = [answer or _silent(child) for child, answer in zip(children, answers, strict=True)]
-        return pulses or [Pulse(pid=os.getpid(), why_unready="no process runs now")]
+        return pulses or [HealthReport(pid=os.getpid(), why_unready="no process runs now")]
 
     # --- signals -----------------------------------------------------------------------------------------------------
 
@@ -235,14 +241,14 @@ class Supervisor:
             LOG.debug("reaped pid %d, which somebody has left behind", found.si_pid)
 
 
-def _silent(child: Child) -> Pulse:
+def _silent(child: ChildProcess) -> HealthReport:
     if not child.is_ready or child.ended.is_set():
-        return Pulse(pid=child.pid, why_unready=f"{child!r} has not begun yet, or has ended")
-    return Pulse(pid=child.pid, why_dead=f"{child!r} does not answer: its event loop stands still")
+        return HealthReport(pid=child.pid, why_unready=f"{child!r} has not begun yet, or has ended")
+    return HealthReport(pid=child.pid, why_dead=f"{child!r} does not answer: its event loop stands still")
 
 
-def _was_well(child: Child) -> bool:
-    if child.code in (End.STOPPED, End.LIMIT):
+def _was_well(child: ChildProcess) -> bool:
+    if child.code in (WorkerExitCode.OK, WorkerExitCode.LIMIT_REACHED):
         return child.is_ready
     return child.ready_at is not None and asyncio.get_running_loop().time() - child.ready_at >= _WELL_S
 

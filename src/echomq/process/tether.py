@@ -1,6 +1,6 @@
 """The link between a supervisor and one of its processes: lines of JSON over a pair of sockets.
 
-What the process sends are `Message`s; what the supervisor sends are questions, empty lines, each answered by a `Pulse`.
+What the process sends are `ControlMessage`s; what the supervisor sends are questions, empty lines, each answered by a `HealthReport`.
 The end of the link tells either side that the other one is gone, however it ended, so neither outlives the other.
 """
 
@@ -14,10 +14,20 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from echomq.process.farewell import Farewell
-from echomq.process.pulse import Pulse
+from echomq.process.farewell import ExitReport
+from echomq.process.pulse import HealthReport
 
-__all__ = ["LINE_BYTES_MAX", "VARIABLE", "Files", "Message", "Parting", "Ready", "Tether", "read_message", "written"]
+__all__ = [
+    "LINE_BYTES_MAX",
+    "VARIABLE",
+    "ControlChannel",
+    "ControlMessage",
+    "Files",
+    "Parting",
+    "WorkerReady",
+    "read_message",
+    "written",
+]
 
 VARIABLE: Final = "ECHOMQ_WORKER_TETHER"
 """Names the descriptor of the link in the environment of a process. It is taken out there, so nobody inherits it."""
@@ -26,7 +36,7 @@ LINE_BYTES_MAX: Final = 64 * 1024 * 1024
 _SEND_S: Final = 10
 
 
-class Ready(msgspec.Struct, frozen=True, tag="ready"):
+class WorkerReady(msgspec.Struct, frozen=True, tag="ready"):
     """The worker serves from here on."""
 
 
@@ -39,25 +49,25 @@ class Files(msgspec.Struct, frozen=True, tag="files"):
 class Parting(msgspec.Struct, frozen=True, tag="parting"):
     """The report of its stop: nothing comes after it."""
 
-    farewell: Farewell
+    farewell: ExitReport
 
 
-Message: TypeAlias = Ready | Files | Parting | Pulse
+ControlMessage: TypeAlias = WorkerReady | Files | Parting | HealthReport
 
-_DECODER: Final = msgspec.json.Decoder(Message)
+_DECODER: Final = msgspec.json.Decoder(ControlMessage)
 
 
-def read_message(line: bytes) -> Message:
+def read_message(line: bytes) -> ControlMessage:
     """Return what a line says. Raises `msgspec.DecodeError`."""
     return _DECODER.decode(line)
 
 
-def written(message: Message) -> bytes:
+def written(message: ControlMessage) -> bytes:
     """Return a message as a line."""
     return msgspec.json.encode(message) + b"\n"
 
 
-class Tether:
+class ControlChannel:
     """The process's end of the link."""
 
     def __init__(self, end: socket.socket) -> None:
@@ -65,7 +75,7 @@ class Tether:
         end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", _SEND_S, 0))
 
     @classmethod
-    def of_environment(cls, environ: MutableMapping[str, str] = os.environ) -> "Tether | None":
+    def of_environment(cls, environ: MutableMapping[str, str] = os.environ) -> "ControlChannel | None":
         """Return the link of this process; None if it has no supervisor."""
         text = environ.pop(VARIABLE, "")
         if not text.isdigit():
@@ -74,7 +84,7 @@ class Tether:
         end.set_inheritable(False)
         return cls(end)
 
-    def tell(self, message: Message) -> None:
+    def tell(self, message: ControlMessage) -> None:
         """Send a message, within ten seconds. A supervisor that is gone misses it."""
         with contextlib.suppress(OSError):
             self._end.sendall(written(message))

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Final
 
 from echomq.app import EchoMQ, Lifespan
-from echomq.process.deadline import Deadline
+from echomq.process.deadline import ForceExitTimer
 from echomq.process.lifespans import telling
-from echomq.worker import TaskWorker, WorkerOptions
+from echomq.worker import Worker, WorkerOptions
 from echomq.worker.runnable import Served
 
 __all__ = ["TimelyWorker"]
@@ -16,22 +16,22 @@ _LAST_S: Final = 10.0
 """What is granted after grace and cancelling, for the last endings; and after these, to tear down all else."""
 
 
-class TimelyWorker(TaskWorker):
+class TimelyWorker(Worker):
     """Sets the deadline of its process: at each stop that it is asked for, and when its last job is settled."""
 
     def __init__(
         self,
         app: EchoMQ,
         queues: Mapping[str, int],
-        deadline: Deadline,
+        deadline: ForceExitTimer,
         *,
-        strict: bool,
-        jobs_max: int | None,
+        strict_priority: bool,
+        max_jobs: int | None,
         options: WorkerOptions,
     ) -> None:
-        super().__init__(app, queues, strict=strict, jobs_max=jobs_max, options=options)
+        super().__init__(app, queues, strict_priority=strict_priority, max_jobs=max_jobs, options=options)
         self._deadline = deadline
-        self._last_s = options.cancel_ms / 1000 + _LAST_S
+        self._last_s = options.cancel_timeout_ms / 1000 + _LAST_S
 
     def stop(self) -> None:
         """As any worker's."""

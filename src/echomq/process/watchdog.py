@@ -8,7 +8,7 @@ Not well is one whose slots are all kept by handlers that it has given up: only 
 from collections.abc import Sequence
 from typing import Final
 
-from echomq.worker.vitals import Vitals
+from echomq.worker.vitals import ConsumerHealth
 
 __all__ = ["LOOK_EVERY_S", "Watchdog"]
 
@@ -23,11 +23,11 @@ class Watchdog:
         self._fine_ms: dict[str, int] = {}
         self._clogged_ms: int | None = None
 
-    def look(self, vitals: Sequence[Vitals], now_ms: int) -> str:
+    def look(self, vitals: Sequence[ConsumerHealth], now_ms: int) -> str:
         """Return why the worker is dead, in a sentence; empty while it is well."""
         why = self.why_clogged(vitals, now_ms)
         for each in vitals:
-            fine_ms = max(self._fine_ms.get(each.queue, now_ms), each.asked_ms) if each.has_room else now_ms
+            fine_ms = max(self._fine_ms.get(each.queue, now_ms), each.last_fetch_ms) if each.has_capacity else now_ms
             self._fine_ms[each.queue] = fine_ms
             if each.crash:
                 why = f"queue {each.queue}: a part of the worker crashed: {each.crash}"
@@ -36,7 +36,7 @@ class Watchdog:
                 why = f"queue {each.queue}: no jobs were asked for in {for_s:.0f} s, though there is room"
         return why
 
-    def why_clogged(self, vitals: Sequence[Vitals], now_ms: int) -> str:
+    def why_clogged(self, vitals: Sequence[ConsumerHealth], now_ms: int) -> str:
         """Return a sentence when all slots have been stuck for too long; empty else."""
         if not vitals or sum(each.stuck for each in vitals) < vitals[0].slots:
             self._clogged_ms = None

@@ -8,10 +8,10 @@ from msgspec import Struct
 from echomq.ids import JobId
 
 __all__ = [
-    "Awaited",
     "Claimed",
     "ClaimedMany",
     "Empty",
+    "LongPollResult",
     "Paused",
     "Taken",
     "Token",
@@ -27,7 +27,7 @@ class Claimed(Struct, frozen=True, gc=False):
     `lane` is the lane that it was served from, None for the flat set.
     """
 
-    job: JobId
+    job_id: JobId
     payload: bytes | None
     token: Token
     lane: str | None = None
@@ -52,8 +52,8 @@ class ClaimedMany:
     """
 
     jobs: tuple[Claimed, ...]
-    left: int
-    broken: tuple[JobId, ...] = ()
+    remaining: int
+    corrupt: tuple[JobId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,11 +71,11 @@ class Taken:
     full: bool
     due: bool
     wait_ms: int
-    broken: tuple[JobId, ...] = ()
+    corrupt: tuple[JobId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Awaited:
+class LongPollResult:
     """What a take that may wait on the server was answered.
 
     `answer` None: nothing came in its time, or the wait was ended from outside. Ask again; what is due is told then.
@@ -83,6 +83,6 @@ class Awaited:
     does not let this caller wait, so asking again at once would only keep both busy.
     """
 
-    answer: Taken | Paused | None
+    verdict: Taken | Paused | None
     waited_ms: int
-    may_wait: bool = True
+    can_block: bool = True

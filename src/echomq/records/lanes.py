@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from echomq.ids import JobId
 
 __all__ = [
-    "AlreadyThere",
-    "ConcurrencySet",
+    "AlreadyInLane",
+    "ConcurrencyUpdated",
     "LaneInfo",
     "LanePage",
-    "LaneSet",
+    "LaneUpdated",
     "NotInLane",
     "Reassigned",
     "WaitingJobs",
@@ -17,7 +17,7 @@ __all__ = [
 
 
 @dataclass(frozen=True, slots=True)
-class LaneSet:
+class LaneUpdated:
     """The lane is parked, may run again, or has the limit or weight that was asked for. Repeating changes nothing."""
 
     lane: str
@@ -27,15 +27,15 @@ class LaneSet:
 class Reassigned:
     """The waiting job stands in the other lane now."""
 
-    job: JobId
+    job_id: JobId
     lane: str
 
 
 @dataclass(frozen=True, slots=True)
-class AlreadyThere:
+class AlreadyInLane:
     """The job is in that lane already; nothing changed."""
 
-    job: JobId
+    job_id: JobId
     lane: str
 
 
@@ -43,7 +43,7 @@ class AlreadyThere:
 class NotInLane:
     """The job waits in no lane just now: it is in flight, scheduled or dead; nothing changed."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,10 +71,10 @@ class LanePage:
 
 
 @dataclass(frozen=True, slots=True)
-class ConcurrencySet:
+class ConcurrencyUpdated:
     """The queue's ceiling of jobs in flight is set, or taken away."""
 
-    most: int | None
+    limit: int | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from echomq.ids import JobId
 
 __all__ = [
-    "CancelAsked",
+    "AlreadyDead",
+    "CancelRequested",
     "Cancelled",
-    "Ended",
     "Locked",
     "NotDead",
     "NotScheduled",
@@ -27,7 +27,7 @@ __all__ = [
 class Promoted:
     """The scheduled job was made ready at once."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class PromotedMany:
 class Rescheduled:
     """The scheduled job waits for another instant, in Unix ms of the server."""
 
-    job: JobId
+    job_id: JobId
     due_at_ms: int
 
 
@@ -50,7 +50,7 @@ class Rescheduled:
 class NotScheduled:
     """The job is not in `schedule`; nothing changed."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,49 +71,49 @@ class Reaped:
 class Removed:
     """The job is deleted from wherever it was."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
     """The job waited, and is deleted."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
-class CancelAsked:
+class CancelRequested:
     """The job is leased: its row says that it is to end, and who runs it was told."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class AlreadyDead:
     """The job is dead already; nothing changed. `remove` deletes it."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Locked:
     """A worker of another speaker holds the job's lock; nothing changed. Try again when the lock has expired."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Reprocessed:
     """The dead job is ready again."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class NotDead:
     """The job is not in `dead`; nothing changed."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,5 +136,5 @@ class Purged:
 class Repaired:
     """Jobs of this slice that were in no set and were put back. Call again with `cursor`, until it is None."""
 
-    jobs: tuple[JobId, ...]
+    job_ids: tuple[JobId, ...]
     cursor: str | None

@@ -3,10 +3,10 @@
 from dataclasses import dataclass
 
 __all__ = [
+    "NoNodeAvailable",
     "NodeLeased",
     "NodeNotHeld",
     "NodeReturned",
-    "NodesTaken",
 ]
 
 
@@ -20,7 +20,7 @@ class NodeLeased:
 
 
 @dataclass(frozen=True, slots=True)
-class NodesTaken:
+class NoNodeAvailable:
     """Every number is leased; the first lease ends in `retry_after_ms`."""
 
     retry_after_ms: int

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 __all__ = [
-    "ActiveJobs",
     "Drained",
+    "HasActiveJobs",
     "MoreToObliterate",
     "NotPaused",
     "Obliterated",
@@ -43,5 +43,5 @@ class NotPaused:
 
 
 @dataclass(frozen=True, slots=True)
-class ActiveJobs:
+class HasActiveJobs:
     """Jobs are running; nothing changed. Wait for them, or force."""

@@ -8,16 +8,16 @@ from echomq.states import CountName, JobState, SetName
 
 __all__ = [
     "Absent",
+    "AttemptInfo",
     "BrowsedJob",
     "Counts",
     "Failed",
     "Finished",
-    "Glanced",
+    "JobSummary",
     "Logged",
     "Logs",
     "Metrics",
     "Page",
-    "Revisited",
     "StoredJob",
     "Updated",
     "Waiting",
@@ -28,11 +28,11 @@ __all__ = [
 class Updated:
     """The field was written."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
-class Revisited:
+class AttemptInfo:
     """What earlier attempts of a job left: `unspent` of them do not count against its cap.
 
     `checkpoint` is what the last one saved, and `cancel` the reason for which somebody wants the job to end: None when
@@ -41,20 +41,20 @@ class Revisited:
     `unbegun` is how many were handed back before anything of the work was begun.
     """
 
-    job: JobId
-    unspent: int
+    job_id: JobId
+    uncounted: int
     checkpoint: bytes | None = None
-    cancel: str | None = None
-    unknown: int = 0
-    lapsed: int = 0
-    unbegun: int = 0
+    cancel_reason: str | None = None
+    unknown_deferrals: int = 0
+    expired_attempt: int = 0
+    not_started: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Logged:
     """The line was appended; `lines` are kept now."""
 
-    job: JobId
+    job_id: JobId
     lines: int
 
 
@@ -70,7 +70,7 @@ class Logs:
 class Absent:
     """There is no such job."""
 
-    job: JobId
+    job_id: JobId
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +82,7 @@ class StoredJob:
     `watchers` are the listeners that are told how it ends.
     """
 
-    job: JobId
+    job_id: JobId
     state: JobState
     attempts: int
     payload: bytes | None
@@ -90,24 +90,24 @@ class StoredJob:
     last_error: str | None = None
     progress: bytes | None = None
     max_attempts: int | None = None
-    unspent: int = 0
+    uncounted: int = 0
     died_at_ms: int | None = None
     schedule: str | None = None
     tick_ms: int | None = None
     checkpoint: bytes | None = None
-    cancel: str | None = None
+    cancel_reason: str | None = None
     watchers: tuple[str, ...] = ()
     extra: Mapping[bytes, bytes] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Glanced:
+class JobSummary:
     """What a list tells of a job. None for what it does not have, and for a payload that is longer than was asked for.
 
     `error` is the beginning of its last error. `deaths.death_of` tells whether that was a failure.
     """
 
-    job: JobId
+    job_id: JobId
     attempts: int
     lane: str | None = None
     died_at_ms: int | None = None
@@ -123,7 +123,7 @@ class BrowsedJob:
     `score` is the server's own text of it, for going on from this place exactly; records made by hand leave it out.
     """
 
-    job: JobId
+    job_id: JobId
     at_ms: int | None
     score: bytes | None = field(default=None, compare=False, repr=False)
 
@@ -159,7 +159,7 @@ class Metrics:
 class Finished:
     """A kept result. It vanishes when its TTL ends."""
 
-    job: JobId
+    job_id: JobId
     result: bytes
     attempts: int
     completed_at_ms: int
@@ -169,7 +169,7 @@ class Finished:
 class Failed:
     """The job is dead, with the error of its last attempt."""
 
-    job: JobId
+    job_id: JobId
     error: str
     attempts: int
 
@@ -178,6 +178,6 @@ class Failed:
 class Waiting:
     """The job has not ended yet."""
 
-    job: JobId
+    job_id: JobId
     state: JobState
     attempts: int

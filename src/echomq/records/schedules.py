@@ -9,28 +9,28 @@ from itertools import islice
 
 from echomq.errors import ServerError
 from echomq.ids import JobId
-from echomq.schedules import MISSED_ONCE, Missed, Timing
+from echomq.schedules import DEFAULT_MISFIRE_POLICY, MisfirePolicy, Trigger
 
 __all__ = [
     "DueSchedule",
     "DueSchedules",
-    "FiredDue",
+    "FireDueResult",
     "NewSchedule",
     "Occurrence",
-    "OccurrenceFate",
-    "OtherNow",
+    "OccurrenceOutcome",
     "RepeatsFired",
     "ScheduleChange",
+    "ScheduleCursor",
     "ScheduleEarly",
     "ScheduleFired",
     "ScheduleGone",
     "ScheduleMoved",
     "SchedulePage",
     "SchedulePaused",
-    "SchedulePlace",
     "ScheduleRegistered",
     "ScheduleRemoved",
     "ScheduleResumed",
+    "StaleReferenceTime",
     "StoredSchedule",
 ]
 
@@ -44,11 +44,11 @@ class NewSchedule:
     """
 
     name: str
-    timing: Timing
+    trigger: Trigger
     payload: bytes
     lane: str | None = None
     max_attempts: int | None = None
-    missed: Missed = MISSED_ONCE
+    misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY
     overlaps: bool = True
     source: str | None = None
 
@@ -75,10 +75,10 @@ class ScheduleRegistered:
 
 
 @dataclass(frozen=True, slots=True)
-class OtherNow:
+class StaleReferenceTime:
     """The instants given were not computed from the server's now, which is `now_ms`: compute them again after it.
 
-    Nothing was changed. `Schedules` does this by itself.
+    Nothing was changed. `AsyncSchedules` does this by itself.
     """
 
     name: str
@@ -114,7 +114,7 @@ class ScheduleResumed:
     next_at_ms: int
 
 
-class OccurrenceFate(StrEnum):
+class OccurrenceOutcome(StrEnum):
     """What became of a tick that was to be fired."""
 
     ENQUEUED = "enqueued"
@@ -130,9 +130,9 @@ class OccurrenceFate(StrEnum):
 class Occurrence:
     """A tick that was fired, under the id that was given for it."""
 
-    job: JobId
+    job_id: JobId
     tick_ms: int
-    fate: OccurrenceFate = OccurrenceFate.ENQUEUED
+    outcome: OccurrenceOutcome = OccurrenceOutcome.ENQUEUED
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,8 +169,8 @@ class DueSchedule:
 
     name: str
     due_at_ms: int
-    timing: Timing
-    missed: Missed
+    trigger: Trigger
+    misfire: MisfirePolicy
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,13 +185,13 @@ class DueSchedules:
     now_ms: int
     schedules: tuple[DueSchedule, ...]
     next_at_ms: int | None
-    broken: tuple[str, ...] = ()
+    corrupt: tuple[str, ...] = ()
     unreadable: tuple[tuple[str, str], ...] = ()
     repeats: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class SchedulePlace:
+class ScheduleCursor:
     """A place in the list of schedules, which holds when the schedule itself is gone: ask for what comes after it."""
 
     score: bytes
@@ -199,7 +199,7 @@ class SchedulePlace:
 
 
 @dataclass(frozen=True, slots=True)
-class FiredDue:
+class FireDueResult:
     """What a step of firing did. `fired` are the schedules that this caller has fired; others may have been quicker.
 
     `more`: others are due, call again. `next_at_ms` is the next run that is known, None without one, and `now_ms` the
@@ -213,10 +213,10 @@ class FiredDue:
     now_ms: int
     next_at_ms: int | None
     failed: tuple[tuple[str, ServerError], ...] = ()
-    broken: tuple[str, ...] = ()
+    corrupt: tuple[str, ...] = ()
     unreadable: tuple[tuple[str, str], ...] = ()
     repeats: int = 0
-    left: SchedulePlace | None = None
+    cursor: ScheduleCursor | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -231,21 +231,21 @@ class StoredSchedule:
 
     name: str
     next_at_ms: int | None
-    timing: Timing | None
+    trigger: Trigger | None
     payload: bytes | None
     lane: str | None = None
     max_attempts: int | None = None
-    missed: Missed = MISSED_ONCE
+    misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY
     overlaps: bool = True
     paused: bool = False
     fires: int = 0
     dropped: int = 0
-    last_job: JobId | None = None
+    last_job_id: JobId | None = None
     last_tick_ms: int | None = None
     last_at_ms: int | None = None
     source: str | None = None
     declared_at_ms: int | None = None
-    fault: str | None = None
+    error: str | None = None
 
     def next_runs(self, count: int = 5, *, after_ms: int | None = None) -> tuple[int, ...]:
         """Return the next runs, in Unix ms of the server's clock, the first one being `next_at_ms`.
@@ -253,13 +253,13 @@ class StoredSchedule:
         None while it is paused or broken. The first can be past: it is due. With `after_ms` those that are later than
         that instant, as far as the timing says, paused or not.
         """
-        if self.timing is None:
+        if self.trigger is None:
             return ()
         if after_ms is not None:
-            return tuple(islice(self.timing.runs_after(after_ms), count))
+            return tuple(islice(self.trigger.runs_after(after_ms), count))
         if self.next_at_ms is None:
             return ()
-        return (self.next_at_ms, *islice(self.timing.runs_after(self.next_at_ms), count - 1))[:count]
+        return (self.next_at_ms, *islice(self.trigger.runs_after(self.next_at_ms), count - 1))[:count]
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +268,7 @@ class SchedulePage:
 
     schedules: tuple[StoredSchedule, ...]
     now_ms: int
-    after: SchedulePlace | None
+    after: ScheduleCursor | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,4 +280,4 @@ class RepeatsFired:
 
     occurrences: tuple[tuple[bytes, JobId], ...]
     more: bool
-    broken: tuple[bytes, ...] = ()
+    corrupt: tuple[bytes, ...] = ()

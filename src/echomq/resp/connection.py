@@ -26,40 +26,40 @@ from typing import Final, Generic, TypeVar
 
 import hiredis
 
-from echomq.errors import Closed, EchoMQError, Overloaded, ProtocolError, UnexpectedHello
-from echomq.resp.greeting import Command, Greeted, GreetingSettings, greet
+from echomq.errors import ClosedError, EchoMQError, OverloadedError, ProtocolError, UnexpectedHelloError
+from echomq.resp.greeting import Command, HandshakeSettings, ServerInfo, handshake
 from echomq.resp.reply import ErrorReply, Reply
 
-__all__ = ["REPLY_BYTES_MAX", "Connection", "Lost", "Phase", "pack"]
+__all__ = ["MAX_REPLY_BYTES", "ConnectionState", "RespProtocol", "Unanswered", "pack"]
 
 Entry = TypeVar("Entry")
 
-REPLY_BYTES_MAX: Final = 1 << 30
+MAX_REPLY_BYTES: Final = 1 << 30
 """Bytes of one unfinished reply after which the peer counts as broken."""
 
 # The reader's word for "no whole reply yet". Not False, which is a value of RESP3.
-_NOT_YET: Final = object()
+_INCOMPLETE: Final = object()
 _PUSH: Final = hiredis.PushNotification
 
 
-class Phase(Enum):
+class ConnectionState(Enum):
     """Where a connection stands."""
 
-    GREETING = auto()
+    HANDSHAKE = auto()
     READY = auto()
     CLOSING = auto()
     DEAD = auto()
 
 
 # Python 3.11 looks a member of an Enum up by its slow way, which each call would pay for six times.
-_GREETING: Final = Phase.GREETING
-_READY: Final = Phase.READY
-_CLOSING: Final = Phase.CLOSING
-_DEAD: Final = Phase.DEAD
+_HANDSHAKE: Final = ConnectionState.HANDSHAKE
+_READY: Final = ConnectionState.READY
+_CLOSING: Final = ConnectionState.CLOSING
+_DEAD: Final = ConnectionState.DEAD
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lost(Generic[Entry]):
+class Unanswered(Generic[Entry]):
     """What a connection still owed when it ended. Nothing of `unsent` reached the peer; about `sent` nobody knows."""
 
     sent: Sequence[Entry]
@@ -73,7 +73,7 @@ def pack(command: Sequence[bytes | str | int]) -> bytes:
     return hiredis.pack_command(tuple(parts))  # type: ignore[arg-type, no-any-return]  # its stub asks for one part
 
 
-class Connection(Generic[Entry]):
+class RespProtocol(Generic[Entry]):
     """The state of one connection. The driver moves bytes and keeps time; see the top of the file.
 
     `greeted` is what the greeting found, once the phase is READY; `was_answered` whether the peer has said anything.
@@ -81,32 +81,32 @@ class Connection(Generic[Entry]):
 
     __slots__ = (
         "_confirmations",
-        "_greeting",
+        "_handshake",
         "_in_flight",
-        "_in_flight_max",
+        "_last_flushed",
+        "_max_in_flight",
         "_out",
         "_reader",
-        "_taken",
         "_unsent",
         "error",
-        "greeted",
-        "phase",
-        "was_answered",
+        "has_replied",
+        "server_info",
+        "state",
     )
 
-    def __init__(self, settings: GreetingSettings) -> None:
-        self.phase = _GREETING
-        self.greeted: Greeted | None = None
+    def __init__(self, settings: HandshakeSettings) -> None:
+        self.state = _HANDSHAKE
+        self.server_info: ServerInfo | None = None
         self.error: EchoMQError | None = None
-        self.was_answered = False
+        self.has_replied = False
         self._in_flight: deque[Entry] = deque()
-        self._in_flight_max = settings.options.in_flight_max
+        self._max_in_flight = settings.options.max_in_flight
         self._unsent = 0
-        self._taken = 0
+        self._last_flushed = 0
         self._confirmations = 0
-        self._reader = hiredis.Reader(replyError=ErrorReply, notEnoughData=_NOT_YET, errors=None)
-        self._greeting = greet(settings)
-        self._out: list[bytes] = [pack(next(self._greeting))]
+        self._reader = hiredis.Reader(replyError=ErrorReply, notEnoughData=_INCOMPLETE, errors=None)
+        self._handshake = handshake(settings)
+        self._out: list[bytes] = [pack(next(self._handshake))]
 
     @property
     def in_flight(self) -> int:
@@ -114,7 +114,7 @@ class Connection(Generic[Entry]):
         return len(self._in_flight)
 
     @property
-    def waiting(self) -> Collection[Entry]:
+    def pending(self) -> Collection[Entry]:
         """The entries that wait for their replies, the one whose reply comes next first. To be read only."""
         return self._in_flight
 
@@ -126,38 +126,38 @@ class Connection(Generic[Entry]):
     @property
     def is_ready(self) -> bool:
         """Whether `send` takes a command."""
-        return self.phase is _READY
+        return self.state is _READY
 
     @property
     def is_dead(self) -> bool:
         """Whether it has ended, see `error`."""
-        return self.phase is _DEAD
+        return self.state is _DEAD
 
     @property
     def is_drained(self) -> bool:
         """Whether it was closed and owes nothing any more."""
-        return self.phase is _CLOSING and not self._in_flight
+        return self.state is _CLOSING and not self._in_flight
 
     def send(self, entry: Entry, command: bytes) -> None:
-        """Queue a packed command. Raises `Overloaded`, `Closed`, or the error that ended this connection.
+        """Queue a packed command. Raises `OverloadedError`, `ClosedError`, or the error that ended this connection.
 
         A raise means that nothing was queued.
         """
-        if self.phase is not _READY:
-            raise self._refusal()
-        if len(self._in_flight) >= self._in_flight_max:
-            raise self._overloaded()
+        if self.state is not _READY:
+            raise self._state_error()
+        if len(self._in_flight) >= self._max_in_flight:
+            raise self._overloaded_error()
         self._in_flight.append(entry)
         self._unsent += 1
         self._out.append(command)
 
-    def send_at_once(self, entry: Entry, command: bytes) -> bytes:
+    def send_and_flush(self, entry: Entry, command: bytes) -> bytes:
         """Queue a packed command, and return the bytes to write now: `send` and `take` in one. Raises like `send`."""
-        if self._out or self.phase is not _READY or len(self._in_flight) >= self._in_flight_max:
+        if self._out or self.state is not _READY or len(self._in_flight) >= self._max_in_flight:
             self.send(entry, command)
-            return self.take()
+            return self.data_to_send()
         self._in_flight.append(entry)
-        self._taken = 1
+        self._last_flushed = 1
         return command
 
     def send_all(
@@ -167,20 +167,20 @@ class Connection(Generic[Entry]):
 
         `before` are commands of the driver's own that must come first; they do not count for the bound.
         """
-        if self.phase is not _READY:
-            raise self._refusal()
-        if len(self._in_flight) + len(entries) > self._in_flight_max:
-            raise self._overloaded()
+        if self.state is not _READY:
+            raise self._state_error()
+        if len(self._in_flight) + len(entries) > self._max_in_flight:
+            raise self._overloaded_error()
         for entry, command in before:
-            self.send_besides(entry, command)
+            self.send_internal(entry, command)
         self._in_flight.extend(entries)
         self._unsent += len(entries)
         self._out.extend(commands)
 
-    def send_besides(self, entry: Entry, command: bytes) -> None:
+    def send_internal(self, entry: Entry, command: bytes) -> None:
         """Queue a command of the driver's own, or one that repeats a call: while closing too, and beyond the bound."""
-        if self.phase is not _READY and self.phase is not _CLOSING:
-            raise self._refusal()
+        if self.state is not _READY and self.state is not _CLOSING:
+            raise self._state_error()
         self._in_flight.append(entry)
         self._unsent += 1
         self._out.append(command)
@@ -195,23 +195,23 @@ class Connection(Generic[Entry]):
 
     def unsubscribe(self, channels: Sequence[bytes]) -> None:
         """Queue an UNSUBSCRIBE, which is answered by pushes alone. On a connection that takes none nothing happens."""
-        if self.phase is _READY:
+        if self.state is _READY:
             self._out.append(pack((b"UNSUBSCRIBE", *channels)))
 
-    def take(self) -> bytes:
+    def data_to_send(self) -> bytes:
         """Return the bytes to write now, empty if there are none. From here on their entries count as sent."""
         if not self._out:
             return b""
         data = self._out[0] if len(self._out) == 1 else b"".join(self._out)
         self._out.clear()
-        self._taken = self._unsent
+        self._last_flushed = self._unsent
         self._unsent = 0
         return data
 
-    def untake(self) -> None:
+    def mark_unsent(self) -> None:
         """Say that nothing of what `take` handed out last was written. Only the end of the link may follow."""
-        self._unsent += self._taken
-        self._taken = 0
+        self._unsent += self._last_flushed
+        self._last_flushed = 0
 
     def receive(self, data: bytes) -> list[tuple[Entry | None, Reply]]:
         """Take in bytes and return what they complete: an entry with its reply, or None with a push, in order.
@@ -219,47 +219,47 @@ class Connection(Generic[Entry]):
         Look at `error` afterwards: the same bytes may have ended the connection, by a refusal of the greeting or by a
         `ProtocolError`, and what was complete before that is returned all the same. Raises `error` when used later.
         """
-        if self.phase is _DEAD:
-            raise self._refusal()
+        if self.state is _DEAD:
+            raise self._state_error()
         done: list[tuple[Entry | None, Reply]] = []
         reader, in_flight = self._reader, self._in_flight
         try:
             reader.feed(data)
-            while (reply := reader.gets()) is not _NOT_YET:
+            while (reply := reader.gets()) is not _INCOMPLETE:
                 if type(reply) is _PUSH:
-                    self._push(reply, done)
-                elif self.phase is _GREETING:
-                    self._greet(reply)
+                    self._handle_push(reply, done)
+                elif self.state is _HANDSHAKE:
+                    self._advance_handshake(reply)
                 elif len(in_flight) > self._unsent:
                     done.append((in_flight.popleft(), reply))
                 else:
-                    raise _unasked(reply)
-            if reader.len() > REPLY_BYTES_MAX:
-                raise _endless()
+                    raise _unsolicited_reply_error(reply)
+            if reader.len() > MAX_REPLY_BYTES:
+                raise _oversized_reply_error()
         except EchoMQError as error:
-            self._die(error)
+            self._fail(error)
         except (hiredis.HiredisError, TypeError, ValueError, OverflowError, MemoryError) as broken:
-            self._die(self._broken(broken, data))
+            self._fail(self._parse_error(broken, data))
         return done
 
     def close(self) -> None:
         """Take no further commands. `is_drained` tells when the last reply has come."""
-        if self.phase is _READY:
-            self.phase = _CLOSING
-        elif self.phase is _GREETING:
-            self._die(Closed("the connection was closed while it greeted the server"))
+        if self.state is _READY:
+            self.state = _CLOSING
+        elif self.state is _HANDSHAKE:
+            self._fail(ClosedError("the connection was closed while it greeted the server"))
 
-    def end(self, error: EchoMQError) -> Lost[Entry]:
+    def abort(self, error: EchoMQError) -> Unanswered[Entry]:
         """Say that the link is gone, and get back the entries that were not answered. Harmless when repeated."""
-        self._die(self.error or error)
+        self._fail(self.error or error)
         entries = list(self._in_flight)
         cut = len(entries) - self._unsent
         self._in_flight.clear()
         self._out.clear()
         self._unsent = 0
-        return Lost(sent=entries[:cut], unsent=entries[cut:])
+        return Unanswered(sent=entries[:cut], unsent=entries[cut:])
 
-    def _push(self, push: list[Reply], done: list[tuple[Entry | None, Reply]]) -> None:
+    def _handle_push(self, push: list[Reply], done: list[tuple[Entry | None, Reply]]) -> None:
         if self._confirmations and push and push[0] == b"subscribe":
             self._confirmations -= 1
             if not self._confirmations:
@@ -267,48 +267,48 @@ class Connection(Generic[Entry]):
         else:
             done.append((None, push))
 
-    def _greet(self, reply: Reply) -> None:
-        self.was_answered = True
+    def _advance_handshake(self, reply: Reply) -> None:
+        self.has_replied = True
         try:
-            command: Command = self._greeting.send(reply)
+            command: Command = self._handshake.send(reply)
         except StopIteration as end:
-            self.greeted = end.value
-            self.phase = _READY
+            self.server_info = end.value
+            self.state = _READY
         else:
             self._out.append(pack(command))
 
-    def _die(self, error: EchoMQError) -> None:
-        self.phase = _DEAD
+    def _fail(self, error: EchoMQError) -> None:
+        self.state = _DEAD
         self.error = error
-        self._greeting.close()
+        self._handshake.close()
 
-    def _broken(self, cause: Exception, data: bytes) -> EchoMQError:
-        if self.phase is _GREETING:
-            return UnexpectedHello(data)
+    def _parse_error(self, cause: Exception, data: bytes) -> EchoMQError:
+        if self.state is _HANDSHAKE:
+            return UnexpectedHelloError(data)
         return ProtocolError(f"the peer sent {data!r:.80}, which is no RESP ({cause}): the link is given up")
 
-    def _refusal(self) -> EchoMQError:
-        match self.phase:
-            case Phase.DEAD if isinstance(self.error, ProtocolError):
+    def _state_error(self) -> EchoMQError:
+        match self.state:
+            case ConnectionState.DEAD if isinstance(self.error, ProtocolError):
                 return ProtocolError(f"this connection is dead: {self.error}")
-            case Phase.DEAD if self.error is not None:
+            case ConnectionState.DEAD if self.error is not None:
                 return self.error
-            case Phase.GREETING:
-                return Closed("this connection has not greeted the server yet")
+            case ConnectionState.HANDSHAKE:
+                return ClosedError("this connection has not greeted the server yet")
             case _:
-                return Closed("this connection is closing and takes no further calls")
+                return ClosedError("this connection is closing and takes no further calls")
 
-    def _overloaded(self) -> EchoMQError:
-        return Overloaded(
-            f"{len(self._in_flight)} calls wait for their replies and in_flight_max is {self._in_flight_max}: await"
+    def _overloaded_error(self) -> EchoMQError:
+        return OverloadedError(
+            f"{len(self._in_flight)} calls wait for their replies and max_in_flight is {self._max_in_flight}: await"
             " some of them first"
         )
 
 
-def _unasked(reply: Reply) -> ProtocolError:
+def _unsolicited_reply_error(reply: Reply) -> ProtocolError:
     shown = reply.text if isinstance(reply, ErrorReply) else reply
     return ProtocolError(f"the peer sent {shown!r:.200} without being asked: the link is given up")
 
 
-def _endless() -> ProtocolError:
-    return ProtocolError(f"the peer sent {REPLY_BYTES_MAX} bytes that are no whole reply: the link is given up")
+def _oversized_reply_error() -> ProtocolError:
+    return ProtocolError(f"the peer sent {MAX_REPLY_BYTES} bytes that are no whole reply: the link is given up")

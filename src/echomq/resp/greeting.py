@@ -3,8 +3,8 @@
 It yields the commands to send, one at a time, and is sent their replies. Its return says what the peer is; what it
 raises says why the connection cannot be used:
 
-- `AuthRefused`, `BootRefused`, `UnexpectedHello`, `VersionFence`: a setting is wrong. Trying again cannot help.
-- `NotReady`: the server is loading, busy or without its primary. Trying again later can.
+- `AuthenticationError`, `HandshakeError`, `UnexpectedHelloError`, `ProtocolVersionError`: a setting is wrong. Trying again cannot help.
+- `ServerNotReadyError`: the server is loading, busy or without its primary. Trying again later can.
 
 The fence holds one case that the protocol leaves open: a server that has no version and refuses to have one written
 (a read-only replica, a full server, a user without that permission). Nothing there contradicts this client, so it
@@ -15,19 +15,25 @@ owner is asked when it is connected to.
 from collections.abc import Generator
 from dataclasses import dataclass
 
-from echomq.errors import AuthRefused, BootRefused, Disconnected, UnexpectedHello, VersionFence
-from echomq.keys import VERSION
+from echomq.errors import (
+    AuthenticationError,
+    DisconnectedError,
+    HandshakeError,
+    ProtocolVersionError,
+    UnexpectedHelloError,
+)
+from echomq.keys import VERSION_KEY
 from echomq.options import ConnectionOptions
 from echomq.resp.reply import ErrorReply, Reply
 
-__all__ = ["Command", "Greeted", "GreetingSettings", "NotReady", "greet"]
+__all__ = ["Command", "HandshakeSettings", "ServerInfo", "ServerNotReadyError", "handshake"]
 
 Command = tuple[bytes | int, ...]
-Greeting = Generator[Command, Reply, "Greeted"]
+Handshake = Generator[Command, Reply, "ServerInfo"]
 Step = Generator[Command, Reply, None]
 
 
-class NotReady(Disconnected):
+class ServerNotReadyError(DisconnectedError):
     """The server is there but cannot serve at the moment. Connecting again later may succeed."""
 
     def __init__(self, reply: str) -> None:
@@ -36,7 +42,7 @@ class NotReady(Disconnected):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GreetingSettings:
+class HandshakeSettings:
     """Who we are and which database we want. A name without a password is a user who needs none (`nopass`)."""
 
     options: ConnectionOptions
@@ -45,13 +51,13 @@ class GreetingSettings:
     database: int = 0
 
     @property
-    def says_who(self) -> bool:
+    def has_credentials(self) -> bool:
         """Whether to log in: without it the server takes us for the user `default`."""
         return self.username is not None or self.password is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Greeted:
+class ServerInfo:
     """What the greeting found: the protocol spoken, and the deployment's version if the node holds one.
 
     `module` is the version of the module `echomq` that the server has loaded, `client` the number that the server gave
@@ -60,45 +66,50 @@ class Greeted:
 
     resp: int
     version: bytes | None
-    module: int | None = None
-    client: int | None = None
+    module_version: int | None = None
+    client_id: int | None = None
 
 
-_LATER = frozenset({"LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "UNAVAILABLE"})
-_AUTH = frozenset({"NOAUTH", "WRONGPASS"})
-_ELSEWHERE = frozenset({"MOVED", "ASK"})
-_NOT_WRITABLE = frozenset({"READONLY", "NOPERM", "OOM", "MISCONF", "NOREPLICAS"})
+_TRANSIENT_CODES = frozenset({"LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "UNAVAILABLE"})
+_AUTH_CODES = frozenset({"NOAUTH", "WRONGPASS"})
+_REDIRECT_CODES = frozenset({"MOVED", "ASK"})
+_NOT_WRITABLE_CODES = frozenset({"READONLY", "NOPERM", "OOM", "MISCONF", "NOREPLICAS"})
 
 
-def greet(settings: GreetingSettings) -> Greeting:
+def handshake(settings: HandshakeSettings) -> Handshake:
     """Yield the commands of the greeting and return what was found; see the top of the file for what is raised."""
     hello = (yield from _hello(settings)) if settings.options.resp == 3 else None
     if hello is None:
         yield from _login(settings)
     yield from _select(settings.database)
     yield from _set_name(settings.options.client_name)
-    version = yield from _fence(settings.options)
+    version = yield from _check_version(settings.options)
     if hello is None:
-        return Greeted(resp=2, version=version)
+        return ServerInfo(resp=2, version=version)
     client = hello.get(b"id")
-    return Greeted(resp=3, version=version, module=_module(hello), client=client if isinstance(client, int) else None)
+    return ServerInfo(
+        resp=3,
+        version=version,
+        module_version=_module_version(hello),
+        client_id=client if isinstance(client, int) else None,
+    )
 
 
-def _hello(settings: GreetingSettings) -> Generator[Command, Reply, dict[Reply, Reply] | None]:
+def _hello(settings: HandshakeSettings) -> Generator[Command, Reply, dict[Reply, Reply] | None]:
     """Say HELLO. Return what it told; None when the peer does not speak RESP3, which answers with an error."""
     command: Command = (b"HELLO", 3)
-    if settings.says_who:
+    if settings.has_credentials:
         command += (b"AUTH", settings.username or b"default", settings.password or b"")
     reply = yield command
     if isinstance(reply, ErrorReply):
-        _raise_if_refused(reply)
+        _raise_if_rejected(reply)
         return None
     if not isinstance(reply, dict) or reply.get(b"proto") != 3:
-        raise UnexpectedHello(reply)
+        raise UnexpectedHelloError(reply)
     return reply
 
 
-def _module(hello: dict[Reply, Reply]) -> int | None:
+def _module_version(hello: dict[Reply, Reply]) -> int | None:
     """Return the version of our module among those that HELLO tells of."""
     modules = hello.get(b"modules")
     for module in modules if isinstance(modules, list) else ():
@@ -108,19 +119,19 @@ def _module(hello: dict[Reply, Reply]) -> int | None:
     return None
 
 
-def _login(settings: GreetingSettings) -> Step:
+def _login(settings: HandshakeSettings) -> Step:
     """Log in as RESP2 does, and see that the peer answers a PING."""
-    if settings.says_who:
+    if settings.has_credentials:
         who: Command = () if settings.username is None else (settings.username,)
         reply = yield (b"AUTH", *who, settings.password or b"")
         if isinstance(reply, ErrorReply):
-            _raise_if_later(reply)
-            raise AuthRefused(_auth_sentence(reply.text))
+            _raise_if_transient(reply)
+            raise AuthenticationError(_auth_message(reply.text))
     reply = yield (b"PING",)
     if isinstance(reply, ErrorReply):
-        _raise_if_refused(reply)
+        _raise_if_rejected(reply)
     if reply != b"PONG":
-        raise UnexpectedHello(reply.text if isinstance(reply, ErrorReply) else reply)
+        raise UnexpectedHelloError(reply.text if isinstance(reply, ErrorReply) else reply)
 
 
 def _select(database: int) -> Step:
@@ -133,39 +144,39 @@ def _set_name(name: str | None) -> Step:
         _raise_if_error("setname", (yield (b"CLIENT", b"SETNAME", name.encode())))
 
 
-def _fence(options: ConnectionOptions) -> Generator[Command, Reply, bytes | None]:
+def _check_version(options: ConnectionOptions) -> Generator[Command, Reply, bytes | None]:
     """Compare the deployment's version with the accepted ones; write ours where there is none."""
-    found = yield (b"GET", VERSION)
+    found = yield (b"GET", VERSION_KEY)
     if found is None:
-        wrote = yield (b"SET", VERSION, options.version.encode(), b"NX")
-        if isinstance(wrote, ErrorReply) and wrote.word in _NOT_WRITABLE:
+        wrote = yield (b"SET", VERSION_KEY, options.version.encode(), b"NX")
+        if isinstance(wrote, ErrorReply) and wrote.code in _NOT_WRITABLE_CODES:
             return None
         _raise_if_error("fence", wrote)
-        found = yield (b"GET", VERSION)
-    if isinstance(found, ErrorReply) and found.word in _ELSEWHERE:
+        found = yield (b"GET", VERSION_KEY)
+    if isinstance(found, ErrorReply) and found.code in _REDIRECT_CODES:
         return None
     _raise_if_error("fence", found)
     if not isinstance(found, bytes) or not options.accepts(found):
-        raise VersionFence(found if isinstance(found, bytes) else b"", options.accepted_versions)
+        raise ProtocolVersionError(found if isinstance(found, bytes) else b"", options.accepted_versions)
     return found
 
 
 def _raise_if_error(step: str, reply: Reply) -> None:
     if isinstance(reply, ErrorReply):
-        _raise_if_refused(reply)
-        raise BootRefused(step, reply.text)
+        _raise_if_rejected(reply)
+        raise HandshakeError(step, reply.text)
 
 
-def _raise_if_refused(reply: ErrorReply) -> None:
-    _raise_if_later(reply)
-    if reply.word in _AUTH:
-        raise AuthRefused(_auth_sentence(reply.text))
+def _raise_if_rejected(reply: ErrorReply) -> None:
+    _raise_if_transient(reply)
+    if reply.code in _AUTH_CODES:
+        raise AuthenticationError(_auth_message(reply.text))
 
 
-def _raise_if_later(reply: ErrorReply) -> None:
-    if reply.word in _LATER:
-        raise NotReady(reply.text)
+def _raise_if_transient(reply: ErrorReply) -> None:
+    if reply.code in _TRANSIENT_CODES:
+        raise ServerNotReadyError(reply.text)
 
 
-def _auth_sentence(reply: str) -> str:
+def _auth_message(reply: str) -> str:
     return f"the server refused the user name or password ({reply}): correct them in the address"

@@ -19,7 +19,7 @@ class ErrorReply(Exception):
     def __init__(self, text: str) -> None:
         super().__init__(text)
         self.text = text
-        self.word = text.split(" ", 1)[0]
+        self.code = text.split(" ", 1)[0]
 
 
 # What the C reader makes of RESP2 and RESP3: None, bool, int, float, bytes, list, dict and ErrorReply, nested.

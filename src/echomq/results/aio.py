@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from echomq.errors import EchoMQError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
-from echomq.links import AioLink
+from echomq.links import AsyncConnectionManager
 from echomq.records import Waiting
 from echomq.results.ears import Ears
-from echomq.results.ends import End
-from echomq.results.hub import Hub
+from echomq.results.ends import TerminalState
+from echomq.results.hub import AsyncResultWaiter
 from echomq.transitions.get_result import get_result
 
 __all__ = ["AioResults"]
@@ -20,19 +20,19 @@ __all__ = ["AioResults"]
 class AioResults:
     """Waits for ends of jobs, in any number of event loops."""
 
-    def __init__(self, link: AioLink) -> None:
+    def __init__(self, link: AsyncConnectionManager) -> None:
         self._link = link
-        self._by_loop: dict[asyncio.AbstractEventLoop, tuple[Ears, Hub]] = {}
+        self._by_loop: dict[asyncio.AbstractEventLoop, tuple[Ears, AsyncResultWaiter]] = {}
 
-    async def end_of(self, keys: QueueKeys, job: JobId) -> End:
+    async def wait(self, keys: QueueKeys, job_id: JobId) -> TerminalState:
         """Wait until a job has ended. A lost link is waited out; raises whatever else asking can raise.
 
         A caller that is cancelled leaves the others waiting.
         """
         _, hub = self._of_loop()
-        return await hub.end_of(keys, job)
+        return await hub.wait(keys, job_id)
 
-    async def looked_at(self, keys: QueueKeys, jobs: Sequence[JobId]) -> list[End | Waiting | EchoMQError]:
+    async def looked_at(self, keys: QueueKeys, jobs: Sequence[JobId]) -> list[TerminalState | Waiting | EchoMQError]:
         """Return how jobs of a queue have ended, or that they have not, in one round trip; one answer for each."""
         return await self._link.run_all([get_result(keys, job) for job in jobs])
 
@@ -54,7 +54,7 @@ class AioResults:
         finally:
             self._by_loop = before
 
-    def _of_loop(self) -> tuple[Ears, Hub]:
+    def _of_loop(self) -> tuple[Ears, AsyncResultWaiter]:
         loop = asyncio.get_running_loop()
         found = self._by_loop.get(loop)
         if found is not None:
@@ -62,4 +62,4 @@ class AioResults:
         for ended in [each for each in tuple(self._by_loop) if each.is_closed()]:
             self._by_loop.pop(ended, None)
         ears = Ears(self._link.listening)
-        return self._by_loop.setdefault(loop, (ears, Hub(self._link, ears)))
+        return self._by_loop.setdefault(loop, (ears, AsyncResultWaiter(self._link, ears)))

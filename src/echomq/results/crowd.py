@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 from echomq.errors import EchoMQError
 from echomq.ids import JobId
 
@@ -33,7 +33,7 @@ class Crowd(Generic[A]):
         self._ask = ask
         self._by_loop: dict[asyncio.AbstractEventLoop, _Asked[A]] = {}
 
-    async def answer(self, queue: str, job: JobId) -> A:
+    async def answer(self, queue: str, job_id: JobId) -> A:
         """Return the answer about a job, or raise it. Who is cancelled leaves the others asking."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[A] = loop.create_future()
@@ -44,13 +44,13 @@ class Crowd(Generic[A]):
             asked.asking = loop.create_task(
                 self._serve(loop, asked), name="echomq asks for many", context=contextvars.Context()
             )
-        asked.left.append((queue, job, future))
+        asked.left.append((queue, job_id, future))
         return await future
 
     async def _serve(self, loop: asyncio.AbstractEventLoop, asked: _Asked[A]) -> None:
         try:
             while asked.left:
-                batch, asked.left = asked.left[:BATCH_MAX], asked.left[BATCH_MAX:]
+                batch, asked.left = asked.left[:MAX_BATCH_SIZE], asked.left[MAX_BATCH_SIZE:]
                 by_queue: defaultdict[str, list[tuple[JobId, asyncio.Future[A]]]] = defaultdict(list)
                 for queue, job, future in batch:
                     by_queue[queue].append((job, future))

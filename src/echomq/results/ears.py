@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from echomq.drivers.aio_listening import AioListening
-from echomq.drivers.message import Message
+from echomq.drivers.aio_listening import AsyncPubSub
+from echomq.drivers.message import PubSubMessage
 
 __all__ = ["Ears", "NewListening", "OnMessage"]
 
@@ -16,7 +16,9 @@ OnMessage = Callable[[bytes], None]
 class NewListening(Protocol):
     """What makes a connection for messages."""
 
-    def __call__(self, on_message: Callable[[Message], None], on_lost: Callable[[], None]) -> Awaitable[AioListening]:
+    def __call__(
+        self, on_message: Callable[[PubSubMessage], None], on_lost: Callable[[], None]
+    ) -> Awaitable[AsyncPubSub]:
         """Return one, which connects at its first use."""
         ...
 
@@ -26,7 +28,7 @@ class Ears:
 
     def __init__(self, new_listening: NewListening) -> None:
         self._new_listening = new_listening
-        self._listening: AioListening | None = None
+        self._listening: AsyncPubSub | None = None
         self._makes = asyncio.Lock()
         self._by_channel: dict[bytes, list[OnMessage]] = {}
         self._on_lost: list[Callable[[], None]] = []
@@ -55,14 +57,14 @@ class Ears:
     async def listen(self) -> int:
         """Return once all channels are heard, on a link that holds: a number that stays while no message can be lost.
 
-        Raises what `AioListening.listen` raises, and `Closed` when the application was closed.
+        Raises what `AsyncPubSub.listen` raises, and `ClosedError` when the application was closed.
         """
         async with self._makes:
             if self._listening is None or self._listening.is_closed:
                 self._listening = await self._new_listening(self._hear, self._lose)
         return await self._listening.listen(self._by_channel)
 
-    def _hear(self, message: Message) -> None:
+    def _hear(self, message: PubSubMessage) -> None:
         for on_message in tuple(self._by_channel.get(message.channel, ())):
             on_message(message.payload)
 

@@ -2,42 +2,69 @@
 
 from typing import Final
 
-from echomq.errors import ConnectTimeout, Disconnected, EchoMQError, Loading, Overloaded, ReadOnly, Unknown, WrongType
+from echomq.errors import (
+    ConnectTimeoutError,
+    DisconnectedError,
+    EchoMQError,
+    OutcomeUnknownError,
+    OverloadedError,
+    ReadOnlyError,
+    ServerLoadingError,
+    WrongTypeError,
+)
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Failed, Finished, Gone, Removed
-from echomq.transitions.watch_many import ending_told
+from echomq.transitions.watch_many import decode_notification
 
-__all__ = ["ASK_AGAIN_S", "CALLS_AT_ONCE", "POLL_FIRST_S", "POLL_LAST_S", "End", "broken", "end_told", "will_pass"]
+__all__ = [
+    "MAX_PIPELINED_CALLS",
+    "MAX_POLL_INTERVAL_S",
+    "MIN_POLL_INTERVAL_S",
+    "RECHECK_INTERVAL_S",
+    "TerminalState",
+    "corrupt_job_error",
+    "is_transient",
+    "parse_notification",
+]
 
-End = Finished | Failed | Gone | Removed
+TerminalState = Finished | Failed | Gone | Removed
 """How a job ended. `Gone` is what is found afterwards, `Removed` what was seen."""
 
-ASK_AGAIN_S: Final = 30.0
+RECHECK_INTERVAL_S: Final = 30.0
 """So often all that are awaited are asked about, in seconds: a message can be lost without the link being lost."""
 
-CALLS_AT_ONCE: Final = 16
+MAX_PIPELINED_CALLS: Final = 16
 """So many calls, of a thousand jobs at most, go out together."""
 
-POLL_FIRST_S: Final = 0.02
-"""The first wait before the next question, in seconds, where no messages come; it doubles up to `POLL_LAST_S`."""
+MIN_POLL_INTERVAL_S: Final = 0.02
+"""The first wait before the next question, in seconds, where no messages come; it doubles up to `MAX_POLL_INTERVAL_S`."""
 
-POLL_LAST_S: Final = 1.0
+MAX_POLL_INTERVAL_S: Final = 1.0
 
-_PASSING: Final = (ConnectTimeout, Disconnected, Overloaded, Unknown, Loading, ReadOnly)
+_TRANSIENT_ERRORS: Final = (
+    ConnectTimeoutError,
+    DisconnectedError,
+    OverloadedError,
+    OutcomeUnknownError,
+    ServerLoadingError,
+    ReadOnlyError,
+)
 
 
-def will_pass(error: EchoMQError) -> bool:
+def is_transient(error: EchoMQError) -> bool:
     """Say whether asking again may help: the link was lost, or the server is about to be there again."""
-    return isinstance(error, _PASSING)
+    return isinstance(error, _TRANSIENT_ERRORS)
 
 
-def end_told(message: bytes) -> End | JobId | None:
+def parse_notification(message: bytes) -> TerminalState | JobId | None:
     """Return what a message tells: an end; an id, of a job that is to be asked about; or None for any other message."""
-    told = ending_told(message)
-    return Removed(told.job) if isinstance(told, Gone) else told
+    told = decode_notification(message)
+    return Removed(told.job_id) if isinstance(told, Gone) else told
 
 
-def broken(keys: QueueKeys, job: JobId) -> EchoMQError:
+def corrupt_job_error(keys: QueueKeys, job_id: JobId) -> EchoMQError:
     """Return what whoever waits for a job gets whose row, or kept result, is no hash."""
-    return WrongType(f"WRONGTYPE {keys.job(job).decode()} or its result is no hash", about=f"watch_many of {job}")
+    return WrongTypeError(
+        f"WRONGTYPE {keys.job(job_id).decode()} or its result is no hash", operation=f"watch_many of {job_id}"
+    )

@@ -8,20 +8,20 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Final, TypeVar
 
-from echomq.blocking_jobs import BlockingJobs
-from echomq.blocking_statuses import BlockingStatuses
-from echomq.errors import ConnectionFailed, EchoMQError, ServerError, StillWaiting, Unknown
-from echomq.jobs import Jobs
-from echomq.loop_guard import LoopGuard
+from echomq.blocking_jobs import SyncJobs
+from echomq.blocking_statuses import SyncStatusReader
+from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ResultTimeoutError, ServerError
+from echomq.jobs import AsyncJobs
+from echomq.loop_guard import BlockingCallGuard
 from echomq.records import Absent, StoredJob
 from echomq.results.aio import AioResults
 from echomq.results.blocking import BlockingResults
-from echomq.results.ends import End, will_pass
-from echomq.results.follow import follow
+from echomq.results.ends import TerminalState, is_transient
+from echomq.results.follow import stream_events
 from echomq.results.late import Late
 from echomq.results.patience import Patience, Wonder
-from echomq.statuses import Statuses
-from echomq.tasks import CancelAnswer, Handle, JobEvent, JobStatus, outcome_of
+from echomq.statuses import AsyncStatusReader
+from echomq.tasks import CancelResult, JobEvent, JobHandle, JobStatus, unwrap_result
 from echomq.tasks.envelope import check_task
 
 __all__ = ["JobFollower"]
@@ -31,7 +31,7 @@ R = TypeVar("R")
 # How long whoever has waited in vain waits for the reason.
 _REASON_S: Final = 2.0
 
-_CANNOT_ASK: Final = (ConnectionFailed, Unknown, ServerError)
+_CANNOT_ASK: Final = (ConnectionFailedError, OutcomeUnknownError, ServerError)
 
 
 class JobFollower:
@@ -39,11 +39,11 @@ class JobFollower:
 
     def __init__(
         self,
-        jobs_of: Callable[[str], Jobs],
-        blocking_jobs_of: Callable[[str], BlockingJobs],
+        jobs_of: Callable[[str], AsyncJobs],
+        blocking_jobs_of: Callable[[str], SyncJobs],
         results: tuple[AioResults, BlockingResults],
-        statuses: tuple[Statuses, BlockingStatuses],
-        guard: LoopGuard,
+        statuses: tuple[AsyncStatusReader, SyncStatusReader],
+        guard: BlockingCallGuard,
     ) -> None:
         self._guard = guard
         # One object for each queue that has tasks, since making one costs more than asking for a result.
@@ -54,80 +54,80 @@ class JobFollower:
         self._late = Late(self._jobs_of, self._blocking_jobs_of, self._aio_results, statuses)
         self._patience = Patience()
 
-    async def result(self, handle: Handle[R], timeout_ms: int | None) -> R:
+    async def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """Wait for a job's end."""
         jobs = self._jobs_of(handle.definition.queue)
         wonder = None if self._patience.is_short(timeout_ms) else Wonder(self._patience, handle, self._why)
-        end: End | None = None
+        end: TerminalState | None = None
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 if not handle.is_new:
                     with suppress(*_CANNOT_ASK):
                         await self._check(handle)
-                end = await self._aio_results.end_of(jobs.keys, handle.job)
+                end = await self._aio_results.wait(jobs.keys, handle.job_id)
         except TimeoutError:
             pass
         finally:
             if wonder is not None:
                 wonder.stop()
         if end is not None:
-            return outcome_of(handle, end)
+            return unwrap_result(handle, end)
         assert timeout_ms is not None
         return _late_outcome(handle, timeout_ms, await self._look_once_more(handle))
 
-    def result_sync(self, handle: Handle[R], timeout_ms: int | None) -> R:
+    def result_sync(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """As `result`, for plain code, which cannot break a call off: one that fails after the time is the last."""
-        self._guard.look("result_sync", "result")
+        self._guard.check("result_sync", "result")
         deadline = math.inf if timeout_ms is None else time.monotonic() + timeout_ms / 1000
         found = self._check_until(handle, deadline) or self._patient_end(handle, deadline)
-        if isinstance(found, End):
-            return outcome_of(handle, found)
+        if isinstance(found, TerminalState):
+            return unwrap_result(handle, found)
         assert timeout_ms is not None
         return _late_outcome(handle, timeout_ms, found or self._look_once_more_sync(handle))
 
-    async def status(self, handle: Handle[Any]) -> JobStatus:
+    async def status(self, handle: JobHandle[Any]) -> JobStatus:
         """Return where a job stands."""
-        return await self._aio_statuses.status(handle.definition.queue, handle.job, task=handle.definition.name)
+        return await self._aio_statuses.status(handle.definition.queue, handle.job_id, task=handle.definition.name)
 
-    def status_sync(self, handle: Handle[Any]) -> JobStatus:
+    def status_sync(self, handle: JobHandle[Any]) -> JobStatus:
         """As `status`, for plain code."""
-        return self._blocking_statuses.status(handle.definition.queue, handle.job, task=handle.definition.name)
+        return self._blocking_statuses.status(handle.definition.queue, handle.job_id, task=handle.definition.name)
 
-    async def cancel(self, handle: Handle[Any], reason: str) -> CancelAnswer:
+    async def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """Take a job back."""
         if not handle.is_new:
             await self._check(handle)
-        return await self._jobs_of(handle.definition.queue).cancel(handle.job, reason=reason)
+        return await self._jobs_of(handle.definition.queue).cancel(handle.job_id, reason=reason)
 
-    def cancel_sync(self, handle: Handle[Any], reason: str) -> CancelAnswer:
+    def cancel_sync(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """As `cancel`, for plain code."""
         if not handle.is_new:
             self._check_sync(handle)
-        return self._blocking_jobs_of(handle.definition.queue).cancel(handle.job, reason=reason)
+        return self._blocking_jobs_of(handle.definition.queue).cancel(handle.job_id, reason=reason)
 
-    def events(self, handle: Handle[Any]) -> AsyncGenerator[JobEvent, None]:
+    def events(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Follow a job."""
         jobs = self._jobs_of(handle.definition.queue)
-        return follow(self._aio_results, self._aio_statuses, jobs.keys, handle.job, handle.definition.name)
+        return stream_events(self._aio_results, self._aio_statuses, jobs.keys, handle.job_id, handle.definition.name)
 
-    async def _check(self, handle: Handle[Any]) -> None:
-        """Raise `OtherTask` for a handle that was made from the id of a job of another task."""
-        _check_row(handle, await self._jobs_of(handle.definition.queue).get_job(handle.job))
+    async def _check(self, handle: JobHandle[Any]) -> None:
+        """Raise `TaskMismatchError` for a handle that was made from the id of a job of another task."""
+        _check_row(handle, await self._jobs_of(handle.definition.queue).get_job(handle.job_id))
 
-    def _check_sync(self, handle: Handle[Any]) -> None:
-        _check_row(handle, self._blocking_jobs_of(handle.definition.queue).get_job(handle.job))
+    def _check_sync(self, handle: JobHandle[Any]) -> None:
+        _check_row(handle, self._blocking_jobs_of(handle.definition.queue).get_job(handle.job_id))
 
-    def _check_until(self, handle: Handle[Any], deadline: float) -> str | None:
+    def _check_until(self, handle: JobHandle[Any], deadline: float) -> str | None:
         """Check a handle made from an id, if the server answers. Returns why not, if that took all the time."""
         try:
             if not handle.is_new:
                 self._check_sync(handle)
         except _CANNOT_ASK as error:
-            if will_pass(error) and time.monotonic() >= deadline:
+            if is_transient(error) and time.monotonic() >= deadline:
                 return _unasked(error)
         return None
 
-    def _patient_end(self, handle: Handle[Any], deadline: float) -> End | str | None:
+    def _patient_end(self, handle: JobHandle[Any], deadline: float) -> TerminalState | str | None:
         """Wait for a job's end, and say in the log now and then why it has not come.
 
         None: the time was up before. A text: it was up while the server did not answer.
@@ -135,15 +135,15 @@ class JobFollower:
         keys = self._blocking_jobs_of(handle.definition.queue).keys
         since, pause_s = time.monotonic(), self._patience.first_s
         while True:
-            found: End | str | None
+            found: TerminalState | str | None
             until = min(time.monotonic() + pause_s, deadline)
             try:
-                found = self._blocking_results.end_of(keys, handle.job, deadline=until)
+                found = self._blocking_results.wait(keys, handle.job_id, deadline=until)
             except EchoMQError as error:
-                if not will_pass(error):
+                if not is_transient(error):
                     raise
                 found = _unasked(error)
-            if isinstance(found, End) or time.monotonic() >= deadline:
+            if isinstance(found, TerminalState) or time.monotonic() >= deadline:
                 return found
             if self._patience.may_speak(keys.queue):
                 self._patience.say(handle, time.monotonic() - since, found or self._why_sync(handle))
@@ -151,7 +151,7 @@ class JobFollower:
                     return found
             pause_s = self._patience.next_s(pause_s)
 
-    async def _why(self, handle: Handle[Any]) -> JobStatus | str:
+    async def _why(self, handle: JobHandle[Any]) -> JobStatus | str:
         """Return where a job stands, or why that cannot be told."""
         try:
             async with asyncio.timeout(_REASON_S):
@@ -159,13 +159,13 @@ class JobFollower:
         except (TimeoutError, EchoMQError) as error:
             return _unasked(error)
 
-    def _why_sync(self, handle: Handle[Any]) -> JobStatus | str:
+    def _why_sync(self, handle: JobHandle[Any]) -> JobStatus | str:
         try:
             return self.status_sync(handle)
         except EchoMQError as error:
             return _unasked(error)
 
-    async def _look_once_more(self, handle: Handle[Any]) -> End | JobStatus | str:
+    async def _look_once_more(self, handle: JobHandle[Any]) -> TerminalState | JobStatus | str:
         """Return how a job has just ended, where it stands, or why that cannot be told."""
         try:
             async with asyncio.timeout(_REASON_S):
@@ -173,23 +173,23 @@ class JobFollower:
         except (TimeoutError, *_CANNOT_ASK) as error:
             return _unasked(error)
 
-    def _look_once_more_sync(self, handle: Handle[Any]) -> End | JobStatus | str:
+    def _look_once_more_sync(self, handle: JobHandle[Any]) -> TerminalState | JobStatus | str:
         try:
             return self._late.look_sync(handle)
         except _CANNOT_ASK as error:
             return _unasked(error)
 
 
-def _check_row(handle: Handle[Any], row: StoredJob | Absent) -> None:
+def _check_row(handle: JobHandle[Any], row: StoredJob | Absent) -> None:
     if isinstance(row, StoredJob):
-        check_task(row.payload, handle.job, handle.definition.name)
+        check_task(row.payload, handle.job_id, handle.definition.name)
 
 
-def _late_outcome(handle: Handle[R], timeout_ms: int, found: End | JobStatus | str) -> R:
+def _late_outcome(handle: JobHandle[R], timeout_ms: int, found: TerminalState | JobStatus | str) -> R:
     """Return what a job that has just ended returned, or raise why there is nothing yet."""
     if isinstance(found, JobStatus | str):
-        raise StillWaiting(str(handle.job), handle.definition.name, timeout_ms, str(found))
-    return outcome_of(handle, found)
+        raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, str(found))
+    return unwrap_result(handle, found)
 
 
 def _unasked(error: Exception) -> str:

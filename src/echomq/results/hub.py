@@ -20,33 +20,42 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from echomq.batches import BATCH_MAX
-from echomq.errors import EchoMQError, RequiresResp3, ServerError
-from echomq.face import Runner
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
+from echomq.face import AsyncCallExecutor
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
-from echomq.records import Broken, Waiting
+from echomq.records import Corrupt, Waiting
 from echomq.results.ears import Ears, OnMessage
-from echomq.results.ends import ASK_AGAIN_S, CALLS_AT_ONCE, POLL_FIRST_S, POLL_LAST_S, End, broken, end_told, will_pass
+from echomq.results.ends import (
+    MAX_PIPELINED_CALLS,
+    MAX_POLL_INTERVAL_S,
+    MIN_POLL_INTERVAL_S,
+    RECHECK_INTERVAL_S,
+    TerminalState,
+    corrupt_job_error,
+    is_transient,
+    parse_notification,
+)
 from echomq.transitions.get_result import get_result
 from echomq.transitions.watch_many import watch_many
 
-__all__ = ["Hub"]
+__all__ = ["AsyncResultWaiter"]
 
 _log: Final = logging.getLogger("echomq.results")
 
 
-class _Awaited:
+class _WatchedJob:
     """One job, and who waits for its end."""
 
-    __slots__ = ("futures", "job", "keys")
+    __slots__ = ("futures", "job_id", "keys")
 
-    def __init__(self, keys: QueueKeys, job: JobId) -> None:
+    def __init__(self, keys: QueueKeys, job_id: JobId) -> None:
         self.keys = keys
-        self.job = job
-        self.futures: list[asyncio.Future[End]] = []
+        self.job_id = job_id
+        self.futures: list[asyncio.Future[TerminalState]] = []
 
-    def tell(self, end: End) -> None:
+    def resolve(self, end: TerminalState) -> None:
         for future in self.futures:
             if not future.done():
                 future.set_result(end)
@@ -61,190 +70,201 @@ class _Awaited:
             future.cancel()
 
 
-_Place = tuple[str, JobId]
+_JobKey = tuple[str, JobId]
 
 
-class Hub:
+class AsyncResultWaiter:
     """Those who wait in one event loop."""
 
-    def __init__(self, runner: Runner, ears: Ears) -> None:
-        self._runner = runner
+    def __init__(self, executor: AsyncCallExecutor, ears: Ears) -> None:
+        self._executor = executor
         self._ears = ears
         self._listener = secrets.token_urlsafe(12)
-        self._awaited: dict[_Place, _Awaited] = {}
-        self._due: dict[_Place, _Awaited] = {}
+        self._watched: dict[_JobKey, _WatchedJob] = {}
+        self._unchecked: dict[_JobKey, _WatchedJob] = {}
         self._channels: dict[str, tuple[bytes, OnMessage]] = {}
-        self._link = 0
-        self._is_deaf = False
-        self._ask_again_at = 0.0
-        self._news = asyncio.Event()
-        self._working: asyncio.Task[None] | None = None
+        self._generation = 0
+        self._use_polling = False
+        self._recheck_at = 0.0
+        self._changed = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
 
-    async def end_of(self, keys: QueueKeys, job: JobId) -> End:
+    async def wait(self, keys: QueueKeys, job_id: JobId) -> TerminalState:
         """Wait until a job has ended. Raises what asking can raise, but for what will pass."""
-        place = (keys.queue, job)
-        awaited = self._awaited.get(place)
+        place = (keys.queue, job_id)
+        awaited = self._watched.get(place)
         if awaited is None:
-            awaited = self._awaited[place] = self._due[place] = _Awaited(keys, job)
+            awaited = self._watched[place] = self._unchecked[place] = _WatchedJob(keys, job_id)
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[End] = loop.create_future()
+        future: asyncio.Future[TerminalState] = loop.create_future()
         awaited.futures.append(future)
-        self._news.set()
-        if self._working is None:
+        self._changed.set()
+        if self._task is None:
             # In a context of its own: it serves all who wait, and not only who came first.
-            self._working = loop.create_task(self._work(), name="echomq results", context=contextvars.Context())
+            self._task = loop.create_task(self._run(), name="echomq results", context=contextvars.Context())
         try:
             return await future
         finally:
-            self._leave(place, awaited, future)
+            self._remove_waiter(place, awaited, future)
 
-    def _leave(self, place: _Place, awaited: _Awaited, future: "asyncio.Future[End]") -> None:
+    def _remove_waiter(self, place: _JobKey, awaited: _WatchedJob, future: "asyncio.Future[TerminalState]") -> None:
         awaited.futures.remove(future)
-        if not awaited.futures and self._awaited.get(place) is awaited:
-            del self._awaited[place]
-            self._due.pop(place, None)
-            if not self._awaited:
-                self._news.set()
+        if not awaited.futures and self._watched.get(place) is awaited:
+            del self._watched[place]
+            self._unchecked.pop(place, None)
+            if not self._watched:
+                self._changed.set()
 
     # --- the task ---------------------------------------------------------------------------------------------------
 
-    async def _work(self) -> None:
-        self._ears.add_on_lost(self._news.set)
+    async def _run(self) -> None:
+        self._ears.add_on_lost(self._changed.set)
         try:
-            pause_s = POLL_FIRST_S
-            while self._awaited:
-                is_news = self._news.is_set()
-                self._news.clear()
-                is_well = await self._is_up_to_date()
-                pause_s = POLL_FIRST_S if is_well and (is_news or not self._is_deaf) else min(pause_s * 2, POLL_LAST_S)
-                await self._rest(pause_s, is_well=is_well)
+            pause_s = MIN_POLL_INTERVAL_S
+            while self._watched:
+                is_news = self._changed.is_set()
+                self._changed.clear()
+                is_well = await self._refresh()
+                pause_s = (
+                    MIN_POLL_INTERVAL_S
+                    if is_well and (is_news or not self._use_polling)
+                    else min(pause_s * 2, MAX_POLL_INTERVAL_S)
+                )
+                await self._sleep(pause_s, is_well=is_well)
         except asyncio.CancelledError:
-            for awaited in list(self._awaited.values()):
+            for awaited in list(self._watched.values()):
                 awaited.cancel()
             raise
         except Exception as error:
-            for awaited in list(self._awaited.values()):
+            for awaited in list(self._watched.values()):
                 awaited.fail(error)
         finally:
-            self._ears.drop_on_lost(self._news.set)
-            self._working = None
+            self._ears.drop_on_lost(self._changed.set)
+            self._task = None
 
-    async def _is_up_to_date(self) -> bool:
+    async def _refresh(self) -> bool:
         """Listen, and ask about whatever is due; False when the link failed us and it is to be tried again."""
         try:
-            await self._listen()
+            await self._subscribe()
             now = asyncio.get_running_loop().time()
-            if self._is_deaf or now >= self._ask_again_at:
-                self._due.update(self._awaited)
-                self._ask_again_at = now + ASK_AGAIN_S
-            while self._due:
-                await self._ask()
+            if self._use_polling or now >= self._recheck_at:
+                self._unchecked.update(self._watched)
+                self._recheck_at = now + RECHECK_INTERVAL_S
+            while self._unchecked:
+                await self._check_jobs()
         except EchoMQError as error:
-            if not will_pass(error):
+            if not is_transient(error):
                 raise
             return False
         return True
 
-    async def _rest(self, pause_s: float, *, is_well: bool) -> None:
+    async def _sleep(self, pause_s: float, *, is_well: bool) -> None:
         """Wait for news, or until it is time to ask again. After a failure wait a little whatever comes."""
         if not is_well:
             await asyncio.sleep(pause_s)
             return
-        until = asyncio.get_running_loop().time() + pause_s if self._is_deaf else self._ask_again_at
+        until = asyncio.get_running_loop().time() + pause_s if self._use_polling else self._recheck_at
         try:
             async with asyncio.timeout_at(until):
-                await self._news.wait()
+                await self._changed.wait()
         except TimeoutError:
             pass
 
-    async def _listen(self) -> None:
+    async def _subscribe(self) -> None:
         """Hear of all queues that somebody waits for a job of. What a new link may have missed becomes due."""
-        if self._is_deaf:
+        if self._use_polling:
             return
-        for awaited in self._due.values():
+        for awaited in self._unchecked.values():
             keys = awaited.keys
             if keys.queue not in self._channels:
-                channel = self._channels[keys.queue] = keys.done(self._listener), partial(self._hear, keys.queue)
+                channel = self._channels[keys.queue] = (
+                    keys.done(self._listener),
+                    partial(self._handle_message, keys.queue),
+                )
                 self._ears.add(*channel)
         try:
             link = await self._ears.listen()
-        except (RequiresResp3, ServerError) as error:
-            if will_pass(error):
+        except (RequiresResp3Error, ServerError) as error:
+            if is_transient(error):
                 raise
-            self._is_deaf = True
+            self._use_polling = True
             _log.warning("results are asked for in short intervals, since the server tells of none: %s", error)
             return
-        if link != self._link:
-            self._link = link
-            self._due.update(self._awaited)
+        if link != self._generation:
+            self._generation = link
+            self._unchecked.update(self._watched)
 
-    async def _ask(self) -> None:
+    async def _check_jobs(self) -> None:
         """Ask about those that are due, as many as fit into one round trip."""
-        asked = self._some_due()
-        if self._is_deaf:
-            answers = await self._runner.run_all([get_result(each.keys, each.job) for (each,) in asked])
-            self._take(asked, [answer if isinstance(answer, EchoMQError) else (answer,) for answer in answers])
+        asked = self._next_batches()
+        if self._use_polling:
+            answers = await self._executor.run_all([get_result(each.keys, each.job_id) for (each,) in asked])
+            self._apply_verdicts(
+                asked, [answer if isinstance(answer, EchoMQError) else (answer,) for answer in answers]
+            )
             return
-        calls = [watch_many(part[0].keys, self._listener, [each.job for each in part]) for part in asked]
-        self._take(asked, await self._runner.run_all(calls))
+        calls = [watch_many(part[0].keys, self._listener, [each.job_id for each in part]) for part in asked]
+        self._apply_verdicts(asked, await self._executor.run_all(calls))
 
-    def _some_due(self) -> list[list[_Awaited]]:
+    def _next_batches(self) -> list[list[_WatchedJob]]:
         """Return what is due, by the calls that ask about it."""
-        by_queue: defaultdict[str, list[_Awaited]] = defaultdict(list)
-        for (queue, _), awaited in self._due.items():
+        by_queue: defaultdict[str, list[_WatchedJob]] = defaultdict(list)
+        for (queue, _), awaited in self._unchecked.items():
             by_queue[queue].append(awaited)
-        size = 1 if self._is_deaf else BATCH_MAX
+        size = 1 if self._use_polling else MAX_BATCH_SIZE
         parts = [some[at : at + size] for some in by_queue.values() for at in range(0, len(some), size)]
-        return parts[: BATCH_MAX if self._is_deaf else CALLS_AT_ONCE]
+        return parts[: MAX_BATCH_SIZE if self._use_polling else MAX_PIPELINED_CALLS]
 
-    def _take(
-        self, asked: Sequence[Sequence[_Awaited]], answers: Sequence[Sequence[End | Waiting | Broken] | EchoMQError]
+    def _apply_verdicts(
+        self,
+        asked: Sequence[Sequence[_WatchedJob]],
+        answers: Sequence[Sequence[TerminalState | Waiting | Corrupt] | EchoMQError],
     ) -> None:
         """Tell the answers. What was not answered stays due. Raises an error that will pass."""
         passing: EchoMQError | None = None
         for part, answer in zip(asked, answers, strict=True):
             if not isinstance(answer, EchoMQError):
                 for awaited, said in zip(part, answer, strict=False):
-                    self._answer(awaited, said)
-            elif will_pass(answer):
+                    self._apply_verdict(awaited, said)
+            elif is_transient(answer):
                 passing = answer
             else:
                 for awaited in part:
-                    self._forget(awaited).fail(answer)
+                    self._unwatch(awaited).fail(answer)
         if passing is not None:
             raise passing
 
-    def _answer(self, awaited: _Awaited, said: End | Waiting | Broken) -> None:
+    def _apply_verdict(self, awaited: _WatchedJob, said: TerminalState | Waiting | Corrupt) -> None:
         if isinstance(said, Waiting):
-            place = (awaited.keys.queue, awaited.job)
-            if self._due.get(place) is awaited:
-                del self._due[place]
-        elif isinstance(said, Broken):
-            self._forget(awaited).fail(broken(awaited.keys, awaited.job))
+            place = (awaited.keys.queue, awaited.job_id)
+            if self._unchecked.get(place) is awaited:
+                del self._unchecked[place]
+        elif isinstance(said, Corrupt):
+            self._unwatch(awaited).fail(corrupt_job_error(awaited.keys, awaited.job_id))
         else:
-            self._forget(awaited).tell(said)
+            self._unwatch(awaited).resolve(said)
 
-    def _forget(self, awaited: _Awaited) -> _Awaited:
+    def _unwatch(self, awaited: _WatchedJob) -> _WatchedJob:
         """Forget a job whose waiters are told now: who comes from here on asks anew, since nobody tells it twice."""
-        place = (awaited.keys.queue, awaited.job)
-        for known in (self._awaited, self._due):
+        place = (awaited.keys.queue, awaited.job_id)
+        for known in (self._watched, self._unchecked):
             if known.get(place) is awaited:
                 del known[place]
-        if not self._awaited:
-            self._news.set()
+        if not self._watched:
+            self._changed.set()
         return awaited
 
-    def _hear(self, queue: str, message: bytes) -> None:
+    def _handle_message(self, queue: str, message: bytes) -> None:
         """Take a message: how a job ended, or that it did, and has to be asked about."""
-        told = end_told(message)
+        told = parse_notification(message)
         if told is None:
             return
-        place = (queue, told if isinstance(told, JobId) else told.job)
-        awaited = self._awaited.get(place)
+        place = (queue, told if isinstance(told, JobId) else told.job_id)
+        awaited = self._watched.get(place)
         if awaited is None:
             return
         if isinstance(told, JobId):
-            self._due[place] = awaited
-            self._news.set()
+            self._unchecked[place] = awaited
+            self._changed.set()
         else:
-            self._forget(awaited).tell(told)
+            self._unwatch(awaited).resolve(told)

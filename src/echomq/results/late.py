@@ -8,17 +8,17 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from echomq.blocking_jobs import BlockingJobs
-from echomq.blocking_statuses import BlockingStatuses
+from echomq.blocking_jobs import SyncJobs
+from echomq.blocking_statuses import SyncStatusReader
 from echomq.errors import EchoMQError
 from echomq.ids import JobId
-from echomq.jobs import Jobs
+from echomq.jobs import AsyncJobs
 from echomq.records import Waiting
 from echomq.results.aio import AioResults
 from echomq.results.crowd import Crowd
-from echomq.results.ends import End
-from echomq.statuses import Statuses
-from echomq.tasks import Handle, JobStatus
+from echomq.results.ends import TerminalState
+from echomq.statuses import AsyncStatusReader
+from echomq.tasks import JobHandle, JobStatus
 
 __all__ = ["Late"]
 
@@ -30,10 +30,10 @@ class Late:
 
     def __init__(
         self,
-        jobs_of: Callable[[str], Jobs],
-        blocking_jobs_of: Callable[[str], BlockingJobs],
+        jobs_of: Callable[[str], AsyncJobs],
+        blocking_jobs_of: Callable[[str], SyncJobs],
         results: AioResults,
-        statuses: tuple[Statuses, BlockingStatuses],
+        statuses: tuple[AsyncStatusReader, SyncStatusReader],
     ) -> None:
         self._jobs_of = jobs_of
         self._blocking_jobs_of = blocking_jobs_of
@@ -42,27 +42,27 @@ class Late:
         self._crowd = Crowd(self._look_at)
         self._asking: set[object] = set()
 
-    async def look(self, handle: Handle[Any]) -> End | JobStatus:
+    async def look(self, handle: JobHandle[Any]) -> TerminalState | JobStatus:
         """Return how a job has ended just now, or where it stands. Raises what a call can raise."""
         jobs = self._jobs_of(handle.definition.queue)
         with self._one_more() as are_few:
             if not are_few:
-                return await self._crowd.answer(jobs.queue, handle.job)
-            end = await jobs.get_result(handle.job)
+                return await self._crowd.answer(jobs.queue, handle.job_id)
+            end = await jobs.get_result(handle.job_id)
             if not isinstance(end, Waiting):
                 return end
-            return await self._statuses.status(jobs.queue, handle.job, task=handle.definition.name)
+            return await self._statuses.status(jobs.queue, handle.job_id, task=handle.definition.name)
 
-    def look_sync(self, handle: Handle[Any]) -> End | JobStatus:
+    def look_sync(self, handle: JobHandle[Any]) -> TerminalState | JobStatus:
         """As `look`, for plain code."""
         jobs = self._blocking_jobs_of(handle.definition.queue)
         with self._one_more() as are_few:
-            end = jobs.get_result(handle.job)
+            end = jobs.get_result(handle.job_id)
             if not isinstance(end, Waiting):
                 return end
             if not are_few:
                 return self._blocking_statuses.outlines(jobs.queue, [end])[0]
-            return self._blocking_statuses.status(jobs.queue, handle.job, task=handle.definition.name)
+            return self._blocking_statuses.status(jobs.queue, handle.job_id, task=handle.definition.name)
 
     @contextmanager
     def _one_more(self) -> Iterator[bool]:
@@ -74,7 +74,7 @@ class Late:
         finally:
             self._asking.discard(one)
 
-    async def _look_at(self, queue: str, jobs: Sequence[JobId]) -> Sequence[End | JobStatus | EchoMQError]:
+    async def _look_at(self, queue: str, jobs: Sequence[JobId]) -> Sequence[TerminalState | JobStatus | EchoMQError]:
         """Look for many at once. Of each job that has not ended it is told what is cheap to tell."""
         ends = await self._results.looked_at(self._jobs_of(queue).keys, jobs)
         outlines = iter(await self._statuses.outlines(queue, [end for end in ends if isinstance(end, Waiting)]))

@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from echomq.tasks import Handle, JobStatus
+from echomq.tasks import JobHandle, JobStatus
 
 __all__ = ["Patience", "Wonder"]
 
@@ -52,13 +52,13 @@ class Patience:
         """Return the pause after this one."""
         return min(pause_s * 2, LAST_S)
 
-    def say(self, handle: Handle[Any], waited_s: float, why: JobStatus | str) -> None:
+    def say(self, handle: JobHandle[Any], waited_s: float, why: JobStatus | str) -> None:
         """Write the line: a warning when the job waits for what does not come by itself."""
-        is_bad = not isinstance(why, JobStatus) or why.is_unserved or bool(why.pauses)
+        is_bad = not isinstance(why, JobStatus) or why.has_no_workers or bool(why.pauses)
         _log.log(
             logging.WARNING if is_bad else logging.INFO,
             "the result of %s of the task %s has been awaited for %d s: %s",
-            handle.job,
+            handle.job_id,
             handle.definition.name,
             waited_s,
             why,
@@ -71,7 +71,7 @@ class Wonder:
     __slots__ = ("_ask", "_asking", "_handle", "_patience", "_pause_s", "_since", "_timer")
 
     def __init__(
-        self, patience: Patience, handle: Handle[Any], ask: Callable[[Handle[Any]], Awaitable[JobStatus | str]]
+        self, patience: Patience, handle: JobHandle[Any], ask: Callable[[JobHandle[Any]], Awaitable[JobStatus | str]]
     ) -> None:
         loop = asyncio.get_running_loop()
         self._patience = patience

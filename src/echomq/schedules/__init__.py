@@ -4,21 +4,21 @@ Plain arithmetic over instants in Unix ms: nothing here reads a clock or talks t
 ticks of a cron text are computed here, by whoever registers or fires a schedule (docs/wire.md, Schedules).
 """
 
-from echomq.schedules.missed import CATCH_UP_MAX, MISSED_ONCE, Missed, MissedWord
-from echomq.schedules.plan import Plan, plan
-from echomq.schedules.timing import EVERY_MS_MAX, Cron, Every, Repeated, Skipped, Timing
+from echomq.schedules.missed import DEFAULT_MISFIRE_POLICY, MAX_CATCH_UP, MisfireMode, MisfirePolicy
+from echomq.schedules.plan import FiringPlan, plan_firing
+from echomq.schedules.timing import MAX_PERIOD_MS, Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 
 __all__ = [
-    "CATCH_UP_MAX",
-    "EVERY_MS_MAX",
-    "MISSED_ONCE",
+    "DEFAULT_MISFIRE_POLICY",
+    "MAX_CATCH_UP",
+    "MAX_PERIOD_MS",
     "Cron",
+    "DstFoldPolicy",
+    "DstGapPolicy",
     "Every",
-    "Missed",
-    "MissedWord",
-    "Plan",
-    "Repeated",
-    "Skipped",
-    "Timing",
-    "plan",
+    "FiringPlan",
+    "MisfireMode",
+    "MisfirePolicy",
+    "Trigger",
+    "plan_firing",
 ]

@@ -12,9 +12,9 @@ from typing import Final
 
 from cronsim import CronSim, CronSimError
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 
-__all__ = ["has_fixed_times", "last_walls", "normal_form", "walls_after"]
+__all__ = ["has_fixed_times", "normalize_expression", "wall_times_after", "wall_times_before"]
 
 _FIELDS: Final = "five fields: minute, hour, day of month, month, day of week"
 _FIELD_COUNT: Final = 5
@@ -33,26 +33,26 @@ _NICKNAMES: Final = {
 }
 
 
-def normal_form(text: str) -> str:
+def normalize_expression(text: str) -> str:
     """Return a cron text as it is stored: upper case, one blank between fields, nicknames such as @daily spelled out.
 
-    Raises `InvalidOption` that names the field at fault, or says that the text never comes true.
+    Raises `InvalidOptionError` that names the field at fault, or says that the text never comes true.
     """
     if not isinstance(text, str) or len(text) > _LENGTH_MAX:
-        raise InvalidOption("cron", text, f"a text of at most {_LENGTH_MAX} characters with {_FIELDS}")
+        raise InvalidOptionError("cron", text, f"a text of at most {_LENGTH_MAX} characters with {_FIELDS}")
     words = " ".join(text.upper().split())
     words = _NICKNAMES.get(words, words)
     if words.startswith("@"):
-        raise InvalidOption("cron", text, f"{_FIELDS}; or one of {', '.join(_NICKNAMES).lower()}")
+        raise InvalidOptionError("cron", text, f"{_FIELDS}; or one of {', '.join(_NICKNAMES).lower()}")
     count = len(words.split())
     if count != _FIELD_COUNT:
         remedy = "; seconds are no field, use a period for less than a minute" if count > _FIELD_COUNT else ""
-        raise InvalidOption("cron", text, f"{_FIELDS}{remedy}")
+        raise InvalidOptionError("cron", text, f"{_FIELDS}{remedy}")
     try:
-        if next(walls_after(words, 0), None) is None:
-            raise InvalidOption("cron", text, "a time that comes at least once in 50 years")
+        if next(wall_times_after(words, 0), None) is None:
+            raise InvalidOptionError("cron", text, "a time that comes at least once in 50 years")
     except CronSimError as error:
-        raise InvalidOption("cron", text, f"{_FIELDS} ({_fault(error)})") from None
+        raise InvalidOptionError("cron", text, f"{_FIELDS} ({_fault(error)})") from None
     return words
 
 
@@ -65,13 +65,13 @@ def has_fixed_times(text: str) -> bool:
     return not minute.startswith("*") and not hour.startswith("*")
 
 
-def walls_after(text: str, after_s: int) -> Iterator[int]:
+def wall_times_after(text: str, after_s: int) -> Iterator[int]:
     """Go through the wall times of a text in normal form that are later than one, in order."""
     for wall in CronSim(text, _reading(after_s)):
         yield (wall - _EPOCH) // _SECOND
 
 
-def last_walls(text: str, before_s: int) -> Iterator[int]:
+def wall_times_before(text: str, before_s: int) -> Iterator[int]:
     """Go through the wall times of a text in normal form that are earlier than one, the latest first."""
     for wall in CronSim(text, _reading(before_s), reverse=True):
         yield (wall - _EPOCH) // _SECOND

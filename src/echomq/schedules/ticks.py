@@ -12,45 +12,45 @@ from itertools import islice, takewhile
 from typing import Final
 from zoneinfo import ZoneInfo
 
-from echomq.schedules.cron_text import last_walls, walls_after
-from echomq.schedules.zones import first_jump, is_shown_again, offset_at
+from echomq.schedules.cron_text import wall_times_after, wall_times_before
+from echomq.schedules.zones import is_in_fold, next_offset_change, offset_at
 
-__all__ = ["Rule"]
+__all__ = ["CronRule"]
 
 _JUMP_S: Final = 24 * 3600
 """The longest jump of a clock: Samoa left out a whole day, Kwajalein too."""
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class CronRule:
     """A cron text in normal form, a zone, and the two answers to jumps. Instants are seconds since 1970."""
 
-    text: str
+    expression: str
     zone: ZoneInfo
-    makes_up: bool
-    runs_again: bool
+    fire_after_gap: bool
+    fire_in_fold: bool
 
     def after(self, after_s: int) -> Iterator[int]:
         """Go through the ticks that are later than an instant, in order, without an end but the calendar's."""
         low, offset = after_s, offset_at(self.zone, after_s)
-        walls = walls_after(self.text, low + offset)
+        walls = wall_times_after(self.expression, low + offset)
         while (wall := next(walls, None)) is not None:
             tick = wall - offset
-            jump = first_jump(self.zone, low, tick)
+            jump = next_offset_change(self.zone, low, tick)
             if jump is None:
                 low = tick
-                if self.runs_again or not is_shown_again(self.zone, tick):
+                if self.fire_in_fold or not is_in_fold(self.zone, tick):
                     yield tick
                 continue
             # The clock is set before the tick is reached: what it would have shown until then is looked at, and the
             # stretch behind the jump begins with what it shows there.
             low, before, offset = jump, offset, offset_at(self.zone, jump)
             is_left_out = jump + before <= wall < jump + offset
-            if is_left_out and self.makes_up:
+            if is_left_out and self.fire_after_gap:
                 yield jump
-                walls = walls_after(self.text, jump + offset)
+                walls = wall_times_after(self.expression, jump + offset)
             else:
-                walls = walls_after(self.text, jump + offset - 1)
+                walls = wall_times_after(self.expression, jump + offset - 1)
 
     def last(self, after_s: int, until_s: int, most: int) -> list[int]:
         """Return the last ticks that are later than one instant and up to another, at most so many, in order.
@@ -67,8 +67,8 @@ class Rule:
         lies within a day, of which a text with less than a tick a day has one or two.
         """
         offset = offset_at(self.zone, until_s)
-        walls = list(islice(last_walls(self.text, until_s + offset + 1), count + 2))
+        walls = list(islice(wall_times_before(self.expression, until_s + offset + 1), count + 2))
         earliest_s = walls[-1] - offset if walls else until_s
-        if first_jump(self.zone, earliest_s - 2 * _JUMP_S, until_s) is None:
+        if next_offset_change(self.zone, earliest_s - 2 * _JUMP_S, until_s) is None:
             return earliest_s - 1
         return earliest_s - 3 * _JUMP_S

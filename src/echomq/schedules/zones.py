@@ -10,9 +10,9 @@ from datetime import UTC, datetime
 from typing import Final
 from zoneinfo import ZoneInfo
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 
-__all__ = ["first_jump", "is_shown_again", "offset_at", "zone_named"]
+__all__ = ["is_in_fold", "load_timezone", "next_offset_change", "offset_at"]
 
 _ALLOWED: Final = "a name of the IANA time zone database, as UTC or Europe/Berlin"
 
@@ -23,14 +23,14 @@ _STRIDE_S: Final = 2 * 24 * 3600
 """No zone has had two jumps within this since 1970: the closest are a week apart."""
 
 
-def zone_named(name: str) -> ZoneInfo:
-    """Return the zone of a name. Raises `InvalidOption` for what is none, or is not known on this machine."""
+def load_timezone(name: str) -> ZoneInfo:
+    """Return the zone of a name. Raises `InvalidOptionError` for what is none, or is not known on this machine."""
     if not isinstance(name, str) or not name or name in _OF_THIS_HOST:
-        raise InvalidOption("zone", name, _ALLOWED)
+        raise InvalidOptionError("zone", name, _ALLOWED)
     try:
         return ZoneInfo(name)
     except (LookupError, ValueError, OSError):  # unknown, no possible name, or the name of a directory
-        raise InvalidOption("zone", name, f"{_ALLOWED}, that this machine knows") from None
+        raise InvalidOptionError("zone", name, f"{_ALLOWED}, that this machine knows") from None
 
 
 def offset_at(zone: ZoneInfo, at_s: int) -> int:
@@ -40,12 +40,12 @@ def offset_at(zone: ZoneInfo, at_s: int) -> int:
     return round(offset.total_seconds())
 
 
-def is_shown_again(zone: ZoneInfo, at_s: int) -> bool:
+def is_in_fold(zone: ZoneInfo, at_s: int) -> bool:
     """Whether the zone's clock shows at this instant what it has shown before, since it was set back."""
     return datetime.fromtimestamp(at_s, UTC).astimezone(zone).fold == 1
 
 
-def first_jump(zone: ZoneInfo, after_s: int, until_s: int) -> int | None:
+def next_offset_change(zone: ZoneInfo, after_s: int, until_s: int) -> int | None:
     """Return the first instant later than one and up to another at which the offset is a new one; None without one."""
     offset, low = offset_at(zone, after_s), after_s
     while low < until_s:

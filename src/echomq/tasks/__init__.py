@@ -6,59 +6,59 @@
 from echomq.tasks.backoff import Backoff
 from echomq.tasks.context import Context, Depends
 from echomq.tasks.decorator import TaskDecorator
-from echomq.tasks.definition import Definition, Kind, TaskOptions
+from echomq.tasks.definition import TaskDefinition, TaskKind, TaskOptions
 from echomq.tasks.event import JobChanged, JobEvent, JobLogged, JobProgressed
-from echomq.tasks.handle import CancelAnswer, Follower, Handle
+from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle
 from echomq.tasks.middleware import Middleware
-from echomq.tasks.outcome import outcome_of
-from echomq.tasks.policy import Again, GiveUp, Policy, decision
-from echomq.tasks.registry import Registry
-from echomq.tasks.request import Request
-from echomq.tasks.sending import Message, Sender, Sending, SendOptions
-from echomq.tasks.signals import Fail, RetryNow, Signal, Snooze
+from echomq.tasks.outcome import unwrap_result
+from echomq.tasks.policy import Again, GiveUp, RetryPolicy, decide_retry
+from echomq.tasks.registry import TaskRegistry
+from echomq.tasks.request import TaskRequest
+from echomq.tasks.sending import EnqueueOptions, Message, ResolvedOptions, TaskBackend
+from echomq.tasks.signals import ControlFlow, Fail, Retry, Snooze
 from echomq.tasks.status import JobStage, JobStatus
 from echomq.tasks.task import PositionalTask, Task, TaskFunction
-from echomq.tasks.timetable import Declared, ScheduleDecorator, ScheduleOptions, Timetable, TimingOptions
+from echomq.tasks.timetable import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
 
 __all__ = [
     "Again",
     "Backoff",
-    "CancelAnswer",
+    "CancelResult",
     "Context",
-    "Declared",
-    "Definition",
+    "ControlFlow",
     "Depends",
+    "EnqueueOptions",
     "Fail",
-    "Follower",
     "GiveUp",
-    "Handle",
+    "HandleBackend",
     "JobChanged",
     "JobEvent",
+    "JobHandle",
     "JobLogged",
     "JobProgressed",
     "JobStage",
     "JobStatus",
-    "Kind",
     "Message",
     "Middleware",
-    "Policy",
+    "PeriodicRegistry",
+    "PeriodicTask",
     "PositionalTask",
-    "Registry",
-    "Request",
-    "RetryNow",
+    "ResolvedOptions",
+    "Retry",
+    "RetryPolicy",
     "ScheduleDecorator",
     "ScheduleOptions",
-    "SendOptions",
-    "Sender",
-    "Sending",
-    "Signal",
     "Snooze",
     "Task",
+    "TaskBackend",
     "TaskDecorator",
+    "TaskDefinition",
     "TaskFunction",
+    "TaskKind",
     "TaskOptions",
-    "Timetable",
-    "TimingOptions",
-    "decision",
-    "outcome_of",
+    "TaskRegistry",
+    "TaskRequest",
+    "TriggerOptions",
+    "decide_retry",
+    "unwrap_result",
 ]

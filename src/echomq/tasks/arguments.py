@@ -19,27 +19,27 @@ from msgspec import UNSET, UnsetType
 from msgspec.inspect import TimeType, type_info
 from msgspec.structs import asdict
 
-from echomq.errors import InvalidArguments, Unfit
-from echomq.tasks.arrival import difference, has_no_json_number
-from echomq.tasks.encoding import Encoding, decoder_of, encoder_of, sentence_of
-from echomq.tasks.expected import with_class_given, with_classes
-from echomq.tasks.hints import types_in
-from echomq.tasks.outsiders import let_through
-from echomq.tasks.signature import Injected, Parameter, Signature
+from echomq.errors import DecodeError, InvalidArgumentsError
+from echomq.tasks.arrival import contains_non_finite, find_difference
+from echomq.tasks.encoding import Encoding, describe_codec_error, get_encoder, make_decoder
+from echomq.tasks.expected import name_actual_class, name_expected_class
+from echomq.tasks.hints import walk_types
+from echomq.tasks.outsiders import reraise_if_from_signal_handler
+from echomq.tasks.signature import InjectedParameter, PayloadParameter, TaskSignature
 
-__all__ = ["ArgumentCoder", "Arguments"]
+__all__ = ["ArgumentCodec", "Arguments"]
 
 Arguments = msgspec.Struct
 """Arguments that fit: one field for each parameter, UNSET where none was given."""
 
-_BY_POSITION: Final = (Declared.POSITIONAL_ONLY, Declared.POSITIONAL_OR_KEYWORD)
-_CONTEXTS: Final = ("ctx", "context")
-_UNUSUAL: Final = (Declared.POSITIONAL_ONLY, Declared.VAR_POSITIONAL, Declared.VAR_KEYWORD)
+_POSITIONAL_KINDS: Final = (Declared.POSITIONAL_ONLY, Declared.POSITIONAL_OR_KEYWORD)
+_CONTEXT_NAMES: Final = ("ctx", "context")
+_SPECIAL_KINDS: Final = (Declared.POSITIONAL_ONLY, Declared.VAR_POSITIONAL, Declared.VAR_KEYWORD)
 _PATH: Final = re.compile(r"at `\$\.(\w+)|at `key` in `\$\.(\w+)")
 _NAMED: Final = re.compile(r"(?:argument:?|field) [`'](\w+)[`']$")
 
 
-class ArgumentCoder:
+class ArgumentCodec:
     """Makes the arguments of a task into bytes and back. `injected` is what its function wants besides."""
 
     __slots__ = (
@@ -58,50 +58,50 @@ class ArgumentCoder:
         "injected",
     )
 
-    def __init__(self, task: str, signature: Signature, encoding: Encoding) -> None:
+    def __init__(self, task: str, signature: TaskSignature, encoding: Encoding) -> None:
         self._task = task
         self._signature = signature
         self.injected = signature.injected
         self._encoding: Encoding = encoding
-        self._fields = _fields_of(task, signature.parameters)
-        self._encode = encoder_of(encoding)
-        self._decode = decoder_of(encoding, self._fields)
-        self._binder = _binder_of(signature.parameters)
-        self._is_usual = not any(each.kind in _UNUSUAL for each in signature.all)
+        self._fields = _build_struct(task, signature.parameters)
+        self._encode = get_encoder(encoding)
+        self._decode = make_decoder(encoding, self._fields)
+        self._binder = _build_binder(signature.parameters)
+        self._is_usual = not any(each.kind in _SPECIAL_KINDS for each in signature.all)
         self._has_optional = any(each.is_optional for each in signature.parameters)
         self._names = frozenset(each.name for each in signature.all)
         self._takes_any_name = any(each.kind is Declared.VAR_KEYWORD for each in signature.all)
-        self._keeps_times = not any(_holds_times(each.hint) for each in signature.parameters)
+        self._keeps_times = not any(_contains_time(each.hint) for each in signature.parameters)
 
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Return the arguments of a call as bytes that are sure to fit, and to arrive as they were given.
 
-        Raises `InvalidArguments` with a sentence that names the parameter.
+        Raises `InvalidArgumentsError` with a sentence that names the parameter.
         """
         if self._is_usual:
             try:
                 given = self._fields(*args, **kwargs)
             except (TypeError, ValueError) as error:
-                let_through(error)
+                reraise_if_from_signal_handler(error)
                 raise self._misbound(args, kwargs, error) from None
         else:
             given = self._unusual(args, kwargs)
         try:
             encoded = self._encode(given)
         except Exception as error:
-            let_through(error)
+            reraise_if_from_signal_handler(error)
             raise self._unencodable(given, error) from error
         try:
             arrived = self._decode(encoded)
             changed = None if arrived == given and self._keeps_times else self._difference(given, arrived)
         except Exception as error:
-            let_through(error)
-            raise self._refused(self._named(sentence_of(error)), given) from error
+            reraise_if_from_signal_handler(error)
+            raise self._refused(self._named(describe_codec_error(error)), given) from error
         if changed is not None:
             raise self._refused(changed, given)
         return encoded
 
-    def encode_all(self, many: Sequence[tuple[Any, ...]]) -> list[bytes] | None:
+    def encode_batch(self, many: Sequence[tuple[Any, ...]]) -> list[bytes] | None:
         """Return what `encode` makes of each of these, at half the cost, or None when one needs a closer look."""
         if not self._is_usual or not self._keeps_times:
             return None
@@ -111,37 +111,39 @@ class ArgumentCoder:
             encoded = [*map(self._encode, given)]
             return encoded if [*map(self._decode, encoded)] == given else None
         except Exception as error:  # whatever it is, `encode` says it of the one that it is about
-            let_through(error)
+            reraise_if_from_signal_handler(error)
             return None
 
     def decode(self, encoded: bytes | msgspec.Raw) -> Arguments:
-        """Return the arguments that a payload holds. Raises `Unfit` with a sentence that names the parameter."""
+        """Return the arguments that a payload holds. Raises `DecodeError` with a sentence that names the parameter."""
         try:
             arguments: Arguments = self._decode(encoded)
             if not self._is_usual:
                 self._check_extra_names(arguments)
         except Exception as error:
-            let_through(error)
-            sentence = self._named(sentence_of(error))
-            raise Unfit(self._task, sentence, parameter=_parameter_in(sentence)) from error
+            reraise_if_from_signal_handler(error)
+            sentence = self._named(describe_codec_error(error))
+            raise DecodeError(self._task, sentence, parameter=_find_parameter(sentence)) from error
         return arguments
 
-    def decode_plain(self, encoded: bytes | msgspec.Raw) -> dict[str, Any]:
-        """Return the arguments that a payload holds as they stand there. Raises `Unfit` unless they have names."""
+    def decode_untyped(self, encoded: bytes | msgspec.Raw) -> dict[str, Any]:
+        """Return the arguments that a payload holds as they stand there. Raises `DecodeError` unless they have names."""
         try:
-            plain: dict[str, Any] = decoder_of(self._encoding, dict[str, Any])(encoded)
+            plain: dict[str, Any] = make_decoder(self._encoding, dict[str, Any])(encoded)
         except Exception as error:
-            raise Unfit(self._task, sentence_of(error)) from error
+            raise DecodeError(self._task, describe_codec_error(error)) from error
         return plain
 
-    def encode_plain(self, plain: dict[str, Any]) -> bytes:
-        """Return arguments by name as bytes, for `decode` to judge. Raises `Unfit` for what cannot be encoded."""
+    def encode_untyped(self, plain: dict[str, Any]) -> bytes:
+        """Return arguments by name as bytes, for `decode` to judge. Raises `DecodeError` for what cannot be encoded."""
         try:
             return self._encode(plain)
         except Exception as error:
-            raise Unfit(self._task, sentence_of(error)) from error
+            raise DecodeError(self._task, describe_codec_error(error)) from error
 
-    def call(self, arguments: Arguments, injected: Mapping[str, object]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def to_call_args(
+        self, arguments: Arguments, injected: Mapping[str, object]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return what to call the function with. `injected` has a value for each injected parameter, by its name."""
         if not self._is_usual:
             return self._unusual_call(arguments, injected)
@@ -170,11 +172,11 @@ class ArgumentCoder:
             raise self._misbound(args, kwargs, error) from None
         return bound
 
-    def _misbound(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], error: Exception) -> InvalidArguments:
+    def _misbound(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], error: Exception) -> InvalidArgumentsError:
         given_by_worker = [each.name for each in self._signature.injected if each.name in kwargs]
         if given_by_worker:
             reason = f"`{given_by_worker[0]}` is given by the worker"
-            return InvalidArguments(self._task, reason, parameter=given_by_worker[0])
+            return InvalidArgumentsError(self._task, reason, parameter=given_by_worker[0])
         try:
             self._binder.bind(*args, **kwargs)  # says what is wrong in Python's own words
         except TypeError as better:
@@ -188,7 +190,7 @@ class ArgumentCoder:
             if extra is UNSET:
                 continue
             for other in self._signature.all:
-                if other.name in extra and other.kind not in _UNUSUAL:
+                if other.name in extra and other.kind not in _SPECIAL_KINDS:
                     raise ValueError(f"it has `{other.name}`, which is another parameter - at `$.{each.name}`")
 
     def _unusual_call(
@@ -197,12 +199,14 @@ class ArgumentCoder:
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
         by_position = (
-            _BY_POSITION if any(_is_rest(each, arguments) for each in self._signature.all) else _BY_POSITION[:1]
+            _POSITIONAL_KINDS
+            if any(_has_var_args(each, arguments) for each in self._signature.all)
+            else _POSITIONAL_KINDS[:1]
         )
         for each in self._signature.all:
-            value: Any = injected[each.name] if isinstance(each, Injected) else getattr(arguments, each.name)
+            value: Any = injected[each.name] if isinstance(each, InjectedParameter) else getattr(arguments, each.name)
             if each.kind in by_position:
-                args.append(each.default if value is UNSET and isinstance(each, Parameter) else value)
+                args.append(each.default if value is UNSET and isinstance(each, PayloadParameter) else value)
             elif value is UNSET:
                 continue
             elif each.kind is Declared.VAR_POSITIONAL:
@@ -217,51 +221,51 @@ class ArgumentCoder:
 
     def _difference(self, given: Arguments, arrived: Arguments) -> str | None:
         pairs = ((name, getattr(given, name), getattr(arrived, name)) for name in given.__struct_fields__)
-        found = (difference(one, other, f"$.{name}") for name, one, other in pairs if one is not UNSET)
+        found = (find_difference(one, other, f"$.{name}") for name, one, other in pairs if one is not UNSET)
         return next((each for each in found if each is not None), None)
 
-    def _unencodable(self, given: Arguments, error: Exception) -> InvalidArguments:
+    def _unencodable(self, given: Arguments, error: Exception) -> InvalidArgumentsError:
         for name in given.__struct_fields__:
             try:
                 self._encode({name: getattr(given, name)})
             except Exception as error_of_one:
-                return self._refused(f"{sentence_of(error_of_one)} - at `$.{name}`")
-        return self._refused(sentence_of(error))
+                return self._refused(f"{describe_codec_error(error_of_one)} - at `$.{name}`")
+        return self._refused(describe_codec_error(error))
 
     def _named(self, sentence: str) -> str:
         """Return a sentence with the names of classes. What is no object at all has none but the task's."""
-        return with_classes(sentence, self._fields) if "`$." in sentence else sentence
+        return name_expected_class(sentence, self._fields) if "`$." in sentence else sentence
 
-    def _refused(self, sentence: str, given: Arguments | None = None) -> InvalidArguments:
-        parameter = _parameter_in(sentence)
+    def _refused(self, sentence: str, given: Arguments | None = None) -> InvalidArgumentsError:
+        parameter = _find_parameter(sentence)
         value = getattr(given, parameter, UNSET) if parameter is not None else UNSET
-        if self._encoding == "json" and has_no_json_number(value):
+        if self._encoding == "json" and contains_non_finite(value):
             sentence += '; NaN and infinities have no form in JSON, declare the task with `encoding="msgpack"`'
         elif parameter is not None and value is not UNSET:
-            sentence = with_class_given(sentence, parameter, value)
+            sentence = name_actual_class(sentence, parameter, value)
         for each in self._signature.parameters:
-            if each.name in _CONTEXTS and each.hint is Any:  # mostly it was meant for the worker to give
+            if each.name in _CONTEXT_NAMES and each.hint is Any:  # mostly it was meant for the worker to give
                 sentence += f"; hint `{each.name}` with `Context`, and the worker gives it"
-        return InvalidArguments(self._task, sentence, parameter=parameter)
+        return InvalidArgumentsError(self._task, sentence, parameter=parameter)
 
 
-def _fields_of(task: str, parameters: tuple[Parameter, ...]) -> type[Arguments]:
+def _build_struct(task: str, parameters: tuple[PayloadParameter, ...]) -> type[Arguments]:
     """Make the class of a task's arguments: those that may be given by position, and the others below them."""
-    by_position = [_field_of(each) for each in parameters if each.kind in _BY_POSITION]
-    by_name = [_field_of(each) for each in parameters if each.kind not in _BY_POSITION]
+    by_position = [_struct_field(each) for each in parameters if each.kind in _POSITIONAL_KINDS]
+    by_name = [_struct_field(each) for each in parameters if each.kind not in _POSITIONAL_KINDS]
     base = msgspec.defstruct(task, by_position, forbid_unknown_fields=True, gc=False)
     if not by_name:
         return base
     return msgspec.defstruct(task, by_name, bases=(base,), kw_only=True, forbid_unknown_fields=True, gc=False)
 
 
-def _field_of(parameter: Parameter) -> tuple[str, Any] | tuple[str, Any, Any]:
+def _struct_field(parameter: PayloadParameter) -> tuple[str, Any] | tuple[str, Any, Any]:
     if parameter.is_optional:
         return parameter.name, Union[parameter.hint, UnsetType], UNSET  # noqa: UP007 - made at run time
     return parameter.name, parameter.hint
 
 
-def _binder_of(parameters: tuple[Parameter, ...]) -> inspect.Signature:
+def _build_binder(parameters: tuple[PayloadParameter, ...]) -> inspect.Signature:
     """Return what binds arguments as Python does, for unusual functions and for its sentences."""
     return inspect.Signature(
         [
@@ -271,16 +275,16 @@ def _binder_of(parameters: tuple[Parameter, ...]) -> inspect.Signature:
     )
 
 
-def _is_rest(each: Parameter | Injected, arguments: Arguments) -> bool:
+def _has_var_args(each: PayloadParameter | InjectedParameter, arguments: Arguments) -> bool:
     return each.kind is Declared.VAR_POSITIONAL and getattr(arguments, each.name) is not UNSET
 
 
-def _holds_times(hint: object) -> bool:
+def _contains_time(hint: object) -> bool:
     """Say whether a value may hold a time of day: its zone is lost without a date, and `==` does not see it."""
-    return any(isinstance(each, TimeType) for each in types_in(type_info(hint)))
+    return any(isinstance(each, TimeType) for each in walk_types(type_info(hint)))
 
 
-def _parameter_in(sentence: str) -> str | None:
+def _find_parameter(sentence: str) -> str | None:
     """Return the parameter that a sentence of msgspec, of Python or of ours is about."""
     found = _PATH.search(sentence) or _NAMED.search(sentence)
     return None if found is None else next(each for each in found.groups() if each is not None)

@@ -14,22 +14,26 @@ from typing import Any, Final
 
 import msgspec
 
-from echomq.tasks.models import is_model
+from echomq.tasks.models import is_pydantic_model
 
-__all__ = ["difference", "has_no_json_number"]
+__all__ = ["contains_non_finite", "find_difference"]
 
-_LISTS: Final = (list, tuple)
-_LOOKED_AT_MAX: Final = 1_000
+_SEQUENCES: Final = (list, tuple)
+_MAX_VALUES_INSPECTED: Final = 1_000
 
 
-def difference(given: object, arrived: object, path: str) -> str | None:
+def find_difference(given: object, arrived: object, path: str) -> str | None:
     """Return how a value changed on its way, as part of a sentence that names the path; None when it did not.
 
     Raises `RecursionError` for what is nested too deeply, and what the values' own equality raises.
     """
     is_same_type = type(given) is type(arrived)
-    if isinstance(given, _LISTS) and isinstance(arrived, _LISTS) and (is_same_type or not hasattr(given, "_fields")):
-        return _of_sequences(given, arrived, path)
+    if (
+        isinstance(given, _SEQUENCES)
+        and isinstance(arrived, _SEQUENCES)
+        and (is_same_type or not hasattr(given, "_fields"))
+    ):
+        return _compare_sequences(given, arrived, path)
     if not is_same_type:
         return (
             None
@@ -37,38 +41,39 @@ def difference(given: object, arrived: object, path: str) -> str | None:
             else f"{_a(given)} arrives as {_a(arrived)}{_made(given, arrived)} - at `{path}`"
         )
     if isinstance(given, dict):
-        return _of_dicts(given, arrived, path)
-    names = _names_of(given)
+        return _compare_dicts(given, arrived, path)
+    names = _field_names(given)
     if names is not None:
         return _first(
-            difference(getattr(given, name, None), getattr(arrived, name, None), f"{path}.{name}") for name in names
+            find_difference(getattr(given, name, None), getattr(arrived, name, None), f"{path}.{name}")
+            for name in names
         )
     return None if _is_equal(given, arrived) else f"{_a(given)} arrives changed - at `{path}`"
 
 
-def _of_sequences(given: Any, arrived: Any, path: str) -> str | None:
+def _compare_sequences(given: Any, arrived: Any, path: str) -> str | None:
     if len(given) != len(arrived):
         return f"{len(given)} items arrive as {len(arrived)} - at `{path}`"
     pairs = enumerate(zip(given, arrived, strict=True))
-    return _first(difference(one, other, f"{path}[{at}]") for at, (one, other) in pairs)
+    return _first(find_difference(one, other, f"{path}[{at}]") for at, (one, other) in pairs)
 
 
-def _of_dicts(given: dict[Any, Any], arrived: Any, path: str) -> str | None:
+def _compare_dicts(given: dict[Any, Any], arrived: Any, path: str) -> str | None:
     changed = next((key for key in given if key not in arrived), None)
     if changed is not None:
         return f"the key {changed!r:.50} arrives changed - at `{path}`"
     if len(given) != len(arrived):
         return f"{len(given)} keys arrive as {len(arrived)} - at `{path}`"
-    return _first(difference(value, arrived[key], f"{path}[…]") for key, value in given.items())
+    return _first(find_difference(value, arrived[key], f"{path}[…]") for key, value in given.items())
 
 
-def _names_of(value: object) -> Iterable[str] | None:
+def _field_names(value: object) -> Iterable[str] | None:
     """Return the names of an object's fields, None for what has none."""
     if isinstance(value, msgspec.Struct):
         return value.__struct_fields__
     if is_dataclass(value) and not isinstance(value, type):
         return [field.name for field in fields(value)]
-    if is_model(type(value)):
+    if is_pydantic_model(type(value)):
         return list(getattr(type(value), "model_fields", ()))
     return [each.name for each in getattr(type(value), "__attrs_attrs__", ())] or None
 
@@ -104,27 +109,27 @@ def _a(value: object) -> str:
 
 def _made(given: object, arrived: object) -> str:
     """Say how what was given becomes what the hint asks for, where that is simple."""
-    if not isinstance(given, dict) or _names_of(arrived) is None:
+    if not isinstance(given, dict) or _field_names(arrived) is None:
         return ""
     return f": the hint asks for {_a(arrived)}, so give one, as `{type(arrived).__name__}(**…)`"
 
 
-def has_no_json_number(value: object) -> bool:
+def contains_non_finite(value: object) -> bool:
     """Say whether a value is, or holds, a NaN or an infinity, as far as it is looked through."""
     waiting = [value]
-    for _ in range(_LOOKED_AT_MAX):
+    for _ in range(_MAX_VALUES_INSPECTED):
         if not waiting:
             return False
         each = waiting.pop()
         if isinstance(each, float) and not math.isfinite(each):
             return True
-        waiting.extend(_held_by(each))
+        waiting.extend(_children(each))
     return False
 
 
-def _held_by(value: object) -> Iterable[object]:
+def _children(value: object) -> Iterable[object]:
     if isinstance(value, list | tuple | set | frozenset):
         return value
     if isinstance(value, dict):
         return value.values()
-    return [getattr(value, name, None) for name in _names_of(value) or ()]
+    return [getattr(value, name, None) for name in _field_names(value) or ()]

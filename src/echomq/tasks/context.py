@@ -5,21 +5,21 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import NoReturn, Protocol, TypeVar
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.ids import JobId
 from echomq.tasks.durations import Duration, to_ms
-from echomq.tasks.signals import Fail, RetryNow, Snooze
+from echomq.tasks.signals import Fail, Retry, Snooze
 
-__all__ = ["Context", "Depends", "Seat"]
+__all__ = ["Context", "ContextBackend", "Depends"]
 
 T = TypeVar("T")
 
 
-class Seat(Protocol):
+class ContextBackend(Protocol):
     """What a `Context` stands on: the run, as whoever runs it knows it. Methods may do I/O."""
 
     @property
-    def job(self) -> JobId:
+    def job_id(self) -> JobId:
         """Return the job's id."""
         ...
 
@@ -69,7 +69,7 @@ class Seat(Protocol):
         ...
 
     def given(self, wants: type[T]) -> T:
-        """Return what the application's lifespan gave of a type. Raises `InvalidOption`."""
+        """Return what the application's lifespan gave of a type. Raises `InvalidOptionError`."""
         ...
 
     async def progress(self, fraction: float | None, message: str | None) -> None:
@@ -103,31 +103,33 @@ class Context:
     A parameter hinted with it is given by the worker and is no part of the payload. It stands first, last, or behind a
     ``*`` as ``ctx``, so that type checkers can tell. Give it on, do not keep it: after the handler has returned it says
     nothing true. Attributes may be read from any thread. Each method that reports has a twin ending in ``_sync`` for
-    plain functions, which run in a thread; both raise what a call can raise (`ConnectionFailed`, `ServerError`), and
+    plain functions, which run in a thread; both raise what a call can raise (`ConnectionFailedError`, `ServerError`), and
     what they report is dropped when the job is not this run's any more: see `cancelled`.
     """
 
     __slots__ = ("_began_s", "_seat")
 
-    def __init__(self, seat: Seat | None = None) -> None:
+    def __init__(self, seat: ContextBackend | None = None) -> None:
         self._seat = seat
         self._began_s = monotonic()
 
     def __repr__(self) -> str:
-        return f"Context({'no run' if self._seat is None else f'{self.task}, {self.job}, attempt {self.attempt}'})"
+        return f"Context({'no run' if self._seat is None else f'{self.task}, {self.job_id}, attempt {self.attempt}'})"
 
     @property
-    def _run(self) -> Seat:
+    def _run(self) -> ContextBackend:
         if self._seat is None:
-            raise InvalidOption("Context()", "no run", "given by a worker, or by `echomq.testing`: it can only decide")
+            raise InvalidOptionError(
+                "Context()", "no run", "given by a worker, or by `echomq.testing`: it can only decide"
+            )
         return self._seat
 
     # --- the job ----------------------------------------------------------------------------------------------------
 
     @property
-    def job(self) -> JobId:
+    def job_id(self) -> JobId:
         """The job's id."""
-        return self._run.job
+        return self._run.job_id
 
     @property
     def task(self) -> str:
@@ -190,7 +192,7 @@ class Context:
         self._run.progress_sync(fraction, message)
 
     async def log(self, line: str) -> None:
-        """Append a line to the job's log, of which the newest are kept. Raises `InvalidOption` for what is no text."""
+        """Append a line to the job's log, of which the newest are kept. Raises `InvalidOptionError` for what is no text."""
         await self._run.log(line)
 
     def log_sync(self, line: str) -> None:
@@ -211,7 +213,7 @@ class Context:
         return self._run.checkpoint
 
     def get(self, wants: type[T]) -> T:
-        """Return what the application's lifespan gave of this type. Raises `InvalidOption` when it gave none."""
+        """Return what the application's lifespan gave of this type. Raises `InvalidOptionError` when it gave none."""
         return self._run.given(wants)
 
     # --- how it ends ------------------------------------------------------------------------------------------------
@@ -223,7 +225,7 @@ class Context:
     def retry(self, delay: Duration | None = None, *, reason: str | None = None) -> NoReturn:
         """Leave the handler: this attempt has failed, and the job runs again after `delay`, or the task's back-off."""
         delay_ms = None if delay is None else to_ms("delay", delay)
-        raise RetryNow(delay_ms) if reason is None else RetryNow(delay_ms, reason)
+        raise Retry(delay_ms) if reason is None else Retry(delay_ms, reason)
 
     def fail(self, reason: str) -> NoReturn:
         """Leave the handler: the job goes to dead now, whatever attempts are left."""

@@ -17,9 +17,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, Unpack, overload
 
 from echomq.tasks.context import Context
-from echomq.tasks.definition import TaskOptions, check_options, define
-from echomq.tasks.registry import Registry
-from echomq.tasks.sending import Sender
+from echomq.tasks.definition import TaskOptions, check_options, define_task
+from echomq.tasks.registry import TaskRegistry
+from echomq.tasks.sending import TaskBackend
 from echomq.tasks.task import PositionalTask, TaskFunction
 
 __all__ = ["TaskDecorator"]
@@ -58,7 +58,7 @@ class TaskDecorator:
 
     __slots__ = ("_options", "_registry", "_sender")
 
-    def __init__(self, registry: Registry, sender: Sender, options: TaskOptions | None = None) -> None:
+    def __init__(self, registry: TaskRegistry, sender: TaskBackend, options: TaskOptions | None = None) -> None:
         self._registry = registry
         self._sender = sender
         self._options: TaskOptions = options or {}
@@ -122,13 +122,13 @@ class TaskDecorator:
     def __call__(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> object:
         """Declare a function, or return the decorator with these options besides those that it has.
 
-        Raises `InvalidTask` for a function that cannot be a task, or a name that another task has, and `InvalidOption`
-        or `InvalidName` for an option outside its range.
+        Raises `InvalidTaskError` for a function that cannot be a task, or a name that another task has, and `InvalidOptionError`
+        or `InvalidNameError` for an option outside its range.
         """
         together: TaskOptions = {**self._options, **options}
         if function is None:
             check_options(together)
             return TaskDecorator(self._registry, self._sender, together)
-        task: TaskFunction[..., Any, ..., Any] = TaskFunction(define(function, together), self._sender)
+        task: TaskFunction[..., Any, ..., Any] = TaskFunction(define_task(function, together), self._sender)
         self._registry.add(task)
         return task

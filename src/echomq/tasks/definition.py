@@ -8,23 +8,31 @@ from enum import StrEnum
 from types import FunctionType
 from typing import Any, Final, TypedDict
 
-from echomq.errors import InvalidOption, InvalidTask, UnknownOption
-from echomq.keys import check_group, check_queue
+from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownOptionError
+from echomq.keys import check_lane, check_queue
 from echomq.tasks.backoff import Backoff
 from echomq.tasks.durations import Duration, to_ms
 from echomq.tasks.encoding import Encoding
-from echomq.tasks.envelope import VERSION_MAX, EnvelopeWriter
-from echomq.tasks.guesses import meant
-from echomq.tasks.hints import returns_nothing
-from echomq.tasks.policy import Decide, Policy
-from echomq.tasks.shape import Shape
+from echomq.tasks.envelope import MAX_VERSION, EnvelopeWriter
+from echomq.tasks.guesses import did_you_mean
+from echomq.tasks.hints import returns_none
+from echomq.tasks.policy import RetryPolicy, RetryStrategy
+from echomq.tasks.shape import TaskSchema
 from echomq.tasks.upgrades import Upgrades
 from echomq.transitions.checks import check_number
 
-__all__ = ["RESULT_TTL_MS", "TASK_ALLOWED", "Definition", "Kind", "TaskOptions", "check_options", "define"]
+__all__ = [
+    "DEFAULT_RESULT_TTL_MS",
+    "TASK_ALLOWED",
+    "TaskDefinition",
+    "TaskKind",
+    "TaskOptions",
+    "check_options",
+    "define_task",
+]
 
 TASK_ALLOWED: Final = "1 to 128 of the characters A-Z a-z 0-9 . _ -"
-RESULT_TTL_MS: Final = 600_000
+DEFAULT_RESULT_TTL_MS: Final = 600_000
 """How long a result is kept unless the task says else, in ms."""
 _TASK: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _QUEUE: Final = "default"
@@ -34,7 +42,7 @@ _ALREADY: Final = (
 )
 
 
-class Kind(StrEnum):
+class TaskKind(StrEnum):
     """Where a task's function runs."""
 
     COROUTINE = "coroutine"  # in the worker's event loop
@@ -58,10 +66,10 @@ class TaskOptions(TypedDict, total=False):
     timeout: Duration | None
     # The wait before the next attempt; seconds or a timedelta stand for the same wait each time. None: the worker's.
     backoff: Backoff | Duration | None
-    # Which failures are retried: see `Policy`.
+    # Which failures are retried: see `RetryPolicy`.
     retry_on: type[BaseException] | tuple[type[BaseException], ...] | None
     never_retry: type[BaseException] | tuple[type[BaseException], ...]
-    decide: Decide | None
+    decide: RetryStrategy | None
     # The version of its payloads. Raise it when their meaning changes, and add an `upgrade` from the one before.
     v: int
     # How arguments and results are written: "json" or "msgpack".
@@ -76,30 +84,30 @@ class TaskOptions(TypedDict, total=False):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Definition:
+class TaskDefinition:
     """A task. `shape` says what it takes and returns, `upgrades` how payloads of older versions become today's."""
 
     name: str
     queue: str
     lane: str | None
     function: Callable[..., Any]
-    kind: Kind
-    policy: Policy
+    kind: TaskKind
+    policy: RetryPolicy
     timeout_ms: int | None
     result_ttl_ms: int | None
     expires_in_ms: int | None
     encoding: Encoding
-    shape: Shape
+    schema: TaskSchema
     writer: EnvelopeWriter
     upgrades: Upgrades
 
     @property
-    def v(self) -> int:
+    def version(self) -> int:
         """The version of its payloads."""
         return self.upgrades.v
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """Where the function stands, for messages."""
         code = getattr(inspect.unwrap(self.function), "__code__", None)
         return "an unknown place" if code is None else f"{code.co_filename}:{code.co_firstlineno}"
@@ -108,21 +116,21 @@ class Definition:
         return f"Definition({self.name!r}, queue={self.queue!r}, {self.kind})"
 
 
-def define(function: Callable[..., Any], options: TaskOptions) -> Definition:
+def define_task(function: Callable[..., Any], options: TaskOptions) -> TaskDefinition:
     """Return the task that a function is by these options.
 
-    Raises `InvalidTask` for a function that cannot be one, and `InvalidOption` or `InvalidName` for an option outside
+    Raises `InvalidTaskError` for a function that cannot be one, and `InvalidOptionError` or `InvalidNameError` for an option outside
     its range. A hint that names what does not exist yet is no error here, but at the first use.
     """
     check_options(options)
     name = _name_of(function, options.get("name"))
     encoding = options.get("encoding", "json")
     if encoding not in ("json", "msgpack"):
-        raise InvalidOption("encoding", encoding, "'json' or 'msgpack'")
-    v = check_number("v", options.get("v", 1), least=1, most=VERSION_MAX)
-    shape = Shape(name, function, encoding)
+        raise InvalidOptionError("encoding", encoding, "'json' or 'msgpack'")
+    v = check_number("v", options.get("v", 1), minimum=1, maximum=MAX_VERSION)
+    shape = TaskSchema(name, function, encoding)
     kind = _kind_of(name, function, is_cpu=_is_cpu(options))
-    definition = Definition(
+    definition = TaskDefinition(
         name=name,
         queue=check_queue(options.get("queue", _QUEUE)),
         lane=_lane_of(options.get("lane")),
@@ -133,7 +141,7 @@ def define(function: Callable[..., Any], options: TaskOptions) -> Definition:
         result_ttl_ms=_result_ttl_ms(options, kind, function),
         expires_in_ms=_ms_of("expires_in", options.get("expires_in")),
         encoding=encoding,
-        shape=shape,
+        schema=shape,
         writer=EnvelopeWriter(name, v, encoding),
         upgrades=Upgrades(name, v),
     )
@@ -142,17 +150,17 @@ def define(function: Callable[..., Any], options: TaskOptions) -> Definition:
 
 
 def check_options(options: Mapping[str, object]) -> None:
-    """Raise `UnknownOption` for what a task does not have."""
+    """Raise `UnknownOptionError` for what a task does not have."""
     names = tuple(TaskOptions.__annotations__)
     for name, value in options.items():
         if name not in names:
-            raise UnknownOption("a task", name, value, names, hint=_hint(name, names))
+            raise UnknownOptionError("a task", name, value, names, hint=_hint(name, names))
 
 
 def _hint(name: str, names: tuple[str, ...]) -> str:
     if name in ("delay", "at", "job", "headers"):
         return f", which is said where a job is enqueued: `task.enqueue(…, {name}=…)`"
-    return meant(name, names)
+    return did_you_mean(name, names)
 
 
 def _name_of(function: object, name: str | None) -> str:
@@ -165,18 +173,18 @@ def _name_of(function: object, name: str | None) -> str:
         what = getattr(function, "__qualname__", None) or repr(function)[:100]
         remedy = "the function inside it" if isinstance(function, staticmethod | classmethod) else "a function"
         if hasattr(function, "definition"):
-            raise InvalidTask(str(what), _ALREADY)
+            raise InvalidTaskError(str(what), _ALREADY)
         if isinstance(function, str):
-            raise InvalidTask(
+            raise InvalidTaskError(
                 str(what), f"a text is no function: to name the queue, write `@app.task(queue={function!r})`"
             )
-        raise InvalidTask(str(what), f"a {type(function).__name__} is no function: declare {remedy}")
+        raise InvalidTaskError(str(what), f"a {type(function).__name__} is no function: declare {remedy}")
     if function.__name__ == "<lambda>":
-        raise InvalidTask("<lambda>", "a lambda has no name and no hints: write a function")
+        raise InvalidTaskError("<lambda>", "a lambda has no name and no hints: write a function")
     _check_no_method(function)
     chosen = function.__name__ if name is None else name
     if not isinstance(chosen, str) or _TASK.fullmatch(chosen) is None:
-        raise InvalidTask(str(chosen), f"its name must be {TASK_ALLOWED}: give it one with `name=`")
+        raise InvalidTaskError(str(chosen), f"its name must be {TASK_ALLOWED}: give it one with `name=`")
     return chosen
 
 
@@ -184,47 +192,47 @@ def _check_no_method(function: FunctionType) -> None:
     first = next(iter(inspect.signature(function).parameters), None)
     holder = function.__qualname__.rpartition(".")[0]
     if first in ("self", "cls") and holder and not holder.endswith("<locals>"):
-        raise InvalidTask(function.__qualname__, "it is a method, and a job has no object to call it on")
+        raise InvalidTaskError(function.__qualname__, "it is a method, and a job has no object to call it on")
 
 
-def _kind_of(name: str, function: Callable[..., Any], *, is_cpu: bool) -> Kind:
+def _kind_of(name: str, function: Callable[..., Any], *, is_cpu: bool) -> TaskKind:
     inner = inspect.unwrap(function)
     # What is outermost decides: a decorator may make one of the other. A plain one hands on what is inside.
     is_coroutine = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inner)
     is_generator = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(inner)
     if inspect.isgeneratorfunction(function) or inspect.isgeneratorfunction(inner):
-        raise InvalidTask(name, "it is a generator: only an `async def` may yield, to stream its progress")
+        raise InvalidTaskError(name, "it is a generator: only an `async def` may yield, to stream its progress")
     if is_cpu and (is_coroutine or is_generator):
-        raise InvalidTask(name, "`cpu=True` is for plain functions, and it is an `async def`")
+        raise InvalidTaskError(name, "`cpu=True` is for plain functions, and it is an `async def`")
     if is_cpu and "<locals>" in inner.__qualname__:
-        raise InvalidTask(
+        raise InvalidTaskError(
             name, "`cpu=True` needs a function at the top of its module, which other processes can import"
         )
     if is_cpu:
-        return Kind.PROCESS
+        return TaskKind.PROCESS
     if is_generator and not inspect.iscoroutinefunction(function):
-        return Kind.GENERATOR
-    return Kind.COROUTINE if is_coroutine else Kind.THREAD
+        return TaskKind.GENERATOR
+    return TaskKind.COROUTINE if is_coroutine else TaskKind.THREAD
 
 
 def _is_cpu(options: TaskOptions) -> bool:
     is_cpu = options.get("cpu", False)
     if not isinstance(is_cpu, bool):
-        raise InvalidOption("cpu", is_cpu, "True or False")
+        raise InvalidOptionError("cpu", is_cpu, "True or False")
     return is_cpu
 
 
-def _policy_of(options: TaskOptions) -> Policy:
+def _policy_of(options: TaskOptions) -> RetryPolicy:
     backoff = options.get("backoff")
     if isinstance(backoff, bool) or not isinstance(backoff, Backoff | None):
         backoff = Backoff.fixed(to_ms("backoff", backoff))
     retry_on = options.get("retry_on")
-    return Policy(
+    return RetryPolicy(
         max_attempts=options.get("max_attempts"),
         backoff=backoff,
         retry_on=None if retry_on is None else _types_of(retry_on),
         never_retry=_types_of(options.get("never_retry", ())),
-        decide=options.get("decide"),
+        retry_strategy=options.get("decide"),
     )
 
 
@@ -233,14 +241,14 @@ def _types_of(types: type[BaseException] | tuple[type[BaseException], ...]) -> t
 
 
 def _lane_of(lane: str | None) -> str | None:
-    return None if lane is None else check_group(lane).decode()
+    return None if lane is None else check_lane(lane).decode()
 
 
 def _ms_of(name: str, value: Duration | None) -> int | None:
-    return None if value is None else to_ms(name, value, least=1)
+    return None if value is None else to_ms(name, value, minimum=1)
 
 
-def _result_ttl_ms(options: TaskOptions, kind: Kind, function: Callable[..., Any]) -> int | None:
+def _result_ttl_ms(options: TaskOptions, kind: TaskKind, function: Callable[..., Any]) -> int | None:
     if "result_ttl" in options:
         return _ms_of("result_ttl", options["result_ttl"])
-    return None if kind is Kind.GENERATOR or returns_nothing(function) else RESULT_TTL_MS
+    return None if kind is TaskKind.GENERATOR or returns_none(function) else DEFAULT_RESULT_TTL_MS

@@ -11,28 +11,28 @@ from typing import Any, Final, Literal, cast
 
 import msgspec
 
-from echomq.tasks.models import is_model, model_from_json, model_to_json
+from echomq.tasks.models import is_pydantic_model, model_from_json, model_to_json
 from echomq.tasks.paths import is_path, path_from_text
 
-__all__ = ["Encoding", "decoder_of", "encode", "encoder_of", "sentence_of"]
+__all__ = ["Encoding", "describe_codec_error", "encode", "get_encoder", "make_decoder"]
 
 Encoding = Literal["json", "msgpack"]
 """How a task's arguments and results are written."""
 
-_SENTENCE_MAX: Final = 500
+_MAX_MESSAGE_LENGTH: Final = 500
 
 
 def encode(encoding: Encoding, value: object) -> bytes:
-    """Return a value as bytes. Raises whatever a value raises that has no such form: see `sentence_of`."""
-    return _ENCODE[encoding](value)
+    """Return a value as bytes. Raises whatever a value raises that has no such form: see `describe_codec_error`."""
+    return _ENCODERS[encoding](value)
 
 
-def encoder_of(encoding: Encoding) -> Callable[[object], bytes]:
+def get_encoder(encoding: Encoding) -> Callable[[object], bytes]:
     """Return what `encode` uses, for whoever encodes often."""
-    return _ENCODE[encoding]
+    return _ENCODERS[encoding]
 
 
-def decoder_of(encoding: Encoding, hint: object) -> Callable[[bytes], Any]:
+def make_decoder(encoding: Encoding, hint: object) -> Callable[[bytes], Any]:
     """Return what makes bytes into a value of this hint. For bytes that do not fit it raises.
 
     Mostly what msgspec raises, but hooks of the types themselves, such as ``__post_init__``, may raise anything.
@@ -40,11 +40,11 @@ def decoder_of(encoding: Encoding, hint: object) -> Callable[[bytes], Any]:
     Types must match: no text becomes a number. Making a decoder is slow, using it is fast: keep it.
     """
     if encoding == "json":
-        return msgspec.json.Decoder(hint, dec_hook=_unknown_from_wire).decode
-    return msgspec.msgpack.Decoder(hint, dec_hook=_unknown_from_wire).decode
+        return msgspec.json.Decoder(hint, dec_hook=_decode_hook).decode
+    return msgspec.msgpack.Decoder(hint, dec_hook=_decode_hook).decode
 
 
-def sentence_of(error: BaseException) -> str:
+def describe_codec_error(error: BaseException) -> str:
     """Return what was wrong with a value or bytes, as one bounded line of text. Never raises."""
     if isinstance(error, RecursionError):
         return "it is nested too deeply, or contains itself"
@@ -54,12 +54,12 @@ def sentence_of(error: BaseException) -> str:
         text = " ".join(str(error).split()) or type(error).__name__
     except Exception:
         text = type(error).__name__
-    text = text if len(text) <= _SENTENCE_MAX else f"{text[:_SENTENCE_MAX]}…"
+    text = text if len(text) <= _MAX_MESSAGE_LENGTH else f"{text[:_MAX_MESSAGE_LENGTH]}…"
     return text.encode("utf-8", "replace").decode()
 
 
-def _to_wire(value: object, *, raw: bool) -> object:
-    if is_model(type(value)):
+def _encode_hook(value: object, *, raw: bool) -> object:
+    if is_pydantic_model(type(value)):
         text = model_to_json(cast("Any", value))
         return msgspec.Raw(text) if raw else msgspec.json.decode(text)
     if isinstance(value, PurePath):
@@ -67,18 +67,18 @@ def _to_wire(value: object, *, raw: bool) -> object:
     raise TypeError(f"a value of the type {type(value).__qualname__} has no form that can travel")
 
 
-def _unknown_from_wire(hint: type[Any], value: object) -> object:
+def _decode_hook(hint: type[Any], value: object) -> object:
     """Make what msgspec does not know: `object`, which is any value, models and paths."""
     if hint is object:
         return value
-    if is_model(hint):
+    if is_pydantic_model(hint):
         return model_from_json(hint, msgspec.json.encode(value))
     if is_path(hint):
         return path_from_text(hint, value)
     raise TypeError(f"values of {hint.__qualname__} cannot travel")
 
 
-_ENCODE: Final[dict[Encoding, Callable[[object], bytes]]] = {
-    "json": msgspec.json.Encoder(enc_hook=partial(_to_wire, raw=True)).encode,
-    "msgpack": msgspec.msgpack.Encoder(enc_hook=partial(_to_wire, raw=False)).encode,
+_ENCODERS: Final[dict[Encoding, Callable[[object], bytes]]] = {
+    "json": msgspec.json.Encoder(enc_hook=partial(_encode_hook, raw=True)).encode,
+    "msgpack": msgspec.msgpack.Encoder(enc_hook=partial(_encode_hook, raw=False)).encode,
 }

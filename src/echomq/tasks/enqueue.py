@@ -16,7 +16,7 @@ seen by position, and arguments by name are checked at run time only.
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, TypeVarTuple, Unpack, overload
 
-from echomq.tasks.sending import Message, SendOptions
+from echomq.tasks.sending import EnqueueOptions, Message
 from echomq.tasks.takes import (
     Beside0,
     Beside1,
@@ -73,12 +73,12 @@ class Enqueue(Generic[P, X]):
     @overload
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> X: ...
     @overload
-    def __call__(self: "Takes0", /, **options: Unpack[SendOptions]) -> X: ...
+    def __call__(self: "Takes0", /, **options: Unpack[EnqueueOptions]) -> X: ...
     @overload
-    def __call__(self: "Takes1[A_contra]", a: A_contra, /, **options: Unpack[SendOptions]) -> X: ...
+    def __call__(self: "Takes1[A_contra]", a: A_contra, /, **options: Unpack[EnqueueOptions]) -> X: ...
     @overload
     def __call__(
-        self: "Takes2[A_contra, B_contra]", a: A_contra, b: B_contra, /, **options: Unpack[SendOptions]
+        self: "Takes2[A_contra, B_contra]", a: A_contra, b: B_contra, /, **options: Unpack[EnqueueOptions]
     ) -> X: ...
     @overload
     def __call__(
@@ -87,7 +87,7 @@ class Enqueue(Generic[P, X]):
         b: B_contra,
         c: C_contra,
         /,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
     def __call__(
@@ -97,7 +97,7 @@ class Enqueue(Generic[P, X]):
         c: C_contra,
         d: D_contra,
         /,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
     def __call__(
@@ -108,12 +108,12 @@ class Enqueue(Generic[P, X]):
         d: D_contra,
         e: E_contra,
         /,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
-    def __call__(self: "Takes[*Ts]", /, *args: *Ts, **options: Unpack[SendOptions]) -> X: ...
+    def __call__(self: "Takes[*Ts]", /, *args: *Ts, **options: Unpack[EnqueueOptions]) -> X: ...
     @overload
-    def __call__(self: "Beside0", /, **options: Unpack[SendOptions]) -> X: ...
+    def __call__(self: "Beside0", /, **options: Unpack[EnqueueOptions]) -> X: ...
     @overload
     def __call__(self: "Beside1[A_contra]", a: A_contra, /, **named: Any) -> X: ...
     @overload
@@ -159,7 +159,7 @@ class Enqueue(Generic[P, X]):
 
 
 class EnqueueMany(Generic[P, R, X]):
-    """A call with tuples of a task's own parameters, or messages, and `SendOptions` for all of them."""
+    """A call with tuples of a task's own parameters, or messages, and `EnqueueOptions` for all of them."""
 
     __slots__ = ("_go",)
 
@@ -171,66 +171,68 @@ class EnqueueMany(Generic[P, R, X]):
         def _takes(self, *args: P.args, **kwargs: P.kwargs) -> None: ...
 
     @overload
-    def __call__(self: "Takes0", items: Iterable[tuple[()] | Message[R]], **options: Unpack[SendOptions]) -> X: ...
+    def __call__(self: "Takes0", items: Iterable[tuple[()] | Message[R]], **options: Unpack[EnqueueOptions]) -> X: ...
     @overload
     def __call__(
-        self: "Takes1[A_contra]", items: Iterable[tuple[A_contra] | Message[R]], **options: Unpack[SendOptions]
+        self: "Takes1[A_contra]", items: Iterable[tuple[A_contra] | Message[R]], **options: Unpack[EnqueueOptions]
     ) -> X: ...
     @overload
     def __call__(
         self: "Takes2[A_contra, B_contra]",
         items: Iterable[tuple[A_contra, B_contra] | Message[R]],
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
     def __call__(
         self: "Takes3[A_contra, B_contra, C_contra]",
         items: Iterable[tuple[A_contra, B_contra, C_contra] | Message[R]],
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
     def __call__(
         self: "Takes4[A_contra, B_contra, C_contra, D_contra]",
         items: Iterable[tuple[A_contra, B_contra, C_contra, D_contra] | Message[R]],
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
     def __call__(
         self: "Takes5[A_contra, B_contra, C_contra, D_contra, E_contra]",
         items: Iterable[tuple[A_contra, B_contra, C_contra, D_contra, E_contra] | Message[R]],
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
-    def __call__(self: "Takes[*Ts]", items: Iterable[tuple[*Ts] | Message[R]], **options: Unpack[SendOptions]) -> X: ...
+    def __call__(
+        self: "Takes[*Ts]", items: Iterable[tuple[*Ts] | Message[R]], **options: Unpack[EnqueueOptions]
+    ) -> X: ...
     @overload
-    def __call__(self: "Beside0", items: Iterable[tuple[()] | Message[R]], **options: Unpack[SendOptions]) -> X: ...
+    def __call__(self: "Beside0", items: Iterable[tuple[()] | Message[R]], **options: Unpack[EnqueueOptions]) -> X: ...
     @overload
     def __call__(
-        self: "Beside1[A_contra]", items: Iterable[tuple[A_contra] | Message[R]], **options: Unpack[SendOptions]
+        self: "Beside1[A_contra]", items: Iterable[tuple[A_contra] | Message[R]], **options: Unpack[EnqueueOptions]
     ) -> X: ...
     @overload
     def __call__(
         self: "Beside2[A_contra, B_contra]",
         items: Iterable[tuple[A_contra, B_contra] | Message[R]],
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
     def __call__(
         self: "Beside3[A_contra, B_contra, C_contra]",
         items: Iterable[tuple[A_contra, B_contra, C_contra] | Message[R]],
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
     def __call__(
         self: "Beside4[A_contra, B_contra, C_contra, D_contra]",
         items: Iterable[tuple[A_contra, B_contra, C_contra, D_contra] | Message[R]],
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     @overload
     def __call__(
         self: "Beside5[A_contra, B_contra, C_contra, D_contra, E_contra]",
         items: Iterable[tuple[A_contra, B_contra, C_contra, D_contra, E_contra] | Message[R]],
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> X: ...
     def __call__(self, items: Iterable[object], **options: object) -> X:
         """Enqueue a job for each item."""
@@ -242,14 +244,14 @@ if TYPE_CHECKING:
     class EnqueueByPosition(Generic[X, *Ts]):
         """The same for a task whose `Context` stands last: parameters in front of it have no names for a checker."""
 
-        def __call__(self, *args: *Ts, **options: Unpack[SendOptions]) -> X:
+        def __call__(self, *args: *Ts, **options: Unpack[EnqueueOptions]) -> X:
             """Enqueue with these arguments."""
             ...
 
     class EnqueueManyByPosition(Generic[R, X, *Ts]):
         """The same for many."""
 
-        def __call__(self, items: Iterable[tuple[*Ts] | Message[R]], **options: Unpack[SendOptions]) -> X:
+        def __call__(self, items: Iterable[tuple[*Ts] | Message[R]], **options: Unpack[EnqueueOptions]) -> X:
             """Enqueue a job for each item."""
             ...
 

@@ -12,17 +12,17 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Raw
 
-from echomq.errors import OtherTask, Unfit
+from echomq.errors import DecodeError, TaskMismatchError
 from echomq.ids import JobId
-from echomq.tasks.encoding import Encoding, encode, sentence_of
-from echomq.transitions.checks import MS_MAX
+from echomq.tasks.encoding import Encoding, describe_codec_error, encode
+from echomq.transitions.checks import MAX_SAFE_INTEGER
 
-__all__ = ["VERSION_MAX", "Envelope", "EnvelopeWriter", "check_task", "open_envelope", "task_in"]
+__all__ = ["MAX_VERSION", "Envelope", "EnvelopeWriter", "check_task", "decode_envelope", "peek_task_name"]
 
-VERSION_MAX: Final = 2**31 - 1
+MAX_VERSION: Final = 2**31 - 1
 """The largest version of a payload."""
 
-_Instant = Annotated[int, Meta(ge=0, le=MS_MAX)]
+_Timestamp = Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)]
 _NONE: Final = Raw()
 _NO_ARGUMENTS: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
 
@@ -36,9 +36,9 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
 
     task: Annotated[str, Meta(min_length=1, max_length=128)]
     args: Raw = _NONE
-    v: Annotated[int, Meta(ge=1, le=VERSION_MAX)] = 1
-    expires_at: _Instant | None = None
-    timeout_ms: Annotated[int, Meta(ge=1, le=MS_MAX)] | None = None
+    v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
+    expires_at: _Timestamp | None = None
+    timeout_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
 
     def arguments(self, encoding: Encoding) -> bytes | Raw:
@@ -48,37 +48,37 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
 
 _JSON: Final = msgspec.json.Decoder(Envelope)
 _MSGPACK: Final = msgspec.msgpack.Decoder(Envelope)
-_JSON_BEGINS: Final = frozenset(b"{ \t\r\n")
-_MSGPACK_BEGINS: Final = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])
+_JSON_FIRST_BYTES: Final = frozenset(b"{ \t\r\n")
+_MSGPACK_FIRST_BYTES: Final = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])
 
 
-def open_envelope(payload: bytes | None) -> tuple[Envelope, Encoding]:
-    """Return the envelope that a payload holds, and how it is written. Raises `Unfit` for any other bytes."""
+def decode_envelope(payload: bytes | None) -> tuple[Envelope, Encoding]:
+    """Return the envelope that a payload holds, and how it is written. Raises `DecodeError` for any other bytes."""
     if not payload:
-        raise Unfit(None, "it is empty")
+        raise DecodeError(None, "it is empty")
     try:
-        if payload[0] in _JSON_BEGINS:
+        if payload[0] in _JSON_FIRST_BYTES:
             return _JSON.decode(payload), "json"
-        if payload[0] in _MSGPACK_BEGINS:
+        if payload[0] in _MSGPACK_FIRST_BYTES:
             return _MSGPACK.decode(payload), "msgpack"
     except Exception as error:
-        raise Unfit(None, f"it is no envelope, {sentence_of(error)}") from error
-    raise Unfit(None, f"it begins with {payload[:1]!r}, and an envelope is a JSON object or a msgpack map")
+        raise DecodeError(None, f"it is no envelope, {describe_codec_error(error)}") from error
+    raise DecodeError(None, f"it begins with {payload[:1]!r}, and an envelope is a JSON object or a msgpack map")
 
 
-def task_in(payload: bytes | None) -> str | None:
+def peek_task_name(payload: bytes | None) -> str | None:
     """Return the name of the task that a payload is for; None when it is no envelope."""
     try:
-        return open_envelope(payload)[0].task
-    except Unfit:
+        return decode_envelope(payload)[0].task
+    except DecodeError:
         return None
 
 
 def check_task(payload: bytes | None, job: JobId, task: str) -> None:
-    """Raise `OtherTask` for a job whose payload names another task. One that names none passes."""
-    found = task_in(payload)
+    """Raise `TaskMismatchError` for a job whose payload names another task. One that names none passes."""
+    found = peek_task_name(payload)
     if found is not None and found != task:
-        raise OtherTask(str(job), task, found)
+        raise TaskMismatchError(str(job), task, found)
 
 
 class EnvelopeWriter:
@@ -96,12 +96,12 @@ class EnvelopeWriter:
         """Return an envelope around encoded arguments, with nothing else to say."""
         return b"%b%b%b" % (self._start, arguments, self._end)
 
-    def write_all(self, many: Iterable[bytes]) -> list[bytes]:
+    def write_batch(self, many: Iterable[bytes]) -> list[bytes]:
         """Return an envelope around each of these encoded arguments, as `write` does."""
         start, end = self._start, self._end
         return [start + arguments + end for arguments in many]
 
-    def write_more(
+    def write_with_options(
         self,
         arguments: bytes,
         *,

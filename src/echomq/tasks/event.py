@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from echomq.tasks.progress import progress_of
+from echomq.tasks.progress import parse_progress
 from echomq.tasks.status import JobStatus
 
 __all__ = ["JobChanged", "JobEvent", "JobLogged", "JobProgressed"]
@@ -28,22 +28,22 @@ class JobProgressed:
     @property
     def fraction(self) -> float | None:
         """How far the job is, from 0 to 1, where that was told."""
-        return progress_of(self.progress).fraction
+        return parse_progress(self.progress).fraction
 
     @property
     def message(self) -> str | None:
         """What was told in words."""
-        return progress_of(self.progress).message
+        return parse_progress(self.progress).message
 
     @property
     def value(self) -> object:
         """What a generator has yielded, as plain JSON values, where it was neither a share nor words."""
-        return progress_of(self.progress).value
+        return parse_progress(self.progress).value
 
 
 @dataclass(frozen=True, slots=True)
 class JobLogged:
-    """A line was written to the job's log. None for one too long to be told: `Jobs.logs` has it."""
+    """A line was written to the job's log. None for one too long to be told: `AsyncJobs.logs` has it."""
 
     line: str | None
 

@@ -20,21 +20,23 @@ from msgspec.inspect import (
     type_info,
 )
 
-__all__ = ["with_class_given", "with_classes"]
+__all__ = ["name_actual_class", "name_expected_class"]
 
-_SENTENCE: Final = re.compile(r"(?:Expected `(?:[\w| ]+\| )?|)(?P<word>object|Object)\b.*?(?: - at `\$(?P<path>.*)`)?")
+_OBJECT_ERROR: Final = re.compile(
+    r"(?:Expected `(?:[\w| ]+\| )?|)(?P<word>object|Object)\b.*?(?: - at `\$(?P<path>.*)`)?"
+)
 _GOT: Final = re.compile(r", got `\w+` - at")
 _STEP: Final = re.compile(r"\.(\w+)|\[")
 
 _WITH_FIELDS: Final = (StructType, DataclassType, TypedDictType)
 
 
-def with_classes(sentence: str, hint: object) -> str:
+def name_expected_class(sentence: str, hint: object) -> str:
     """Return a sentence of msgspec with the names of the classes that the hint has at its path, where it has some."""
-    found = _SENTENCE.fullmatch(sentence)
+    found = _OBJECT_ERROR.fullmatch(sentence)
     if found is None:
         return sentence
-    there = _at([type_info(hint)], found["path"] or "")
+    there = _types_at([type_info(hint)], found["path"] or "")
     named = [each.cls.__name__ for each in there if isinstance(each, _WITH_FIELDS)]
     if not named:
         return sentence
@@ -42,7 +44,7 @@ def with_classes(sentence: str, hint: object) -> str:
     return f"{sentence[:start]}{' | '.join(dict.fromkeys(named))}{sentence[start + len('object') :]}"
 
 
-def with_class_given(sentence: str, parameter: str, given: object) -> str:
+def name_actual_class(sentence: str, parameter: str, given: object) -> str:
     """Return a sentence about a whole parameter with the class of what was given, instead of JSON's word."""
     if not sentence.endswith(f" - at `$.{parameter}`"):
         return sentence
@@ -50,24 +52,24 @@ def with_class_given(sentence: str, parameter: str, given: object) -> str:
     return _GOT.sub(lambda _: f", got `{named}` - at", sentence)
 
 
-def _at(types: Iterable[Type], path: str) -> list[Type]:
+def _types_at(types: Iterable[Type], path: str) -> list[Type]:
     """Return what may stand at a path below values of these types."""
-    here = list(_flat(types))
+    here = list(_flatten_unions(types))
     for step in _STEP.finditer(path):
         name = step[1]
-        here = list(_flat(_below(here, name)))
+        here = list(_flatten_unions(_child_types(here, name)))
     return here
 
 
-def _flat(types: Iterable[Type]) -> Iterator[Type]:
+def _flatten_unions(types: Iterable[Type]) -> Iterator[Type]:
     for each in types:
         if isinstance(each, UnionType):
-            yield from _flat(each.types)
+            yield from _flatten_unions(each.types)
         else:
             yield each
 
 
-def _below(types: Iterable[Type], name: str | None) -> Iterator[Type]:
+def _child_types(types: Iterable[Type], name: str | None) -> Iterator[Type]:
     """Yield the types of a field, or where no name is given, of items."""
     for each in types:
         if name is not None:

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Final
 
-__all__ = ["meant"]
+__all__ = ["did_you_mean"]
 
 _ELSEWHERE: Final = {
     "retries": "max_attempts",
@@ -45,7 +45,7 @@ _ELSEWHERE: Final = {
 """What other programs call it, and what it is called here."""
 
 
-def meant(name: str, names: Iterable[str]) -> str:
+def did_you_mean(name: str, names: Iterable[str]) -> str:
     """Return a question for the end of a sentence, as ``: do you mean `delay`?``, or nothing when there is no guess."""
     known = list(names)
     near = _ELSEWHERE.get(name)

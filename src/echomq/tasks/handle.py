@@ -1,6 +1,6 @@
 """What a caller holds of a job that was enqueued: its result, its status, its end.
 
-Who asks the server is not decided here: a `Follower` does the I/O, for asyncio and for plain code.
+Who asks the server is not decided here: a `HandleBackend` does the I/O, for asyncio and for plain code.
 """
 
 from collections.abc import AsyncGenerator
@@ -9,39 +9,39 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from echomq.ids import JobId
-from echomq.records import CancelAsked, Cancelled, Ended, Gone, Locked
-from echomq.tasks.definition import Definition
+from echomq.records import AlreadyDead, Cancelled, CancelRequested, Gone, Locked
+from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.durations import Duration, to_ms
 from echomq.tasks.event import JobEvent
 from echomq.tasks.status import JobStatus
 
-__all__ = ["CancelAnswer", "Follower", "Handle"]
+__all__ = ["CancelResult", "HandleBackend", "JobHandle"]
 
 R = TypeVar("R")
 
-CancelAnswer = Cancelled | CancelAsked | Ended | Gone | Locked
+CancelResult = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
 """What became of a wish that a job be cancelled."""
 
 
-class Handle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, repr_omit_defaults=True):
+class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, repr_omit_defaults=True):
     """A job of a task. Two handles are equal when they are of the same job of the same queue.
 
     `is_new` is False when a job of the id was there already, or may have been: when the handle was remade from an id.
-    Every method asks the server, and raises what a call can raise (`ConnectionFailed`, `Unknown`, `ServerError`); and
-    `OtherTask` where it is found that the job is another task's. Of a job that is done that is not known any more.
+    Every method asks the server, and raises what a call can raise (`ConnectionFailedError`, `OutcomeUnknownError`, `ServerError`); and
+    `TaskMismatchError` where it is found that the job is another task's. Of a job that is done that is not known any more.
     """
 
-    job: JobId
-    definition: Definition
+    job_id: JobId
+    definition: TaskDefinition
     is_new: bool = True
-    follower: "Follower | None" = None
+    backend: "HandleBackend | None" = None
 
     async def result(self, timeout: Duration | None = None) -> R:  # noqa: ASYNC109 - what its end says needs the server
         """Wait for the job's end, and return what the task has returned. `timeout` is in seconds; None: for ever.
 
-        Raises `JobFailed` when the job is dead; `StillWaiting`, a `TimeoutError`, when the time is up, which says what
-        the job waits for; `ResultGone` when there is no such job, since it was removed or its result was kept no
-        longer; and `Unfit` for a result that is not of the task's type. A task that keeps no results gives None once
+        Raises `JobFailedError` when the job is dead; `ResultTimeoutError`, a `TimeoutError`, when the time is up, which says what
+        the job waits for; `ResultNotFoundError` when there is no such job, since it was removed or its result was kept no
+        longer; and `DecodeError` for a result that is not of the task's type. A task that keeps no results gives None once
         its job is not there any more: it was done, or somebody removed it. Nothing happens to the job. A link that is
         lost meanwhile is made again, and the job asked about anew. Safe to repeat, as long as the result is kept.
         """
@@ -63,15 +63,15 @@ class Handle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, repr_o
         """As `status`, for plain code."""
         return self._by().status_sync(self)
 
-    async def cancel(self, reason: str = "") -> CancelAnswer:
-        """Take the job back: one that waits is removed, `Cancelled`; who runs one is told, `CancelAsked`.
+    async def cancel(self, reason: str = "") -> CancelResult:
+        """Take the job back: one that waits is removed, `Cancelled`; who runs one is told, `CancelRequested`.
 
-        That ends the handler, and the job is dead then, as ``cancelled: <reason>``. `Ended` is a job that is dead
+        That ends the handler, and the job is dead then, as ``cancelled: <reason>``. `AlreadyDead` is a job that is dead
         already and `Gone` one that is not there; `Locked` one that another speaker holds. Safe to repeat.
         """
         return await self._by().cancel(self, reason)
 
-    def cancel_sync(self, reason: str = "") -> CancelAnswer:
+    def cancel_sync(self, reason: str = "") -> CancelResult:
         """As `cancel`, for plain code."""
         return self._by().cancel_sync(self, reason)
 
@@ -86,54 +86,54 @@ class Handle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, repr_o
         return self._by().events(self)
 
     def decode(self, result: bytes) -> R:
-        """Return the value that a stored result holds. Raises `Unfit` when it does not fit the task."""
-        value: R = self.definition.shape.results.decode(result)
+        """Return the value that a stored result holds. Raises `DecodeError` when it does not fit the task."""
+        value: R = self.definition.schema.results.decode(result)
         return value
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Handle):
+        if not isinstance(other, JobHandle):
             return NotImplemented
-        return self.job == other.job and self.definition.queue == other.definition.queue
+        return self.job_id == other.job_id and self.definition.queue == other.definition.queue
 
     def __hash__(self) -> int:
-        return hash(self.job)
+        return hash(self.job_id)
 
     def __repr__(self) -> str:
-        return f"Handle({self.definition.name}, {self.job}, queue={self.definition.queue!r})"
+        return f"Handle({self.definition.name}, {self.job_id}, queue={self.definition.queue!r})"
 
-    def _by(self) -> "Follower":
-        assert self.follower is not None, "this handle was made by hand: `Task.handle` makes one that can ask"
-        return self.follower
+    def _by(self) -> "HandleBackend":
+        assert self.backend is not None, "this handle was made by hand: `Task.handle` makes one that can ask"
+        return self.backend
 
 
-class Follower(Protocol):
+class HandleBackend(Protocol):
     """Who asks about jobs, for their handles: see there."""
 
-    async def result(self, handle: Handle[R], timeout_ms: int | None) -> R:
+    async def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """Wait for a job's end."""
         ...
 
-    def result_sync(self, handle: Handle[R], timeout_ms: int | None) -> R:
+    def result_sync(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """As `result`, for plain code."""
         ...
 
-    async def status(self, handle: Handle[Any]) -> JobStatus:
+    async def status(self, handle: JobHandle[Any]) -> JobStatus:
         """Return where a job stands."""
         ...
 
-    def status_sync(self, handle: Handle[Any]) -> JobStatus:
+    def status_sync(self, handle: JobHandle[Any]) -> JobStatus:
         """As `status`, for plain code."""
         ...
 
-    async def cancel(self, handle: Handle[Any], reason: str) -> CancelAnswer:
+    async def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """Take a job back."""
         ...
 
-    def cancel_sync(self, handle: Handle[Any], reason: str) -> CancelAnswer:
+    def cancel_sync(self, handle: JobHandle[Any], reason: str) -> CancelResult:
         """As `cancel`, for plain code."""
         ...
 
-    def events(self, handle: Handle[Any]) -> AsyncGenerator[JobEvent, None]:
+    def events(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Follow a job."""
         ...
 

@@ -14,16 +14,24 @@ from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 import msgspec
 from msgspec.inspect import CustomType, Type, type_info
 
-from echomq.tasks.models import is_constraint, is_model
+from echomq.tasks.models import is_pydantic_constraint, is_pydantic_model
 from echomq.tasks.paths import is_path
 
-__all__ = ["UnresolvedHint", "UnusableHint", "check_hint", "resolved_hints", "returns_nothing", "shown", "types_in"]
+__all__ = [
+    "UnresolvedHintError",
+    "UnsupportedHintError",
+    "check_hint",
+    "format_hint",
+    "resolve_hints",
+    "returns_none",
+    "walk_types",
+]
 
-_TYPES_MAX: Final = 10_000
+_MAX_TYPES: Final = 10_000
 _INSTEAD: Final = "hint what it is made from, as its name or id (str, int) or a dataclass, and make it in the task"
 
 
-class UnresolvedHint(Exception):
+class UnresolvedHintError(Exception):
     """A hint names what does not exist yet, or only for type checkers. `parameter` is ``return`` for the result's."""
 
     def __init__(self, parameter: str, name: str) -> None:
@@ -34,7 +42,7 @@ class UnresolvedHint(Exception):
         self.parameter = parameter
 
 
-class UnusableHint(Exception):
+class UnsupportedHintError(Exception):
     """A hint whose values cannot travel. `parameter` is ``return`` for the result's."""
 
     def __init__(self, parameter: str, reason: str) -> None:
@@ -42,28 +50,30 @@ class UnusableHint(Exception):
         self.parameter = parameter
 
 
-def resolved_hints(function: Callable[..., object]) -> dict[str, object]:
+def resolve_hints(function: Callable[..., object]) -> dict[str, object]:
     """Return the hints of a function's parameters, and ``return``, as objects.
 
-    Raises `UnresolvedHint` for one that names what does not exist, which may be defined later, and `UnusableHint` for
+    Raises `UnresolvedHintError` for one that names what does not exist, which may be defined later, and `UnsupportedHintError` for
     one that is no hint at all.
     """
     inner = inspect.unwrap(function)
     names = getattr(inner, "__globals__", {})
-    return {name: _resolved(name, hint, names) for name, hint in inspect.get_annotations(inner).items()}
+    return {name: _resolve(name, hint, names) for name, hint in inspect.get_annotations(inner).items()}
 
 
-def _resolved(parameter: str, hint: object, names: dict[str, object]) -> object:
+def _resolve(parameter: str, hint: object, names: dict[str, object]) -> object:
     holder = types.SimpleNamespace(__annotations__={parameter: hint})
     try:
         return typing.get_type_hints(holder, names, names, include_extras=True)[parameter]
     except NameError as error:
-        raise UnresolvedHint(parameter, error.name or str(error)) from None
+        raise UnresolvedHintError(parameter, error.name or str(error)) from None
     except Exception as error:
-        raise UnusableHint(parameter, f"has a hint that cannot be read ({type(error).__name__}: {error})") from error
+        raise UnsupportedHintError(
+            parameter, f"has a hint that cannot be read ({type(error).__name__}: {error})"
+        ) from error
 
 
-def returns_nothing(function: Callable[..., object]) -> bool:
+def returns_none(function: Callable[..., object]) -> bool:
     """Say whether the hint of a function's result is None.
 
     False for a function without one, and for a hint that cannot be read yet.
@@ -73,47 +83,49 @@ def returns_nothing(function: Callable[..., object]) -> bool:
     if "return" not in hints:
         return False
     try:
-        hint = _resolved("return", hints["return"], getattr(inner, "__globals__", {}))
-    except (UnresolvedHint, UnusableHint):
+        hint = _resolve("return", hints["return"], getattr(inner, "__globals__", {}))
+    except (UnresolvedHintError, UnsupportedHintError):
         return False
     return hint is types.NoneType
 
 
 def check_hint(parameter: str, hint: object) -> None:
-    """Raise `UnusableHint` unless values of this hint can travel, or `UnresolvedHint` where a class in it cannot tell.
+    """Raise `UnsupportedHintError` unless values of this hint can travel, or `UnresolvedHintError` where a class in it cannot tell.
 
     Whatever it consists of is looked at: the fields of a dataclass too.
     """
-    for part in _parts(hint):
+    for part in _walk_hint(hint):
         if isinstance(part, TypeVar | ParamSpec | TypeVarTuple):
-            raise UnusableHint(parameter, f"has the hint {shown(hint)}: {part} stands for no certain type, name one")
-        if is_constraint(part):
-            raise UnusableHint(
+            raise UnsupportedHintError(
+                parameter, f"has the hint {format_hint(hint)}: {part} stands for no certain type, name one"
+            )
+        if is_pydantic_constraint(part):
+            raise UnsupportedHintError(
                 parameter,
-                f"has the hint {shown(hint)}, and nobody would keep the rule {part!r}, which is pydantic's: write it as"
+                f"has the hint {format_hint(hint)}, and nobody would keep the rule {part!r}, which is pydantic's: write it as"
                 " `msgspec.Meta`, or take a pydantic model",
             )
     try:
         known = type_info(hint)
     except NameError as error:
-        raise UnresolvedHint(parameter, error.name or str(error)) from None
+        raise UnresolvedHintError(parameter, error.name or str(error)) from None
     except Exception as error:
-        raise UnusableHint(parameter, f"has the hint {shown(hint)}: {error}") from error
-    for each in types_in(known):
+        raise UnsupportedHintError(parameter, f"has the hint {format_hint(hint)}: {error}") from error
+    for each in walk_types(known):
         if isinstance(each, CustomType) and not _has_hooks(each.cls):
-            within = "whose values" if each.cls is hint else f"and values of {shown(each.cls)} in it"
-            raise UnusableHint(
+            within = "whose values" if each.cls is hint else f"and values of {format_hint(each.cls)} in it"
+            raise UnsupportedHintError(
                 parameter,
-                f"has the hint {shown(hint)}, {within} cannot travel in a payload: {_INSTEAD}",
+                f"has the hint {format_hint(hint)}, {within} cannot travel in a payload: {_INSTEAD}",
             )
 
 
 def _has_hooks(kind: type) -> bool:
     """Say whether `encoding` makes values of a class that msgspec does not know."""
-    return kind is object or is_model(kind) or is_path(kind)
+    return kind is object or is_pydantic_model(kind) or is_path(kind)
 
 
-def _parts(hint: object) -> Iterator[object]:
+def _walk_hint(hint: object) -> Iterator[object]:
     """Yield a hint and what stands in its brackets."""
     waiting = [hint]
     while waiting:
@@ -123,11 +135,11 @@ def _parts(hint: object) -> Iterator[object]:
             waiting.extend(part if isinstance(part, list) else typing.get_args(part))
 
 
-def types_in(known: Type) -> Iterator[Type]:
+def walk_types(known: Type) -> Iterator[Type]:
     """Yield a type and all it is made of, each once: types may hold themselves."""
     seen: set[int] = set()
     waiting: list[Any] = [known]
-    while waiting and len(seen) < _TYPES_MAX:
+    while waiting and len(seen) < _MAX_TYPES:
         each = waiting.pop()
         if isinstance(each, tuple):
             waiting.extend(each)
@@ -138,7 +150,7 @@ def types_in(known: Type) -> Iterator[Type]:
             waiting.extend(getattr(each, name) for name in each.__struct_fields__)
 
 
-def shown(hint: object) -> str:
+def format_hint(hint: object) -> str:
     """Return a hint as a program writes it, with the module of a class."""
     if hint is types.NoneType:
         return "None"

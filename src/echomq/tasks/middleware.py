@@ -5,7 +5,7 @@ from collections.abc import Awaitable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.tasks.context import Context
 
 __all__ = ["Middleware", "check_middleware"]
@@ -40,9 +40,9 @@ class Middleware:
 
 
 def check_middleware(middleware: object) -> Middleware:
-    """Return middleware whose hooks can be called. Raises `InvalidOption`."""
+    """Return middleware whose hooks can be called. Raises `InvalidOptionError`."""
     if not isinstance(middleware, Middleware):
-        raise InvalidOption("middleware", middleware, "an object of a class derived from `Middleware`")
+        raise InvalidOptionError("middleware", middleware, "an object of a class derived from `Middleware`")
     _check_hook(middleware, "around", "ctx")
     _check_hook(middleware, "before", "ctx")
     _check_hook(middleware, "after", "ctx", "value", "error")
@@ -57,12 +57,14 @@ def _check_hook(middleware: Middleware, name: str, *takes: str) -> None:
     shown = f"{type(middleware).__name__}.{name}"
     if inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
         under = "one that yields under `@contextmanager` or `@asynccontextmanager`"
-        raise InvalidOption(shown, "a generator function", under if name == "around" else "no `yield`")
+        raise InvalidOptionError(shown, "a generator function", under if name == "around" else "no `yield`")
     if name == "around" and inspect.iscoroutinefunction(hook):
-        raise InvalidOption(shown, "a coroutine function", "a function that returns a context manager")
+        raise InvalidOptionError(shown, "a coroutine function", "a function that returns a context manager")
     try:
         inspect.signature(hook).bind(*takes)
     except TypeError:
-        raise InvalidOption(shown, str(inspect.signature(hook)), f"a method that takes {', '.join(takes)}") from None
+        raise InvalidOptionError(
+            shown, str(inspect.signature(hook)), f"a method that takes {', '.join(takes)}"
+        ) from None
     except ValueError:  # it tells no signature
         pass

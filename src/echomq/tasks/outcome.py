@@ -2,34 +2,36 @@
 
 from typing import TypeVar, assert_never, cast
 
-from echomq.errors import JobFailed, ResultGone
+from echomq.errors import JobFailedError, ResultNotFoundError
 from echomq.records import Failed, Finished, Gone, Removed
-from echomq.tasks.handle import Handle
+from echomq.tasks.handle import JobHandle
 
-__all__ = ["outcome_of"]
+__all__ = ["unwrap_result"]
 
 R = TypeVar("R")
 
 
-def outcome_of(handle: Handle[R], end: Finished | Failed | Gone | Removed) -> R:
+def unwrap_result(handle: JobHandle[R], end: Finished | Failed | Gone | Removed) -> R:
     """Return the value that a task has returned.
 
-    Raises `JobFailed` for a job that is dead, `ResultGone` for one that was removed or is there no more, and `Unfit`
+    Raises `JobFailedError` for a job that is dead, `ResultNotFoundError` for one that was removed or is there no more, and `DecodeError`
     for a stored result that is not of the task's type. A task that keeps no results gives None instead when its job is
     there no more: it was done, or somebody removed it.
     """
     match end:
         case Finished(result=result):
             if not result and handle.definition.result_ttl_ms is None:
-                return cast("R", None)  # whatever its hint says: `Handle.result` describes it
+                return cast("R", None)  # whatever its hint says: `JobHandle.result` describes it
             return handle.decode(result)
         case Failed(error=error, attempts=attempts):
-            raise JobFailed(str(end.job), handle.definition.name, error, attempts)
+            raise JobFailedError(str(end.job_id), handle.definition.name, error, attempts)
         case Gone():
             if handle.definition.result_ttl_ms is None:
-                return cast("R", None)  # whatever its hint says: `Handle.result` describes it
-            raise ResultGone(str(end.job), handle.definition.name)
+                return cast("R", None)  # whatever its hint says: `JobHandle.result` describes it
+            raise ResultNotFoundError(str(end.job_id), handle.definition.name)
         case Removed():
-            raise ResultGone(str(end.job), handle.definition.name, "it was removed, or cancelled, while it waited")
+            raise ResultNotFoundError(
+                str(end.job_id), handle.definition.name, "it was removed, or cancelled, while it waited"
+            )
         case _:
             assert_never(end)

@@ -2,10 +2,10 @@
 
 import signal
 
-__all__ = ["let_through"]
+__all__ = ["reraise_if_from_signal_handler"]
 
 
-def let_through(error: Exception) -> None:
+def reraise_if_from_signal_handler(error: Exception) -> None:
     """Raise it again if a signal handler has raised it, as the time limit of a request does: it is not the value's."""
     handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
     trace = error.__traceback__

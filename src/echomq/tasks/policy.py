@@ -9,20 +9,20 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from echomq.clock import Dice
-from echomq.errors import InvalidOption, Unfit, UnfitResult
+from echomq.clock import RandomSource
+from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
 from echomq.tasks.backoff import Backoff
-from echomq.tasks.signals import Fail, RetryNow, Snooze, signal_in
-from echomq.transitions.checks import check_cap, check_number
+from echomq.tasks.signals import Fail, Retry, Snooze, find_control_flow
+from echomq.transitions.checks import check_max_attempts, check_number
 
-__all__ = ["Again", "Decide", "GiveUp", "Policy", "decision"]
+__all__ = ["Again", "GiveUp", "RetryPolicy", "RetryStrategy", "decide_retry"]
 
 
 @dataclass(frozen=True, slots=True)
 class Again:
     """Run the job again after `delay_ms`. `spends` says whether the attempt counts against the cap.
 
-    `note` is something to store with the error, or None. Raises `InvalidOption` for a delay below 0.
+    `note` is something to store with the error, or None. Raises `InvalidOptionError` for a delay below 0.
     """
 
     delay_ms: int
@@ -35,22 +35,22 @@ class Again:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """Send the job to dead, whatever attempts are left. `reason` is a text, else `InvalidOption` is raised."""
+    """Send the job to dead, whatever attempts are left. `reason` is a text, else `InvalidOptionError` is raised."""
 
     reason: str
 
     def __post_init__(self) -> None:
         if not isinstance(self.reason, str):
-            raise InvalidOption("reason", self.reason, "a str")
+            raise InvalidOptionError("reason", self.reason, "a str")
 
 
-Decide = Callable[[BaseException, int], Again | GiveUp | None]
+RetryStrategy = Callable[[BaseException, int], Again | GiveUp | None]
 """A function of the error and the attempt, counted from 1; None leaves the decision to the rest of the policy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Policy:
-    """What follows from a failure of a task. Raises `InvalidOption` for a value that cannot be meant.
+class RetryPolicy:
+    """What follows from a failure of a task. Raises `InvalidOptionError` for a value that cannot be meant.
 
     An exception group is what its members are: it is not retried when one of them must not be, and `retry_on` has to
     name all of them, or the group.
@@ -64,18 +64,18 @@ class Policy:
     retry_on: tuple[type[BaseException], ...] | None = None
     # Failures of these types are final, whatever the rest says.
     never_retry: tuple[type[BaseException], ...] = ()
-    decide: Decide | None = None
+    retry_strategy: RetryStrategy | None = None
 
     def __post_init__(self) -> None:
         if self.max_attempts is not None:
-            check_cap(self.max_attempts)
+            check_max_attempts(self.max_attempts)
         if self.backoff is not None and not isinstance(self.backoff, Backoff):
-            raise InvalidOption("backoff", self.backoff, "a Backoff, seconds or a timedelta")
+            raise InvalidOptionError("backoff", self.backoff, "a Backoff, seconds or a timedelta")
         for name, types in (("retry_on", self.retry_on or ()), ("never_retry", self.never_retry)):
             if not isinstance(types, tuple) or not all(_is_exception_type(each) for each in types):
-                raise InvalidOption(name, types, "exception types")
-        if self.decide is not None and not callable(self.decide):
-            raise InvalidOption("decide", self.decide, "a function of the error and the attempt")
+                raise InvalidOptionError(name, types, "exception types")
+        if self.retry_strategy is not None and not callable(self.retry_strategy):
+            raise InvalidOptionError("decide", self.retry_strategy, "a function of the error and the attempt")
 
 
 _BACKOFF: Final = Backoff()
@@ -83,8 +83,8 @@ _MEMBERS_MAX: Final = 1_000
 _NAMED_MAX: Final = 5
 
 
-def decision(
-    policy: Policy, error: BaseException, attempt: int, dice: Dice, *, backoff: Backoff = _BACKOFF
+def decide_retry(
+    policy: RetryPolicy, error: BaseException, attempt: int, dice: RandomSource, *, backoff: Backoff = _BACKOFF
 ) -> Again | GiveUp:
     """Return what to do about an attempt, counted from 1, that raised `error`.
 
@@ -98,16 +98,16 @@ def decision(
         return Again(wait_ms, note=f"the task's rules could not be applied to it: {type(failure).__name__}")
 
 
-def _by_rules(policy: Policy, error: BaseException, attempt: int, wait_ms: int) -> Again | GiveUp:
+def _by_rules(policy: RetryPolicy, error: BaseException, attempt: int, wait_ms: int) -> Again | GiveUp:
     signalled = _signalled(error, wait_ms)
     if signalled is not None:
         return signalled
-    if isinstance(error, Unfit | UnfitResult):
+    if isinstance(error, DecodeError | InvalidResultError):
         return GiveUp(str(error))
     final = _rule_for(error, policy.never_retry)
     if final is not None:
         return GiveUp(f"not retried: never_retry names {final.__name__}")
-    decided = _decided(policy.decide, error, attempt, wait_ms)
+    decided = _decided(policy.retry_strategy, error, attempt, wait_ms)
     if isinstance(decided, Again | GiveUp):
         return decided
     if policy.retry_on is not None and not _is_all_of(error, policy.retry_on):
@@ -116,10 +116,10 @@ def _by_rules(policy: Policy, error: BaseException, attempt: int, wait_ms: int) 
 
 
 def _signalled(error: BaseException, wait_ms: int) -> Again | GiveUp | None:
-    match signal_in(error):
+    match find_control_flow(error):
         case Snooze(delay_ms=delay_ms):
             return Again(delay_ms, spends=False)
-        case RetryNow(delay_ms=delay_ms):
+        case Retry(delay_ms=delay_ms):
             return Again(wait_ms if delay_ms is None else delay_ms)
         case Fail(reason=reason):
             return GiveUp(reason)
@@ -127,7 +127,9 @@ def _signalled(error: BaseException, wait_ms: int) -> Again | GiveUp | None:
             return None
 
 
-def _decided(decide: Decide | None, error: BaseException, attempt: int, wait_ms: int) -> Again | GiveUp | str | None:
+def _decided(
+    decide: RetryStrategy | None, error: BaseException, attempt: int, wait_ms: int
+) -> Again | GiveUp | str | None:
     if decide is None:
         return None
     try:

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import msgspec
 
-__all__ = ["Progress", "progress_of"]
+__all__ = ["Progress", "parse_progress"]
 
 
 class Progress(NamedTuple):
@@ -21,7 +21,7 @@ class Progress(NamedTuple):
 _NOTHING = Progress()
 
 
-def progress_of(told: str | bytes | None) -> Progress:
+def parse_progress(told: str | bytes | None) -> Progress:
     """Return what a `Context` or a generator has told; nothing for what another program has written there."""
     if told is None:
         return _NOTHING

@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 from typing import Any
 
-from echomq.errors import InvalidTask, UnknownTask
-from echomq.tasks.envelope import open_envelope
-from echomq.tasks.request import Request
+from echomq.errors import InvalidTaskError, UnknownTaskError
+from echomq.tasks.envelope import decode_envelope
+from echomq.tasks.request import TaskRequest
 from echomq.tasks.task import Task
 
-__all__ = ["Registry"]
+__all__ = ["TaskRegistry"]
 
 
-class Registry:
+class TaskRegistry:
     """Tasks by name. Fill it before a worker reads from it."""
 
     __slots__ = ("_tasks",)
@@ -26,17 +26,17 @@ class Registry:
         return len(self._tasks)
 
     def add(self, task: Task[..., Any]) -> None:
-        """Add a task. Raises `InvalidTask` when another one has its name."""
+        """Add a task. Raises `InvalidTaskError` when another one has its name."""
         other = self._tasks.get(task.name)
         if other is not None:
-            raise InvalidTask(task.name, _twice(other, task))
+            raise InvalidTaskError(task.name, _twice(other, task))
         self._tasks[task.name] = task
 
     def get(self, name: str) -> Task[..., Any]:
-        """Return a task by its name. Raises `UnknownTask`."""
+        """Return a task by its name. Raises `UnknownTaskError`."""
         task = self._tasks.get(name)
         if task is None:
-            raise UnknownTask(name, "is not known here: its module is not imported, or another program has it")
+            raise UnknownTaskError(name, "is not known here: its module is not imported, or another program has it")
         return task
 
     @property
@@ -45,28 +45,28 @@ class Registry:
         return frozenset(task.definition.queue for task in self)
 
     def check(self) -> None:
-        """Raise `InvalidTask` for a task whose hints cannot be read even now, when all modules are imported."""
+        """Raise `InvalidTaskError` for a task whose hints cannot be read even now, when all modules are imported."""
         for task in self:
-            task.definition.shape.arguments(task.definition.encoding)
+            task.definition.schema.arguments(task.definition.encoding)
 
-    def read(self, payload: bytes | None) -> Request:
+    def decode(self, payload: bytes | None) -> TaskRequest:
         """Return what a payload asks for, checked to its last argument.
 
-        Raises `Unfit` for bytes that fit no task, which repeating cannot help; `UnknownTask` for a task, or a version
-        of it, that another worker may have; and `InvalidTask` for a task that cannot be used at all.
+        Raises `DecodeError` for bytes that fit no task, which repeating cannot help; `UnknownTaskError` for a task, or a version
+        of it, that another worker may have; and `InvalidTaskError` for a task that cannot be used at all.
         """
-        envelope, encoding = open_envelope(payload)
+        envelope, encoding = decode_envelope(payload)
         definition = self.get(envelope.task).definition
-        coder = definition.shape.arguments(encoding)
+        coder = definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
-        if envelope.v != definition.v:
-            plain = {} if envelope.v > definition.v else coder.decode_plain(arguments)
-            arguments = coder.encode_plain(definition.upgrades.apply(plain, envelope.v))
-        return Request(definition, envelope, coder, coder.decode(arguments))
+        if envelope.v != definition.version:
+            plain = {} if envelope.v > definition.version else coder.decode_untyped(arguments)
+            arguments = coder.encode_untyped(definition.upgrades.apply(plain, envelope.v))
+        return TaskRequest(definition, envelope, coder, coder.decode(arguments))
 
 
 def _twice(one: Task[..., Any], other: Task[..., Any]) -> str:
-    places = one.definition.place, other.definition.place
+    places = one.definition.location, other.definition.location
     if places[0] == places[1]:
         modules = f"{one.__module__} and {other.__module__}"
         return f"it is declared twice at {places[0]}, whose module was imported twice, as {modules}: import it once"

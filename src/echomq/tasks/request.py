@@ -5,26 +5,26 @@ from typing import Any
 
 import msgspec
 
-from echomq.tasks.arguments import ArgumentCoder, Arguments
-from echomq.tasks.definition import Definition
+from echomq.tasks.arguments import ArgumentCodec, Arguments
+from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.envelope import Envelope
-from echomq.tasks.signature import Injected
+from echomq.tasks.signature import InjectedParameter
 
-__all__ = ["Request"]
+__all__ = ["TaskRequest"]
 
 
-class Request(msgspec.Struct, frozen=True):
+class TaskRequest(msgspec.Struct, frozen=True):
     """A job that can be run: `definition.function` with what `call` returns."""
 
-    definition: Definition
+    definition: TaskDefinition
     envelope: Envelope
-    coder: ArgumentCoder
+    codec: ArgumentCodec
     arguments: Arguments
 
     @property
-    def injected(self) -> tuple[Injected, ...]:
+    def injected(self) -> tuple[InjectedParameter, ...]:
         """What the function wants besides its arguments."""
-        return self.coder.injected
+        return self.codec.injected
 
     @property
     def timeout_ms(self) -> int | None:
@@ -41,9 +41,9 @@ class Request(msgspec.Struct, frozen=True):
         """Say whether it may not begin any more at this instant of the server's clock."""
         return self.envelope.expires_at is not None and server_ms >= self.envelope.expires_at
 
-    def call(self, injected: Mapping[str, object]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def to_call_args(self, injected: Mapping[str, object]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return arguments by position and by name to call the function with.
 
         `injected` has a value for each of `self.injected`, by its name.
         """
-        return self.coder.call(self.arguments, injected)
+        return self.codec.to_call_args(self.arguments, injected)

@@ -13,14 +13,14 @@ import typing
 from collections.abc import Callable
 from typing import Any, Final
 
-from echomq.errors import Unfit, UnfitResult
-from echomq.tasks.arrival import has_no_json_number
-from echomq.tasks.encoding import Encoding, decoder_of, encoder_of, sentence_of
-from echomq.tasks.expected import with_classes
-from echomq.tasks.hints import shown
-from echomq.tasks.outsiders import let_through
+from echomq.errors import DecodeError, InvalidResultError
+from echomq.tasks.arrival import contains_non_finite
+from echomq.tasks.encoding import Encoding, describe_codec_error, get_encoder, make_decoder
+from echomq.tasks.expected import name_expected_class
+from echomq.tasks.hints import format_hint
+from echomq.tasks.outsiders import reraise_if_from_signal_handler
 
-__all__ = ["ResultCoder"]
+__all__ = ["ResultCodec"]
 
 _MSGPACK: Final = b"\xc1"
 _PLAIN: Final[frozenset[type]] = frozenset({bool, int, float, str, bytes, types.NoneType})
@@ -29,26 +29,36 @@ _BYTES: Final = (bytes, bytearray, memoryview)
 _DONE: Final = "Its work was done, so it does not run again: "
 
 
-class ResultCoder:
+class ResultCodec:
     """Makes the results of a task into bytes and back. `hint` is that of the result."""
 
-    __slots__ = ("_decoders", "_encode", "_encoding", "_hint", "_is_any", "_plain", "_task", "is_none", "was_told")
+    __slots__ = (
+        "_decoders",
+        "_encode",
+        "_encoding",
+        "_hint",
+        "_is_any",
+        "_plain",
+        "_task",
+        "returns_none",
+        "warned_discarded",
+    )
 
     def __init__(self, task: str, hint: object, encoding: Encoding) -> None:
         self._task = task
         self._hint = hint
         self._encoding: Encoding = encoding
-        self._encode = encoder_of(encoding)
+        self._encode = get_encoder(encoding)
         self._decoders: dict[Encoding, Callable[[bytes], Any]] = {}
         self._is_any = hint is Any or hint is object
         self._plain = _plain_types(hint)
-        self.is_none: bool = hint is types.NoneType
+        self.returns_none: bool = hint is types.NoneType
         """Whether the task is to return nothing."""
-        self.was_told = False
+        self.warned_discarded = False
         """Whether it was told that the task returns something all the same."""
 
     def encode(self, value: object) -> bytes:
-        """Return a result as bytes. Raises `UnfitResult` for a value that cannot be encoded, or does not fit the hint.
+        """Return a result as bytes. Raises `InvalidResultError` for a value that cannot be encoded, or does not fit the hint.
 
         A value of a type that is hinted as it stands costs no more than its encoding; any other is decoded once.
         """
@@ -65,51 +75,53 @@ class ResultCoder:
         return encoded if self._encoding == "json" else _MSGPACK + encoded
 
     def check_encodable(self, value: object) -> None:
-        """Raise `UnfitResult` for a value that cannot be encoded. Whatever the hint is: nobody is to read it."""
+        """Raise `InvalidResultError` for a value that cannot be encoded. Whatever the hint is: nobody is to read it."""
         try:
             self._encode(value)
         except Exception as error:
             raise self._unencodable(value, error) from error
 
     def decode(self, encoded: bytes) -> Any:
-        """Return the result that bytes hold. Raises `Unfit` when it does not fit the hint."""
+        """Return the result that bytes hold. Raises `DecodeError` when it does not fit the hint."""
         try:
             if encoded[:1] == _MSGPACK:
                 return self._decoder("msgpack")(encoded[1:])
             return self._decoder("json")(encoded)
         except Exception as error:
-            let_through(error)
-            raise Unfit(self._task, with_classes(sentence_of(error), self._hint), what="result") from error
+            reraise_if_from_signal_handler(error)
+            raise DecodeError(
+                self._task, name_expected_class(describe_codec_error(error), self._hint), kind="result"
+            ) from error
 
     def _decoder(self, encoding: Encoding) -> Callable[[bytes], Any]:
         decoder = self._decoders.get(encoding)
         if decoder is None:
-            decoder = self._decoders[encoding] = decoder_of(encoding, self._hint)
+            decoder = self._decoders[encoding] = make_decoder(encoding, self._hint)
         return decoder
 
     def _check_fit(self, value: object, encoded: bytes) -> None:
         try:
             arrives = self._decoder(self._encoding)(encoded)
         except Exception as error:
-            raise self._unfit(value, with_classes(sentence_of(error), self._hint)) from error
+            raise self._unfit(value, name_expected_class(describe_codec_error(error), self._hint)) from error
         is_bytes = isinstance(value, _BYTES)
         if is_bytes is not isinstance(arrives, _BYTES) or (value is None) is not (arrives is None):
             raise self._unfit(value, f"its reader would be given {_a(arrives)}")
 
-    def _unfit(self, value: object, sentence: str) -> UnfitResult:
+    def _unfit(self, value: object, sentence: str) -> InvalidResultError:
         remedy = "correct the hint, or what is returned"
-        if self._encoding == "json" and has_no_json_number(value):
+        if self._encoding == "json" and contains_non_finite(value):
             remedy = 'NaN and infinities have no form in JSON, declare the task with `encoding="msgpack"`'
-        told = f"returned {_a(value)}, and its hint says {shown(self._hint):.200}: {sentence}. {_DONE}{remedy}"
-        return UnfitResult(self._task, told)
+        told = f"returned {_a(value)}, and its hint says {format_hint(self._hint):.200}: {sentence}. {_DONE}{remedy}"
+        return InvalidResultError(self._task, told)
 
-    def _unencodable(self, value: object, error: Exception) -> UnfitResult:
-        told = f"returned {_a(value)}, which cannot be encoded: {sentence_of(error)}. "
+    def _unencodable(self, value: object, error: Exception) -> InvalidResultError:
+        told = f"returned {_a(value)}, which cannot be encoded: {describe_codec_error(error)}. "
         if inspect.iscoroutine(value):
             value.close()  # or Python warns of it, in the name of whatever runs then
         if inspect.isawaitable(value):
-            return UnfitResult(self._task, f"{told}It does not run again: await what is returned")
-        return UnfitResult(self._task, f"{told}{_DONE}return what JSON can express, or nothing")
+            return InvalidResultError(self._task, f"{told}It does not run again: await what is returned")
+        return InvalidResultError(self._task, f"{told}{_DONE}return what JSON can express, or nothing")
 
 
 def _plain_types(hint: object) -> frozenset[type]:

@@ -1,6 +1,6 @@
 """A job of a task before it is sent: its arguments, encoded and checked, and how it is to be sent.
 
-Who sends it is not decided here: a `Sender` does the I/O, for asyncio and for plain code.
+Who sends it is not decided here: a `TaskBackend` does the I/O, for asyncio and for plain code.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,21 +10,29 @@ from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar
 
 import msgspec
 
-from echomq.errors import InvalidArguments, InvalidId, InvalidOption, UnknownOption
+from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionError, UnknownOptionError
 from echomq.ids import JobId
-from echomq.keys import check_group
-from echomq.tasks.definition import Definition
+from echomq.keys import check_lane
+from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.durations import Duration, to_ms, to_unix_ms
-from echomq.tasks.guesses import meant
-from echomq.tasks.handle import Handle
-from echomq.transitions.checks import MS_MAX, check_cap
+from echomq.tasks.guesses import did_you_mean
+from echomq.tasks.handle import JobHandle
+from echomq.transitions.checks import MAX_SAFE_INTEGER, check_max_attempts
 
-__all__ = ["OPTION_NAMES", "Message", "SendOptions", "Sender", "Sending", "sending", "unknown_name"]
+__all__ = [
+    "OPTION_NAMES",
+    "EnqueueOptions",
+    "Message",
+    "ResolvedOptions",
+    "TaskBackend",
+    "resolve_options",
+    "unknown_name",
+]
 
 R = TypeVar("R")
 
 
-class SendOptions(TypedDict, total=False):
+class EnqueueOptions(TypedDict, total=False):
     """What can be said about one job where it is enqueued. Durations are seconds or a timedelta."""
 
     # The lane that it waits in; None: in none.
@@ -42,13 +50,13 @@ class SendOptions(TypedDict, total=False):
     headers: Mapping[str, str]
 
 
-OPTION_NAMES: Final = frozenset(SendOptions.__annotations__)
-_OPTIONS: Final = tuple(SendOptions.__annotations__)
+OPTION_NAMES: Final = frozenset(EnqueueOptions.__annotations__)
+_OPTIONS: Final = tuple(EnqueueOptions.__annotations__)
 _OF_THE_TASK: Final = ("queue", "backoff", "retry_on", "never_retry", "decide", "result_ttl", "encoding", "cpu", "v")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sending:
+class ResolvedOptions:
     """How a job is sent, checked. At most one of `delay_ms` and `at_ms` is given, `at_ms` in Unix ms.
 
     `timeout_ms` is the call's own; None leaves the task's.
@@ -57,85 +65,91 @@ class Sending:
     lane: str | None = None
     delay_ms: int | None = None
     at_ms: int | None = None
-    job: JobId | None = None
+    job_id: JobId | None = None
     max_attempts: int | None = None
     timeout_ms: int | None = None
     expires_in_ms: int | None = None
     headers: Mapping[str, str] | None = None
 
     @property
-    def is_plain(self) -> bool:
+    def is_simple(self) -> bool:
         """Whether the job goes at once and under a new id, and its payload says the arguments and no more."""
-        is_at_once = self.delay_ms is None and self.at_ms is None and self.job is None
+        is_at_once = self.delay_ms is None and self.at_ms is None and self.job_id is None
         return is_at_once and self.expires_in_ms is None and self.timeout_ms is None and not self.headers
 
 
 class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
     """A job to be sent: `arguments` are encoded, and sure to fit the task."""
 
-    definition: Definition
+    definition: TaskDefinition
     arguments: bytes
-    sending: Sending
+    options: ResolvedOptions
 
     def expires_at(self, now_ms: int) -> int | None:
         """Return the instant from which on the job does not begin, None: it always may. `now_ms` is the server's."""
-        how = self.sending
+        how = self.options
         if how.expires_in_ms is None:
             return None
         due_ms = now_ms + (how.delay_ms or 0) if how.at_ms is None else max(how.at_ms, now_ms)
-        return min(due_ms + how.expires_in_ms, MS_MAX)
+        return min(due_ms + how.expires_in_ms, MAX_SAFE_INTEGER)
 
     def payload(self, *, expires_at: int | None = None) -> bytes:
         """Return the job's payload. `expires_at` is what the method of that name returned."""
-        how = self.sending
+        how = self.options
         writer = self.definition.writer
         if expires_at is None and how.timeout_ms is None and not how.headers:
             return writer.write(self.arguments)
-        return writer.write_more(self.arguments, expires_at=expires_at, timeout_ms=how.timeout_ms, headers=how.headers)
+        return writer.write_with_options(
+            self.arguments, expires_at=expires_at, timeout_ms=how.timeout_ms, headers=how.headers
+        )
 
 
-class Sender(Protocol):
-    """Who sends messages. All of them raise what `Jobs.enqueue` raises."""
+class TaskBackend(Protocol):
+    """Who sends messages. All of them raise what `AsyncJobs.enqueue` raises."""
 
-    async def send(self, message: Message[R]) -> Handle[R]:
+    async def send(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
         ...
 
-    async def send_many(self, messages: Sequence[Message[R]]) -> list[Handle[R]]:
+    async def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue jobs of one queue, a few hundred in a round trip, and answer for each, in order."""
         ...
 
-    async def send_alike(self, definition: Definition, arguments: Sequence[bytes], how: Sending) -> list[Handle[Any]]:
-        """Enqueue jobs of one task that differ in their arguments only. `how` is plain: see `Sending.is_plain`."""
+    async def enqueue_uniform(
+        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+    ) -> list[JobHandle[Any]]:
+        """Enqueue jobs of one task that differ in their arguments only. `how` is plain: see `ResolvedOptions.is_plain`."""
         ...
 
-    def send_sync(self, message: Message[R]) -> Handle[R]:
+    def send_sync(self, message: Message[R]) -> JobHandle[R]:
         """As `send`, for plain code."""
         ...
 
-    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[Handle[R]]:
+    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """As `send_many`, for plain code."""
         ...
 
-    def send_alike_sync(self, definition: Definition, arguments: Sequence[bytes], how: Sending) -> list[Handle[Any]]:
-        """As `send_alike`, for plain code."""
+    def enqueue_uniform_sync(
+        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+    ) -> list[JobHandle[Any]]:
+        """As `enqueue_uniform`, for plain code."""
         ...
 
-    def handle(self, definition: Definition, job: JobId) -> Handle[Any]:
+    def handle(self, definition: TaskDefinition, job: JobId) -> JobHandle[Any]:
         """Return the handle of a job that was enqueued before, perhaps elsewhere. Sends nothing."""
         ...
 
 
-def sending(before: Sending, options: Mapping[str, Any]) -> Sending:
+def resolve_options(before: ResolvedOptions, options: Mapping[str, Any]) -> ResolvedOptions:
     """Return how a job is sent: as `before`, but for what the options say.
 
-    Raises `InvalidOption`, `InvalidName` and `InvalidId` for an option that cannot be meant.
+    Raises `InvalidOptionError`, `InvalidNameError` and `InvalidIdError` for an option that cannot be meant.
     """
     changes: dict[str, Any] = {}
     if "delay" in options or "at" in options:
         delay, at = options.get("delay"), options.get("at")
         if delay is not None and at is not None:
-            raise InvalidOption("delay and at", (delay, at), "one of the two")
+            raise InvalidOptionError("delay and at", (delay, at), "one of the two")
         changes = {"delay_ms": None, "at_ms": None}  # each replaces whatever was said before
     for name, value in options.items():
         changes.update(_checked(name, value))
@@ -145,7 +159,7 @@ def sending(before: Sending, options: Mapping[str, Any]) -> Sending:
 def _checked(name: str, value: Any) -> dict[str, Any]:
     match name:
         case "lane":
-            return {"lane": None if value is None else check_group(value).decode()}
+            return {"lane": None if value is None else check_lane(value).decode()}
         case "delay":
             return {} if value is None else {"delay_ms": to_ms(name, value)}
         case "at":
@@ -153,43 +167,43 @@ def _checked(name: str, value: Any) -> dict[str, Any]:
         case "job":
             return {"job": _id_of(value)}
         case "max_attempts":
-            return {"max_attempts": check_cap(value)}
+            return {"max_attempts": check_max_attempts(value)}
         case "timeout":
-            return {"timeout_ms": to_ms(name, value, least=1)}
+            return {"timeout_ms": to_ms(name, value, minimum=1)}
         case "expires_in":
-            return {"expires_in_ms": None if value is None else to_ms(name, value, least=1)}
+            return {"expires_in_ms": None if value is None else to_ms(name, value, minimum=1)}
         case "headers":
             return {"headers": _headers(value)}
-    raise UnknownOption("enqueueing", name, value, _OPTIONS, hint=_hint(name, ()))
+    raise UnknownOptionError("enqueueing", name, value, _OPTIONS, hint=_hint(name, ()))
 
 
-def unknown_name(definition: Definition, name: str, parameters: tuple[str, ...]) -> InvalidArguments:
+def unknown_name(definition: TaskDefinition, name: str, parameters: tuple[str, ...]) -> InvalidArgumentsError:
     """Return the error of a call by a name that is neither a parameter of the task nor an option."""
     hint = _hint(name, parameters)
     reason = (
         f"got an unexpected keyword argument {name!r}{hint}{' It' if hint.endswith('?') else '; it'} is no parameter"
         f" ({', '.join(parameters) or 'there is none'}) and no option of enqueueing ({', '.join(_OPTIONS)})"
     )
-    return InvalidArguments(definition.name, reason, parameter=name)
+    return InvalidArgumentsError(definition.name, reason, parameter=name)
 
 
 def _hint(name: str, parameters: tuple[str, ...]) -> str:
     if name in _OF_THE_TASK:
         return f", which is the task's own, for all its jobs: `@app.task({name}=…)`"
-    return meant(name, (*parameters, *_OPTIONS))
+    return did_you_mean(name, (*parameters, *_OPTIONS))
 
 
 def _id_of(value: JobId | str) -> JobId:
     try:
         return JobId.parse(value)
-    except InvalidId as error:
+    except InvalidIdError as error:
         source = "`app.jobs(queue).mint()`, in plain code `app.blocking_jobs(queue).mint()`"
-        raise InvalidId(value, f"{error.reason}; it is no name of your own but comes from {source}") from None
+        raise InvalidIdError(value, f"{error.reason}; it is no name of your own but comes from {source}") from None
 
 
 def _headers(value: object) -> dict[str, str]:
     if not isinstance(value, Mapping) or not all(_is_text(each) for pair in value.items() for each in pair):
-        raise InvalidOption("headers", value, "texts by name")
+        raise InvalidOptionError("headers", value, "texts by name")
     return dict(value)
 
 

@@ -6,17 +6,17 @@ again at the first use. Only then is it an error.
 
 from collections.abc import Callable
 
-from echomq.errors import InvalidTask
-from echomq.tasks.arguments import ArgumentCoder
+from echomq.errors import InvalidTaskError
+from echomq.tasks.arguments import ArgumentCodec
 from echomq.tasks.encoding import Encoding
-from echomq.tasks.hints import UnresolvedHint, UnusableHint
-from echomq.tasks.results import ResultCoder
-from echomq.tasks.signature import Signature, signature_of
+from echomq.tasks.hints import UnresolvedHintError, UnsupportedHintError
+from echomq.tasks.results import ResultCodec
+from echomq.tasks.signature import TaskSignature, inspect_signature
 
-__all__ = ["Shape"]
+__all__ = ["TaskSchema"]
 
 
-class Shape:
+class TaskSchema:
     """The signature of a task and what encodes by it. Safe to use from several threads."""
 
     __slots__ = ("_arguments", "_encoding", "_function", "_results", "_signature", "_task")
@@ -25,46 +25,46 @@ class Shape:
         self._task = task
         self._function = function
         self._encoding: Encoding = encoding
-        self._signature: Signature | None = None
-        self._arguments: dict[Encoding, ArgumentCoder] = {}
-        self._results: ResultCoder | None = None
+        self._signature: TaskSignature | None = None
+        self._arguments: dict[Encoding, ArgumentCodec] = {}
+        self._results: ResultCodec | None = None
 
     @property
-    def signature(self) -> Signature:
-        """What the function takes. Raises `InvalidTask` as long as a hint cannot be read."""
+    def signature(self) -> TaskSignature:
+        """What the function takes. Raises `InvalidTaskError` as long as a hint cannot be read."""
         if self._signature is None:
             try:
-                self._signature = signature_of(self._function)
-            except (UnresolvedHint, UnusableHint) as error:
+                self._signature = inspect_signature(self._function)
+            except (UnresolvedHintError, UnsupportedHintError) as error:
                 raise self._refused(error) from error
         return self._signature
 
     @property
-    def results(self) -> ResultCoder:
-        """What encodes results. Raises `InvalidTask` as `signature` does."""
+    def results(self) -> ResultCodec:
+        """What encodes results. Raises `InvalidTaskError` as `signature` does."""
         if self._results is None:
-            self._results = ResultCoder(self._task, self.signature.returns, self._encoding)
+            self._results = ResultCodec(self._task, self.signature.returns, self._encoding)
         return self._results
 
-    def arguments(self, encoding: Encoding) -> ArgumentCoder:
-        """Return what encodes arguments. Raises `InvalidTask` as `signature` does.
+    def arguments(self, encoding: Encoding) -> ArgumentCodec:
+        """Return what encodes arguments. Raises `InvalidTaskError` as `signature` does.
 
         Payloads may lie in the queue that were written when the task had another encoding.
         """
         coder = self._arguments.get(encoding)
         if coder is None:
-            coder = self._arguments[encoding] = ArgumentCoder(self._task, self.signature, encoding)
+            coder = self._arguments[encoding] = ArgumentCodec(self._task, self.signature, encoding)
         return coder
 
     def check(self) -> None:
-        """Raise `InvalidTask` for what is wrong for good; pass over hints that may name what comes later."""
+        """Raise `InvalidTaskError` for what is wrong for good; pass over hints that may name what comes later."""
         try:
             self.arguments(self._encoding)
-        except InvalidTask as error:
-            if not isinstance(error.__cause__, UnresolvedHint):
+        except InvalidTaskError as error:
+            if not isinstance(error.__cause__, UnresolvedHintError):
                 raise
 
-    def _refused(self, error: UnresolvedHint | UnusableHint) -> InvalidTask:
+    def _refused(self, error: UnresolvedHintError | UnsupportedHintError) -> InvalidTaskError:
         if error.parameter == "return":
-            return InvalidTask(self._task, f"its result {error}")
-        return InvalidTask(self._task, str(error), parameter=error.parameter)
+            return InvalidTaskError(self._task, f"its result {error}")
+        return InvalidTaskError(self._task, str(error), parameter=error.parameter)

@@ -6,16 +6,16 @@ none, so that an ``except Exception`` of the handler, or of a library that it ca
 
 from typing import Self
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.transitions.checks import check_number
 
-__all__ = ["Fail", "RetryNow", "Signal", "Snooze", "signal_in"]
+__all__ = ["ControlFlow", "Fail", "Retry", "Snooze", "find_control_flow"]
 
 _DEPTH_MAX = 10
 
 
-class Signal(BaseException):
-    """A decision of the handler about its job: `Snooze`, `RetryNow` or `Fail`."""
+class ControlFlow(BaseException):
+    """A decision of the handler about its job: `Snooze`, `Retry` or `Fail`."""
 
     def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
         return type(self), self._facts()
@@ -24,8 +24,8 @@ class Signal(BaseException):
         return ()
 
 
-class Snooze(Signal):
-    """Run the job again after `delay_ms`, without spending the attempt. Raises `InvalidOption`."""
+class Snooze(ControlFlow):
+    """Run the job again after `delay_ms`, without spending the attempt. Raises `InvalidOptionError`."""
 
     def __init__(self, delay_ms: int) -> None:
         self.delay_ms = check_number("delay_ms", delay_ms)
@@ -35,10 +35,10 @@ class Snooze(Signal):
         return (self.delay_ms,)
 
 
-class RetryNow(Signal):
+class Retry(ControlFlow):
     """Take the attempt for failed, and run the job again after `delay_ms`; None: after the task's own back-off.
 
-    It is dead all the same when no attempt is left. `reason` is stored as the attempt's error. Raises `InvalidOption`.
+    It is dead all the same when no attempt is left. `reason` is stored as the attempt's error. Raises `InvalidOptionError`.
     """
 
     def __init__(self, delay_ms: int | None = None, reason: str = "the handler asked for another attempt") -> None:
@@ -50,8 +50,8 @@ class RetryNow(Signal):
         return self.delay_ms, self.reason
 
 
-class Fail(Signal):
-    """Send the job to dead now, whatever attempts are left. `reason` is stored as its error. Raises `InvalidOption`."""
+class Fail(ControlFlow):
+    """Send the job to dead now, whatever attempts are left. `reason` is stored as its error. Raises `InvalidOptionError`."""
 
     def __init__(self, reason: str) -> None:
         self.reason = _text(reason)
@@ -61,13 +61,13 @@ class Fail(Signal):
         return (self.reason,)
 
 
-def signal_in(error: BaseException) -> Signal | None:
+def find_control_flow(error: BaseException) -> ControlFlow | None:
     """Return the signal that an error is, or that an exception group holds as its only member; None for any other.
 
     A task group wraps what one of its tasks raises, so a signal that comes out of one arrives in a group.
     """
     for _ in range(_DEPTH_MAX):
-        if isinstance(error, Signal):
+        if isinstance(error, ControlFlow):
             return error
         if not isinstance(error, BaseExceptionGroup) or len(error.exceptions) != 1:
             return None
@@ -77,5 +77,5 @@ def signal_in(error: BaseException) -> Signal | None:
 
 def _text(reason: str) -> str:
     if not isinstance(reason, str):
-        raise InvalidOption("reason", reason, "a str")
+        raise InvalidOptionError("reason", reason, "a str")
     return reason

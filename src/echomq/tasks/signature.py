@@ -14,15 +14,15 @@ from inspect import Parameter as Declared
 from typing import Any, Final
 
 from echomq.tasks.context import Context, Depends
-from echomq.tasks.hints import UnusableHint, check_hint, resolved_hints
+from echomq.tasks.hints import UnsupportedHintError, check_hint, resolve_hints
 
-__all__ = ["Injected", "Parameter", "Signature", "signature_of"]
+__all__ = ["InjectedParameter", "PayloadParameter", "TaskSignature", "inspect_signature"]
 
 _GENERATORS: Final = frozenset({"AsyncIterator", "AsyncGenerator", "AsyncIterable"})
 
 
 @dataclass(frozen=True, slots=True)
-class Parameter:
+class PayloadParameter:
     """A parameter whose value is in the payload. `hint` is that of the field: of all of ``*rest``, or ``**more``."""
 
     name: str
@@ -38,42 +38,42 @@ class Parameter:
 
 
 @dataclass(frozen=True, slots=True)
-class Injected:
+class InjectedParameter:
     """A parameter that whoever runs the task gives: an object of the class `wants`, or what a `Depends` provides."""
 
     name: str
     kind: Any
-    wants: type | Depends
+    dependency: type | Depends
 
 
 @dataclass(frozen=True, slots=True)
-class Signature:
+class TaskSignature:
     """What a function takes. `all` has its parameters in the order in which they stand, `returns` its result's hint.
 
     The hint of an asynchronous generator's result is that of what it yields.
     """
 
-    all: tuple[Parameter | Injected, ...]
+    all: tuple[PayloadParameter | InjectedParameter, ...]
     returns: Any
 
     @property
-    def parameters(self) -> tuple[Parameter, ...]:
+    def parameters(self) -> tuple[PayloadParameter, ...]:
         """Those whose values are in the payload."""
-        return tuple(each for each in self.all if isinstance(each, Parameter))
+        return tuple(each for each in self.all if isinstance(each, PayloadParameter))
 
     @property
-    def injected(self) -> tuple[Injected, ...]:
+    def injected(self) -> tuple[InjectedParameter, ...]:
         """Those that whoever runs the task gives."""
-        return tuple(each for each in self.all if isinstance(each, Injected))
+        return tuple(each for each in self.all if isinstance(each, InjectedParameter))
 
 
-def signature_of(function: Callable[..., object], *, injected: tuple[type, ...] = (Context,)) -> Signature:
+def inspect_signature(function: Callable[..., object], *, injected: tuple[type, ...] = (Context,)) -> TaskSignature:
     """Return what a function takes. A parameter hinted with a class of `injected` is left out of the payload.
 
-    Raises `UnresolvedHint` for a hint that names what does not exist, perhaps not yet, and `UnusableHint` for one whose
+    Raises `UnresolvedHintError` for a hint that names what does not exist, perhaps not yet, and `UnsupportedHintError` for one whose
     values cannot travel.
     """
-    hints = resolved_hints(function)
+    hints = resolve_hints(function)
     found = tuple(
         _parameter(declared, hints.get(name, Any), injected)
         for name, declared in inspect.signature(function).parameters.items()
@@ -82,19 +82,21 @@ def signature_of(function: Callable[..., object], *, injected: tuple[type, ...] 
     if inspect.isasyncgenfunction(inspect.unwrap(function)):
         returns = _yielded(returns)
     check_hint("return", returns)
-    return Signature(found, returns)
+    return TaskSignature(found, returns)
 
 
-def _parameter(declared: Declared, hint: object, injected: tuple[type, ...]) -> Parameter | Injected:
+def _parameter(declared: Declared, hint: object, injected: tuple[type, ...]) -> PayloadParameter | InjectedParameter:
     wants = _wanted(hint, injected)
     if wants is None:
         has_default = declared.default is not Declared.empty
         field = _field_hint(declared, hint)
         check_hint(declared.name, field)
-        return Parameter(declared.name, field, declared.kind, has_default, declared.default if has_default else None)
+        return PayloadParameter(
+            declared.name, field, declared.kind, has_default, declared.default if has_default else None
+        )
     if declared.kind in (Declared.VAR_POSITIONAL, Declared.VAR_KEYWORD):
-        raise UnusableHint(declared.name, "stands for many values, so it cannot be given by the worker")
-    return Injected(declared.name, declared.kind, wants)
+        raise UnsupportedHintError(declared.name, "stands for many values, so it cannot be given by the worker")
+    return InjectedParameter(declared.name, declared.kind, wants)
 
 
 def _wanted(hint: object, injected: tuple[type, ...]) -> type | Depends | None:

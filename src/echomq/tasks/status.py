@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import assert_never
 
-from echomq.deaths import death_of
+from echomq.deaths import parse_dead_reason
 from echomq.ids import JobId
-from echomq.tasks.progress import progress_of
+from echomq.tasks.progress import parse_progress
 
 __all__ = ["JobStage", "JobStatus"]
 
@@ -16,18 +16,18 @@ class JobStage(StrEnum):
     """How far a job has come."""
 
     SCHEDULED = "scheduled"  # its time has not come: a delay, or the wait before the next attempt
-    WAITING = "waiting"  # ready to run
-    RUNNING = "running"  # a worker has it
+    PENDING = "waiting"  # ready to run
+    ACTIVE = "running"  # a worker has it
     AWAITING_CHILDREN = "awaiting_children"  # jobs that it depends on have not ended
-    DONE = "done"  # it was completed, and its result is kept
+    COMPLETED = "done"  # it was completed, and its result is kept
     DEAD = "dead"  # it has failed for good, and waits for somebody to look at it
-    GONE = "gone"  # there is no job of this id: done without a kept result, removed, or never there
+    ABSENT = "gone"  # there is no job of this id: done without a kept result, removed, or never there
     UNKNOWN = "unknown"  # it is in no place where a job should be: `echomq queue repair`
 
     @property
-    def has_ended(self) -> bool:
+    def is_terminal(self) -> bool:
         """Whether nothing more comes of it by itself."""
-        return self in (JobStage.DONE, JobStage.DEAD, JobStage.GONE)
+        return self in (JobStage.COMPLETED, JobStage.DEAD, JobStage.ABSENT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +36,7 @@ class JobStatus:
 
     `attempts` counts those begun; `due_at_ms` is when a scheduled job is due, `since_ms` when the running attempt
     began, in Unix ms of the server; `overdue_ms` is for how long it has been due. `ahead` is how many jobs are served
-    before a waiting one in its lane, or among those in none; where `is_ahead_more` they are that many and more.
+    before a waiting one in its lane, or among those in none; where `ahead_is_lower_bound` they are that many and more.
     `pauses` names what is paused and holds it up. `progress` is what the task has told last, `error` that of the last
     failed attempt. `unknown` is how often in a row, up to now, it was taken by workers that do not know its task.
 
@@ -44,60 +44,60 @@ class JobStatus:
     tasks listen to the queue, and `server` where that is, for a person.
     """
 
-    job: JobId
-    stage: JobStage
+    job_id: JobId
+    state: JobStage
     queue: str | None = None
     attempts: int = 0
     lane: str | None = None
     due_at_ms: int | None = None
     overdue_ms: int | None = None
-    since_ms: int | None = None
+    started_at_ms: int | None = None
     ahead: int | None = None
-    is_ahead_more: bool = False
+    ahead_is_lower_bound: bool = False
     pauses: tuple[str, ...] = ()
-    running: int | None = None
+    active_jobs: int | None = None
     workers: int | None = None
     server: str | None = None
     progress: bytes | None = None
     error: str | None = None
-    unknown: int = 0
+    unknown_task_count: int = 0
 
     @property
     def fraction(self) -> float | None:
         """How far the job is, from 0 to 1, as its task has told last."""
-        return progress_of(self.progress).fraction
+        return parse_progress(self.progress).fraction
 
     @property
     def message(self) -> str | None:
         """What its task has told last in words."""
-        return progress_of(self.progress).message
+        return parse_progress(self.progress).message
 
     @property
-    def is_unserved(self) -> bool:
+    def has_no_workers(self) -> bool:
         """Whether no worker serves its queue, as far as can be told: none listens, and no job of it runs."""
-        return self.running == 0 and self.workers == 0
+        return self.active_jobs == 0 and self.workers == 0
 
     def __str__(self) -> str:
-        match self.stage:
+        match self.state:
             case JobStage.SCHEDULED:
                 return _with_error(_scheduled(self), self)
-            case JobStage.WAITING:
+            case JobStage.PENDING:
                 return _with_error(_waiting(self), self)
-            case JobStage.RUNNING:
-                since = "" if self.since_ms is None else f" since {_instant(self.since_ms)}"
+            case JobStage.ACTIVE:
+                since = "" if self.started_at_ms is None else f" since {_instant(self.started_at_ms)}"
                 return f"attempt {self.attempts} of it runs{since}"
             case JobStage.AWAITING_CHILDREN:
                 return "it waits for jobs that it depends on"
-            case JobStage.DONE:
+            case JobStage.COMPLETED:
                 return f"it was done by attempt {self.attempts}"
             case JobStage.DEAD:
                 return _dead(self)
-            case JobStage.GONE:
+            case JobStage.ABSENT:
                 return "there is no job of this id: it was done and its result is not kept, or it was removed"
             case JobStage.UNKNOWN:
                 return "it is in no place where a job should be: `echomq queue repair` looks for such jobs"
             case _:
-                assert_never(self.stage)
+                assert_never(self.state)
 
 
 def _scheduled(status: JobStatus) -> str:
@@ -119,13 +119,13 @@ def _ahead(status: JobStatus) -> str:
         case 0:
             return f", with no job ahead of it{_served(status)}"
         case ahead:
-            more = " or more" if status.is_ahead_more else ""
+            more = " or more" if status.ahead_is_lower_bound else ""
             return f", with {ahead}{more} job{'' if ahead == 1 else 's'} ahead of it{_served(status)}"
 
 
 def _served(status: JobStatus) -> str:
     """Say that nobody serves the queue of a job that could run, or that it looks so; nothing else."""
-    if status.running != 0:
+    if status.active_jobs != 0:
         return ""
     where = "" if status.server is None else f" on {status.server}"
     if status.workers is None:
@@ -137,17 +137,17 @@ def _served(status: JobStatus) -> str:
 
 
 def _dead(status: JobStatus) -> str:
-    death = death_of(status.error or "")
+    death = parse_dead_reason(status.error or "")
     if death is not None:
-        return f"it {death.words} ({_cut(death.why)})"
+        return f"it {death.summary} ({_cut(death.detail)})"
     attempts = f"{status.attempts} attempt{'' if status.attempts == 1 else 's'}"
     return f"it is dead after {attempts} ({_cut(status.error or 'without an error')})"
 
 
 def _with_error(sentence: str, status: JobStatus) -> str:
     """Add why a job that has been taken before has not ended."""
-    if status.unknown:
-        times = f"{status.unknown} time{'' if status.unknown == 1 else 's'}"
+    if status.unknown_task_count:
+        times = f"{status.unknown_task_count} time{'' if status.unknown_task_count == 1 else 's'}"
         return f"{sentence}, and workers that took it do not know its task ({times})"
     if not status.attempts or status.error is None:
         return sentence

@@ -9,14 +9,22 @@ import functools
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack, cast
 
-from echomq.errors import InvalidArguments, InvalidOption
+from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.ids import JobId
-from echomq.tasks.arguments import ArgumentCoder
+from echomq.tasks.arguments import ArgumentCodec
 from echomq.tasks.context import Context
-from echomq.tasks.definition import Definition
+from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.enqueue import Enqueue, EnqueueByPosition, EnqueueMany, EnqueueManyByPosition
-from echomq.tasks.handle import Handle
-from echomq.tasks.sending import OPTION_NAMES, Message, Sender, Sending, SendOptions, sending, unknown_name
+from echomq.tasks.handle import JobHandle
+from echomq.tasks.sending import (
+    OPTION_NAMES,
+    EnqueueOptions,
+    Message,
+    ResolvedOptions,
+    TaskBackend,
+    resolve_options,
+    unknown_name,
+)
 from echomq.tasks.upgrades import Upgrade
 
 __all__ = ["PositionalTask", "Task", "TaskFunction"]
@@ -30,23 +38,23 @@ Ts = TypeVarTuple("Ts")
 
 
 class Task(Generic[P, R]):
-    """A task. Everything that enqueues checks the arguments first and raises `InvalidArguments` with nothing sent."""
+    """A task. Everything that enqueues checks the arguments first and raises `InvalidArgumentsError` with nothing sent."""
 
-    def __init__(self, definition: Definition, sender: Sender, sends: Sending | None = None) -> None:
+    def __init__(self, definition: TaskDefinition, sender: TaskBackend, sends: ResolvedOptions | None = None) -> None:
         functools.update_wrapper(cast("Callable[..., object]", self), definition.function)
         self._definition = definition
         self._sender = sender
-        self._sends = sends or Sending(
+        self._sends = sends or ResolvedOptions(
             lane=definition.lane,
             max_attempts=definition.policy.max_attempts,
             expires_in_ms=definition.expires_in_ms,
         )
-        self._coder: ArgumentCoder | None = None
+        self._coder: ArgumentCodec | None = None
         self._message: Enqueue[P, Message[R]] = Enqueue(self._made)
-        self._enqueue: Enqueue[P, Coroutine[Any, Any, Handle[R]]] = Enqueue(self._send)
-        self._enqueue_sync: Enqueue[P, Handle[R]] = Enqueue(self._send_sync)
-        self._enqueue_many: EnqueueMany[P, R, Coroutine[Any, Any, list[Handle[R]]]] = EnqueueMany(self._send_many)
-        self._enqueue_many_sync: EnqueueMany[P, R, list[Handle[R]]] = EnqueueMany(self._send_many_sync)
+        self._enqueue: Enqueue[P, Coroutine[Any, Any, JobHandle[R]]] = Enqueue(self._send)
+        self._enqueue_sync: Enqueue[P, JobHandle[R]] = Enqueue(self._send_sync)
+        self._enqueue_many: EnqueueMany[P, R, Coroutine[Any, Any, list[JobHandle[R]]]] = EnqueueMany(self._send_many)
+        self._enqueue_many_sync: EnqueueMany[P, R, list[JobHandle[R]]] = EnqueueMany(self._send_many_sync)
 
     def __repr__(self) -> str:
         return f"Task({self.name!r}, queue={self._definition.queue!r})"
@@ -57,21 +65,21 @@ class Task(Generic[P, R]):
         return self._definition.name
 
     @property
-    def definition(self) -> Definition:
+    def definition(self) -> TaskDefinition:
         """All that was declared."""
         return self._definition
 
     @property
-    def enqueue(self) -> Enqueue[P, Coroutine[Any, Any, Handle[R]]]:
-        """Enqueue a job with these arguments, and with `SendOptions` where the task has no parameter of that name.
+    def enqueue(self) -> Enqueue[P, Coroutine[Any, Any, JobHandle[R]]]:
+        """Enqueue a job with these arguments, and with `EnqueueOptions` where the task has no parameter of that name.
 
-        Raises `InvalidArguments`, and what `Jobs.enqueue` raises. Repeating it makes another job, unless `job` names
+        Raises `InvalidArgumentsError`, and what `AsyncJobs.enqueue` raises. Repeating it makes another job, unless `job` names
         one.
         """
         return self._enqueue
 
     @property
-    def enqueue_sync(self) -> Enqueue[P, Handle[R]]:
+    def enqueue_sync(self) -> Enqueue[P, JobHandle[R]]:
         """As `enqueue`, for plain code: it blocks the thread, and needs no event loop."""
         return self._enqueue_sync
 
@@ -81,40 +89,40 @@ class Task(Generic[P, R]):
         return self._message
 
     @property
-    def enqueue_many(self) -> EnqueueMany[P, R, Coroutine[Any, Any, list[Handle[R]]]]:
+    def enqueue_many(self) -> EnqueueMany[P, R, Coroutine[Any, Any, list[JobHandle[R]]]]:
         """Enqueue a job for each item, a few hundred in a round trip, and answer for each, in order.
 
         An item is a tuple of arguments, which goes with these options, or what `message` returned, which has its own.
-        All are checked before the first is sent: `InvalidArguments` says which was wrong. Raises what `enqueue` raises
-        when no job was enqueued, and `NotAllEnqueued` when some were or may have been: its `answers` are the handles so
+        All are checked before the first is sent: `InvalidArgumentsError` says which was wrong. Raises what `enqueue` raises
+        when no job was enqueued, and `PartialEnqueueError` when some were or may have been: its `answers` are the handles so
         far, and to enqueue its `rest` is safe.
         """
         return self._enqueue_many
 
     @property
-    def enqueue_many_sync(self) -> EnqueueMany[P, R, list[Handle[R]]]:
+    def enqueue_many_sync(self) -> EnqueueMany[P, R, list[JobHandle[R]]]:
         """As `enqueue_many`, for plain code."""
         return self._enqueue_many_sync
 
-    def handle(self, job: JobId | str) -> Handle[R]:
+    def handle(self, job: JobId | str) -> JobHandle[R]:
         """Return the handle of a job of this task that was enqueued before, here or elsewhere. Sends nothing.
 
-        Keep an id (``str(handle.job)``) to come back to its job. Raises `InvalidId`.
+        Keep an id (``str(handle.job)``) to come back to its job. Raises `InvalidIdError`.
         """
         return self._sender.handle(self._definition, JobId.parse(job))
 
-    def options(self, **options: Unpack[SendOptions]) -> Self:
+    def options(self, **options: Unpack[EnqueueOptions]) -> Self:
         """Return the same task with these options for all that it enqueues. Raises what a wrong option raises."""
-        return type(self)(self._definition, self._sender, sending(self._sends, options))
+        return type(self)(self._definition, self._sender, resolve_options(self._sends, options))
 
-    def upgrade(self, *, from_v: int) -> Callable[[U], U]:
-        """Have the decorated function make arguments of version `from_v`, a dict, into those of the next version.
+    def upgrade(self, *, from_version: int) -> Callable[[U], U]:
+        """Have the decorated function make arguments of version `from_version`, a dict, into those of the next version.
 
-        Payloads that are older still go through one upgrade after the other. Raises `InvalidOption` and `InvalidTask`.
+        Payloads that are older still go through one upgrade after the other. Raises `InvalidOptionError` and `InvalidTaskError`.
         """
 
         def add(function: U) -> U:
-            self._definition.upgrades.add(from_v, function)
+            self._definition.upgrades.add(from_version, function)
             return function
 
         return add
@@ -127,43 +135,43 @@ class Task(Generic[P, R]):
             if not foreign <= OPTION_NAMES:
                 raise unknown_name(self._definition, min(foreign - OPTION_NAMES), coder.names)
             options = {name: kwargs.pop(name) for name in foreign}
-            how = sending(how, options) if options else how
+            how = resolve_options(how, options) if options else how
         return Message(self._definition, coder.encode(args, kwargs), how)
 
-    def _new_coder(self) -> ArgumentCoder:
+    def _new_coder(self) -> ArgumentCodec:
         """Return what encodes arguments, as soon as the hints can be read."""
-        self._coder = self._definition.shape.arguments(self._definition.encoding)
+        self._coder = self._definition.schema.arguments(self._definition.encoding)
         return self._coder
 
-    async def _send(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Handle[R]:
+    async def _send(self, args: tuple[object, ...], kwargs: dict[str, object]) -> JobHandle[R]:
         return await self._sender.send(self._made(args, kwargs))
 
     # Python's warning of a coroutine that was never awaited names it so, and a reader knows the public call.
     _send.__qualname__ = "Task.enqueue"
 
-    def _send_sync(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Handle[R]:
+    def _send_sync(self, args: tuple[object, ...], kwargs: dict[str, object]) -> JobHandle[R]:
         return self._sender.send_sync(self._made(args, kwargs))
 
-    async def _send_many(self, items: Iterable[object], options: Mapping[str, object]) -> list[Handle[R]]:
+    async def _send_many(self, items: Iterable[object], options: Mapping[str, object]) -> list[JobHandle[R]]:
         how, given = self._how_many(options), list(self._each(items))
-        alike = self._encoded(given) if how.is_plain else None
+        alike = self._encoded(given) if how.is_simple else None
         if alike is not None:
-            return await self._sender.send_alike(self._definition, alike, how)
+            return await self._sender.enqueue_uniform(self._definition, alike, how)
         return await self._sender.send_many([self._item(at, item, how) for at, item in enumerate(given)])
 
     _send_many.__qualname__ = "Task.enqueue_many"
 
-    def _send_many_sync(self, items: Iterable[object], options: Mapping[str, object]) -> list[Handle[R]]:
+    def _send_many_sync(self, items: Iterable[object], options: Mapping[str, object]) -> list[JobHandle[R]]:
         how, given = self._how_many(options), list(self._each(items))
-        alike = self._encoded(given) if how.is_plain else None
+        alike = self._encoded(given) if how.is_simple else None
         if alike is not None:
-            return self._sender.send_alike_sync(self._definition, alike, how)
+            return self._sender.enqueue_uniform_sync(self._definition, alike, how)
         return self._sender.send_many_sync([self._item(at, item, how) for at, item in enumerate(given)])
 
-    def _how_many(self, options: Mapping[str, object]) -> Sending:
-        how = sending(self._sends, options) if options else self._sends
-        if how.job is not None:  # all but the first would be taken for its duplicates
-            raise InvalidOption("job", how.job, "an id for one job: give each item its own, in a `message`")
+    def _how_many(self, options: Mapping[str, object]) -> ResolvedOptions:
+        how = resolve_options(self._sends, options) if options else self._sends
+        if how.job_id is not None:  # all but the first would be taken for its duplicates
+            raise InvalidOptionError("job", how.job_id, "an id for one job: give each item its own, in a `message`")
         return how
 
     def _each(self, items: Iterable[object]) -> Iterator[object]:
@@ -171,26 +179,28 @@ class Task(Generic[P, R]):
             return iter(items)
         except TypeError:
             reason = f"`enqueue_many` takes a list with a tuple for each job, not a {type(items).__name__}"
-            raise InvalidArguments(self.name, reason) from None
+            raise InvalidArgumentsError(self.name, reason) from None
 
     def _encoded(self, items: list[object]) -> list[bytes] | None:
         """Return the arguments of items that are tuples and fit, or None: then each is looked at by itself."""
         if {*map(type, items)} != {tuple}:
             return None
-        return (self._coder or self._new_coder()).encode_all(cast("list[tuple[Any, ...]]", items))
+        return (self._coder or self._new_coder()).encode_batch(cast("list[tuple[Any, ...]]", items))
 
-    def _item(self, index: int, item: object, how: Sending) -> Message[R]:
+    def _item(self, index: int, item: object, how: ResolvedOptions) -> Message[R]:
         if isinstance(item, Message):
             if item.definition is not self._definition:
-                raise InvalidArguments(self.name, f"it is a message of the task {item.definition.name}", index=index)
+                raise InvalidArgumentsError(
+                    self.name, f"it is a message of the task {item.definition.name}", index=index
+                )
             return item
         if not isinstance(item, tuple):
             reason = f"an item is a tuple of arguments or a message, not a {type(item).__name__}"
-            raise InvalidArguments(self.name, reason, index=index)
+            raise InvalidArgumentsError(self.name, reason, index=index)
         try:
             return Message(self._definition, (self._coder or self._new_coder()).encode(item, {}), how)
-        except InvalidArguments as error:
-            raise InvalidArguments(self.name, error.reason, parameter=error.parameter, index=index) from error
+        except InvalidArgumentsError as error:
+            raise InvalidArgumentsError(self.name, error.reason, parameter=error.parameter, index=index) from error
 
 
 class TaskFunction(Task[P, R], Generic[P, R, Q, C]):
@@ -212,11 +222,11 @@ if TYPE_CHECKING:
 
         # What stands in front of the context has no names here, and takes no others: narrower than `Task[..., R]`.
         @property
-        def enqueue(self) -> EnqueueByPosition[Coroutine[Any, Any, Handle[R]], *Ts]:  # type: ignore[override]
+        def enqueue(self) -> EnqueueByPosition[Coroutine[Any, Any, JobHandle[R]], *Ts]:  # type: ignore[override]
             """See `Task.enqueue`."""
 
         @property
-        def enqueue_sync(self) -> EnqueueByPosition[Handle[R], *Ts]:  # type: ignore[override]
+        def enqueue_sync(self) -> EnqueueByPosition[JobHandle[R], *Ts]:  # type: ignore[override]
             """See `Task.enqueue_sync`."""
 
         @property
@@ -226,11 +236,11 @@ if TYPE_CHECKING:
         @property
         def enqueue_many(  # type: ignore[override]
             self,
-        ) -> EnqueueManyByPosition[R, Coroutine[Any, Any, list[Handle[R]]], *Ts]:
+        ) -> EnqueueManyByPosition[R, Coroutine[Any, Any, list[JobHandle[R]]], *Ts]:
             """See `Task.enqueue_many`."""
 
         @property
-        def enqueue_many_sync(self) -> EnqueueManyByPosition[R, list[Handle[R]], *Ts]:  # type: ignore[override]
+        def enqueue_many_sync(self) -> EnqueueManyByPosition[R, list[JobHandle[R]], *Ts]:  # type: ignore[override]
             """See `Task.enqueue_many_sync`."""
 
         def __call__(self, *args: *tuple[*Ts, Context]) -> C:

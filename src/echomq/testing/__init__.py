@@ -9,22 +9,22 @@ With pytest the fixtures `echomq_app`, `echomq_real_app` and `echomq_server` are
 """
 
 from echomq.testing.clock import ManualClock
-from echomq.testing.direct import DirectRun
+from echomq.testing.direct import FakeJob
 from echomq.testing.enqueued import EnqueuedJob
 from echomq.testing.program import AppUnderTest, MemoryApp, memory_app, server_app
-from echomq.testing.report import DrainReport, Fate, Ran
+from echomq.testing.report import AttemptOutcome, DrainedAttempt, DrainReport
 from echomq.testing.server import PrivateServer, private_server
 
 __all__ = [
     "AppUnderTest",
-    "DirectRun",
+    "AttemptOutcome",
     "DrainReport",
+    "DrainedAttempt",
     "EnqueuedJob",
-    "Fate",
+    "FakeJob",
     "ManualClock",
     "MemoryApp",
     "PrivateServer",
-    "Ran",
     "memory_app",
     "private_server",
     "server_app",

@@ -11,7 +11,7 @@ context, what is given by name is checked at run time only.
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, TypeVarTuple, Unpack, overload
 
-from echomq.tasks import SendOptions, Task
+from echomq.tasks import EnqueueOptions, Task
 from echomq.testing.enqueued import EnqueuedJob
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class AssertEnqueued:
 
     @overload
     def __call__(
-        self, task: Task[..., Any], /, *, count: int | None = None, **options: Unpack[SendOptions]
+        self, task: Task[..., Any], /, *, count: int | None = None, **options: Unpack[EnqueueOptions]
     ) -> list[EnqueuedJob]: ...
     @overload
     def __call__(
@@ -73,7 +73,7 @@ class AssertEnqueued:
         /,
         *,
         count: int | None = None,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> list[EnqueuedJob]: ...
     @overload
     def __call__(
@@ -84,7 +84,7 @@ class AssertEnqueued:
         /,
         *,
         count: int | None = None,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> list[EnqueuedJob]: ...
     @overload
     def __call__(
@@ -96,7 +96,7 @@ class AssertEnqueued:
         /,
         *,
         count: int | None = None,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> list[EnqueuedJob]: ...
     @overload
     def __call__(
@@ -109,7 +109,7 @@ class AssertEnqueued:
         /,
         *,
         count: int | None = None,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> list[EnqueuedJob]: ...
     @overload
     def __call__(
@@ -123,7 +123,7 @@ class AssertEnqueued:
         /,
         *,
         count: int | None = None,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> list[EnqueuedJob]: ...
     @overload
     def __call__(
@@ -132,11 +132,11 @@ class AssertEnqueued:
         /,
         *args: *Ts,
         count: int | None = None,
-        **options: Unpack[SendOptions],
+        **options: Unpack[EnqueueOptions],
     ) -> list[EnqueuedJob]: ...
     @overload
     def __call__(
-        self, task: "_Has[Takes[*Ts]]", /, *args: *Ts, count: int | None = None, **options: Unpack[SendOptions]
+        self, task: "_Has[Takes[*Ts]]", /, *args: *Ts, count: int | None = None, **options: Unpack[EnqueueOptions]
     ) -> list[EnqueuedJob]: ...
     @overload
     def __call__(self, task: _Has[_TakesNamed[P]], /, *args: P.args, **kwargs: P.kwargs) -> list[EnqueuedJob]: ...
@@ -167,7 +167,7 @@ class AssertEnqueued:
     def __call__(self, task: Any, /, *args: object, **kwargs: Any) -> list[EnqueuedJob]:
         """Check, and return the jobs that fit."""
         __tracebackhide__ = True
-        coder = task.definition.shape.arguments(task.definition.encoding)
+        coder = task.definition.schema.arguments(task.definition.encoding)
         # As with options, a parameter of the task goes first.
         count = kwargs.pop("count", None) if coder.foreign(["count"]) else None
         return self._check(task, args, kwargs, count)

@@ -4,31 +4,31 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from echomq.drivers._raw import Part, answer_or_error, command_call
-from echomq.drivers.aio import AioClient
-from echomq.drivers.aio_parking import AioParking
-from echomq.drivers.blocking import BlockingClient
-from echomq.drivers.message import Message
-from echomq.errors import EchoMQError, NotInMemory
+from echomq.drivers._raw import CommandArg, command_call, decode_or_error
+from echomq.drivers.aio import AsyncConnector
+from echomq.drivers.aio_parking import LongPollConnection
+from echomq.drivers.blocking import SyncConnector
+from echomq.drivers.message import PubSubMessage
+from echomq.errors import EchoMQError, RequiresServerError
 from echomq.options import ConnectionOptions
 from echomq.resp.reply import Reply
 from echomq.testing.memory import MemoryServer
-from echomq.testing.subscriptions import MemoryAioSubscription, MemoryBlockingSubscription, MemoryListening
+from echomq.testing.subscriptions import MemoryAioSubscription, MemoryAsyncPubSub, MemorySyncPubSub
 from echomq.transitions.call import Call, Transition
 
-__all__ = ["MemoryAioClient", "MemoryBlockingClient"]
+__all__ = ["MemoryAsyncConnector", "MemorySyncConnector"]
 
 A = TypeVar("A")
 
 
-class MemoryAioClient(AioClient):
+class MemoryAsyncConnector(AsyncConnector):
     """Runs calls for asyncio, in any number of event loops. It is who has the client of each loop, too."""
 
     def __init__(self, server: MemoryServer) -> None:
         super().__init__(ConnectionOptions())
         self._server = server
 
-    async def client(self, *, connected: bool = False) -> AioClient:
+    async def connector(self, *, connected: bool = False) -> AsyncConnector:
         """Return this one."""
         del connected
         return self
@@ -42,9 +42,9 @@ class MemoryAioClient(AioClient):
     async def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
         """Interpret calls in order, and return each one's answer or exception."""
         await asyncio.sleep(0)
-        return [answer_or_error(call, self._server.reply(call)) for call in calls]
+        return [decode_or_error(call, self._server.reply(call)) for call in calls]
 
-    async def command(self, *parts: Part, reply_timeout_ms: int | None = None) -> Reply:
+    async def command(self, *parts: CommandArg, reply_timeout_ms: int | None = None) -> Reply:
         """Answer one plain command."""
         del reply_timeout_ms
         await asyncio.sleep(0)
@@ -60,33 +60,33 @@ class MemoryAioClient(AioClient):
         """Return the messages of channels."""
         return MemoryAioSubscription(self._server, _encoded(channels))
 
-    def listening(self, on_message: Callable[[Message], None], on_lost: Callable[[], None]) -> MemoryListening:
+    def pubsub(self, on_message: Callable[[PubSubMessage], None], on_lost: Callable[[], None]) -> MemoryAsyncPubSub:
         """Return what hands on messages of changing channels."""
-        return MemoryListening(self._server, on_message, on_lost)
+        return MemoryAsyncPubSub(self._server, on_message, on_lost)
 
-    def parking(self, key: bytes) -> AioParking:
+    def long_poll(self, key: bytes) -> LongPollConnection:
         """Refuse. A worker that runs on it all the same asks in short intervals, and says so."""
-        raise NotInMemory(f"wake-ups of {key.decode('utf-8', 'replace')} to wait for")
+        raise RequiresServerError(f"wake-ups of {key.decode('utf-8', 'replace')} to wait for")
 
     async def close(self) -> None:
         """Do nothing: there is no connection."""
 
 
-class MemoryBlockingClient(BlockingClient):
+class MemorySyncConnector(SyncConnector):
     """Runs calls for plain code, in any number of threads. It is who has the client, too."""
 
     def __init__(self, server: MemoryServer) -> None:
         super().__init__(ConnectionOptions())
         self._server = server
 
-    def client(self, *, connected: bool = False) -> BlockingClient:
+    def connector(self, *, connected: bool = False) -> SyncConnector:
         """Return this one."""
         del connected
         return self
 
-    def new_client(self) -> BlockingClient:
+    def create_connector(self) -> SyncConnector:
         """Return one more."""
-        return MemoryBlockingClient(self._server)
+        return MemorySyncConnector(self._server)
 
     def run(self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
         """Interpret one call and return its answer."""
@@ -95,17 +95,17 @@ class MemoryBlockingClient(BlockingClient):
 
     def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
         """Interpret calls in order, and return each one's answer or exception."""
-        return [answer_or_error(call, self._server.reply(call)) for call in calls]
+        return [decode_or_error(call, self._server.reply(call)) for call in calls]
 
-    def command(self, *parts: Part, reply_timeout_ms: int | None = None) -> Reply:
+    def command(self, *parts: CommandArg, reply_timeout_ms: int | None = None) -> Reply:
         """Answer one plain command."""
         del reply_timeout_ms
         call = command_call(parts)
         return call.decode(self._server.command(call.args))
 
-    def subscribe(self, *channels: bytes | str) -> MemoryBlockingSubscription:
+    def subscribe(self, *channels: bytes | str) -> MemorySyncPubSub:
         """Return the messages of channels."""
-        return MemoryBlockingSubscription(self._server, _encoded(channels))
+        return MemorySyncPubSub(self._server, _encoded(channels))
 
     def close(self) -> None:
         """Do nothing: there is no connection."""

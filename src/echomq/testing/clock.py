@@ -4,11 +4,11 @@ import time
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from echomq.clock import Dice
-from echomq.errors import InvalidOption
+from echomq.clock import RandomSource
+from echomq.errors import InvalidOptionError
 from echomq.tasks.durations import Duration, to_ms, to_unix_ms
 
-__all__ = ["LONGEST_WAIT", "ManualClock"]
+__all__ = ["NO_JITTER", "ManualClock"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -45,10 +45,12 @@ class ManualClock:
         self._now_ms += to_ms("duration", duration)
 
     def move_to(self, at: datetime) -> None:
-        """Move it forward to an instant. Raises `InvalidOption` for one that is past."""
+        """Move it forward to an instant. Raises `InvalidOptionError` for one that is past."""
         at_ms = to_unix_ms("at", at)
         if at_ms < self._now_ms:
-            raise InvalidOption("at", at, f"an instant from {self.now.isoformat()} on: a server's clock goes forward")
+            raise InvalidOptionError(
+                "at", at, f"an instant from {self.now.isoformat()} on: a server's clock goes forward"
+            )
         self._now_ms = at_ms
 
     def move_to_ms(self, at_ms: int) -> None:
@@ -56,7 +58,7 @@ class ManualClock:
         self._now_ms = max(self._now_ms, at_ms)
 
 
-class _LongestWait:
+class _NoJitter:
     """Falls so that every wait with a random part is as long as it can be."""
 
     __slots__ = ()
@@ -65,5 +67,5 @@ class _LongestWait:
         return 1.0 - 2**-53
 
 
-LONGEST_WAIT: Final[Dice] = _LongestWait()
+NO_JITTER: Final[RandomSource] = _NoJitter()
 """Dice for back-offs: after the longest wait that a policy can mean, its job is due for certain."""

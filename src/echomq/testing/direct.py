@@ -4,21 +4,21 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.ids import JobId
 from echomq.tasks import Context
-from echomq.worker.injection import given_of
-from echomq.worker.seat import checkpoint_bytes, line_bytes, progress_bytes, readable
+from echomq.worker.injection import find_resource
+from echomq.worker.seat import decode_checkpoint, encode_checkpoint, encode_log_line, encode_progress
 
-__all__ = ["DirectRun"]
+__all__ = ["FakeJob"]
 
 T = TypeVar("T")
 
-_JOB: Final = JobId.of_snowflake(0)
+_JOB: Final = JobId.from_snowflake(0)
 
 
 @dataclass(slots=True, kw_only=True)
-class DirectRun:
+class FakeJob:
     """A run that a test makes up. `context` is what the function is given; `gives` what a lifespan would give.
 
         run = DirectRun(attempt=2, checkpoint={"row": 10})
@@ -29,7 +29,7 @@ class DirectRun:
     Nothing is sent anywhere. The attributes may be set while it runs: ``run.cancelled = "its time is over"``.
     """
 
-    job: JobId = _JOB
+    job_id: JobId = _JOB
     task: str = "task"
     queue: str = "default"
     lane: str | None = None
@@ -39,8 +39,8 @@ class DirectRun:
     checkpoint: object = None
     cancelled: str | None = None
     stopping: bool = False
-    gives: tuple[object, ...] = ()
-    reported: list[tuple[float | None, str | None]] = field(default_factory=list)
+    resources: tuple[object, ...] = ()
+    progress_updates: list[tuple[float | None, str | None]] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
 
     @property
@@ -49,11 +49,11 @@ class DirectRun:
         return Context(self)
 
     def given(self, wants: type[T]) -> T:
-        """Return what is given of a type. Raises `InvalidOption`."""
-        given = given_of({type(each): each for each in self.gives}, wants)
+        """Return what is given of a type. Raises `InvalidOptionError`."""
+        given = find_resource({type(each): each for each in self.resources}, wants)
         if not isinstance(given, wants):
-            known = ", ".join(type(each).__name__ for each in self.gives) or "none does"
-            raise InvalidOption("Context.get", wants.__name__, f"a type that the run gives: {known}")
+            known = ", ".join(type(each).__name__ for each in self.resources) or "none does"
+            raise InvalidOptionError("Context.get", wants.__name__, f"a type that the run gives: {known}")
         return given
 
     async def progress(self, fraction: float | None, message: str | None) -> None:
@@ -62,8 +62,8 @@ class DirectRun:
 
     def progress_sync(self, fraction: float | None, message: str | None) -> None:
         """As `progress`."""
-        progress_bytes(fraction, message)
-        self.reported.append((fraction, message))
+        encode_progress(fraction, message)
+        self.progress_updates.append((fraction, message))
 
     async def log(self, line: str) -> None:
         """Keep a line. Raises what `Context.log` raises for what it cannot be."""
@@ -71,7 +71,7 @@ class DirectRun:
 
     def log_sync(self, line: str) -> None:
         """As `log`."""
-        line_bytes(line)
+        encode_log_line(line)
         self.logs.append(line)
 
     async def save(self, value: object) -> None:
@@ -80,4 +80,4 @@ class DirectRun:
 
     def save_sync(self, value: object) -> None:
         """As `save`."""
-        self.checkpoint = readable(checkpoint_bytes(value))
+        self.checkpoint = decode_checkpoint(encode_checkpoint(value))

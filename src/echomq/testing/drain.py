@@ -14,31 +14,31 @@ from types import TracebackType
 from typing import Final
 
 from echomq.app import EchoMQ
-from echomq.clock import Clock, Dice
-from echomq.errors import DrainEndless, EchoMQError
+from echomq.clock import Clock, RandomSource
+from echomq.errors import DrainLimitError, EchoMQError
 from echomq.records import Claimed, Paused
-from echomq.tasks.envelope import task_in
+from echomq.tasks.envelope import peek_task_name
 from echomq.testing.inline import InlinePool
-from echomq.testing.report import DrainReport, Fate, Ran
+from echomq.testing.report import AttemptOutcome, DrainedAttempt, DrainReport
 from echomq.testing.runner import InlineRunner
-from echomq.transitions.checks import LEASE_MS_MAX
-from echomq.worker.calling import Means
-from echomq.worker.cancels import Cancels, Wishes
-from echomq.worker.context import Desk
-from echomq.worker.counts import WorkerCounts
-from echomq.worker.firing import Firing
-from echomq.worker.hold import Hold
-from echomq.worker.ledger import Answer, Ending
-from echomq.worker.lifespans import entered
+from echomq.transitions.checks import MAX_LEASE_MS
+from echomq.worker.calling import WorkerResources
+from echomq.worker.cancels import CancellationListener, CancellationTracker
+from echomq.worker.context import QueueResources
+from echomq.worker.counts import WorkerStats
+from echomq.worker.firing import Scheduler
+from echomq.worker.hold import ActiveJob
+from echomq.worker.ledger import AckVerdict, PendingAck
+from echomq.worker.lifespans import enter_lifespans
 from echomq.worker.options import WorkerOptions
-from echomq.worker.settle import tell
-from echomq.worker.strangers import Strangers
-from echomq.worker.verdict import Bury, Drop, Outcome, Postpone, Retry, Verdict, verdict
+from echomq.worker.settle import send_ack
+from echomq.worker.strangers import KnownTaskFilter
+from echomq.worker.verdict import AckAction, BuryAction, DeferAction, DropAction, Outcome, RetryAction, resolve_action
 
 __all__ = ["Drain"]
 
 # Nobody renews a lease here, and a handler may move the clock far.
-_LEASE_MS: Final = LEASE_MS_MAX
+_LEASE_MS: Final = MAX_LEASE_MS
 _LAST_WORDS_MS: Final = 1_000
 
 
@@ -49,7 +49,14 @@ class Drain:
     """
 
     def __init__(
-        self, app: EchoMQ, queues: Sequence[str], options: WorkerOptions, *, limit: int, clock: Clock, dice: Dice
+        self,
+        app: EchoMQ,
+        queues: Sequence[str],
+        options: WorkerOptions,
+        *,
+        limit: int,
+        clock: Clock,
+        dice: RandomSource,
     ) -> None:
         self._app = app
         self._options = options
@@ -57,19 +64,19 @@ class Drain:
         self._clock = clock
         self._dice = dice
         self._news = asyncio.Event()
-        self._ended: list[tuple[_Line, Hold, Outcome]] = []
+        self._ended: list[tuple[_DrainedQueue, ActiveJob, Outcome]] = []
         self._queues = queues
-        self._lines: list[_Line] = []
+        self._lines: list[_DrainedQueue] = []
         self._started = 0
-        self._ran: list[Ran] = []
+        self._ran: list[DrainedAttempt] = []
 
     async def run(self, *, raise_errors: bool) -> DrainReport:
         """Run until nothing is ready. With `raise_errors` no more is taken after a handler has raised."""
         self._app.registry.check()
-        self._app.timetable.check()
+        self._app.periodic_registry.check()
         async with contextlib.AsyncExitStack() as stack:
-            means = self._means(await entered(self._app.lifespans, stack))
-            self._lines = [_Line(self, self._app, queue, means, self._options) for queue in self._queues]
+            means = self._means(await enter_lifespans(self._app.lifespans, stack))
+            self._lines = [_DrainedQueue(self, self._app, queue, means, self._options) for queue in self._queues]
             for line in self._lines:
                 await line.declare()
             await stack.enter_async_context(self._hearing_cancels())
@@ -103,22 +110,22 @@ class Drain:
                 await self._begin(line, claimed)
         return self._running() > 0 or bool(self._ended)
 
-    async def _begin(self, line: "_Line", claimed: Claimed) -> None:
+    async def _begin(self, line: "_DrainedQueue", claimed: Claimed) -> None:
         if self._started >= self._limit:
-            await line.jobs.release(claimed.job, claimed.token)
-            raise DrainEndless(self._started)
+            await line.jobs.release(claimed.job_id, claimed.token)
+            raise DrainLimitError(self._started)
         self._started += 1
-        line.runner.start(Hold.of(claimed, deadline_ms=self._clock.monotonic_ms() + _LEASE_MS))
+        line.runner.start(ActiveJob.from_claim(claimed, deadline_ms=self._clock.monotonic_ms() + _LEASE_MS))
 
     def _running(self) -> int:
         return sum(len(line.runner.running) for line in self._lines)
 
     # --- endings ----------------------------------------------------------------------------------------------------
 
-    def note(self, line: "_Line", hold: Hold, outcome: Outcome) -> None:
+    def note(self, line: "_DrainedQueue", hold: ActiveJob, outcome: Outcome) -> None:
         """Take note that a handler has ended."""
-        if not hold.is_ended:
-            hold.is_ended = True
+        if not hold.is_resolved:
+            hold.is_resolved = True
             self._ended.append((line, hold, outcome))
         self._news.set()
 
@@ -130,9 +137,9 @@ class Drain:
         while self._ended:
             await self._settle(*self._ended.pop(0))
 
-    async def _settle(self, line: "_Line", hold: Hold, outcome: Outcome) -> None:
-        what = verdict(hold, outcome, self._options, self._dice, now_ms=self._clock.monotonic_ms())
-        answer = None if isinstance(what, Drop) else await tell(line.jobs, Ending(hold, what))
+    async def _settle(self, line: "_DrainedQueue", hold: ActiveJob, outcome: Outcome) -> None:
+        what = resolve_action(hold, outcome, self._options, self._dice, now_ms=self._clock.monotonic_ms())
+        answer = None if isinstance(what, DropAction) else await send_ack(line.jobs, PendingAck(hold, what))
         error = line.runner.raised.pop(hold, None) or self._misread(hold)
         ran = _ran(line.queue, hold, outcome, what, answer, error)
         if error is not None:
@@ -140,12 +147,12 @@ class Drain:
             error.add_note(f"echomq: {ran}")
         self._ran.append(ran)
 
-    def _misread(self, hold: Hold) -> EchoMQError | None:
+    def _misread(self, hold: ActiveJob) -> EchoMQError | None:
         """Return what is wrong with a payload that could not be run at all."""
         if hold.is_started:
             return None
         try:
-            self._app.registry.read(hold.payload)
+            self._app.registry.decode(hold.payload)
         except EchoMQError as error:
             return error
         return None
@@ -157,13 +164,13 @@ class Drain:
         if not queues:
             yield
             return
-        cancels = Cancels([line.wishes for line in self._lines], lambda: self._app.new_cancels(queues))
+        cancels = CancellationListener([line.wishes for line in self._lines], lambda: self._app.new_cancels(queues))
         cancels.start()
         try:
             yield
         finally:
             cancels.stop()
-            await cancels.ended(within_ms=_LAST_WORDS_MS)
+            await cancels.join(timeout_ms=_LAST_WORDS_MS)
 
     async def _break_off(self) -> None:
         """Cancel what runs, and hand it back: what has ended within the worker's patience."""
@@ -171,42 +178,44 @@ class Drain:
             for hold in list(line.runner.running):
                 line.runner.cancel(hold, "the drain was broken off")
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._options.cancel_ms / 1000):
+            async with asyncio.timeout(self._options.cancel_timeout_ms / 1000):
                 for line in self._lines:
-                    await line.runner.idle()
+                    await line.runner.wait_idle()
         with contextlib.suppress(EchoMQError):  # what made it break off is told
             while self._ended:
                 await self._settle(*self._ended.pop(0))
 
-    def _means(self, given: Mapping[type, object]) -> Means:
-        return Means(
+    def _means(self, given: Mapping[type, object]) -> WorkerResources:
+        return WorkerResources(
             registry=self._app.registry,
             threads=InlinePool(),
             processes=None,
             server_clock=self._app.server_clock,
-            counts=WorkerCounts(),
+            counts=WorkerStats(),
             backoff=self._options.retry,
-            grace_ms=self._options.cancel_ms,
+            grace_ms=self._options.cancel_timeout_ms,
             dice=self._dice,
             given=given,
             middleware=self._app.middleware,
         )
 
 
-class _Line:
+class _DrainedQueue:
     """One queue that is drained."""
 
-    def __init__(self, drain: Drain, app: EchoMQ, queue: str, means: Means, options: WorkerOptions) -> None:
+    def __init__(self, drain: Drain, app: EchoMQ, queue: str, means: WorkerResources, options: WorkerOptions) -> None:
         self.queue = queue
         self.jobs = app.jobs(queue)
         self._options = options
         self._schedules = app.schedules(queue)
-        self._declared = [declared.new() for declared in app.timetable.of(queue)]
-        strangers = Strangers(queue, frozenset(task.name for task in means.registry))
-        self._firing = Firing(self._schedules, means.counts, slice_size=options.slice_size, strangers=strangers)
-        desk = Desk(self.jobs, lambda: app.blocking_jobs(queue))
+        self._declared = [declared.to_schedule() for declared in app.periodic_registry.for_queue(queue)]
+        strangers = KnownTaskFilter(queue, frozenset(task.name for task in means.registry))
+        self._firing = Scheduler(
+            self._schedules, means.counts, maintenance_batch_size=options.maintenance_batch_size, task_filter=strangers
+        )
+        desk = QueueResources(self.jobs, lambda: app.jobs_sync(queue))
         self.runner = InlineRunner(means, desk, on_end=lambda hold, outcome: drain.note(self, hold, outcome))
-        self.wishes = Wishes(self.jobs, self.runner)
+        self.wishes = CancellationTracker(self.jobs, self.runner)
 
     async def declare(self) -> None:
         """Register the schedules that the code declares, as a worker does when it starts."""
@@ -229,43 +238,50 @@ class _Line:
         """Take back lapsed leases, make due jobs ready, and fire what repeats."""
         options, is_more = self._options, True
         while is_more:
-            reaped = await self.jobs.reap(limit=options.slice_size, max_attempts=options.max_attempts)
-            promoted = await self.jobs.promote(limit=options.slice_size)
+            reaped = await self.jobs.reap(limit=options.maintenance_batch_size, max_attempts=options.max_attempts)
+            promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
             fired = await self._firing.step()
             is_more = reaped.more or promoted.more or (fired.more and fired.moved)
 
 
 def _ran(
-    queue: str, hold: Hold, outcome: Outcome, what: Verdict, answer: Answer | None, error: BaseException | None
-) -> Ran:
+    queue: str,
+    hold: ActiveJob,
+    outcome: Outcome,
+    what: AckAction,
+    answer: AckVerdict | None,
+    error: BaseException | None,
+) -> DrainedAttempt:
     fate = _fate_of(what, answer)
-    return Ran(
-        job=hold.job,
+    return DrainedAttempt(
+        job_id=hold.job_id,
         queue=queue,
         lane=hold.lane,
-        task=task_in(hold.payload),
+        task=peek_task_name(hold.payload),
         attempt=hold.token,
-        fate=fate,
-        result=getattr(outcome, "result", None) if fate is Fate.COMPLETED else None,
+        outcome=fate,
+        result=getattr(outcome, "result", None) if fate is AttemptOutcome.COMPLETED else None,
         error=error,
-        error_text=what.error if isinstance(what, Retry | Bury) else None,
-        again_in_ms=what.delay_ms
-        if isinstance(what, Retry | Postpone) and fate in (Fate.RETRIED, Fate.POSTPONED)
+        error_text=what.error if isinstance(what, RetryAction | BuryAction) else None,
+        retry_in_ms=what.delay_ms
+        if isinstance(what, RetryAction | DeferAction) and fate in (AttemptOutcome.RETRIED, AttemptOutcome.DEFERRED)
         else None,
     )
 
 
 _FATES: Final = {
-    "Completed": Fate.COMPLETED,
-    "Scheduled": Fate.RETRIED,
-    "Delayed": Fate.POSTPONED,
-    "Dead": Fate.DEAD,
-    "Released": Fate.HANDED_BACK,
+    "Completed": AttemptOutcome.COMPLETED,
+    "Scheduled": AttemptOutcome.RETRIED,
+    "Delayed": AttemptOutcome.DEFERRED,
+    "Dead": AttemptOutcome.DEAD,
+    "Released": AttemptOutcome.RELEASED,
 }
 
 
-def _fate_of(what: Verdict, answer: Answer | None) -> Fate:
-    return Fate.REFUSED if isinstance(what, Drop) else _FATES.get(type(answer).__name__, Fate.REFUSED)
+def _fate_of(what: AckAction, answer: AckVerdict | None) -> AttemptOutcome:
+    return (
+        AttemptOutcome.LOST if isinstance(what, DropAction) else _FATES.get(type(answer).__name__, AttemptOutcome.LOST)
+    )
 
 
 def _of_the_task(trace: TracebackType | None) -> TracebackType | None:

@@ -12,11 +12,11 @@ from echomq.errors import EchoMQError
 from echomq.ids import JobId
 from echomq.records import BrowsedJob, StoredJob
 from echomq.states import SetName
-from echomq.tasks import Request, Task
+from echomq.tasks import Task, TaskRequest
 from echomq.tasks.durations import to_ms, to_unix_ms
-from echomq.tasks.sending import OPTION_NAMES, Sending, sending
+from echomq.tasks.sending import OPTION_NAMES, ResolvedOptions, resolve_options
 
-__all__ = ["EnqueuedJob", "Expected", "jobs_in"]
+__all__ = ["EnqueuedJob", "JobMatcher", "list_enqueued"]
 
 _SHOWN_MAX: Final = 20
 
@@ -29,7 +29,7 @@ class EnqueuedJob:
     parameters; None and empty for a payload that cannot be read, of which `fault` says why.
     """
 
-    job: JobId
+    job_id: JobId
     queue: str
     task: str | None
     arguments: Mapping[str, Any]
@@ -37,35 +37,37 @@ class EnqueuedJob:
     at_ms: int | None
     max_attempts: int | None
     attempts: int
-    request: Request | None
-    fault: str | None = None
+    request: TaskRequest | None
+    decode_error: str | None = None
 
     def __str__(self) -> str:
-        what = f"a payload that cannot be read ({self.fault})"
+        what = f"a payload that cannot be read ({self.decode_error})"
         if self.task is not None:
             what = f"{self.task}({', '.join(f'{name}={value!r}' for name, value in self.arguments.items())})"
         where = "" if self.lane is None else f" in the lane {self.lane}"
         when = (
-            "" if self.at_ms is None else f", due {(self.at_ms - self.job.minted_at_ms) / 1000:g} s after it was made"
+            ""
+            if self.at_ms is None
+            else f", due {(self.at_ms - self.job_id.minted_at_ms) / 1000:g} s after it was made"
         )
         return f"{what}{where}{when}"
 
 
-def jobs_in(app: EchoMQ, queue: str) -> list[EnqueuedJob]:
+def list_enqueued(app: EchoMQ, queue: str) -> list[EnqueuedJob]:
     """Return the jobs of a queue that wait, ready or for their time, in the order in which they were made."""
-    jobs = app.blocking_jobs(queue)
+    jobs = app.jobs_sync(queue)
     found = []
     for browsed in _browsed(app, queue):
-        row = jobs.get_job(browsed.job)
+        row = jobs.get_job(browsed.job_id)
         if isinstance(row, StoredJob):
             found.append(_enqueued(app, queue, row, browsed.at_ms))
-    return sorted(found, key=lambda each: each.job)
+    return sorted(found, key=lambda each: each.job_id)
 
 
 def _browsed(app: EchoMQ, queue: str) -> Iterator[BrowsedJob]:
-    jobs = app.blocking_jobs(queue)
+    jobs = app.jobs_sync(queue)
     places: list[tuple[SetName, str | None]] = [(SetName.PENDING, None), (SetName.SCHEDULE, None)]
-    places += [(SetName.PENDING, lane.lane) for lane in app.blocking_lanes(queue).list_all()]
+    places += [(SetName.PENDING, lane.lane) for lane in app.lanes_sync(queue).list_all()]
     for name, lane in places:
         after: BrowsedJob | None = None
         while True:
@@ -79,11 +81,11 @@ def _browsed(app: EchoMQ, queue: str) -> Iterator[BrowsedJob]:
 def _enqueued(app: EchoMQ, queue: str, row: StoredJob, at_ms: int | None) -> EnqueuedJob:
     request, fault = None, None
     try:
-        request = app.registry.read(row.payload)
+        request = app.registry.decode(row.payload)
     except EchoMQError as error:
         fault = str(error)
     return EnqueuedJob(
-        job=row.job,
+        job_id=row.job_id,
         queue=queue,
         task=None if request is None else request.definition.name,
         arguments={} if request is None else _named(request.arguments),
@@ -92,7 +94,7 @@ def _enqueued(app: EchoMQ, queue: str, row: StoredJob, at_ms: int | None) -> Enq
         max_attempts=row.max_attempts,
         attempts=row.attempts,
         request=request,
-        fault=fault,
+        decode_error=fault,
     )
 
 
@@ -100,11 +102,11 @@ def _named(arguments: Any) -> dict[str, Any]:
     return {name: value for name, value in asdict(arguments).items() if value is not UNSET}
 
 
-class Expected:
+class JobMatcher:
     """What a test expects to be enqueued: a task, and of its arguments and options those that are given.
 
     Required arguments are given all or none. `delay` is the time from when the job was made, or from `now_ms`, and may
-    differ by `tolerance_ms`. Raises `InvalidArguments` for arguments that the task does not take, and `InvalidOption`.
+    differ by `tolerance_ms`. Raises `InvalidArgumentsError` for arguments that the task does not take, and `InvalidOptionError`.
     """
 
     def __init__(
@@ -119,12 +121,12 @@ class Expected:
         self._task = task
         self._now_ms = now_ms
         self._tolerance_ms = tolerance_ms
-        signature = task.definition.shape.signature
-        coder = task.definition.shape.arguments(task.definition.encoding)
+        signature = task.definition.schema.signature
+        coder = task.definition.schema.arguments(task.definition.encoding)
         self._defaults = {each.name: each.default for each in signature.parameters if each.has_default}
         foreign = coder.foreign(kwargs) & OPTION_NAMES
         self._options = {name: value for name, value in kwargs.items() if name in foreign}
-        sending(Sending(), self._options)  # raises for what cannot be meant
+        resolve_options(ResolvedOptions(), self._options)  # raises for what cannot be meant
         named = {name: value for name, value in kwargs.items() if name not in self._options}
         message = task.message(*args, **named, **self._options) if args or named else None
         self._arguments = None if message is None else _named(coder.decode(message.arguments))
@@ -150,7 +152,7 @@ class Expected:
         """Say whether a job has an argument: its own, or the default where it was left out."""
         return bool(job.arguments.get(name, self._defaults.get(name, UNSET)) == value)
 
-    def _has(self, job: EnqueuedJob, request: Request, name: str, value: Any) -> bool:
+    def _has(self, job: EnqueuedJob, request: TaskRequest, name: str, value: Any) -> bool:
         match name:
             case "lane":
                 return bool(job.lane == value)
@@ -159,7 +161,7 @@ class Expected:
             case "at":
                 return job.at_ms is not None and self._is_near(job.at_ms, to_unix_ms(name, value))
             case "job":
-                return job.job == JobId.parse(value)
+                return job.job_id == JobId.parse(value)
             case "max_attempts":
                 return bool(job.max_attempts == value)
             case "timeout":
@@ -172,13 +174,13 @@ class Expected:
     def _is_due_after(self, job: EnqueuedJob, delay_ms: int) -> bool:
         if job.at_ms is None:
             return delay_ms == 0
-        return any(self._is_near(job.at_ms, since + delay_ms) for since in (job.job.minted_at_ms, self._now_ms))
+        return any(self._is_near(job.at_ms, since + delay_ms) for since in (job.job_id.minted_at_ms, self._now_ms))
 
-    def _expires_after(self, job: EnqueuedJob, request: Request, value: Any) -> bool:
+    def _expires_after(self, job: EnqueuedJob, request: TaskRequest, value: Any) -> bool:
         expires_at = request.envelope.expires_at
         if value is None or expires_at is None:
             return value is None and expires_at is None
-        due_ms = job.job.minted_at_ms if job.at_ms is None else job.at_ms
+        due_ms = job.job_id.minted_at_ms if job.at_ms is None else job.at_ms
         return self._is_near(expires_at, due_ms + to_ms("expires_in", value))
 
     def _is_near(self, one_ms: int, other_ms: int) -> bool:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from echomq.drivers.message import Message
+from echomq.drivers.message import PubSubMessage
 from echomq.model.keyspace import Keyspace
 from echomq.model.queue import Model
 from echomq.resp.reply import ErrorReply, Reply
@@ -17,7 +17,7 @@ from echomq.transitions.call import Arg, Call
 __all__ = ["MemoryServer", "OnMessage"]
 
 A = TypeVar("A")
-OnMessage = Callable[[Message], None]
+OnMessage = Callable[[PubSubMessage], None]
 """What takes a message, in the thread of whoever publishes it. It must be quick and must not raise."""
 
 
@@ -26,7 +26,7 @@ class MemoryServer:
 
     def __init__(self, clock: ManualClock) -> None:
         self.clock = clock
-        self._space = _Space(self._publish, now_ms=clock.unix_ms())
+        self._space = _PublishingKeyspace(self._publish, now_ms=clock.unix_ms())
         self._model = Model(self._space)
         self._lock = threading.RLock()
         self._listeners: dict[OnMessage, set[bytes]] = {}
@@ -56,12 +56,12 @@ class MemoryServer:
             case _:
                 return ErrorReply("ERR the command is empty")
 
-    def listen(self, on_message: OnMessage, channels: Iterable[bytes]) -> None:
+    def subscribe(self, on_message: OnMessage, channels: Iterable[bytes]) -> None:
         """Have the messages of these channels handed on too."""
         with self._lock:
             self._listeners.setdefault(on_message, set()).update(channels)
 
-    def leave(self, on_message: OnMessage, channels: Iterable[bytes] | None = None) -> None:
+    def unsubscribe(self, on_message: OnMessage, channels: Iterable[bytes] | None = None) -> None:
         """Have those of these channels, or of all, handed on no more. May be repeated."""
         with self._lock:
             if channels is None:
@@ -70,14 +70,14 @@ class MemoryServer:
                 self._listeners[on_message].difference_update(channels)
 
     def _publish(self, channel: bytes, payload: bytes) -> int:
-        message = Message(channel=channel, payload=payload)
+        message = PubSubMessage(channel=channel, payload=payload)
         listeners = [each for each, channels in tuple(self._listeners.items()) if channel in channels]
         for on_message in listeners:
             on_message(message)
         return len(listeners)
 
 
-class _Space(Keyspace):
+class _PublishingKeyspace(Keyspace):
     """A keyspace whose messages reach somebody."""
 
     def __init__(self, on_publish: Callable[[bytes, bytes], object], *, now_ms: int) -> None:

@@ -13,29 +13,29 @@ from collections.abc import Coroutine, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
 from echomq.app import EchoMQ
-from echomq.bystanders import serving_tests
-from echomq.clock import SYSTEM_CLOCK, SYSTEM_DICE, Clock, Dice
-from echomq.errors import DrainEndless, DrainInLoop, InvalidOption, InvalidTask, NotUnderTest
-from echomq.links import AioLink, BlockingLink
+from echomq.bystanders import allow_test_server
+from echomq.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq.errors import DrainInLoopError, DrainLimitError, InvalidOptionError, InvalidTaskError, NotUnderTestError
+from echomq.links import AsyncConnectionManager, SyncConnectionManager
 from echomq.options import ConnectionOptions
 from echomq.server_address import ServerAddress
 from echomq.states import SetName
 from echomq.tasks import Task
 from echomq.tasks.durations import Duration, to_ms
 from echomq.testing.asserting import AssertEnqueued
-from echomq.testing.clients import MemoryAioClient, MemoryBlockingClient
-from echomq.testing.clock import LONGEST_WAIT, ManualClock
+from echomq.testing.clients import MemoryAsyncConnector, MemorySyncConnector
+from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain
-from echomq.testing.enqueued import EnqueuedJob, Expected, jobs_in
+from echomq.testing.enqueued import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.memory import MemoryServer
 from echomq.testing.report import DrainReport
 from echomq.worker.options import WorkerOptions
 
-__all__ = ["DRAINED_MAX", "AppUnderTest", "MemoryApp", "memory_app", "server_app"]
+__all__ = ["DEFAULT_DRAIN_LIMIT", "AppUnderTest", "MemoryApp", "memory_app", "server_app"]
 
 T = TypeVar("T")
 
-DRAINED_MAX: Final = 1_000
+DEFAULT_DRAIN_LIMIT: Final = 1_000
 """How many attempts one drain runs unless it is told."""
 
 # So many of each are looked at for the next instant; those due already are passed over.
@@ -48,7 +48,7 @@ class AppUnderTest:
 
     _tolerance_ms = 1_000
 
-    def __init__(self, app: EchoMQ, clock: Clock, dice: Dice) -> None:
+    def __init__(self, app: EchoMQ, clock: Clock, dice: RandomSource) -> None:
         self.app = app
         self._clock = clock
         self._dice = dice
@@ -59,7 +59,7 @@ class AppUnderTest:
         self,
         *queues: str,
         raise_errors: bool = True,
-        limit: int = DRAINED_MAX,
+        limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
         """Run what is ready until nothing is, in these queues or in all that the application's tasks have.
@@ -71,7 +71,7 @@ class AppUnderTest:
         When a handler raises, its exception is raised here after its job was settled, as a worker settles it, and no
         further job is begun: drain again to go on. With `raise_errors=False` the report has it instead. What a handler
         decides (`snooze`, `retry`, `fail`) is no error. A payload that cannot be read is one. Several at once, of
-        handlers that ran together, come as an exception group. Raises `DrainEndless` after `limit` attempts.
+        handlers that ran together, come as an exception group. Raises `DrainLimitError` after `limit` attempts.
         """
         __tracebackhide__ = True
         report = await self._drained(queues, raise_errors=raise_errors, limit=limit, options=options)
@@ -82,7 +82,7 @@ class AppUnderTest:
         self,
         *queues: str,
         raise_errors: bool = True,
-        limit: int = DRAINED_MAX,
+        limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
         """As `drain`, for plain tests: coroutines run in an event loop that lasts as long as this call."""
@@ -96,22 +96,22 @@ class AppUnderTest:
     def enqueued(self, task: Task[..., Any] | None = None, *, queue: str | None = None) -> list[EnqueuedJob]:
         """Return the jobs that wait, of one task, of one queue or of all queues, in the order in which they were made.
 
-        What runs, has run or is dead waits no more. Raises `NotUnderTest` for a task of another application.
+        What runs, has run or is dead waits no more. Raises `NotUnderTestError` for a task of another application.
         """
         if task is not None:
             self._check_own(task)
         queues = [queue] if queue is not None else self._queues(() if task is None else (task.definition.queue,))
-        jobs = [job for each in queues for job in jobs_in(self.app, each)]
-        return sorted((job for job in jobs if task is None or job.task == task.name), key=lambda each: each.job)
+        jobs = [job for each in queues for job in list_enqueued(self.app, each)]
+        return sorted((job for job in jobs if task is None or job.task == task.name), key=lambda each: each.job_id)
 
     @property
     def assert_enqueued(self) -> AssertEnqueued:
         """Check that a job of a task waits with these arguments, and return all that do.
 
         Arguments are given as to `enqueue`; those with defaults that are left out may be anything, and without any
-        every job of the task counts. So it is with options (`SendOptions`): ``lane="acme"``, ``delay=60``. With
+        every job of the task counts. So it is with options (`EnqueueOptions`): ``lane="acme"``, ``delay=60``. With
         `count`, so many have to be there. Raises `AssertionError`, which tells what is enqueued instead, and
-        `NotUnderTest` for a task of another application.
+        `NotUnderTestError` for a task of another application.
         """
         return AssertEnqueued(self._check)
 
@@ -125,10 +125,10 @@ class AppUnderTest:
     ) -> list[EnqueuedJob]:
         __tracebackhide__ = True
         self._check_own(task)
-        expected = Expected(
+        expected = JobMatcher(
             task, args, kwargs, now_ms=self.app.server_clock.now_ms_sync(), tolerance_ms=self._tolerance_ms
         )
-        jobs = jobs_in(self.app, task.definition.queue)
+        jobs = list_enqueued(self.app, task.definition.queue)
         found = [job for job in jobs if expected.fits(job)]
         if len(found) != count if count is not None else not found:
             raise AssertionError(expected.complaint(len(found), count, jobs))
@@ -139,13 +139,13 @@ class AppUnderTest:
     ) -> list[EnqueuedJob]:
         __tracebackhide__ = True
         if count is not None:
-            raise InvalidOption("count", count, "for `assert_enqueued`: here it is 0")
+            raise InvalidOptionError("count", count, "for `assert_enqueued`: here it is 0")
         return self._check(task, args, kwargs, 0)
 
     def _check_own(self, task: Task[..., Any]) -> None:
         __tracebackhide__ = True
         if not any(own.definition is task.definition for own in self.app.registry):
-            raise NotUnderTest(task.name)
+            raise NotUnderTestError(task.name)
 
     async def _drained(
         self, queues: tuple[str, ...], *, raise_errors: bool, limit: int, options: WorkerOptions
@@ -163,7 +163,7 @@ class MemoryApp(AppUnderTest):
     _tolerance_ms = 5  # ids run ahead of the clock when many are made in one ms
 
     def __init__(self, app: EchoMQ, clock: ManualClock) -> None:
-        super().__init__(app, clock, LONGEST_WAIT)
+        super().__init__(app, clock, NO_JITTER)
         self.clock = clock
 
     async def run_for(
@@ -171,7 +171,7 @@ class MemoryApp(AppUnderTest):
         duration: Duration,
         *,
         raise_errors: bool = True,
-        limit: int = DRAINED_MAX,
+        limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
         """Let time pass, and drain whenever something is due, at its own instant: as a worker would over that time.
@@ -188,7 +188,7 @@ class MemoryApp(AppUnderTest):
         duration: Duration,
         *,
         raise_errors: bool = True,
-        limit: int = DRAINED_MAX,
+        limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
         """As `run_for`, for plain tests."""
@@ -205,8 +205,8 @@ class MemoryApp(AppUnderTest):
         while True:
             try:
                 report += await self._drained((), raise_errors=raise_errors, limit=limit - len(report), options=options)
-            except DrainEndless as error:
-                raise DrainEndless(len(report) + error.ran) from None
+            except DrainLimitError as error:
+                raise DrainLimitError(len(report) + error.attempts) from None
             if self.clock.unix_ms() >= end_ms or (raise_errors and report.errors) or _interrupts(report):
                 return report
             self.clock.move_to_ms(min(await self._next_ms(end_ms), end_ms))
@@ -234,7 +234,7 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
     app = EchoMQ() if app is None else app
     clock = ManualClock() if clock is None else clock
     server = MemoryServer(clock)
-    with app.replaced(MemoryAioClient(server), MemoryBlockingClient(server), clock):
+    with app.replaced(MemoryAsyncConnector(server), MemorySyncConnector(server), clock):
         _declare(app)
         yield MemoryApp(app, clock)
 
@@ -244,10 +244,13 @@ def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
     """Have an application use another server within the block; all is as for `memory_app`, but for the clock."""
     app = EchoMQ() if app is None else app
     address = ServerAddress(url, home=None, environ={})
-    aio, blocking = AioLink(address, ConnectionOptions()), BlockingLink(address, ConnectionOptions())
+    aio, blocking = (
+        AsyncConnectionManager(address, ConnectionOptions()),
+        SyncConnectionManager(address, ConnectionOptions()),
+    )
     try:
-        with serving_tests(url), app.replaced(aio, blocking, SYSTEM_CLOCK):
-            yield AppUnderTest(app, SYSTEM_CLOCK, SYSTEM_DICE)
+        with allow_test_server(url), app.replaced(aio, blocking, SYSTEM_CLOCK):
+            yield AppUnderTest(app, SYSTEM_CLOCK, SYSTEM_RANDOM)
     finally:
         aio.refuse()
         blocking.close()
@@ -255,15 +258,17 @@ def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
 
 def _declare(app: EchoMQ) -> None:
     """Register the schedules that the code declares, so that their time runs from the beginning of the block."""
-    for queue in {declared.queue for declared in app.timetable}:
-        with contextlib.suppress(InvalidTask):  # a hint cannot be read yet; a drain tells of it
-            app.blocking_schedules(queue).register_many([declared.new() for declared in app.timetable.of(queue)])
+    for queue in {declared.queue for declared in app.periodic_registry}:
+        with contextlib.suppress(InvalidTaskError):  # a hint cannot be read yet; a drain tells of it
+            app.schedules_sync(queue).register_many(
+                [declared.to_schedule() for declared in app.periodic_registry.for_queue(queue)]
+            )
 
 
 def _run(drained: "Coroutine[Any, Any, T]", method: str) -> T:
     if _get_running_loop() is not None:
         drained.close()
-        raise DrainInLoop(method)
+        raise DrainInLoopError(method)
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # it leaves this thread's own loop alone
         return runner.run(drained)
 

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from echomq.transitions.call import Transition
 
-__all__ = ["Body", "body_of", "locate"]
+__all__ = ["Script", "load_script", "locate_error"]
 
 _HERE = Path(__file__).parent
 _USE = re.compile(r"^--@use (\w+)\s*$")
@@ -29,7 +29,7 @@ _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")
 
 
 @dataclass(frozen=True, slots=True)
-class Body:
+class Script:
     """A complete script: its text, the SHA-1 that the server knows it by, and where each line comes from."""
 
     text: bytes
@@ -38,7 +38,7 @@ class Body:
 
 
 @cache
-def body_of(transition: Transition) -> Body:
+def load_script(transition: Transition) -> Script:
     """Return the complete script of a transition. Raises `LookupError` naming the file when one is missing."""
     lines: list[str] = []
     origins: list[str] = []
@@ -47,21 +47,23 @@ def body_of(transition: Transition) -> Body:
         origins.append(f"{transition.name} (bound names):{number}")
     _append_file(f"{transition.name}.lua", lines, origins, seen=set())
     text = "\n".join(lines).encode()
-    return Body(text=text, sha1=hashlib.sha1(text, usedforsecurity=False).hexdigest().encode(), origins=tuple(origins))
+    return Script(
+        text=text, sha1=hashlib.sha1(text, usedforsecurity=False).hexdigest().encode(), origins=tuple(origins)
+    )
 
 
-def locate(transition: Transition, message: str) -> str | None:
+def locate_error(transition: Transition, message: str) -> str | None:
     """Return ``file:line`` of the body for the script line that a server's error message names, if it names one."""
     found = _ERROR_LINE.search(message)
     if found is None:
         return None
-    origins = body_of(transition).origins
+    origins = load_script(transition).origins
     index = int(found.group(1)) - 1
     return origins[index] if index < len(origins) else None
 
 
 def _prologue(transition: Transition) -> list[str]:
-    lines = [f"if {_misfit(transition)} then return redis.error_reply('ERR {transition.arity}') end"]
+    lines = [f"if {_misfit(transition)} then return redis.error_reply('ERR {transition.usage}') end"]
     if transition.keys:
         names = ", ".join(f"{name}_key" for name in transition.keys)
         values = ", ".join(f"KEYS[{i}]" for i in range(1, len(transition.keys) + 1))
@@ -80,7 +82,7 @@ def _misfit(transition: Transition) -> str:
     """Return the Lua condition that is the opposite of `Transition.takes`: two comparisons in the ordinary case."""
     keys, args, width = len(transition.keys), len(transition.args), len(transition.more_args)
     wrong_keys = _outside("#KEYS", keys - transition.optional_keys, None if transition.more_keys else keys)
-    wrong_args = _outside("#ARGV", args - transition.optional, None if width else args)
+    wrong_args = _outside("#ARGV", args - transition.optional_args, None if width else args)
     ragged = [f"#ARGV % {width} ~= {args % width}"] if width > 1 else []
     return " or ".join([*wrong_keys, *wrong_args, *ragged])
 

@@ -6,23 +6,23 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Gone, Logged, Stale, Token
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions.call import Arg, Call, Transition, refused
+from echomq.transitions.call import Arg, Call, Transition, reply_error
 from echomq.transitions.checks import check_bytes, check_number, check_token
 
-__all__ = ["TRANSITION", "add_log"]
+__all__ = ["ADD_LOG", "add_log"]
 
-TRANSITION = Transition(
+ADD_LOG = Transition(
     name="add_log",
     keys=("job", "logs"),
     args=("line", "keep", "token"),
-    optional=1,
-    repeatable=False,
+    optional_args=1,
+    idempotent=False,
     section="4.13",
 )
 
 
 def add_log(
-    keys: QueueKeys, job: JobId, line: bytes, *, keep: int | None = 1000, token: Token | None = None
+    keys: QueueKeys, job_id: JobId, line: bytes, *, keep: int | None = 1000, token: Token | None = None
 ) -> Call[Logged | Gone | Stale]:
     """Append a line to a job's log, of which the last `keep` lines are kept; None keeps all, without a bound.
 
@@ -32,20 +32,20 @@ def add_log(
     """
     args: tuple[Arg, ...] = (
         check_bytes("line", line),
-        b"" if keep is None else check_number("keep", keep, least=1),
+        b"" if keep is None else check_number("keep", keep, minimum=1),
     )
     if token is not None:
         args = (*args, check_token(token))
-    return Call(TRANSITION, (keys.job(job), keys.job_logs(job)), args, partial(_answer, job), job)
+    return Call(ADD_LOG, (keys.job(job_id), keys.job_logs(job_id)), args, partial(_answer, job_id), job_id)
 
 
-def _answer(job: JobId, reply: Reply) -> Logged | Gone | Stale:
+def _answer(job_id: JobId, reply: Reply) -> Logged | Gone | Stale:
     match reply:
         case int(-1):
-            return Gone(job)
+            return Gone(job_id)
         case int(lines) if lines > 0:
-            return Logged(job, lines)
-        case ErrorReply(word="EMQSTALE"):
-            return Stale(job)
+            return Logged(job_id, lines)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
         case _:
-            raise refused(TRANSITION, job, reply)
+            raise reply_error(ADD_LOG, job_id, reply)

@@ -14,31 +14,31 @@ from msgspec import Struct
 
 from echomq.errors import (
     EchoMQError,
-    KindRefused,
-    Loading,
-    NoPermission,
-    ReadOnly,
+    IdNamespaceError,
+    NoPermissionError,
+    OutOfMemoryError,
+    ReadOnlyError,
     ServerError,
-    ServerFull,
-    UnexpectedReply,
-    WrongType,
+    ServerLoadingError,
+    UnexpectedReplyError,
+    WrongTypeError,
 )
 from echomq.resp.reply import ErrorReply, Reply
 
-__all__ = ["Arg", "Call", "Transition", "refused"]
+__all__ = ["Arg", "Call", "Transition", "reply_error"]
 
-Answer_co = TypeVar("Answer_co", covariant=True)
+Verdict_co = TypeVar("Verdict_co", covariant=True)
 
 # What may stand among the arguments of a command. Whole numbers travel as decimal text.
 Arg = bytes | int
 
 _BY_WORD: dict[str, type[ServerError]] = {
-    "EMQKIND": KindRefused,
-    "WRONGTYPE": WrongType,
-    "OOM": ServerFull,
-    "READONLY": ReadOnly,
-    "LOADING": Loading,
-    "NOPERM": NoPermission,
+    "EMQKIND": IdNamespaceError,
+    "WRONGTYPE": WrongTypeError,
+    "OOM": OutOfMemoryError,
+    "READONLY": ReadOnlyError,
+    "LOADING": ServerLoadingError,
+    "NOPERM": NoPermissionError,
 }
 
 # Servers from 7 on say the one, earlier ones the other.
@@ -66,31 +66,31 @@ class Transition:
     args: tuple[str, ...]
     more_keys: str | None = None
     more_args: tuple[str, ...] = ()
-    optional: int = 0
+    optional_args: int = 0
     optional_keys: int = 0
-    repeatable: bool
+    idempotent: bool
     section: str
-    waits: bool = False
+    blocking: bool = False
 
     @property
-    def arity(self) -> str:
+    def usage(self) -> str:
         """Which keys and arguments it takes, as words for the refusal of any other number."""
         keys = _listed(self.keys, self.optional_keys, (self.more_keys,) if self.more_keys else ())
-        args = _listed(self.args, self.optional, self.more_args)
+        args = _listed(self.args, self.optional_args, self.more_args)
         return f"{self.name} takes the keys {keys} and the arguments {args}"
 
-    def takes(self, keys: int, args: int) -> bool:
+    def accepts(self, keys: int, args: int) -> bool:
         """Whether it can be given so many keys and arguments: groups of further arguments are whole."""
         further = args - len(self.args)
         if further > 0 and self.more_args:
             args_fit = further % len(self.more_args) == 0
         else:
-            args_fit = -self.optional <= further <= 0
+            args_fit = -self.optional_args <= further <= 0
         further_keys = keys - len(self.keys)
         return args_fit and -self.optional_keys <= further_keys and (further_keys <= 0 or self.more_keys is not None)
 
 
-class Call(Struct, Generic[Answer_co], frozen=True, gc=False):
+class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
     """One use of a transition. `decode` turns the server's reply into an answer, or raises an `EchoMQError`.
 
     `subject` is the job or queue it is for, as text for messages.
@@ -99,11 +99,11 @@ class Call(Struct, Generic[Answer_co], frozen=True, gc=False):
     transition: Transition
     keys: Sequence[bytes]
     args: Sequence[Arg]
-    decode: Callable[[Reply], Answer_co]
+    decode: Callable[[Reply], Verdict_co]
     subject: object
 
     @property
-    def about(self) -> str:
+    def description(self) -> str:
         """The transition and what it is for, as words for a message: ``claim of mail``."""
         return f"{self.transition.name} of {self.subject}"
 
@@ -117,15 +117,15 @@ def _listed(names: Sequence[str], optional: int, repeated: Sequence[str]) -> str
     return " ".join(words) or "none"
 
 
-def refused(transition: Transition, subject: object, reply: Reply) -> EchoMQError:
+def reply_error(transition: Transition, subject: object, reply: Reply) -> EchoMQError:
     """Return the exception for a reply that is no answer: an error reply, or one the transition cannot have.
 
     The error is mapped by its first word only (protocol 4.0); what a user may not do inside a script has none.
     """
     about = f"{transition.name} of {subject}"
     if isinstance(reply, ErrorReply):
-        kind = NoPermission if _FORBIDDEN_INSIDE.search(reply.text) else _BY_WORD.get(reply.word, ServerError)
+        kind = NoPermissionError if _FORBIDDEN_INSIDE.search(reply.text) else _BY_WORD.get(reply.code, ServerError)
         return kind(
-            reply.text, about=about, advice=_ASK_AGAIN if kind is ServerError and transition.repeatable else None
+            reply.text, operation=about, advice=_ASK_AGAIN if kind is ServerError and transition.idempotent else None
         )
-    return UnexpectedReply(about, reply)
+    return UnexpectedReplyError(about, reply)

@@ -3,21 +3,21 @@
 from contextlib import suppress
 from functools import partial
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 from echomq.keys import QueueKeys
 from echomq.records import Claimed, ClaimedMany, Paused, Token
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_lease, check_number
-from echomq.transitions.replies import Malformed, job_id, job_ids, number
+from echomq.transitions.replies import MalformedReplyError, decode_int, decode_job_id, decode_job_ids
 
-__all__ = ["TRANSITION", "claim_many"]
+__all__ = ["CLAIM_MANY", "claim_many"]
 
-TRANSITION = Transition(
+CLAIM_MANY = Transition(
     name="claim_many",
     keys=("pending", "active", "meta", "dead", "base"),
     args=("lease_ms", "size"),
-    repeatable=False,
+    idempotent=False,
     section="ours",
 )
 
@@ -31,29 +31,29 @@ def claim_many(keys: QueueKeys, *, lease_ms: int, size: int) -> Call[ClaimedMany
     they come back when their lease ends.
     """
     return Call(
-        TRANSITION,
+        CLAIM_MANY,
         (keys.pending, keys.active, keys.meta, keys.dead, keys.base),
-        (check_lease(lease_ms), check_number("size", size, least=1, most=BATCH_MAX)),
+        (check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
         partial(_answer, keys.queue),
         keys.queue,
     )
 
 
 def _answer(queue: str, reply: Reply) -> ClaimedMany | Paused:
-    with suppress(Malformed):
+    with suppress(MalformedReplyError):
         match reply:
             case [b"claimed" | b"empty", int(left), broken, list(jobs)]:
-                return ClaimedMany(tuple([_claimed(job) for job in jobs]), left, job_ids(broken))
+                return ClaimedMany(tuple([_claimed(job) for job in jobs]), left, decode_job_ids(broken))
             case [b"paused"]:
                 return Paused()
             case _:
                 pass
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(CLAIM_MANY, queue, reply)
 
 
 def _claimed(reply: Reply) -> Claimed:
     match reply:
         case [job, (bytes() | None) as payload, token]:
-            return Claimed(job_id(job), payload, Token(number(token)))
+            return Claimed(decode_job_id(job), payload, Token(decode_int(token)))
         case _:
-            raise Malformed
+            raise MalformedReplyError

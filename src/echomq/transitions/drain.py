@@ -5,19 +5,19 @@ from functools import partial
 from echomq.keys import QueueKeys
 from echomq.records import Drained
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_limit
 
-__all__ = ["TRANSITION", "drain"]
+__all__ = ["DRAIN", "drain"]
 
-TRANSITION = Transition(
+DRAIN = Transition(
     name="drain",
     # The third key is left out when scheduled jobs stay.
     keys=("base", "pending", "schedule"),
     args=("limit",),
-    optional=1,
+    optional_args=1,
     optional_keys=1,
-    repeatable=True,
+    idempotent=True,
     section="4.18.3",
 )
 
@@ -30,7 +30,7 @@ def drain(keys: QueueKeys, *, schedule: bool = False, limit: int = 1000) -> Call
     """
     base_keys = (keys.base, keys.pending)
     return Call(
-        TRANSITION,
+        DRAIN,
         (*base_keys, keys.schedule) if schedule else base_keys,
         (check_limit(limit),),
         partial(_answer, keys.queue, limit),
@@ -43,4 +43,4 @@ def _answer(queue: str, limit: int, reply: Reply) -> Drained:
         case int(count) if count >= 0:
             return Drained(count, count >= limit)
         case _:
-            raise refused(TRANSITION, queue, reply)
+            raise reply_error(DRAIN, queue, reply)

@@ -6,37 +6,37 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Extended, Gone, Stale, Token
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_lease, check_token
 
-__all__ = ["TRANSITION", "extend"]
+__all__ = ["EXTEND", "extend"]
 
-TRANSITION = Transition(
+EXTEND = Transition(
     name="extend",
     keys=("active", "job"),
     args=("id", "token", "lease_ms"),
-    repeatable=True,
+    idempotent=True,
     section="4.12",
 )
 
 
-def extend(keys: QueueKeys, job: JobId, token: Token, *, lease_ms: int) -> Call[Extended | Gone | Stale]:
+def extend(keys: QueueKeys, job_id: JobId, token: Token, *, lease_ms: int) -> Call[Extended | Gone | Stale]:
     """Ask to keep the job that is held: its lease ends `lease_ms` from now, on the server's clock.
 
     On `Stale`, stop at the next safe point and report nothing: the lease lapsed or another attempt runs. On `Gone`, the
     job was removed while it ran. Safe to repeat.
     """
-    args = (job, check_token(token), check_lease(lease_ms))
-    return Call(TRANSITION, (keys.active, keys.job(job)), args, partial(_answer, job), job)
+    args = (job_id, check_token(token), check_lease(lease_ms))
+    return Call(EXTEND, (keys.active, keys.job(job_id)), args, partial(_answer, job_id), job_id)
 
 
-def _answer(job: JobId, reply: Reply) -> Extended | Gone | Stale:
+def _answer(job_id: JobId, reply: Reply) -> Extended | Gone | Stale:
     match reply:
         case int(1):
-            return Extended(job)
+            return Extended(job_id)
         case int(-1):
-            return Gone(job)
-        case ErrorReply(word="EMQSTALE"):
-            return Stale(job)
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
         case _:
-            raise refused(TRANSITION, job, reply)
+            raise reply_error(EXTEND, job_id, reply)

@@ -8,18 +8,18 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import NotExtended, Token
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Arg, Call, Transition, refused
+from echomq.transitions.call import Arg, Call, Transition, reply_error
 from echomq.transitions.checks import check_batch, check_lease, check_token
-from echomq.transitions.replies import Malformed, job_ids
+from echomq.transitions.replies import MalformedReplyError, decode_job_ids
 
-__all__ = ["TRANSITION", "extend_many"]
+__all__ = ["EXTEND_MANY", "extend_many"]
 
-TRANSITION = Transition(
+EXTEND_MANY = Transition(
     name="extend_many",
     keys=("active",),
     args=("base", "lease_ms"),
     more_args=("id", "token"),
-    repeatable=True,
+    idempotent=True,
     section="4.12",
 )
 
@@ -34,10 +34,10 @@ def extend_many(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, lease_m
     args: list[Arg] = [keys.base, check_lease(lease_ms)]
     for job, token in jobs:
         args += (JobId.parse(job), check_token(token))
-    return Call(TRANSITION, (keys.active,), args, partial(_answer, keys.queue), keys.queue)
+    return Call(EXTEND_MANY, (keys.active,), args, partial(_answer, keys.queue), keys.queue)
 
 
 def _answer(queue: str, reply: Reply) -> NotExtended:
-    with suppress(Malformed):
-        return NotExtended(job_ids(reply))
-    raise refused(TRANSITION, queue, reply)
+    with suppress(MalformedReplyError):
+        return NotExtended(decode_job_ids(reply))
+    raise reply_error(EXTEND_MANY, queue, reply)

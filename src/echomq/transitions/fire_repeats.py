@@ -8,18 +8,18 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import RepeatsFired
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_batch
-from echomq.transitions.replies import Malformed, job_id, text
+from echomq.transitions.replies import MalformedReplyError, decode_bytes, decode_job_id
 
-__all__ = ["TRANSITION", "fire_repeats"]
+__all__ = ["FIRE_REPEATS", "fire_repeats"]
 
-TRANSITION = Transition(
+FIRE_REPEATS = Transition(
     name="fire_repeats",
     keys=("repeat", "pending", "base"),
     args=(),
     more_args=("id",),
-    repeatable=True,
+    idempotent=True,
     section="ours",
 )
 
@@ -32,7 +32,7 @@ def fire_repeats(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[RepeatsFired]:
     """
     check_batch("jobs", jobs)
     return Call(
-        TRANSITION,
+        FIRE_REPEATS,
         (keys.repeat, keys.pending, keys.base),
         [JobId.parse(job) for job in jobs],
         partial(_answer, keys.queue),
@@ -41,20 +41,20 @@ def fire_repeats(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[RepeatsFired]:
 
 
 def _answer(queue: str, reply: Reply) -> RepeatsFired:
-    with suppress(Malformed):
+    with suppress(MalformedReplyError):
         match reply:
             case [b"fired", (0 | 1) as more, list(told), list(broken)]:
                 return RepeatsFired(
-                    tuple([_occurrence(one) for one in told]), more == 1, tuple([text(name) for name in broken])
+                    tuple([_occurrence(one) for one in told]), more == 1, tuple([decode_bytes(name) for name in broken])
                 )
             case _:
                 pass
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(FIRE_REPEATS, queue, reply)
 
 
 def _occurrence(told: Reply) -> tuple[bytes, JobId]:
     match told:
         case [name, job]:
-            return text(name), job_id(job)
+            return decode_bytes(name), decode_job_id(job)
         case _:
-            raise Malformed
+            raise MalformedReplyError

@@ -2,29 +2,29 @@
 
 from functools import partial
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 from echomq.keys import QueueKeys
 from echomq.records import Claimed, Paused
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_lease, check_number
-from echomq.transitions.replies import Malformed, claims_of_lane_or_paused
+from echomq.transitions.replies import MalformedReplyError, decode_claims_or_paused
 
-__all__ = ["TRANSITION", "gbclaim"]
+__all__ = ["GBCLAIM", "gbclaim"]
 
-TRANSITION = Transition(
+GBCLAIM = Transition(
     name="gbclaim",
     keys=("ring", "active", "meta"),
     args=("base", "lease_ms", "cap"),
-    optional=1,
+    optional_args=1,
     optional_keys=1,
-    repeatable=False,
+    idempotent=False,
     section="4.16.4",
 )
 
 
-def gbclaim(keys: QueueKeys, *, lease_ms: int, cap: int = 100) -> Call[tuple[Claimed, ...] | Paused]:
-    """Take the oldest jobs of the next lane, up to `cap` of them, 1 to 1000, and as many as its limit allows.
+def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Claimed, ...] | Paused]:
+    """Take the oldest jobs of the next lane, up to `size` of them, 1 to 1000, and as many as its limit allows.
 
     All have one lease of `lease_ms`, counted by the server: run each job and settle it with its token before the lease
     ends, or extend it. An empty tuple means that no lane can be served; on `Paused`, nothing was touched: ask again
@@ -32,9 +32,9 @@ def gbclaim(keys: QueueKeys, *, lease_ms: int, cap: int = 100) -> Call[tuple[Cla
     they come back when their lease ends.
     """
     return Call(
-        TRANSITION,
+        GBCLAIM,
         (keys.ring, keys.active, keys.meta),
-        (keys.base, check_lease(lease_ms), check_number("cap", cap, least=1, most=BATCH_MAX)),
+        (keys.base, check_lease(lease_ms), check_number("cap", size, minimum=1, maximum=MAX_BATCH_SIZE)),
         partial(_answer, keys.queue),
         keys.queue,
     )
@@ -42,6 +42,6 @@ def gbclaim(keys: QueueKeys, *, lease_ms: int, cap: int = 100) -> Call[tuple[Cla
 
 def _answer(queue: str, reply: Reply) -> tuple[Claimed, ...] | Paused:
     try:
-        return claims_of_lane_or_paused(reply)
-    except Malformed:
-        raise refused(TRANSITION, queue, reply) from None
+        return decode_claims_or_paused(reply)
+    except MalformedReplyError:
+        raise reply_error(GBCLAIM, queue, reply) from None

@@ -5,18 +5,18 @@ from functools import partial
 from echomq.keys import QueueKeys
 from echomq.records import Claimed, Empty, Paused
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_lease
-from echomq.transitions.replies import Malformed, claimed_of_lane
+from echomq.transitions.replies import MalformedReplyError, decode_claim
 
-__all__ = ["TRANSITION", "gclaim"]
+__all__ = ["GCLAIM", "gclaim"]
 
-TRANSITION = Transition(
+GCLAIM = Transition(
     name="gclaim",
     keys=("ring", "active", "meta"),
     args=("base", "lease_ms"),
     optional_keys=1,
-    repeatable=False,
+    idempotent=False,
     section="4.16.2",
 )
 
@@ -29,7 +29,7 @@ def gclaim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty | Paused]:
     a job may be leased to nobody; it comes back when its lease ends.
     """
     return Call(
-        TRANSITION,
+        GCLAIM,
         (keys.ring, keys.active, keys.meta),
         (keys.base, check_lease(lease_ms)),
         partial(_answer, keys.queue),
@@ -45,6 +45,6 @@ def _answer(queue: str, reply: Reply) -> Claimed | Empty | Paused:
             return Empty()
         case _:
             try:
-                return claimed_of_lane(reply)
-            except Malformed:
-                raise refused(TRANSITION, queue, reply) from None
+                return decode_claim(reply)
+            except MalformedReplyError:
+                raise reply_error(GCLAIM, queue, reply) from None

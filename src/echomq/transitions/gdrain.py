@@ -2,20 +2,20 @@
 
 from functools import partial
 
-from echomq.keys import QueueKeys, check_group
+from echomq.keys import QueueKeys, check_lane
 from echomq.records import Drained
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_limit
 
-__all__ = ["TRANSITION", "gdrain"]
+__all__ = ["GDRAIN", "gdrain"]
 
-TRANSITION = Transition(
+GDRAIN = Transition(
     name="gdrain",
     keys=("base", "lane", "ring"),
     args=("group", "limit"),
-    optional=1,
-    repeatable=True,
+    optional_args=1,
+    idempotent=True,
     section="4.16.10",
 )
 
@@ -23,13 +23,13 @@ TRANSITION = Transition(
 def gdrain(keys: QueueKeys, lane: str, *, limit: int = 1000) -> Call[Drained]:
     """Delete up to `limit` waiting jobs of the lane, 1 to 1000. Its running, scheduled and dead jobs stay.
 
-    Flow parents are not told. When the answer says `more`, call again. Raises `InvalidName` before anything is sent;
-    `WrongType` when another program damaged a key of the lane. Safe to repeat: it deletes what waits by then.
+    Flow parents are not told. When the answer says `more`, call again. Raises `InvalidNameError` before anything is sent;
+    `WrongTypeError` when another program damaged a key of the lane. Safe to repeat: it deletes what waits by then.
     """
     return Call(
-        TRANSITION,
+        GDRAIN,
         (keys.base, keys.lane(lane), keys.ring),
-        (check_group(lane), check_limit(limit)),
+        (check_lane(lane), check_limit(limit)),
         partial(_answer, keys.queue, limit),
         keys.queue,
     )
@@ -40,4 +40,4 @@ def _answer(queue: str, limit: int, reply: Reply) -> Drained:
         case int(count) if count >= 0:
             return Drained(count, count >= limit)
         case _:
-            raise refused(TRANSITION, queue, reply)
+            raise reply_error(GDRAIN, queue, reply)

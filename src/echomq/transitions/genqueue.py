@@ -3,40 +3,40 @@
 from functools import partial
 
 from echomq.ids import JobId
-from echomq.keys import QueueKeys, check_group
+from echomq.keys import QueueKeys, check_lane
 from echomq.records import Duplicate, Enqueued
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Arg, Call, Transition, refused
-from echomq.transitions.checks import check_bytes, check_cap
+from echomq.transitions.call import Arg, Call, Transition, reply_error
+from echomq.transitions.checks import check_bytes, check_max_attempts
 
-__all__ = ["TRANSITION", "genqueue"]
+__all__ = ["GENQUEUE", "genqueue"]
 
-TRANSITION = Transition(
+GENQUEUE = Transition(
     name="genqueue",
     keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake", "lanes"),
     args=("id", "payload", "group", "max_attempts"),
-    optional=1,
+    optional_args=1,
     optional_keys=1,
-    repeatable=True,
+    idempotent=True,
     section="4.16.1",
 )
 
 
 def genqueue(
-    keys: QueueKeys, job: JobId, payload: bytes, *, lane: str, max_attempts: int | None = None
+    keys: QueueKeys, job_id: JobId, payload: bytes, *, lane: str, max_attempts: int | None = None
 ) -> Call[Enqueued | Duplicate]:
     """Admit a job into a lane: as `enqueue`, and a parked worker is woken if the lane can be served.
 
     `Duplicate` is a success for whoever repeats a call: a job of this id exists, in whatever lane, and nothing changed.
-    Raises `InvalidName` for a name that is none, before anything is sent. Safe to repeat until the job has completed.
+    Raises `InvalidNameError` for a name that is none, before anything is sent. Safe to repeat until the job has completed.
     """
-    args: tuple[Arg, ...] = (job, check_bytes("payload", payload), check_group(lane))
+    args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), check_lane(lane))
     if max_attempts is not None:
-        args = (*args, check_cap(max_attempts))
+        args = (*args, check_max_attempts(max_attempts))
     return Call(
-        TRANSITION,
+        GENQUEUE,
         (
-            keys.job(job),
+            keys.job(job_id),
             keys.lane(lane),
             keys.ring,
             keys.paused,
@@ -46,16 +46,16 @@ def genqueue(
             keys.lanes,
         ),
         args,
-        partial(_answer, job),
-        job,
+        partial(_answer, job_id),
+        job_id,
     )
 
 
-def _answer(job: JobId, reply: Reply) -> Enqueued | Duplicate:
+def _answer(job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
     match reply:
         case int(1):
-            return Enqueued(job)
+            return Enqueued(job_id)
         case int(0):
-            return Duplicate(job)
+            return Duplicate(job_id)
         case _:
-            raise refused(TRANSITION, job, reply)
+            raise reply_error(GENQUEUE, job_id, reply)

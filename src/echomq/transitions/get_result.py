@@ -7,15 +7,15 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Failed, Finished, Gone, Waiting
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
-from echomq.transitions.replies import Malformed, ending
+from echomq.transitions.call import Call, Transition, reply_error
+from echomq.transitions.replies import MalformedReplyError, decode_result
 
-__all__ = ["TRANSITION", "get_result"]
+__all__ = ["GET_RESULT", "get_result"]
 
-TRANSITION = Transition(name="get_result", keys=("job", "result"), args=(), repeatable=True, section="ours")
+GET_RESULT = Transition(name="get_result", keys=("job", "result"), args=(), idempotent=True, section="ours")
 
 
-def get_result(keys: QueueKeys, job: JobId) -> Call[Finished | Failed | Waiting | Gone]:
+def get_result(keys: QueueKeys, job_id: JobId) -> Call[Finished | Failed | Waiting | Gone]:
     """Ask how a job ended.
 
     `Finished` holds a kept result; it vanishes when its TTL ends. `Failed` is a dead job with its last error. `Waiting`
@@ -23,10 +23,10 @@ def get_result(keys: QueueKeys, job: JobId) -> Call[Finished | Failed | Waiting 
     was never admitted: it makes no sense to wait on. A row comes before a kept result, so an id that was admitted again
     is waiting. Safe to repeat.
     """
-    return Call(TRANSITION, (keys.job(job), keys.job_result(job)), (), partial(_answer, job), job)
+    return Call(GET_RESULT, (keys.job(job_id), keys.job_result(job_id)), (), partial(_answer, job_id), job_id)
 
 
-def _answer(job: JobId, reply: Reply) -> Finished | Failed | Waiting | Gone:
-    with suppress(Malformed):
-        return ending(job, reply)
-    raise refused(TRANSITION, job, reply)
+def _answer(job_id: JobId, reply: Reply) -> Finished | Failed | Waiting | Gone:
+    with suppress(MalformedReplyError):
+        return decode_result(job_id, reply)
+    raise reply_error(GET_RESULT, job_id, reply)

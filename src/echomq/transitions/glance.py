@@ -6,62 +6,62 @@ from functools import partial
 
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
-from echomq.records import Broken, Glanced, Gone
+from echomq.records import Corrupt, Gone, JobSummary
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_batch, check_number
-from echomq.transitions.replies import Malformed, first_answers, lane, number, text
+from echomq.transitions.replies import MalformedReplyError, decode_bytes, decode_int, decode_lane, decode_per_job
 
-__all__ = ["TRANSITION", "glance"]
+__all__ = ["GLANCE", "get_summaries"]
 
-TRANSITION = Transition(
+GLANCE = Transition(
     name="glance",
     keys=("base",),
     args=("error_bytes", "payload_bytes"),
     more_args=("id",),
-    repeatable=True,
+    idempotent=True,
     section="ours",
 )
 
-_Answer = Glanced | Gone | Broken
+_Answer = JobSummary | Gone | Corrupt
 
 
-def glance(
+def get_summaries(
     keys: QueueKeys, jobs: Sequence[JobId], *, error_bytes: int, payload_bytes: int
-) -> Call[tuple[Glanced | Gone | Broken, ...]]:
-    """Read of 1 to 1000 jobs what a list tells of them: see `Glanced`.
+) -> Call[tuple[JobSummary | Gone | Corrupt, ...]]:
+    """Read of 1 to 1000 jobs what a list tells of them: see `JobSummary`.
 
     Of an error the first `error_bytes` are told, and a payload only if it has at most `payload_bytes`; with 0 none is
     read. The answers stand in the order of the jobs and may be fewer, at least one: behind 4 MiB of errors and payloads
-    the reply ends; ask again for the rest. `Gone`: there is no such job. `Broken`: another program replaced its row.
+    the reply ends; ask again for the rest. `Gone`: there is no such job. `Corrupt`: another program replaced its row.
     Changes nothing, so it is safe to repeat.
     """
     check_batch("jobs", jobs)
     asked = tuple([JobId.parse(job) for job in jobs])
     bounds = (check_number("error_bytes", error_bytes), check_number("payload_bytes", payload_bytes))
-    return Call(TRANSITION, (keys.base,), (*bounds, *asked), partial(_answer, keys.queue, asked), keys.queue)
+    return Call(GLANCE, (keys.base,), (*bounds, *asked), partial(_answer, keys.queue, asked), keys.queue)
 
 
 def _answer(queue: str, jobs: tuple[JobId, ...], reply: Reply) -> tuple[_Answer, ...]:
-    with suppress(Malformed):
-        return first_answers(jobs, reply, _one)
-    raise refused(TRANSITION, queue, reply)
+    with suppress(MalformedReplyError):
+        return decode_per_job(jobs, reply, _one)
+    raise reply_error(GLANCE, queue, reply)
 
 
-def _one(job: JobId, said: Reply) -> _Answer:
+def _one(job_id: JobId, said: Reply) -> _Answer:
     match said:
         case b"gone":
-            return Gone(job)
+            return Gone(job_id)
         case b"broken":
-            return Broken(job)
+            return Corrupt(job_id)
         case [attempts, group, died_at, error, payload]:
-            return Glanced(
-                job,
-                number(attempts),
-                None if group is None else lane(group),
-                None if died_at is None else number(died_at),
-                None if error is None else text(error).decode("utf-8", "replace"),
-                None if payload is None else text(payload),
+            return JobSummary(
+                job_id,
+                decode_int(attempts),
+                None if group is None else decode_lane(group),
+                None if died_at is None else decode_int(died_at),
+                None if error is None else decode_bytes(error).decode("utf-8", "replace"),
+                None if payload is None else decode_bytes(payload),
             )
         case _:
-            raise Malformed
+            raise MalformedReplyError

@@ -2,40 +2,40 @@
 
 from functools import partial
 
-from echomq.keys import QueueKeys, check_group
-from echomq.records import LaneSet
+from echomq.keys import QueueKeys, check_lane
+from echomq.records import LaneUpdated
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
-from echomq.transitions.checks import check_in_flight
+from echomq.transitions.call import Call, Transition, reply_error
+from echomq.transitions.checks import check_concurrency_limit
 
-__all__ = ["TRANSITION", "glimit"]
+__all__ = ["GLIMIT", "glimit"]
 
-TRANSITION = Transition(
+GLIMIT = Transition(
     name="glimit",
     keys=("glimit", "gactive", "ring", "paused", "wake"),
     args=("base", "group", "most"),
-    repeatable=True,
+    idempotent=True,
     section="4.16.8",
 )
 
 
-def glimit(keys: QueueKeys, lane: str, most: int | None) -> Call[LaneSet]:
-    """Let at most `most` jobs of the lane run at a time, 1 to `IN_FLIGHT_MAX`; None takes the limit away.
+def glimit(keys: QueueKeys, lane: str, limit: int | None) -> Call[LaneUpdated]:
+    """Let at most `limit` jobs of the lane run at a time, 1 to `MAX_CONCURRENCY_LIMIT`; None takes the limit away.
 
     Jobs that run already, more than a lowered limit allows, end in their own time; a raised one wakes parked workers.
-    Raises `InvalidName` or `InvalidOption` before anything is sent; `WrongType` when another program damaged a key of
+    Raises `InvalidNameError` or `InvalidOptionError` before anything is sent; `WrongTypeError` when another program damaged a key of
     the lane, and nothing changed. Safe to repeat.
     """
     return Call(
-        TRANSITION,
+        GLIMIT,
         (keys.group_limit, keys.group_active, keys.ring, keys.paused, keys.wake),
-        (keys.base, check_group(lane), check_in_flight("limit", "lane", most)),
+        (keys.base, check_lane(lane), check_concurrency_limit("limit", "lane", limit)),
         partial(_answer, keys.queue, lane),
         keys.queue,
     )
 
 
-def _answer(queue: str, lane: str, reply: Reply) -> LaneSet:
+def _answer(queue: str, lane: str, reply: Reply) -> LaneUpdated:
     if reply == 1:
-        return LaneSet(lane)
-    raise refused(TRANSITION, queue, reply)
+        return LaneUpdated(lane)
+    raise reply_error(GLIMIT, queue, reply)

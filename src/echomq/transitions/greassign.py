@@ -3,33 +3,33 @@
 from functools import partial
 
 from echomq.ids import JobId
-from echomq.keys import QueueKeys, check_group
-from echomq.records import AlreadyThere, Gone, NotInLane, Reassigned
+from echomq.keys import QueueKeys, check_lane
+from echomq.records import AlreadyInLane, Gone, NotInLane, Reassigned
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 
-__all__ = ["TRANSITION", "greassign"]
+__all__ = ["GREASSIGN", "greassign"]
 
-TRANSITION = Transition(
+GREASSIGN = Transition(
     name="greassign",
     keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake"),
     args=("id", "destination", "base"),
-    repeatable=True,
+    idempotent=True,
     section="4.16.9",
 )
 
 
-def greassign(keys: QueueKeys, job: JobId, lane: str) -> Call[Reassigned | AlreadyThere | NotInLane | Gone]:
+def greassign(keys: QueueKeys, job_id: JobId, lane: str) -> Call[Reassigned | AlreadyInLane | NotInLane | Gone]:
     """Move a job that waits in a lane to the lane `lane`, where it stands in mint order.
 
-    On `AlreadyThere`, it is a job of that lane, wherever it is. On `NotInLane`, it runs, is scheduled or dead, and
+    On `AlreadyInLane`, it is a job of that lane, wherever it is. On `NotInLane`, it runs, is scheduled or dead, and
     keeps its lane. On `Gone`, there is no such job; a job without a lane answers `Gone` too. None of the three changed
-    anything. Raises `InvalidName` before anything is sent. Safe to repeat: the second answer is `AlreadyThere`.
+    anything. Raises `InvalidNameError` before anything is sent. Safe to repeat: the second answer is `AlreadyInLane`.
     """
     return Call(
-        TRANSITION,
+        GREASSIGN,
         (
-            keys.job(job),
+            keys.job(job_id),
             keys.lane(lane),
             keys.ring,
             keys.paused,
@@ -37,21 +37,21 @@ def greassign(keys: QueueKeys, job: JobId, lane: str) -> Call[Reassigned | Alrea
             keys.group_active,
             keys.wake,
         ),
-        (job, check_group(lane), keys.base),
-        partial(_answer, job, lane),
-        job,
+        (job_id, check_lane(lane), keys.base),
+        partial(_answer, job_id, lane),
+        job_id,
     )
 
 
-def _answer(job: JobId, lane: str, reply: Reply) -> Reassigned | AlreadyThere | NotInLane | Gone:
+def _answer(job_id: JobId, lane: str, reply: Reply) -> Reassigned | AlreadyInLane | NotInLane | Gone:
     match reply:
         case int(1):
-            return Reassigned(job, lane)
+            return Reassigned(job_id, lane)
         case int(0):
-            return AlreadyThere(job, lane)
+            return AlreadyInLane(job_id, lane)
         case -1:
-            return Gone(job)
+            return Gone(job_id)
         case -2:
-            return NotInLane(job)
+            return NotInLane(job_id)
         case _:
-            raise refused(TRANSITION, job, reply)
+            raise reply_error(GREASSIGN, job_id, reply)

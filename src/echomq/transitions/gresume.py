@@ -2,38 +2,38 @@
 
 from functools import partial
 
-from echomq.keys import QueueKeys, check_group
-from echomq.records import LaneSet
+from echomq.keys import QueueKeys, check_lane
+from echomq.records import LaneUpdated
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 
-__all__ = ["TRANSITION", "gresume"]
+__all__ = ["GRESUME", "gresume"]
 
-TRANSITION = Transition(
+GRESUME = Transition(
     name="gresume",
     keys=("paused", "ring", "glimit", "gactive", "wake"),
     args=("base", "group"),
-    repeatable=True,
+    idempotent=True,
     section="4.16.7",
 )
 
 
-def gresume(keys: QueueKeys, lane: str) -> Call[LaneSet]:
+def gresume(keys: QueueKeys, lane: str) -> Call[LaneUpdated]:
     """Serve the lane again, within its limit, and wake parked workers for it. One that is not parked stays as it is.
 
-    Raises `InvalidName` before anything is sent; `WrongType` when another program damaged a key of the lane, which then
+    Raises `InvalidNameError` before anything is sent; `WrongTypeError` when another program damaged a key of the lane, which then
     stays parked. Safe to repeat.
     """
     return Call(
-        TRANSITION,
+        GRESUME,
         (keys.paused, keys.ring, keys.group_limit, keys.group_active, keys.wake),
-        (keys.base, check_group(lane)),
+        (keys.base, check_lane(lane)),
         partial(_answer, keys.queue, lane),
         keys.queue,
     )
 
 
-def _answer(queue: str, lane: str, reply: Reply) -> LaneSet:
+def _answer(queue: str, lane: str, reply: Reply) -> LaneUpdated:
     if reply == 1:
-        return LaneSet(lane)
-    raise refused(TRANSITION, queue, reply)
+        return LaneUpdated(lane)
+    raise reply_error(GRESUME, queue, reply)

@@ -5,18 +5,18 @@ from functools import partial
 from echomq.keys import QueueKeys
 from echomq.records import Claimed, Paused
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_lease
-from echomq.transitions.replies import Malformed, claims_of_lane_or_paused
+from echomq.transitions.replies import MalformedReplyError, decode_claims_or_paused
 
-__all__ = ["TRANSITION", "gwclaim"]
+__all__ = ["GWCLAIM", "gwclaim"]
 
-TRANSITION = Transition(
+GWCLAIM = Transition(
     name="gwclaim",
     keys=("ring", "active", "meta"),
     args=("base", "lease_ms"),
     optional_keys=1,
-    repeatable=False,
+    idempotent=False,
     section="4.16.3",
 )
 
@@ -30,7 +30,7 @@ def gwclaim(keys: QueueKeys, *, lease_ms: int) -> Call[tuple[Claimed, ...] | Pau
     they come back when their lease ends.
     """
     return Call(
-        TRANSITION,
+        GWCLAIM,
         (keys.ring, keys.active, keys.meta),
         (keys.base, check_lease(lease_ms)),
         partial(_answer, keys.queue),
@@ -40,6 +40,6 @@ def gwclaim(keys: QueueKeys, *, lease_ms: int) -> Call[tuple[Claimed, ...] | Pau
 
 def _answer(queue: str, reply: Reply) -> tuple[Claimed, ...] | Paused:
     try:
-        return claims_of_lane_or_paused(reply)
-    except Malformed:
-        raise refused(TRANSITION, queue, reply) from None
+        return decode_claims_or_paused(reply)
+    except MalformedReplyError:
+        raise reply_error(GWCLAIM, queue, reply) from None

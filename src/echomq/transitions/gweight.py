@@ -2,33 +2,33 @@
 
 from functools import partial
 
-from echomq.keys import QueueKeys, check_group
-from echomq.records import LaneSet
+from echomq.keys import QueueKeys, check_lane
+from echomq.records import LaneUpdated
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_weight
 
-__all__ = ["TRANSITION", "gweight"]
+__all__ = ["GWEIGHT", "gweight"]
 
-TRANSITION = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), repeatable=True, section="4.16.5")
+GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), idempotent=True, section="4.16.5")
 
 
-def gweight(keys: QueueKeys, lane: str, weight: int | None) -> Call[LaneSet]:
+def gweight(keys: QueueKeys, lane: str, weight: int | None) -> Call[LaneUpdated]:
     """Let the lane serve up to `weight` jobs in a turn, 1 to 1000; None takes the weight away, which stands for 1.
 
-    It holds from the lane's next turn on. Raises `InvalidName` or `InvalidOption` before anything is sent. Safe to
+    It holds from the lane's next turn on. Raises `InvalidNameError` or `InvalidOptionError` before anything is sent. Safe to
     repeat.
     """
     return Call(
-        TRANSITION,
+        GWEIGHT,
         (keys.group_weight,),
-        (check_group(lane), check_weight(weight)),
+        (check_lane(lane), check_weight(weight)),
         partial(_answer, keys.queue, lane),
         keys.queue,
     )
 
 
-def _answer(queue: str, lane: str, reply: Reply) -> LaneSet:
+def _answer(queue: str, lane: str, reply: Reply) -> LaneUpdated:
     if reply == 1:
-        return LaneSet(lane)
-    raise refused(TRANSITION, queue, reply)
+        return LaneUpdated(lane)
+    raise reply_error(GWEIGHT, queue, reply)

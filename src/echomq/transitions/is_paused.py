@@ -4,11 +4,11 @@ from functools import partial
 
 from echomq.keys import QueueKeys
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 
-__all__ = ["TRANSITION", "is_paused"]
+__all__ = ["IS_PAUSED", "is_paused"]
 
-TRANSITION = Transition(name="is_paused", keys=("meta",), args=(), repeatable=True, section="0")
+IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True, section="0")
 
 
 def is_paused(keys: QueueKeys) -> Call[bool]:
@@ -16,7 +16,7 @@ def is_paused(keys: QueueKeys) -> Call[bool]:
 
     `claim_many` looks by itself, in the same step. Safe to repeat.
     """
-    return Call(TRANSITION, (keys.meta,), (), partial(_answer, keys.queue), keys.queue)
+    return Call(IS_PAUSED, (keys.meta,), (), partial(_answer, keys.queue), keys.queue)
 
 
 def _answer(queue: str, reply: Reply) -> bool:
@@ -24,4 +24,4 @@ def _answer(queue: str, reply: Reply) -> bool:
         return False
     if isinstance(reply, bytes):
         return True
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(IS_PAUSED, queue, reply)

@@ -4,22 +4,22 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from echomq.errors import InvalidOption
-from echomq.keys import QueueKeys, check_group
+from echomq.errors import InvalidOptionError
+from echomq.keys import QueueKeys, check_lane
 from echomq.records import LaneInfo, LanePage
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_limit
-from echomq.transitions.replies import Malformed, lane, next_id, number
+from echomq.transitions.replies import MalformedReplyError, decode_id_cursor, decode_int, decode_lane
 
-__all__ = ["TRANSITION", "lanes", "one_lane"]
+__all__ = ["LANES", "get_lane", "lanes"]
 
-TRANSITION = Transition(
+LANES = Transition(
     name="lanes",
     keys=("base",),
     args=("cursor", "limit", "group"),
-    optional=1,
-    repeatable=True,
+    optional_args=1,
+    idempotent=True,
     section="ours",
 )
 
@@ -35,18 +35,18 @@ def lanes(keys: QueueKeys, *, cursor: str | None = None, limit: int = 100) -> Ca
     meanwhile may be told twice. A page can be empty though more follow: `cursor` is None at the end. Safe to repeat.
     """
     return Call(
-        TRANSITION, (keys.base,), (_check_cursor(cursor), check_limit(limit)), partial(_answer, keys.queue), keys.queue
+        LANES, (keys.base,), (_check_cursor(cursor), check_limit(limit)), partial(_answer, keys.queue), keys.queue
     )
 
 
-def one_lane(keys: QueueKeys, lane: str) -> Call[LaneInfo]:
+def get_lane(keys: QueueKeys, lane: str) -> Call[LaneInfo]:
     """Read one lane: what waits in it, what runs, and its settings. It costs the same however many lanes there are.
 
     Of a lane that nothing is known of, since it has neither jobs nor settings, it is told that it has none: zeros, and
-    what holds without a setting. Raises `InvalidName` before anything is sent. Safe to repeat.
+    what holds without a setting. Raises `InvalidNameError` before anything is sent. Safe to repeat.
     """
-    group = check_group(lane)
-    return Call(TRANSITION, (keys.base,), (b"", b"", group), partial(_answer_one, keys.queue, lane), keys.queue)
+    group = check_lane(lane)
+    return Call(LANES, (keys.base,), (b"", b"", group), partial(_answer_one, keys.queue, lane), keys.queue)
 
 
 def _check_cursor(cursor: str | None) -> bytes:
@@ -57,21 +57,21 @@ def _check_cursor(cursor: str | None) -> bytes:
             return cursor.encode(_BYTES)
     except UnicodeEncodeError:
         pass
-    raise InvalidOption("cursor", cursor, "None, or the cursor of the page before")
+    raise InvalidOptionError("cursor", cursor, "None, or the cursor of the page before")
 
 
 def _answer(queue: str, reply: Reply) -> LanePage:
-    with suppress(Malformed):
+    with suppress(MalformedReplyError):
         match reply:
             case [b"lanes", bytes(cursor), list(page)]:
                 return LanePage(tuple([_info(told) for told in page]), cursor.decode(_BYTES) or None)
             case _:
                 pass
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(LANES, queue, reply)
 
 
 def _answer_one(queue: str, name: str, reply: Reply) -> LaneInfo:
-    with suppress(Malformed):
+    with suppress(MalformedReplyError):
         match reply:
             case [b"lanes", b"", []]:
                 return LaneInfo(lane=name, depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None)
@@ -79,24 +79,24 @@ def _answer_one(queue: str, name: str, reply: Reply) -> LaneInfo:
                 return _info(told)
             case _:
                 pass
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(LANES, queue, reply)
 
 
 def _info(reply: Reply) -> LaneInfo:
     match reply:
         case [name, depth, in_flight, limit, weight, (0 | 1) as parked, oldest]:
             return LaneInfo(
-                lane=lane(name),
-                depth=number(depth),
-                in_flight=number(in_flight),
+                lane=decode_lane(name),
+                depth=decode_int(depth),
+                in_flight=decode_int(in_flight),
                 limit=_setting(limit),
                 weight=max(_setting(weight) or 1, 1),
                 paused=parked == 1,
-                oldest=next_id(oldest),
+                oldest=decode_id_cursor(oldest),
             )
         case _:
-            raise Malformed
+            raise MalformedReplyError
 
 
 def _setting(reply: Reply) -> int | None:
-    return None if reply == b"" else number(reply)
+    return None if reply == b"" else decode_int(reply)

@@ -5,11 +5,11 @@ from functools import partial
 from echomq.keys import QueueKeys
 from echomq.records import Paused
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 
-__all__ = ["TRANSITION", "pause"]
+__all__ = ["PAUSE", "pause"]
 
-TRANSITION = Transition(name="pause", keys=("meta",), args=(), repeatable=True, section="4.18.2")
+PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, section="4.18.2")
 
 
 def pause(keys: QueueKeys) -> Call[Paused]:
@@ -17,10 +17,10 @@ def pause(keys: QueueKeys) -> Call[Paused]:
 
     A claimer that asked `is_paused` just before may still take one job; `claim_many` does not. Safe to repeat.
     """
-    return Call(TRANSITION, (keys.meta,), (), partial(_answer, keys.queue), keys.queue)
+    return Call(PAUSE, (keys.meta,), (), partial(_answer, keys.queue), keys.queue)
 
 
 def _answer(queue: str, reply: Reply) -> Paused:
     if reply == 1:
         return Paused()
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(PAUSE, queue, reply)

@@ -5,23 +5,23 @@ from functools import partial
 from echomq.keys import QueueKeys, check_schedule
 from echomq.records import ScheduleGone, SchedulePaused
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 
-__all__ = ["TRANSITION", "pause_schedule"]
+__all__ = ["PAUSE_SCHEDULE", "pause_schedule"]
 
-TRANSITION = Transition(
-    name="pause_schedule", keys=("record", "schedules"), args=("name",), repeatable=True, section="ours"
+PAUSE_SCHEDULE = Transition(
+    name="pause_schedule", keys=("record", "schedules"), args=("name",), idempotent=True, section="ours"
 )
 
 
 def pause_schedule(keys: QueueKeys, name: str) -> Call[SchedulePaused | ScheduleGone]:
     """Pause a schedule. It stays so when it is declared again, and ticks that come meanwhile are not made up for.
 
-    Raises `InvalidName`. Safe to repeat.
+    Raises `InvalidNameError`. Safe to repeat.
     """
     subject = f"{name} of {keys.queue}"
     return Call(
-        TRANSITION,
+        PAUSE_SCHEDULE,
         (keys.schedule_record(name), keys.schedules),
         (check_schedule(name),),
         partial(_answer, name, subject),
@@ -36,4 +36,4 @@ def _answer(name: str, subject: str, reply: Reply) -> SchedulePaused | ScheduleG
         case [b"gone"]:
             return ScheduleGone(name)
         case _:
-            raise refused(TRANSITION, subject, reply)
+            raise reply_error(PAUSE_SCHEDULE, subject, reply)

@@ -5,17 +5,17 @@ from functools import partial
 from echomq.keys import QueueKeys
 from echomq.records import PromotedMany
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_limit
 
-__all__ = ["TRANSITION", "promote"]
+__all__ = ["PROMOTE", "promote"]
 
-TRANSITION = Transition(
+PROMOTE = Transition(
     name="promote",
     keys=("schedule", "pending"),
     args=("base", "limit"),
-    optional=1,
-    repeatable=True,
+    optional_args=1,
+    idempotent=True,
     section="4.9",
 )
 
@@ -27,7 +27,7 @@ def promote(keys: QueueKeys, *, limit: int = 100) -> Call[PromotedMany]:
     repeat: it takes what is due by then.
     """
     return Call(
-        TRANSITION,
+        PROMOTE,
         (keys.schedule, keys.pending),
         (keys.base, check_limit(limit)),
         partial(_answer, keys.queue, limit),
@@ -40,4 +40,4 @@ def _answer(queue: str, limit: int, reply: Reply) -> PromotedMany:
         case int(count) if count >= 0:
             return PromotedMany(count, count >= limit)
         case _:
-            raise refused(TRANSITION, queue, reply)
+            raise reply_error(PROMOTE, queue, reply)

@@ -7,17 +7,17 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Purged
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_limit, check_number
-from echomq.transitions.replies import Malformed, next_id
+from echomq.transitions.replies import MalformedReplyError, decode_id_cursor
 
-__all__ = ["TRANSITION", "purge"]
+__all__ = ["PURGE", "purge"]
 
-TRANSITION = Transition(
+PURGE = Transition(
     name="purge",
     keys=("dead", "base"),
     args=("age_ms", "limit", "after"),
-    repeatable=True,
+    idempotent=True,
     section="ours",
 )
 
@@ -29,14 +29,14 @@ def purge(keys: QueueKeys, *, age_ms: int, limit: int = 100, after: JobId | None
     answer until that is None. Safe to repeat.
     """
     args = (check_number("age_ms", age_ms), check_limit(limit), b"" if after is None else JobId.parse(after))
-    return Call(TRANSITION, (keys.dead, keys.base), args, partial(_answer, keys.queue), keys.queue)
+    return Call(PURGE, (keys.dead, keys.base), args, partial(_answer, keys.queue), keys.queue)
 
 
 def _answer(queue: str, reply: Reply) -> Purged:
-    with suppress(Malformed):
+    with suppress(MalformedReplyError):
         match reply:
             case [b"purged", int(count), after]:
-                return Purged(count, next_id(after))
+                return Purged(count, decode_id_cursor(after))
             case _:
                 pass
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(PURGE, queue, reply)

@@ -3,21 +3,21 @@
 from contextlib import suppress
 from functools import partial
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 from echomq.keys import QueueKeys
 from echomq.records import Repaired
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_cursor, check_number
-from echomq.transitions.replies import Malformed, job_ids
+from echomq.transitions.replies import MalformedReplyError, decode_job_ids
 
-__all__ = ["TRANSITION", "repair"]
+__all__ = ["REPAIR", "repair"]
 
-TRANSITION = Transition(
+REPAIR = Transition(
     name="repair",
     keys=("base",),
     args=("cursor", "budget"),
-    repeatable=True,
+    idempotent=True,
     section="ours",
 )
 
@@ -29,15 +29,15 @@ def repair(keys: QueueKeys, *, cursor: str | None = None, budget: int = 1000) ->
     with the `cursor` of the answer until that is None. A flow parent that waits for its children is left alone. Safe to
     repeat.
     """
-    args = (check_cursor(cursor), check_number("budget", budget, least=1, most=BATCH_MAX))
-    return Call(TRANSITION, (keys.base,), args, partial(_answer, keys.queue), keys.queue)
+    args = (check_cursor(cursor), check_number("budget", budget, minimum=1, maximum=MAX_BATCH_SIZE))
+    return Call(REPAIR, (keys.base,), args, partial(_answer, keys.queue), keys.queue)
 
 
 def _answer(queue: str, reply: Reply) -> Repaired:
-    with suppress(Malformed):
+    with suppress(MalformedReplyError):
         match reply:
             case [b"repaired", bytes(cursor), jobs] if cursor.isdigit():
-                return Repaired(job_ids(jobs), None if cursor == b"0" else cursor.decode())
+                return Repaired(decode_job_ids(jobs), None if cursor == b"0" else cursor.decode())
             case _:
                 pass
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(REPAIR, queue, reply)

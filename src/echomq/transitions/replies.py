@@ -1,7 +1,7 @@
-"""Reads the parts of replies strictly: what does not have the expected form raises `Malformed`.
+"""Reads the parts of replies strictly: what does not have the expected form raises `MalformedReplyError`.
 
 A decoder works inside ``with suppress(Malformed)`` and ends with `refused`, so that a reply of a wrong form becomes one
-`UnexpectedReply` which shows all of it.
+`UnexpectedReplyError` which shows all of it.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,74 +13,74 @@ from echomq.resp.reply import Reply
 from echomq.states import JobState
 
 __all__ = [
-    "Malformed",
-    "claimed_of_lane",
-    "claims_of_lane",
-    "claims_of_lane_or_paused",
-    "ending",
-    "first_answers",
-    "job_id",
-    "job_ids",
-    "lane",
-    "next_id",
-    "next_run",
-    "number",
-    "state",
-    "text",
+    "MalformedReplyError",
+    "decode_bytes",
+    "decode_claim",
+    "decode_claims",
+    "decode_claims_or_paused",
+    "decode_id_cursor",
+    "decode_int",
+    "decode_job_id",
+    "decode_job_ids",
+    "decode_lane",
+    "decode_next_run",
+    "decode_per_job",
+    "decode_result",
+    "decode_state",
 ]
 
 A = TypeVar("A")
 
 
-class Malformed(Exception):
+class MalformedReplyError(Exception):
     """A part of a reply has another form than the transition states. Never leaves a decoder."""
 
 
-def text(reply: Reply) -> bytes:
+def decode_bytes(reply: Reply) -> bytes:
     """Return a text of the server as bytes."""
     if not isinstance(reply, bytes):
-        raise Malformed
+        raise MalformedReplyError
     return reply
 
 
-def number(reply: Reply) -> int:
+def decode_int(reply: Reply) -> int:
     """Return a whole number that came as an integer or, as large ones do, as decimal text."""
     if isinstance(reply, int) and not isinstance(reply, bool):
         return reply
     try:
-        return int(text(reply))
+        return int(decode_bytes(reply))
     except ValueError:
-        raise Malformed from None
+        raise MalformedReplyError from None
 
 
-def job_id(reply: Reply) -> JobId:
+def decode_job_id(reply: Reply) -> JobId:
     """Return an id that stands in a set, as it is: another speaker may have admitted one of a strange form."""
-    return JobId.of_server(text(reply))
+    return JobId.from_server(decode_bytes(reply))
 
 
-def job_ids(reply: Reply) -> tuple[JobId, ...]:
+def decode_job_ids(reply: Reply) -> tuple[JobId, ...]:
     """Return a list of ids."""
     if not isinstance(reply, list):
-        raise Malformed
-    return tuple(job_id(item) for item in reply)
+        raise MalformedReplyError
+    return tuple(decode_job_id(item) for item in reply)
 
 
-def lane(reply: Reply) -> str:
+def decode_lane(reply: Reply) -> str:
     """Return the name of a lane. What another speaker named otherwise than in UTF-8 is shown with replacements."""
-    return text(reply).decode("utf-8", "replace")
+    return decode_bytes(reply).decode("utf-8", "replace")
 
 
-def claimed_of_lane(reply: Reply) -> Claimed:
+def decode_claim(reply: Reply) -> Claimed:
     """Return a leased attempt that came with the name of its lane; empty stands for the flat set."""
     match reply:
         case [job, (bytes() | None) as payload, token, group]:
-            return Claimed(job_id(job), payload, Token(number(token)), lane(group) or None)
+            return Claimed(decode_job_id(job), payload, Token(decode_int(token)), decode_lane(group) or None)
         case _:
-            raise Malformed
+            raise MalformedReplyError
 
 
-def claims_of_lane(reply: list[Reply]) -> tuple[Claimed, ...]:
-    """Return leased attempts that came with the names of their lanes, one by one as `claimed_of_lane` does.
+def decode_claims(reply: list[Reply]) -> tuple[Claimed, ...]:
+    """Return leased attempts that came with the names of their lanes, one by one as `decode_claim` does.
 
     The ordinary form is taken apart here, in a third of the time: a worker reads a hundred thousand of them a second.
     """
@@ -93,59 +93,59 @@ def claims_of_lane(reply: list[Reply]) -> tuple[Claimed, ...]:
                 name = group.decode("utf-8", "replace") if group else None
                 claims.append(claimed(new(kind, job), payload, token, name))  # type: ignore[arg-type]  # a `Token` is an int
                 continue
-        claims.append(claimed_of_lane(item))
+        claims.append(decode_claim(item))
     return tuple(claims)
 
 
-def claims_of_lane_or_paused(reply: Reply) -> tuple[Claimed, ...] | Paused:
+def decode_claims_or_paused(reply: Reply) -> tuple[Claimed, ...] | Paused:
     """Return a list of leased attempts with the names of their lanes, or that the queue is paused."""
     if reply == [b"paused"]:
         return Paused()
     if not isinstance(reply, list):
-        raise Malformed
-    return claims_of_lane(reply)
+        raise MalformedReplyError
+    return decode_claims(reply)
 
 
-def next_id(reply: Reply) -> JobId | None:
+def decode_id_cursor(reply: Reply) -> JobId | None:
     """Return the id that a walk goes on after; the server says empty at its end."""
-    return job_id(reply) if reply != b"" else None
+    return decode_job_id(reply) if reply != b"" else None
 
 
-def next_run(reply: Reply) -> int | None:
+def decode_next_run(reply: Reply) -> int | None:
     """Return the instant of a score, None for the empty text and for an infinite one: there is no next run."""
     try:
-        return int(float(text(reply) or b"inf"))
+        return int(float(decode_bytes(reply) or b"inf"))
     except OverflowError:
         return None
     except ValueError:
-        raise Malformed from None
+        raise MalformedReplyError from None
 
 
-def state(reply: Reply) -> JobState:
+def decode_state(reply: Reply) -> JobState:
     """Return the state that a row says. A word that no speaker writes is `JobState.UNKNOWN`."""
     try:
-        return JobState(text(reply).decode("utf-8", "replace"))
+        return JobState(decode_bytes(reply).decode("utf-8", "replace"))
     except ValueError:
         return JobState.UNKNOWN
 
 
-def first_answers(jobs: Sequence[JobId], reply: Reply, one: Callable[[JobId, Reply], A]) -> tuple[A, ...]:
+def decode_per_job(jobs: Sequence[JobId], reply: Reply, one: Callable[[JobId, Reply], A]) -> tuple[A, ...]:
     """Return what is said of each of the first jobs, one at least: a reply that would be too long ends earlier."""
     if not isinstance(reply, list) or not 1 <= len(reply) <= len(jobs):
-        raise Malformed
+        raise MalformedReplyError
     return tuple([one(job, said) for job, said in zip(jobs, reply, strict=False)])
 
 
-def ending(job: JobId, reply: Reply) -> Finished | Failed | Waiting | Gone:
+def decode_result(job_id: JobId, reply: Reply) -> Finished | Failed | Waiting | Gone:
     """Return how a job ended, or that it has not."""
     match reply:
         case [b"completed", bytes(result), attempts, completed_at]:
-            return Finished(job, result, number(attempts), number(completed_at))
+            return Finished(job_id, result, decode_int(attempts), decode_int(completed_at))
         case [b"dead", bytes(error), attempts]:
-            return Failed(job, error.decode("utf-8", "replace"), number(attempts))
+            return Failed(job_id, error.decode("utf-8", "replace"), decode_int(attempts))
         case [b"waiting", bytes(place), attempts]:
-            return Waiting(job, state(place), number(attempts))
+            return Waiting(job_id, decode_state(place), decode_int(attempts))
         case [b"gone"]:
-            return Gone(job)
+            return Gone(job_id)
         case _:
-            raise Malformed
+            raise MalformedReplyError

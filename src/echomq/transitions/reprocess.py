@@ -6,37 +6,37 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Gone, NotDead, Reprocessed
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 
-__all__ = ["TRANSITION", "reprocess"]
+__all__ = ["REPROCESS", "reprocess"]
 
-TRANSITION = Transition(
+REPROCESS = Transition(
     name="reprocess",
     keys=("job", "dead", "pending"),
     args=("id", "fresh"),
-    optional=1,
-    repeatable=True,
+    optional_args=1,
+    idempotent=True,
     section="4.15",
 )
 
 
-def reprocess(keys: QueueKeys, job: JobId, *, fresh: bool = False) -> Call[Reprocessed | NotDead | Gone]:
+def reprocess(keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False) -> Call[Reprocessed | NotDead | Gone]:
     """Make a dead job ready again, in its own place.
 
-    With `fresh` its cap counts anew; without it the first failure kills it again, unless its cap was raised. On
+    With `reset_attempts` its cap counts anew; without it the first failure kills it again, unless its cap was raised. On
     `NotDead`, nothing changed. On `Gone`, there is no such job. Safe to repeat: the second answer is `NotDead`.
     """
-    args = (job, b"1") if fresh else (job,)
-    return Call(TRANSITION, (keys.job(job), keys.dead, keys.pending), args, partial(_answer, job), job)
+    args = (job_id, b"1") if reset_attempts else (job_id,)
+    return Call(REPROCESS, (keys.job(job_id), keys.dead, keys.pending), args, partial(_answer, job_id), job_id)
 
 
-def _answer(job: JobId, reply: Reply) -> Reprocessed | NotDead | Gone:
+def _answer(job_id: JobId, reply: Reply) -> Reprocessed | NotDead | Gone:
     match reply:
         case int(1):
-            return Reprocessed(job)
+            return Reprocessed(job_id)
         case int(-1):
-            return Gone(job)
-        case ErrorReply(word="EMQSTATE"):
-            return NotDead(job)
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTATE"):
+            return NotDead(job_id)
         case _:
-            raise refused(TRANSITION, job, reply)
+            raise reply_error(REPROCESS, job_id, reply)

@@ -4,39 +4,39 @@ from contextlib import suppress
 from functools import partial
 
 from echomq.keys import QueueKeys, check_schedule
-from echomq.records import OtherNow, ScheduleGone, ScheduleResumed
+from echomq.records import ScheduleGone, ScheduleResumed, StaleReferenceTime
 from echomq.resp.reply import Reply
-from echomq.schedules import Cron, Timing
-from echomq.transitions.call import Arg, Call, Transition, refused
-from echomq.transitions.checks import INSTANT_MS_MAX, check_number
-from echomq.transitions.replies import Malformed, number
+from echomq.schedules import Cron, Trigger
+from echomq.transitions.call import Arg, Call, Transition, reply_error
+from echomq.transitions.checks import MAX_TIMESTAMP_MS, check_number
+from echomq.transitions.replies import MalformedReplyError, decode_int
 
-__all__ = ["TRANSITION", "resume_schedule"]
+__all__ = ["RESUME_SCHEDULE", "resume_schedule"]
 
-TRANSITION = Transition(
+RESUME_SCHEDULE = Transition(
     name="resume_schedule",
     keys=("record", "schedules", "wake"),
     args=("name", "after_ms", "next_ms"),
-    repeatable=True,
+    idempotent=True,
     section="ours",
 )
 
 
 def resume_schedule(
-    keys: QueueKeys, name: str, *, timing: Timing | None = None, after_ms: int = 0
-) -> Call[ScheduleResumed | OtherNow | ScheduleGone]:
+    keys: QueueKeys, name: str, *, trigger: Trigger | None = None, after_ms: int = 0
+) -> Call[ScheduleResumed | StaleReferenceTime | ScheduleGone]:
     """End a schedule's pause; a period keeps its phase. One that is not paused is answered likewise, and stays.
 
-    For a cron text the ticks have to be known: give its `timing`, and what you take for the server's now as `after_ms`.
-    On `OtherNow` call again with the instant that it tells. Raises `InvalidName`. Safe to repeat.
+    For a cron text the ticks have to be known: give its `trigger`, and what you take for the server's now as `after_ms`.
+    On `StaleReferenceTime` call again with the instant that it tells. Raises `InvalidNameError`. Safe to repeat.
     """
     instants: tuple[Arg, Arg] = (b"", b"")
-    if isinstance(timing, Cron):
-        after = check_number("after_ms", after_ms, most=INSTANT_MS_MAX)
-        instants = (after, next(timing.runs_after(after)))
+    if isinstance(trigger, Cron):
+        after = check_number("after_ms", after_ms, maximum=MAX_TIMESTAMP_MS)
+        instants = (after, next(trigger.runs_after(after)))
     subject = f"{name} of {keys.queue}"
     return Call(
-        TRANSITION,
+        RESUME_SCHEDULE,
         (keys.schedule_record(name), keys.schedules, keys.wake),
         (check_schedule(name), *instants),
         partial(_answer, name, subject),
@@ -44,15 +44,15 @@ def resume_schedule(
     )
 
 
-def _answer(name: str, subject: str, reply: Reply) -> ScheduleResumed | OtherNow | ScheduleGone:
-    with suppress(Malformed):
+def _answer(name: str, subject: str, reply: Reply) -> ScheduleResumed | StaleReferenceTime | ScheduleGone:
+    with suppress(MalformedReplyError):
         match reply:
             case [b"resumed", next_at]:
-                return ScheduleResumed(name, number(next_at))
+                return ScheduleResumed(name, decode_int(next_at))
             case [b"now", now]:
-                return OtherNow(name, number(now))
+                return StaleReferenceTime(name, decode_int(now))
             case [b"gone"]:
                 return ScheduleGone(name)
             case _:
                 pass
-    raise refused(TRANSITION, subject, reply)
+    raise reply_error(RESUME_SCHEDULE, subject, reply)

@@ -1,20 +1,20 @@
 """return_node: give a leased node number back before its lease ends (ours, docs/wire.md)."""
 
-from echomq.ids import NODE_MAX
-from echomq.keys import NODE_OWNERS, NODES
+from echomq.ids import MAX_NODE_ID
+from echomq.keys import NODE_OWNERS_KEY, NODES_KEY
 from echomq.records import NodeNotHeld, NodeReturned
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_number
 from echomq.transitions.lease_node import check_owner
 
-__all__ = ["TRANSITION", "return_node"]
+__all__ = ["RETURN_NODE", "return_node"]
 
-TRANSITION = Transition(
+RETURN_NODE = Transition(
     name="return_node",
     keys=("nodes", "owners"),
     args=("owner", "node", "last_ms"),
-    repeatable=True,
+    idempotent=True,
     section="ours",
 )
 
@@ -25,8 +25,8 @@ def return_node(owner: bytes, node: int, *, last_ms: int) -> Call[NodeReturned |
     Mint nothing with it afterwards. On `NodeNotHeld` nothing changed: the lease had ended and another took the number.
     Safe to repeat.
     """
-    args = (check_owner(owner), check_number("node", node, most=NODE_MAX), check_number("last_ms", last_ms))
-    return Call(TRANSITION, (NODES, NODE_OWNERS), args, _answer, "a node number")
+    args = (check_owner(owner), check_number("node", node, maximum=MAX_NODE_ID), check_number("last_ms", last_ms))
+    return Call(RETURN_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _answer, "a node number")
 
 
 def _answer(reply: Reply) -> NodeReturned | NodeNotHeld:
@@ -36,4 +36,4 @@ def _answer(reply: Reply) -> NodeReturned | NodeNotHeld:
         case [b"not_held"]:
             return NodeNotHeld()
         case _:
-            raise refused(TRANSITION, "a node number", reply)
+            raise reply_error(RETURN_NODE, "a node number", reply)

@@ -6,47 +6,49 @@ from functools import partial
 
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
-from echomq.records import Broken, Gone, Revisited
+from echomq.records import AttemptInfo, Corrupt, Gone
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_batch
-from echomq.transitions.replies import Malformed, first_answers, number, text
+from echomq.transitions.replies import MalformedReplyError, decode_bytes, decode_int, decode_per_job
 
-__all__ = ["TRANSITION", "revisit"]
+__all__ = ["REVISIT", "get_attempt_info"]
 
-TRANSITION = Transition(name="revisit", keys=("base",), args=(), more_args=("id",), repeatable=True, section="ours")
+REVISIT = Transition(name="revisit", keys=("base",), args=(), more_args=("id",), idempotent=True, section="ours")
 
-_Answer = Revisited | Gone | Broken
+_Answer = AttemptInfo | Gone | Corrupt
 
 
-def revisit(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[tuple[Revisited | Gone | Broken, ...]]:
-    """Read of 1 to 1000 jobs what earlier attempts left: see `Revisited`.
+def get_attempt_info(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[tuple[AttemptInfo | Gone | Corrupt, ...]]:
+    """Read of 1 to 1000 jobs what earlier attempts left: see `AttemptInfo`.
 
     For whoever has claimed them: on a first attempt there is nothing to read, so ask for those with a token above 1.
     The answers stand in the order of the jobs and may be fewer, at least one: behind 4 MiB of checkpoints the reply
-    ends; ask again for the rest. `Gone`: there is no such job. `Broken`: another program replaced its row. Changes
+    ends; ask again for the rest. `Gone`: there is no such job. `Corrupt`: another program replaced its row. Changes
     nothing, so it is safe to repeat.
     """
     check_batch("jobs", jobs)
     asked = tuple([JobId.parse(job) for job in jobs])
-    return Call(TRANSITION, (keys.base,), asked, partial(_answer, keys.queue, asked), keys.queue)
+    return Call(REVISIT, (keys.base,), asked, partial(_answer, keys.queue, asked), keys.queue)
 
 
 def _answer(queue: str, jobs: tuple[JobId, ...], reply: Reply) -> tuple[_Answer, ...]:
-    with suppress(Malformed):
-        return first_answers(jobs, reply, _one)
-    raise refused(TRANSITION, queue, reply)
+    with suppress(MalformedReplyError):
+        return decode_per_job(jobs, reply, _one)
+    raise reply_error(REVISIT, queue, reply)
 
 
-def _one(job: JobId, said: Reply) -> _Answer:
+def _one(job_id: JobId, said: Reply) -> _Answer:
     match said:
         case b"gone":
-            return Gone(job)
+            return Gone(job_id)
         case b"broken":
-            return Broken(job)
+            return Corrupt(job_id)
         case [unspent, checkpoint, cancel, unknown, lapsed, unbegun]:
-            reason = None if cancel is None else text(cancel).decode("utf-8", "replace")
-            kept = None if checkpoint is None else text(checkpoint)
-            return Revisited(job, number(unspent), kept, reason, number(unknown), number(lapsed), number(unbegun))
+            reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
+            kept = None if checkpoint is None else decode_bytes(checkpoint)
+            return AttemptInfo(
+                job_id, decode_int(unspent), kept, reason, decode_int(unknown), decode_int(lapsed), decode_int(unbegun)
+            )
         case _:
-            raise Malformed
+            raise MalformedReplyError

@@ -6,38 +6,38 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Gone, Stale, Token, Updated
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_checkpoint, check_token
 
-__all__ = ["TRANSITION", "save_checkpoint"]
+__all__ = ["SAVE_CHECKPOINT", "save_checkpoint"]
 
-TRANSITION = Transition(
+SAVE_CHECKPOINT = Transition(
     name="save_checkpoint",
     keys=("active", "job", "base"),
     args=("id", "token", "checkpoint"),
-    repeatable=True,
+    idempotent=True,
     section="ours",
 )
 
 
-def save_checkpoint(keys: QueueKeys, job: JobId, token: Token, checkpoint: bytes) -> Call[Updated | Gone | Stale]:
+def save_checkpoint(keys: QueueKeys, job_id: JobId, token: Token, checkpoint: bytes) -> Call[Updated | Gone | Stale]:
     """Keep up to 64 KiB in the job's row in place of what was kept before; a later attempt gets it by `revisit`.
 
     It stays over retries, hand-backs, lapses and death, and goes with the row. On `Stale`, stop: this attempt was
-    ended, or another one runs. On `Gone`, the job was completed or removed. Raises `PayloadTooLarge`. A server that has
+    ended, or another one runs. On `Gone`, the job was completed or removed. Raises `PayloadTooLargeError`. A server that has
     reached its memory limit refuses it. Safe to repeat.
     """
-    args = (job, check_token(token), check_checkpoint(checkpoint))
-    return Call(TRANSITION, (keys.active, keys.job(job), keys.base), args, partial(_answer, job), job)
+    args = (job_id, check_token(token), check_checkpoint(checkpoint))
+    return Call(SAVE_CHECKPOINT, (keys.active, keys.job(job_id), keys.base), args, partial(_answer, job_id), job_id)
 
 
-def _answer(job: JobId, reply: Reply) -> Updated | Gone | Stale:
+def _answer(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
     match reply:
         case [b"saved"]:
-            return Updated(job)
+            return Updated(job_id)
         case [b"gone"]:
-            return Gone(job)
+            return Gone(job_id)
         case [b"stale"]:
-            return Stale(job)
+            return Stale(job_id)
         case _:
-            raise refused(TRANSITION, job, reply)
+            raise reply_error(SAVE_CHECKPOINT, job_id, reply)

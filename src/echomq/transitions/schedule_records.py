@@ -1,33 +1,37 @@
 """Reads what scripts tell of a schedule's record: the timing, and the whole of it."""
 
-from echomq.errors import BadInput
+from echomq.errors import ValidationError
 from echomq.ids import JobId
 from echomq.records import StoredSchedule
 from echomq.resp.reply import Reply
-from echomq.schedules import Cron, Every, Missed, MissedWord, Repeated, Skipped, Timing
-from echomq.transitions.replies import Malformed, next_run, text
+from echomq.schedules import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger
+from echomq.transitions.replies import MalformedReplyError, decode_bytes, decode_next_run
 
-__all__ = ["stored_schedule", "timing_of"]
+__all__ = ["decode_schedule", "decode_trigger"]
 
 
-def timing_of(every_ms: bytes, phase_ms: bytes, cron: bytes, zone: bytes, skipped: bytes, repeated: bytes) -> Timing:
-    """Return the timing of a record from its six fields, empty for those it has not. Raises `BadInput`, `ValueError`.
+def decode_trigger(
+    every_ms: bytes, phase_ms: bytes, cron: bytes, zone: bytes, skipped: bytes, repeated: bytes
+) -> Trigger:
+    """Return the timing of a record from its six fields, empty for those it has not. Raises `ValidationError`, `ValueError`.
 
-    `BadInput` means that this program does not know the text or the zone.
+    `ValidationError` means that this program does not know the text or the zone.
     """
     if every_ms:
         return Every(int(every_ms), int(phase_ms))
-    return Cron(cron.decode(), zone.decode(), Skipped(skipped.decode()), Repeated(repeated.decode()))
+    return Cron(cron.decode(), zone.decode(), DstGapPolicy(skipped.decode()), DstFoldPolicy(repeated.decode()))
 
 
-def stored_schedule(told: Reply) -> StoredSchedule:
+def decode_schedule(told: Reply) -> StoredSchedule:
     """Return a schedule of which name, score and fields are told. What is broken is told as far as it can be read."""
     match told:
         case [name, score, list(parts)] if len(parts) % 2 == 0:
-            fields = {text(field): text(value) for field, value in zip(parts[::2], parts[1::2], strict=True)}
-            return _stored(text(name).decode("utf-8", "replace"), next_run(score), fields)
+            fields = {
+                decode_bytes(field): decode_bytes(value) for field, value in zip(parts[::2], parts[1::2], strict=True)
+            }
+            return _stored(decode_bytes(name).decode("utf-8", "replace"), decode_next_run(score), fields)
         case _:
-            raise Malformed
+            raise MalformedReplyError
 
 
 def _stored(name: str, next_at_ms: int | None, fields: dict[bytes, bytes]) -> StoredSchedule:
@@ -40,40 +44,40 @@ def _stored(name: str, next_at_ms: int | None, fields: dict[bytes, bytes]) -> St
     return StoredSchedule(
         name=name,
         next_at_ms=next_at_ms,
-        timing=timing,
+        trigger=timing,
         payload=fields.get(b"template"),
         lane=None if group is None else group.decode("utf-8", "replace"),
         max_attempts=_count(fields, b"max_attempts"),
-        missed=missed,
+        misfire=missed,
         overlaps=fields.get(b"overlap") != b"skip",
         paused=b"paused" in fields,
         fires=_count(fields, b"fires") or 0,
         dropped=_count(fields, b"dropped") or 0,
-        last_job=None if last_id is None else JobId.of_server(last_id),
+        last_job_id=None if last_id is None else JobId.from_server(last_id),
         last_tick_ms=_count(fields, b"last_tick"),
         last_at_ms=_count(fields, b"last_at"),
         source=None if source is None else source.decode("utf-8", "replace"),
         declared_at_ms=_count(fields, b"declared_at"),
-        fault=(template_fault if fields else "its record is no hash, or gone") or timing_fault or missed_fault,
+        error=(template_fault if fields else "its record is no hash, or gone") or timing_fault or missed_fault,
     )
 
 
-def _timing(fields: dict[bytes, bytes]) -> tuple[Timing | None, str | None]:
+def _timing(fields: dict[bytes, bytes]) -> tuple[Trigger | None, str | None]:
     names = (b"every_ms", b"phase_ms", b"cron", b"zone", b"skipped", b"repeated")
     try:
-        return timing_of(*[fields.get(name, b"") for name in names]), None
-    except BadInput as error:
+        return decode_trigger(*[fields.get(name, b"") for name in names]), None
+    except ValidationError as error:
         return None, str(error)
     except ValueError:
         return None, "it has no timing that can be read"
 
 
-def _missed(fields: dict[bytes, bytes]) -> tuple[Missed, str | None]:
+def _missed(fields: dict[bytes, bytes]) -> tuple[MisfirePolicy, str | None]:
     try:
-        word = MissedWord(fields[b"missed"].decode())
-        return Missed(word, int(fields[b"grace_ms"]), int(fields[b"most"])), None
+        word = MisfireMode(fields[b"missed"].decode())
+        return MisfirePolicy(word, int(fields[b"grace_ms"]), int(fields[b"most"])), None
     except (LookupError, ValueError):
-        return Missed(), "it has no policy for missed ticks that can be read"
+        return MisfirePolicy(), "it has no policy for missed ticks that can be read"
 
 
 def _count(fields: dict[bytes, bytes], name: bytes) -> int | None:

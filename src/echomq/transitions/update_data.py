@@ -6,23 +6,23 @@ from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Gone, Stale, Token, Updated
 from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions.call import Arg, Call, Transition, refused
+from echomq.transitions.call import Arg, Call, Transition, reply_error
 from echomq.transitions.checks import check_bytes, check_token
 
-__all__ = ["TRANSITION", "update_data"]
+__all__ = ["UPDATE_DATA", "update_data"]
 
-TRANSITION = Transition(
+UPDATE_DATA = Transition(
     name="update_data",
     keys=("job",),
     args=("payload", "token"),
-    optional=1,
-    repeatable=True,
+    optional_args=1,
+    idempotent=True,
     section="4.13",
 )
 
 
 def update_data(
-    keys: QueueKeys, job: JobId, payload: bytes, *, token: Token | None = None
+    keys: QueueKeys, job_id: JobId, payload: bytes, *, token: Token | None = None
 ) -> Call[Updated | Gone | Stale]:
     """Replace a job's payload; the next attempt gets it.
 
@@ -32,16 +32,16 @@ def update_data(
     args: tuple[Arg, ...] = (check_bytes("payload", payload),)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(TRANSITION, (keys.job(job),), args, partial(_answer, job), job)
+    return Call(UPDATE_DATA, (keys.job(job_id),), args, partial(_answer, job_id), job_id)
 
 
-def _answer(job: JobId, reply: Reply) -> Updated | Gone | Stale:
+def _answer(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
     match reply:
         case int(1):
-            return Updated(job)
+            return Updated(job_id)
         case int(-1):
-            return Gone(job)
-        case ErrorReply(word="EMQSTALE"):
-            return Stale(job)
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
         case _:
-            raise refused(TRANSITION, job, reply)
+            raise reply_error(UPDATE_DATA, job_id, reply)

@@ -3,21 +3,21 @@
 from contextlib import suppress
 from functools import partial
 
-from echomq.batches import BATCH_MAX
-from echomq.errors import InvalidOption
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.errors import InvalidOptionError
 from echomq.keys import QueueKeys
 from echomq.records import WaitingJobs
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_limit
-from echomq.transitions.replies import Malformed, text
+from echomq.transitions.replies import MalformedReplyError, decode_bytes
 
-__all__ = ["TRANSITION", "waiting"]
+__all__ = ["WAITING", "waiting"]
 
-TRANSITION = Transition(name="waiting", keys=("base",), args=("after", "limit"), repeatable=True, section="ours")
+WAITING = Transition(name="waiting", keys=("base",), args=("after", "limit"), idempotent=True, section="ours")
 
 
-def waiting(keys: QueueKeys, *, after: bytes | None = None, limit: int = BATCH_MAX) -> Call[WaitingJobs]:
+def waiting(keys: QueueKeys, *, after: bytes | None = None, limit: int = MAX_BATCH_SIZE) -> Call[WaitingJobs]:
     """Count the jobs that wait in up to `limit` lanes, 1 to 1000, after the one that `after` names.
 
     Live lanes only, in byte order: a lane of another speaker counts from when a claim has met it. Call again with the
@@ -25,7 +25,7 @@ def waiting(keys: QueueKeys, *, after: bytes | None = None, limit: int = BATCH_M
     repeat.
     """
     return Call(
-        TRANSITION, (keys.base,), (_check_after(after), check_limit(limit)), partial(_answer, keys.queue), keys.queue
+        WAITING, (keys.base,), (_check_after(after), check_limit(limit)), partial(_answer, keys.queue), keys.queue
     )
 
 
@@ -33,15 +33,15 @@ def _check_after(after: bytes | None) -> bytes:
     if after is None:
         return b""
     if not isinstance(after, bytes) or not after:
-        raise InvalidOption("after", after, "None, or that of the answer before")
+        raise InvalidOptionError("after", after, "None, or that of the answer before")
     return after
 
 
 def _answer(queue: str, reply: Reply) -> WaitingJobs:
-    with suppress(Malformed):
+    with suppress(MalformedReplyError):
         match reply:
             case [b"waiting", int(count), after] if count >= 0:
-                return WaitingJobs(count, text(after) or None)
+                return WaitingJobs(count, decode_bytes(after) or None)
             case _:
                 pass
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(WAITING, queue, reply)

@@ -2,25 +2,25 @@
 
 from functools import partial
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 from echomq.keys import QueueKeys
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_number, check_watcher
 
-__all__ = ["TRANSITION", "wake"]
+__all__ = ["WAKE", "wake"]
 
-TRANSITION = Transition(
+WAKE = Transition(
     name="wake",
     keys=("wake", "ring", "pending", "base"),
     args=("worth", "watcher"),
-    optional=1,
-    repeatable=True,
+    optional_args=1,
+    idempotent=True,
     section="ours",
 )
 
 
-def wake(keys: QueueKeys, *, worth: int, watcher: str | None = None) -> Call[bool]:
+def wake(keys: QueueKeys, *, wakeups: int, watcher: str | None = None) -> Call[bool]:
     """Say that this caller parks no more, and wake another parked one for it, worth 1 to 1000 wake-ups.
 
     True: one was left. False: nothing can be served, or one lies there already. If the caller watched for what is due
@@ -28,9 +28,9 @@ def wake(keys: QueueKeys, *, worth: int, watcher: str | None = None) -> Call[boo
     Safe to repeat: at most one wake-up is left.
     """
     return Call(
-        TRANSITION,
+        WAKE,
         (keys.wake, keys.ring, keys.pending, keys.base),
-        (check_number("worth", worth, least=1, most=BATCH_MAX), check_watcher(watcher)),
+        (check_number("worth", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_watcher(watcher)),
         partial(_answer, keys.queue),
         keys.queue,
     )
@@ -39,4 +39,4 @@ def wake(keys: QueueKeys, *, worth: int, watcher: str | None = None) -> Call[boo
 def _answer(queue: str, reply: Reply) -> bool:
     if reply in (0, 1):
         return reply == 1
-    raise refused(TRANSITION, queue, reply)
+    raise reply_error(WAKE, queue, reply)

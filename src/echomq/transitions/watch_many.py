@@ -8,51 +8,51 @@ from typing import Final
 
 import msgspec
 
-from echomq.errors import EchoMQError, InvalidOption
+from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
-from echomq.records import Broken, Failed, Finished, Gone, Waiting
+from echomq.records import Corrupt, Failed, Finished, Gone, Waiting
 from echomq.resp.reply import Reply
-from echomq.transitions.call import Call, Transition, refused
+from echomq.transitions.call import Call, Transition, reply_error
 from echomq.transitions.checks import check_batch
-from echomq.transitions.replies import Malformed, ending, first_answers
+from echomq.transitions.replies import MalformedReplyError, decode_per_job, decode_result
 
-__all__ = ["TRANSITION", "ending_told", "watch_job", "watch_many"]
+__all__ = ["WATCH_MANY", "decode_notification", "watch_job", "watch_many"]
 
-TRANSITION = Transition(
-    name="watch_many", keys=("base",), args=("listener",), more_args=("id",), repeatable=True, section="ours"
+WATCH_MANY = Transition(
+    name="watch_many", keys=("base",), args=("listener",), more_args=("id",), idempotent=True, section="ours"
 )
 
-_Answer = Finished | Failed | Waiting | Gone | Broken
+_Answer = Finished | Failed | Waiting | Gone | Corrupt
 _LISTENER: Final = re.compile(r"[!-~]{1,64}")
 
 
 def watch_many(
     keys: QueueKeys, listener: str, jobs: Sequence[JobId]
-) -> Call[tuple[Finished | Failed | Waiting | Gone | Broken, ...]]:
+) -> Call[tuple[Finished | Failed | Waiting | Gone | Corrupt, ...]]:
     """Ask how 1 to 1000 jobs ended, as `get_result` does, and have a listener told of those that have not.
 
     On `Waiting`, a message will come to the channel `QueueKeys.done` of the listener when the job ends, once, which
-    `ending_told` reads. Subscribe before. It is lost with the link, and where another speaker, or a user without the
+    `decode_notification` reads. Subscribe before. It is lost with the link, and where another speaker, or a user without the
     right to that channel, ends the job; and a row remembers the last 8 listeners only: so ask again from time to time.
     The answers stand in the order of the jobs and may be fewer, at least one: behind 4 MiB of results the reply ends;
-    ask again for the rest. `Broken`: another program replaced the job's row, or its kept result.
+    ask again for the rest. `Corrupt`: another program replaced the job's row, or its kept result.
 
-    A listener's name is 1 to 64 printable ASCII characters without a space, else `InvalidOption`. Let it be of this
+    A listener's name is 1 to 64 printable ASCII characters without a space, else `InvalidOptionError`. Let it be of this
     process alone. Safe to repeat: a listener is remembered once.
     """
     check_batch("jobs", jobs)
     asked = tuple([JobId.parse(job) for job in jobs])
     answer = partial(_answer, keys.queue, asked)
-    return Call(TRANSITION, (keys.base,), (_named(listener), *asked), answer, keys.queue)
+    return Call(WATCH_MANY, (keys.base,), (_named(listener), *asked), answer, keys.queue)
 
 
-def watch_job(keys: QueueKeys, listener: str, job: JobId) -> Call[Finished | Failed | Waiting | Gone | Broken]:
+def watch_job(keys: QueueKeys, listener: str, job_id: JobId) -> Call[Finished | Failed | Waiting | Gone | Corrupt]:
     """Ask how one job ended, and have a listener told if it has not. Else as `watch_many`."""
-    return Call(TRANSITION, (keys.base,), (_named(listener), job), partial(_only_answer, job), job)
+    return Call(WATCH_MANY, (keys.base,), (_named(listener), job_id), partial(_only_answer, job_id), job_id)
 
 
-def ending_told(message: bytes) -> Finished | Failed | Gone | JobId | None:
+def decode_notification(message: bytes) -> Finished | Failed | Gone | JobId | None:
     """Return the ending that a message to a listener tells; None for what is no such message.
 
     `Gone`: the job was removed. An id: the job ended, and its result or error is too long for a message: ask for it
@@ -60,7 +60,7 @@ def ending_told(message: bytes) -> Finished | Failed | Gone | JobId | None:
     """
     head, separator, rest = message.partition(b"\n")
     try:
-        told = msgspec.json.decode(head, type=_Told)
+        told = msgspec.json.decode(head, type=_NotificationHeader)
         job = JobId.parse(told.job)
     except (msgspec.DecodeError, EchoMQError):
         return None
@@ -77,7 +77,7 @@ def ending_told(message: bytes) -> Finished | Failed | Gone | JobId | None:
             return None
 
 
-class _Told(msgspec.Struct, frozen=True):
+class _NotificationHeader(msgspec.Struct, frozen=True):
     event: str
     job: str
     attempts: int = 0
@@ -85,32 +85,34 @@ class _Told(msgspec.Struct, frozen=True):
 
 
 def _named(name: str) -> bytes:
-    """Return a listener's name as it travels. Raises `InvalidOption`."""
+    """Return a listener's name as it travels. Raises `InvalidOptionError`."""
     if not isinstance(name, str) or _LISTENER.fullmatch(name) is None:
-        raise InvalidOption("listener", name, "1 to 64 printable ASCII characters without spaces")
+        raise InvalidOptionError("listener", name, "1 to 64 printable ASCII characters without spaces")
     return name.encode()
 
 
 def _answer(queue: str, jobs: tuple[JobId, ...], reply: Reply) -> tuple[_Answer, ...]:
-    with suppress(Malformed):
-        return first_answers(jobs, reply, _one)
-    raise refused(TRANSITION, queue, reply)
+    with suppress(MalformedReplyError):
+        return decode_per_job(jobs, reply, _one)
+    raise reply_error(WATCH_MANY, queue, reply)
 
 
-def _only_answer(job: JobId, reply: Reply) -> _Answer:
-    with suppress(Malformed):
-        return first_answers((job,), reply, _one)[0]
-    raise refused(TRANSITION, job, reply)
+def _only_answer(job_id: JobId, reply: Reply) -> _Answer:
+    with suppress(MalformedReplyError):
+        return decode_per_job((job_id,), reply, _one)[0]
+    raise reply_error(WATCH_MANY, job_id, reply)
 
 
-def _one(job: JobId, said: Reply) -> _Answer:
+def _one(job_id: JobId, said: Reply) -> _Answer:
     match said:
         case [b"broken"]:
-            return Broken(job)
+            return Corrupt(job_id)
         case [b"completed" | b"dead" | b"waiting", bytes(), bytes()] | [b"completed", bytes(), bytes(), bytes()]:
             try:
-                return ending(job, said)
-            except Malformed:  # another program has written no number there, which is no matter of the other jobs
-                return Broken(job)
+                return decode_result(job_id, said)
+            except (
+                MalformedReplyError
+            ):  # another program has written no number there, which is no matter of the other jobs
+                return Corrupt(job_id)
         case _:
-            return ending(job, said)
+            return decode_result(job_id, said)

@@ -7,10 +7,10 @@ itself, since those wake nobody. The answer to each ask that ends in parking rep
 import asyncio
 from collections.abc import Callable
 
-__all__ = ["Alarm"]
+__all__ = ["DueTimer"]
 
 
-class Alarm:
+class DueTimer:
     """Calls `ring` in the loop at the earliest instant noted. Only the earliest is kept: whoever it calls asks anew."""
 
     def __init__(self, ring: Callable[[], None]) -> None:
@@ -22,25 +22,25 @@ class Alarm:
         self._timer: asyncio.Handle | None = None
 
     @property
-    def left_ms(self) -> float | None:
+    def remaining_ms(self) -> float | None:
         """How long until it rings; None when nothing is noted."""
         return None if self._at is None else max(0.0, (self._at - self._loop.time()) * 1000)
 
-    def due_in(self, delay_ms: float) -> None:
+    def add(self, delay_ms: float) -> None:
         """Note that the server has just put a job of ours into `schedule`, due after this time."""
         self._since_asked = _earlier(self._since_asked, self._loop.time() + delay_ms / 1000)
         self._set()
 
-    def asked(self) -> None:
+    def fetch_started(self) -> None:
         """Say that an ask is about to be sent: the server knows all that was noted so far."""
         self._known, self._since_asked = _earlier(self._known, self._since_asked), None
 
-    def answered(self, wait_ms: float | None) -> None:
+    def fetch_finished(self, wait_ms: float | None) -> None:
         """Note the server's answer to the ask: watch for this instant (None: for nothing) beside what came since."""
         self._known = None if wait_ms is None else self._loop.time() + wait_ms / 1000
         self._set()
 
-    def stop(self) -> None:
+    def cancel(self) -> None:
         """Ring no more."""
         self._known = self._since_asked = None
         self._set()

@@ -12,19 +12,19 @@ from dataclasses import dataclass
 from typing import Final
 
 from echomq.clock import Clock
-from echomq.errors import EchoMQError, Unknown
-from echomq.jobs import Jobs
-from echomq.records import Awaited, Paused, Taken
+from echomq.errors import EchoMQError, OutcomeUnknownError
+from echomq.jobs import AsyncJobs
+from echomq.records import LongPollResult, Paused, Taken
 from echomq.transitions.call import Call
-from echomq.transitions.take import PARK_MS_MAX, take_blocking
-from echomq.worker.counts import WorkerCounts
-from echomq.worker.idle import BEAT, worth_of
+from echomq.transitions.take import MAX_PARK_MS, take_blocking
+from echomq.worker.counts import WorkerStats
+from echomq.worker.idle import BEAT, parse_wakeup_count
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outage import Outage
-from echomq.worker.repeats import Repeats
+from echomq.worker.outage import OutageLogger
+from echomq.worker.repeats import LogThrottle
 
-__all__ = ["Asking", "Sent"]
+__all__ = ["FetchClient", "FetchRequest"]
 
 # Work that is left behind for so long is told to whoever may be parked: a worker that was killed on its way from a
 # wake-up to its ask, or a program that leaves one token for a flood (W27), strands nobody for longer.
@@ -36,7 +36,7 @@ _SERVER_LATE_MS: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Sent:
+class FetchRequest:
     """One ask: for how many jobs, with which worth, offering to park for how long, and the local instant before it."""
 
     size: int
@@ -50,10 +50,12 @@ class Sent:
         return self.worth not in (b"", BEAT)
 
 
-class Asking:
+class FetchClient:
     """Makes the asks of one worker. `park_ms` is how long it offers to park. `worth` is what the next ask tells."""
 
-    def __init__(self, jobs: Jobs, options: WorkerOptions, counts: WorkerCounts, clock: Clock, outage: Outage) -> None:
+    def __init__(
+        self, jobs: AsyncJobs, options: WorkerOptions, counts: WorkerStats, clock: Clock, outage: OutageLogger
+    ) -> None:
         self._jobs = jobs
         self._outage = outage
         self._lease_ms = options.lease_ms
@@ -61,44 +63,44 @@ class Asking:
         self._clock = clock
         self._watcher = secrets.token_hex(8)
         self._left_since_ms: int | None = None
-        self._repeats = Repeats()
-        self.park_ms = min(2 * options.beat_ms, PARK_MS_MAX)
+        self._repeats = LogThrottle()
+        self.park_ms = min(2 * options.beat_ms, MAX_PARK_MS)
         self.worth = b""
 
     # --- asks -------------------------------------------------------------------------------------------------------
 
-    def begin(self, size: int, held: bytes, *, waits: bool = False) -> Sent:
+    def begin(self, size: int, held: bytes, *, waits: bool = False) -> FetchRequest:
         """Return an ask that is about to be sent. `held` is the worth of a token that came while nobody waited."""
         now_ms = self._clock.monotonic_ms()
         self.worth = self.worth or held or self._of_what_is_left(now_ms)
-        park_ms = min(self.park_ms + _SERVER_LATE_MS, PARK_MS_MAX) if waits else self.park_ms
-        return Sent(size, self.worth, park_ms, now_ms)
+        park_ms = min(self.park_ms + _SERVER_LATE_MS, MAX_PARK_MS) if waits else self.park_ms
+        return FetchRequest(size, self.worth, park_ms, now_ms)
 
-    async def take(self, sent: Sent) -> Taken | Paused:
+    async def take(self, sent: FetchRequest) -> Taken | Paused:
         """Ask, and have the answer at once."""
         return await self._jobs.take(
             lease_ms=self._lease_ms,
             size=sent.size,
-            worth=sent.worth,
+            wakeups=sent.worth,
             watcher=self._watcher,
             park_ms=sent.park_ms,
         )
 
-    def blocking(self, sent: Sent) -> tuple[Call[Awaited], int]:
+    def blocking(self, sent: FetchRequest) -> tuple[Call[LongPollResult], int]:
         """Return an ask that waits on the server, and for how long at most, in ms."""
         block_ms = max(1, sent.park_ms - _SERVER_LATE_MS)
         call = take_blocking(
             self._jobs.keys,
             lease_ms=self._lease_ms,
             size=sent.size,
-            worth=sent.worth,
+            wakeups=sent.worth,
             watcher=self._watcher,
             park_ms=sent.park_ms,
             block_ms=block_ms,
         )
         return call, block_ms
 
-    def deadline_ms(self, sent: Sent, waited_ms: int = 0) -> int:
+    def deadline_ms(self, sent: FetchRequest, waited_ms: int = 0) -> int:
         """Return the local instant at which the leases of an answer end, never later than the server's.
 
         The server counts whole ms of its clock, so a wait that it calls n ms may have lasted a little less.
@@ -110,35 +112,35 @@ class Asking:
     def answered(self, answer: Taken | Paused | None) -> None:
         """Note an answer: the worth was told, and there may be work that was left behind."""
         self.worth = b""
-        self._repeats.over()
-        self._outage.over()
+        self._repeats.reset()
+        self._outage.recovered()
         if not isinstance(answer, Taken) or not answer.more:
             self._left_since_ms = None
         elif self._left_since_ms is None:
             self._left_since_ms = self._clock.monotonic_ms()
 
-    def count(self, answer: Taken, sent: Sent, waited_ms: int) -> None:
+    def count(self, answer: Taken, sent: FetchRequest, waited_ms: int) -> None:
         """Count what came. `waited_ms`: for how long the server kept the ask."""
         self._counts.claimed += len(answer.jobs)
         if waited_ms:
             self._counts.woken += 1
         if (sent.is_woken or waited_ms) and not answer.jobs:
-            self._counts.woken_in_vain += 1
-        if answer.broken:
-            self._counts.broken += len(answer.broken)
+            self._counts.spurious_wakeups += 1
+        if answer.corrupt:
+            self._counts.broken += len(answer.corrupt)
             LOG.error(
                 "queue %s: the rows or keys of %s are damaged, another program wrote to them: they were moved to dead",
                 self._jobs.queue,
-                ", ".join(map(str, answer.broken)),
+                ", ".join(map(str, answer.corrupt)),
             )
 
     def failed(self, error: EchoMQError) -> None:
         """Count and tell that an ask failed."""
         self._counts.errors += 1
-        if self._outage.is_told(f"asking for work of the queue {self._jobs.queue}", error):
+        if self._outage.report(f"asking for work of the queue {self._jobs.queue}", error):
             return
-        level = logging.WARNING if self._repeats.is_loud(f"{type(error).__name__} {error}") else logging.DEBUG
-        if isinstance(error, Unknown):
+        level = logging.WARNING if self._repeats.should_log(f"{type(error).__name__} {error}") else logging.DEBUG
+        if isinstance(error, OutcomeUnknownError):
             LOG.log(
                 level,
                 "queue %s: jobs may have been claimed, and nobody runs them until their lease of %d ms lapses: %s",
@@ -163,15 +165,15 @@ class Asking:
         """Give a token to somebody who has room. A failure costs the others a beat."""
         self.worth = b""
         if worth not in (b"", BEAT):
-            await self._wake(worth_of(worth), watcher=None)
+            await self._wake(parse_wakeup_count(worth), watcher=None)
 
     async def leave(self) -> None:
         """Pass on the token that came last, or may have come, and let somebody else watch for due jobs."""
-        await self._wake(1 if self.worth in (b"", BEAT) else worth_of(self.worth), watcher=self._watcher)
+        await self._wake(1 if self.worth in (b"", BEAT) else parse_wakeup_count(self.worth), watcher=self._watcher)
 
     async def _wake(self, worth: int, *, watcher: str | None) -> None:
         try:
             async with asyncio.timeout(_WAKE_S):
-                await self._jobs.wake(worth=worth, watcher=watcher)
+                await self._jobs.wake(wakeups=worth, watcher=watcher)
         except (EchoMQError, TimeoutError) as error:
             LOG.debug("queue %s: a wake-up could not be passed on: %r", self._jobs.queue, error)

@@ -2,8 +2,8 @@
 
 from msgspec import Struct
 
-from echomq.tasks import Context, Definition, Request
-from echomq.worker.hold import Hold
+from echomq.tasks import Context, TaskDefinition, TaskRequest
+from echomq.worker.hold import ActiveJob
 
 __all__ = ["Attempt"]
 
@@ -17,9 +17,9 @@ class Attempt(Struct, eq=False):  # cheap to make: there is one for each job
     instant of the loop's clock from which it must not begin; None: there is none.
     """
 
-    hold: Hold
-    request: Request
-    definition: Definition
+    hold: ActiveJob
+    request: TaskRequest
+    definition: TaskDefinition
     timeout_ms: int | None
     spent: int
     checkpoint: bytes | None = None

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from echomq.worker.report import StopReport
+from echomq.worker.report import ShutdownReport
 
 __all__ = ["Beside"]
 
@@ -21,7 +21,7 @@ class Beside:
 
     __slots__ = ("_cancelled", "_task", "_waits")
 
-    def __init__(self, run: Coroutine[Any, Any, StopReport]) -> None:
+    def __init__(self, run: Coroutine[Any, Any, ShutdownReport]) -> None:
         block = asyncio.current_task()
         assert block is not None, "only a task can wait"
         self._waits = block
@@ -47,7 +47,7 @@ class Beside:
         else:
             await asyncio.wait([self._task])
 
-    def _gone(self, task: "asyncio.Task[StopReport]") -> None:
+    def _gone(self, task: "asyncio.Task[ShutdownReport]") -> None:
         """Cancel the block when the worker went down while it runs."""
         if task.cancelled() or task.exception() is not None:
             self._cancelled = True

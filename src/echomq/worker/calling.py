@@ -7,52 +7,52 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, cast
 
-from echomq.clock import Dice
-from echomq.errors import ConnectionFailed, ServerError, Unknown
+from echomq.clock import RandomSource
+from echomq.errors import ConnectionFailedError, OutcomeUnknownError, ServerError
 from echomq.server_clock import ServerClock
-from echomq.tasks import Backoff, Context, Kind, Middleware, Registry
+from echomq.tasks import Backoff, Context, Middleware, TaskKind, TaskRegistry
 from echomq.worker.attempt import Attempt
-from echomq.worker.context import CURRENT, Desk
-from echomq.worker.counts import WorkerCounts
-from echomq.worker.hold import Hold
+from echomq.worker.context import CURRENT_JOB, QueueResources
+from echomq.worker.counts import WorkerStats
+from echomq.worker.hold import ActiveJob
 from echomq.worker.injection import Injector
-from echomq.worker.judge import value_of
+from echomq.worker.judge import reject_awaitable
 from echomq.worker.log import LOG
 from echomq.worker.orders import order_of, report
-from echomq.worker.processes import Processes
-from echomq.worker.seat import RunSeat, yielded_bytes
-from echomq.worker.turns import Turns
+from echomq.worker.processes import ProcessPool
+from echomq.worker.seat import LocalContextBackend, encode_yielded
+from echomq.worker.turns import PoisonJobGate
 from echomq.worker.verdict import Cancelled, Outcome
 
-__all__ = ["Caller", "Means"]
+__all__ = ["Invoker", "WorkerResources"]
 
 _NOTHING: Final[Mapping[str, object]] = {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Means:
+class WorkerResources:
     """What all runs of a worker share. `given` is what the lifespans gave, by type.
 
     Without `processes` functions with `cpu=True` run in threads as others do.
     """
 
-    registry: Registry
+    registry: TaskRegistry
     threads: ThreadPoolExecutor
-    processes: Processes | None
+    processes: ProcessPool | None
     server_clock: ServerClock
-    counts: WorkerCounts
+    counts: WorkerStats
     backoff: Backoff
     grace_ms: int
-    dice: Dice
+    dice: RandomSource
     given: Mapping[type, object]
     middleware: Sequence[Middleware] = ()
-    turns: Turns = field(default_factory=Turns)
+    turns: PoisonJobGate = field(default_factory=PoisonJobGate)
 
 
-class Caller:
-    """Calls functions for the runs of one queue. Raises `InvalidTask` for a task that depends on what it cannot get."""
+class Invoker:
+    """Calls functions for the runs of one queue. Raises `InvalidTaskError` for a task that depends on what it cannot get."""
 
-    def __init__(self, means: Means, desk: Desk) -> None:
+    def __init__(self, means: WorkerResources, desk: QueueResources) -> None:
         self._means = means
         self._desk = desk
         self._injectors = {task.name: Injector(task.definition, means.given) for task in means.registry}
@@ -61,8 +61,8 @@ class Caller:
         """Call a function of the loop with all that it wants, and return what to await for its value."""
         definition = attempt.definition
         injector = self._injectors[definition.name]
-        if definition.kind is Kind.COROUTINE and injector.is_plain:  # no coroutine stands around the function's own
-            args, kwargs = attempt.request.call(self._injected(attempt, injector))
+        if definition.kind is TaskKind.COROUTINE and injector.is_plain:  # no coroutine stands around the function's own
+            args, kwargs = attempt.request.to_call_args(self._injected(attempt, injector))
             return cast("Awaitable[object]", definition.function(*args, **kwargs))
         return self._surrounded(attempt, injector)
 
@@ -73,9 +73,9 @@ class Caller:
         return value  # noqa: RET504 - None where what was raised has been swallowed
 
     async def _result(self, attempt: Attempt, injected: Mapping[str, object]) -> object:
-        args, kwargs = attempt.request.call(injected)
+        args, kwargs = attempt.request.to_call_args(injected)
         result = attempt.definition.function(*args, **kwargs)
-        if attempt.definition.kind is Kind.GENERATOR:
+        if attempt.definition.kind is TaskKind.GENERATOR:
             await self._stream(attempt, result)
             return None
         return await cast("Awaitable[object]", result)
@@ -84,37 +84,37 @@ class Caller:
         """Publish each value that a generator yields as the job's progress."""
         try:
             async for value in values:
-                await self._publish(attempt.hold, yielded_bytes(attempt.request, value))
+                await self._publish(attempt.hold, encode_yielded(attempt.request, value))
         finally:
             close: Callable[[], Awaitable[None]] | None = getattr(values, "aclose", None)
             if close is not None:
                 await close()
 
-    async def _publish(self, hold: Hold, progress: bytes) -> None:
+    async def _publish(self, hold: ActiveJob, progress: bytes) -> None:
         """Tell how far a job is. What the link does not carry is passed over: it is no failure of the task."""
         try:
-            answer = await self._desk.jobs.update_progress(hold.job, progress, token=hold.token)
-        except (ConnectionFailed, ServerError, Unknown) as error:
+            answer = await self._desk.jobs.update_progress(hold.job_id, progress, token=hold.token)
+        except (ConnectionFailedError, ServerError, OutcomeUnknownError) as error:
             self._means.counts.errors += 1
             LOG.warning("queue %s: how far %r is could not be told: %s", self._desk.jobs.queue, hold, error)
         else:
-            hold.noted(answer)
+            hold.check_verdict(answer)
 
     def in_thread(self, attempt: Attempt) -> object:
         """Call a plain function with all that it wants. `Cancelled`: it was to end before it began."""
         hold, request = attempt.hold, attempt.request
         hold.is_started = True  # from here on nobody cancels it, so whoever did, did before and said so
-        if hold.is_cancelled or hold.told is not None:
+        if hold.cancelled_by_worker or hold.abort_reason is not None:
             return Cancelled()
-        CURRENT.set(hold)
+        CURRENT_JOB.set(hold)
         injector = self._injectors[attempt.definition.name]
         if injector.is_plain:
-            args, kwargs = request.call(self._injected(attempt, injector))
-            return value_of(request, attempt.definition.function(*args, **kwargs))
+            args, kwargs = request.to_call_args(self._injected(attempt, injector))
+            return reject_awaitable(request, attempt.definition.function(*args, **kwargs))
         value: object = None  # where a provider swallows what the function raises
         with ExitStack() as stack:
-            args, kwargs = request.call(injector.entered(self.context(attempt), stack))
-            value = value_of(request, attempt.definition.function(*args, **kwargs))
+            args, kwargs = request.to_call_args(injector.entered(self.context(attempt), stack))
+            value = reject_awaitable(request, attempt.definition.function(*args, **kwargs))
         return value  # noqa: RET504 - None where what was raised has been swallowed
 
     async def in_process(self, attempt: Attempt, on_begin: Callable[[], None]) -> Outcome:
@@ -134,6 +134,6 @@ class Caller:
     def context(self, attempt: Attempt) -> Context:
         """Return the context of a run, which is made at its first use."""
         if attempt.context is None:
-            seat = RunSeat(attempt.hold, self._desk, attempt.request, self._means.given, attempt.checkpoint)
+            seat = LocalContextBackend(attempt.hold, self._desk, attempt.request, self._means.given, attempt.checkpoint)
             attempt.context = Context(seat)
         return attempt.context

@@ -21,30 +21,38 @@ from contextlib import ExitStack
 from types import ModuleType
 from typing import Final
 
-from echomq.blocks import keep_all
-from echomq.clock import SYSTEM_DICE
-from echomq.errors import InvalidTask, UnfitResult
+from echomq.blocks import keep_sessions_open
+from echomq.clock import SYSTEM_RANDOM
+from echomq.errors import InvalidResultError, InvalidTaskError
 from echomq.records import Claimed, Token
-from echomq.tasks import Context, Policy, Registry, Task
+from echomq.tasks import Context, RetryPolicy, Task, TaskRegistry
 from echomq.worker.child_rest import AsBefore
-from echomq.worker.child_seat import ChildSeat
+from echomq.worker.child_seat import IpcContextBackend
 from echomq.worker.child_talk import Talk
-from echomq.worker.context import CURRENT
-from echomq.worker.hold import Hold
+from echomq.worker.context import CURRENT_JOB
+from echomq.worker.hold import ActiveJob
 from echomq.worker.injection import Injector
-from echomq.worker.judge import answered, failed, value_of
-from echomq.worker.process_talk import Order
+from echomq.worker.judge import action_for_error, action_for_result, reject_awaitable
+from echomq.worker.process_talk import RunRequest
 from echomq.worker.verdict import Buried, Outcome
 
-__all__ = ["MAIN", "MARK", "SETUP", "Modules", "is_child", "main", "task_in"]
+__all__ = [
+    "MAIN_MODULE_NAME",
+    "PROCESS_MARKER",
+    "SETUP_HOOK_VARIABLE",
+    "ModuleLoader",
+    "find_task",
+    "is_task_process",
+    "main",
+]
 
-MARK: Final = "echomq-process"
+PROCESS_MARKER: Final = "echomq-process"
 """What stands in the arguments of such a process, so that a person sees what it is."""
 
-SETUP: Final = "ECHOMQ_TASK_PROCESS_SETUP"
+SETUP_HOOK_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_SETUP"
 """Names in the environment a function, ``module:name``, that such a process calls as it begins: to set up its log."""
 
-MAIN: Final = "__mp_main__"
+MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's own program is imported, as `multiprocessing` has it: its `if __name__ ==
 "__main__"` does not hold."""
 
@@ -59,11 +67,11 @@ def main(fd: int, life: int, program: str | None, package: str | None) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _pass)  # not SIG_IGN, which a started program would inherit
     _set_up()
-    keep_all()  # a task may enter the application for itself, and so may the next one
+    keep_sessions_open()  # a task may enter the application for itself, and so may the next one
     with socket.socket(fileno=fd) as link:
         threading.Thread(target=_end_with_worker, args=(fd,), name="echomq-watch", daemon=True).start()
         talk = Talk(link, _end_session)
-        modules = Modules(program, package)
+        modules = ModuleLoader(program, package)
         while (order := talk.next_order()) is not None:
             outcome = _run(order, talk, modules)
             if talk.is_fork:  # a fork that the task made, and that came back from it: the run is its parent's
@@ -71,21 +79,21 @@ def main(fd: int, life: int, program: str | None, package: str | None) -> None:
             try:
                 talk.end(outcome)
             except ValueError as error:
-                talk.end(Buried(str(UnfitResult(order.task, f"returned too much: {error}"))))
+                talk.end(Buried(str(InvalidResultError(order.task, f"returned too much: {error}"))))
 
 
 def _set_up() -> None:
-    module, _, function = os.environ.get(SETUP, "").partition(":")
+    module, _, function = os.environ.get(SETUP_HOOK_VARIABLE, "").partition(":")
     if function:
         getattr(importlib.import_module(module), function)()
 
 
-def is_child() -> bool:
+def is_task_process() -> bool:
     """Say whether this process is one that runs the tasks of a worker."""
-    return MARK in sys.orig_argv
+    return PROCESS_MARKER in sys.orig_argv
 
 
-class Modules:
+class ModuleLoader:
     """Imports modules of tasks by name; the worker's own program from its file."""
 
     def __init__(self, program: str | None, package: str | None) -> None:
@@ -106,24 +114,26 @@ class Modules:
         # As it is imported, `multiprocessing` puts the module that runs here in this place. So that comes first, and
         # what the program defines is found there by name, as `pickle` does.
         importlib.import_module("multiprocessing")
-        spec = None if self._program is None else importlib.util.spec_from_file_location(MAIN, self._program)
+        spec = (
+            None if self._program is None else importlib.util.spec_from_file_location(MAIN_MODULE_NAME, self._program)
+        )
         if spec is None or spec.loader is None:
             raise ImportError("the program of the worker has no file that another process could import")
         module = importlib.util.module_from_spec(spec)
         module.__package__ = self._package
-        before = sys.modules.get(MAIN)
-        sys.modules[MAIN] = module
+        before = sys.modules.get(MAIN_MODULE_NAME)
+        sys.modules[MAIN_MODULE_NAME] = module
         try:
             spec.loader.exec_module(module)
         except BaseException:
             if before is not None:
-                sys.modules[MAIN] = before
+                sys.modules[MAIN_MODULE_NAME] = before
             raise
         return module
 
 
-def task_in(module: ModuleType, qualname: str, name: str) -> Task[..., object]:
-    """Return the task of a name that stands in a module. Raises `InvalidTask` when there is none."""
+def find_task(module: ModuleType, qualname: str, name: str) -> Task[..., object]:
+    """Return the task of a name that stands in a module. Raises `InvalidTaskError` when there is none."""
     found: object = module
     for part in qualname.split("."):
         found = getattr(found, part, None)
@@ -132,34 +142,36 @@ def task_in(module: ModuleType, qualname: str, name: str) -> Task[..., object]:
     for value in vars(module).values():
         if isinstance(value, Task) and value.name == name:
             return value
-    raise InvalidTask(
+    raise InvalidTaskError(
         name, f"`cpu=True` needs the decorated function at the top of its module, and {module.__name__} has none there"
     )
 
 
-def _run(order: Order, talk: Talk, modules: Modules) -> Outcome:
-    policy = Policy()
+def _run(order: RunRequest, talk: Talk, modules: ModuleLoader) -> Outcome:
+    policy = RetryPolicy()
     try:
-        task = task_in(modules.get(order.module), order.qualname, order.task)
+        task = find_task(modules.get(order.module), order.qualname, order.task)
         if not talk.is_fork:
             talk.begin()
         policy = task.definition.policy
-        registry = Registry()
+        registry = TaskRegistry()
         registry.add(task)
-        request = registry.read(order.payload)
-        seat = ChildSeat(order, request, talk.ask)
-        claimed = Claimed(seat.job, order.payload, Token(order.token), order.lane)
-        hold = Hold.of(claimed, deadline_ms=0, queue=order.queue)  # for log records; the lease is the worker's business
-        hold.name = order.task
-        CURRENT.set(hold)
+        request = registry.decode(order.payload)
+        seat = IpcContextBackend(order, request, talk.ask)
+        claimed = Claimed(seat.job_id, order.payload, Token(order.token), order.lane)
+        hold = ActiveJob.from_claim(
+            claimed, deadline_ms=0, queue=order.queue
+        )  # for log records; the lease is the worker's business
+        hold.task_name = order.task
+        CURRENT_JOB.set(hold)
         injector = Injector(request.definition, {})
         value: object = None  # where a provider swallows what the function raises
         with AsBefore(), ExitStack() as stack:
-            args, kwargs = request.call(injector.entered(Context(seat), stack))
-            value = value_of(request, request.definition.function(*args, **kwargs))
-        return answered(request, value)
+            args, kwargs = request.to_call_args(injector.entered(Context(seat), stack))
+            value = reject_awaitable(request, request.definition.function(*args, **kwargs))
+        return action_for_result(request, value)
     except BaseException as error:
-        return failed(policy, error, order.spent, SYSTEM_DICE, order.backoff)
+        return action_for_error(policy, error, order.spent, SYSTEM_RANDOM, order.backoff)
 
 
 def _end_with_worker(fd: int) -> None:

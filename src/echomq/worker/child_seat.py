@@ -3,18 +3,18 @@
 from collections.abc import Callable, Mapping
 from typing import Literal, NoReturn, TypeVar
 
-from echomq.errors import EchoMQError, InvalidOption
+from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.ids import JobId
-from echomq.tasks import Request
-from echomq.worker.process_talk import Order, Say, Told
-from echomq.worker.seat import checkpoint_bytes, line_bytes, progress_bytes, readable
+from echomq.tasks import TaskRequest
+from echomq.worker.process_talk import RunRequest, UpdateReply, UpdateRequest
+from echomq.worker.seat import decode_checkpoint, encode_checkpoint, encode_log_line, encode_progress
 
-__all__ = ["ChildSeat"]
+__all__ = ["IpcContextBackend"]
 
 T = TypeVar("T")
 
 
-class ChildSeat:
+class IpcContextBackend:
     """One run of a task: a `tasks.context.Seat`. `ask` tells the worker something and returns its answer."""
 
     __slots__ = (
@@ -24,7 +24,7 @@ class ChildSeat:
         "cancelled",
         "checkpoint",
         "headers",
-        "job",
+        "job_id",
         "lane",
         "queue",
         "stopping",
@@ -32,24 +32,24 @@ class ChildSeat:
         "timeout_ms",
     )
 
-    def __init__(self, order: Order, request: Request, ask: Callable[[Say], Told]) -> None:
+    def __init__(self, order: RunRequest, request: TaskRequest, ask: Callable[[UpdateRequest], UpdateReply]) -> None:
         self._ask = ask
         self._number = order.number
-        self.job: JobId = JobId.parse(order.job)
+        self.job_id: JobId = JobId.parse(order.job)
         self.queue = order.queue
         self.lane = order.lane
         self.task = order.task
         self.attempt = order.token
         self.headers: Mapping[str, str] = request.headers
         self.timeout_ms = request.timeout_ms
-        self.checkpoint: object = None if order.checkpoint is None else readable(order.checkpoint)
+        self.checkpoint: object = None if order.checkpoint is None else decode_checkpoint(order.checkpoint)
         # A process is ended by force, so there is nothing to look at: only what it reports may be refused.
         self.cancelled: str | None = None
         self.stopping = False
 
     def given(self, wants: type[T]) -> T:
-        """Raise `InvalidOption`: what the lifespan gave lives in the worker's process."""
-        raise InvalidOption("Context.get", wants.__name__, "nothing with `cpu=True`: it stays with the worker")
+        """Raise `InvalidOptionError`: what the lifespan gave lives in the worker's process."""
+        raise InvalidOptionError("Context.get", wants.__name__, "nothing with `cpu=True`: it stays with the worker")
 
     async def progress(self, fraction: float | None, message: str | None) -> None:
         """Raise: there is no event loop here."""
@@ -57,7 +57,7 @@ class ChildSeat:
 
     def progress_sync(self, fraction: float | None, message: str | None) -> None:
         """Store and publish how far the job is."""
-        self._tell("progress", progress_bytes(fraction, message))
+        self._tell("progress", encode_progress(fraction, message))
 
     async def log(self, line: str) -> None:
         """Raise: there is no event loop here."""
@@ -65,7 +65,7 @@ class ChildSeat:
 
     def log_sync(self, line: str) -> None:
         """Append a line to the job's log."""
-        self._tell("log", line_bytes(line))
+        self._tell("log", encode_log_line(line))
 
     async def save(self, value: object) -> None:
         """Raise: there is no event loop here."""
@@ -73,15 +73,15 @@ class ChildSeat:
 
     def save_sync(self, value: object) -> None:
         """Keep a value for a later attempt."""
-        kept = checkpoint_bytes(value)
+        kept = encode_checkpoint(value)
         self._tell("checkpoint", kept)
-        self.checkpoint = readable(kept)
+        self.checkpoint = decode_checkpoint(kept)
 
     def _tell(self, what: Literal["progress", "log", "checkpoint"], value: bytes) -> None:
-        told = self._ask(Say(self._number, what, value))
+        told = self._ask(UpdateRequest(self._number, what, value))
         if told.error is not None:
             raise EchoMQError(told.error)
         self.cancelled = told.lost or self.cancelled
 
     def _no_loop(self, name: str) -> NoReturn:
-        raise InvalidOption(f"Context.{name}", "awaited", f"`{name}_sync` in a process")
+        raise InvalidOptionError(f"Context.{name}", "awaited", f"`{name}_sync` in a process")

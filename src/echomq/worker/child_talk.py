@@ -7,12 +7,22 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from echomq.worker.child_rest import has_streams
-from echomq.worker.process_talk import LENGTH_BYTES, Begun, End, Order, Say, Told, framed, length_of, read_to_process
+from echomq.worker.process_talk import (
+    LENGTH_BYTES,
+    RunRequest,
+    RunResult,
+    RunStarted,
+    UpdateReply,
+    UpdateRequest,
+    encode_frame,
+    length_of,
+    read_to_process,
+)
 from echomq.worker.verdict import Outcome
 
 __all__ = ["Talk"]
 
-M = TypeVar("M", Order, Told)
+M = TypeVar("M", RunRequest, UpdateReply)
 
 _NO_RUN: Final = 0
 """The number of no order: the worker counts them from 1."""
@@ -40,25 +50,25 @@ class Talk:
         """Whether this is a fork of the process, however it was made: C code tells Python of none that it makes."""
         return os.getpid() != self._pid
 
-    def next_order(self) -> Order | None:
+    def next_order(self) -> RunRequest | None:
         """Wait for an order; None when the worker has closed the link."""
-        order = self._receive(Order)
+        order = self._receive(RunRequest)
         self._number = _NO_RUN if order is None else order.number
         return order
 
     def begin(self) -> None:
         """Say that the run begins now. Not to be called in a fork."""
-        self._link.sendall(framed(Begun(self._number)))
+        self._link.sendall(encode_frame(RunStarted(self._number)))
 
-    def ask(self, say: Say) -> Told:
+    def ask(self, say: UpdateRequest) -> UpdateReply:
         """Say something and return the answer, which is an error when it is not this process, or not now, to say it."""
         if self.is_fork:  # the lock may be held in it, by a thread that it has not
-            return Told(error=_FORK)
+            return UpdateReply(error=_FORK)
         with self._one_at_a_time:
             if say.number != self._number:
-                return Told(error=_OVER)
-            self._link.sendall(framed(say))
-            told = self._receive(Told)
+                return UpdateReply(error=_OVER)
+            self._link.sendall(encode_frame(say))
+            told = self._receive(UpdateReply)
         if told is None:
             self._on_gone()
         assert told is not None
@@ -69,7 +79,7 @@ class Talk:
 
         Not to be called in a fork.
         """
-        frame = framed(End.of(self._number, outcome, has_streams=has_streams()))
+        frame = encode_frame(RunResult.of(self._number, outcome, has_streams=has_streams()))
         self._number = _NO_RUN  # before the lock, which a thread that reports again and again would hardly give away
         with self._one_at_a_time:
             self._link.sendall(frame)

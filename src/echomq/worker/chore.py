@@ -13,23 +13,23 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from echomq.clock import Dice
-from echomq.counted import counted
-from echomq.drivers.backoff import delay_ms
+from echomq.clock import RandomSource
+from echomq.counted import pluralize
+from echomq.drivers.backoff import backoff_delay_ms
 from echomq.errors import EchoMQError
-from echomq.worker.counts import WorkerCounts
+from echomq.worker.counts import WorkerStats
 from echomq.worker.log import LOG
-from echomq.worker.outage import Outage
-from echomq.worker.repeats import Repeats
-from echomq.worker.service import Service, is_final
+from echomq.worker.outage import OutageLogger
+from echomq.worker.repeats import LogThrottle
+from echomq.worker.service import Service, is_fatal
 
-__all__ = ["Chore", "Slice"]
+__all__ = ["BatchResult", "PeriodicService"]
 
 _WAIT_MAX_MS: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True)
-class Slice:
+class BatchResult:
     """What one step did: whether it moved a job, and whether there is more to move.
 
     `next_ms` is after how long there will be, as far as the step knows.
@@ -40,10 +40,10 @@ class Slice:
     next_ms: float = inf
 
 
-_NOTHING: Final = Slice(moved=False, more=False)
+_NOTHING: Final = BatchResult(moved=False, more=False)
 
 
-class Chore(Service):
+class PeriodicService(Service):
     """Does `step` every `every_ms`, again at once while it says that there is more; not while `rests` says so.
 
     A step that says when there will be more is followed by one at that time. With `sweep_ms` one is done while it rests
@@ -58,14 +58,14 @@ class Chore(Service):
     def __init__(
         self,
         name: str,
-        step: Callable[[], Awaitable[Slice]],
+        step: Callable[[], Awaitable[BatchResult]],
         *,
         queue: str,
-        every_ms: int,
-        counts: WorkerCounts,
-        dice: Dice,
-        outage: Outage,
-        rests: Callable[[], bool] = lambda: False,
+        interval_ms: int,
+        counts: WorkerStats,
+        rng: RandomSource,
+        outage: OutageLogger,
+        is_suspended: Callable[[], bool] = lambda: False,
         sweep_ms: float = inf,
     ) -> None:
         super().__init__(name)
@@ -74,26 +74,26 @@ class Chore(Service):
         self._sweep_ms = sweep_ms
         self._sweep_at_s = -inf if sweep_ms < inf else inf
         self._next_ms = inf
-        self._rests = rests
+        self._rests = is_suspended
         self._nudged = asyncio.Event()
         self._step = step
-        self._every_ms = every_ms
+        self._every_ms = interval_ms
         self._counts = counts
-        self._dice = dice
+        self._dice = rng
         self._failures = 0
         self._is_told = False
-        self._repeats = Repeats()
+        self._repeats = LogThrottle()
 
     def stop(self) -> None:
         """Begin no further step."""
         super().stop()
         self._nudged.set()
 
-    def nudge(self) -> None:
+    def trigger(self) -> None:
         """Have the next step done now, resting or not."""
         self._nudged.set()
 
-    async def begin(self) -> bool:
+    async def run_batch_now(self) -> bool:
         """Do one step here and now, and have the chore go on when there is more. Says whether it moved anything.
 
         A failure is noted; raises when it is final.
@@ -102,7 +102,7 @@ class Chore(Service):
         if done is None:
             return False
         if done.more:
-            self.nudge()
+            self.trigger()
         return done.moved
 
     async def _serve(self) -> None:
@@ -122,9 +122,9 @@ class Chore(Service):
                 more = done.more
                 continue
             last_ms = max(_WAIT_MAX_MS, self._every_ms)
-            await self._pause(delay_ms(max(0, self._failures - 1), self._dice, first_ms=100, last_ms=last_ms))
+            await self._sleep(backoff_delay_ms(max(0, self._failures - 1), self._dice, initial_ms=100, max_ms=last_ms))
 
-    async def _slice(self) -> Slice | None:
+    async def _slice(self) -> BatchResult | None:
         """Do a step, nothing when stopping. None: it failed, which is noted."""
         if self.is_stopping:
             return _NOTHING
@@ -153,23 +153,23 @@ class Chore(Service):
 
     def _succeeded(self) -> None:
         if self._failures:
-            self._outage.over()
+            self._outage.recovered()
             if self._is_told:
                 LOG.info(
-                    "queue %s: %s works again after %s", self._queue, self.name, counted(self._failures, "failure")
+                    "queue %s: %s works again after %s", self._queue, self.name, pluralize(self._failures, "failure")
                 )
             self._failures, self._is_told = 0, False
-            self._repeats.over()
+            self._repeats.reset()
 
     def _note(self, error: Exception) -> None:
-        if isinstance(error, EchoMQError) and is_final(error):
+        if isinstance(error, EchoMQError) and is_fatal(error):
             raise error
         self._counts.errors += 1
         self._failures += 1
-        if isinstance(error, EchoMQError) and self._outage.is_told(f"{self.name} of the queue {self._queue}", error):
+        if isinstance(error, EchoMQError) and self._outage.report(f"{self.name} of the queue {self._queue}", error):
             return
         self._is_told = True
-        is_loud = self._repeats.is_loud(f"{type(error).__name__} {error}")
+        is_loud = self._repeats.should_log(f"{type(error).__name__} {error}")
         if isinstance(error, EchoMQError):
             LOG.log(
                 logging.WARNING if is_loud else logging.DEBUG,

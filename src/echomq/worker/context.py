@@ -6,56 +6,56 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final
 
-from echomq.blocking_jobs import BlockingJobs
+from echomq.blocking_jobs import SyncJobs
 from echomq.ids import JobId
-from echomq.jobs import Jobs
+from echomq.jobs import AsyncJobs
 from echomq.records import Gone, Logged, Stale, Token, Updated
-from echomq.worker.hold import Hold
+from echomq.worker.hold import ActiveJob
 
-__all__ = ["CURRENT", "Desk", "Run", "current_hold", "current_job"]
+__all__ = ["CURRENT_JOB", "QueueResources", "RawContext", "current_hold", "current_job"]
 
 _PUT_OFF_MAX: Final = 1_000
 
-CURRENT: Final[ContextVar[Hold | None]] = ContextVar("echomq_job", default=None)
+CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)
 
 
 def current_job() -> JobId | None:
     """Return the job whose handler calls this, in its task or thread; None outside. For log records."""
-    hold = CURRENT.get()
-    return None if hold is None else hold.job
+    hold = CURRENT_JOB.get()
+    return None if hold is None else hold.job_id
 
 
-def current_hold() -> Hold | None:
+def current_hold() -> ActiveJob | None:
     """Return the attempt whose handler calls this, as `current_job`."""
-    return CURRENT.get()
+    return CURRENT_JOB.get()
 
 
 @dataclass(slots=True)
-class Desk:
+class QueueResources:
     """What all runs of a worker share: the two faces of the queue, and whether the worker is stopping.
 
     `put_off` has the last jobs whose ending has scheduled them.
     """
 
-    jobs: Jobs
-    blocking_jobs: Callable[[], BlockingJobs]
+    jobs: AsyncJobs
+    jobs_sync: Callable[[], SyncJobs]
     is_stopping: bool = False
-    put_off: deque[JobId] = field(default_factory=lambda: deque(maxlen=_PUT_OFF_MAX))
+    recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_PUT_OFF_MAX))
 
 
-class Run:
+class RawContext:
     """One run of one job.
 
     Give it on, do not keep it: after the handler has returned it says nothing true. Attributes may be read from any
     thread.
     """
 
-    __slots__ = ("_desk", "_hold", "job", "payload", "token")
+    __slots__ = ("_desk", "_hold", "job_id", "payload", "token")
 
-    def __init__(self, hold: Hold, desk: Desk) -> None:
+    def __init__(self, hold: ActiveJob, desk: QueueResources) -> None:
         self._hold = hold
         self._desk = desk
-        self.job: JobId = hold.job
+        self.job_id: JobId = hold.job_id
         self.payload: bytes | None = hold.payload
         self.token: Token = hold.token
 
@@ -83,12 +83,12 @@ class Run:
 
         A coroutine handler is cancelled besides; a plain function has to look here from time to time.
         """
-        return self._hold.lost is not None
+        return self._hold.lost_reason is not None
 
     @property
     def lost_because(self) -> str | None:
         """Why it is lost, in words, or None."""
-        return self._hold.lost
+        return self._hold.lost_reason
 
     @property
     def stopping(self) -> bool:
@@ -101,17 +101,17 @@ class Run:
         return self._hold.deadline_ms
 
     async def progress(self, progress: bytes) -> Updated | Gone | Stale:
-        """Store and publish how far the job is. `Gone` and `Stale` mean that the run is lost. Raises as `Jobs` does."""
-        return self._hold.noted(await self._desk.jobs.update_progress(self.job, progress, token=self.token))
+        """Store and publish how far the job is. `Gone` and `Stale` mean that the run is lost. Raises as `AsyncJobs` does."""
+        return self._hold.check_verdict(await self._desk.jobs.update_progress(self.job_id, progress, token=self.token))
 
     async def log(self, line: bytes) -> Logged | Gone | Stale:
-        """Append a line to the job's log. `Gone` and `Stale` mean that the run is lost. Raises as `Jobs` does."""
-        return self._hold.noted(await self._desk.jobs.add_log(self.job, line, token=self.token))
+        """Append a line to the job's log. `Gone` and `Stale` mean that the run is lost. Raises as `AsyncJobs` does."""
+        return self._hold.check_verdict(await self._desk.jobs.add_log(self.job_id, line, token=self.token))
 
-    def progress_blocking(self, progress: bytes) -> Updated | Gone | Stale:
+    def progress_sync(self, progress: bytes) -> Updated | Gone | Stale:
         """As `progress`, for plain functions. Not for coroutines: it would block their loop."""
-        return self._hold.noted(self._desk.blocking_jobs().update_progress(self.job, progress, token=self.token))
+        return self._hold.check_verdict(self._desk.jobs_sync().update_progress(self.job_id, progress, token=self.token))
 
-    def log_blocking(self, line: bytes) -> Logged | Gone | Stale:
+    def log_sync(self, line: bytes) -> Logged | Gone | Stale:
         """As `log`, for plain functions. Not for coroutines: it would block their loop."""
-        return self._hold.noted(self._desk.blocking_jobs().add_log(self.job, line, token=self.token))
+        return self._hold.check_verdict(self._desk.jobs_sync().add_log(self.job_id, line, token=self.token))

@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass, replace
 
-__all__ = ["WorkerCounts"]
+__all__ = ["WorkerStats"]
 
 
 @dataclass(slots=True, kw_only=True)
-class WorkerCounts:
+class WorkerStats:
     """Counters since the worker was made. `Worker.counts` returns a copy. `docs/operating.md` says what each means."""
 
     claimed: int = 0
@@ -36,12 +36,12 @@ class WorkerCounts:
     skipped: int = 0
     # Waits that a wake-up or work ended, and those of them after which there was nothing left to do.
     woken: int = 0
-    woken_in_vain: int = 0
+    spurious_wakeups: int = 0
     # Rows of another type than a job's, met while claiming, settling or reaping.
     broken: int = 0
     # Calls that failed (the server's errors and the link's), and asks in vain for lanes that cannot be served.
     errors: int = 0
 
-    def copy(self) -> "WorkerCounts":
+    def copy(self) -> "WorkerStats":
         """Return a snapshot."""
         return replace(self)

@@ -17,8 +17,8 @@ from time import monotonic
 from types import coroutine
 from typing import Any, Final
 
-from echomq.worker.hold import Hold
-from echomq.worker.new_task import new_task
+from echomq.worker.hold import ActiveJob
+from echomq.worker.new_task import create_lazy_task
 
 __all__ = ["Crew"]
 
@@ -38,22 +38,22 @@ class Crew:
     """
 
     def __init__(
-        self, make: Callable[[Hold], _Steps | None], on_wait: Callable[[Hold, float], None] | None = None
+        self, make: Callable[[ActiveJob], _Steps | None], on_wait: Callable[[ActiveJob, float], None] | None = None
     ) -> None:
         self._make = make
         self._on_wait = on_wait
         self._loop = asyncio.get_running_loop()
-        self._ready: deque[Hold] = deque()
+        self._ready: deque[ActiveJob] = deque()
         self._task: asyncio.Task[None] | None = None
 
-    def add(self, hold: Hold) -> None:
+    def add(self, hold: ActiveJob) -> None:
         """Have it begin in the loop's next turn, in the order of adding; many begin in the turn after that."""
         self._ready.append(hold)
         if self._task is None:
             self._have_task()
 
     def _have_task(self) -> None:
-        self._task = new_task(self._loop, self._take_first_steps())
+        self._task = create_lazy_task(self._loop, self._take_first_steps())
         self._task.add_done_callback(self._gone)
 
     def _gone(self, task: asyncio.Task[None]) -> None:
@@ -86,12 +86,12 @@ class Crew:
         until = now + _SLICE_S
         while ready:
             hold = ready.popleft()
-            if not hold.is_cancelled and (steps := make(hold)) is not None:
-                hold.task, hold.cancel, context = task, cancel, copy_context()
+            if not hold.cancelled_by_worker and (steps := make(hold)) is not None:
+                hold.asyncio_task, hold.cancel, context = task, cancel, copy_context()
                 try:
                     awaited = context.run(steps.send, None)
                 except StopIteration:
-                    hold.task = hold.cancel = None
+                    hold.asyncio_task = hold.cancel = None
                 else:
                     if self._on_wait is not None:
                         self._on_wait(hold, monotonic() - now)
@@ -105,15 +105,15 @@ class Crew:
     def _give_each_a_task(self, until: float) -> None:
         while self._ready and monotonic() < until:
             hold = self._ready.popleft()
-            if not hold.is_cancelled and (steps := self._make(hold)) is not None:
-                hold.task = new_task(self._loop, steps)
-                hold.cancel = hold.task.cancel
-                hold.task.add_done_callback(partial(self._own_gone, hold))
+            if not hold.cancelled_by_worker and (steps := self._make(hold)) is not None:
+                hold.asyncio_task = create_lazy_task(self._loop, steps)
+                hold.cancel = hold.asyncio_task.cancel
+                hold.asyncio_task.add_done_callback(partial(self._own_gone, hold))
                 if self._on_wait is not None:
                     self._on_wait(hold, 0.0)
 
-    def _own_gone(self, hold: Hold, _task: asyncio.Task[None]) -> None:
-        if not hold.is_started and not hold.is_cancelled and hold.told is None:
+    def _own_gone(self, hold: ActiveJob, _task: asyncio.Task[None]) -> None:
+        if not hold.is_started and not hold.cancelled_by_worker and hold.abort_reason is None:
             self.add(hold)
 
 

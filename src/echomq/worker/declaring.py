@@ -10,19 +10,19 @@ from typing import Final
 
 from echomq.errors import ServerError
 from echomq.records import NewSchedule, ScheduleChange, ScheduleRegistered, StoredSchedule
-from echomq.scheduling import Schedules
-from echomq.tasks.envelope import task_in
-from echomq.worker.chore import Slice
+from echomq.scheduling import AsyncSchedules
+from echomq.tasks.envelope import peek_task_name
+from echomq.worker.chore import BatchResult
 from echomq.worker.log import LOG
-from echomq.worker.strangers import Strangers
+from echomq.worker.strangers import KnownTaskFilter
 
-__all__ = ["Declaring"]
+__all__ = ["ScheduleRegistrar"]
 
-READ_MAX: Final = 2000
+MAX_SCHEDULES_SCANNED: Final = 2000
 """How many schedules of a queue are looked at for what is declared no more."""
 
 
-class Declaring:
+class ScheduleRegistrar:
     """Declares the schedules of one queue, once. `tasks` and `sources` are the names and modules of all tasks here.
 
     `strangers` are the schedules that are for other tasks, which nobody here fires.
@@ -30,7 +30,7 @@ class Declaring:
 
     def __init__(
         self,
-        schedules: Schedules,
+        schedules: AsyncSchedules,
         declared: Sequence[NewSchedule],
         *,
         tasks: frozenset[str],
@@ -42,20 +42,20 @@ class Declaring:
         self._tasks = tasks
         self._sources = sources
         self.is_done = False
-        self.strangers = Strangers(schedules.queue, tasks)
+        self.task_filter = KnownTaskFilter(schedules.queue, tasks)
 
-    async def step(self) -> Slice:
+    async def step(self) -> BatchResult:
         """Register what is declared. Raises what the server or the link does, when all were tried; safe to repeat."""
         before = {one.name: one async for one in self._stored()}
         answers = await self._register()
-        self.strangers.after = None  # one of them may be declared with a task of ours now
+        self.task_filter.cursor = None  # one of them may be declared with a task of ours now
         for answer in answers:
             self._tell(answer, before.get(answer.name))
         for stored in before.values():
-            if self._is_gone(stored) and self.strangers.is_known(stored):
+            if self._is_gone(stored) and self.task_filter.is_known(stored):
                 self._tell_gone(stored)
         self.is_done = True
-        return Slice(moved=any(answer.change is not ScheduleChange.KEPT for answer in answers), more=False)
+        return BatchResult(moved=any(answer.change is not ScheduleChange.KEPT for answer in answers), more=False)
 
     async def _register(self) -> list[ScheduleRegistered]:
         try:
@@ -77,7 +77,7 @@ class Declaring:
         return answers
 
     async def _stored(self) -> AsyncIterator[StoredSchedule]:
-        left = READ_MAX
+        left = MAX_SCHEDULES_SCANNED
         async for stored in self._schedules.list_all():
             yield stored
             left -= 1
@@ -88,7 +88,7 @@ class Declaring:
         """Whether code of ours declared it, and does so no more. That of other programs is not ours to judge."""
         if stored.source is None or stored.name in self._names:
             return False
-        return stored.source in self._sources or task_in(stored.payload) in self._tasks
+        return stored.source in self._sources or peek_task_name(stored.payload) in self._tasks
 
     def _tell(self, answer: ScheduleRegistered, before: StoredSchedule | None) -> None:
         if answer.change is ScheduleChange.KEPT:

@@ -13,9 +13,9 @@ from textwrap import indent
 from types import TracebackType
 from typing import Final
 
-from echomq.tasks import Signal
+from echomq.tasks import ControlFlow
 
-__all__ = ["describe", "own_frames", "own_trace", "refused_result"]
+__all__ = ["format_error", "refused_result", "user_frames", "user_traceback"]
 
 _MESSAGE_MAX: Final = 2_000
 _NAME_MAX: Final = 300
@@ -31,10 +31,10 @@ _MACHINERY: Final = os.path.dirname(__file__) + os.sep  # noqa: PTH120 - as the 
 _BETWEEN: Final = frozenset({contextlib.__file__})
 
 
-def describe(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Return type and message, notes, the members of a group, the end of the traceback, and the cause. Raises nothing.
 
-    The first line stands for all: for a group it names the first members, and of a decision (`Signal`) it is the
+    The first line stands for all: for a group it names the first members, and of a decision (`ControlFlow`) it is the
     reason. Tracebacks begin with the program's own code.
     """
     try:
@@ -88,7 +88,7 @@ def _headline(error: BaseException) -> str:
         text = f"(its text could not be made: {_name(type(inner))})"
     if len(text) > _MESSAGE_MAX:
         text = f"{text[:_MESSAGE_MAX]} … ({len(text)} characters)"
-    if text and issubclass(type(error), Signal):
+    if text and issubclass(type(error), ControlFlow):
         return text
     return f"{name}: {text}" if text else name
 
@@ -103,12 +103,12 @@ def _name(kind: type) -> str:
 
 def _trace(error: BaseException, frames: int) -> str:
     with contextlib.suppress(Exception):  # source files that changed or vanished are no reason to fail
-        own = own_trace(error.__traceback__)
+        own = user_traceback(error.__traceback__)
         return "".join(traceback.format_tb(own, limit=-frames))[-_TRACE_MAX:].rstrip()
     return ""
 
 
-def own_trace(trace: TracebackType | None) -> TracebackType | None:
+def user_traceback(trace: TracebackType | None) -> TracebackType | None:
     """Return a traceback from the program's own first line on, without the worker's that led there.
 
     What follows is kept, whoever's it is; and all of it where the program has no line in it.
@@ -119,7 +119,7 @@ def own_trace(trace: TracebackType | None) -> TracebackType | None:
     return trace if own is None else own
 
 
-def own_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
+def user_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
     """Return of a stack, outermost first, what the program's own code does below the worker that called it.
 
     All of it where no worker called it, or nothing of the program's.

@@ -10,56 +10,63 @@ import logging
 from math import inf
 from typing import Final
 
-from echomq.counted import counted
-from echomq.records import FiredDue, Occurrence, OccurrenceFate, ScheduleFired
-from echomq.scheduling import Schedules
-from echomq.worker.chore import Slice
-from echomq.worker.counts import WorkerCounts
+from echomq.counted import pluralize
+from echomq.records import FireDueResult, Occurrence, OccurrenceOutcome, ScheduleFired
+from echomq.scheduling import AsyncSchedules
+from echomq.worker.chore import BatchResult
+from echomq.worker.counts import WorkerStats
 from echomq.worker.log import LOG
 from echomq.worker.lost_ticks import LostTicks
-from echomq.worker.repeats import Repeats
-from echomq.worker.strangers import Strangers
+from echomq.worker.repeats import LogThrottle
+from echomq.worker.strangers import KnownTaskFilter
 
-__all__ = ["Firing"]
+__all__ = ["Scheduler"]
 
-_INSERTED: Final = (OccurrenceFate.ENQUEUED, OccurrenceFate.DEAD)
+_INSERTED: Final = (OccurrenceOutcome.ENQUEUED, OccurrenceOutcome.DEAD)
 
 
-class Firing:
-    """The step of the chore that fires. `slice_size` bounds it: schedules, and repeatables, 1 to 1000.
+class Scheduler:
+    """The step of the chore that fires. `maintenance_batch_size` bounds it: schedules, and repeatables, 1 to 1000.
 
     Without `strangers` it fires all schedules.
     """
 
     def __init__(
-        self, schedules: Schedules, counts: WorkerCounts, *, slice_size: int, strangers: Strangers | None = None
+        self,
+        schedules: AsyncSchedules,
+        counts: WorkerStats,
+        *,
+        maintenance_batch_size: int,
+        task_filter: KnownTaskFilter | None = None,
     ) -> None:
-        self._strangers = strangers
+        self._strangers = task_filter
         self._schedules = schedules
         self._counts = counts
-        self._slice_size = slice_size
-        self._repeats = Repeats()
+        self._slice_size = maintenance_batch_size
+        self._repeats = LogThrottle()
         self._lost = LostTicks()
 
-    async def step(self) -> Slice:
+    async def step(self) -> BatchResult:
         """Fire a slice of what is due. Raises what the server or the link does; repeating is safe."""
         done = await self._fire_due()
         for one in done.fired:
             self._note(one, done.now_ms)
         self._note_odd(done)
-        moved, more = bool(done.fired or done.broken), done.more
+        moved, more = bool(done.fired or done.corrupt), done.more
         if done.repeats:
             fired, is_more = await self._fire_repeats(min(done.repeats, self._slice_size))
             moved, more = moved or fired, more or is_more
         next_ms = inf if done.next_at_ms is None else max(0, done.next_at_ms - done.now_ms)
-        return Slice(moved=moved, more=more, next_ms=next_ms)
+        return BatchResult(moved=moved, more=more, next_ms=next_ms)
 
-    async def _fire_due(self) -> FiredDue:
+    async def _fire_due(self) -> FireDueResult:
         strangers = self._strangers
         if strangers is None:
             return await self._schedules.fire_due(limit=self._slice_size)
-        done = await self._schedules.fire_due(limit=self._slice_size, after=strangers.after, wants=strangers.is_known)
-        strangers.passed(done.left, done.now_ms)
+        done = await self._schedules.fire_due(
+            limit=self._slice_size, after=strangers.cursor, predicate=strangers.is_known
+        )
+        strangers.advance(done.cursor, done.now_ms)
         return done
 
     async def _fire_repeats(self, limit: int) -> tuple[bool, bool]:
@@ -68,53 +75,53 @@ class Firing:
         self._counts.fired += len(done.occurrences)
         for name, job in done.occurrences:
             LOG.debug("queue %s: repeatable %r: job %s", self._schedules.queue, _text(name), job)
-        if done.broken:
-            names = ", ".join(map(_text, done.broken))
+        if done.corrupt:
+            names = ", ".join(map(_text, done.corrupt))
             self._warn(f"the repeatables {names} of another program are broken and are not fired")
         return bool(done.occurrences), done.more
 
     # --- telling ----------------------------------------------------------------------------------------------------
 
     def _note(self, fired: ScheduleFired, now_ms: int) -> None:
-        inserted = [one for one in fired.occurrences if one.fate in _INSERTED]
+        inserted = [one for one in fired.occurrences if one.outcome in _INSERTED]
         self._counts.fired += len(inserted)
         self._counts.skipped += fired.dropped + len(fired.occurrences) - len(inserted)
         for one in fired.occurrences:
             self._note_tick(fired.name, one)
         if fired.dropped and (lost := self._lost.to_tell(fired.name, fired.dropped, now_ms)):
-            missed = counted(lost, "tick")
+            missed = pluralize(lost, "tick")
             LOG.warning("queue %s: schedule %s: no job for %s that nobody fired", self._queue, fired.name, missed)
 
     def _note_tick(self, name: str, one: Occurrence) -> None:
-        if one.fate is OccurrenceFate.ENQUEUED:
-            LOG.debug("queue %s: schedule %s: job %s for its tick at %d", self._queue, name, one.job, one.tick_ms)
-        elif one.fate is OccurrenceFate.OVERLAP:
+        if one.outcome is OccurrenceOutcome.ENQUEUED:
+            LOG.debug("queue %s: schedule %s: job %s for its tick at %d", self._queue, name, one.job_id, one.tick_ms)
+        elif one.outcome is OccurrenceOutcome.OVERLAP:
             LOG.info(
                 "queue %s: schedule %s: its tick at %d gets no job, since that of the last one waits or runs still",
                 self._queue,
                 name,
                 one.tick_ms,
             )
-        elif one.fate is OccurrenceFate.DEAD:
-            LOG.error("queue %s: schedule %s: job %s is dead, its lane is damaged", self._queue, name, one.job)
+        elif one.outcome is OccurrenceOutcome.DEAD:
+            LOG.error("queue %s: schedule %s: job %s is dead, its lane is damaged", self._queue, name, one.job_id)
         else:
             LOG.error("queue %s: schedule %s: its tick at %d got no job", self._queue, name, one.tick_ms)
 
-    def _note_odd(self, done: FiredDue) -> None:
+    def _note_odd(self, done: FireDueResult) -> None:
         """Tell what could not be fired. What stays so is told again ever more seldom."""
-        for name in done.broken:
+        for name in done.corrupt:
             LOG.error("queue %s: the record of schedule %s is damaged, it is not fired any more", self._queue, name)
-        self._counts.broken += len(done.broken)
+        self._counts.broken += len(done.corrupt)
         self._counts.errors += len(done.failed)
         odd = [f"schedule {name} was refused by the server and is tried again: {error}" for name, error in done.failed]
         odd += [f"schedule {name} cannot be read by this worker: {why}" for name, why in done.unreadable]
         if odd:
             self._warn("; ".join(odd))
         elif not done.repeats:
-            self._repeats.over()
+            self._repeats.reset()
 
     def _warn(self, what: str) -> None:
-        level = logging.WARNING if self._repeats.is_loud(what) else logging.DEBUG
+        level = logging.WARNING if self._repeats.should_log(what) else logging.DEBUG
         LOG.log(level, "queue %s: %s", self._queue, what)
 
     @property

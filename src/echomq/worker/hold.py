@@ -15,12 +15,12 @@ from msgspec import Struct
 from echomq.ids import JobId
 from echomq.records import Claimed, Gone, Stale, Token
 
-__all__ = ["Hold", "Holds"]
+__all__ = ["ActiveJob", "ActiveJobSet"]
 
 A = TypeVar("A")
 
 
-class Hold(Struct, eq=False):  # cheap to make: there is one for each job
+class ActiveJob(Struct, eq=False):  # cheap to make: there is one for each job
     """One attempt of one job.
 
     `deadline_ms` is the local monotonic instant at which the lease must be taken for lapsed, dated from before the
@@ -31,68 +31,68 @@ class Hold(Struct, eq=False):  # cheap to make: there is one for each job
     `queue` and `name`, the task's, are for log records; the name is known when its handler begins.
     """
 
-    job: JobId
+    job_id: JobId
     token: Token
     payload: bytes | None
     lane: str | None
     deadline_ms: int
     queue: str = ""
-    name: str = ""
-    lost: str | None = None
-    told: str | None = None
+    task_name: str = ""
+    lost_reason: str | None = None
+    abort_reason: str | None = None
     is_started: bool = False
-    waits_for_process: bool = False
-    is_cancelled: bool = False
-    is_aware: bool = False
-    is_ended: bool = False
-    task: Task[None] | None = None
+    is_awaiting_process: bool = False
+    cancelled_by_worker: bool = False
+    abort_observed: bool = False
+    is_resolved: bool = False
+    asyncio_task: Task[None] | None = None
     cancel: Callable[[str], bool] | None = None
 
     @classmethod
-    def of(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
+    def from_claim(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
         """Return a hold of what was claimed."""
-        return cls(claimed.job, claimed.token, claimed.payload, claimed.lane, deadline_ms, queue)
+        return cls(claimed.job_id, claimed.token, claimed.payload, claimed.lane, deadline_ms, queue)
 
     @property
-    def is_unbegun(self) -> bool:
+    def never_ran(self) -> bool:
         """Whether nothing of the handler's work has been done."""
-        return not self.is_started or self.waits_for_process
+        return not self.is_started or self.is_awaiting_process
 
-    def noted(self, answer: A) -> A:
+    def check_verdict(self, answer: A) -> A:
         """Return the server's answer to a report, and take the attempt for lost when that is a refusal."""
-        if isinstance(answer, Gone | Stale) and self.lost is None:
-            self.lost = "the server refused what it reported: the job is gone or another attempt holds it"
+        if isinstance(answer, Gone | Stale) and self.lost_reason is None:
+            self.lost_reason = "the server refused what it reported: the job is gone or another attempt holds it"
         return answer
 
     def __repr__(self) -> str:
         lane = "" if self.lane is None else f" of lane {self.lane}"
-        return f"{self.job} attempt {self.token}{lane}"
+        return f"{self.job_id} attempt {self.token}{lane}"
 
 
-class Holds:
+class ActiveJobSet:
     """All attempts held now. Safe to use from both threads."""
 
     __slots__ = ("_held", "_lock")
 
     def __init__(self) -> None:
-        self._held: dict[Hold, None] = {}
+        self._held: dict[ActiveJob, None] = {}
         self._lock = threading.Lock()
 
     def __len__(self) -> int:
         return len(self._held)
 
-    def add(self, holds: Iterable[Hold]) -> None:
+    def add(self, holds: Iterable[ActiveJob]) -> None:
         """Hold these."""
         with self._lock:
             self._held.update(dict.fromkeys(holds))
 
-    def drop(self, holds: Iterable[Hold]) -> None:
+    def discard(self, holds: Iterable[ActiveJob]) -> None:
         """Hold these no longer: no renewal is sent for them."""
         with self._lock:
             for hold in holds:
                 self._held.pop(hold, None)
 
-    def all(self) -> list[Hold]:
+    def snapshot(self) -> list[ActiveJob]:
         """Return those held now."""
         with self._lock:
             return list(self._held)

@@ -7,13 +7,13 @@ from typing import Any
 
 from echomq.tasks import Context
 from echomq.tasks.middleware import Middleware
-from echomq.worker.failure import own_trace
+from echomq.worker.failure import user_traceback
 from echomq.worker.log import LOG
 
-__all__ = ["Hooks"]
+__all__ = ["MiddlewareChain"]
 
 
-class Hooks:
+class MiddlewareChain:
     """The hooks that were overridden, in the order in which they run. True when there is any."""
 
     __slots__ = ("_afters", "_arounds", "_befores")
@@ -68,7 +68,7 @@ async def _unharmed(context: Context, after: Callable[..., Any], value: object, 
             "queue %s: a hook after a run of %s failed, which changes nothing",
             context.queue,
             context.task,
-            exc_info=(type(failure), failure, own_trace(failure.__traceback__)),
+            exc_info=(type(failure), failure, user_traceback(failure.__traceback__)),
         )
 
 

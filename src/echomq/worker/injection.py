@@ -11,11 +11,11 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from enum import Enum, auto
 from typing import Any
 
-from echomq.errors import InvalidTask
-from echomq.tasks import Context, Definition, Depends, Kind
+from echomq.errors import InvalidTaskError
+from echomq.tasks import Context, Depends, TaskDefinition, TaskKind
 from echomq.worker.providers import takes_context
 
-__all__ = ["Injector", "given_of"]
+__all__ = ["Injector", "find_resource"]
 
 
 class _Way(Enum):
@@ -45,11 +45,11 @@ class _Source:
             try:
                 self._is_by(wants.provider, given)
             except TypeError as error:
-                raise InvalidTask(task, str(error), parameter=name) from None
+                raise InvalidTaskError(task, str(error), parameter=name) from None
 
     def _is_by(self, provider: Callable[..., Any], given: Mapping[type, object]) -> None:
         self.provide = provider
-        if isinstance(provider, type) and (found := given_of(given, provider)) is not None:
+        if isinstance(provider, type) and (found := find_resource(given, provider)) is not None:
             self.way, self.value = _Way.GIVEN, found
             return
         self.is_of_context = takes_context(provider)
@@ -68,30 +68,32 @@ class _Source:
 class Injector:
     """Gives what the function of one task wants. `given` is what the lifespans gave, by type.
 
-    Raises `InvalidTask` for a provider that takes something else than a `Context`, for one that has to be awaited where
+    Raises `InvalidTaskError` for a provider that takes something else than a `Context`, for one that has to be awaited where
     nothing can be, and for what is in another process than the function.
     """
 
     __slots__ = ("_context_as", "_sources", "is_plain", "wants_nothing")
 
-    def __init__(self, definition: Definition, given: Mapping[type, object]) -> None:
+    def __init__(self, definition: TaskDefinition, given: Mapping[type, object]) -> None:
         task = definition.name
-        self._sources = [_Source(task, each.name, each.wants, given) for each in definition.shape.signature.injected]
+        self._sources = [
+            _Source(task, each.name, each.dependency, given) for each in definition.schema.signature.injected
+        ]
         self.wants_nothing = not self._sources
         ways = {source.way for source in self._sources}
         # The name of the context where it is all that is wanted: the way of most.
         self._context_as = self._sources[0].name if len(self._sources) == 1 and ways == {_Way.CONTEXT} else None
         self.is_plain = ways <= {_Way.CONTEXT, _Way.GIVEN, _Way.CALL}
-        if definition.kind in (Kind.THREAD, Kind.PROCESS) and ways & {_Way.AWAIT, _Way.AWAIT_YIELD}:
+        if definition.kind in (TaskKind.THREAD, TaskKind.PROCESS) and ways & {_Way.AWAIT, _Way.AWAIT_YIELD}:
             awaited = next(each.name for each in self._sources if each.way in (_Way.AWAIT, _Way.AWAIT_YIELD))
             reason = "depends on a coroutine function, and a plain function cannot wait for one"
-            raise InvalidTask(definition.name, reason, parameter=awaited)
-        if definition.kind is Kind.PROCESS and _Way.GIVEN in ways:
+            raise InvalidTaskError(definition.name, reason, parameter=awaited)
+        if definition.kind is TaskKind.PROCESS and _Way.GIVEN in ways:
             elsewhere = next(each.name for each in self._sources if each.way is _Way.GIVEN)
             reason = (
                 "depends on what a lifespan gives, which stays in the worker's process: with `cpu=True`, make it there"
             )
-            raise InvalidTask(definition.name, reason, parameter=elsewhere)
+            raise InvalidTaskError(definition.name, reason, parameter=elsewhere)
 
     def plain(self, context: Context) -> Mapping[str, object]:
         """Return a value for each parameter, by its name, where `is_plain`. Raises what a provider raises."""
@@ -135,7 +137,7 @@ class Injector:
         return made[source.key]
 
 
-def given_of(given: Mapping[type, object], wants: type) -> object:
+def find_resource(given: Mapping[type, object], wants: type) -> object:
     """Return what a lifespan gave of a type, or of one derived from it; None when there is nothing."""
     if wants in given:
         return given[wants]

@@ -3,28 +3,28 @@
 import inspect
 from typing import Final
 
-from echomq.clock import Dice
+from echomq.clock import RandomSource
 from echomq.deaths import CANCELLED
-from echomq.errors import EchoMQError, Unfit, UnfitResult, UnknownTask
-from echomq.tasks import Again, Backoff, Definition, GiveUp, Policy, Request, decision
-from echomq.tasks.signals import Signal, signal_in
-from echomq.worker.failure import describe
+from echomq.errors import DecodeError, EchoMQError, InvalidResultError, UnknownTaskError
+from echomq.tasks import Again, Backoff, GiveUp, RetryPolicy, TaskDefinition, TaskRequest, decide_retry
+from echomq.tasks.signals import ControlFlow, find_control_flow
+from echomq.worker.failure import format_error
 from echomq.worker.log import LOG
 from echomq.worker.verdict import Answered, Buried, Failed, Outcome, Postponed
 
 __all__ = [
-    "UNKNOWN_MEETINGS_MAX",
-    "answered",
-    "cancelled",
-    "failed",
+    "MAX_UNKNOWN_TASK_ATTEMPTS",
+    "action_for_cancellation",
+    "action_for_error",
+    "action_for_result",
+    "action_for_unknown_task",
+    "is_cancellation",
     "is_decision",
-    "is_of_cancel",
-    "unknown",
+    "reject_awaitable",
     "unreadable",
-    "value_of",
 ]
 
-UNKNOWN_MEETINGS_MAX: Final = 20
+MAX_UNKNOWN_TASK_ATTEMPTS: Final = 20
 """A job goes to dead when so many attempts in a row met workers that do not know its task: who does has not come by."""
 
 _UNKNOWN_WAIT: Final = Backoff(first_ms=1_000, last_ms=60_000)
@@ -32,26 +32,26 @@ _WORDS_MAX: Final = 4_000  # of what a task says itself; the text of an error ha
 _NO_RESULT: Final = Answered(None, None)
 
 
-def answered(request: Request, value: object) -> Outcome:
+def action_for_result(request: TaskRequest, value: object) -> Outcome:
     """Return the outcome of a task that returned.
 
-    Raises `UnfitResult` for a value that cannot be encoded, or that is kept and does not fit the hint.
+    Raises `InvalidResultError` for a value that cannot be encoded, or that is kept and does not fit the hint.
     """
     definition = request.definition
     ttl_ms = definition.result_ttl_ms
     if ttl_ms is not None:
-        return Answered(definition.shape.results.encode(value), ttl_ms)
+        return Answered(definition.schema.results.encode(value), ttl_ms)
     if value is not None:
         _drop(definition, value)
     return _NO_RESULT
 
 
-def _drop(definition: Definition, value: object) -> None:
+def _drop(definition: TaskDefinition, value: object) -> None:
     """Look at a value that is not kept. Its reader is given None, as the hint says, so it is no failure."""
-    results = definition.shape.results
+    results = definition.schema.results
     results.check_encodable(value)
-    if results.is_none and not results.was_told:
-        results.was_told = True
+    if results.returns_none and not results.warned_discarded:
+        results.warned_discarded = True
         LOG.warning(
             "queue %s: the task %s returned a value of the type %s, which is dropped, since its hint says None:"
             " correct the hint, or return nothing. It is said once",
@@ -61,30 +61,32 @@ def _drop(definition: Definition, value: object) -> None:
         )
 
 
-def value_of(request: Request, value: object) -> object:
-    """Return what a plain function returned. Raises `UnfitResult` for something that nobody would await."""
+def reject_awaitable(request: TaskRequest, value: object) -> object:
+    """Return what a plain function returned. Raises `InvalidResultError` for something that nobody would await."""
     if not inspect.isawaitable(value):
         return value
     if inspect.iscoroutine(value):
         value.close()
     what = f"returned a {type(value).__name__}, which nobody awaits: declare it with `async def`"
-    raise UnfitResult(request.definition.name, what)
+    raise InvalidResultError(request.definition.name, what)
 
 
-def failed(policy: Policy, error: BaseException, spent: int, dice: Dice, backoff: Backoff) -> Outcome:
+def action_for_error(
+    policy: RetryPolicy, error: BaseException, spent: int, dice: RandomSource, backoff: Backoff
+) -> Outcome:
     """Return the outcome of a run that raised. `spent` is how many attempts count, this one included. Raises nothing.
 
     An error may raise when it is asked for anything, its class included, so nothing is asked but by `type`.
     """
     try:
-        return _failed(policy, error, decision(policy, error, spent, dice, backoff=backoff))
+        return _failed(policy, error, decide_retry(policy, error, spent, dice, backoff=backoff))
     except BaseException as inner:  # whatever it is: without an outcome the job would keep its slot for ever
         text = f"{type(error).__name__}: (the failure could not be judged: {type(inner).__name__})"
         return Failed(text, backoff.delay_ms(spent, dice), policy.max_attempts)
 
 
-def _failed(policy: Policy, error: BaseException, decided: Again | GiveUp) -> Outcome:
-    is_decided = issubclass(type(error), Signal)
+def _failed(policy: RetryPolicy, error: BaseException, decided: Again | GiveUp) -> Outcome:
+    is_decided = issubclass(type(error), ControlFlow)
     match decided:
         case Again(delay_ms=delay_ms, spends=False):
             return Postponed(delay_ms)
@@ -100,17 +102,17 @@ def _failed(policy: Policy, error: BaseException, decided: Again | GiveUp) -> Ou
 def is_decision(error: BaseException) -> bool:
     """Say whether a run has said by what it raised what is to become of its job, or has made that plain."""
     try:
-        return signal_in(error) is not None or isinstance(error, Unfit | UnfitResult)
+        return find_control_flow(error) is not None or isinstance(error, DecodeError | InvalidResultError)
     except BaseException:  # it raises when it is looked at
         return False
 
 
-def cancelled(reason: str) -> Buried:
+def action_for_cancellation(reason: str) -> Buried:
     """Return the outcome of a job that somebody has cancelled."""
     return Buried(f"{CANCELLED}: {reason}" if reason else CANCELLED)
 
 
-def is_of_cancel(told: str) -> bool:
+def is_cancellation(told: str) -> bool:
     """Say whether a run was told to end since somebody has cancelled its job."""
     return told.partition(":")[0] == CANCELLED
 
@@ -120,14 +122,14 @@ def unreadable(error: EchoMQError) -> Outcome:
     return Buried(str(error))
 
 
-def unknown(error: UnknownTask, meetings: int, dice: Dice) -> Outcome:
+def action_for_unknown_task(error: UnknownTaskError, meetings: int, dice: RandomSource) -> Outcome:
     """Return the outcome of a job whose task another worker may know: put off, with growing waits, and dead at last.
 
     `meetings` is how often in a row whoever had the job in its hands did not know the task, this time included.
     """
-    if meetings >= UNKNOWN_MEETINGS_MAX:
+    if meetings >= MAX_UNKNOWN_TASK_ATTEMPTS:
         return Buried(f"{error}; it was put off {meetings - 1} times, and did not go to a worker that knows it")
-    return Postponed(_UNKNOWN_WAIT.delay_ms(meetings, dice), unknown=meetings)
+    return Postponed(_UNKNOWN_WAIT.delay_ms(meetings, dice), unknown_task_count=meetings)
 
 
 def _cut(words: str) -> str:
@@ -144,4 +146,4 @@ def _with_reason(text: str, reason: str) -> str:
 
 def _told(error: BaseException) -> str:
     # What the task returned is at fault, and not a line of code: a traceback through echomq would only hide it.
-    return str(error) if issubclass(type(error), UnfitResult) else describe(error)
+    return str(error) if issubclass(type(error), InvalidResultError) else format_error(error)

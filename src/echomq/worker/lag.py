@@ -7,18 +7,18 @@ from collections.abc import Callable
 from typing import Final
 
 from echomq.clock import Clock
-from echomq.worker.failure import own_frames
-from echomq.worker.hold import Hold
+from echomq.worker.failure import user_frames
+from echomq.worker.hold import ActiveJob
 from echomq.worker.log import LOG
 
-__all__ = ["LagWatch"]
+__all__ = ["LoopLagMonitor"]
 
 _JOBS_NAMED_MAX: Final = 10
 _FRAMES_MAX: Final = 12
 _STACK_MAX: Final = 4_000
 
 
-class LagWatch:
+class LoopLagMonitor:
     """Sends the loop a ping and looks whether it came back. `look` is called by the watching thread, again and again.
 
     A warning is logged when the loop did not answer for `warn_ms`, again each time the lag has doubled, and once more
@@ -39,7 +39,7 @@ class LagWatch:
         self._stack_told = ""
         self.largest_ms = 0
 
-    def look(self, running: Callable[[], list[Hold]]) -> None:
+    def check(self, running: Callable[[], list[ActiveJob]]) -> None:
         """Send a ping, or judge the one on its way. `running` gives the jobs to name. Raises on a closed loop."""
         now_ms = self._clock.monotonic_ms()
         if self._sent_ms is not None:
@@ -60,9 +60,11 @@ class LagWatch:
     def _answer(self) -> None:
         self._back_ms = self._clock.monotonic_ms()
 
-    def _warn(self, lag_ms: int, running: list[Hold]) -> None:
+    def _warn(self, lag_ms: int, running: list[ActiveJob]) -> None:
         current = asyncio.current_task(self._loop)
-        culprits = [hold for hold in running if hold.task is not None and hold.task is current] or running
+        culprits = [
+            hold for hold in running if hold.asyncio_task is not None and hold.asyncio_task is current
+        ] or running
         names = ", ".join(map(repr, culprits[:_JOBS_NAMED_MAX]))
         more = "" if len(culprits) <= _JOBS_NAMED_MAX else f" and {len(culprits) - _JOBS_NAMED_MAX} more"
         stack = self._stack()
@@ -84,5 +86,5 @@ class LagWatch:
         if frame is None:
             return "an unknown place"
         stack = traceback.StackSummary.extract(traceback.walk_stack(frame), lookup_lines=False)
-        own = own_frames(stack[::-1])[-_FRAMES_MAX:]
+        own = user_frames(stack[::-1])[-_FRAMES_MAX:]
         return "".join(traceback.format_list(own))[-_STACK_MAX:].rstrip()

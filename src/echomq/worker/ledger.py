@@ -6,38 +6,38 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from echomq.counted import counted
-from echomq.deaths import CANCELLED, death_of
-from echomq.errors import ConnectionFailed, EchoMQError, ServerError
+from echomq.counted import pluralize
+from echomq.deaths import CANCELLED, parse_dead_reason
+from echomq.errors import ConnectionFailedError, EchoMQError, ServerError
 from echomq.ids import JobId
-from echomq.records import Broken, Completed, Completion, Dead, Delayed, Gone, Released, Scheduled, Stale
-from echomq.worker.counts import WorkerCounts
-from echomq.worker.hold import Hold, Holds
-from echomq.worker.log import DONE, LOG, log_with_trace
-from echomq.worker.repeats import Repeats
-from echomq.worker.verdict import Bury, Postpone, Release, Retry
+from echomq.records import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
+from echomq.worker.counts import WorkerStats
+from echomq.worker.hold import ActiveJob, ActiveJobSet
+from echomq.worker.log import COMPLETED_LOG, LOG, log_with_trace
+from echomq.worker.repeats import LogThrottle
+from echomq.worker.verdict import BuryAction, DeferAction, ReleaseAction, RetryAction
 
-__all__ = ["Answer", "Ending", "Ledger"]
+__all__ = ["AckRecorder", "AckVerdict", "PendingAck"]
 
-Answer = Completed | Gone | Stale | Broken | Scheduled | Dead | Released | Delayed
+AckVerdict = Completed | Gone | Stale | Corrupt | Scheduled | Dead | Released | Delayed
 
 
-class Ending(Struct, eq=False):
+class PendingAck(Struct, eq=False):
     """What is to be told about one attempt.
 
     `is_repeated`: a first telling may have arrived. `refusals`: how often the server refused it when it was told alone.
     `is_noted`: nothing more is to be told. `repeats`: which of its refusals to log, None before the first.
     """
 
-    hold: Hold
-    what: Completion | Retry | Release | Postpone | Bury
-    is_noted: bool = False
-    is_repeated: bool = False
-    refusals: int = 0
-    repeats: Repeats | None = None
+    job: ActiveJob
+    action: Completion | RetryAction | ReleaseAction | DeferAction | BuryAction
+    is_recorded: bool = False
+    maybe_delivered: bool = False
+    rejections: int = 0
+    log_throttle: LogThrottle | None = None
 
 
-class Ledger:
+class AckRecorder:
     """Notes how endings were received.
 
     `on_settled` is told each answer, or None when the ending was given up, while there is such a listener;
@@ -47,82 +47,82 @@ class Ledger:
     def __init__(
         self,
         queue: str,
-        holds: Holds,
-        counts: WorkerCounts,
+        holds: ActiveJobSet,
+        counts: WorkerStats,
         *,
-        on_settled: Callable[[Ending, Answer | None], None] | None = None,
+        on_acked: Callable[[PendingAck, AckVerdict | None], None] | None = None,
         on_scheduled: Callable[[JobId, int], None],
     ) -> None:
         self._queue = queue
         self._holds = holds
         self._counts = counts
-        self.on_settled = on_settled
+        self.on_acked = on_acked
         self._on_scheduled = on_scheduled
-        self._repeats = Repeats()
+        self._repeats = LogThrottle()
 
-    def completed(self, endings: Sequence[Ending]) -> None:
+    def record_completed(self, endings: Sequence[PendingAck]) -> None:
         """Note many ordinary endings."""
         self._counts.completed += len(endings)
-        self._holds.drop([ending.hold for ending in endings])
-        is_logged = DONE.isEnabledFor(logging.DEBUG)
+        self._holds.discard([ending.job for ending in endings])
+        is_logged = COMPLETED_LOG.isEnabledFor(logging.DEBUG)
         for ending in endings:
-            ending.is_noted = True
+            ending.is_recorded = True
             if is_logged:
-                DONE.debug("queue %s: %r is done", self._queue, ending.hold)
-            if self.on_settled is not None:
-                self.on_settled(ending, Completed(ending.hold.job))
+                COMPLETED_LOG.debug("queue %s: %r is done", self._queue, ending.job)
+            if self.on_acked is not None:
+                self.on_acked(ending, Completed(ending.job.job_id))
 
-    def note(self, ending: Ending, answer: Answer) -> None:
+    def record(self, ending: PendingAck, answer: AckVerdict) -> None:
         """Note the server's answer to an ending."""
-        queue, hold = self._queue, ending.hold
-        ending.is_noted = True
-        self._holds.drop([hold])
+        queue, hold = self._queue, ending.job
+        ending.is_recorded = True
+        self._holds.discard([hold])
         match answer:
             case Completed():
                 self._counts.completed += 1
-                DONE.debug("queue %s: %r is done", queue, hold)
+                COMPLETED_LOG.debug("queue %s: %r is done", queue, hold)
             case Scheduled():
                 self._counts.retried += 1
                 delay_ms, (why, trace) = _delay_ms(ending), _error_of(ending)
                 if trace:
                     LOG.debug("%r: %s\n%s", hold, why, trace)
                 LOG.warning("queue %s: %r failed and runs again in %d ms: %s", queue, hold, delay_ms, why)
-                self._on_scheduled(hold.job, delay_ms)
+                self._on_scheduled(hold.job_id, delay_ms)
             case Dead():
                 self._counts.dead += 1
                 self._note_death(ending, *_error_of(ending))
             case Delayed():
                 self._counts.postponed += 1
-                assert isinstance(ending.what, Postpone)
-                delay_ms = ending.what.delay_ms
+                assert isinstance(ending.action, DeferAction)
+                delay_ms = ending.action.delay_ms
                 LOG.info("queue %s: %r runs again in %d ms, the attempt is not spent", queue, hold, delay_ms)
-                self._on_scheduled(hold.job, delay_ms)
+                self._on_scheduled(hold.job_id, delay_ms)
             case Released():
                 self._counts.released += 1
                 LOG.info("queue %s: %r was handed back, the attempt is not spent", queue, hold)
             case Stale() | Gone():
                 self._note_refused(ending, answer)
-            case Broken():
+            case Corrupt():
                 self._counts.broken += 1
                 LOG.error("queue %s: the row of %r is no job's: `remove` clears it away", queue, hold)
             case _:
                 assert_never(answer)
-        if self.on_settled is not None:
-            self.on_settled(ending, answer)
+        if self.on_acked is not None:
+            self.on_acked(ending, answer)
 
-    def _note_death(self, ending: Ending, error: str, trace: str) -> None:
-        death = death_of(error) if isinstance(ending.what, Bury) else None
+    def _note_death(self, ending: PendingAck, error: str, trace: str) -> None:
+        death = parse_dead_reason(error) if isinstance(ending.action, BuryAction) else None
         if death is not None:
             level = logging.INFO if death.kind == CANCELLED else logging.WARNING
-            LOG.log(level, "queue %s: %s %s: %s", self._queue, ending.hold.job, death.words, death.why)
+            LOG.log(level, "queue %s: %s %s: %s", self._queue, ending.job.job_id, death.summary, death.detail)
             return
-        why = "whatever attempts are left" if isinstance(ending.what, Bury) else "no attempt is left"
+        why = "whatever attempts are left" if isinstance(ending.action, BuryAction) else "no attempt is left"
         line = "queue %s: %r failed and is dead, %s: %s"
-        log_with_trace(logging.ERROR, trace, line, self._queue, ending.hold, why, error)
+        log_with_trace(logging.ERROR, trace, line, self._queue, ending.job, why, error)
 
-    def _note_refused(self, ending: Ending, answer: Stale | Gone) -> None:
-        queue, hold = self._queue, ending.hold
-        if ending.is_repeated:
+    def _note_refused(self, ending: PendingAck, answer: Stale | Gone) -> None:
+        queue, hold = self._queue, ending.job
+        if ending.maybe_delivered:
             self._counts.unconfirmed += 1
             LOG.warning(
                 "queue %s: the ending of %r is unconfirmed: the link was lost before the first answer, and the repeat"
@@ -136,71 +136,73 @@ class Ledger:
         why = "another attempt decides about the job" if isinstance(answer, Stale) else "the job is gone"
         LOG.warning("queue %s: the ending of %r was refused, %s", queue, hold, why)
 
-    def failed(self, batch: list[Ending], error: EchoMQError) -> list[Ending]:
+    def record_send_failure(self, batch: list[PendingAck], error: EchoMQError) -> list[PendingAck]:
         """Note that a batch failed, and return it, to be told again. A row of failures is not logged line by line."""
         self._counts.errors += 1
         LOG.log(
-            logging.WARNING if self._repeats.is_loud(type(error).__name__) else logging.DEBUG,
+            logging.WARNING if self._repeats.should_log(type(error).__name__) else logging.DEBUG,
             "queue %s: not told yet, and sent again: the ending of %r%s: %s",
             self._queue,
-            batch[0].hold,
-            f" and {counted(len(batch) - 1, 'more ending')}" if len(batch) > 1 else "",
+            batch[0].job,
+            f" and {pluralize(len(batch) - 1, 'more ending')}" if len(batch) > 1 else "",
             error,
         )
         self._may_have_arrived(batch, error)
         return batch
 
-    def went_through(self) -> None:
+    def record_send_success(self) -> None:
         """Note that what failed before goes through again."""
-        self._repeats.over()
+        self._repeats.reset()
 
-    def split(self, batch: list[Ending], error: EchoMQError) -> None:
+    def record_split(self, batch: list[PendingAck], error: EchoMQError) -> None:
         """Note that a batch was refused as a whole, and that its parts are told apart."""
         self._counts.errors += 1
         LOG.debug("queue %s: %d endings were refused together and are told apart: %s", self._queue, len(batch), error)
         self._may_have_arrived(batch, error)
 
-    def refused(self, ending: Ending, error: EchoMQError, *, again_in_ms: float) -> None:
+    def record_rejection(self, ending: PendingAck, error: EchoMQError, *, retry_in_ms: float) -> None:
         """Note that the server refuses one ending, told alone."""
         self._counts.errors += 1
-        ending.repeats = ending.repeats or Repeats()
+        ending.log_throttle = ending.log_throttle or LogThrottle()
         LOG.log(
-            logging.ERROR if ending.repeats.is_loud(str(error)) else logging.DEBUG,
+            logging.ERROR if ending.log_throttle.should_log(str(error)) else logging.DEBUG,
             "queue %s: the ending of %r is refused by the server and is told again in %d ms: %s",
             self._queue,
-            ending.hold,
-            again_in_ms,
+            ending.job,
+            retry_in_ms,
             error,
         )
         self._may_have_arrived([ending], error)
 
     @staticmethod
-    def _may_have_arrived(batch: list[Ending], error: EchoMQError) -> None:
-        if not isinstance(error, ConnectionFailed | ServerError):  # these say that nothing happened; others do not know
+    def _may_have_arrived(batch: list[PendingAck], error: EchoMQError) -> None:
+        if not isinstance(
+            error, ConnectionFailedError | ServerError
+        ):  # these say that nothing happened; others do not know
             for ending in batch:
-                ending.is_repeated = True
+                ending.maybe_delivered = True
 
-    def given_up(self, ending: Ending) -> None:
+    def record_abandoned(self, ending: PendingAck) -> None:
         """Note that an ending can be told no more."""
-        ending.is_noted = True
+        ending.is_recorded = True
         self._counts.lost += 1
-        self._holds.drop([ending.hold])
+        self._holds.discard([ending.job])
         LOG.error(
             "queue %s: the ending of %r (%s) could not be told before its lease ran out: the job runs again",
             self._queue,
-            ending.hold,
-            type(ending.what).__name__,
+            ending.job,
+            type(ending.action).__name__,
         )
-        if self.on_settled is not None:
-            self.on_settled(ending, None)
+        if self.on_acked is not None:
+            self.on_acked(ending, None)
 
 
-def _delay_ms(ending: Ending) -> int:
-    return ending.what.delay_ms if isinstance(ending.what, Retry) else 0
+def _delay_ms(ending: PendingAck) -> int:
+    return ending.action.delay_ms if isinstance(ending.action, RetryAction) else 0
 
 
-def _error_of(ending: Ending) -> tuple[str, str]:
+def _error_of(ending: PendingAck) -> tuple[str, str]:
     """Return the first line of an attempt's error, and what follows it: notes and the traceback."""
-    assert isinstance(ending.what, Retry | Bury)
-    first, _, rest = ending.what.error.partition("\n")
+    assert isinstance(ending.action, RetryAction | BuryAction)
+    first, _, rest = ending.action.error.partition("\n")
     return first, rest

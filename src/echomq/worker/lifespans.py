@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 
 from echomq.app import Lifespan
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 
-__all__ = ["entered"]
+__all__ = ["enter_lifespans"]
 
 
-async def entered(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[type, object]:
+async def enter_lifespans(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[type, object]:
     """Return what they give, by its type, in the order of their declaration. Raises what they raise."""
     given: dict[type, object] = {}
     for lifespan in lifespans:
@@ -17,6 +17,6 @@ async def entered(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[
         if value is None:
             continue
         if type(value) in given:
-            raise InvalidOption("lifespan", type(value).__name__, "one object of each type: it was given already")
+            raise InvalidOptionError("lifespan", type(value).__name__, "one object of each type: it was given already")
         given[type(value)] = value
     return given

@@ -3,11 +3,11 @@
 import logging
 from typing import Final
 
-__all__ = ["DONE", "LOG", "log_with_trace"]
+__all__ = ["COMPLETED_LOG", "LOG", "log_with_trace"]
 
 LOG: Final = logging.getLogger("echomq.worker")
 
-DONE: Final = logging.getLogger("echomq.worker.done")
+COMPLETED_LOG: Final = logging.getLogger("echomq.worker.done")
 """The lines of jobs that are done, one for each, apart from others so that they can be had, or not had, alone."""
 
 

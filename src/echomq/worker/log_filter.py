@@ -10,15 +10,15 @@ import logging
 from typing import Final
 
 from echomq.worker.context import current_hold
-from echomq.worker.hold import Hold
+from echomq.worker.hold import ActiveJob
 
-__all__ = ["BOUND", "JobFilter"]
+__all__ = ["JOB_FIELDS", "JobLogFilter"]
 
-BOUND: Final = ("job", "task", "queue", "attempt", "lane")
+JOB_FIELDS: Final = ("job", "task", "queue", "attempt", "lane")
 """The attributes that a record gets."""
 
 
-class JobFilter(logging.Filter):
+class JobLogFilter(logging.Filter):
     """Lets every record pass, with `job`, `task`, `queue`, `attempt` and `lane`; each is "" where there is none.
 
     What a record has of these, since it was given as `extra`, stays. Put it on a handler, since the filters of a logger
@@ -30,17 +30,17 @@ class JobFilter(logging.Filter):
         hold = current_hold() or _named_in(record)
         own = vars(record)
         if hold is None:
-            for name in BOUND:
+            for name in JOB_FIELDS:
                 own.setdefault(name, "")
             return True
-        own.setdefault("job", str(hold.job))
-        own.setdefault("task", hold.name)
+        own.setdefault("job", str(hold.job_id))
+        own.setdefault("task", hold.task_name)
         own.setdefault("queue", hold.queue)
         own.setdefault("attempt", int(hold.token))
         own.setdefault("lane", hold.lane or "")
         return True
 
 
-def _named_in(record: logging.LogRecord) -> Hold | None:
+def _named_in(record: logging.LogRecord) -> ActiveJob | None:
     given = record.args
-    return next((each for each in given if isinstance(each, Hold)), None) if isinstance(given, tuple) else None
+    return next((each for each in given if isinstance(each, ActiveJob)), None) if isinstance(given, tuple) else None

@@ -8,17 +8,17 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-__all__ = ["new_task"]
+__all__ = ["create_lazy_task"]
 
 _Value = TypeVar("_Value")
 
 
-def new_task(loop: asyncio.AbstractEventLoop, steps: Coroutine[Any, Any, _Value]) -> asyncio.Task[_Value]:
+def create_lazy_task(loop: asyncio.AbstractEventLoop, steps: Coroutine[Any, Any, _Value]) -> asyncio.Task[_Value]:
     """Return a task that has not begun."""
-    return loop.create_task(steps if loop.get_task_factory() is None else _a_turn_later(steps))
+    return loop.create_task(steps if loop.get_task_factory() is None else _run_next_iteration(steps))
 
 
-async def _a_turn_later(steps: Coroutine[Any, Any, _Value]) -> _Value:
+async def _run_next_iteration(steps: Coroutine[Any, Any, _Value]) -> _Value:
     try:
         await asyncio.sleep(0)
     except BaseException:

@@ -8,16 +8,16 @@ import logging
 from typing import Final
 
 from echomq.clock import Clock
-from echomq.errors import ConnectTimeout, Disconnected, EchoMQError
+from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
 from echomq.worker.log import LOG
 
-__all__ = ["Outage"]
+__all__ = ["OutageLogger"]
 
 _PAUSE_FIRST_MS: Final = 10_000
 _PAUSE_LAST_MS: Final = 600_000
 
 
-class Outage:
+class OutageLogger:
     """Whether the server is away, as far as the loops of one worker know. Used in one event loop."""
 
     __slots__ = ("_clock", "_next_ms", "_pause_ms", "_since_ms")
@@ -28,9 +28,9 @@ class Outage:
         self._next_ms = 0
         self._pause_ms = 0
 
-    def is_told(self, what: str, error: EchoMQError) -> bool:
+    def report(self, what: str, error: EchoMQError) -> bool:
         """Tell that `what` failed, at most once in a while, if it failed since the server is away. Else say no."""
-        if not isinstance(error, ConnectTimeout | Disconnected):
+        if not isinstance(error, ConnectTimeoutError | DisconnectedError):
             return False
         now_ms = self._clock.monotonic_ms()
         if self._since_ms is None:
@@ -49,7 +49,7 @@ class Outage:
         )
         return True
 
-    def over(self) -> None:
+    def recovered(self) -> None:
         """Note that the server has answered."""
         if self._since_ms is not None:
             away_ms, self._since_ms = self._clock.monotonic_ms() - self._since_ms, None

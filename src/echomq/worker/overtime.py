@@ -9,26 +9,26 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from echomq.worker.hold import Hold
+from echomq.worker.hold import ActiveJob
 
-__all__ = ["Overtime"]
+__all__ = ["TimeoutTracker"]
 
-_LIMITS_MAX: Final = 16
+_MAX_IDLE_TIMERS: Final = 16
 """While more limits than these have a timer, one that nothing is watched by goes at once."""
 
 
-class Overtime:
+class TimeoutTracker:
     """Calls `on_late` in the loop for each attempt that was not dropped within its time."""
 
     __slots__ = ("_by_limit", "_loop", "_on_late", "_timers")
 
-    def __init__(self, on_late: Callable[[Hold, int], None]) -> None:
+    def __init__(self, on_late: Callable[[ActiveJob, int], None]) -> None:
         self._on_late = on_late
         self._loop = asyncio.get_running_loop()
-        self._by_limit: dict[int, dict[Hold, float]] = {}
+        self._by_limit: dict[int, dict[ActiveJob, float]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
 
-    def add(self, hold: Hold, limit_ms: int, *, spent_s: float = 0.0) -> None:
+    def add(self, hold: ActiveJob, limit_ms: int, *, spent_s: float = 0.0) -> None:
         """Watch an attempt that may take so long, and has taken `spent_s` of it."""
         until_s = self._loop.time() + limit_ms / 1000 - spent_s
         watched = self._by_limit.get(limit_ms)
@@ -37,13 +37,13 @@ class Overtime:
             self._timers[limit_ms] = self._loop.call_at(until_s, self._look, limit_ms)
         watched[hold] = until_s
 
-    def drop(self, hold: Hold, limit_ms: int) -> None:
+    def discard(self, hold: ActiveJob, limit_ms: int) -> None:
         """Watch it no longer: it has ended. May be repeated."""
         watched = self._by_limit.get(limit_ms)
         if watched is None:
             return
         watched.pop(hold, None)
-        if not watched and len(self._by_limit) > _LIMITS_MAX:
+        if not watched and len(self._by_limit) > _MAX_IDLE_TIMERS:
             del self._by_limit[limit_ms]
             self._timers.pop(limit_ms).cancel()
 

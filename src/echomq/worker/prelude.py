@@ -4,32 +4,32 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
-from echomq.clock import Dice
+from echomq.clock import RandomSource
 from echomq.deaths import EXPIRED
-from echomq.errors import EchoMQError, Unfit, UnknownTask
-from echomq.jobs import Jobs
-from echomq.records import Revisited, Updated
+from echomq.errors import DecodeError, EchoMQError, UnknownTaskError
+from echomq.jobs import AsyncJobs
+from echomq.records import AttemptInfo, Updated
 from echomq.server_clock import ServerClock
-from echomq.tasks import Backoff, Kind, Registry, Request
+from echomq.tasks import Backoff, TaskKind, TaskRegistry, TaskRequest
 from echomq.worker.attempt import Attempt
-from echomq.worker.failure import describe
-from echomq.worker.hold import Hold
-from echomq.worker.judge import cancelled, unknown, unreadable
+from echomq.worker.failure import format_error
+from echomq.worker.hold import ActiveJob
+from echomq.worker.judge import action_for_cancellation, action_for_unknown_task, unreadable
 from echomq.worker.log import LOG
-from echomq.worker.new_task import new_task
-from echomq.worker.turns import Turns
+from echomq.worker.new_task import create_lazy_task
+from echomq.worker.turns import PoisonJobGate
 from echomq.worker.verdict import Buried, Cancelled, Failed, Outcome, Postponed
 
-__all__ = ["Prelude"]
+__all__ = ["JobPreparer"]
 
-_AGAIN_S: Final = 0.2
-_TURN_WAIT: Final = Backoff(first_ms=500, last_ms=120_000)
-_TURNS_MAX: Final = 12
+_RETRY_DELAY_S: Final = 0.2
+_GATE_BACKOFF: Final = Backoff(first_ms=500, last_ms=120_000)
+_MAX_GATE_DEFERRALS: Final = 12
 """A job that was put off so often runs beside the others: some run for days. That is after some eight minutes, and as
 long as the server spares it (docs/wire.md, reap)."""
 
 
-class Prelude:
+class JobPreparer:
     """Makes attempts of holds. `on_end` gets the outcome of those that are not to run.
 
     `on_ready` gets those that something had to be asked for first. `on_interrupt` gets it where a KeyboardInterrupt
@@ -38,17 +38,17 @@ class Prelude:
 
     def __init__(
         self,
-        registry: Registry,
-        jobs: Jobs,
+        registry: TaskRegistry,
+        jobs: AsyncJobs,
         server_clock: ServerClock,
-        running: Mapping[Hold, None],
+        running: Mapping[ActiveJob, None],
         *,
-        turns: Turns,
+        turns: PoisonJobGate,
         backoff: Backoff,
-        dice: Dice,
+        dice: RandomSource,
         on_ready: Callable[[Attempt], None],
-        on_end: Callable[[Hold, Outcome], None],
-        on_interrupt: Callable[[Hold, Outcome, KeyboardInterrupt], None],
+        on_end: Callable[[ActiveJob, Outcome], None],
+        on_interrupt: Callable[[ActiveJob, Outcome, KeyboardInterrupt], None],
     ) -> None:
         self._registry = registry
         self._jobs = jobs
@@ -61,10 +61,10 @@ class Prelude:
         self._on_end = on_end
         self._on_interrupt = on_interrupt
         self._loop = asyncio.get_running_loop()
-        self._again: list[Hold] = []
+        self._again: list[ActiveJob] = []
         self._asking: set[asyncio.Task[None]] = set()
 
-    def ask(self, hold: Hold) -> None:
+    def ask(self, hold: ActiveJob) -> None:
         """Ask what earlier attempts left, and go on as `read` does. On a first attempt nothing has to be asked for."""
         self._again.append(hold)
         if len(self._again) == 1:
@@ -76,7 +76,7 @@ class Prelude:
             asking.cancel()
 
     def _ask(self, asked: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        asking = new_task(self._loop, asked)
+        asking = create_lazy_task(self._loop, asked)
         self._asking.add(asking)  # a loop holds its tasks weakly
         asking.add_done_callback(self._asking.discard)
         return asking
@@ -85,12 +85,12 @@ class Prelude:
         """Ask what earlier attempts left, for all that begin in this turn of the loop at once."""
         await asyncio.sleep(0)
         batch, self._again = self._again, []
-        while left := [hold for hold in batch if hold in self._running and hold.lost is None]:
+        while left := [hold for hold in batch if hold in self._running and hold.lost_reason is None]:
             try:
-                answers = await self._jobs.revisit([hold.job for hold in left])
+                answers = await self._jobs.get_attempt_info([hold.job_id for hold in left])
             except EchoMQError as error:
                 LOG.debug("queue %s: what earlier attempts left is asked again: %s", self._jobs.queue, error)
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
                 continue
             except Exception as error:  # a bug, which must not leave all of them in their slots for ever
                 for hold in left:
@@ -99,23 +99,25 @@ class Prelude:
             for hold, past in zip(left, answers, strict=True):
                 if hold in self._running:
                     # A row that is gone or broken: its ending will be refused, and says so.
-                    attempt = self.read(hold, past if isinstance(past, Revisited) else None)
+                    attempt = self.read(hold, past if isinstance(past, AttemptInfo) else None)
                     if attempt is not None:
                         self._go_on(attempt)
             return
 
-    def read(self, hold: Hold, past: Revisited | None = None) -> Attempt | None:
+    def read(self, hold: ActiveJob, past: AttemptInfo | None = None) -> Attempt | None:
         """Find out what the job asks for, and return the attempt. None: it was ended, or something is asked for it."""
-        if past is not None and past.cancel is not None:
-            self._on_end(hold, cancelled(past.cancel))
+        if past is not None and past.cancel_reason is not None:
+            self._on_end(hold, action_for_cancellation(past.cancel_reason))
             return None
         try:
-            request = self._registry.read(hold.payload)
-        except Unfit as error:
+            request = self._registry.decode(hold.payload)
+        except DecodeError as error:
             self._on_end(hold, unreadable(error))
-        except UnknownTask as error:
+        except UnknownTaskError as error:
             LOG.warning("queue %s: %r cannot be run here: %s", self._jobs.queue, hold, error)
-            self._on_end(hold, unknown(error, 1 if past is None else past.unknown + 1, self._dice))
+            self._on_end(
+                hold, action_for_unknown_task(error, 1 if past is None else past.unknown_deferrals + 1, self._dice)
+            )
         except KeyboardInterrupt as error:
             self._on_interrupt(hold, self._failed(hold, error), error)
         except BaseException as error:  # of a task that cannot be used, or of its own upgrades and checks
@@ -123,42 +125,42 @@ class Prelude:
         else:
             attempt = Attempt(hold, request, request.definition, request.timeout_ms, hold.token)
             if past is not None:
-                attempt.spent -= past.unspent
+                attempt.spent -= past.uncounted
                 attempt.checkpoint = past.checkpoint
-                attempt.since_lapse = hold.token - past.lapsed if past.lapsed else 0
+                attempt.since_lapse = hold.token - past.expired_attempt if past.expired_attempt else 0
             may_expire = request.envelope.expires_at is not None and not _has_begun(hold, past)
             return self._unless_expired(attempt) if may_expire else attempt
         return None
 
-    def _failed(self, hold: Hold, error: BaseException) -> Outcome:
-        return Failed(describe(error), self._backoff.delay_ms(hold.token, self._dice), None)
+    def _failed(self, hold: ActiveJob, error: BaseException) -> Outcome:
+        return Failed(format_error(error), self._backoff.delay_ms(hold.token, self._dice), None)
 
     def _unless_expired(self, attempt: Attempt) -> Attempt | None:
-        known_ms = self._server_clock.known_ms()
+        known_ms = self._server_clock.cached_ms()
         if known_ms is not None:
             return self._unless_expired_at(attempt, known_ms)
         self._wait_for(attempt, self._ask_the_time(attempt))
         return None
 
     def _wait_for(self, attempt: Attempt, asked: Coroutine[Any, Any, None]) -> None:
-        attempt.hold.task = self._ask(asked)
-        attempt.hold.cancel = attempt.hold.task.cancel
+        attempt.hold.asyncio_task = self._ask(asked)
+        attempt.hold.cancel = attempt.hold.asyncio_task.cancel
 
     async def _ask_the_time(self, attempt: Attempt) -> None:
         """Ask until the server tells: a lost link is no failure of the task. Whose lease is lost is cancelled."""
         hold = attempt.hold
-        while hold in self._running and hold.lost is None:
+        while hold in self._running and hold.lost_reason is None:
             try:
                 now_ms = await self._server_clock.now_ms()
             except EchoMQError as error:
                 LOG.debug("queue %s: the time is asked again: %s", self._jobs.queue, error)
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
                 continue
             except Exception as error:
                 self._on_end(hold, self._failed(hold, error))
                 return
             if hold in self._running:
-                hold.task = hold.cancel = None
+                hold.asyncio_task = hold.cancel = None
                 if self._unless_expired_at(attempt, now_ms) is not None:
                     self._go_on(attempt)
             return
@@ -182,33 +184,35 @@ class Prelude:
         """Have a job run that would be dead if its worker died once more: in its turn, or put off."""
         hold, is_ready = attempt.hold, False
         try:
-            if attempt.since_lapse <= _TURNS_MAX and not await self._turns.take(hold, is_apart=_is_apart(attempt)):
+            if attempt.since_lapse <= _MAX_GATE_DEFERRALS and not await self._turns.acquire(
+                hold, in_subprocess=_is_apart(attempt)
+            ):
                 LOG.info(
                     "queue %s: %r is not begun beside another job: their worker died, and one of them may be why",
                     self._jobs.queue,
                     hold,
                 )
-                self._on_end(hold, Postponed(_TURN_WAIT.delay_ms(attempt.since_lapse, self._dice)))
+                self._on_end(hold, Postponed(_GATE_BACKOFF.delay_ms(attempt.since_lapse, self._dice)))
             else:
                 is_ready = await self._tell_begun(hold)
         except Exception as error:  # a bug, which must not leave it in its slot for ever
             self._on_end(hold, self._failed(hold, error))
         finally:
             if not is_ready:
-                self._turns.end(hold)
+                self._turns.release(hold)
         if is_ready:
-            hold.task = hold.cancel = None
+            hold.asyncio_task = hold.cancel = None
             attempt.is_watched = True  # so that its turn ends with it
             self._on_ready(attempt)
 
-    async def _tell_begun(self, hold: Hold) -> bool:
+    async def _tell_begun(self, hold: ActiveJob) -> bool:
         """Tell the server that a job begins, which counts from here on. False: it has ended, or is not ours."""
-        while hold in self._running and hold.lost is None:
+        while hold in self._running and hold.lost_reason is None:
             try:
-                answer = await self._jobs.begin(hold.job, hold.token)
+                answer = await self._jobs.mark_started(hold.job_id, hold.token)
             except EchoMQError as error:
                 LOG.debug("queue %s: that %r begins is told again: %s", self._jobs.queue, hold, error)
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
                 continue
             if not isinstance(answer, Updated):
                 self._on_end(hold, Cancelled())  # which is refused, and says so
@@ -216,15 +220,15 @@ class Prelude:
         return False
 
 
-def _has_begun(hold: Hold, past: Revisited | None) -> bool:
+def _has_begun(hold: ActiveJob, past: AttemptInfo | None) -> bool:
     """Say whether an earlier attempt may have begun the work: all may but those that have said otherwise."""
-    return hold.token - 1 > (0 if past is None else past.unknown + past.unbegun)
+    return hold.token - 1 > (0 if past is None else past.unknown_deferrals + past.not_started)
 
 
 def _is_apart(attempt: Attempt) -> bool:
-    return attempt.definition.kind is Kind.PROCESS
+    return attempt.definition.kind is TaskKind.PROCESS
 
 
-def _expired(request: Request, now_ms: int) -> Outcome:
+def _expired(request: TaskRequest, now_ms: int) -> Outcome:
     late_ms = now_ms - (request.envelope.expires_at or 0)
     return Buried(f"{EXPIRED}: it was to begin {late_ms} ms earlier at the latest, by the server's clock")

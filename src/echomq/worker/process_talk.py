@@ -22,26 +22,26 @@ from echomq.worker.verdict import Answered, Buried, Failed, Outcome, Postponed, 
 
 __all__ = [
     "LENGTH_BYTES",
-    "Begun",
-    "End",
     "FromProcess",
-    "Order",
-    "Say",
-    "Told",
-    "framed",
+    "RunRequest",
+    "RunResult",
+    "RunStarted",
+    "UpdateReply",
+    "UpdateRequest",
+    "encode_frame",
     "length_of",
     "read_from_process",
     "read_to_process",
 ]
 
 LENGTH_BYTES: Final = 4
-FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
+MAX_FRAME_BYTES: Final = 256 * 1024 * 1024
 """The largest message. A length above it was written by somebody else."""
 
 _OUTCOMES: Final = {each.__name__: each for each in (Answered, Returned, Failed, Postponed, Buried)}
 
 
-class Order(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Run this attempt. `module` and `qualname` say where the function stands, `spent` how many attempts count.
 
     The `number` is given as it is sent: from 1 on, for each process.
@@ -61,14 +61,14 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     number: int = 0
 
 
-class Told(msgspec.Struct, frozen=True, tag=True):
-    """The answer to a `Say`. `lost`: why the job is not this run's any more. `error`: why it could not be told."""
+class UpdateReply(msgspec.Struct, frozen=True, tag=True):
+    """The answer to a `UpdateRequest`. `lost`: why the job is not this run's any more. `error`: why it could not be told."""
 
     lost: str | None = None
     error: str | None = None
 
 
-class Say(msgspec.Struct, frozen=True, tag=True):
+class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
     """Tell the server this about the job, and answer whether that was done."""
 
     number: int
@@ -76,7 +76,7 @@ class Say(msgspec.Struct, frozen=True, tag=True):
     value: bytes
 
 
-class Begun(msgspec.Struct, frozen=True, tag=True):
+class RunStarted(msgspec.Struct, frozen=True, tag=True):
     """The task's time counts from here on: what it depends on is made now, and the function called.
 
     What comes before, the import of its module, is not its time.
@@ -85,7 +85,7 @@ class Begun(msgspec.Struct, frozen=True, tag=True):
     number: int
 
 
-class End(msgspec.Struct, frozen=True, tag=True):
+class RunResult(msgspec.Struct, frozen=True, tag=True):
     """The run has ended: the name of an outcome and its fields.
 
     Then what the process is like after it: the memory that it uses, and whether it has its standard streams still.
@@ -98,7 +98,7 @@ class End(msgspec.Struct, frozen=True, tag=True):
     has_streams: bool
 
     @classmethod
-    def of(cls, number: int, outcome: Outcome, *, has_streams: bool) -> "End":
+    def of(cls, number: int, outcome: Outcome, *, has_streams: bool) -> "RunResult":
         """Return what says that a run ended so, in this process."""
         return cls(number, type(outcome).__name__, list(dataclasses.astuple(outcome)), rss_bytes(), has_streams)
 
@@ -109,24 +109,24 @@ class End(msgspec.Struct, frozen=True, tag=True):
         return outcome
 
 
-FromProcess = Begun | Say | End
+FromProcess = RunStarted | UpdateRequest | RunResult
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 read_from_process: Final = msgspec.msgpack.Decoder(FromProcess).decode
-read_to_process: Final = msgspec.msgpack.Decoder(Order | Told).decode
+read_to_process: Final = msgspec.msgpack.Decoder(RunRequest | UpdateReply).decode
 
 
 def length_of(head: bytes) -> int:
     """Return the length of the message behind these bytes. Raises `ValueError` for one that nobody sends."""
     length = int.from_bytes(head, "big")
-    if length > FRAME_BYTES_MAX:
+    if length > MAX_FRAME_BYTES:
         raise ValueError(f"a message of {length} bytes is announced")
     return length
 
 
-def framed(message: Order | Told | FromProcess) -> bytes:
+def encode_frame(message: RunRequest | UpdateReply | FromProcess) -> bytes:
     """Return a message as the bytes of its frame. Raises `ValueError` for one that is too large."""
     encoded = _encode(message)
-    if len(encoded) > FRAME_BYTES_MAX:
-        raise ValueError(f"{len(encoded)} bytes are too many to leave the process, {FRAME_BYTES_MAX} is the limit")
+    if len(encoded) > MAX_FRAME_BYTES:
+        raise ValueError(f"{len(encoded)} bytes are too many to leave the process, {MAX_FRAME_BYTES} is the limit")
     return len(encoded).to_bytes(LENGTH_BYTES, "big") + encoded

@@ -16,23 +16,23 @@ from typing import Final
 
 from echomq.deaths import EXPIRED
 from echomq.worker.log import LOG
-from echomq.worker.process_talk import Order, Say, Told
-from echomq.worker.repeats import Repeats
-from echomq.worker.task_process import NotBegun, TaskProcess
+from echomq.worker.process_talk import RunRequest, UpdateReply, UpdateRequest
+from echomq.worker.repeats import LogThrottle
+from echomq.worker.task_process import TaskProcess, _NotStartedError
 from echomq.worker.verdict import Buried, Outcome, Postponed
 
-__all__ = ["Processes"]
+__all__ = ["ProcessPool"]
 
 _REAP_S: Final = 2.0
 """So long the system may take to end a process that was killed."""
 
 # So long a job keeps its place where no process can be started, or a worker would put off a whole queue at once; and so
 # long it is put off then.
-_AGAIN_S: Final = 1.0
-_PUT_OFF_MS: Final = 5_000
+_SPAWN_RETRY_DELAY_S: Final = 1.0
+_NO_PROCESS_DEFER_MS: Final = 5_000
 
 
-class Processes:
+class ProcessPool:
     """Runs orders, each in one of `most` processes at most. One more waits until one is free.
 
     A process that uses more than `memory_max_bytes` after a run, or has lost its standard streams, runs no other.
@@ -45,14 +45,14 @@ class Processes:
         self._all: set[TaskProcess] = set()
         self._reaping: dict[asyncio.Task[None], TaskProcess] = {}
         self._is_closed = False
-        self._repeats = Repeats()
+        self._repeats = LogThrottle()
 
     async def run(
         self,
-        order: Order,
+        order: RunRequest,
         *,
         on_begin: Callable[[], None],
-        tell: Callable[[Say], Awaitable[Told]],
+        tell: Callable[[UpdateRequest], Awaitable[UpdateReply]],
         expires_s: float | None = None,
     ) -> Outcome:
         """Run an attempt and return how it ended.
@@ -60,7 +60,7 @@ class Processes:
         `on_begin` is called when its time begins, `tell` for what it reports. `Buried` when no process has become free
         by `expires_s`, an instant of the loop's clock.
         When it is cancelled, the process is killed. `Postponed` also where there is no process for it. Raises
-        `TaskProcessEnded` when the process ended by itself, or did not say what a process says.
+        `TaskProcessExitedError` when the process ended by itself, or did not say what a process says.
         """
         try:
             async with asyncio.timeout_at(expires_s):
@@ -70,17 +70,23 @@ class Processes:
         try:
             process = self._used()
             if process is not None:
-                with contextlib.suppress(NotBegun):  # it was lost while it was idle: that is no matter of this job's
+                with contextlib.suppress(
+                    _NotStartedError
+                ):  # it was lost while it was idle: that is no matter of this job's
                     return await self._run_by(process, order, on_begin, tell)
             process = await self._new() or self._used()
             if process is None:
-                return Postponed(_PUT_OFF_MS)
+                return Postponed(_NO_PROCESS_DEFER_MS)
             return await self._run_by(process, order, on_begin, tell)
         finally:
             self._room.release()
 
     async def _run_by(
-        self, process: TaskProcess, order: Order, on_begin: Callable[[], None], tell: Callable[[Say], Awaitable[Told]]
+        self,
+        process: TaskProcess,
+        order: RunRequest,
+        on_begin: Callable[[], None],
+        tell: Callable[[UpdateRequest], Awaitable[UpdateReply]],
     ) -> Outcome:
         try:
             outcome = await process.run(order, on_begin, tell)
@@ -136,15 +142,15 @@ class Processes:
         try:
             process = await TaskProcess.start()
         except OSError as error:
-            if self._repeats.is_loud(str(error)):
+            if self._repeats.should_log(str(error)):
                 LOG.error(
                     "no process can be started for tasks with cpu=True: %s. Their jobs are put off and lose no attempt."
                     " See what bounds the worker's open files, processes and memory (`ulimit -a`)",
                     error,
                 )
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
             return None
-        self._repeats.over()
+        self._repeats.reset()
         self._all.add(process)
         return process
 

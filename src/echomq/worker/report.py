@@ -5,17 +5,17 @@ from dataclasses import dataclass
 from typing import Literal
 
 from echomq.ids import JobId
-from echomq.records import Broken, Completed, Dead, Delayed, Gone, Released, Scheduled, Stale
-from echomq.worker.ledger import Answer, Ending
+from echomq.records import Completed, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
+from echomq.worker.ledger import AckVerdict, PendingAck
 from echomq.worker.log import LOG
 
-__all__ = ["Fates", "StopReport"]
+__all__ = ["ShutdownReport", "ShutdownReportBuilder"]
 
-Fate = Literal["finished", "failed", "handed_back", "abandoned", "lost"]
+_Category = Literal["finished", "failed", "handed_back", "abandoned", "lost"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StopReport:
+class ShutdownReport:
     """The jobs that were held when the stop began, each in exactly one of the first five.
 
     `finished` were completed. `failed` ended with an error, and run again later or are dead. `handed_back` are ready
@@ -25,68 +25,68 @@ class StopReport:
     process cannot end before they do.
     """
 
-    finished: tuple[JobId, ...] = ()
+    completed: tuple[JobId, ...] = ()
     failed: tuple[JobId, ...] = ()
-    handed_back: tuple[JobId, ...] = ()
+    released: tuple[JobId, ...] = ()
     abandoned: tuple[JobId, ...] = ()
     lost: tuple[JobId, ...] = ()
     still_running: tuple[JobId, ...] = ()
 
 
-class Fates:
+class ShutdownReportBuilder:
     """Collects the report: what happens to jobs from `begin` on."""
 
     def __init__(self, queue: str) -> None:
         self._queue = queue
-        self._jobs: dict[Fate, list[JobId]] | None = None
+        self._jobs: dict[_Category, list[JobId]] | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Note from here on. May be repeated."""
         if self._jobs is None:
             self._jobs = {}
 
-    def note(self, fate: Fate, job: JobId) -> None:
+    def record(self, fate: _Category, job: JobId) -> None:
         """Note what became of a job."""
         if self._jobs is not None:
             self._jobs.setdefault(fate, []).append(job)
 
-    def settled(self, ending: Ending, answer: Answer | None) -> None:
+    def record_ack(self, ending: PendingAck, answer: AckVerdict | None) -> None:
         """Note what the server answered to an ending; None: it was given up."""
         if self._jobs is None:
             return
         match answer:
             case Completed():
-                self.note("finished", ending.hold.job)
-            case Scheduled() | Dead() | Broken():
-                self.note("failed", ending.hold.job)
+                self.record("finished", ending.job.job_id)
+            case Scheduled() | Dead() | Corrupt():
+                self.record("failed", ending.job.job_id)
             case Released() | Delayed():
-                self.note("handed_back", ending.hold.job)
+                self.record("handed_back", ending.job.job_id)
             case Stale() | Gone():
-                self.note("finished" if ending.is_repeated else "lost", ending.hold.job)
+                self.record("finished" if ending.maybe_delivered else "lost", ending.job.job_id)
             case None:
-                self.note("abandoned", ending.hold.job)
+                self.record("abandoned", ending.job.job_id)
 
-    def report(self, still_running: Sequence[JobId]) -> StopReport:
+    def finish(self, still_running: Sequence[JobId]) -> ShutdownReport:
         """Return the report, and log it."""
-        report = self.so_far(still_running)
+        report = self.snapshot(still_running)
         self._log(report)
         return report
 
-    def so_far(self, still_running: Sequence[JobId], *, held: Sequence[JobId] = ()) -> StopReport:
+    def snapshot(self, still_running: Sequence[JobId], *, held: Sequence[JobId] = ()) -> ShutdownReport:
         """Return the report of a stop that has not ended, in which the jobs that are held are abandoned."""
         noted = {fate: tuple(jobs) for fate, jobs in list((self._jobs or {}).items())}
         noted["abandoned"] = (*noted.get("abandoned", ()), *held)
-        return StopReport(**noted, still_running=tuple(still_running))
+        return ShutdownReport(**noted, still_running=tuple(still_running))
 
-    def _log(self, report: StopReport) -> None:
+    def _log(self, report: ShutdownReport) -> None:
         LOG.info(
             "queue %s: the worker has stopped; of the jobs held: %d finished, %d failed, %d lost, handed back: %s,"
             " abandoned: %s",
             self._queue,
-            len(report.finished),
+            len(report.completed),
             len(report.failed),
             len(report.lost),
-            ", ".join(map(str, report.handed_back)) or "none",
+            ", ".join(map(str, report.released)) or "none",
             ", ".join(map(str, report.abandoned)) or "none",
         )
         if report.abandoned:

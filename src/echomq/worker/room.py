@@ -4,25 +4,25 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from echomq.batches import BATCH_MAX
+from echomq.batches import MAX_BATCH_SIZE
 
-__all__ = ["Room"]
+__all__ = ["Capacity"]
 
 # So few slots are asked for together: half of them would be too small a batch.
 _FEW: Final = 64
 
 
-class Room:
-    """The free slots. An ask is worth it when a quarter of them is free, when nothing runs, or after `gather_ms`.
+class Capacity:
+    """The free slots. An ask is worth it when a quarter of them is free, when nothing runs, or after `batch_window_ms`.
 
     One ask is for `portion` jobs at most: half of many slots, so that the other half is asked for while these jobs run.
     """
 
-    def __init__(self, free: Callable[[], int], *, slots: int, gather_ms: int) -> None:
+    def __init__(self, free: Callable[[], int], *, slots: int, batch_window_ms: int) -> None:
         self.free = free
         self.batch = max(1, slots // 4)
-        self.portion = min(BATCH_MAX, slots if slots < _FEW else slots // 2)
-        self._gather_ms = gather_ms
+        self.portion = min(MAX_BATCH_SIZE, slots if slots < _FEW else slots // 2)
+        self._gather_ms = batch_window_ms
         self._news = asyncio.Event()
         self._plenty = asyncio.Event()
         self._is_awaited = False

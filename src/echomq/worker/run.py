@@ -15,38 +15,38 @@ from contextvars import copy_context
 from functools import partial
 from typing import Final, cast
 
-from echomq.worker.context import CURRENT, Desk, Run
+from echomq.worker.context import CURRENT_JOB, QueueResources, RawContext
 from echomq.worker.crew import Crew
-from echomq.worker.failure import describe, refused_result
-from echomq.worker.hold import Hold
-from echomq.worker.running import Running
-from echomq.worker.threads import Threads
+from echomq.worker.failure import format_error, refused_result
+from echomq.worker.hold import ActiveJob
+from echomq.worker.running import BaseExecutor
+from echomq.worker.threads import ThreadPool
 from echomq.worker.verdict import Buried, Cancelled, Outcome, Raised, Returned
 
-__all__ = ["Handler", "Runner"]
+__all__ = ["RawExecutor", "RawHandler"]
 
-Handler = Callable[[Run], Awaitable[bytes | None]] | Callable[[Run], bytes | None]
+RawHandler = Callable[[RawContext], Awaitable[bytes | None]] | Callable[[RawContext], bytes | None]
 
 _OUTSIDE_CANCEL: Final = "asyncio.CancelledError: the handler was cancelled, though not by the worker"
 
 
-class Runner(Running):
+class RawExecutor(BaseExecutor):
     """Runs one function for all jobs."""
 
     def __init__(
         self,
-        handler: Handler,
-        desk: Desk,
+        handler: RawHandler,
+        desk: QueueResources,
         *,
         threads: int,
-        on_end: Callable[[Hold, Outcome], None],
+        on_end: Callable[[ActiveJob, Outcome], None],
         on_interrupt: Callable[[KeyboardInterrupt], None] | None = None,
     ) -> None:
         super().__init__(on_end=on_end, on_interrupt=on_interrupt)
         self._handler = handler
         self._desk = desk
         self._pool = None if _is_coroutine(handler) else ThreadPoolExecutor(threads, thread_name_prefix="echomq-job")
-        self._threads = None if self._pool is None else Threads(self._pool, desk.jobs.queue)
+        self._threads = None if self._pool is None else ThreadPool(self._pool, desk.jobs.queue)
         self._crew = Crew(self._in_loop)
 
     @property
@@ -54,7 +54,7 @@ class Runner(Running):
         """Whether handlers run in the event loop."""
         return self._pool is None
 
-    def _begin(self, hold: Hold) -> None:
+    def _begin(self, hold: ActiveJob) -> None:
         if self._threads is None:
             self._crew.add(hold)
             return
@@ -71,38 +71,38 @@ class Runner(Running):
                 hold.cancel("the worker has ended")  # so that the thread does not call a loop that may be closed
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    async def _in_loop(self, hold: Hold) -> None:
+    async def _in_loop(self, hold: ActiveJob) -> None:
         hold.is_started = True
-        CURRENT.set(hold)
+        CURRENT_JOB.set(hold)
         outcome: Outcome
         try:
-            handler = cast("Callable[[Run], Awaitable[bytes | None]]", self._handler)
-            outcome = _judged(await handler(Run(hold, self._desk)))
+            handler = cast("Callable[[RawContext], Awaitable[bytes | None]]", self._handler)
+            outcome = _judged(await handler(RawContext(hold, self._desk)))
         except asyncio.CancelledError:
-            outcome = Cancelled() if hold.is_cancelled else Raised(_OUTSIDE_CANCEL)
+            outcome = Cancelled() if hold.cancelled_by_worker else Raised(_OUTSIDE_CANCEL)
         except KeyboardInterrupt as error:
-            self._end_and_interrupt(hold, Raised(describe(error)), error)
+            self._end_and_interrupt(hold, Raised(format_error(error)), error)
             return
         except BaseException as error:
-            outcome = Raised(describe(error))
+            outcome = Raised(format_error(error))
         self._end(hold, outcome)
 
-    def _in_thread(self, hold: Hold) -> Outcome:
+    def _in_thread(self, hold: ActiveJob) -> Outcome:
         hold.is_started = True
-        if hold.is_cancelled:
+        if hold.cancelled_by_worker:
             return Cancelled()
-        CURRENT.set(hold)
+        CURRENT_JOB.set(hold)
         try:
-            handler = cast("Callable[[Run], bytes | None]", self._handler)
-            return _judged(handler(Run(hold, self._desk)))
+            handler = cast("Callable[[RawContext], bytes | None]", self._handler)
+            return _judged(handler(RawContext(hold, self._desk)))
         except BaseException as error:
-            return Raised(describe(error))
+            return Raised(format_error(error))
 
-    def _thread_done(self, hold: Hold, future: "asyncio.Future[Outcome]") -> None:
+    def _thread_done(self, hold: ActiveJob, future: "asyncio.Future[Outcome]") -> None:
         self._end(hold, Cancelled() if future.cancelled() else future.result())
 
 
-def _is_coroutine(handler: Handler) -> bool:
+def _is_coroutine(handler: RawHandler) -> bool:
     return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(getattr(handler, "__call__", None))  # noqa: B004
 
 

@@ -12,15 +12,15 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Self
 
-from echomq.clock import Clock, Dice
-from echomq.counted import counted
-from echomq.errors import AlreadyRunning, InvalidOption
+from echomq.clock import Clock, RandomSource
+from echomq.counted import pluralize
+from echomq.errors import AlreadyRunningError, InvalidOptionError
 from echomq.worker.beside import Beside
-from echomq.worker.counts import WorkerCounts
+from echomq.worker.counts import WorkerStats
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.report import StopReport
-from echomq.worker.vitals import Vitals
+from echomq.worker.report import ShutdownReport
+from echomq.worker.vitals import ConsumerHealth
 
 __all__ = ["Runnable", "Served"]
 
@@ -34,7 +34,7 @@ class Served(ABC):
         """How many handlers run now."""
 
     @abstractmethod
-    def vitals(self) -> Sequence[Vitals]:
+    def vitals(self) -> Sequence[ConsumerHealth]:
         """Return how each queue stands."""
 
     @abstractmethod
@@ -42,27 +42,27 @@ class Served(ABC):
         """Stop gracefully (once) or at once (twice and more)."""
 
     @abstractmethod
-    def report_now(self) -> StopReport:
+    def report_now(self) -> ShutdownReport:
         """Return what is known of the jobs held, those whose end is not told as abandoned. From any thread."""
 
     @abstractmethod
-    async def serve(self) -> StopReport:
+    async def serve(self) -> ShutdownReport:
         """Run until asked to stop, until a part crashes, or until cancelled; then end in order."""
 
 
 class Runnable(ABC):
     """A worker. `stop` may be called from anywhere; all else belongs to the loop that runs it."""
 
-    def __init__(self, name: str, options: WorkerOptions, clock: Clock, dice: Dice) -> None:
+    def __init__(self, name: str, options: WorkerOptions, clock: Clock, dice: RandomSource) -> None:
         if not isinstance(options, WorkerOptions):
-            raise InvalidOption("options", options, "a WorkerOptions")
+            raise InvalidOptionError("options", options, "a WorkerOptions")
         self._name = name
         self._options = options
         self._clock = clock
         self._dice = dice
-        self._counts = WorkerCounts()
+        self._counts = WorkerStats()
         self._served: Served | None = None
-        self._report = StopReport()
+        self._report = ShutdownReport()
         self._is_running = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stops = 0
@@ -77,7 +77,7 @@ class Runnable(ABC):
         return self._options
 
     @property
-    def counts(self) -> WorkerCounts:
+    def stats(self) -> WorkerStats:
         """A snapshot of the counters since the worker was made."""
         return self._counts.copy()
 
@@ -91,23 +91,23 @@ class Runnable(ABC):
         """Whether it was asked to stop, and has not ended yet."""
         return self._stops > 0
 
-    def vitals(self) -> Sequence[Vitals]:
+    def health(self) -> Sequence[ConsumerHealth]:
         """Return how each queue stands; empty before it has begun and after it has ended. In the loop that runs it."""
         return () if self._served is None else self._served.vitals()
 
-    def report_now(self) -> StopReport:
+    def current_report(self) -> ShutdownReport:
         """Return the last report; while it serves, what is known of the jobs held. From any thread.
 
         Jobs whose end is not told to the server yet are abandoned in it: they are, if the process ends now.
         """
         return self._report if self._served is None else self._served.report_now()
 
-    async def run(self, *, ctrl_c_raises: bool = True) -> StopReport:
+    async def run(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
         """Serve until `stop`, and return what became of the jobs that were running then. May be run again afterwards.
 
         When it is cancelled it stops at once, hands back what it holds and lets the cancellation go on. Raises what
-        made one of its loops crash, after the same: a client that was closed or refused for good (`Closed`,
-        `AuthRefused`, …), or a bug. Other errors of the server or the link never end it. Raises `AlreadyRunning` when
+        made one of its loops crash, after the same: a client that was closed or refused for good (`ClosedError`,
+        `AuthenticationError`, …), or a bug. Other errors of the server or the link never end it. Raises `AlreadyRunningError` when
         it runs already.
 
         `ctrl_c_raises=False` says that this loop handles SIGINT (`loop.add_signal_handler`), as `run_until_signal`
@@ -116,7 +116,7 @@ class Runnable(ABC):
         once, hands back what it holds and raises it.
         """
         if self._is_running:
-            raise AlreadyRunning(self._name)
+            raise AlreadyRunningError(self._name)
         self._is_running = True
         self._loop = asyncio.get_running_loop()
         try:
@@ -138,7 +138,7 @@ class Runnable(ABC):
         A worker that goes down cancels the block, and raises there what it went down with.
         """
         if self._beside is not None:
-            raise AlreadyRunning(self._name)
+            raise AlreadyRunningError(self._name)
         self._beside = Beside(self.run())
         return self
 
@@ -174,7 +174,7 @@ class Runnable(ABC):
             LOG.info(  # until they have ended nothing else is seen of the stop
                 "the worker is told to stop and lets %s finish, for %g s at most; a second signal hands back at once"
                 " what still runs",
-                counted(running, "job"),
+                pluralize(running, "job"),
                 self._options.grace_ms / 1000,
             )
         self._served.asked_to_stop(self._stops)

@@ -5,32 +5,39 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from echomq.errors import InvalidOption, UnfitResult
+from echomq.errors import InvalidOptionError, InvalidResultError
 from echomq.ids import JobId
-from echomq.tasks import Request
-from echomq.tasks.encoding import encode, sentence_of
-from echomq.worker.context import Desk, Run
-from echomq.worker.hold import Hold
-from echomq.worker.injection import given_of
+from echomq.tasks import TaskRequest
+from echomq.tasks.encoding import describe_codec_error, encode
+from echomq.worker.context import QueueResources, RawContext
+from echomq.worker.hold import ActiveJob
+from echomq.worker.injection import find_resource
 
-__all__ = ["RunSeat", "checkpoint_bytes", "line_bytes", "progress_bytes", "readable", "yielded_bytes"]
+__all__ = [
+    "LocalContextBackend",
+    "decode_checkpoint",
+    "encode_checkpoint",
+    "encode_log_line",
+    "encode_progress",
+    "encode_yielded",
+]
 
 T = TypeVar("T")
 
 
-class RunSeat(msgspec.Struct, eq=False):  # cheap to make: there is one for each job
+class LocalContextBackend(msgspec.Struct, eq=False):  # cheap to make: there is one for each job
     """One run of a task: a `tasks.context.Seat`. `_kept` is the checkpoint."""
 
-    _hold: Hold
-    _desk: Desk
-    _request: Request
+    _hold: ActiveJob
+    _desk: QueueResources
+    _request: TaskRequest
     _given: Mapping[type, object]
     _kept: bytes | None
 
     @property
-    def job(self) -> JobId:
+    def job_id(self) -> JobId:
         """The job's id."""
-        return self._hold.job
+        return self._hold.job_id
 
     @property
     def attempt(self) -> int:
@@ -40,7 +47,7 @@ class RunSeat(msgspec.Struct, eq=False):  # cheap to make: there is one for each
     @property
     def checkpoint(self) -> object:
         """What was kept last."""
-        return None if self._kept is None else readable(self._kept)
+        return None if self._kept is None else decode_checkpoint(self._kept)
 
     @property
     def queue(self) -> str:
@@ -71,9 +78,9 @@ class RunSeat(msgspec.Struct, eq=False):  # cheap to make: there is one for each
     def cancelled(self) -> str | None:
         """Why the handler is to end, or None."""
         hold = self._hold
-        why = hold.lost or hold.told or ("the worker is stopping" if hold.is_cancelled else None)
+        why = hold.lost_reason or hold.abort_reason or ("the worker is stopping" if hold.cancelled_by_worker else None)
         if why is not None:
-            hold.is_aware = True
+            hold.abort_observed = True
         return why
 
     @property
@@ -83,82 +90,82 @@ class RunSeat(msgspec.Struct, eq=False):  # cheap to make: there is one for each
 
     def given(self, wants: type[T]) -> T:
         """Return what the lifespan gave of a type."""
-        value = given_of(self._given, wants)
+        value = find_resource(self._given, wants)
         if value is not None:
             return value  # type: ignore[return-value]  # it is filed under its own type
         known = ", ".join(kind.__name__ for kind in self._given) or "none does"
-        raise InvalidOption("Context.get", wants.__name__, f"a type that a lifespan gives: {known}")
+        raise InvalidOptionError("Context.get", wants.__name__, f"a type that a lifespan gives: {known}")
 
     async def progress(self, fraction: float | None, message: str | None) -> None:
         """Store and publish how far the job is."""
-        await Run(self._hold, self._desk).progress(progress_bytes(fraction, message))
+        await RawContext(self._hold, self._desk).progress(encode_progress(fraction, message))
 
     def progress_sync(self, fraction: float | None, message: str | None) -> None:
         """As `progress`, for plain functions."""
-        Run(self._hold, self._desk).progress_blocking(progress_bytes(fraction, message))
+        RawContext(self._hold, self._desk).progress_sync(encode_progress(fraction, message))
 
     async def log(self, line: str) -> None:
         """Append a line to the job's log."""
-        await Run(self._hold, self._desk).log(line_bytes(line))
+        await RawContext(self._hold, self._desk).log(encode_log_line(line))
 
     def log_sync(self, line: str) -> None:
         """As `log`, for plain functions."""
-        Run(self._hold, self._desk).log_blocking(line_bytes(line))
+        RawContext(self._hold, self._desk).log_sync(encode_log_line(line))
 
     async def save(self, value: object) -> None:
         """Keep a value for a later attempt."""
-        kept = checkpoint_bytes(value)
-        self._hold.noted(await self._desk.jobs.save_checkpoint(self.job, self._hold.token, kept))
+        kept = encode_checkpoint(value)
+        self._hold.check_verdict(await self._desk.jobs.save_checkpoint(self.job_id, self._hold.token, kept))
         self._kept = kept
 
     def save_sync(self, value: object) -> None:
         """As `save`, for plain functions."""
-        kept = checkpoint_bytes(value)
-        self._hold.noted(self._desk.blocking_jobs().save_checkpoint(self.job, self._hold.token, kept))
+        kept = encode_checkpoint(value)
+        self._hold.check_verdict(self._desk.jobs_sync().save_checkpoint(self.job_id, self._hold.token, kept))
         self._kept = kept
 
 
-def line_bytes(line: str) -> bytes:
-    """Return a line of a log. Raises `InvalidOption` for what is no text."""
+def encode_log_line(line: str) -> bytes:
+    """Return a line of a log. Raises `InvalidOptionError` for what is no text."""
     if not isinstance(line, str):
-        raise InvalidOption("line", line, "a str")
+        raise InvalidOptionError("line", line, "a str")
     return line.encode("utf-8", "replace")
 
 
-def progress_bytes(fraction: float | None, message: str | None) -> bytes:
+def encode_progress(fraction: float | None, message: str | None) -> bytes:
     """Return how far a job is as JSON: an object with `fraction` and `message`, each only if it is given."""
     told: dict[str, Any] = {}
     if fraction is not None:
         if not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
-            raise InvalidOption("fraction", fraction, "a number from 0 to 1, and words go to `message=`")
+            raise InvalidOptionError("fraction", fraction, "a number from 0 to 1, and words go to `message=`")
         told["fraction"] = fraction
     if message is not None:
         told["message"] = str(message)
     return msgspec.json.encode(told)
 
 
-def yielded_bytes(request: Request, value: object) -> bytes:
+def encode_yielded(request: TaskRequest, value: object) -> bytes:
     """Return what a generator yielded, as progress: a number from 0 to 1 is how far it is, else a value."""
     if isinstance(value, float) and 0 <= value <= 1:
-        return progress_bytes(value, None)
+        return encode_progress(value, None)
     if isinstance(value, str):
-        return progress_bytes(None, value)
+        return encode_progress(None, value)
     try:
         return b'{"value":' + encode("json", value) + b"}"
     except Exception as error:
-        told = f"yielded a value of the type {type(value).__name__}, which cannot be encoded: {sentence_of(error)}"
-        raise UnfitResult(request.definition.name, told) from error
+        told = f"yielded a value of the type {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
+        raise InvalidResultError(request.definition.name, told) from error
 
 
-def checkpoint_bytes(value: object) -> bytes:
-    """Return a value as JSON. Raises `InvalidPayload` for one that has no such form."""
+def encode_checkpoint(value: object) -> bytes:
+    """Return a value as JSON. Raises `InvalidPayloadError` for one that has no such form."""
     try:
         return msgspec.json.encode(value)
     except Exception as error:
-        raise InvalidOption("checkpoint", value, "a value that JSON can express") from error
+        raise InvalidOptionError("checkpoint", value, "a value that JSON can express") from error
 
 
-def readable(checkpoint: bytes) -> object:
+def decode_checkpoint(checkpoint: bytes) -> object:
     """Return a checkpoint as plain values, or as the bytes that somebody else kept."""
     try:
         value: object = msgspec.json.decode(checkpoint)

@@ -1,6 +1,6 @@
 """Tells the server how attempts ended: collects endings and sends them as batches.
 
-All endings that come together within `gather_ms` are one `complete_many`, with failures and hand-backs beside it in the
+All endings that come together within `batch_window_ms` are one `complete_many`, with failures and hand-backs beside it in the
 same write. While a batch is on its way the next one gathers, so a busy worker pays one round trip for many jobs and a
 lone job pays no wait.
 
@@ -19,31 +19,31 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, assert_never
 
-from echomq.batches import BATCH_MAX
-from echomq.clock import Clock, Dice
-from echomq.drivers.backoff import delay_ms
+from echomq.batches import MAX_BATCH_SIZE
+from echomq.clock import Clock, RandomSource
+from echomq.drivers.backoff import backoff_delay_ms
 from echomq.errors import (
-    BadInput,
     EchoMQError,
-    Loading,
-    NoPermission,
-    ReadOnly,
+    NoPermissionError,
+    OutOfMemoryError,
+    ReadOnlyError,
     ServerError,
-    ServerFull,
-    UnexpectedReply,
-    WrongType,
+    ServerLoadingError,
+    UnexpectedReplyError,
+    ValidationError,
+    WrongTypeError,
 )
-from echomq.jobs import Jobs
-from echomq.records import Broken, Completed, Completion
-from echomq.worker.hold import Hold
-from echomq.worker.ledger import Answer, Ending, Ledger
+from echomq.jobs import AsyncJobs
+from echomq.records import Completed, Completion, Corrupt
+from echomq.worker.hold import ActiveJob
+from echomq.worker.ledger import AckRecorder, AckVerdict, PendingAck
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
-from echomq.worker.verdict import Bury, Postpone, Release, Retry
+from echomq.worker.verdict import BuryAction, DeferAction, ReleaseAction, RetryAction
 
-__all__ = ["BATCH_BYTES_MAX", "Settle", "tell"]
+__all__ = ["MAX_ACK_BATCH_BYTES", "Acker", "send_ack"]
 
-BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
+MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 """Results of one batch, in bytes; a single larger one goes alone."""
 
 _WAIT_MAX_MS: Final = 5_000
@@ -52,7 +52,7 @@ _WAIT_MAX_MS: Final = 5_000
 _SERVERS_OWN: Final = frozenset({"BUSY", "CLUSTERDOWN", "MASTERDOWN", "MISCONF", "NOAUTH", "NOREPLICAS", "TRYAGAIN"})
 
 
-class Settle(Service):
+class Acker(Service):
     """Sends endings and has the ledger note each answer.
 
     `is_last` says that nothing runs, so no company will come. `on_told` is called after each batch: fewer may wait now.
@@ -60,45 +60,45 @@ class Settle(Service):
 
     def __init__(
         self,
-        jobs: Jobs,
-        ledger: Ledger,
+        jobs: AsyncJobs,
+        recorder: AckRecorder,
         options: WorkerOptions,
         *,
         clock: Clock,
-        dice: Dice,
+        rng: RandomSource,
         is_last: Callable[[], bool],
-        on_told: Callable[[], None],
+        on_flushed: Callable[[], None],
     ) -> None:
         super().__init__("settle")
         self._jobs = jobs
-        self._ledger = ledger
+        self._ledger = recorder
         self._options = options
         self._clock = clock
-        self._dice = dice
+        self._dice = rng
         self._is_last = is_last
-        self._on_told = on_told
-        self._waiting: deque[Ending] = deque()
-        self._refused: dict[Ending, asyncio.TimerHandle] = {}
+        self._on_told = on_flushed
+        self._waiting: deque[PendingAck] = deque()
+        self._refused: dict[PendingAck, asyncio.TimerHandle] = {}
         self._sending = 0
         self._some = asyncio.Event()
         self._enough = asyncio.Event()
         self._failures = 0
 
-    def add(self, ending: Ending) -> None:
+    def add(self, ending: PendingAck) -> None:
         """Take an ending to be told."""
         self._waiting.append(ending)
         if len(self._waiting) == 1:
             self._some.set()
-        if len(self._waiting) >= BATCH_MAX or self._is_last():
+        if len(self._waiting) >= MAX_BATCH_SIZE or self._is_last():
             self._enough.set()
 
     @property
-    def unsettled(self) -> list[Hold]:
+    def unacknowledged(self) -> list[ActiveJob]:
         """The attempts whose ending waits, or is on its way."""
-        return [ending.hold for ending in (*self._waiting, *self._refused)]
+        return [ending.job for ending in (*self._waiting, *self._refused)]
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """How many endings wait, or are on their way."""
         return len(self._waiting) + len(self._refused) + self._sending
 
@@ -122,7 +122,7 @@ class Settle(Service):
             try:
                 failed = await self._send(batch)
             except BaseException:  # cancelled: nobody knows what arrived, so it is unsettled still
-                left = [ending for ending in batch if not ending.is_noted and ending not in self._refused]
+                left = [ending for ending in batch if not ending.is_recorded and ending not in self._refused]
                 self._waiting.extendleft(reversed(left))
                 raise
             finally:
@@ -133,7 +133,7 @@ class Settle(Service):
                 await self._back_off()
             else:
                 self._failures = 0
-                self._ledger.went_through()
+                self._ledger.record_send_success()
 
     async def _gathered(self) -> bool:
         """Wait for an ending, and a little for its company. False when there is none and none will come."""
@@ -143,9 +143,9 @@ class Settle(Service):
             self._some.clear()
             self._enough.clear()
             await self._some.wait()
-        if not self._enough.is_set() and self._options.gather_ms:
+        if not self._enough.is_set() and self._options.batch_window_ms:
             try:
-                async with asyncio.timeout(self._options.gather_ms / 1000):
+                async with asyncio.timeout(self._options.batch_window_ms / 1000):
                     await self._enough.wait()
             except TimeoutError:
                 pass
@@ -154,108 +154,112 @@ class Settle(Service):
         return bool(self._waiting or self._refused) or not self.is_stopping
 
     async def _back_off(self) -> None:
-        wait_ms = delay_ms(self._failures, self._dice, first_ms=50, last_ms=_WAIT_MAX_MS)
+        wait_ms = backoff_delay_ms(self._failures, self._dice, initial_ms=50, max_ms=_WAIT_MAX_MS)
         self._failures += 1
         await asyncio.sleep(wait_ms / 1000)
 
-    def _next_batch(self) -> list[Ending]:
+    def _next_batch(self) -> list[PendingAck]:
         """Take endings that can still be told, up to the bounds of a batch; give up those that cannot."""
-        batch: list[Ending] = []
+        batch: list[PendingAck] = []
         size_bytes = 0
         now_ms = self._clock.monotonic_ms()
         waiting = self._waiting
-        while waiting and len(batch) < BATCH_MAX:
+        while waiting and len(batch) < MAX_BATCH_SIZE:
             ending = waiting[0]
-            what = ending.what
+            what = ending.action
             if isinstance(what, Completion) and what.result is not None:
                 size_bytes += len(what.result)
-                if batch and size_bytes > BATCH_BYTES_MAX:
+                if batch and size_bytes > MAX_ACK_BATCH_BYTES:
                     break
             waiting.popleft()
-            if ending.hold.deadline_ms <= now_ms:
-                self._ledger.given_up(ending)
+            if ending.job.deadline_ms <= now_ms:
+                self._ledger.record_abandoned(ending)
             else:
                 batch.append(ending)
         return batch
 
-    async def _send(self, batch: list[Ending]) -> list[Ending]:
+    async def _send(self, batch: list[PendingAck]) -> list[PendingAck]:
         """Send a batch and note the answers. Returns those endings that have to be told again."""
-        together = [ending for ending in batch if isinstance(ending.what, Completion) and not ending.refusals]
+        together = [ending for ending in batch if isinstance(ending.action, Completion) and not ending.rejections]
         if len(together) == len(batch):
             return await self._complete(batch) if batch else []
         # Calls that are made in one turn of the loop share one write.
         sent = [self._complete(together)] if together else []
         for ending in batch:
-            if not isinstance(ending.what, Completion):
+            if not isinstance(ending.action, Completion):
                 sent.append(self._report(ending))
-            elif ending.refusals:
+            elif ending.rejections:
                 sent.append(self._complete([ending]))
         return _joined(await asyncio.gather(*sent))
 
-    async def _complete(self, batch: list[Ending]) -> list[Ending]:
-        items = [ending.what for ending in batch if isinstance(ending.what, Completion)]
+    async def _complete(self, batch: list[PendingAck]) -> list[PendingAck]:
+        items = [ending.action for ending in batch if isinstance(ending.action, Completion)]
         try:
             answers = await self._jobs.complete_many(items)
-        except BadInput as error:  # one of the results is too large: it must not hold up the others
+        except ValidationError as error:  # one of the results is too large: it must not hold up the others
             if len(batch) > 1:
                 return await self._apart(batch)
-            batch[0].what = Bury(f"{error}. The work of the job was done, so it does not run again")
+            batch[0].action = BuryAction(f"{error}. The work of the job was done, so it does not run again")
             return await self._report(batch[0])
         except EchoMQError as error:
             if not _is_about_items(error):
-                return self._ledger.failed(batch, error)
+                return self._ledger.record_send_failure(batch, error)
             if len(batch) == 1:
                 return self._refuse(batch[0], error)
-            self._ledger.split(batch, error)
+            self._ledger.record_split(batch, error)
             return await self._apart(batch)
         done = [ending for ending, answer in zip(batch, answers, strict=True) if isinstance(answer, Completed)]
-        self._ledger.completed(done)
+        self._ledger.record_completed(done)
         if len(done) < len(batch):
             for ending, answer in zip(batch, answers, strict=True):
                 if not isinstance(answer, Completed):
-                    self._ledger.note(ending, answer)
+                    self._ledger.record(ending, answer)
         return []
 
-    async def _apart(self, batch: list[Ending]) -> list[Ending]:
+    async def _apart(self, batch: list[PendingAck]) -> list[PendingAck]:
         middle = len(batch) // 2
         return _joined(await asyncio.gather(self._complete(batch[:middle]), self._complete(batch[middle:])))
 
-    async def _report(self, ending: Ending) -> list[Ending]:
+    async def _report(self, ending: PendingAck) -> list[PendingAck]:
         try:
-            self._ledger.note(ending, await tell(self._jobs, ending))
+            self._ledger.record(ending, await send_ack(self._jobs, ending))
         except EchoMQError as error:
-            return self._refuse(ending, error) if _is_about_items(error) else self._ledger.failed([ending], error)
+            return (
+                self._refuse(ending, error)
+                if _is_about_items(error)
+                else self._ledger.record_send_failure([ending], error)
+            )
         return []
 
-    def _refuse(self, ending: Ending, error: EchoMQError) -> list[Ending]:
+    def _refuse(self, ending: PendingAck, error: EchoMQError) -> list[PendingAck]:
         """Note what the server refused alone. A broken row is final; anything else is told again, apart from others."""
         if _is_broken_row(error):
-            self._ledger.note(ending, Broken(ending.hold.job))
+            self._ledger.record(ending, Corrupt(ending.job.job_id))
             return []
-        wait_ms = delay_ms(ending.refusals, self._dice, first_ms=50, last_ms=_WAIT_MAX_MS)
-        ending.refusals += 1
+        wait_ms = backoff_delay_ms(ending.rejections, self._dice, initial_ms=50, max_ms=_WAIT_MAX_MS)
+        ending.rejections += 1
         self._sending -= 1
-        self._ledger.refused(ending, error, again_in_ms=wait_ms)
+        self._ledger.record_rejection(ending, error, retry_in_ms=wait_ms)
         loop = asyncio.get_running_loop()
         self._refused[ending] = loop.call_later(wait_ms / 1000, self._tell_again, ending)
         return []
 
-    def _tell_again(self, ending: Ending) -> None:
+    def _tell_again(self, ending: PendingAck) -> None:
         del self._refused[ending]
         self.add(ending)
 
 
-async def tell(jobs: Jobs, ending: Ending) -> Answer:
+async def send_ack(jobs: AsyncJobs, ending: PendingAck) -> AckVerdict:
     """Tell one ending, by the call of its kind, and return the answer. Raises what that call raises."""
-    job, token, what = ending.hold.job, ending.hold.token, ending.what
+    job, token, what = ending.job.job_id, ending.job.token, ending.action
     match what:
-        case Retry(delay_ms, max_attempts, error):
+        case RetryAction(delay_ms, max_attempts, error):
             return await jobs.retry(job, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error)
-        case Release():
-            return await jobs.release(job, token, unbegun=ending.hold.is_unbegun)
-        case Postpone(delay_ms, unknown):
-            return await jobs.delay(job, token, delay_ms=delay_ms, unspent=True, unknown=unknown)
-        case Bury(error):
+        case ReleaseAction():
+            return await jobs.release(job, token, not_started=ending.job.never_ran)
+        case DeferAction(delay_ms, unknown):
+            return await jobs.delay(job, token, delay_ms=delay_ms, uncounted=True, unknown_deferrals=unknown)
+        case BuryAction(error):
             return await jobs.bury(job, token, error=error)
         case Completion():
             (answer,) = await jobs.complete_many([what])
@@ -266,15 +270,17 @@ async def tell(jobs: Jobs, ending: Ending) -> Answer:
 
 def _is_about_items(error: EchoMQError) -> bool:
     """Say whether one of the items may be why the server refused them all."""
-    if isinstance(error, ServerFull | ReadOnly | Loading | NoPermission):
+    if isinstance(error, OutOfMemoryError | ReadOnlyError | ServerLoadingError | NoPermissionError):
         return False
-    return isinstance(error, UnexpectedReply) or (isinstance(error, ServerError) and error.word not in _SERVERS_OWN)
+    return isinstance(error, UnexpectedReplyError) or (
+        isinstance(error, ServerError) and error.code not in _SERVERS_OWN
+    )
 
 
 def _is_broken_row(error: EchoMQError) -> bool:
     """Say whether a transition of one job was refused because its row is no hash (docs/wire.md, rule 3)."""
-    return isinstance(error, WrongType) and error.reply.startswith("WRONGTYPE the row of ")
+    return isinstance(error, WrongTypeError) and error.reply.startswith("WRONGTYPE the row of ")
 
 
-def _joined(parts: Iterable[list[Ending]]) -> list[Ending]:
+def _joined(parts: Iterable[list[PendingAck]]) -> list[PendingAck]:
     return [ending for part in parts for ending in part]

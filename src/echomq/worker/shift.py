@@ -15,34 +15,34 @@ from contextvars import copy_context
 from typing import Any, Final
 
 from echomq.app import EchoMQ
-from echomq.clock import Clock, Dice
-from echomq.counted import counted
+from echomq.clock import Clock, RandomSource
+from echomq.counted import pluralize
 from echomq.ids import JobId
-from echomq.worker.budget import Budget
-from echomq.worker.context import Desk
-from echomq.worker.counts import WorkerCounts
-from echomq.worker.declaring import Declaring
-from echomq.worker.fetch import Fetch
-from echomq.worker.firing import Firing
-from echomq.worker.hold import Hold, Holds
-from echomq.worker.lease import LeaseKeeper
-from echomq.worker.ledger import Ending, Ledger
+from echomq.worker.budget import JobLimit
+from echomq.worker.context import QueueResources
+from echomq.worker.counts import WorkerStats
+from echomq.worker.declaring import ScheduleRegistrar
+from echomq.worker.fetch import Fetcher
+from echomq.worker.firing import Scheduler
+from echomq.worker.hold import ActiveJob, ActiveJobSet
+from echomq.worker.lease import Heartbeat
+from echomq.worker.ledger import AckRecorder, PendingAck
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outage import Outage
-from echomq.worker.report import Fates, StopReport
+from echomq.worker.outage import OutageLogger
+from echomq.worker.report import ShutdownReport, ShutdownReportBuilder
 from echomq.worker.runnable import Served
-from echomq.worker.running import Running
-from echomq.worker.service import Service, first_crash
-from echomq.worker.settle import Settle
-from echomq.worker.share import Share, Whole
-from echomq.worker.upkeep import Upkeep
-from echomq.worker.verdict import Drop, Outcome, Release, verdict
-from echomq.worker.vitals import Vitals
+from echomq.worker.running import BaseExecutor
+from echomq.worker.service import Service, wait_for_first_crash
+from echomq.worker.settle import Acker
+from echomq.worker.share import ExclusiveSlots, SlotAllocation
+from echomq.worker.upkeep import Maintenance
+from echomq.worker.verdict import DropAction, Outcome, ReleaseAction, resolve_action
+from echomq.worker.vitals import ConsumerHealth
 
-__all__ = ["NewRunner", "Shift"]
+__all__ = ["ExecutorFactory", "QueueConsumer"]
 
-UNSETTLED_MAX: Final = 2_000
+MAX_PENDING_ACKS: Final = 2_000
 """No more is fetched while so many endings, and those of a full load besides, wait to be told."""
 
 LAST_WORDS_MS: Final = 2_000
@@ -51,95 +51,99 @@ LAST_WORDS_MS: Final = 2_000
 _THREADS_MS: Final = 100
 """How long functions in threads have, at a stop at once, to see that they are to end."""
 
-NewRunner = Callable[[Desk, Callable[[Hold, Outcome], None], Callable[[KeyboardInterrupt], None] | None], Running]
+ExecutorFactory = Callable[
+    [QueueResources, Callable[[ActiveJob, Outcome], None], Callable[[KeyboardInterrupt], None] | None], BaseExecutor
+]
 """Makes what runs handlers: of the desk, of who is told how each ended, and of who is told an interrupt."""
 
 
-class Shift(Served):
+class QueueConsumer(Served):
     """The state of one `Worker.run`."""
 
     def __init__(
         self,
         app: EchoMQ,
         queue: str,
-        new_runner: NewRunner,
+        new_executor: ExecutorFactory,
         options: WorkerOptions,
-        counts: WorkerCounts,
+        counts: WorkerStats,
         *,
         clock: Clock,
-        dice: Dice,
+        rng: RandomSource,
         ctrl_c_raises: bool,
-        share: Share | None = None,
-        outage: Outage | None = None,
-        declaring: Declaring | None = None,
-        budget: Budget | None = None,
+        slots: SlotAllocation | None = None,
+        outage: OutageLogger | None = None,
+        registrar: ScheduleRegistrar | None = None,
+        job_limit: JobLimit | None = None,
         knows: str = "",
     ) -> None:
         self._knows = knows
-        self._budget = budget
+        self._budget = job_limit
         self._crash = ""
-        self._share = Whole(options.concurrency) if share is None else share
+        self._share = ExclusiveSlots(options.concurrency) if slots is None else slots
         self._context = copy_context()
         self._options = options
         self._counts = counts
         self._clock = clock
-        self._dice = dice
+        self._dice = rng
         self._queue = queue
         self._server = app.server
         self._stop_asked = asyncio.Event()
         self._at_once = asyncio.Event()
         self._interrupt: KeyboardInterrupt | None = None
-        self._fates = Fates(queue)
+        self._fates = ShutdownReportBuilder(queue)
         jobs = app.jobs(queue)
-        self._holds = Holds()
-        self._desk = Desk(jobs, lambda: app.blocking_jobs(queue))
+        self._holds = ActiveJobSet()
+        self._desk = QueueResources(jobs, lambda: app.jobs_sync(queue))
         # Python raises Ctrl-C in the main thread only.
         on_interrupt = self._interrupted if ctrl_c_raises and _is_main_thread() else None
-        self._runner = new_runner(self._desk, self._ended, on_interrupt)
-        self._ledger = Ledger(queue, self._holds, counts, on_scheduled=self._scheduled)
-        self._settle = Settle(
+        self._runner = new_executor(self._desk, self._ended, on_interrupt)
+        self._ledger = AckRecorder(queue, self._holds, counts, on_scheduled=self._scheduled)
+        self._settle = Acker(
             jobs,
             self._ledger,
             options,
             clock=clock,
-            dice=dice,
+            rng=rng,
             is_last=lambda: not self._runner.running,
-            on_told=self._has_room,
+            on_flushed=self._has_room,
         )
-        outage = outage or Outage(clock)
-        strangers = None if declaring is None else declaring.strangers
-        firing = Firing(app.schedules(queue), counts, slice_size=options.slice_size, strangers=strangers)
-        self._upkeep = Upkeep(
+        outage = outage or OutageLogger(clock)
+        strangers = None if registrar is None else registrar.task_filter
+        firing = Scheduler(
+            app.schedules(queue), counts, maintenance_batch_size=options.maintenance_batch_size, task_filter=strangers
+        )
+        self._upkeep = Maintenance(
             jobs,
             options,
             counts,
-            dice=dice,
-            rests=lambda: self._fetch.is_idle,
+            rng=rng,
+            is_idle=lambda: self._fetch.is_idle,
             fire=firing.step,
             outage=outage,
-            declaring=declaring,
-            begins=self._runner.tells_begun,
+            registrar=registrar,
+            marks_started=self._runner.tells_begun,
         )
-        self._fetch = Fetch(
+        self._fetch = Fetcher(
             jobs,
             options,
             counts,
             self._upkeep,
             clock=clock,
-            dice=dice,
+            rng=rng,
             way=app.way,
-            new_parking=lambda: app.new_parking(queue),
-            share=self._share,
+            new_long_poll=lambda: app.new_parking(queue),
+            slots=self._share,
             outage=outage,
             free=self._free,
             on_claimed=self._claimed,
         )
-        self._lease = LeaseKeeper(
+        self._lease = Heartbeat(
             jobs.keys,
             self._holds,
             options,
             clock=clock,
-            new_client=app.new_blocking_client,
+            new_connector=app.new_blocking_client,
             on_lost=self._lost,
             on_error=self._lease_failed,
         )
@@ -149,18 +153,18 @@ class Shift(Served):
         """How many handlers run now."""
         return len(self._runner.running)
 
-    def vitals(self) -> Sequence[Vitals]:
+    def vitals(self) -> Sequence[ConsumerHealth]:
         """Return how the queue stands."""
         fetch = self._fetch
-        stuck = sum(hold.is_ended for hold in self._runner.running)
-        works = self.running > stuck or self._runner.waiting or self._settle.waiting
+        stuck = sum(hold.is_resolved for hold in self._runner.running)
+        works = self.running > stuck or self._runner.waiting or self._settle.pending_count
         return [
-            Vitals(
+            ConsumerHealth(
                 queue=self._queue,
-                asked_ms=fetch.asked_ms,
-                answered_ms=fetch.answered_ms,
-                has_room=self._free() > 0,
-                is_idle=fetch.has_nothing and not works,
+                last_fetch_ms=fetch.last_fetch_ms,
+                last_successful_fetch_ms=fetch.last_successful_fetch_ms,
+                has_capacity=self._free() > 0,
+                is_idle=fetch.is_queue_empty and not works,
                 crash=self._crash,
                 stuck=stuck,
                 slots=self._options.concurrency,
@@ -175,12 +179,12 @@ class Shift(Served):
         if times >= 2:
             self._at_once.set()
 
-    def report_now(self) -> StopReport:
+    def report_now(self) -> ShutdownReport:
         """Return what is known of the jobs held, those whose end is not told as abandoned. From any thread."""
-        held = [hold.job for hold in self._holds.all()]
-        return self._fates.so_far([hold.job for hold in list(self._runner.running)], held=held)
+        held = [hold.job_id for hold in self._holds.snapshot()]
+        return self._fates.snapshot([hold.job_id for hold in list(self._runner.running)], held=held)
 
-    async def serve(self) -> StopReport:
+    async def serve(self) -> ShutdownReport:
         """Run until asked to stop, until a part crashes, or until cancelled; then end in order."""
         services = self._services
         for service in services:
@@ -209,11 +213,11 @@ class Shift(Served):
 
     @property
     def _services(self) -> list[Service]:
-        return [self._lease, self._settle, self._fetch, *self._upkeep.chores]
+        return [self._lease, self._settle, self._fetch, *self._upkeep.services]
 
     async def _until_stopped(self, services: Sequence[Service]) -> BaseException | None:
         stop = asyncio.ensure_future(self._stop_asked.wait())
-        crash = asyncio.ensure_future(first_crash(services))
+        crash = asyncio.ensure_future(wait_for_first_crash(services))
         try:
             await asyncio.wait({stop, crash}, return_when=asyncio.FIRST_COMPLETED)
             return crash.result() if crash.done() else None
@@ -226,15 +230,15 @@ class Shift(Served):
 
     def _free(self) -> int:
         options = self._options
-        return min(self._share.free(), UNSETTLED_MAX + options.concurrency - self._settle.waiting)
+        return min(self._share.free(), MAX_PENDING_ACKS + options.concurrency - self._settle.pending_count)
 
-    def _claimed(self, holds: Sequence[Hold]) -> None:
+    def _claimed(self, holds: Sequence[ActiveJob]) -> None:
         now_ms = self._clock.monotonic_ms()
         if now_ms >= holds[0].deadline_ms:
             LOG.warning(
                 "queue %s: handed back, since the answer came after the lease: %s",
                 self._queue,
-                counted(len(holds), "job"),
+                pluralize(len(holds), "job"),
             )
             self._hand_back(holds, until_ms=now_ms + self._options.lease_ms)
             return
@@ -246,7 +250,7 @@ class Shift(Served):
             most = self._budget.take(len(holds))
             self._hand_back(holds[most:], until_ms=holds[0].deadline_ms)
             holds = holds[:most]
-        start = self._share.start
+        start = self._share.acquire
         for place, hold in enumerate(holds, 1):
             try:
                 if start():
@@ -263,9 +267,9 @@ class Shift(Served):
 
     def _has_room(self) -> None:
         """Look whether more can be asked for, since a handler ended, or what else stood against it is gone."""
-        self._fetch.freed(is_last=not self._runner.running)
+        self._fetch.slot_freed(is_last=not self._runner.running)
 
-    def begin_waiting(self) -> None:
+    def start_waiting_job(self) -> None:
         """Begin the job that waits for a slot, which it has been given."""
         # We are called in the context of the job that gave the slot back: its variables are no business of this one.
         hold = next(iter(self._runner.waiting))
@@ -273,58 +277,58 @@ class Shift(Served):
         self._context.copy().run(self._runner.start, hold)
         self._has_room()  # while a job waits, no other one is asked for
 
-    def _hand_back(self, holds: Sequence[Hold], *, until_ms: int) -> None:
+    def _hand_back(self, holds: Sequence[ActiveJob], *, until_ms: int) -> None:
         """Hand back attempts that never began; give that up at `until_ms`. The token makes it safe at any time."""
         for hold in holds:
-            hold.is_ended = True
+            hold.is_resolved = True
             hold.deadline_ms = until_ms
-            self._settle.add(Ending(hold, Release()))
+            self._settle.add(PendingAck(hold, ReleaseAction()))
 
-    def _ended(self, hold: Hold, outcome: Outcome) -> None:
+    def _ended(self, hold: ActiveJob, outcome: Outcome) -> None:
         """Decide about an attempt whose handler has ended."""
-        if not hold.is_ended:
-            hold.is_ended = True
+        if not hold.is_resolved:
+            hold.is_resolved = True
             now_ms = self._clock.monotonic_ms()
-            what = verdict(hold, outcome, self._options, self._dice, now_ms=now_ms)
-            if isinstance(what, Drop):
+            what = resolve_action(hold, outcome, self._options, self._dice, now_ms=now_ms)
+            if isinstance(what, DropAction):
                 self._note_lost(hold, what.reason)
             else:
-                self._settle.add(Ending(hold, what))
+                self._settle.add(PendingAck(hold, what))
         if hold in self._runner.waiting:
             self._forget_waiting(hold)
         elif hold not in self._runner.running:  # its slot is free only when its handler has ended
-            self._share.ended()
-            if self._share.tells_all:
+            self._share.release()
+            if self._share.notifies_on_release:
                 return
         self._has_room()
 
-    def _forget_waiting(self, hold: Hold) -> None:
+    def _forget_waiting(self, hold: ActiveJob) -> None:
         """Give up an attempt that waits for a slot."""
         del self._runner.waiting[hold]
-        self._share.forget_waiting()
+        self._share.discard_waiting()
 
     def _scheduled(self, job: JobId, delay_ms: int) -> None:
-        self._desk.put_off.append(job)
-        self._fetch.scheduled(delay_ms)
+        self._desk.recently_scheduled.append(job)
+        self._fetch.job_scheduled(delay_ms)
 
-    def _lost(self, hold: Hold) -> None:
+    def _lost(self, hold: ActiveJob) -> None:
         """Give up an attempt that is not ours any more, while its handler may still run."""
-        if hold.is_ended:
+        if hold.is_resolved:
             return
-        hold.is_ended = True
-        assert hold.lost is not None
-        self._note_lost(hold, hold.lost)
+        hold.is_resolved = True
+        assert hold.lost_reason is not None
+        self._note_lost(hold, hold.lost_reason)
         if hold in self._runner.waiting:
             self._forget_waiting(hold)
             self._has_room()
             return
-        self._runner.cancel(hold, hold.lost)
+        self._runner.cancel(hold, hold.lost_reason)
 
-    def _note_lost(self, hold: Hold, reason: str) -> None:
+    def _note_lost(self, hold: ActiveJob, reason: str) -> None:
         self._counts.lost += 1
-        self._holds.drop([hold])
+        self._holds.discard([hold])
         LOG.error("queue %s: %r is lost, its result is refused: %s", self._queue, hold, reason)
-        self._fates.note("lost", hold.job)
+        self._fates.record("lost", hold.job_id)
 
     def _interrupted(self, error: KeyboardInterrupt) -> None:
         """End at once and in order, and raise it: it may be the user's Ctrl-C."""
@@ -339,13 +343,13 @@ class Shift(Served):
 
     def _begin_to_stop(self) -> None:
         """Ask for no more work, tell handlers, and note from here on what becomes of each job. May be repeated."""
-        self._fates.begin()
-        self._ledger.on_settled = self._fates.settled
+        self._fates.start()
+        self._ledger.on_acked = self._fates.record_ack
         self._desk.is_stopping = True
-        for service in (self._fetch, *self._upkeep.chores):
+        for service in (self._fetch, *self._upkeep.services):
             service.stop()
 
-    async def _end_uncancelled(self) -> StopReport:
+    async def _end_uncancelled(self) -> ShutdownReport:
         """End in order, and faster when cancelled meanwhile."""
         ending = asyncio.ensure_future(self._end_in_order())
         try:
@@ -355,9 +359,9 @@ class Shift(Served):
             await asyncio.wait({ending})
             raise
 
-    async def _end_in_order(self) -> StopReport:
+    async def _end_in_order(self) -> ShutdownReport:
         """Ask for no more, let jobs finish, hand back the rest, tell the last endings, and take down the parts."""
-        cancel_ms = self._options.cancel_ms
+        cancel_timeout_ms = self._options.cancel_timeout_ms
         self._begin_to_stop()
         for hold in list(self._runner.waiting):
             self._forget_waiting(hold)
@@ -366,24 +370,24 @@ class Shift(Served):
         for hold in list(self._runner.running):
             self._runner.cancel(hold, "the worker is stopping")
         # An ask that is on its way may still bring jobs, which are leased: they are handed back.
-        if not await self._fetch.ended(within_ms=max(cancel_ms, LAST_WORDS_MS)):
+        if not await self._fetch.join(timeout_ms=max(cancel_timeout_ms, LAST_WORDS_MS)):
             LOG.warning("queue %s: an ask for work got no answer; what it leased runs after its lease", self._queue)
         still_running = await self._hand_back_rest()
         self._settle.stop()
-        await self._settle.ended(within_ms=max(cancel_ms, LAST_WORDS_MS))
-        for hold in self._settle.unsettled:
-            self._fates.note("abandoned", hold.job)
+        await self._settle.join(timeout_ms=max(cancel_timeout_ms, LAST_WORDS_MS))
+        for hold in self._settle.unacknowledged:
+            self._fates.record("abandoned", hold.job_id)
         self._lease.stop()
-        within_ms = max(cancel_ms, LAST_WORDS_MS)
-        await asyncio.gather(*(each.ended(within_ms=within_ms) for each in (self._lease, *self._upkeep.chores)))
+        within_ms = max(cancel_timeout_ms, LAST_WORDS_MS)
+        await asyncio.gather(*(each.join(timeout_ms=within_ms) for each in (self._lease, *self._upkeep.services)))
         self._runner.close()
-        return self._fates.report(still_running)
+        return self._fates.finish(still_running)
 
     async def _grace(self) -> None:
         """Wait until all handlers have ended, the grace is over, or a second stop was asked for."""
         if self._at_once.is_set() or not self._options.grace_ms:
             return
-        idle = asyncio.ensure_future(self._runner.idle())
+        idle = asyncio.ensure_future(self._runner.wait_idle())
         hurry = asyncio.ensure_future(self._at_once.wait())
         await asyncio.wait({idle, hurry}, timeout=self._options.grace_ms / 1000, return_when=asyncio.FIRST_COMPLETED)
         for waiter in (idle, hurry):
@@ -396,21 +400,21 @@ class Shift(Served):
             await self._last_steps()
         still_running = []
         for hold in self._runner.running:
-            still_running.append(hold.job)
-            if not hold.is_ended:
-                hold.is_ended = True
-                hold.lost = "the worker stopped and handed the job back"
-                self._settle.add(Ending(hold, Release()))
+            still_running.append(hold.job_id)
+            if not hold.is_resolved:
+                hold.is_resolved = True
+                hold.lost_reason = "the worker stopped and handed the job back"
+                self._settle.add(PendingAck(hold, ReleaseAction()))
         return still_running
 
     async def _last_steps(self) -> None:
         """Give handlers time to end; when it is to be at once, next to none to those in threads, which may never do."""
-        until_s = asyncio.get_running_loop().time() + self._options.cancel_ms / 1000
-        idle = asyncio.ensure_future(self._runner.idle())
+        until_s = asyncio.get_running_loop().time() + self._options.cancel_timeout_ms / 1000
+        idle = asyncio.ensure_future(self._runner.wait_idle())
         hurry = asyncio.ensure_future(self._at_once.wait())
         await _wait_until(until_s, {idle, hurry}, return_when=asyncio.FIRST_COMPLETED)
         if not idle.done():
-            cancelled = {hold.task for hold in self._runner.running if hold.task is not None}
+            cancelled = {hold.asyncio_task for hold in self._runner.running if hold.asyncio_task is not None}
             await _wait_until(until_s, cancelled)
             moment_s = asyncio.get_running_loop().time() + _THREADS_MS / 1000
             await _wait_until(min(until_s, moment_s), {idle})

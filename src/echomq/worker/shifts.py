@@ -4,17 +4,17 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 
-from echomq.worker.report import StopReport
+from echomq.worker.report import ShutdownReport
 from echomq.worker.runnable import Served
-from echomq.worker.share import Part, Share, Whole
-from echomq.worker.shift import Shift
-from echomq.worker.slots import Slots
-from echomq.worker.vitals import Vitals
+from echomq.worker.share import ExclusiveSlots, SharedSlots, SlotAllocation
+from echomq.worker.shift import QueueConsumer
+from echomq.worker.slots import SlotPool
+from echomq.worker.vitals import ConsumerHealth
 
-__all__ = ["Shifts"]
+__all__ = ["ConsumerSet"]
 
 
-class Shifts(Served):
+class ConsumerSet(Served):
     """Serves by a shift for each queue, made by `new_shift`. When one of them ends by itself, the others are stopped.
 
     `weights` say how slots are shared under load, or with `strict` only the order of the queues. `soon`
@@ -24,27 +24,27 @@ class Shifts(Served):
     def __init__(
         self,
         weights: Mapping[str, int],
-        new_shift: Callable[[str, Share], Shift],
+        new_consumer: Callable[[str, SlotAllocation], QueueConsumer],
         *,
         concurrency: int,
         strict: bool,
-        soon: Callable[[Callable[[], None]], object] | None = None,
+        call_soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
-        self._slots = Slots(weights, concurrency=concurrency, strict=strict)
-        self._shifts: dict[str, Shift] = {}
-        self._soon = asyncio.get_running_loop().call_soon if soon is None else soon
+        self._slots = SlotPool(weights, concurrency=concurrency, strict=strict)
+        self._shifts: dict[str, QueueConsumer] = {}
+        self._soon = asyncio.get_running_loop().call_soon if call_soon is None else call_soon
         self._is_telling = False
         for queue in weights:
             alone = len(weights) == 1
-            share = Whole(concurrency) if alone else Part(self._slots, queue, self._changed)
-            self._shifts[queue] = new_shift(queue, share)
+            share = ExclusiveSlots(concurrency) if alone else SharedSlots(self._slots, queue, self._changed)
+            self._shifts[queue] = new_consumer(queue, share)
 
     @property
     def running(self) -> int:
         """How many handlers run now."""
         return sum(shift.running for shift in self._shifts.values())
 
-    def vitals(self) -> Sequence[Vitals]:
+    def vitals(self) -> Sequence[ConsumerHealth]:
         """Return how each queue stands."""
         return [each for shift in self._shifts.values() for each in shift.vitals()]
 
@@ -53,11 +53,11 @@ class Shifts(Served):
         for shift in self._shifts.values():
             shift.asked_to_stop(times)
 
-    def report_now(self) -> StopReport:
+    def report_now(self) -> ShutdownReport:
         """Return what is known of the jobs held, those whose end is not told as abandoned. From any thread."""
         return _together([shift.report_now() for shift in self._shifts.values()])
 
-    async def serve(self) -> StopReport:
+    async def serve(self) -> ShutdownReport:
         """Run until all have ended. Raises what made one of them crash, when all have."""
         serving = [asyncio.ensure_future(shift.serve()) for shift in self._shifts.values()]
         try:
@@ -78,7 +78,7 @@ class Shifts(Served):
         Those look once in a turn of the loop, however many jobs end in it.
         """
         while (name := self._slots.next_waiting()) is not None:
-            self._shifts[name].begin_waiting()
+            self._shifts[name].start_waiting_job()
         if not self._is_telling:
             self._is_telling = True
             self._soon(self._tell)
@@ -90,7 +90,7 @@ class Shifts(Served):
                 self._shifts[queue].slot_freed()
 
 
-def _together(reports: Sequence[StopReport]) -> StopReport:
+def _together(reports: Sequence[ShutdownReport]) -> ShutdownReport:
     """Return one report of all."""
-    names = [field.name for field in fields(StopReport)]
-    return StopReport(**{name: tuple(job for each in reports for job in getattr(each, name)) for name in names})
+    names = [field.name for field in fields(ShutdownReport)]
+    return ShutdownReport(**{name: tuple(job for each in reports for job in getattr(each, name)) for name in names})

@@ -5,7 +5,7 @@ import signal
 from collections.abc import Sequence
 from typing import Final
 
-from echomq.worker.report import StopReport
+from echomq.worker.report import ShutdownReport
 from echomq.worker.runnable import Runnable
 
 __all__ = ["run_until_signal"]
@@ -13,7 +13,7 @@ __all__ = ["run_until_signal"]
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
-async def run_until_signal(worker: Runnable, *, signals: Sequence[signal.Signals] = _SIGNALS) -> StopReport:
+async def run_until_signal(worker: Runnable, *, signals: Sequence[signal.Signals] = _SIGNALS) -> ShutdownReport:
     """Run the worker until a signal comes: the first stops it gracefully, the second at once.
 
     A signal only sets a flag; everything else happens in the loop. Must be called in the main thread. What the process

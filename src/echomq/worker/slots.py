@@ -16,27 +16,27 @@ from collections.abc import Mapping
 from heapq import heapify, heapreplace
 from typing import Final
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.keys import check_queue
 from echomq.transitions.checks import check_number
 
-__all__ = ["QUEUES_MAX", "WEIGHT_MAX", "Slots", "check_weights"]
+__all__ = ["MAX_QUEUES", "MAX_QUEUE_WEIGHT", "SlotPool", "check_weights"]
 
-QUEUES_MAX: Final = 64
-WEIGHT_MAX: Final = 1_000
+MAX_QUEUES: Final = 64
+MAX_QUEUE_WEIGHT: Final = 1_000
 
 
 def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
     """Return the weights of queues by name, in their order.
 
-    Raises `InvalidName` for a queue's name, and `InvalidOption` for none, more than 64, or a weight outside 1..1000.
+    Raises `InvalidNameError` for a queue's name, and `InvalidOptionError` for none, more than 64, or a weight outside 1..1000.
     """
     checked = {
-        check_queue(queue): check_number(f"the weight of {queue}", weight, least=1, most=WEIGHT_MAX)
+        check_queue(queue): check_number(f"the weight of {queue}", weight, minimum=1, maximum=MAX_QUEUE_WEIGHT)
         for queue, weight in weights.items()
     }
-    if not 0 < len(checked) <= QUEUES_MAX:
-        raise InvalidOption("queues", list(weights)[:5], f"1 to {QUEUES_MAX} queues")
+    if not 0 < len(checked) <= MAX_QUEUES:
+        raise InvalidOptionError("queues", list(weights)[:5], f"1 to {MAX_QUEUES} queues")
     return checked
 
 
@@ -46,17 +46,17 @@ class _Queue:
     `asked` are slots that are promised to its ask, `spare` its jobs that wait for a slot.
     """
 
-    __slots__ = ("asked", "is_hungry", "spare", "starts", "weight")
+    __slots__ = ("asked", "is_backlogged", "spare", "starts", "weight")
 
     def __init__(self, weight: int) -> None:
         self.weight = weight
         self.starts = 0.0
-        self.is_hungry = False
+        self.is_backlogged = False
         self.asked = 0
         self.spare = 0
 
 
-class Slots:
+class SlotPool:
     """The slots of a worker, and what each queue may ask for."""
 
     def __init__(self, weights: Mapping[str, int], *, concurrency: int, strict: bool = False) -> None:
@@ -74,43 +74,43 @@ class Slots:
         """How many are neither taken nor promised to an ask that is on its way."""
         return self.concurrency - self.running - self._asked
 
-    def is_hungry(self, name: str) -> bool:
+    def is_backlogged(self, name: str) -> bool:
         """Say whether a queue is known to have more work than it was given."""
-        return self._queues[name].is_hungry
+        return self._queues[name].is_backlogged
 
-    def may_ask(self, name: str) -> int:
+    def fetch_limit(self, name: str) -> int:
         """Return for how many jobs a queue may ask now, beside what it has asked for."""
         queue = self._queues[name]
         if queue.spare:
             return 0
-        if queue.is_hungry:
+        if queue.is_backlogged:
             return self.shares()[name]
         return max(1, self._share_of_one_more(name, queue))
 
     def shares(self) -> dict[str, int]:
         """Return how many of the free slots each hungry queue may have."""
         if self._shares is None:
-            hungry = {name: queue for name, queue in self._queues.items() if queue.is_hungry}
+            hungry = {name: queue for name, queue in self._queues.items() if queue.is_backlogged}
             self._shares = self._dealt(hungry, {name: queue.starts for name, queue in hungry.items()})
         return self._shares
 
     # --- what happens -----------------------------------------------------------------------------------------------
 
-    def asks(self, name: str, size: int) -> None:
+    def reserve(self, name: str, size: int) -> None:
         """Note an ask that will be answered at once: what is free of its slots is promised. One that waits is not."""
         promised = min(size, max(0, self.free))
         self._promise(self._queues[name], promised)
 
-    def answered(self, name: str, *, is_hungry: bool) -> None:
+    def fetch_finished(self, name: str, *, is_backlogged: bool) -> None:
         """Note an answer, or that there is none, and whether the queue has more than it gave."""
         queue = self._queues[name]
         self._promise(queue, 0)
-        if is_hungry and not queue.is_hungry:
-            others = [other.starts for other in self._queues.values() if other.is_hungry]
+        if is_backlogged and not queue.is_backlogged:
+            others = [other.starts for other in self._queues.values() if other.is_backlogged]
             queue.starts = max(queue.starts, min(others)) if others else queue.starts
-        queue.is_hungry = is_hungry
+        queue.is_backlogged = is_backlogged
 
-    def start(self, name: str) -> bool:
+    def acquire(self, name: str) -> bool:
         """Take a slot for a job of the queue: one that was promised to its ask, or one that is free.
 
         False: there is none, since the ask was one that waited. The job waits for the next slot: see `next_waiting`.
@@ -127,7 +127,7 @@ class Slots:
         self.running += 1
         return True
 
-    def ended(self) -> None:
+    def release(self) -> None:
         """Give a slot back."""
         self.running -= 1
         self._shares = None
@@ -144,7 +144,7 @@ class Slots:
         self._shares = None
         return name
 
-    def forget_waiting(self, name: str) -> None:
+    def discard_waiting(self, name: str) -> None:
         """Say that a waiting job of a queue will not run here."""
         self._queues[name].spare -= 1
         self._spares -= 1
@@ -158,7 +158,7 @@ class Slots:
 
     def _share_of_one_more(self, name: str, queue: _Queue) -> int:
         """Return how many of the free slots a queue may have that is not hungry: as one that has just become so."""
-        chosen = {each: other for each, other in self._queues.items() if other.is_hungry or other is queue}
+        chosen = {each: other for each, other in self._queues.items() if other.is_backlogged or other is queue}
         begins = {each: other.starts for each, other in chosen.items()}
         if len(chosen) > 1:
             begins[name] = max(queue.starts, min(starts for each, starts in begins.items() if each != name))

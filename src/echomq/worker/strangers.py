@@ -3,17 +3,17 @@
 Fired all the same, a schedule whose task was renamed or deleted would make jobs that nobody can run, for ever.
 """
 
-from echomq.records import SchedulePlace, StoredSchedule
-from echomq.tasks.envelope import task_in
+from echomq.records import ScheduleCursor, StoredSchedule
+from echomq.tasks.envelope import peek_task_name
 from echomq.worker.log import LOG
 
-__all__ = ["Strangers"]
+__all__ = ["KnownTaskFilter"]
 
 _ROUND_MS = 15_000
 _ROUND_MS_EACH = 10
 
 
-class Strangers:
+class KnownTaskFilter:
     """Those of one queue. `tasks` are the names of all tasks that the worker knows.
 
     They stay due, and so lie before all others that are. `after` is the place behind them from which on to look. Now
@@ -26,11 +26,11 @@ class Strangers:
         self._tasks = tasks
         self._told: set[str] = set()
         self._began_ms = 0
-        self.after: SchedulePlace | None = None
+        self.cursor: ScheduleCursor | None = None
 
     def is_known(self, stored: StoredSchedule) -> bool:
         """Whether the worker fires it: its jobs are for a task that it knows, or for none. Tells the log of others."""
-        task = task_in(stored.payload)
+        task = peek_task_name(stored.payload)
         if task is None or task in self._tasks:
             return True
         if stored.name not in self._told:
@@ -46,10 +46,10 @@ class Strangers:
             )
         return False
 
-    def passed(self, left: SchedulePlace | None, now_ms: int) -> None:
+    def advance(self, left: ScheduleCursor | None, now_ms: int) -> None:
         """Say up to which place a step has left some, at this instant of the server's clock."""
-        if self.after is None:
+        if self.cursor is None:
             self._began_ms = now_ms
-        self.after = left or self.after
+        self.cursor = left or self.cursor
         if not 0 <= now_ms - self._began_ms < max(_ROUND_MS, _ROUND_MS_EACH * len(self._told)):
-            self.after = None
+            self.cursor = None

@@ -14,44 +14,44 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from echomq.errors import TaskProcessEnded
-from echomq.worker.child import MARK
+from echomq.errors import TaskProcessExitedError
+from echomq.worker.child import PROCESS_MARKER
 from echomq.worker.process_talk import (
     LENGTH_BYTES,
-    Begun,
-    End,
     FromProcess,
-    Order,
-    Say,
-    Told,
-    framed,
+    RunRequest,
+    RunResult,
+    RunStarted,
+    UpdateReply,
+    UpdateRequest,
+    encode_frame,
     length_of,
     read_from_process,
 )
 from echomq.worker.sessions import kill_session
 from echomq.worker.verdict import Outcome
 
-__all__ = ["NotBegun", "TaskProcess"]
+__all__ = ["TaskProcess", "_NotStartedError"]
 
 _START: Final = (
     "import json, sys; told = json.loads(sys.argv[2]); sys.path[:] = told['path']; sys.argv[:] = told['argv'];"
     " from echomq.worker.child import main; main(told['fd'], told['life'], told['program'],"
     " told['package'])"
 )
-_REAP_S: Final = 2.0
+_EXIT_TIMEOUT_S: Final = 2.0
 
 # So often is it looked whether a process that is about to end has ended. No thread waits for it: a program may have
 # filled the pool of its event loop, and a machine may start no more threads.
 _MOMENT_S: Final = 0.005
 
 # So often is it looked whether a process that runs a task has ended, which its link tells only if no fork holds it.
-_LOOK_EVERY_S: Final = 0.5
+_LIVENESS_INTERVAL_S: Final = 0.5
 
 # So long a process may take to start and to import the module of a task. It is no time of the task's.
-_BEGIN_S: Final = 60.0
+_STARTUP_TIMEOUT_S: Final = 60.0
 
 
-class NotBegun(TaskProcessEnded):
+class _NotStartedError(TaskProcessExitedError):
     """The process was lost before it had begun with what it was ordered."""
 
 
@@ -92,7 +92,7 @@ class TaskProcess:
             ours.close()
             life.close()
             popen.kill()
-            popen.wait(_REAP_S)
+            popen.wait(_EXIT_TIMEOUT_S)
             raise
 
     @property
@@ -105,17 +105,19 @@ class TaskProcess:
         """Whether it itself has not ended; what it has started may live on."""
         return not _has_ended(self._popen)
 
-    async def run(self, order: Order, on_begin: Callable[[], None], tell: Callable[[Say], Awaitable[Told]]) -> Outcome:
-        """Run one attempt, as `Processes.run` says. After whatever it raises, the process is of no use any more."""
+    async def run(
+        self, order: RunRequest, on_begin: Callable[[], None], tell: Callable[[UpdateRequest], Awaitable[UpdateReply]]
+    ) -> Outcome:
+        """Run one attempt, as `ProcessPool.run` says. After whatever it raises, the process is of no use any more."""
         has_begun = False
         self._number += 1
         looking = asyncio.ensure_future(self._leave_when_ended())
         try:
             await self._send(msgspec.structs.replace(order, number=self._number))
-            async with asyncio.timeout(_BEGIN_S):
+            async with asyncio.timeout(_STARTUP_TIMEOUT_S):
                 message = await self._receive()
-            while not isinstance(message, End):
-                if isinstance(message, Begun):
+            while not isinstance(message, RunResult):
+                if isinstance(message, RunStarted):
                     has_begun = True
                     on_begin()
                 else:
@@ -124,13 +126,15 @@ class TaskProcess:
             outcome = message.outcome
             self.rss_bytes, self.has_streams = message.rss_bytes, message.has_streams
         except TimeoutError as error:
-            raise TaskProcessEnded(f"it had not imported the task's module after {_BEGIN_S:g} s") from error
+            raise TaskProcessExitedError(
+                f"it had not imported the task's module after {_STARTUP_TIMEOUT_S:g} s"
+            ) from error
         except (OSError, EOFError) as error:
             why = await self._ending()
-            raise (TaskProcessEnded(why) if has_begun else NotBegun(why)) from error
+            raise (TaskProcessExitedError(why) if has_begun else _NotStartedError(why)) from error
         except (ValueError, TypeError, KeyError) as error:
             why = "it wrote to the worker's link, which is not a task's to use"
-            raise (TaskProcessEnded(why) if has_begun else NotBegun(why)) from error
+            raise (TaskProcessExitedError(why) if has_begun else _NotStartedError(why)) from error
         finally:
             looking.cancel()
         return outcome
@@ -156,8 +160,8 @@ class TaskProcess:
         while self._popen.poll() is None:  # noqa: ASYNC110 - not every system tells it without being asked
             await asyncio.sleep(_MOMENT_S)
 
-    async def _send(self, message: Order | Told) -> None:
-        self._writer.write(framed(message))
+    async def _send(self, message: RunRequest | UpdateReply) -> None:
+        self._writer.write(encode_frame(message))
         await self._writer.drain()
 
     async def _receive(self) -> FromProcess:
@@ -170,14 +174,14 @@ class TaskProcess:
     async def _leave_when_ended(self) -> None:
         """See that the link ends when the process has ended: a fork of it may hold the other end as well."""
         while self.is_alive:  # noqa: ASYNC110 - not every system tells it without being asked
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_LIVENESS_INTERVAL_S)
         self.kill()  # then the link ends by itself, and what was said before is heard
-        await asyncio.sleep(_LOOK_EVERY_S)
+        await asyncio.sleep(_LIVENESS_INTERVAL_S)
         self._writer.transport.abort()  # a fork of it has left its session
 
     async def _ending(self) -> str:
         """Return how it has ended, in words, and end what it has started."""
-        until = time.monotonic() + _REAP_S
+        until = time.monotonic() + _EXIT_TIMEOUT_S
         while self.is_alive:
             if time.monotonic() > until:
                 return "it closed the worker's link, which is not a task's to use"
@@ -226,7 +230,7 @@ def _popen_with(theirs: socket.socket, life: int) -> subprocess.Popen[bytes]:
     }
     warnings = [f"-W{each}" for each in sys.warnoptions]
     return subprocess.Popen(  # noqa: S603 - our own interpreter and line
-        [sys.executable, *warnings, "-c", _START, MARK, json.dumps(told)],
+        [sys.executable, *warnings, "-c", _START, PROCESS_MARKER, json.dumps(told)],
         pass_fds=[theirs.fileno(), life],
         stdin=subprocess.DEVNULL,
         start_new_session=True,

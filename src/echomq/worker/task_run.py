@@ -13,24 +13,30 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
-from echomq.tasks import Kind
+from echomq.tasks import TaskKind
 from echomq.worker.attempt import Attempt
-from echomq.worker.calling import Caller, Means
-from echomq.worker.context import CURRENT, Desk
+from echomq.worker.calling import Invoker, WorkerResources
+from echomq.worker.context import CURRENT_JOB, QueueResources
 from echomq.worker.crew import Crew
-from echomq.worker.hold import Hold
-from echomq.worker.hooks import Hooks
-from echomq.worker.judge import answered, cancelled, failed, is_decision, is_of_cancel
+from echomq.worker.hold import ActiveJob
+from echomq.worker.hooks import MiddlewareChain
+from echomq.worker.judge import (
+    action_for_cancellation,
+    action_for_error,
+    action_for_result,
+    is_cancellation,
+    is_decision,
+)
 from echomq.worker.log import LOG
-from echomq.worker.new_task import new_task
-from echomq.worker.orders import DecidedElsewhere, EndedElsewhere, value_elsewhere
-from echomq.worker.overtime import Overtime
-from echomq.worker.prelude import Prelude
-from echomq.worker.running import Running
-from echomq.worker.threads import Threads
+from echomq.worker.new_task import create_lazy_task
+from echomq.worker.orders import RemoteControlFlow, RemoteTaskError, value_elsewhere
+from echomq.worker.overtime import TimeoutTracker
+from echomq.worker.prelude import JobPreparer
+from echomq.worker.running import BaseExecutor
+from echomq.worker.threads import ThreadPool
 from echomq.worker.verdict import Buried, Cancelled, Outcome, Postponed
 
-__all__ = ["TaskRunner"]
+__all__ = ["Executor"]
 
 # Runs share tasks, so a cancel that another run left behind may hit one that has done nothing wrong: it runs again and
 # the attempt does not count. A run that cancels itself each time must end, so that holds only while few did not count.
@@ -38,33 +44,33 @@ _STRAY_CANCELS_MAX: Final = 3
 _STRAY_CANCEL_WAIT_MS: Final = 1_000
 
 
-class TaskRunner(Running):
-    """Runs the tasks of a registry. Raises `InvalidTask` for one that depends on what it cannot be given."""
+class Executor(BaseExecutor):
+    """Runs the tasks of a registry. Raises `InvalidTaskError` for one that depends on what it cannot be given."""
 
     tells_begun = True
 
     def __init__(
         self,
-        means: Means,
-        desk: Desk,
+        means: WorkerResources,
+        desk: QueueResources,
         *,
-        on_end: Callable[[Hold, Outcome], None],
+        on_end: Callable[[ActiveJob, Outcome], None],
         on_interrupt: Callable[[KeyboardInterrupt], None] | None = None,
     ) -> None:
         super().__init__(on_end=on_end, on_interrupt=on_interrupt)
         self._means = means
         self._desk = desk
-        self._caller = Caller(means, desk)
-        self._hooks = Hooks(means.middleware)
+        self._caller = Invoker(means, desk)
+        self._hooks = MiddlewareChain(means.middleware)
         self._is_hooked = bool(self._hooks)
-        self._overtime = Overtime(self._late)
-        self._grace = Overtime(self._still_late)
-        self._attempts: dict[Hold, Attempt] = {}
-        self._overdue: dict[Hold, bool] = {}  # and whether it was taken for failed
+        self._overtime = TimeoutTracker(self._late)
+        self._grace = TimeoutTracker(self._still_late)
+        self._attempts: dict[ActiveJob, Attempt] = {}
+        self._overdue: dict[ActiveJob, bool] = {}  # and whether it was taken for failed
         self._crew = Crew(self._steps, self._waits)
-        self._threads = Threads(means.threads, desk.jobs.queue)
+        self._threads = ThreadPool(means.threads, desk.jobs.queue)
         self._around_threads: set[asyncio.Task[None]] = set()
-        self._prelude = Prelude(
+        self._prelude = JobPreparer(
             means.registry,
             desk.jobs,
             means.server_clock,
@@ -83,12 +89,12 @@ class TaskRunner(Running):
         self._grace.close()
         self._prelude.close()
         for hold in list(self.running):
-            if hold.task is None and hold.cancel is not None:
+            if hold.asyncio_task is None and hold.cancel is not None:
                 hold.cancel("the worker has ended")  # so that the thread does not call a loop that may be closed
 
     # --- the run ----------------------------------------------------------------------------------------------------
 
-    def _begin(self, hold: Hold) -> None:
+    def _begin(self, hold: ActiveJob) -> None:
         if hold.token == 1:
             self._crew.add(hold)  # which reads its payload as well: a load of them must not hold up the loop
         else:
@@ -99,7 +105,7 @@ class TaskRunner(Running):
         self._attempts[attempt.hold] = attempt
         self._crew.add(attempt.hold)
 
-    def _steps(self, hold: Hold) -> Coroutine[Any, None, None] | None:
+    def _steps(self, hold: ActiveJob) -> Coroutine[Any, None, None] | None:
         """Return what runs a hold in the loop. None: it runs elsewhere, or nothing is left to be run."""
         attempt = self._attempts.get(hold)
         if attempt is None:
@@ -107,12 +113,12 @@ class TaskRunner(Running):
             if attempt is None:
                 return None
             self._attempts[hold] = attempt
-        elif hold.told is not None:
+        elif hold.abort_reason is not None:
             self._end(hold, self._told_to_end(attempt))
             return None
         definition = attempt.definition
-        hold.name = definition.name
-        if definition.kind is Kind.COROUTINE or definition.kind is Kind.GENERATOR:
+        hold.task_name = definition.name
+        if definition.kind is TaskKind.COROUTINE or definition.kind is TaskKind.GENERATOR:
             return self._in_loop(attempt)
         try:
             self._run_elsewhere(attempt)
@@ -120,7 +126,7 @@ class TaskRunner(Running):
             self._end(hold, self._failed(attempt, error))
         return None
 
-    def _waits(self, hold: Hold, spent_s: float) -> None:
+    def _waits(self, hold: ActiveJob, spent_s: float) -> None:
         """Watch a coroutine from its first wait on."""
         attempt = self._attempts.get(hold)
         if attempt is not None and attempt.timeout_ms is not None:
@@ -130,16 +136,16 @@ class TaskRunner(Running):
     def _run_elsewhere(self, attempt: Attempt) -> None:
         hold, kind = attempt.hold, attempt.definition.kind
         # To wait for a process is no time of the task's; its hooks are.
-        waits = kind is Kind.PROCESS and self._means.processes is not None
+        waits = kind is TaskKind.PROCESS and self._means.processes is not None
         if attempt.timeout_ms is not None and (not waits or self._is_hooked):
             attempt.is_watched = True
             self._overtime.add(hold, attempt.timeout_ms)
         match kind:
-            case Kind.PROCESS if self._means.processes is not None:
-                hold.task = new_task(self._loop, self._in_process(attempt))
-                hold.cancel = hold.task.cancel
+            case TaskKind.PROCESS if self._means.processes is not None:
+                hold.asyncio_task = create_lazy_task(self._loop, self._in_process(attempt))
+                hold.cancel = hold.asyncio_task.cancel
             case _ if self._is_hooked:
-                around = new_task(self._loop, self._around_thread(attempt))
+                around = create_lazy_task(self._loop, self._around_thread(attempt))
                 self._around_threads.add(around)  # a loop holds its tasks weakly
                 around.add_done_callback(self._around_threads.discard)
                 around.add_done_callback(lambda _: self._end(hold, self._never_begun(attempt)))  # where it never began
@@ -154,10 +160,10 @@ class TaskRunner(Running):
     async def _in_loop(self, attempt: Attempt) -> None:
         hold = attempt.hold
         hold.is_started = True
-        if hold.told is not None:
+        if hold.abort_reason is not None:
             self._end(hold, self._told_to_end(attempt))
             return
-        CURRENT.set(hold)
+        CURRENT_JOB.set(hold)
         outcome: Outcome
         try:
             if self._is_hooked:
@@ -185,7 +191,7 @@ class TaskRunner(Running):
         except BaseException as error:
             return self._failed(attempt, error)
 
-    def _thread_done(self, hold: Hold, future: "asyncio.Future[Outcome]") -> None:
+    def _thread_done(self, hold: ActiveJob, future: "asyncio.Future[Outcome]") -> None:
         if not future.cancelled():
             self._end(hold, future.result())
         elif (attempt := self._attempts.get(hold)) is not None:
@@ -195,7 +201,7 @@ class TaskRunner(Running):
 
     async def _around_thread(self, attempt: Attempt) -> None:
         """Run the hooks in the loop, and the function inside them in a thread."""
-        CURRENT.set(attempt.hold)
+        CURRENT_JOB.set(attempt.hold)
         _runs_in_loop(attempt.hold)
         outcome: Outcome
         try:
@@ -208,7 +214,7 @@ class TaskRunner(Running):
 
     async def _thread_value(self, attempt: Attempt) -> object:
         hold = attempt.hold
-        hold.task, hold.is_started = None, False  # until the thread says so
+        hold.asyncio_task, hold.is_started = None, False  # until the thread says so
         future = self._submit(partial(_caught, partial(self._caller.in_thread, attempt)))
         hold.cancel = future.cancel
         try:
@@ -218,15 +224,15 @@ class TaskRunner(Running):
         if error is not None:
             raise error
         if isinstance(value, Cancelled):  # it was to end as its thread began, so it never did
-            raise asyncio.CancelledError(hold.told or "")
+            raise asyncio.CancelledError(hold.abort_reason or "")
         return value
 
     # --- in a process -----------------------------------------------------------------------------------------------
 
     async def _in_process(self, attempt: Attempt) -> None:
         hold = attempt.hold
-        hold.is_started = hold.waits_for_process = True
-        CURRENT.set(hold)
+        hold.is_started = hold.is_awaiting_process = True
+        CURRENT_JOB.set(hold)
         outcome: Outcome
         try:
             if self._is_hooked:
@@ -235,7 +241,7 @@ class TaskRunner(Running):
                 outcome = await self._process_outcome(attempt)
         except asyncio.CancelledError as error:
             outcome = self._cancelled(attempt, error)
-        except (EndedElsewhere, DecidedElsewhere) as error:
+        except (RemoteTaskError, RemoteControlFlow) as error:
             outcome = error.outcome
         except BaseException as error:
             outcome = self._failed(attempt, error)
@@ -243,7 +249,7 @@ class TaskRunner(Running):
 
     async def _process_value(self, attempt: Attempt) -> object:
         if attempt.timeout_ms is not None:
-            self._overtime.drop(attempt.hold, attempt.timeout_ms)
+            self._overtime.discard(attempt.hold, attempt.timeout_ms)
         return value_elsewhere(attempt.request, await self._process_outcome(attempt))
 
     def _process_outcome(self, attempt: Attempt) -> Awaitable[Outcome]:
@@ -251,7 +257,7 @@ class TaskRunner(Running):
 
     def _began_in_process(self, attempt: Attempt) -> None:
         """Count the time from here on: a job may have waited for a process."""
-        attempt.hold.waits_for_process = False
+        attempt.hold.is_awaiting_process = False
         if attempt.timeout_ms is not None:
             attempt.is_watched = True
             self._overtime.add(attempt.hold, attempt.timeout_ms)
@@ -270,13 +276,13 @@ class TaskRunner(Running):
         await self._hooks.run(self._caller.context(attempt), judged)
         return ended[0] if ended else self._answered(attempt, None)  # a hook has swallowed what was raised
 
-    def _end(self, hold: Hold, outcome: Outcome) -> None:
+    def _end(self, hold: ActiveJob, outcome: Outcome) -> None:
         attempt = self._attempts.pop(hold, None)
         if attempt is not None and attempt.is_watched:
-            self._overtime.drop(hold, attempt.timeout_ms or 0)
-            self._grace.drop(hold, self._means.grace_ms)
+            self._overtime.discard(hold, attempt.timeout_ms or 0)
+            self._grace.discard(hold, self._means.grace_ms)
             self._note_ended(hold)
-            self._means.turns.end(hold)
+            self._means.turns.release(hold)
         super()._end(hold, outcome)
 
     # --- how it ends ------------------------------------------------------------------------------------------------
@@ -286,28 +292,28 @@ class TaskRunner(Running):
 
         One that knew that it was to end, and brings nothing, has left its work: `if ctx.cancelled: return`.
         """
-        if value is None and attempt.hold.is_aware:
+        if value is None and attempt.hold.abort_observed:
             return self._never_begun(attempt)
-        return answered(attempt.request, value)
+        return action_for_result(attempt.request, value)
 
     def _failed(self, attempt: Attempt, error: BaseException) -> Outcome:
         """Return the outcome of a run that raised. That it was told to end overrules its policy, but no decision."""
         hold = attempt.hold
-        if hold.told is not None and is_of_cancel(hold.told):
-            return Buried(hold.told)
-        if hold.is_cancelled and hold.is_aware and not is_decision(error):
+        if hold.abort_reason is not None and is_cancellation(hold.abort_reason):
+            return Buried(hold.abort_reason)
+        if hold.cancelled_by_worker and hold.abort_observed and not is_decision(error):
             return Cancelled()
         return self._judged(attempt, error)
 
     def _judged(self, attempt: Attempt, error: BaseException) -> Outcome:
         means = self._means
-        return failed(attempt.definition.policy, error, attempt.spent, means.dice, means.backoff)
+        return action_for_error(attempt.definition.policy, error, attempt.spent, means.dice, means.backoff)
 
     def _cancelled(self, attempt: Attempt, error: asyncio.CancelledError) -> Outcome:
         hold = attempt.hold
-        if hold.told is not None:
+        if hold.abort_reason is not None:
             return self._told_to_end(attempt)
-        if hold.is_cancelled:
+        if hold.cancelled_by_worker:
             return Cancelled()
         task = asyncio.current_task()
         if task is not None and task.cancelling() and hold.token - attempt.spent < _STRAY_CANCELS_MAX:
@@ -317,35 +323,37 @@ class TaskRunner(Running):
         return self._failed(attempt, error)
 
     def _never_begun(self, attempt: Attempt) -> Outcome:
-        return Cancelled() if attempt.hold.told is None else self._told_to_end(attempt)
+        return Cancelled() if attempt.hold.abort_reason is None else self._told_to_end(attempt)
 
     def _told_to_end(self, attempt: Attempt) -> Outcome:
         """Return the outcome of a run that was told to end for a reason of its own."""
-        return self._failed(attempt, TimeoutError(attempt.hold.told))
+        return self._failed(attempt, TimeoutError(attempt.hold.abort_reason))
 
-    def cancelled(self, hold: Hold, reason: str) -> None:
+    def handle_cancellation(self, hold: ActiveJob, reason: str) -> None:
         """End a run since somebody cancelled the job: it is dead then. A function can only be told."""
         attempt = self._attempts.get(hold)
-        was_told, hold.told = hold.told is not None, cancelled(reason).error
+        was_told, hold.abort_reason = hold.abort_reason is not None, action_for_cancellation(reason).error
         if hold in self.waiting:
-            self._on_end(hold, cancelled(reason))
+            self._on_end(hold, action_for_cancellation(reason))
         elif attempt is None:
-            self._end(hold, cancelled(reason))
+            self._end(hold, action_for_cancellation(reason))
         elif not was_told:  # one whose time is over is ending already
             self._tell(attempt)
 
-    def _late(self, hold: Hold, limit_ms: int) -> None:
+    def _late(self, hold: ActiveJob, limit_ms: int) -> None:
         attempt = self._attempts.get(hold)
-        if attempt is None or hold.told is not None or hold.is_cancelled:
+        if attempt is None or hold.abort_reason is not None or hold.cancelled_by_worker:
             return
-        hold.told = f"the task {attempt.definition.name} took longer than the {limit_ms} ms that it may"
-        if hold.task is None and hold.is_started:  # in a thread, where nothing but the function itself can end it
+        hold.abort_reason = f"the task {attempt.definition.name} took longer than the {limit_ms} ms that it may"
+        if (
+            hold.asyncio_task is None and hold.is_started
+        ):  # in a thread, where nothing but the function itself can end it
             self._note_overdue(hold, is_given_up=False)
             LOG.warning(
                 "queue %s: %r still runs, and keeps its slot: %s. It has failed unless it ends within %d ms",
                 self._desk.jobs.queue,
                 hold,
-                hold.told,
+                hold.abort_reason,
                 self._means.grace_ms,
             )
         self._tell(attempt)
@@ -355,40 +363,40 @@ class TaskRunner(Running):
         hold = attempt.hold
         attempt.is_watched = True
         self._grace.add(hold, self._means.grace_ms)
-        if hold.cancel is not None and (hold.task is not None or not hold.is_started):
-            hold.is_aware = True
-            hold.cancel(hold.told or "")
-            if hold.task is not None and not hold.is_started:
+        if hold.cancel is not None and (hold.asyncio_task is not None or not hold.is_started):
+            hold.abort_observed = True
+            hold.cancel(hold.abort_reason or "")
+            if hold.asyncio_task is not None and not hold.is_started:
                 self._end(hold, self._told_to_end(attempt))  # a task cancelled before its first step runs nothing
 
-    def _still_late(self, hold: Hold, _limit_ms: int) -> None:
+    def _still_late(self, hold: ActiveJob, _limit_ms: int) -> None:
         """Decide about an attempt whose handler does not end. Its slot is free when it does."""
         attempt = self._attempts.get(hold)
-        if attempt is None or hold.is_ended:
+        if attempt is None or hold.is_resolved:
             return
         self._note_overdue(hold, is_given_up=True)
         LOG.error(
             "queue %s: %r does not end: %s; it keeps a slot until it does, and its result will be refused",
             self._desk.jobs.queue,
             hold,
-            hold.told,
+            hold.abort_reason,
         )
         self._on_end(hold, self._told_to_end(attempt))
 
-    def _note_overdue(self, hold: Hold, *, is_given_up: bool) -> None:
+    def _note_overdue(self, hold: ActiveJob, *, is_given_up: bool) -> None:
         self._means.counts.overdue += hold not in self._overdue
         self._overdue[hold] = is_given_up
 
-    def _note_ended(self, hold: Hold) -> None:
+    def _note_ended(self, hold: ActiveJob) -> None:
         if hold in self._overdue:
-            what = "its result is refused" if self._overdue.pop(hold) or hold.is_ended else "in time for its result"
+            what = "its result is refused" if self._overdue.pop(hold) or hold.is_resolved else "in time for its result"
             LOG.warning("queue %s: %r has ended at last, %s: its slot is free", self._desk.jobs.queue, hold, what)
 
 
-def _runs_in_loop(hold: Hold) -> None:
+def _runs_in_loop(hold: ActiveJob) -> None:
     """Note that the task that calls this runs for an attempt, and can be cancelled."""
-    hold.task = asyncio.current_task()
-    hold.cancel = None if hold.task is None else hold.task.cancel
+    hold.asyncio_task = asyncio.current_task()
+    hold.cancel = None if hold.asyncio_task is None else hold.asyncio_task.cancel
     hold.is_started = True
 
 

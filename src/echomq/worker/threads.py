@@ -11,23 +11,23 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from echomq.worker.log import LOG
-from echomq.worker.repeats import Repeats
+from echomq.worker.repeats import LogThrottle
 
-__all__ = ["Threads"]
+__all__ = ["ThreadPool"]
 
 _Value = TypeVar("_Value")
 
-_AGAIN_S: Final = 1.0
+_RETRY_DELAY_S: Final = 1.0
 
 
-class Threads:
+class ThreadPool:
     """The threads of a worker, for one queue. Used in the loop."""
 
     def __init__(self, pool: ThreadPoolExecutor, queue: str) -> None:
         self._pool = pool
         self._queue = queue
         self._loop = asyncio.get_running_loop()
-        self._repeats = Repeats()
+        self._repeats = LogThrottle()
 
     def submit(self, work: Callable[[], _Value]) -> "asyncio.Future[_Value]":
         """Have a thread do this, when one is free. It returns a value and never raises.
@@ -42,18 +42,18 @@ class Threads:
         return asyncio.wrap_future(future, loop=self._loop)
 
     def _short(self, future: "Future[_Value]", error: RuntimeError) -> None:
-        if self._repeats.is_loud(str(error)):
+        if self._repeats.should_log(str(error)):
             LOG.warning(
                 "queue %s: jobs wait for threads that run other ones, or for the next attempt to start one: %s",
                 self._queue,
                 error,
             )
-        self._loop.call_later(_AGAIN_S, self._move, future)
+        self._loop.call_later(_RETRY_DELAY_S, self._move, future)
 
     def _move(self, future: "Future[_Value]") -> None:
         """Have the pool start a thread for what still waits."""
         if future.done() or future.running():
-            self._repeats.over()
+            self._repeats.reset()
             return
         try:
             self._pool.submit(_nothing)

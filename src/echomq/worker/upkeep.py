@@ -13,18 +13,18 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from echomq.clock import Dice
-from echomq.counted import counted
+from echomq.clock import RandomSource
+from echomq.counted import pluralize
 from echomq.ids import JobId
-from echomq.jobs import Jobs
-from echomq.worker.chore import Chore, Slice
-from echomq.worker.counts import WorkerCounts
-from echomq.worker.declaring import Declaring
+from echomq.jobs import AsyncJobs
+from echomq.worker.chore import BatchResult, PeriodicService
+from echomq.worker.counts import WorkerStats
+from echomq.worker.declaring import ScheduleRegistrar
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outage import Outage
+from echomq.worker.outage import OutageLogger
 
-__all__ = ["Upkeep"]
+__all__ = ["Maintenance"]
 
 _SWEEP_MS: Final = 15_000
 """How often an idle worker looks whether something repeats that is due for longer than parking tells of.
@@ -33,7 +33,7 @@ Not more often than it asks for jobs: a worker of many queues does that for each
 """
 
 
-class Upkeep:
+class Maintenance:
     """The chores of one queue. `fire` is the step that fires what repeats, `declaring` declares what is to.
 
     `rests` says whether the worker is idle: then it is told of what is due, and only nudges have that done. `begins`
@@ -42,54 +42,56 @@ class Upkeep:
 
     def __init__(
         self,
-        jobs: Jobs,
+        jobs: AsyncJobs,
         options: WorkerOptions,
-        counts: WorkerCounts,
+        counts: WorkerStats,
         *,
-        dice: Dice,
-        rests: Callable[[], bool],
-        fire: Callable[[], Awaitable[Slice]],
-        outage: Outage,
-        declaring: Declaring | None = None,
-        begins: bool = False,
+        rng: RandomSource,
+        is_idle: Callable[[], bool],
+        fire: Callable[[], Awaitable[BatchResult]],
+        outage: OutageLogger,
+        registrar: ScheduleRegistrar | None = None,
+        marks_started: bool = False,
     ) -> None:
-        self._begins = begins
+        self._begins = marks_started
         self._jobs = jobs
         self._options = options
         self._counts = counts
         self._purged_up_to: JobId | None = None
         sweep_ms = max(_SWEEP_MS, 2 * options.beat_ms)
-        new_chore = partial(Chore, queue=jobs.queue, counts=counts, dice=dice, outage=outage)
+        new_chore = partial(PeriodicService, queue=jobs.queue, counts=counts, rng=rng, outage=outage)
         self._moving = [
-            new_chore("reap", self._reap, every_ms=options.reap_every_ms, rests=rests),
-            new_chore("promote", self._promote, every_ms=options.promote_every_ms, rests=rests),
-            new_chore("fire", fire, every_ms=options.fire_every_ms, rests=rests, sweep_ms=sweep_ms),
+            new_chore("reap", self._reap, interval_ms=options.reap_interval_ms, is_suspended=is_idle),
+            new_chore("promote", self._promote, interval_ms=options.promote_interval_ms, is_suspended=is_idle),
+            new_chore("fire", fire, interval_ms=options.schedule_interval_ms, is_suspended=is_idle, sweep_ms=sweep_ms),
         ]
-        self.chores = list(self._moving)
-        if declaring is not None:  # at once and until it has
+        self.services = list(self._moving)
+        if registrar is not None:  # at once and until it has
             declare = new_chore(
-                "declare", declaring.step, every_ms=options.fire_every_ms, rests=lambda: declaring.is_done
+                "declare", registrar.step, interval_ms=options.schedule_interval_ms, is_suspended=lambda: registrar.is_done
             )
-            declare.nudge()
-            self.chores.append(declare)
+            declare.trigger()
+            self.services.append(declare)
         if options.purge_dead_after_ms is not None:
-            self.chores.append(new_chore("purge", self._purge, every_ms=options.purge_every_ms))
+            self.services.append(new_chore("purge", self._purge, interval_ms=options.purge_interval_ms))
 
-    def nudge(self) -> None:
+    def trigger(self) -> None:
         """Have lapsed leases taken back, due jobs made ready and what repeats fired now, by the chores."""
         for chore in self._moving:
-            chore.nudge()
+            chore.trigger()
 
     async def catch_up(self) -> bool:
         """Do one slice each: of lapsed leases, of due jobs, of what repeats. The chores go on with the others.
 
         Says whether any was moved: not so when another worker was quicker, or it failed, which is noted.
         """
-        return any(await asyncio.gather(*[chore.begin() for chore in self._moving]))
+        return any(await asyncio.gather(*[chore.run_batch_now() for chore in self._moving]))
 
-    async def _reap(self) -> Slice:
+    async def _reap(self) -> BatchResult:
         options = self._options
-        answer = await self._jobs.reap(limit=options.slice_size, max_attempts=options.max_attempts, begins=self._begins)
+        answer = await self._jobs.reap(
+            limit=options.maintenance_batch_size, max_attempts=options.max_attempts, track_starts=self._begins
+        )
         counts, queue = self._counts, self._jobs.queue
         if answer.recovered:
             counts.recovered += len(answer.recovered)
@@ -100,25 +102,27 @@ class Upkeep:
         if answer.ghosts:
             counts.broken += len(answer.ghosts)
             LOG.warning("queue %s: %s were leased without a job: dropped", queue, _names(answer.ghosts))
-        return Slice(moved=bool(answer.recovered or answer.dead or answer.ghosts), more=answer.more)
+        return BatchResult(moved=bool(answer.recovered or answer.dead or answer.ghosts), more=answer.more)
 
-    async def _promote(self) -> Slice:
-        answer = await self._jobs.promote(limit=self._options.slice_size)
+    async def _promote(self) -> BatchResult:
+        answer = await self._jobs.promote(limit=self._options.maintenance_batch_size)
         if answer.count:
             self._counts.promoted += answer.count
-            LOG.debug("queue %s: ready, since due: %s", self._jobs.queue, counted(answer.count, "job"))
-        return Slice(moved=answer.count > 0, more=answer.more)
+            LOG.debug("queue %s: ready, since due: %s", self._jobs.queue, pluralize(answer.count, "job"))
+        return BatchResult(moved=answer.count > 0, more=answer.more)
 
-    async def _purge(self) -> Slice:
+    async def _purge(self) -> BatchResult:
         assert self._options.purge_dead_after_ms is not None
         answer = await self._jobs.purge(
-            age_ms=self._options.purge_dead_after_ms, limit=self._options.slice_size, after=self._purged_up_to
+            age_ms=self._options.purge_dead_after_ms,
+            limit=self._options.maintenance_batch_size,
+            after=self._purged_up_to,
         )
         self._purged_up_to = answer.after
         if answer.count:
             self._counts.purged += answer.count
-            LOG.info("queue %s: deleted, since dead for long: %s", self._jobs.queue, counted(answer.count, "job"))
-        return Slice(moved=answer.count > 0, more=answer.after is not None)
+            LOG.info("queue %s: deleted, since dead for long: %s", self._jobs.queue, pluralize(answer.count, "job"))
+        return BatchResult(moved=answer.count > 0, more=answer.after is not None)
 
 
 def _names(jobs: tuple[JobId, ...]) -> str:

@@ -2,33 +2,33 @@
 
 from typing import Final
 
-from echomq.clock import Dice
-from echomq.drivers.backoff import delay_ms
+from echomq.clock import RandomSource
+from echomq.drivers.backoff import backoff_delay_ms
 
-__all__ = ["Vain"]
+__all__ = ["ExponentialBackoff"]
 
 _FIRST_MS: Final = 20
 
 
-class Vain:
+class ExponentialBackoff:
     """Counts such rounds in a row, and says how long to wait before the next one.
 
     The first `at_once` are followed at once, since others may just have done what there was. Then the wait doubles,
     from some 20 ms up to `most_ms`, half of it more by lot.
     """
 
-    def __init__(self, dice: Dice, *, at_once: int, most_ms: int) -> None:
-        self._dice = dice
-        self._at_once = at_once
-        self._most_ms = most_ms
+    def __init__(self, rng: RandomSource, *, immediate_retries: int, max_ms: int) -> None:
+        self._dice = rng
+        self._at_once = immediate_retries
+        self._most_ms = max_ms
         self._rounds = 0
 
-    def wait_ms(self) -> float:
+    def next_delay_ms(self) -> float:
         """Note one more round in vain, and return how long to wait; 0: not at all."""
         self._rounds += 1
         late = self._rounds - self._at_once
-        return 0 if late <= 0 else delay_ms(late - 1, self._dice, first_ms=_FIRST_MS, last_ms=self._most_ms)
+        return 0 if late <= 0 else backoff_delay_ms(late - 1, self._dice, initial_ms=_FIRST_MS, max_ms=self._most_ms)
 
-    def over(self) -> None:
+    def reset(self) -> None:
         """Note that something was brought."""
         self._rounds = 0

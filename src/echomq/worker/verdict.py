@@ -5,27 +5,27 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from echomq.clock import Dice
+from echomq.clock import RandomSource
 from echomq.records import Completion
-from echomq.worker.hold import Hold
+from echomq.worker.hold import ActiveJob
 from echomq.worker.options import WorkerOptions
 
 __all__ = [
+    "AckAction",
     "Answered",
     "Buried",
-    "Bury",
+    "BuryAction",
     "Cancelled",
-    "Drop",
+    "DeferAction",
+    "DropAction",
     "Failed",
     "Outcome",
-    "Postpone",
     "Postponed",
     "Raised",
-    "Release",
-    "Retry",
+    "ReleaseAction",
+    "RetryAction",
     "Returned",
-    "Verdict",
-    "verdict",
+    "resolve_action",
 ]
 
 
@@ -79,7 +79,7 @@ class Postponed:
     """
 
     delay_ms: int
-    unknown: int | None = None
+    unknown_task_count: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ Outcome = Returned | Raised | Cancelled | Answered | Failed | Postponed | Buried
 
 
 @dataclass(frozen=True, slots=True)
-class Retry:
+class RetryAction:
     """Report the attempt as failed: again after `delay_ms`, or dead when no attempt is left."""
 
     delay_ms: int
@@ -106,68 +106,70 @@ class Retry:
 
 
 @dataclass(frozen=True, slots=True)
-class Release:
+class ReleaseAction:
     """Hand the job back, without spending the attempt."""
 
 
 @dataclass(frozen=True, slots=True)
-class Drop:
+class DropAction:
     """Say nothing to the server: the attempt is not ours any more."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Postpone:
+class DeferAction:
     """Have the job run again after `delay_ms`, without spending the attempt. `unknown` is as in `Postponed`."""
 
     delay_ms: int
-    unknown: int | None = None
+    unknown_task_count: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Bury:
+class BuryAction:
     """Report the attempt as failed for good: the job is dead now."""
 
     error: str
 
 
-Verdict = Completion | Retry | Release | Drop | Postpone | Bury
+AckAction = Completion | RetryAction | ReleaseAction | DropAction | DeferAction | BuryAction
 
 
-def verdict(hold: Hold, outcome: Outcome, options: WorkerOptions, dice: Dice, *, now_ms: int) -> Verdict:
+def resolve_action(
+    hold: ActiveJob, outcome: Outcome, options: WorkerOptions, dice: RandomSource, *, now_ms: int
+) -> AckAction:
     """Return what to do about an attempt that ended at `now_ms` of the local monotonic clock.
 
     A lost lease overrules everything: whoever holds the job now decides about it. A handler that was told to end
     because the worker stops, and failed over it, is handed back: the failure is the stop's.
     """
-    if hold.lost is not None:
-        return Drop(hold.lost)
+    if hold.lost_reason is not None:
+        return DropAction(hold.lost_reason)
     if now_ms >= hold.deadline_ms:
-        return Drop("its lease ran out before it was renewed")
-    if hold.is_cancelled and isinstance(outcome, Cancelled | Raised | Failed):
-        return Release()
+        return DropAction("its lease ran out before it was renewed")
+    if hold.cancelled_by_worker and isinstance(outcome, Cancelled | Raised | Failed):
+        return ReleaseAction()
     # How most attempts end comes first, and no pattern names fields: that costs more than all the rest.
     if isinstance(outcome, Answered):
-        return Completion(hold.job, hold.token, outcome.result, outcome.result_ttl_ms)
+        return Completion(hold.job_id, hold.token, outcome.result, outcome.result_ttl_ms)
     match outcome:
         case Returned():
-            return Completion(hold.job, hold.token, outcome.result, options.result_ttl_ms)
+            return Completion(hold.job_id, hold.token, outcome.result, options.result_ttl_ms)
         case Cancelled():
-            return Release()
+            return ReleaseAction()
         case Raised(error):
-            return Retry(options.retry.delay_ms(hold.token, dice), options.max_attempts, error)
+            return RetryAction(options.retry.delay_ms(hold.token, dice), options.max_attempts, error)
         case _:
             return _of_task(outcome, options)
 
 
-def _of_task(outcome: Failed | Postponed | Buried, options: WorkerOptions) -> Verdict:
+def _of_task(outcome: Failed | Postponed | Buried, options: WorkerOptions) -> AckAction:
     match outcome:
         case Failed(error, delay_ms, max_attempts):
-            return Retry(delay_ms, max_attempts or options.max_attempts, error)
+            return RetryAction(delay_ms, max_attempts or options.max_attempts, error)
         case Postponed(delay_ms, unknown):
-            return Postpone(delay_ms, unknown)
+            return DeferAction(delay_ms, unknown)
         case Buried(error):
-            return Bury(error)
+            return BuryAction(error)
         case _:
             assert_never(outcome)

@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass
 
-__all__ = ["Vitals"]
+__all__ = ["ConsumerHealth"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Vitals:
+class ConsumerHealth:
     """How the service of one queue stands. Instants are in ms of the worker's monotonic clock.
 
     `asked_ms` is when it last asked the server for jobs, 0 for never. `has_room` is whether it may ask for more: one
@@ -17,9 +17,9 @@ class Vitals:
     """
 
     queue: str
-    asked_ms: int
-    answered_ms: int
-    has_room: bool
+    last_fetch_ms: int
+    last_successful_fetch_ms: int
+    has_capacity: bool
     is_idle: bool
     crash: str = ""
     stuck: int = 0

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Callable, Iterator
 
-from echomq.worker.alarm import Alarm
+from echomq.worker.alarm import DueTimer
 
 __all__ = ["Watch"]
 
@@ -16,7 +16,7 @@ class Watch:
     """
 
     def __init__(self, nudge: Callable[[], None]) -> None:
-        self.alarm = Alarm(self._rings)
+        self.alarm = DueTimer(self._rings)
         self.has_rung = False
         """Whether it has rung, and neither an answer nor upkeep has dealt with that yet."""
         self._nudge = nudge
@@ -50,7 +50,7 @@ class Watch:
 
     def until_ms(self, wait_ms: float) -> float:
         """Return how long to wait, `wait_ms` at most, so that the wait ends when the alarm rings."""
-        left_ms = self.alarm.left_ms
+        left_ms = self.alarm.remaining_ms
         return wait_ms if left_ms is None else min(wait_ms, left_ms)
 
     def _rings(self) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.contract.drivers.speakers import KINDS, Kind
+from tests.contract.drivers.speakers import CONNECTOR_FACTORIES, ConnectorFactory
 from tests.servers import RealServer, valkey_server
 
 
@@ -14,6 +14,6 @@ def server() -> Iterator[RealServer]:
         yield running
 
 
-@pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> Kind:
-    return KINDS[request.param]
+@pytest.fixture(params=CONNECTOR_FACTORIES)
+def factory(request: pytest.FixtureRequest) -> ConnectorFactory:
+    return CONNECTOR_FACTORIES[request.param]

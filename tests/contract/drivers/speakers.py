@@ -8,91 +8,91 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
-from echomq.drivers.aio import AioClient
-from echomq.drivers.blocking import BlockingClient
-from echomq.drivers.message import Message
+from echomq.drivers.aio import AsyncConnector
+from echomq.drivers.blocking import SyncConnector
+from echomq.drivers.message import PubSubMessage
 from echomq.errors import EchoMQError
 from echomq.options import ConnectionOptions
 from echomq.resp.reply import Reply
 from echomq.transitions.call import Call
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 Result = TypeVar("Result")
 
 OPTIONS: dict[str, Any] = {"reconnect_first_ms": 1, "reconnect_last_ms": 20}
 
 
-class Speaker(Protocol):
+class Connector(Protocol):
     """A client."""
 
-    async def run(self, call: Call[Answer], *, reply_timeout_ms: int | None = None) -> Answer: ...
+    async def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T: ...
 
-    async def run_all(self, calls: Sequence[Call[Answer]]) -> list[Answer | EchoMQError]: ...
+    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]: ...
 
     async def command(self, *parts: bytes | str | int, reply_timeout_ms: int | None = None) -> Reply: ...
 
-    def listen(self, *channels: str) -> "contextlib.AbstractAsyncContextManager[Listener]": ...
+    def listen(self, *channels: str) -> "contextlib.AbstractAsyncContextManager[Subscriber]": ...
 
     async def close(self) -> None: ...
 
 
-class Listener(Protocol):
+class Subscriber(Protocol):
     """A subscription."""
 
-    async def next(self) -> Message: ...
+    async def next(self) -> PubSubMessage: ...
 
     @property
     def gaps(self) -> int: ...
 
 
-class AioSpeaker(AioClient):
+class AsyncAdapter(AsyncConnector):
     """The asyncio client as it is."""
 
     @contextlib.asynccontextmanager
-    async def listen(self, *channels: str) -> AsyncIterator[Listener]:
+    async def listen(self, *channels: str) -> AsyncIterator[Subscriber]:
         async with self.subscribe(*channels) as subscription:
 
             class Reader:
-                async def next(self) -> Message:
+                async def next(self) -> PubSubMessage:
                     async with asyncio.timeout(10):
                         return await anext(subscription)
 
                 @property
                 def gaps(self) -> int:
-                    return subscription.gaps
+                    return subscription.reconnects
 
             yield Reader()
 
 
-class BlockingSpeaker:
+class SyncAdapter:
     """The blocking client, one call in a thread at a time or many."""
 
     def __init__(self, options: ConnectionOptions) -> None:
-        self.client = BlockingClient(options)
+        self.client = SyncConnector(options)
 
-    async def run(self, call: Call[Answer], *, reply_timeout_ms: int | None = None) -> Answer:
+    async def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
         return await _threaded(lambda: self.client.run(call, reply_timeout_ms=reply_timeout_ms))
 
-    async def run_all(self, calls: Sequence[Call[Answer]]) -> list[Answer | EchoMQError]:
+    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         return await _threaded(lambda: self.client.run_all(calls))
 
     async def command(self, *parts: bytes | str | int, reply_timeout_ms: int | None = None) -> Reply:
         return await _threaded(lambda: self.client.command(*parts, reply_timeout_ms=reply_timeout_ms))
 
     @contextlib.asynccontextmanager
-    async def listen(self, *channels: str) -> AsyncIterator[Listener]:
+    async def listen(self, *channels: str) -> AsyncIterator[Subscriber]:
         subscription = self.client.subscribe(*channels)
         await _threaded(subscription.__enter__)
 
         class Reader:
-            async def next(self) -> Message:
+            async def next(self) -> PubSubMessage:
                 message = await _threaded(lambda: subscription.get(timeout_ms=10_000))
                 assert message is not None, "no message within ten seconds"
                 return message
 
             @property
             def gaps(self) -> int:
-                return subscription.gaps
+                return subscription.reconnects
 
         try:
             yield Reader()
@@ -103,28 +103,28 @@ class BlockingSpeaker:
         await _threaded(self.client.close)
 
 
-Kind = Callable[[ConnectionOptions], Speaker]
-KINDS: dict[str, Kind] = {"aio": AioSpeaker, "blocking": BlockingSpeaker}
+ConnectorFactory = Callable[[ConnectionOptions], Connector]
+CONNECTOR_FACTORIES: dict[str, ConnectorFactory] = {"aio": AsyncAdapter, "blocking": SyncAdapter}
 
 
 @contextlib.asynccontextmanager
-async def speaking(kind: Kind, url: str, **options: Any) -> AsyncIterator[Speaker]:
+async def open_connector(factory: ConnectorFactory, url: str, **options: Any) -> AsyncIterator[Connector]:
     """A client that connects at its first use, closed at the end."""
-    speaker = kind(ConnectionOptions(url=url, **{**OPTIONS, **options}))
+    speaker = factory(ConnectionOptions(url=url, **{**OPTIONS, **options}))
     try:
         yield speaker
     finally:
         await speaker.close()
 
 
-async def refusal_of(kind: Kind, url: str, **more: Any) -> EchoMQError:
+async def connect_error(factory: ConnectorFactory, url: str, **more: Any) -> EchoMQError:
     """Why a client that connects at once cannot."""
     options = ConnectionOptions(url=url, **OPTIONS, **more)
     try:
-        if kind is AioSpeaker:
-            await (await AioClient.connect(options)).close()
+        if factory is AsyncAdapter:
+            await (await AsyncConnector.connect(options)).close()
         else:
-            (await _threaded(lambda: BlockingClient.connect(options))).close()
+            (await _threaded(lambda: SyncConnector.connect(options))).close()
     except EchoMQError as error:
         return error
     raise AssertionError(f"{url} was expected to refuse")

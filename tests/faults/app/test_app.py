@@ -11,11 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ, Enqueued, TaskWorker, connect, connect_blocking
-from echomq.errors import Closed, ConnectionFailed, Disconnected, InvalidOption, StillWaiting, VersionFence
+from echomq import ConnectionOptions, EchoMQ, Enqueued, Worker, connect, connect_blocking
+from echomq.errors import (
+    ClosedError,
+    ConnectionFailedError,
+    DisconnectedError,
+    InvalidOptionError,
+    ProtocolVersionError,
+    ResultTimeoutError,
+)
 from echomq.tasks import JobStage
 from tests.servers import RealServer, valkey_server
-from tests.silent import run_silent
+from tests.silent import run_python
 
 
 def test_one_loop_after_the_other_leaves_no_connection_and_no_warning(server: RealServer) -> None:
@@ -32,7 +39,7 @@ def test_one_loop_after_the_other_leaves_no_connection_and_no_warning(server: Re
         "for _ in range(20): asyncio.run(once())\n"
         "assert len(os.listdir('/proc/self/fd')) == files, os.listdir('/proc/self/fd')\n"
     )
-    run_silent("-X", "dev", "-W", "error", "-c", program, server.url)
+    run_python("-X", "dev", "-W", "error", "-c", program, server.url)
 
 
 def test_loops_of_several_threads_use_one_application_side_by_side(server: RealServer) -> None:
@@ -53,13 +60,13 @@ def test_loops_of_several_threads_use_one_application_side_by_side(server: RealS
 
 async def test_a_closed_application_says_so_on_both_faces(server: RealServer) -> None:
     app = await connect(server.url)
-    jobs, blocking = app.jobs("closed"), app.blocking_jobs("closed")
+    jobs, blocking = app.jobs("closed"), app.jobs_sync("closed")
     await jobs.enqueue(b"x")
     await app.aclose()
     await app.aclose()
-    with pytest.raises(Closed, match="enter it again"):
+    with pytest.raises(ClosedError, match="enter it again"):
         await jobs.enqueue(b"x")
-    with pytest.raises(Closed, match="enter it again"):
+    with pytest.raises(ClosedError, match="enter it again"):
         blocking.enqueue(b"x")
 
 
@@ -68,7 +75,7 @@ async def test_closing_from_plain_code_closes_the_other_face_too(server: RealSer
     jobs = app.jobs("closed")
     await jobs.enqueue(b"x")
     await asyncio.to_thread(app.close)
-    with pytest.raises(Closed, match="enter it again"):
+    with pytest.raises(ClosedError, match="enter it again"):
         await jobs.enqueue(b"x")
 
 
@@ -81,33 +88,33 @@ def test_a_closed_application_that_is_entered_again_works_on_both_faces(server: 
 
     async def main(number: int) -> None:
         for _ in range(2):  # in one loop, too
-            async with app, TaskWorker(app):
+            async with app, Worker(app):
                 assert await (await double.enqueue(number)).result(timeout=30) == 2 * number
-            with pytest.raises(Closed):
+            with pytest.raises(ClosedError):
                 await double.enqueue(number)
 
     for number in range(2):
         asyncio.run(main(number))
         with app:
             handle = double.enqueue_sync(number)
-            assert handle.status_sync().stage is JobStage.WAITING
-            with pytest.raises(StillWaiting):
+            assert handle.status_sync().state is JobStage.PENDING
+            with pytest.raises(ResultTimeoutError):
                 handle.result_sync(timeout=0.01)
             handle.cancel_sync()
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             double.enqueue_sync(number)
 
 
 def test_of_many_threads_that_enter_it_again_one_opens_it_and_all_use_it(server: RealServer) -> None:
     app = EchoMQ(server.url)
-    jobs = app.blocking_jobs("opened")
+    jobs = app.jobs_sync("opened")
     jobs.enqueue(b"x")
     app.close()
     barrier = threading.Barrier(8)
 
     def enter() -> int:
         barrier.wait(30)
-        return app.open_blocking().blocking_jobs("opened").counts()["pending"]
+        return app.open_sync().jobs_sync("opened").counts()["pending"]
 
     with ThreadPoolExecutor(8) as threads:
         assert set(threads.map(lambda _: enter(), range(8))) == {1}
@@ -118,7 +125,7 @@ def test_the_embedded_server_is_joined_again(tmp_path: Path) -> None:
     app = EchoMQ(home=tmp_path, environ={})
     for _ in range(2):
         with app:
-            assert app.blocking_jobs("q").counts()["pending"] == 0
+            assert app.jobs_sync("q").counts()["pending"] == 0
 
 
 def test_how_long_a_call_waits_for_an_absent_server_is_a_setting() -> None:
@@ -133,7 +140,7 @@ def test_how_long_a_call_waits_for_an_absent_server_is_a_setting() -> None:
             server.kill()
             for _ in range(3):
                 began = time.monotonic()
-                with pytest.raises(ConnectionFailed):
+                with pytest.raises(ConnectionFailedError):
                     task.enqueue_sync()
                 assert time.monotonic() - began < 2.0
 
@@ -141,25 +148,25 @@ def test_how_long_a_call_waits_for_an_absent_server_is_a_setting() -> None:
 def test_an_address_comes_from_the_call_the_options_or_the_environment(server: RealServer) -> None:
     options = ConnectionOptions(url=server.url)
     with EchoMQ(connection=options) as app:
-        assert app.blocking_jobs("q").counts()["pending"] == 0
+        assert app.jobs_sync("q").counts()["pending"] == 0
     with EchoMQ(environ={"ECHOMQ_URL": server.url}) as app:
-        assert app.blocking_jobs("q").counts()["pending"] == 0
+        assert app.jobs_sync("q").counts()["pending"] == 0
     with connect_blocking(server.url) as app:
-        assert app.blocking_jobs("q").counts()["pending"] == 0
-    with pytest.raises(InvalidOption, match="one address"):
+        assert app.jobs_sync("q").counts()["pending"] == 0
+    with pytest.raises(InvalidOptionError, match="one address"):
         EchoMQ(server.url, connection=options)
 
 
 def test_opening_raises_at_once_what_prevents_it(tmp_path: Path) -> None:
-    with pytest.raises(Disconnected), EchoMQ(f"unix://{tmp_path}/nobody.sock"):
+    with pytest.raises(DisconnectedError), EchoMQ(f"unix://{tmp_path}/nobody.sock"):
         pass
 
 
 def test_an_open_that_is_refused_gives_up_its_share_of_the_embedded_server(tmp_path: Path) -> None:
     with EchoMQ(home=tmp_path, environ={}) as app:
-        assert app.blocking_jobs("q").counts()["pending"] == 0
+        assert app.jobs_sync("q").counts()["pending"] == 0
         other = ConnectionOptions(version="echomq:9.0.0", accepted_versions=("echomq:9.*",))
-        with pytest.raises(VersionFence), EchoMQ(connection=other, home=tmp_path, environ={}):
+        with pytest.raises(ProtocolVersionError), EchoMQ(connection=other, home=tmp_path, environ={}):
             pass
     assert _nobody_shares(tmp_path)
 
@@ -179,7 +186,7 @@ async def test_an_open_that_is_cancelled_gives_up_its_share_of_the_embedded_serv
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_uses_the_application_with_connections_of_its_own(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        jobs = app.blocking_jobs("forks")
+        jobs = app.jobs_sync("forks")
         jobs.enqueue(b"parent")
         children = []
         for _ in range(4):
@@ -188,7 +195,7 @@ def test_a_forked_child_uses_the_application_with_connections_of_its_own(server:
                 status = 1
                 try:
                     answers = [jobs.enqueue(b"child") for _ in range(1000)]
-                    status = int(not all(jobs.get_job(answer.job) for answer in answers))
+                    status = int(not all(jobs.get_job(answer.job_id) for answer in answers))
                 finally:
                     os._exit(status)
             children.append(pid)
@@ -204,25 +211,25 @@ def _nobody_shares(home: Path) -> bool:
 
 @pytest.mark.parametrize("node", ["1", 1.5, True, -1, 1024])
 def test_a_node_that_cannot_be_is_refused_where_it_is_given(node: int) -> None:
-    with pytest.raises(InvalidOption, match="node"):
-        EchoMQ("unix:///nowhere", node=node)
+    with pytest.raises(InvalidOptionError, match="node"):
+        EchoMQ("unix:///nowhere", node_id=node)
 
 
 def test_a_wait_longer_than_a_week_is_refused() -> None:
-    with pytest.raises(InvalidOption, match="connect_timeout_ms"):
+    with pytest.raises(InvalidOptionError, match="connect_timeout_ms"):
         ConnectionOptions(connect_timeout_ms=10**15)
 
 
 @pytest.mark.parametrize("url", ["", "http://x", "localhost:6379", "valkey://x/abc", 5, b"valkey://x"])
 def test_an_address_that_cannot_be_is_refused_where_it_is_given(url: str) -> None:
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         EchoMQ(url)
 
 
 def test_a_lone_program_gets_its_embedded_server_back_after_keeper_and_server_were_killed(tmp_path: Path) -> None:
     quick = ConnectionOptions(reply_timeout_ms=500, reconnect_last_ms=100)
     with EchoMQ(connection=quick, home=tmp_path, environ={}) as app:
-        jobs = app.blocking_jobs("q")
+        jobs = app.jobs_sync("q")
         jobs.enqueue(b"before")
         with app.new_blocking_client() as client:
             assert client.command("WAITAOF", 1, 0, 5000) == [1, 0]

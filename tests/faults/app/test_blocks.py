@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import Closed
+from echomq.errors import ClosedError
 from tests.servers import RealServer
-from tests.silent import run_silent
+from tests.silent import run_python
 
 PATIENCE_S = 60
 
@@ -23,10 +23,10 @@ def app(server: RealServer) -> EchoMQ:
 def test_a_block_inside_another_one_does_not_close(app: EchoMQ, queue: str) -> None:
     with app:
         with app:
-            app.blocking_jobs(queue).enqueue(b"inner")
-        app.blocking_jobs(queue).enqueue(b"outer")
-    with pytest.raises(Closed, match="enter it again"):
-        app.blocking_jobs(queue).enqueue(b"after")
+            app.jobs_sync(queue).enqueue(b"inner")
+        app.jobs_sync(queue).enqueue(b"outer")
+    with pytest.raises(ClosedError, match="enter it again"):
+        app.jobs_sync(queue).enqueue(b"after")
 
 
 async def test_blocks_of_both_faces_hold_it_open_together(app: EchoMQ, queue: str) -> None:
@@ -36,7 +36,7 @@ async def test_blocks_of_both_faces_hold_it_open_together(app: EchoMQ, queue: st
                 await app.jobs(queue).enqueue(b"inner")
             await app.jobs(queue).enqueue(b"between")
         await app.jobs(queue).enqueue(b"outer")
-    with pytest.raises(Closed, match="enter it again"):
+    with pytest.raises(ClosedError, match="enter it again"):
         await app.jobs(queue).enqueue(b"after")
 
 
@@ -47,7 +47,7 @@ def test_a_thread_that_ends_its_block_ends_no_other_ones(app: EchoMQ, queue: str
         with app:
             has_entered.set()
             assert has_left.wait(PATIENCE_S)
-            app.blocking_jobs(queue).enqueue(b"x")
+            app.jobs_sync(queue).enqueue(b"x")
 
     with ThreadPoolExecutor(1) as threads:
         with app:
@@ -55,8 +55,8 @@ def test_a_thread_that_ends_its_block_ends_no_other_ones(app: EchoMQ, queue: str
             assert has_entered.wait(PATIENCE_S)
         has_left.set()
         done.result(PATIENCE_S)
-    with pytest.raises(Closed):
-        app.blocking_jobs(queue).enqueue(b"x")
+    with pytest.raises(ClosedError):
+        app.jobs_sync(queue).enqueue(b"x")
 
 
 def test_threads_and_loops_that_come_and_go_never_find_it_closed(app: EchoMQ, queue: str) -> None:
@@ -71,12 +71,12 @@ def test_threads_and_loops_that_come_and_go_never_find_it_closed(app: EchoMQ, qu
             return
         for _ in range(10):
             with app:
-                app.blocking_jobs(queue).enqueue(b"x")
+                app.jobs_sync(queue).enqueue(b"x")
 
     with ThreadPoolExecutor(6) as threads:
         list(threads.map(in_thread, range(6)))
     with app:
-        assert app.blocking_jobs(queue).counts()["pending"] == 60
+        assert app.jobs_sync(queue).counts()["pending"] == 60
 
 
 async def test_a_loop_enters_again_after_a_block_of_plain_code_was_the_last(app: EchoMQ, queue: str) -> None:
@@ -91,12 +91,12 @@ async def test_a_loop_enters_again_after_a_block_of_plain_code_was_the_last(app:
 def test_a_close_is_for_all_and_later_blocks_count_anew(app: EchoMQ, queue: str) -> None:
     with app:
         app.close()
-        with pytest.raises(Closed):
-            app.blocking_jobs(queue).enqueue(b"x")
+        with pytest.raises(ClosedError):
+            app.jobs_sync(queue).enqueue(b"x")
     with app, app:
-        app.blocking_jobs(queue).enqueue(b"x")
-    with pytest.raises(Closed):
-        app.blocking_jobs(queue).enqueue(b"x")
+        app.jobs_sync(queue).enqueue(b"x")
+    with pytest.raises(ClosedError):
+        app.jobs_sync(queue).enqueue(b"x")
 
 
 def test_one_that_cannot_be_opened_is_left_closed(tmp_path: Path) -> None:
@@ -104,13 +104,13 @@ def test_one_that_cannot_be_opened_is_left_closed(tmp_path: Path) -> None:
     for _ in range(2):
         with pytest.raises(Exception, match="nobody"), app:
             pass
-    with pytest.raises(Closed):
-        app.blocking_jobs("q").enqueue(b"x")
+    with pytest.raises(ClosedError):
+        app.jobs_sync("q").enqueue(b"x")
 
 
 PROGRAM = """
 import asyncio
-from echomq import EchoMQ, TaskWorker
+from echomq import EchoMQ, Worker
 from echomq.worker import WorkerOptions
 
 app = EchoMQ(queue="entered")
@@ -139,7 +139,7 @@ def later_in_process(number: int) -> None:
     second.enqueue_sync(number)
 
 async def main() -> None:
-    async with TaskWorker(app, options=WorkerOptions(processes=1)) as worker:
+    async with Worker(app, options=WorkerOptions(processes=1)) as worker:
         for task in (in_thread, in_loop, in_process, later_in_process):
             print(await (await task.enqueue(1)).result(timeout=60))
         while worker.counts.completed < 8:
@@ -154,6 +154,6 @@ if __name__ == "__main__":
 def test_a_task_may_enter_the_application_that_its_worker_serves(server: RealServer, tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
-    *values, cancelled = run_silent(str(program), ECHOMQ_URL=server.url)
+    *values, cancelled = run_python(str(program), ECHOMQ_URL=server.url)
     assert values == ["None"] * 4
     assert "Cancelled" in cancelled

@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from echomq import EchoMQ
-from echomq.drivers.aio import AioClient
-from echomq.errors import Closed
+from echomq.drivers.aio import AsyncConnector
+from echomq.errors import ClosedError
 from echomq.server_address import ServerAddress
 from tests.servers import RealServer
 
@@ -38,7 +38,7 @@ async def test_a_cancel_as_the_node_number_is_returned_closes_all_the_same(app: 
     leaving = asyncio.create_task(cancelled())
     await asyncio.wait([leaving])
     assert leaving.cancelled()
-    with pytest.raises(Closed):
+    with pytest.raises(ClosedError):
         await app.jobs(queue).enqueue(b"x")
     await request(app, queue)
 
@@ -46,21 +46,21 @@ async def test_a_cancel_as_the_node_number_is_returned_closes_all_the_same(app: 
 async def test_a_cancel_as_the_client_closes_leaves_it_closed_and_the_next_block_open(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    close, clients = AioClient.close, list[AioClient]()
+    close, clients = AsyncConnector.close, list[AsyncConnector]()
 
-    async def cancelled(client: AioClient) -> None:
+    async def cancelled(client: AsyncConnector) -> None:
         if not clients:
             clients.append(client)
             leaving.cancel()
             await turns(1)
         await close(client)
 
-    monkeypatch.setattr(AioClient, "close", cancelled)
+    monkeypatch.setattr(AsyncConnector, "close", cancelled)
     leaving = asyncio.create_task(request(app, queue))
     await asyncio.wait([leaving])
     assert leaving.cancelled()
     await request(app, queue)
-    with pytest.raises(Closed):
+    with pytest.raises(ClosedError):
         await clients[0].command("PING")
 
 
@@ -90,14 +90,14 @@ async def test_who_is_cancelled_while_waiting_for_a_closing_begins_no_second_one
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second would end first and let the next block in, which the first then closes."""
-    close, has_begun, may_end = AioClient.close, asyncio.Event(), asyncio.Event()
+    close, has_begun, may_end = AsyncConnector.close, asyncio.Event(), asyncio.Event()
 
-    async def slow(client: AioClient) -> None:
+    async def slow(client: AsyncConnector) -> None:
         has_begun.set()
         await may_end.wait()
         await close(client)
 
-    monkeypatch.setattr(AioClient, "close", slow)
+    monkeypatch.setattr(AsyncConnector, "close", slow)
     leaving = asyncio.create_task(request(app, queue))
     await has_begun.wait()
     entering = asyncio.create_task(request(app, queue))

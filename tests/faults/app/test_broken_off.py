@@ -7,35 +7,35 @@ import time
 import pytest
 
 from echomq import EchoMQ
-from echomq.drivers.blocking import BlockingClient
-from echomq.errors import ResultGone
+from echomq.drivers.blocking import SyncConnector
+from echomq.errors import ResultNotFoundError
 from echomq.options import ConnectionOptions
 from echomq.results import threads as threads_room
 from echomq.results.blocking import BlockingResults
-from echomq.results.threads import Threads, Waiter
-from echomq.tasks import Handle
+from echomq.results.threads import SyncResultWaiter, WaitingThread
+from echomq.tasks import JobHandle
 from tests.faults.app.test_results_told import until_watched_sync
-from tests.faults.app.work import doubling, work_off
-from tests.handlers import broken_off
+from tests.faults.app.work import define_double, run_ready_jobs
+from tests.handlers import interrupt_at_every_point
 from tests.servers import RealServer
-from tests.silent import run_silent
+from tests.silent import run_python
 
 # A socket that was just made, and that nobody has yet, is closed as it is collected, with this warning.
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 
 
 def test_the_next_call_of_a_client_gets_its_own_reply(server: RealServer) -> None:
-    with BlockingClient(ConnectionOptions(url=server.url)) as client:
+    with SyncConnector(ConnectionOptions(url=server.url)) as client:
         client.command("PING")
-        for place in broken_off(lambda: client.command("ECHO", "broken off")):
+        for place in interrupt_at_every_point(lambda: client.command("ECHO", "broken off")):
             assert client.command("ECHO", str(place)) == str(place).encode()
 
 
 def test_an_application_whose_first_call_was_broken_off_enqueues(server: RealServer) -> None:
     apps = [EchoMQ(server.url)]
-    for _ in broken_off(lambda: apps[-1].blocking_jobs("broken-off").enqueue(b"x")):
+    for _ in interrupt_at_every_point(lambda: apps[-1].jobs_sync("broken-off").enqueue(b"x")):
         with apps[-1] as app:
-            assert app.blocking_jobs("broken-off").enqueue(b"y").job
+            assert app.jobs_sync("broken-off").enqueue(b"y").job_id
         apps.append(EchoMQ(server.url))
     apps[-1].close()
 
@@ -43,45 +43,45 @@ def test_an_application_whose_first_call_was_broken_off_enqueues(server: RealSer
 def test_whoever_led_the_waiting_threads_wakes_another(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    led: list[Waiter] = []
-    plain = Threads._leads
+    led: list[WaitingThread] = []
+    plain = SyncResultWaiter._try_lead
 
-    def leads(self: Threads, waiter: Waiter) -> bool:
+    def leads(self: SyncResultWaiter, waiter: WaitingThread) -> bool:
         led.append(waiter)
         return plain(self, waiter)
 
-    monkeypatch.setattr(Threads, "_leads", leads)
-    double, keys = doubling(app, queue), app.blocking_jobs(queue).keys
+    monkeypatch.setattr(SyncResultWaiter, "_try_lead", leads)
+    double, keys = define_double(app, queue), app.jobs_sync(queue).keys
     done = double.enqueue_sync(1)
-    work_off(app, queue)
+    run_ready_jobs(app, queue)
     results = BlockingResults(app._blocking)
-    threads = results._by_process[os.getpid()] = Threads(app._blocking)
-    other = Waiter(keys, double.enqueue_sync(2).job, time.monotonic() + 3_600)
-    threads.come(other)
-    for _ in broken_off(lambda: results.end_of(keys, done.job, deadline=time.monotonic() + 60)):
+    threads = results._by_process[os.getpid()] = SyncResultWaiter(app._blocking)
+    other = WaitingThread(keys, double.enqueue_sync(2).job_id, time.monotonic() + 3_600)
+    threads._register(other)
+    for _ in interrupt_at_every_point(lambda: results.wait(keys, done.job_id, deadline=time.monotonic() + 60)):
         assert threads._leader is None
-        assert other._sleeps.acquire(blocking=False) or not led
-        assert list(threads._waiting) == [other.place]
+        assert other._wakeup.acquire(blocking=False) or not led
+        assert list(threads._waiting) == [other.key]
         led.clear()
     results.close()
 
 
 def test_whoever_waits_next_is_told(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads_room, "ASK_AGAIN_S", 3_600.0)
-    double = doubling(app, queue)
+    monkeypatch.setattr(threads_room, "RECHECK_INTERVAL_S", 3_600.0)
+    double = define_double(app, queue)
     done = double.enqueue_sync(1)
-    work_off(app, queue)
+    run_ready_jobs(app, queue)
 
-    def remove(handle: Handle[int]) -> None:
+    def remove(handle: JobHandle[int]) -> None:
         until_watched_sync(app, handle)
-        app.blocking_jobs(queue).remove(handle.job)
+        app.jobs_sync(queue).remove(handle.job_id)
 
-    for place in broken_off(lambda: done.result_sync(timeout=60)):
+    for place in interrupt_at_every_point(lambda: done.result_sync(timeout=60)):
         handle = double.enqueue_sync(place)
 
         remover = threading.Thread(target=remove, args=(handle,))
         remover.start()
-        with pytest.raises(ResultGone):
+        with pytest.raises(ResultNotFoundError):
             handle.result_sync(timeout=20)
         remover.join()
 
@@ -107,4 +107,4 @@ for _ in range(3_000):
 
 
 def test_a_command_that_is_packed_meanwhile_does_not_crash_the_program() -> None:
-    run_silent("-c", PACKING)
+    run_python("-c", PACKING)

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Enqueued
-from echomq.drivers.aside import aside
-from echomq.errors import Disconnected
-from echomq.links import AioLink
-from tests.busy import busy_pool
+from echomq.drivers.aside import run_in_thread
+from echomq.errors import DisconnectedError
+from echomq.links import AsyncConnectionManager
+from tests.busy import saturated_executor
 from tests.servers import RealServer, valkey_server
 
 
 async def test_a_loop_makes_its_first_call_and_closes(server: RealServer) -> None:
-    async with busy_pool():
+    async with saturated_executor():
         app = EchoMQ(server.url)
         assert isinstance(await app.jobs("busy").enqueue(b"x"), Enqueued)
         await app.aclose()
@@ -23,22 +23,22 @@ async def test_a_loop_makes_its_first_call_and_closes(server: RealServer) -> Non
 
 async def test_what_plain_code_opened_is_closed_from_a_loop(server: RealServer) -> None:
     app = EchoMQ(server.url)
-    app.blocking_jobs("busy").enqueue(b"x")
-    async with busy_pool():
+    app.jobs_sync("busy").enqueue(b"x")
+    async with saturated_executor():
         await app.aclose()
 
 
 async def test_a_host_is_found_by_its_name() -> None:
     with valkey_server(tcp=True) as server:
-        async with busy_pool(), EchoMQ(f"valkey://localhost:{server.port}") as app:
+        async with saturated_executor(), EchoMQ(f"valkey://localhost:{server.port}") as app:
             assert isinstance(await app.jobs("busy").enqueue(b"x"), Enqueued)
 
 
 async def test_a_call_without_a_server_ends_in_its_time() -> None:
     app = EchoMQ("unix:///nowhere", connection=ConnectionOptions(reply_timeout_ms=50))
-    async with busy_pool():
+    async with saturated_executor():
         for call in (app.jobs("busy").counts(), app.jobs("busy").enqueue(b"x")):
-            with pytest.raises(Disconnected):
+            with pytest.raises(DisconnectedError):
                 await call
         await app.aclose()
 
@@ -53,7 +53,7 @@ async def test_calls_that_find_the_server_gone_see_to_it_one_at_a_time() -> None
             return self
 
         async def command(self, *_: object) -> None:
-            raise Disconnected("gone")
+            raise DisconnectedError("gone")
 
         async def revived(self) -> bool:
             self.asking += 1
@@ -63,18 +63,18 @@ async def test_calls_that_find_the_server_gone_see_to_it_one_at_a_time() -> None
             return False
 
     gone: Any = Gone()
-    link = AioLink(gone, ConnectionOptions())
+    link = AsyncConnectionManager(gone, ConnectionOptions())
     with link.replaced(gone):
         answers = await asyncio.gather(*[link.command("PING") for _ in range(20)], return_exceptions=True)
-    assert [type(answer) for answer in answers] == [Disconnected] * 20
+    assert [type(answer) for answer in answers] == [DisconnectedError] * 20
     assert gone.most == 1
 
 
 async def test_what_is_done_aside_leaves_no_thread() -> None:
     before = threading.enumerate()
-    assert await aside(threading.get_ident) not in {each.ident for each in before}
+    assert await run_in_thread(threading.get_ident) not in {each.ident for each in before}
     with pytest.raises(KeyError):
-        await aside({}.popitem)
+        await run_in_thread({}.popitem)
     assert threading.enumerate() == before
 
 
@@ -83,4 +83,4 @@ async def test_what_is_done_aside_is_done_here_where_no_thread_starts(monkeypatc
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
-    assert await aside(threading.get_ident) == threading.get_ident()
+    assert await run_in_thread(threading.get_ident) == threading.get_ident()

@@ -11,9 +11,9 @@ from itertools import pairwise
 
 import pytest
 
-from echomq import BlockingJobs, ClaimedMany, Completed, Completion, EchoMQ, Finished
-from echomq.worker import TaskWorker, WorkerOptions
-from tests.faults.worker.scene import PATIENCE_S, counted, eventually, serving
+from echomq import ClaimedMany, Completed, Completion, EchoMQ, Finished, SyncJobs
+from echomq.worker import Worker, WorkerOptions
+from tests.faults.worker.scene import PATIENCE_S, eventually, running_worker, wait_for_counts
 from tests.servers import RealServer, valkey_server
 
 JOBS = 2_000
@@ -26,24 +26,24 @@ def server() -> Iterator[RealServer]:
         yield started
 
 
-def a_round(jobs: BlockingJobs, *, result_ttl_ms: int | None = None) -> None:
+def a_round(jobs: SyncJobs, *, result_ttl_ms: int | None = None) -> None:
     """Admit, claim, log, complete and, where results are kept for long, read them."""
-    ids = [answer.job for answer in jobs.enqueue_many([b"payload"] * JOBS)]
+    ids = [answer.job_id for answer in jobs.enqueue_many([b"payload"] * JOBS)]
     while isinstance(claimed := jobs.claim_many(lease_ms=60_000, size=500), ClaimedMany) and claimed.jobs:
-        jobs.add_log(claimed.jobs[0].job, b"begun", token=claimed.jobs[0].token)
-        done = [Completion(each.job, each.token, b"result", result_ttl_ms) for each in claimed.jobs]
+        jobs.add_log(claimed.jobs[0].job_id, b"begun", token=claimed.jobs[0].token)
+        done = [Completion(each.job_id, each.token, b"result", result_ttl_ms) for each in claimed.jobs]
         assert {type(answer) for answer in jobs.complete_many(done)} == {Completed}
     if result_ttl_ms == KEPT_MS:
         assert {type(answer) for answer in jobs.get_results(ids)} == {Finished}
 
 
 def keys_of(server: RealServer) -> int:
-    return int(server.ask("DBSIZE").lstrip(b":"))
+    return int(server.execute("DBSIZE").lstrip(b":"))
 
 
 def test_completed_jobs_leave_nothing_on_the_server(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        jobs = app.blocking_jobs("q")
+        jobs = app.jobs_sync("q")
         a_round(jobs)
         after_one = keys_of(server)
         for _ in range(3):
@@ -53,7 +53,7 @@ def test_completed_jobs_leave_nothing_on_the_server(server: RealServer) -> None:
 
 def test_kept_results_go_when_their_time_is_over(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        jobs = app.blocking_jobs("q")
+        jobs = app.jobs_sync("q")
         a_round(jobs)
         without = keys_of(server)
         a_round(jobs, result_ttl_ms=500)
@@ -65,7 +65,7 @@ def test_kept_results_go_when_their_time_is_over(server: RealServer) -> None:
 
 def test_a_long_lived_program_does_not_grow(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        jobs = app.blocking_jobs("q")
+        jobs = app.jobs_sync("q")
         tracemalloc.start()
         try:
             for _ in range(2):
@@ -108,9 +108,9 @@ async def test_a_worker_takes_no_more_memory_after_forty_thousand_jobs_than_afte
             nonlocal done
             await nothing.enqueue_many([(number,) for number in range(size)])
             done += size
-            await counted(app.jobs("q"), completed=done, active=0)
+            await wait_for_counts(app.jobs("q"), completed=done, active=0)
 
-        async with serving(TaskWorker(app, options=WorkerOptions(concurrency=100))):
+        async with running_worker(Worker(app, options=WorkerOptions(concurrency=100))):
             grown = await grown_blocks(a_round)
     assert grown < size / 10  # an object for each job would be ten times that
 
@@ -130,7 +130,7 @@ async def test_a_program_that_awaits_results_by_their_handles_does_not_grow_and_
             results = await asyncio.gather(*[handle.result(timeout=PATIENCE_S) for handle in handles])
             assert results == [2 * number for number in range(size)]
 
-        async with serving(TaskWorker(app, options=WorkerOptions(concurrency=100))):
+        async with running_worker(Worker(app, options=WorkerOptions(concurrency=100))):
             handle = await double.enqueue(1)
             await handle.result(timeout=PATIENCE_S)
             keys = keys_of(server)

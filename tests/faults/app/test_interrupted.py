@@ -8,13 +8,13 @@ import pytest
 import echomq.links
 import echomq.nodes
 from echomq import EchoMQ, Enqueued
-from echomq.drivers._blocking_link import BlockingLink
-from echomq.errors import CallInCall
+from echomq.drivers._blocking_link import SyncConnection
+from echomq.errors import ReentrantCallError
 from echomq.ids import Minter
-from echomq.nodes import NodeHolder
+from echomq.nodes import NodeIdLease
 from echomq.server_address import ServerAddress
 from tests.servers import RealServer
-from tests.silent import run_silent
+from tests.silent import run_python
 
 
 def interrupted(patch: pytest.MonkeyPatch, place: type, step: str, call: Callable[[], object]) -> list[object]:
@@ -27,7 +27,7 @@ def interrupted(patch: pytest.MonkeyPatch, place: type, step: str, call: Callabl
             came.append(None)
             try:
                 came[0] = call()
-            except CallInCall as error:
+            except ReentrantCallError as error:
                 came[0] = error
         return plain(*args, **more)
 
@@ -39,23 +39,23 @@ def interrupted(patch: pytest.MonkeyPatch, place: type, step: str, call: Callabl
     ("place", "step", "is_served"),
     [
         (ServerAddress, "resolve", False),
-        (BlockingLink, "exchange", False),
+        (SyncConnection, "exchange", False),
         (Minter, "assign", False),
-        (NodeHolder, "accept", True),
-        (NodeHolder, "mint", True),
+        (NodeIdLease, "accept", True),
+        (NodeIdLease, "mint", True),
     ],
 )
 def test_a_call_that_interrupts_the_first_one_is_served_or_refused(
     server: RealServer, monkeypatch: pytest.MonkeyPatch, place: type, step: str, is_served: bool
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(echomq.links, "LEASE_PATIENCE_MS", 1)  # nobody is to wait at all
+        patch.setattr(echomq.links, "LEASE_WAIT_MS", 1)  # nobody is to wait at all
         app = EchoMQ(server.url)
-        jobs = app.blocking_jobs("interrupted")
+        jobs = app.jobs_sync("interrupted")
         came = interrupted(patch, place, step, lambda: jobs.enqueue(b"of the handler"))
         assert isinstance(jobs.enqueue(b"x"), Enqueued)
     (answer,) = came
-    assert isinstance(answer, Enqueued if is_served else CallInCall)
+    assert isinstance(answer, Enqueued if is_served else ReentrantCallError)
     assert isinstance(jobs.enqueue(b"x"), Enqueued)
     app.close()
 
@@ -89,19 +89,19 @@ def test_an_id_that_is_minted_in_the_middle_of_another_is_none_twice() -> None:
 async def test_plain_code_in_a_loop_does_not_wait_for_a_coroutine_of_the_loop(
     server: RealServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(echomq.links, "LEASE_PATIENCE_MS", 1)
+    monkeypatch.setattr(echomq.links, "LEASE_WAIT_MS", 1)
     async with EchoMQ(server.url) as app:
         leasing = asyncio.create_task(app.jobs("interrupted").enqueue(b"x"))
-        while app._nodes._held._in_flight is None:  # noqa: ASYNC110 - nobody tells
+        while app._nodes._state._in_flight is None:  # noqa: ASYNC110 - nobody tells
             await asyncio.sleep(0)
-        assert isinstance(app.blocking_jobs("interrupted").enqueue(b"x"), Enqueued)
+        assert isinstance(app.jobs_sync("interrupted").enqueue(b"x"), Enqueued)
         assert isinstance(await leasing, Enqueued)
 
 
 HANDLER = """
 import signal, sys
 from echomq import EchoMQ
-from echomq.errors import CallInCall
+from echomq.errors import ReentrantCallError
 
 app = EchoMQ(sys.argv[1])
 came = []
@@ -112,7 +112,7 @@ def work() -> None: ...
 def handle(*_):
     try:
         came.append(work.enqueue_sync())
-    except CallInCall as error:
+    except ReentrantCallError as error:
         came.append(error)
 
 signal.signal(signal.SIGALRM, handle)
@@ -126,4 +126,4 @@ app.close()
 
 
 def test_a_signal_handler_that_enqueues_stops_nothing(server: RealServer) -> None:
-    run_silent("-W", "error", "-c", HANDLER, server.url)
+    run_python("-W", "error", "-c", HANDLER, server.url)

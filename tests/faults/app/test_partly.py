@@ -9,10 +9,10 @@ from typing import Any
 import hiredis
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ, NewJob, NotAllEnqueued, StoredJob, Unknown
-from echomq.errors import WrongType
+from echomq import ConnectionOptions, EchoMQ, NewJob, OutcomeUnknownError, PartialEnqueueError, StoredJob
+from echomq.errors import WrongTypeError
 from echomq.tasks import Task
-from tests.faults.connector.peer import Script, Talk, scripted
+from tests.faults.connector.peer import Script, ScriptedConnection, scripted_server
 from tests.servers import RealServer
 
 TOTAL = 3_000  # steps of equal size, whichever comes first
@@ -37,19 +37,19 @@ def relay(server: RealServer, *, cut_after: int | None = None, lands: bool = Fal
             reader.feed(data)
         return raw, not isinstance(reply, hiredis.ReplyError)
 
-    def follow(talk: Talk) -> None:
+    def follow(talk: ScriptedConnection) -> None:
         left = cut_after
         with socket.socket(socket.AF_UNIX) as upstream, contextlib.suppress(EOFError):
             upstream.connect(server.unix_path)
             while True:
-                words = talk.command()
+                words = talk.read_command()
                 admits = words[0] in (b"EVALSHA", b"EVAL") and any(MARK in word for word in words[-4:])
                 if admits and left == 0 and not lands:
-                    return talk.hang_up()
+                    return talk.half_close()
                 raw, is_done = ask(upstream, words)
                 if admits and is_done and left is not None:  # else the server has forgotten the script
                     if left == 0:
-                        return talk.hang_up()
+                        return talk.half_close()
                     left -= 1
                 talk.send(raw)
 
@@ -78,38 +78,43 @@ async def test_a_link_that_dies_between_the_steps_leaves_handles_and_a_rest_that
     server: RealServer, queue: str, kind: str, lands: bool
 ) -> None:
     items, steps, step = KINDS[kind]
-    with scripted(relay(server, cut_after=steps, lands=lands), relay(server)) as peer:
+    with scripted_server(relay(server, cut_after=steps, lands=lands), relay(server)) as peer:
         async with EchoMQ(peer.url, connection=PATIENT) as app:
             note = noting(app, queue)
             given = items(note)
             total = len(given)
-            with pytest.raises(NotAllEnqueued, match=f"{steps * step} of {total} jobs are known") as caught:
+            with pytest.raises(PartialEnqueueError, match=f"{steps * step} of {total} jobs are known") as caught:
                 await note.enqueue_many(given)
             error = caught.value
-            assert isinstance(error.failure, Unknown)
-            assert error.__cause__ is error.failure
-            known = [handle for handle in error.answers if handle is not None]
-            assert (len(error.answers), len(known), len(error.rest)) == (total, steps * step, total - steps * step)
+            assert isinstance(error.cause, OutcomeUnknownError)
+            assert error.__cause__ is error.cause
+            known = [handle for handle in error.results if handle is not None]
+            assert (len(error.results), len(known), len(error.remaining)) == (total, steps * step, total - steps * step)
 
-            rest = await note.enqueue_many(error.rest)
+            rest = await note.enqueue_many(error.remaining)
             landed = min(step, len(rest)) if lands else 0
             assert sum(not handle.is_new for handle in rest) == landed
             again = iter(rest)
-            handles = [handle or next(again) for handle in error.answers]
-            rows = [await app.jobs(queue).get_job(handle.job) for handle in handles[:: total // 50]]
-            numbers = [app.registry.read(row.payload).call({})[1] for row in rows if isinstance(row, StoredJob)]
+            handles = [handle or next(again) for handle in error.results]
+            rows = [await app.jobs(queue).get_job(handle.job_id) for handle in handles[:: total // 50]]
+            numbers = [
+                app.registry.decode(row.payload).to_call_args({})[1] for row in rows if isinstance(row, StoredJob)
+            ]
             assert numbers == [{"number": number} for number in range(0, total, total // 50)], "each under its own id"
             counts = await app.jobs(queue).counts()
             assert counts["pending"] + counts["schedule"] + (await app.lanes(queue).depth("a")) == total
 
 
 def test_plain_code_learns_the_same_of_jobs_of_bytes(server: RealServer, queue: str) -> None:
-    with scripted(relay(server, cut_after=1), relay(server)) as peer, EchoMQ(peer.url, connection=PATIENT) as app:
-        jobs = app.blocking_jobs(queue)
+    with (
+        scripted_server(relay(server, cut_after=1), relay(server)) as peer,
+        EchoMQ(peer.url, connection=PATIENT) as app,
+    ):
+        jobs = app.jobs_sync(queue)
         payloads = [MARK + b"%d" % number for number in range(TOTAL)]
-        with pytest.raises(NotAllEnqueued) as caught:
+        with pytest.raises(PartialEnqueueError) as caught:
             jobs.enqueue_many(payloads)
-        rest = caught.value.rest
+        rest = caught.value.remaining
         assert Counter(map(type, rest)) == {NewJob: TOTAL - 1_000}
         assert {one.payload for one in rest} < set(payloads)
         assert len(jobs.enqueue_many(rest)) == len(rest)
@@ -119,10 +124,10 @@ def test_plain_code_learns_the_same_of_jobs_of_bytes(server: RealServer, queue: 
 async def test_a_call_of_which_nothing_was_enqueued_raises_the_plain_reason(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
         jobs, note = app.jobs(queue), noting(app, queue)
-        server.ask("SET", jobs.keys.pending.decode(), "no set")
+        server.execute("SET", jobs.keys.pending.decode(), "no set")
         try:
             for items in ([(1,)] * TOTAL, [note.message(1, lane="a"), note.message(1)]):
-                with pytest.raises(WrongType):
+                with pytest.raises(WrongTypeError):
                     await note.enqueue_many(items)
         finally:
-            server.ask("DEL", jobs.keys.pending.decode())
+            server.execute("DEL", jobs.keys.pending.decode())

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, StoredJob
-from echomq.errors import ResultGone, StillWaiting
+from echomq.errors import ResultNotFoundError, ResultTimeoutError
 from echomq.results import hub
 from echomq.results import threads as threads_room
-from echomq.tasks import Handle
-from tests.faults.app.work import doubling, forgetful, work_off
+from echomq.tasks import JobHandle
+from tests.faults.app.work import define_double, define_no_result, run_ready_jobs
 from tests.servers import RealServer, valkey_server
-from tests.silent import run_silent
+from tests.silent import run_python
 
 PATIENCE_S = 120.0
 """However busy the machine is."""
@@ -29,18 +29,18 @@ def asks_once(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(room, "ASK_AGAIN_S", 3_600.0)
 
 
-def is_watched(app: EchoMQ, handle: Handle[Any]) -> bool:
+def is_watched(app: EchoMQ, handle: JobHandle[Any]) -> bool:
     """Whether somebody waits for a job, as its row tells."""
-    row = app.blocking_jobs(handle.definition.queue).get_job(handle.job)
+    row = app.jobs_sync(handle.definition.queue).get_job(handle.job_id)
     return isinstance(row, StoredJob) and bool(row.watchers)
 
 
-async def until_watched(app: EchoMQ, *handles: Handle[Any]) -> None:
+async def until_watched(app: EchoMQ, *handles: JobHandle[Any]) -> None:
     for handle in handles:
         await asyncio.to_thread(until_watched_sync, app, handle)
 
 
-def until_watched_sync(app: EchoMQ, *handles: Handle[Any]) -> None:
+def until_watched_sync(app: EchoMQ, *handles: JobHandle[Any]) -> None:
     until = time.monotonic() + 30
     for handle in handles:
         while not is_watched(app, handle):
@@ -64,7 +64,7 @@ async def test_ten_thousand_awaited_results_take_one_more_connection(server: Rea
     with EchoMQ(server.url) as other:
         async with EchoMQ(connection=named) as app:
             queues = [f"{queue}-{at}" for at in range(4)]
-            handles: list[Handle[int]] = []
+            handles: list[JobHandle[int]] = []
             for each in queues:
                 task = app.task(queue=each, name=each)(_double)
                 other.task(queue=each, name=each)(_double)
@@ -74,7 +74,7 @@ async def test_ten_thousand_awaited_results_take_one_more_connection(server: Rea
             await until_watched(other, *handles[::500])
             assert connections(server, queue) == 2
             for each in queues:
-                assert await asyncio.to_thread(work_off, other, each) == 2_500
+                assert await asyncio.to_thread(run_ready_jobs, other, each) == 2_500
             async with asyncio.timeout(PATIENCE_S):
                 assert sum(await asyncio.gather(*waiting)) == 4 * sum(range(0, 5_000, 2))
             assert connections(server, queue) == 2
@@ -88,7 +88,7 @@ def _double(number: int) -> int:
 def test_the_threads_of_a_program_share_one_more_connection(
     server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(threads_room, "_LOOK_UP_S", 60.0)  # a leader is woken, it does not look up
+    monkeypatch.setattr(threads_room, "_LEADER_POLL_S", 60.0)  # a leader is woken, it does not look up
     named = ConnectionOptions(url=server.url, client_name=queue)
     with EchoMQ(server.url) as other, EchoMQ(connection=named) as app:
         queues = [f"{queue}-{at}" for at in range(4)]
@@ -105,7 +105,7 @@ def test_the_threads_of_a_program_share_one_more_connection(
         until_watched_sync(other, *handles)
         assert connections(server, queue) == 2
         for each in queues:
-            assert work_off(other, each) == 8
+            assert run_ready_jobs(other, each) == 8
         for thread in threads:
             thread.join(PATIENCE_S)
         assert sorted(results) == sorted(4 * list(range(0, 16, 2)))
@@ -115,13 +115,13 @@ def test_the_threads_of_a_program_share_one_more_connection(
 @pytest.mark.usefixtures("asks_once")
 async def test_what_a_lost_link_missed_is_asked_for(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        task = doubling(app, queue)
+        task = define_double(app, queue)
         for number in range(20):
             handle = await task.enqueue(number)
             waiting = asyncio.ensure_future(handle.result())
             await until_watched(app, handle)
-            await asyncio.to_thread(server.ask, "CLIENT", "KILL", "TYPE", "pubsub")
-            await asyncio.to_thread(work_off, app, queue)
+            await asyncio.to_thread(server.execute, "CLIENT", "KILL", "TYPE", "pubsub")
+            await asyncio.to_thread(run_ready_jobs, app, queue)
             async with asyncio.timeout(PATIENCE_S):
                 assert await waiting == 2 * number
 
@@ -129,15 +129,15 @@ async def test_what_a_lost_link_missed_is_asked_for(server: RealServer, queue: s
 @pytest.mark.usefixtures("asks_once")
 def test_what_a_lost_link_missed_is_asked_for_in_plain_code(server: RealServer, queue: str) -> None:
     with EchoMQ(server.url) as app:
-        task = doubling(app, queue)
+        task = define_double(app, queue)
         for number in range(5):
             handle = task.enqueue_sync(number)
             results: list[int] = []
             waiting = threading.Thread(target=lambda one=handle, to=results: to.append(one.result_sync()), daemon=True)
             waiting.start()
             until_watched_sync(app, handle)
-            server.ask("CLIENT", "KILL", "TYPE", "pubsub")
-            work_off(app, queue)
+            server.execute("CLIENT", "KILL", "TYPE", "pubsub")
+            run_ready_jobs(app, queue)
             waiting.join(PATIENCE_S)
             assert results == [2 * number]
 
@@ -153,7 +153,7 @@ async def test_a_result_too_long_for_a_message_is_asked_for(server: RealServer, 
         handle = await long.enqueue(100_000)
         waiting = [asyncio.ensure_future(handle.result()), asyncio.ensure_future(asyncio.to_thread(handle.result_sync))]
         await until_watched(app, handle)
-        await asyncio.to_thread(work_off, app, queue)
+        await asyncio.to_thread(run_ready_jobs, app, queue)
         async with asyncio.timeout(PATIENCE_S):
             assert await asyncio.gather(*waiting) == ["x" * 100_000] * 2
 
@@ -161,40 +161,40 @@ async def test_a_result_too_long_for_a_message_is_asked_for(server: RealServer, 
 async def test_whoever_waits_is_told_that_the_job_was_removed(server: RealServer, queue: str) -> None:
     """Also of a task that keeps no results, whose job could else as well be done."""
     async with EchoMQ(server.url) as app:
-        handle = await forgetful(app, queue).enqueue(1)
+        handle = await define_no_result(app, queue).enqueue(1)
         waiting = asyncio.ensure_future(handle.result())
         await until_watched(app, handle)
         await handle.cancel()
-        with pytest.raises(ResultGone, match="removed, or cancelled"):
+        with pytest.raises(ResultNotFoundError, match="removed, or cancelled"):
             await waiting
 
 
 async def test_where_no_messages_can_be_had_results_come_all_the_same(queue: str) -> None:
     with valkey_server() as server:
         old = ConnectionOptions(url=server.url, resp=2)
-        server.ask("ACL", "SETUSER", "mute", "on", ">x", "~*", "+@all", "resetchannels")
+        server.execute("ACL", "SETUSER", "mute", "on", ">x", "~*", "+@all", "resetchannels")
         mute = ConnectionOptions(url=f"unix://mute:x@{server.unix_path}")
         for options in (old, mute):
             async with EchoMQ(connection=options) as app:
-                handle = await doubling(app, queue).enqueue(21)
+                handle = await define_double(app, queue).enqueue(21)
                 waiting = [asyncio.ensure_future(handle.result(30)), *_in_threads(handle, 2)]
                 await asyncio.sleep(0.05)
-                await asyncio.to_thread(work_off, app, queue)
+                await asyncio.to_thread(run_ready_jobs, app, queue)
                 assert await asyncio.gather(*waiting) == [42] * 3
 
 
-def _in_threads(handle: Handle[int], count: int) -> list["asyncio.Future[int]"]:
+def _in_threads(handle: JobHandle[int], count: int) -> list["asyncio.Future[int]"]:
     return [asyncio.ensure_future(asyncio.to_thread(handle.result_sync, 30)) for _ in range(count)]
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_waits_over_a_connection_of_its_own(server: RealServer, queue: str) -> None:
     with EchoMQ(server.url) as app:
-        task = doubling(app, queue)
+        task = define_double(app, queue)
         first = task.enqueue_sync(1)
-        with pytest.raises(StillWaiting):
+        with pytest.raises(ResultTimeoutError):
             first.result_sync(timeout=0.01)
-        work_off(app, queue)
+        run_ready_jobs(app, queue)
         assert first.result_sync() == 2  # it listens from here on
         second = task.enqueue_sync(2)
         children = []
@@ -207,7 +207,7 @@ def test_a_forked_child_waits_over_a_connection_of_its_own(server: RealServer, q
                 finally:
                     os._exit(status)
             children.append(pid)
-        work_off(app, queue)
+        run_ready_jobs(app, queue)
         assert [os.waitpid(pid, 0)[1] for pid in children] == [0] * 3
         assert second.result_sync() == 4
 
@@ -215,14 +215,14 @@ def test_a_forked_child_waits_over_a_connection_of_its_own(server: RealServer, q
 def test_loops_that_wait_one_after_the_other_leave_nothing_behind(server: RealServer) -> None:
     program = (
         "import asyncio, gc, logging, os, sys\n"
-        "from echomq import EchoMQ, StillWaiting\n"
+        "from echomq import EchoMQ, ResultTimeoutError\n"
         "logging.getLogger('asyncio').setLevel(logging.ERROR)\n"
         "app = EchoMQ(sys.argv[1])\n"
         "@app.task(queue='loops')\n"
         "def double(number: int) -> int: return 2 * number\n"
         "async def once():\n"
         "    try: await (await double.enqueue(1)).result(timeout=0.02)\n"
-        "    except StillWaiting: return\n"
+        "    except ResultTimeoutError: return\n"
         "    raise AssertionError\n"
         "asyncio.run(once())\n"
         "files = len(os.listdir('/proc/self/fd'))\n"
@@ -234,4 +234,4 @@ def test_loops_that_wait_one_after_the_other_leave_nothing_behind(server: RealSe
         "assert len(loops) <= 1, loops\n"
         "app.close()\n"
     )
-    run_silent("-X", "dev", "-W", "error", "-c", program, server.url)
+    run_python("-X", "dev", "-W", "error", "-c", program, server.url)

@@ -12,14 +12,13 @@ from itertools import islice
 import pytest
 
 from echomq import (
-    BlockingSchedules,
     ConnectionOptions,
     Cron,
     Duplicate,
     EchoMQ,
     Every,
     JobId,
-    Missed,
+    MisfirePolicy,
     NewSchedule,
     Occurrence,
     ScheduleChange,
@@ -30,12 +29,13 @@ from echomq import (
     ScheduleResumed,
     StoredJob,
     StoredSchedule,
+    SyncSchedules,
 )
-from echomq.blocking_jobs import BlockingJobs
-from echomq.errors import InvalidName, PayloadTooLarge, WrongType
-from echomq.nodes import NodeHolder
-from echomq.records import DueSchedule, FiredDue, OccurrenceFate, ScheduleFired
-from echomq.schedules import plan
+from echomq.blocking_jobs import SyncJobs
+from echomq.errors import InvalidNameError, PayloadTooLargeError, WrongTypeError
+from echomq.nodes import NodeIdLease
+from echomq.records import DueSchedule, FireDueResult, OccurrenceOutcome, ScheduleFired
+from echomq.schedules import plan_firing
 from echomq.transitions.fire_schedule import fire_schedule
 from tests.harness.lua import _DATABASE, LuaBody
 from tests.harness.state import HOUR
@@ -54,9 +54,9 @@ def url(server: RealServer) -> str:
 def time(server: RealServer) -> Iterator[LuaBody]:
     """What lets time pass, and stops with an empty database."""
     body = LuaBody(server.unix_path)
-    body.drop()
+    body.flush()
     yield body
-    body.drop()
+    body.flush()
     body.close()
 
 
@@ -67,22 +67,22 @@ def app(url: str, time: LuaBody) -> Iterator[EchoMQ]:
 
 
 @pytest.fixture
-def schedules(app: EchoMQ) -> BlockingSchedules:
-    return app.blocking_schedules("mail")
+def schedules(app: EchoMQ) -> SyncSchedules:
+    return app.schedules_sync("mail")
 
 
-def stored(schedules: BlockingSchedules, name: str) -> StoredSchedule:
+def stored(schedules: SyncSchedules, name: str) -> StoredSchedule:
     found = schedules.get(name)
     assert isinstance(found, StoredSchedule)
     return found
 
 
 def server_now(time: LuaBody) -> int:
-    return time.wire.now_ms()
+    return time.connection.now_ms()
 
 
 def row_of(app: EchoMQ, job: JobId) -> StoredJob:
-    row = app.blocking_jobs("mail").get_job(job)
+    row = app.jobs_sync("mail").get_job(job)
     assert isinstance(row, StoredJob)
     return row
 
@@ -90,21 +90,31 @@ def row_of(app: EchoMQ, job: JobId) -> StoredJob:
 # --- declaring --------------------------------------------------------------------------------------------------------
 
 
-def test_a_declaration_stands_as_it_was_made(schedules: BlockingSchedules, time: LuaBody) -> None:
+def test_a_declaration_stands_as_it_was_made(schedules: SyncSchedules, time: LuaBody) -> None:
     made = schedules.register(
-        "nightly", Cron("30 2 * * *", "Europe/Berlin"), b"report", lane="acme", max_attempts=2, missed=Missed.skip()
+        "nightly",
+        Cron("30 2 * * *", "Europe/Berlin"),
+        b"report",
+        lane="acme",
+        max_attempts=2,
+        misfire=MisfirePolicy.skip(),
     )
     assert made.change is ScheduleChange.CREATED
     found = stored(schedules, "nightly")
-    assert found.timing == Cron("30 2 * * *", "Europe/Berlin")
-    assert (found.payload, found.lane, found.max_attempts, found.missed) == (b"report", "acme", 2, Missed.skip())
+    assert found.trigger == Cron("30 2 * * *", "Europe/Berlin")
+    assert (found.payload, found.lane, found.max_attempts, found.misfire) == (
+        b"report",
+        "acme",
+        2,
+        MisfirePolicy.skip(),
+    )
     assert found.next_at_ms == made.next_at_ms == next(Cron("30 2 * * *", "Europe/Berlin").runs_after(server_now(time)))
     assert found.next_runs(3) == tuple(islice(Cron("30 2 * * *", "Europe/Berlin").runs_after(server_now(time)), 3))
 
 
 def test_many_are_declared_in_one_round_trip_and_again_by_every_worker(app: EchoMQ, time: LuaBody) -> None:
-    new = [NewSchedule(name=f"s{number}", timing=QUARTERS, payload=b"") for number in range(30)]
-    new += [NewSchedule(name=f"p{number}", timing=Every(HOUR + number), payload=b"") for number in range(30)]
+    new = [NewSchedule(name=f"s{number}", trigger=QUARTERS, payload=b"") for number in range(30)]
+    new += [NewSchedule(name=f"p{number}", trigger=Every(HOUR + number), payload=b"") for number in range(30)]
 
     async def declare() -> list[ScheduleRegistered]:
         return await app.schedules("mail").register_many(new)
@@ -124,7 +134,7 @@ class WrongClock:
         self._off_ms, self._time = off_ms, time
 
     def unix_ms(self) -> int:
-        return self._time.wire.now_ms() + self._off_ms
+        return self._time.connection.now_ms() + self._off_ms
 
     def monotonic_ms(self) -> int:
         return 0
@@ -134,8 +144,8 @@ class WrongClock:
 def test_case_65_a_host_whose_clock_is_wrong_declares_and_resumes_by_the_servers(
     app: EchoMQ, time: LuaBody, off_ms: int
 ) -> None:
-    jobs = app.blocking_jobs("mail")
-    schedules = BlockingSchedules(jobs, app._blocking, app._nodes, payload_bytes_max=10, clock=WrongClock(off_ms, time))
+    jobs = app.jobs_sync("mail")
+    schedules = SyncSchedules(jobs, app._blocking, app._nodes, max_payload_bytes=10, clock=WrongClock(off_ms, time))
     made = schedules.register("quarters", QUARTERS, b"")
     assert made.next_at_ms is not None
     assert 0 <= made.next_at_ms - server_now(time) <= 15 * MINUTE
@@ -146,20 +156,18 @@ def test_case_65_a_host_whose_clock_is_wrong_declares_and_resumes_by_the_servers
 
 
 def test_what_cannot_be_is_not_sent(app: EchoMQ) -> None:
-    schedules = app.blocking_schedules("mail")
+    schedules = app.schedules_sync("mail")
     for call in (schedules.pause, schedules.resume, schedules.remove, schedules.get, schedules.run_now):
-        with pytest.raises(InvalidName):
+        with pytest.raises(InvalidNameError):
             call("a b")
-    with pytest.raises(PayloadTooLarge):
+    with pytest.raises(PayloadTooLargeError):
         schedules.register("s", QUARTERS, b"x" * (2 << 20))
 
 
 # --- looking after ----------------------------------------------------------------------------------------------------
 
 
-def test_a_pause_lasts_until_it_is_ended_and_nothing_is_made_up_for(
-    schedules: BlockingSchedules, time: LuaBody
-) -> None:
+def test_a_pause_lasts_until_it_is_ended_and_nothing_is_made_up_for(schedules: SyncSchedules, time: LuaBody) -> None:
     first = schedules.register("hourly", Every(HOUR), b"").next_at_ms
     assert first is not None
     assert schedules.pause("hourly") == SchedulePaused("hourly")
@@ -173,26 +181,26 @@ def test_a_pause_lasts_until_it_is_ended_and_nothing_is_made_up_for(
     assert 0 <= resumed.next_at_ms - server_now(time) <= HOUR
 
 
-def test_one_is_run_by_hand(app: EchoMQ, schedules: BlockingSchedules) -> None:
+def test_one_is_run_by_hand(app: EchoMQ, schedules: SyncSchedules) -> None:
     schedules.register("hourly", Every(HOUR), b"x", lane="acme")
     before = stored(schedules, "hourly").next_at_ms
     made = schedules.run_now("hourly")
     assert isinstance(made, Occurrence)
-    row = row_of(app, made.job)
+    row = row_of(app, made.job_id)
     assert (row.schedule, row.tick_ms, row.lane, row.payload) == ("hourly", made.tick_ms, "acme", b"x")
-    assert schedules.run_now("hourly", job=made.job) == Duplicate(made.job)
+    assert schedules.run_now("hourly", job_id=made.job_id) == Duplicate(made.job_id)
     after = stored(schedules, "hourly")
-    assert (after.next_at_ms, after.fires, after.last_job) == (before, 1, made.job)
+    assert (after.next_at_ms, after.fires, after.last_job_id) == (before, 1, made.job_id)
 
 
-def test_one_is_removed(schedules: BlockingSchedules) -> None:
+def test_one_is_removed(schedules: SyncSchedules) -> None:
     schedules.register("hourly", Every(HOUR), b"")
     assert schedules.remove("hourly") == ScheduleRemoved("hourly")
     for call in (schedules.remove, schedules.pause, schedules.resume, schedules.get, schedules.run_now):
         assert call("hourly") == ScheduleGone("hourly")
 
 
-def test_all_are_walked_the_soonest_first(app: EchoMQ, schedules: BlockingSchedules) -> None:
+def test_all_are_walked_the_soonest_first(app: EchoMQ, schedules: SyncSchedules) -> None:
     for number in range(7):
         schedules.register(f"s{number}", Every((7 - number) * HOUR), b"")
     schedules.pause("s3")
@@ -211,12 +219,10 @@ def test_all_are_walked_the_soonest_first(app: EchoMQ, schedules: BlockingSchedu
 # --- firing -----------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_due_is_fired_and_the_next_run_is_told(
-    app: EchoMQ, schedules: BlockingSchedules, time: LuaBody
-) -> None:
-    at = schedules.register("hourly", Every(HOUR), b"x", missed=Missed.all()).next_at_ms
+def test_what_is_due_is_fired_and_the_next_run_is_told(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+    at = schedules.register("hourly", Every(HOUR), b"x", misfire=MisfirePolicy.all()).next_at_ms
     idle = schedules.fire_due()
-    assert idle == FiredDue((), more=False, now_ms=idle.now_ms, next_at_ms=at)
+    assert idle == FireDueResult((), more=False, now_ms=idle.now_ms, next_at_ms=at)
     assert at is not None
     assert 0 < at - idle.now_ms <= HOUR
     time.advance(3)
@@ -226,24 +232,24 @@ def test_what_is_due_is_fired_and_the_next_run_is_told(
     assert not done.more
     for earlier, later in zip(done.fired[0].occurrences, done.fired[0].occurrences[1:], strict=False):
         assert later.tick_ms - earlier.tick_ms == HOUR
-        assert earlier.job < later.job
-    assert row_of(app, done.fired[0].occurrences[0].job).tick_ms == done.fired[0].occurrences[0].tick_ms
+        assert earlier.job_id < later.job_id
+    assert row_of(app, done.fired[0].occurrences[0].job_id).tick_ms == done.fired[0].occurrences[0].tick_ms
 
 
 def test_case_63_the_next_occurrence_hangs_on_no_earlier_one(
-    app: EchoMQ, schedules: BlockingSchedules, time: LuaBody
+    app: EchoMQ, schedules: SyncSchedules, time: LuaBody
 ) -> None:
     schedules.register("hourly", Every(HOUR), b"", overlaps=False)
     for _ in range(3):
         time.advance(1)
         done = schedules.fire_due()
-        assert [one.fate for one in done.fired[0].occurrences] == [OccurrenceFate.ENQUEUED]
-        app.blocking_jobs("mail").remove(done.fired[0].occurrences[0].job)
+        assert [one.outcome for one in done.fired[0].occurrences] == [OccurrenceOutcome.ENQUEUED]
+        app.jobs_sync("mail").remove(done.fired[0].occurrences[0].job_id)
 
 
-def test_a_step_inserts_a_bounded_number_of_jobs(schedules: BlockingSchedules, time: LuaBody) -> None:
+def test_a_step_inserts_a_bounded_number_of_jobs(schedules: SyncSchedules, time: LuaBody) -> None:
     for name in ("a", "b"):
-        schedules.register(name, Every(MINUTE), b"", missed=Missed.all(most=1000))
+        schedules.register(name, Every(MINUTE), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     time.advance(12)
     done = schedules.fire_due()
     assert [len(one.occurrences) for one in done.fired] == [720]
@@ -251,9 +257,7 @@ def test_a_step_inserts_a_bounded_number_of_jobs(schedules: BlockingSchedules, t
     assert [len(one.occurrences) for one in schedules.fire_due().fired] == [720]
 
 
-def test_one_that_cannot_be_fired_keeps_nobody_from_it(
-    app: EchoMQ, schedules: BlockingSchedules, time: LuaBody
-) -> None:
+def test_one_that_cannot_be_fired_keeps_nobody_from_it(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
     schedules.register("flat", Every(HOUR), b"")
     schedules.register("lane", Every(HOUR), b"", lane="acme")
     schedules.register("broken", Every(HOUR), b"")
@@ -263,39 +267,37 @@ def test_one_that_cannot_be_fired_keeps_nobody_from_it(
         time.advance(1)
         done = schedules.fire_due()
         assert [one.name for one in done.fired] == ["lane"]
-        assert [(name, type(error)) for name, error in done.failed] == [("flat", WrongType)]
-        assert done.broken == ("broken",)
+        assert [(name, type(error)) for name, error in done.failed] == [("flat", WrongTypeError)]
+        assert done.corrupt == ("broken",)
         client.command("DEL", schedules.keys.pending)
     assert [one.name for one in schedules.fire_due().fired] == ["flat"]
 
 
-def test_an_id_that_was_minted_twice_costs_no_tick(app: EchoMQ, schedules: BlockingSchedules, time: LuaBody) -> None:
+def test_an_id_that_was_minted_twice_costs_no_tick(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
     """A server that has lost its node leases lets two processes mint the same ids."""
-    taken = app.blocking_jobs("mail").enqueue(b"another's").job
+    taken = app.jobs_sync("mail").enqueue(b"another's").job_id
 
-    class Minting(BlockingJobs):
+    class Minting(SyncJobs):
         def mint(self) -> JobId:
             fresh.append(super().mint())
             return taken if len(fresh) in (1, 3) else fresh[-1]
 
     fresh: list[JobId] = []
-    nodes = NodeHolder(node=7)
-    twice = Minting("mail", app._blocking, nodes, payload_bytes_max=10)
-    other = BlockingSchedules(twice, app._blocking, nodes, payload_bytes_max=10)
+    nodes = NodeIdLease(node_id=7)
+    twice = Minting("mail", app._blocking, nodes, max_payload_bytes=10)
+    other = SyncSchedules(twice, app._blocking, nodes, max_payload_bytes=10)
     other.register("hourly", Every(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired
     (one,) = fired.occurrences
-    assert (one.job, one.fate) == (fresh[-1], OccurrenceFate.ENQUEUED)
+    assert (one.job_id, one.outcome) == (fresh[-1], OccurrenceOutcome.ENQUEUED)
     assert len(fresh) == 2
     made = other.run_now("hourly")
     assert isinstance(made, Occurrence)
-    assert made.job == fresh[-1] != taken
+    assert made.job_id == fresh[-1] != taken
 
 
-def test_what_other_speakers_have_registered_is_fired_too(
-    app: EchoMQ, schedules: BlockingSchedules, time: LuaBody
-) -> None:
+def test_what_other_speakers_have_registered_is_fired_too(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
     keys = schedules.keys
     with app.new_blocking_client() as client:
         client.command("HSET", keys.repeatable(b"theirs"), "every_ms", HOUR, "template", "x")
@@ -323,7 +325,13 @@ def fifty() -> list[NewSchedule]:
     texts = [QUARTERS, Cron("0 * * * *"), Cron("*/20 * * * *", "Asia/Kolkata"), Cron("5,50 * * * *")]
     timings = periods + texts * 3 + [Every(20 * MINUTE, LONG_AGO + MINUTE), Every(HOUR, LONG_AGO)]
     return [
-        NewSchedule(name=f"s{at:02}", timing=timing, payload=b"", lane=LANES[at % 3], missed=Missed.all(most=1000))
+        NewSchedule(
+            name=f"s{at:02}",
+            trigger=timing,
+            payload=b"",
+            lane=LANES[at % 3],
+            misfire=MisfirePolicy.all(max_catch_up=1000),
+        )
         for at, timing in enumerate(timings)
     ]
 
@@ -374,7 +382,7 @@ async def test_w35_each_occurrence_is_inserted_exactly_once_however_many_fire(ur
         begun, end = first[one.name], after[one.name].next_at_ms
         assert begun is not None
         assert end is not None
-        step = after[one.name].timing
+        step = after[one.name].trigger
         assert step is not None
         begun -= moved_ms  # as the database says it by now
         wanted = [begun, *[tick for tick in islice(step.runs_after(begun), 200) if tick < end]]
@@ -409,9 +417,9 @@ async def fire_all(app: EchoMQ, schedules: Sequence[DueSchedule], now_ms: int) -
     """Fire these, whoever else does, and say of each whether it was fired by this call."""
     mail, calls = app.jobs("mail"), []
     for one in schedules:
-        made = plan(one.timing, one.missed, due_ms=one.due_at_ms, now_ms=now_ms)
+        made = plan_firing(one.trigger, one.misfire, due_ms=one.due_at_ms, now_ms=now_ms)
         ids = [await mail.mint() for _ in made.ticks]
-        told = made if isinstance(one.timing, Cron) else None
+        told = made if isinstance(one.trigger, Cron) else None
         calls.append(fire_schedule(mail.keys, one.name, due_ms=one.due_at_ms, jobs=ids, plan=told))
     return [isinstance(answer, ScheduleFired) for answer in await app._aio.run_all(calls)]
 
@@ -423,7 +431,7 @@ async def waiting(app: EchoMQ) -> AsyncIterator[StoredJob]:
         while True:
             page = await mail.browse("pending", lane=lane, limit=500, after=after)
             for one in page.jobs:
-                row = await mail.get_job(one.job)
+                row = await mail.get_job(one.job_id)
                 assert isinstance(row, StoredJob)
                 yield row
             after = page.after

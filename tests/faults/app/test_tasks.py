@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from echomq import BlockingJobs, EchoMQ, StoredJob
-from echomq.errors import InvalidArguments, InvalidOption, PayloadTooLarge, Unknown
-from echomq.links import AioLink
-from echomq.tasks import Handle, Task
+from echomq import EchoMQ, StoredJob, SyncJobs
+from echomq.errors import InvalidArgumentsError, InvalidOptionError, OutcomeUnknownError, PayloadTooLargeError
+from echomq.links import AsyncConnectionManager
+from echomq.tasks import JobHandle, Task
 from echomq.transitions.call import Call
 from tests.servers import RealServer, valkey_server
 
@@ -24,16 +24,16 @@ def welcoming(app: EchoMQ, queue: str) -> Task[..., str]:
     return welcome
 
 
-def row_of(app: EchoMQ, handle: Handle[Any]) -> StoredJob:
-    row = app.blocking_jobs(handle.definition.queue).get_job(handle.job)
+def row_of(app: EchoMQ, handle: JobHandle[Any]) -> StoredJob:
+    row = app.jobs_sync(handle.definition.queue).get_job(handle.job_id)
     assert isinstance(row, StoredJob)
     return row
 
 
 def arguments_in(app: EchoMQ, row: StoredJob) -> tuple[Any, ...]:
     """Return what a worker would call the function with."""
-    request = app.registry.read(row.payload)
-    return request.call({})
+    request = app.registry.decode(row.payload)
+    return request.to_call_args({})
 
 
 def test_what_is_enqueued_in_plain_code_is_what_a_worker_reads(app: EchoMQ, queue: str) -> None:
@@ -49,7 +49,7 @@ async def test_what_is_enqueued_in_asyncio_is_what_a_worker_reads(server: RealSe
     async with EchoMQ(server.url) as app:
         task = welcoming(app, queue)
         handles = await asyncio.gather(*(task.enqueue(number) for number in range(100)))
-        rows = [await app.jobs(queue).get_job(handle.job) for handle in handles]
+        rows = [await app.jobs(queue).get_job(handle.job_id) for handle in handles]
         read = [arguments_in(app, row) for row in rows if isinstance(row, StoredJob)]
     assert read == [((), {"user_id": number}) for number in range(100)]
 
@@ -57,7 +57,7 @@ async def test_what_is_enqueued_in_asyncio_is_what_a_worker_reads(server: RealSe
 def test_options_of_a_call_reach_the_server(app: EchoMQ, queue: str) -> None:
     task = welcoming(app, queue)
     row = row_of(app, task.enqueue_sync(42, lane="acme", max_attempts=7, headers={"trace": "1"}, timeout=2.5))
-    request = app.registry.read(row.payload)
+    request = app.registry.decode(row.payload)
     assert (row.lane, row.max_attempts, request.headers, request.timeout_ms) == ("acme", 7, {"trace": "1"}, 2_500)
 
 
@@ -68,8 +68,8 @@ def test_a_job_for_later_waits_for_its_time(app: EchoMQ, queue: str) -> None:
     trip_ms = 1_000 * (time.monotonic() - asked_s) + 1  # nobody can tell when in this time the server looked
     at = datetime.fromtimestamp(begun_ms // 1000 + 7_200, UTC)
     after, until = task.enqueue_sync(1, delay=3_600), task.enqueue_sync(2, at=at)
-    page = app.blocking_jobs(queue).browse("schedule")
-    assert [each.job for each in page.jobs] == [after.job, until.job]
+    page = app.jobs_sync(queue).browse("schedule")
+    assert [each.job_id for each in page.jobs] == [after.job_id, until.job_id]
     due = [each.at_ms for each in page.jobs]
     assert due[0] is not None
     assert -trip_ms <= due[0] - begun_ms - 3_600_000 < 60_000
@@ -78,10 +78,10 @@ def test_a_job_for_later_waits_for_its_time(app: EchoMQ, queue: str) -> None:
 
 def test_an_id_of_the_callers_own_makes_enqueuing_repeatable(app: EchoMQ, queue: str) -> None:
     task = welcoming(app, queue)
-    job = app.blocking_jobs(queue).mint()
+    job = app.jobs_sync(queue).mint()
     assert [task.enqueue_sync(1, job=job).is_new for _ in range(2)] == [True, False]
     assert [task.enqueue_sync(1, job=str(job), delay=60).is_new for _ in range(2)] == [False, False]
-    assert app.blocking_jobs(queue).counts()["pending"] == 1
+    assert app.jobs_sync(queue).counts()["pending"] == 1
 
 
 def test_expiry_is_an_instant_of_the_servers_clock_counted_from_when_the_job_is_due(app: EchoMQ, queue: str) -> None:
@@ -94,7 +94,7 @@ def test_expiry_is_an_instant_of_the_servers_clock_counted_from_when_the_job_is_
         task.enqueue_sync(1, expires_in=60, at=datetime.fromtimestamp(1, UTC)),
         *task.enqueue_many_sync([(1,)], expires_in=60),
     ]
-    expire_at = [app.registry.read(row_of(app, handle).payload).envelope.expires_at for handle in handles]
+    expire_at = [app.registry.decode(row_of(app, handle).payload).envelope.expires_at for handle in handles]
     after_ms = [None if instant is None else instant - now_ms for instant in expire_at]
     wanted_ms = [60_000, 3_660_000, 7_260_000, 60_000, 60_000]
     assert all(
@@ -107,13 +107,13 @@ class Counting:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.trips = 0
-        run_all = AioLink.run_all
+        run_all = AsyncConnectionManager.run_all
 
-        async def counted(link: AioLink, calls: Sequence[Call[Any]]) -> list[Any]:
+        async def counted(link: AsyncConnectionManager, calls: Sequence[Call[Any]]) -> list[Any]:
             self.trips += 1
             return await run_all(link, calls)
 
-        monkeypatch.setattr(AioLink, "run_all", counted)
+        monkeypatch.setattr(AsyncConnectionManager, "run_all", counted)
 
 
 async def test_many_of_all_kinds_go_out_together_and_each_is_answered_in_order(
@@ -131,9 +131,9 @@ async def test_many_of_all_kinds_go_out_together_and_each_is_answered_in_order(
         handles = await task.enqueue_many([*(one for some in items for one in some), task.message(9, job=own)])
         assert counting.trips == 2  # those that are ready, and those for later
         assert [handle.is_new for handle in handles] == [True] * 1_200 + [False]
-        assert len({handle.job for handle in handles}) == 1_201
+        assert len({handle.job_id for handle in handles}) == 1_201
         for at in (0, 1, 2, 598, 599, 1_199):
-            row = await app.jobs(queue).get_job(handles[at].job)
+            row = await app.jobs(queue).get_job(handles[at].job_id)
             assert isinstance(row, StoredJob)
             assert arguments_in(app, row)[1] == {"user_id": at}
             assert (row.lane, row.state) == (
@@ -146,15 +146,15 @@ async def test_nobody_or_nothing_to_send_sends_nothing(server: RealServer, queue
     async with EchoMQ(server.url) as app:
         task = welcoming(app, queue)
         assert await task.enqueue_many([]) == task.enqueue_many_sync([]) == []
-        with pytest.raises(InvalidArguments):
+        with pytest.raises(InvalidArgumentsError):
             await task.enqueue_many([(1,), ("x",)])
-        with pytest.raises(InvalidOption):
+        with pytest.raises(InvalidOptionError):
             await task.enqueue(1, delay=-1)
         assert (await app.jobs(queue).counts())["pending"] == 0
 
 
 def test_a_payload_over_the_limit_is_refused_with_nothing_sent(server: RealServer, queue: str) -> None:
-    with EchoMQ(server.url, payload_bytes_max=100) as app:
+    with EchoMQ(server.url, max_payload_bytes=100) as app:
         task = welcoming(app, queue)
         for send in (
             lambda: task.enqueue_sync(1, "x" * 100),
@@ -162,30 +162,30 @@ def test_a_payload_over_the_limit_is_refused_with_nothing_sent(server: RealServe
             lambda: task.enqueue_many_sync([(1,), (1, "x" * 100)]),
             lambda: task.enqueue_many_sync([task.message(1), task.message(1, "x" * 100, delay=1)]),
         ):
-            with pytest.raises(PayloadTooLarge):
+            with pytest.raises(PayloadTooLargeError):
                 send()
-        assert app.blocking_jobs(queue).counts()["pending"] == 0
+        assert app.jobs_sync(queue).counts()["pending"] == 0
 
 
 def test_an_id_that_was_minted_twice_costs_no_job(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A fresh id that exists already is a collision, never a success."""
     task = welcoming(app, queue)
     first = task.enqueue_sync(1)
-    kind, calls = BlockingJobs, [[first.job, first.job]]
+    kind, calls = SyncJobs, [[first.job_id, first.job_id]]
     plain = kind.mint_many
     monkeypatch.setattr(kind, "mint_many", lambda jobs, count: calls.pop() if calls else plain(jobs, count))
     handles = task.enqueue_many_sync([task.message(2), task.message(3, delay=60)])
     assert not calls
     assert all(handle.is_new for handle in handles)
-    assert len({handle.job for handle in [first, *handles]}) == 3
+    assert len({handle.job_id for handle in [first, *handles]}) == 3
     assert arguments_in(app, row_of(app, first))[1] == {"user_id": 1}
 
 
 def test_a_handle_is_remade_from_an_id(app: EchoMQ, queue: str) -> None:
     task = welcoming(app, queue)
     handle = task.enqueue_sync(1)
-    again = task.handle(str(handle.job))
-    assert (again.job, again.definition) == (handle.job, handle.definition)
+    again = task.handle(str(handle.job_id))
+    assert (again.job_id, again.definition) == (handle.job_id, handle.definition)
 
 
 async def test_a_link_that_is_lost_under_enqueuing_is_an_honest_unknown(queue: str) -> None:
@@ -200,9 +200,9 @@ async def test_a_link_that_is_lost_under_enqueuing_is_an_honest_unknown(queue: s
             for _ in range(10):  # turns of the loop, in which the call is written
                 await asyncio.sleep(0)
             server.kill()
-            with pytest.raises(Unknown) as lost:
+            with pytest.raises(OutcomeUnknownError) as lost:
                 await sending
-            assert lost.value.repeatable
+            assert lost.value.idempotent
             server.start()
-            assert (await task.enqueue(1, job=job)).job == job
+            assert (await task.enqueue(1, job=job)).job_id == job
             assert not (await task.enqueue(1, job=job)).is_new

@@ -4,20 +4,20 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from echomq.drivers.aio import AioClient
+from echomq.drivers.aio import AsyncConnector
 from echomq.options import ConnectionOptions
-from tests.contract.drivers.speakers import KINDS, Kind
+from tests.contract.drivers.speakers import CONNECTOR_FACTORIES, ConnectorFactory
 from tests.servers import RealServer
 
 
-@pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> Kind:
-    return KINDS[request.param]
+@pytest.fixture(params=CONNECTOR_FACTORIES)
+def factory(request: pytest.FixtureRequest) -> ConnectorFactory:
+    return CONNECTOR_FACTORIES[request.param]
 
 
 @pytest.fixture
-async def client(server: RealServer) -> AsyncIterator[AioClient]:
+async def client(server: RealServer) -> AsyncIterator[AsyncConnector]:
     """A client of an empty server, which is back at once after a break."""
-    async with AioClient(ConnectionOptions(url=server.url, reconnect_first_ms=1)) as opened:
+    async with AsyncConnector(ConnectionOptions(url=server.url, reconnect_first_ms=1)) as opened:
         await opened.command("FLUSHALL")
         yield opened

@@ -14,31 +14,31 @@ from pathlib import Path
 
 import hiredis
 
-from echomq.transitions._bodies import body_of
-from echomq.transitions.enqueue import TRANSITION
+from echomq.transitions._bodies import load_script
+from echomq.transitions.enqueue import ENQUEUE
 
-__all__ = ["HELLO", "SHA1", "VERSION", "Peer", "Script", "Talk", "scripted"]
+__all__ = ["HELLO", "SHA1", "VERSION", "Script", "ScriptedConnection", "ScriptedServer", "scripted_server"]
 
 HELLO = b"%1\r\n$5\r\nproto\r\n:3\r\n"
 # The peer's module, and the number of the connection.
-HELLO_OF_MODULE = (
+HELLO_WITH_MODULE = (
     b"%3\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:7\r\n"
     b"$7\r\nmodules\r\n*1\r\n%2\r\n$4\r\nname\r\n$6\r\nechomq\r\n$3\r\nver\r\n:1\r\n"
 )
 VERSION = b"$12\r\nechomq:2.4.2\r\n"
-SHA1 = body_of(TRANSITION).sha1
-_PATIENCE_S = 20.0
+SHA1 = load_script(ENQUEUE).sha1
+_TIMEOUT_S = 20.0
 
 
-class Talk:
+class ScriptedConnection:
     """One connection, seen from the server."""
 
     def __init__(self, peer: socket.socket) -> None:
         self._socket = peer
         self._reader = hiredis.Reader()
-        peer.settimeout(_PATIENCE_S)
+        peer.settimeout(_TIMEOUT_S)
 
-    def command(self) -> list[bytes]:
+    def read_command(self) -> list[bytes]:
         """Wait for one whole command."""
         while (words := self._reader.gets()) is False:
             data = self._socket.recv(65536)
@@ -51,34 +51,34 @@ class Talk:
     def expect(self, *names: bytes) -> None:
         """Wait for commands of these names, in this order."""
         for name in names:
-            words = self.command()
+            words = self.read_command()
             assert words[0] == name, f"expected {name!r}, got {words!r:.200}"
 
     def send(self, data: bytes) -> None:
         self._socket.sendall(data)
 
-    def greet(self, *, module: bool = False) -> None:
+    def handshake(self, *, module: bool = False) -> None:
         """Play the ordinary greeting."""
         self.expect(b"HELLO")
-        self.send(HELLO_OF_MODULE if module else HELLO)
+        self.send(HELLO_WITH_MODULE if module else HELLO)
         self.expect(b"GET")
         self.send(VERSION)
 
-    def load(self) -> None:
+    def accept_script_load(self) -> None:
         """Take the script of the first enqueue of a connection."""
         self.expect(b"SCRIPT")
         self.send(b"$40\r\n%b\r\n" % SHA1)
 
     def serve(self) -> None:
         """Greet, then answer everything as if all went well, until the client goes away."""
-        self.greet()
-        self.answer()
+        self.handshake()
+        self.reply_until_closed()
 
-    def answer(self) -> None:
+    def reply_until_closed(self) -> None:
         """Answer everything as if all went well, until the client goes away."""
         with contextlib.suppress(EOFError):
             while True:
-                match self.command():
+                match self.read_command():
                     case [b"EVALSHA" | b"EVAL", *_]:
                         self.send(b":1\r\n")
                     case [b"SCRIPT", *_]:
@@ -88,32 +88,32 @@ class Talk:
                     case _:
                         self.send(b"+PONG\r\n")
 
-    def wait_for_end(self) -> None:
+    def wait_closed(self) -> None:
         """Read and answer nothing until the client closes."""
         with contextlib.suppress(EOFError, ConnectionResetError):
             while True:
-                self.command()
+                self.read_command()
 
-    def fall_silent(self, *after: bytes) -> None:
+    def stop_replying(self, *after: bytes) -> None:
         """Greet, take commands of these names, and answer nothing until the client closes."""
-        self.greet()
+        self.handshake()
         self.expect(*after)
-        self.wait_for_end()
+        self.wait_closed()
 
-    def hang_up(self) -> None:
+    def half_close(self) -> None:
         """End the link behind all that was sent: a plain close would lose it, where commands are still unread."""
         self._socket.shutdown(socket.SHUT_WR)
-        self.wait_for_end()
+        self.wait_closed()
 
     def reset(self) -> None:
         """Break the connection off with a TCP reset."""
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-Script = Callable[[Talk], None]
+Script = Callable[[ScriptedConnection], None]
 
 
-class Peer:
+class ScriptedServer:
     """The scripted server. `connections` counts how many were made."""
 
     def __init__(self, listener: socket.socket, url: str, scripts: tuple[Script, ...]) -> None:
@@ -137,9 +137,9 @@ class Peer:
         if self.failures:
             raise self.failures[0]
 
-    def wait_for_first(self) -> None:
+    def wait_first_closed(self) -> None:
         """Return when the first connection has been closed from here."""
-        self._threads[0].join(_PATIENCE_S)
+        self._threads[0].join(_TIMEOUT_S)
 
     def _accept(self) -> None:
         while True:
@@ -149,14 +149,14 @@ class Peer:
                 return
             script = self._scripts[min(self.connections, len(self._scripts) - 1)]
             self.connections += 1
-            thread = threading.Thread(target=self._follow, args=(script, connection))
+            thread = threading.Thread(target=self._run_script, args=(script, connection))
             self._threads.append(thread)
             thread.start()
 
-    def _follow(self, script: Script, connection: socket.socket) -> None:
+    def _run_script(self, script: Script, connection: socket.socket) -> None:
         with connection:
             try:
-                script(Talk(connection))
+                script(ScriptedConnection(connection))
             except (EOFError, ConnectionError):
                 pass  # the client went away, which each test judges from its own side
             except BaseException as error:
@@ -164,7 +164,7 @@ class Peer:
 
 
 @contextlib.contextmanager
-def scripted(*scripts: Script, tcp: bool = False) -> Iterator[Peer]:
+def scripted_server(*scripts: Script, tcp: bool = False) -> Iterator[ScriptedServer]:
     """Run a scripted server. The client must be closed before it ends."""
     with tempfile.TemporaryDirectory(prefix="emq-") as directory:
         if tcp:
@@ -176,7 +176,7 @@ def scripted(*scripts: Script, tcp: bool = False) -> Iterator[Peer]:
             listener.bind(path)
             listener.listen()
             url = f"unix://{path}"
-        peer = Peer(listener, url, scripts)
+        peer = ScriptedServer(listener, url, scripts)
         try:
             yield peer
         finally:

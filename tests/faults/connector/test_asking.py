@@ -9,24 +9,24 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from echomq.drivers import _aio_recall, aio_parking
-from echomq.drivers.aio import AioClient
-from echomq.drivers.aio_parking import AioParking
-from echomq.errors import Closed, Disconnected, ReplyTimeout, Unknown, WrongType
+from echomq.drivers.aio import AsyncConnector
+from echomq.drivers.aio_parking import LongPollConnection
+from echomq.errors import ClosedError, DisconnectedError, OutcomeUnknownError, ReplyTimeoutError, WrongTypeError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
-from echomq.records import Awaited, Paused, Taken
+from echomq.records import LongPollResult, Paused, Taken
 from echomq.transitions.call import Call
 from echomq.transitions.enqueue import enqueue
 from echomq.transitions.pause import pause
-from echomq.transitions.take import BLOCKING, take_blocking
-from tests.faults.connector.peer import Talk, scripted
-from tests.faults.connector.waiting import blocked
+from echomq.transitions.take import TAKE_BLOCKING, take_blocking
+from tests.faults.connector.peer import ScriptedConnection, scripted_server
+from tests.faults.connector.waiting import wait_for_blocked_clients
 from tests.servers import RealServer, valkey_server
 
 HOUR_MS = 3_600_000
 KEYS = QueueKeys("q")
-JOBS = [JobId.of_snowflake(number) for number in range(1, 200)]
+JOBS = [JobId.from_snowflake(number) for number in range(1, 200)]
 
 
 @pytest.fixture(scope="module")
@@ -37,77 +37,77 @@ def server(module: str) -> Iterator[RealServer]:
 
 @pytest.fixture(autouse=True)
 async def _in_time(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
-    monkeypatch.setattr(_aio_recall, "_GOODBYE_S", 50.0)  # only a silent server costs it
+    monkeypatch.setattr(_aio_recall, "_CLOSE_TIMEOUT_S", 50.0)  # only a silent server costs it
     async with asyncio.timeout(60):
         yield
 
 
-def an_ask(block_ms: int = HOUR_MS) -> Call[Awaited]:
+def an_ask(block_ms: int = HOUR_MS) -> Call[LongPollResult]:
     return take_blocking(KEYS, lease_ms=60_000, size=1, park_ms=HOUR_MS, block_ms=block_ms)
 
 
-async def asked(client: AioClient, parking: AioParking) -> "asyncio.Task[Awaited | None]":
+async def asked(client: AsyncConnector, parking: LongPollConnection) -> "asyncio.Task[LongPollResult | None]":
     """Ask, and return when the server keeps it."""
-    assert await parking.can_ask(BLOCKING, 60_000)
-    asking = asyncio.ensure_future(parking.ask(an_ask(), HOUR_MS))
-    await blocked(client, 1)
+    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+    asking = asyncio.ensure_future(parking.run_blocking(an_ask(), HOUR_MS))
+    await wait_for_blocked_clients(client, 1)
     return asking
 
 
-def jobs_of(awaited: Awaited | None) -> list[JobId]:
+def jobs_of(awaited: LongPollResult | None) -> list[JobId]:
     assert awaited is not None
-    return [claimed.job for claimed in awaited.answer.jobs] if isinstance(awaited.answer, Taken) else []
+    return [claimed.job_id for claimed in awaited.verdict.jobs] if isinstance(awaited.verdict, Taken) else []
 
 
 # --- answers --------------------------------------------------------------------------------------------------------
 
 
-async def test_what_arrives_comes_as_the_answer(client: AioClient) -> None:
-    parking = client.parking(KEYS.wake)
+async def test_what_arrives_comes_as_the_answer(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEYS.wake)
     for job in JOBS[:3]:
         asking = await asked(client, parking)
         await client.run(enqueue(KEYS, job, b"x"))
         assert jobs_of(await asking) == [job]
 
 
-async def test_when_its_time_is_over_there_is_no_answer(client: AioClient) -> None:
-    parking = client.parking(KEYS.wake)
-    assert await parking.can_ask(BLOCKING, 60_000)
-    awaited = await parking.ask(an_ask(20), 20)
+async def test_when_its_time_is_over_there_is_no_answer(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEYS.wake)
+    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+    awaited = await parking.run_blocking(an_ask(20), 20)
     assert awaited is not None
-    assert (awaited.answer, awaited.may_wait) == (None, True)
+    assert (awaited.verdict, awaited.can_block) == (None, True)
     assert awaited.waited_ms >= 20
 
 
-async def test_a_paused_queue_is_told_when_the_time_is_over(client: AioClient) -> None:
+async def test_a_paused_queue_is_told_when_the_time_is_over(client: AsyncConnector) -> None:
     await client.run(pause(KEYS))
-    parking = client.parking(KEYS.wake)
-    assert await parking.can_ask(BLOCKING, 60_000)
-    awaited = await parking.ask(an_ask(20), 20)
+    parking = client.long_poll(KEYS.wake)
+    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+    awaited = await parking.run_blocking(an_ask(20), 20)
     assert awaited is not None
-    assert awaited.answer == Paused()
+    assert awaited.verdict == Paused()
 
 
-async def test_a_server_that_lets_nobody_wait_says_so(client: AioClient) -> None:
+async def test_a_server_that_lets_nobody_wait_says_so(client: AsyncConnector) -> None:
     await client.command("CONFIG", "SET", "echomq.blocking", "no")
     try:
-        parking = client.parking(KEYS.wake)
-        assert await parking.can_ask(BLOCKING, 60_000)
-        awaited = await parking.ask(an_ask(), HOUR_MS)
+        parking = client.long_poll(KEYS.wake)
+        assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+        awaited = await parking.run_blocking(an_ask(), HOUR_MS)
     finally:
         await client.command("CONFIG", "SET", "echomq.blocking", "yes")
     assert awaited is not None
-    assert (awaited.waited_ms, awaited.may_wait) == (0, False)
-    parking.park_only()
-    assert not await parking.can_ask(BLOCKING, 60_000)
+    assert (awaited.waited_ms, awaited.can_block) == (0, False)
+    parking.disable_blocking_calls()
+    assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
 
 
-async def test_an_error_is_raised_and_the_link_goes_on(client: AioClient) -> None:
-    parking = client.parking(KEYS.wake)
+async def test_an_error_is_raised_and_the_link_goes_on(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEYS.wake)
     await client.command("SET", KEYS.wake, "no list")
-    assert await parking.can_ask(BLOCKING, 60_000)
-    with pytest.raises(WrongType):
-        await parking.ask(an_ask(), HOUR_MS)
+    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+    with pytest.raises(WrongTypeError):
+        await parking.run_blocking(an_ask(), HOUR_MS)
     await client.command("DEL", KEYS.wake)
     asking = await asked(client, parking)
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
@@ -115,8 +115,8 @@ async def test_an_error_is_raised_and_the_link_goes_on(client: AioClient) -> Non
 
 
 @pytest.mark.parametrize("how", ["TIMEOUT", "ERROR"])
-async def test_an_operator_who_unblocks_it_ends_the_wait(client: AioClient, how: str) -> None:
-    parking = client.parking(KEYS.wake)
+async def test_an_operator_who_unblocks_it_ends_the_wait(client: AsyncConnector, how: str) -> None:
+    parking = client.long_poll(KEYS.wake)
     asking = await asked(client, parking)
     listed = await client.command("CLIENT", "LIST")
     assert isinstance(listed, bytes)
@@ -124,28 +124,28 @@ async def test_an_operator_who_unblocks_it_ends_the_wait(client: AioClient, how:
     await client.command("CLIENT", "UNBLOCK", link, how)
     awaited = await asking
     assert awaited is not None
-    assert awaited.answer is None
+    assert awaited.verdict is None
 
 
 # --- ends that are wanted -------------------------------------------------------------------------------------------
 
 
-async def test_a_wake_has_the_server_answer_at_once(client: AioClient) -> None:
-    parking = client.parking(KEYS.wake)
+async def test_a_wake_has_the_server_answer_at_once(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEYS.wake)
     asking = await asked(client, parking)
     parking.wake()
     parking.wake()
     assert (awaited := await asking) is not None
-    assert awaited.answer is None
+    assert awaited.verdict is None
     asking = await asked(client, parking)  # on the same link
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
     assert jobs_of(await asking) == [JOBS[0]]
 
 
 async def test_a_wake_that_comes_to_the_server_before_the_ask_is_repeated(
-    client: AioClient, monkeypatch: pytest.MonkeyPatch
+    client: AsyncConnector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    parking = client.parking(KEYS.wake)
+    parking = client.long_poll(KEYS.wake)
     asking = await asked(client, parking)
     unblock, tries = parking._unblock, 0
 
@@ -157,12 +157,12 @@ async def test_a_wake_that_comes_to_the_server_before_the_ask_is_repeated(
     monkeypatch.setattr(parking, "_unblock", too_early_at_first)
     parking.wake()
     assert (awaited := await asking) is not None
-    assert (awaited.answer, tries) == (None, 3)
+    assert (awaited.verdict, tries) == (None, 3)
 
 
-async def test_a_wake_loses_nothing_that_is_served_just_then(client: AioClient, server: RealServer) -> None:
-    parking = client.parking(KEYS.wake)
-    async with AioClient(ConnectionOptions(url=server.url)) as producer:
+async def test_a_wake_loses_nothing_that_is_served_just_then(client: AsyncConnector, server: RealServer) -> None:
+    parking = client.long_poll(KEYS.wake)
+    async with AsyncConnector(ConnectionOptions(url=server.url)) as producer:
         for number, job in enumerate(JOBS):
             asking = await asked(client, parking)
             enqueuing = asyncio.ensure_future(producer.run(enqueue(KEYS, job, b"x")))
@@ -174,45 +174,45 @@ async def test_a_wake_loses_nothing_that_is_served_just_then(client: AioClient, 
             assert got == ([] if await client.command("ZREM", KEYS.pending, bytes(job)) == 1 else [job])
 
 
-async def test_closing_has_the_server_answer_too(client: AioClient) -> None:
-    parking = client.parking(KEYS.wake)
+async def test_closing_has_the_server_answer_too(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEYS.wake)
     asking = await asked(client, parking)
     assert await parking.close() is None
     assert (awaited := await asking) is not None
-    assert awaited.answer is None
-    await blocked(client, 0)
-    with pytest.raises(Closed):
-        await parking.ask(an_ask(), HOUR_MS)
-    with pytest.raises(Closed):
-        await parking.can_ask(BLOCKING, 1)
+    assert awaited.verdict is None
+    await wait_for_blocked_clients(client, 0)
+    with pytest.raises(ClosedError):
+        await parking.run_blocking(an_ask(), HOUR_MS)
+    with pytest.raises(ClosedError):
+        await parking.wait_until_supported(TAKE_BLOCKING, 1)
 
 
 async def test_who_may_not_end_a_wait_closes_the_link_and_is_given_nothing_after_that(
-    client: AioClient, server: RealServer
+    client: AsyncConnector, server: RealServer
 ) -> None:
     await client.command("ACL", "SETUSER", "plain", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
     url = server.url.replace("unix://", "unix://plain:secret@")
-    async with AioClient(ConnectionOptions(url=url)) as plain:
-        parking = plain.parking(KEYS.wake)
+    async with AsyncConnector(ConnectionOptions(url=url)) as plain:
+        parking = plain.long_poll(KEYS.wake)
         asking = await asked(client, parking)
         parking.wake()
-        with pytest.raises(Unknown, match="the link was lost"):
+        with pytest.raises(OutcomeUnknownError, match="the link was lost"):
             await asking
-        await blocked(client, 0)
+        await wait_for_blocked_clients(client, 0)
         await client.run(enqueue(KEYS, JOBS[0], b"x"))
         assert await client.command("ZCARD", KEYS.pending) == 1
 
 
 async def test_a_silent_server_does_not_hold_up_the_end(monkeypatch: pytest.MonkeyPatch, module: str) -> None:
-    monkeypatch.setattr(_aio_recall, "_GOODBYE_S", 0.05)
+    monkeypatch.setattr(_aio_recall, "_CLOSE_TIMEOUT_S", 0.05)
     with valkey_server("--loadmodule", module) as server:
-        async with AioClient(ConnectionOptions(url=server.url)) as client:
-            parking = client.parking(KEYS.wake)
+        async with AsyncConnector(ConnectionOptions(url=server.url)) as client:
+            parking = client.long_poll(KEYS.wake)
             asking = await asked(client, parking)
             server.freeze()
             try:
                 parking.wake()
-                with pytest.raises(Unknown):
+                with pytest.raises(OutcomeUnknownError):
                     await asking
             finally:
                 server.thaw()
@@ -221,125 +221,125 @@ async def test_a_silent_server_does_not_hold_up_the_end(monkeypatch: pytest.Monk
 # --- links ----------------------------------------------------------------------------------------------------------
 
 
-async def test_what_a_cut_link_was_given_is_unknown_and_the_next_one_asks_again(client: AioClient) -> None:
-    parking = client.parking(KEYS.wake)
+async def test_what_a_cut_link_was_given_is_unknown_and_the_next_one_asks_again(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEYS.wake)
     for _ in range(3):
         asking = await asked(client, parking)
         await client.command("CLIENT", "KILL", "TYPE", "normal")  # but the one that asks
-        with pytest.raises(Unknown) as caught:
+        with pytest.raises(OutcomeUnknownError) as caught:
             await asking
-        assert not caught.value.repeatable
+        assert not caught.value.idempotent
     asking = await asked(client, parking)
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
     assert jobs_of(await asking) == [JOBS[0]]
 
 
 async def test_without_a_link_nothing_is_sent() -> None:
-    async with AioClient(ConnectionOptions(url="unix:///nowhere/at.all")) as client:
-        parking = client.parking(KEYS.wake)
-        assert not await parking.can_ask(BLOCKING, 1)
-        waiting = asyncio.ensure_future(parking.can_ask(BLOCKING, HOUR_MS))
+    async with AsyncConnector(ConnectionOptions(url="unix:///nowhere/at.all")) as client:
+        parking = client.long_poll(KEYS.wake)
+        assert not await parking.wait_until_supported(TAKE_BLOCKING, 1)
+        waiting = asyncio.ensure_future(parking.wait_until_supported(TAKE_BLOCKING, HOUR_MS))
         await asyncio.sleep(0)
         parking.wake()
         assert not await waiting
-        with pytest.raises(Disconnected, match="was not sent"):
-            await parking.ask(an_ask(), HOUR_MS)
+        with pytest.raises(DisconnectedError, match="was not sent"):
+            await parking.run_blocking(an_ask(), HOUR_MS)
 
 
 async def test_a_server_without_the_module_is_parked_at() -> None:
     with valkey_server() as server:
-        async with AioClient(ConnectionOptions(url=server.url)) as client:
-            parking = client.parking(KEYS.wake)
-            assert not await parking.can_ask(BLOCKING, 60_000)
+        async with AsyncConnector(ConnectionOptions(url=server.url)) as client:
+            parking = client.long_poll(KEYS.wake)
+            assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
             await client.command("LPUSH", KEYS.wake, "7")
             assert await parking.park(HOUR_MS) == b"7"
 
 
-async def test_a_user_who_may_not_take_parks_until_the_next_link(client: AioClient) -> None:
-    parking = client.parking(KEYS.wake)
+async def test_a_user_who_may_not_take_parks_until_the_next_link(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEYS.wake)
     await client.command("ACL", "SETUSER", "default", "-emq.take")
     try:
-        assert await parking.can_ask(BLOCKING, 60_000)
-        assert await parking.ask(an_ask(), HOUR_MS) is None
-        assert not await parking.can_ask(BLOCKING, 60_000)
+        assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+        assert await parking.run_blocking(an_ask(), HOUR_MS) is None
+        assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
     finally:
         await client.command("ACL", "SETUSER", "default", "+emq.take")
-    assert not await parking.can_ask(BLOCKING, 60_000)
+    assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
     waiting = asyncio.ensure_future(parking.park(HOUR_MS))
-    await blocked(client, 1)
+    await wait_for_blocked_clients(client, 1)
     await client.command("CLIENT", "KILL", "TYPE", "normal")
     assert await waiting is None
-    assert await parking.can_ask(BLOCKING, 60_000)
+    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
 
 
 async def test_a_module_that_is_older_than_its_waiting_is_parked_at() -> None:
-    def older(talk: Talk) -> None:
-        talk.greet(module=True)
+    def older(talk: ScriptedConnection) -> None:
+        talk.handshake(module=True)
         talk.expect(b"EMQ.TAKE")
         talk.send(b"-ERR take takes the keys ring pending and the arguments lease_ms size\r\n")
         talk.expect(b"BLPOP")
         talk.send(b"*2\r\n$1\r\nk\r\n$1\r\n3\r\n")
-        talk.wait_for_end()
+        talk.wait_closed()
 
-    with scripted(older) as peer:
-        async with AioClient(ConnectionOptions(url=peer.url)) as client:
-            parking = client.parking(KEYS.wake)
-            assert await parking.can_ask(BLOCKING, 60_000)
-            assert await parking.ask(an_ask(), HOUR_MS) is None
-            assert not await parking.can_ask(BLOCKING, 60_000)
+    with scripted_server(older) as peer:
+        async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
+            parking = client.long_poll(KEYS.wake)
+            assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+            assert await parking.run_blocking(an_ask(), HOUR_MS) is None
+            assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
             assert await parking.park(HOUR_MS) == b"3"
 
 
 async def test_while_the_server_has_a_blpop_nothing_is_asked() -> None:
     is_asked, may_end = threading.Event(), threading.Event()
 
-    def slow(talk: Talk) -> None:
-        talk.greet(module=True)
+    def slow(talk: ScriptedConnection) -> None:
+        talk.handshake(module=True)
         talk.expect(b"BLPOP")
         is_asked.set()
         may_end.wait(60)
         talk.send(b"*-1\r\n")
-        talk.wait_for_end()
+        talk.wait_closed()
 
-    with scripted(slow) as peer:
-        async with AioClient(ConnectionOptions(url=peer.url)) as client:
-            parking = client.parking(KEYS.wake)
+    with scripted_server(slow) as peer:
+        async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
+            parking = client.long_poll(KEYS.wake)
             while not is_asked.is_set():
                 assert await parking.park(20) is None
-            assert not await parking.can_ask(BLOCKING, 60_000)
+            assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
             may_end.set()
-            while not await parking.can_ask(BLOCKING, 60_000):  # noqa: ASYNC110 - a link tells nobody of its answers
+            while not await parking.wait_until_supported(TAKE_BLOCKING, 60_000):  # noqa: ASYNC110 - a link tells nobody of its answers
                 await asyncio.sleep(0.001)
 
 
 async def test_a_silent_server_is_given_up_after_the_wait_and_the_patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aio_parking, "_SERVER_LATE_MS", 0)
+    monkeypatch.setattr(aio_parking, "_SERVER_TIMER_RESOLUTION_MS", 0)
 
-    def silent(talk: Talk) -> None:
-        talk.greet(module=True)
+    def silent(talk: ScriptedConnection) -> None:
+        talk.handshake(module=True)
         talk.expect(b"EMQ.TAKE")
-        talk.wait_for_end()
+        talk.wait_closed()
 
-    with scripted(silent) as peer:
-        async with AioClient(ConnectionOptions(url=peer.url, reply_timeout_ms=300)) as client:
-            parking = client.parking(KEYS.wake)
-            assert await parking.can_ask(BLOCKING, 60_000)
+    with scripted_server(silent) as peer:
+        async with AsyncConnector(ConnectionOptions(url=peer.url, reply_timeout_ms=300)) as client:
+            parking = client.long_poll(KEYS.wake)
+            assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
             loop = asyncio.get_running_loop()
             began_s = loop.time()
-            with pytest.raises(ReplyTimeout):
-                await parking.ask(an_ask(200), 200)
+            with pytest.raises(ReplyTimeoutError):
+                await parking.run_blocking(an_ask(200), 200)
             assert loop.time() - began_s >= 0.5
 
 
-async def test_a_forked_child_leaves_the_ask_alone(client: AioClient) -> None:
-    parking = client.parking(KEYS.wake)
+async def test_a_forked_child_leaves_the_ask_alone(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEYS.wake)
     asking = await asked(client, parking)
     child = os.fork()
     if child == 0:
         try:
             asyncio.events._set_running_loop(None)
-            with contextlib.suppress(Closed):
-                asyncio.run(parking.ask(an_ask(), HOUR_MS))
+            with contextlib.suppress(ClosedError):
+                asyncio.run(parking.run_blocking(an_ask(), HOUR_MS))
                 os._exit(1)
             asyncio.run(parking.close())
             os._exit(0)

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from echomq.drivers.aio import AioClient
-from echomq.drivers.blocking import BlockingClient
+from echomq.drivers.aio import AsyncConnector
+from echomq.drivers.blocking import SyncConnector
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.options import ConnectionOptions
@@ -47,11 +47,11 @@ def ended_well(children: list[int]) -> bool:
 
 
 def jobs_of(child: int) -> list[JobId]:
-    return [JobId.of_snowflake(child * 1_000_000 + number) for number in range(CALLS)]
+    return [JobId.from_snowflake(child * 1_000_000 + number) for number in range(CALLS)]
 
 
 def test_four_children_of_a_blocking_client_each_run_their_own_calls(server: RealServer) -> None:
-    with BlockingClient(ConnectionOptions(url=server.url)) as client:
+    with SyncConnector(ConnectionOptions(url=server.url)) as client:
         own = client.command("CLIENT", "ID")
 
         def work(number: int) -> None:
@@ -70,7 +70,7 @@ def test_four_children_of_a_blocking_client_each_run_their_own_calls(server: Rea
 
 
 def test_a_child_does_not_inherit_a_lock_that_was_held(server: RealServer) -> None:
-    with BlockingClient(ConnectionOptions(url=server.url)) as client:
+    with SyncConnector(ConnectionOptions(url=server.url)) as client:
         client.command("PING")
         with client._lock:
             child = in_child(lambda: client.command("PING", reply_timeout_ms=5_000))
@@ -79,7 +79,7 @@ def test_a_child_does_not_inherit_a_lock_that_was_held(server: RealServer) -> No
 
 def test_four_children_of_an_asyncio_client_each_run_their_own_calls(server: RealServer) -> None:
     async def parent() -> None:
-        async with await AioClient.connect(ConnectionOptions(url=server.url)) as client:
+        async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:
             own = await client.command("CLIENT", "ID")
 
             async def work(number: int) -> None:
@@ -107,7 +107,7 @@ def test_four_children_of_an_asyncio_client_each_run_their_own_calls(server: Rea
 
 def test_a_child_that_never_uses_the_client_harms_nobody(server: RealServer) -> None:
     async def parent() -> None:
-        async with await AioClient.connect(ConnectionOptions(url=server.url)) as client:
+        async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:
             own = await client.command("CLIENT", "ID")
             assert await asyncio.to_thread(ended_well, [in_child(lambda: None)])
             assert await client.command("CLIENT", "ID") == own
@@ -120,7 +120,7 @@ def test_a_child_lets_go_of_the_parents_socket(server: RealServer) -> None:
     ready, done = os.pipe(), os.pipe()
 
     async def parent() -> int:
-        client = await AioClient.connect(ConnectionOptions(url=server.url))
+        client = await AsyncConnector.connect(ConnectionOptions(url=server.url))
         own = await client.command("CLIENT", "ID")
 
         def child() -> None:
@@ -132,7 +132,7 @@ def test_a_child_lets_go_of_the_parents_socket(server: RealServer) -> None:
         number = in_child(child)
         os.read(ready[0], 1)
         await client.close()
-        async with await AioClient.connect(ConnectionOptions(url=server.url)) as other:
+        async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as other:
             while f"id={own} " in str(await other.command("CLIENT", "LIST")):
                 pass
         os.write(done[1], b"x")

@@ -8,11 +8,11 @@ from itertools import count
 
 import pytest
 
-from echomq.drivers.aio import AioClient
-from echomq.drivers.aio_listening import AioListening
-from echomq.drivers.blocking import BlockingClient
-from echomq.drivers.message import Message
-from echomq.errors import Closed, Disconnected, RequiresResp3, ServerError
+from echomq.drivers.aio import AsyncConnector
+from echomq.drivers.aio_listening import AsyncPubSub
+from echomq.drivers.blocking import SyncConnector
+from echomq.drivers.message import PubSubMessage
+from echomq.errors import ClosedError, DisconnectedError, RequiresResp3Error, ServerError
 from echomq.options import ConnectionOptions
 from tests.servers import RealServer, valkey_server
 
@@ -32,11 +32,11 @@ class Ear:
     """What was heard, and how often the link was lost."""
 
     def __init__(self) -> None:
-        self.heard: list[Message] = []
+        self.heard: list[PubSubMessage] = []
         self.losses = 0
         self.news = asyncio.Event()
 
-    def hear(self, message: Message) -> None:
+    def hear(self, message: PubSubMessage) -> None:
         self.heard.append(message)
         self.news.set()
 
@@ -56,10 +56,10 @@ class Ear:
 
 
 @asynccontextmanager
-async def listening(url: str, **more: int) -> AsyncIterator[tuple[AioClient, AioListening, Ear]]:
-    async with AioClient(options(url, **more)) as client:
+async def listening(url: str, **more: int) -> AsyncIterator[tuple[AsyncConnector, AsyncPubSub, Ear]]:
+    async with AsyncConnector(options(url, **more)) as client:
         ear = Ear()
-        yield client, client.listening(ear.hear, ear.lose), ear
+        yield client, client.pubsub(ear.hear, ear.lose), ear
 
 
 async def test_channels_are_taken_and_left_as_it_goes(server: RealServer, channel: bytes) -> None:
@@ -138,7 +138,7 @@ async def test_whoever_is_cancelled_while_it_subscribes_disturbs_nobody(channel:
 
 
 async def test_a_channel_that_is_refused_is_left_and_the_others_stay(server: RealServer, channel: bytes) -> None:
-    server.ask("ACL", "SETUSER", "some", "on", ">x", "~*", "+@all", "resetchannels", f"&{channel.decode()}")
+    server.execute("ACL", "SETUSER", "some", "on", ">x", "~*", "+@all", "resetchannels", f"&{channel.decode()}")
     try:
         async with listening(f"unix://some:x@{server.unix_path}") as (client, ears, ear):
             await ears.listen([channel])
@@ -148,12 +148,12 @@ async def test_a_channel_that_is_refused_is_left_and_the_others_stay(server: Rea
             await client.command("PUBLISH", channel, "x")
             await ear.until(heard=1)
     finally:
-        server.ask("ACL", "DELUSER", "some")
+        server.execute("ACL", "DELUSER", "some")
 
 
 async def test_resp2_cannot_listen(server: RealServer, channel: bytes) -> None:
     async with listening(server.url, resp=2) as (_, ears, _ear):
-        with pytest.raises(RequiresResp3):
+        with pytest.raises(RequiresResp3Error):
             await ears.listen([channel])
 
 
@@ -163,7 +163,7 @@ async def test_without_a_server_it_says_so_in_time_and_goes_on_with_the_next(cha
             await ears.listen([channel])
             own.kill()
             await ear.until(losses=1)
-            with pytest.raises(Disconnected):
+            with pytest.raises(DisconnectedError):
                 await ears.listen([])
             own.start()
             assert await ears.listen([]) == 2
@@ -177,15 +177,15 @@ async def test_closing_tells_whoever_listens(server: RealServer, channel: bytes)
         await client.close()
         assert ears.is_closed
         await ear.until(losses=1)
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             await ears.listen([])
-        with pytest.raises(Closed):
-            client.listening(ear.hear, ear.lose)
+        with pytest.raises(ClosedError):
+            client.pubsub(ear.hear, ear.lose)
 
 
 class TestOfPlainCode:
     def test_a_channel_is_added_to_a_subscription(self, server: RealServer, channel: bytes) -> None:
-        with BlockingClient(options(server.url)) as client, client.subscribe(channel) as messages:
+        with SyncConnector(options(server.url)) as client, client.subscribe(channel) as messages:
             messages.add(channel, channel + b"b")
             assert client.command("PUBLISH", channel + b"b", "x") == 1
             assert client.command("PUBLISH", channel, "y") == 1
@@ -193,40 +193,44 @@ class TestOfPlainCode:
             assert [each and each.payload for each in heard] == [b"x", b"y"]
 
     def test_what_was_added_is_listened_to_on_the_next_link_too(self, server: RealServer, channel: bytes) -> None:
-        with BlockingClient(options(server.url)) as client, client.subscribe(channel) as messages:
+        with SyncConnector(options(server.url)) as client, client.subscribe(channel) as messages:
             messages.add(channel + b"b")
             for at in range(5):
                 client.command("CLIENT", "KILL", "TYPE", "pubsub")
-                assert messages.get(timeout_ms=10_000, or_gap=True) is None, "it ends with the gap, not with the time"
-                assert messages.gaps == at + 1
+                assert messages.get(timeout_ms=10_000, return_on_reconnect=True) is None, (
+                    "it ends with the gap, not with the time"
+                )
+                assert messages.reconnects == at + 1
                 assert client.command("PUBLISH", channel + b"b", "x") == 1
-                assert messages.get(timeout_ms=10_000, or_gap=True) is not None
+                assert messages.get(timeout_ms=10_000, return_on_reconnect=True) is not None
 
     def test_a_channel_may_be_added_while_the_link_is_lost(self, server: RealServer, channel: bytes) -> None:
-        with BlockingClient(options(server.url)) as client, client.subscribe(channel) as messages:
+        with SyncConnector(options(server.url)) as client, client.subscribe(channel) as messages:
             client.command("CLIENT", "KILL", "TYPE", "pubsub")
             messages.add(channel + b"b")
-            assert messages.get(timeout_ms=10_000, or_gap=True) is None
+            assert messages.get(timeout_ms=10_000, return_on_reconnect=True) is None
             assert client.command("PUBLISH", channel + b"b", "x") == 1
 
     def test_a_channel_that_is_refused_is_left(self, server: RealServer, channel: bytes) -> None:
-        server.ask("ACL", "SETUSER", "some", "on", ">x", "~*", "+@all", "resetchannels", f"&{channel.decode()}")
+        server.execute("ACL", "SETUSER", "some", "on", ">x", "~*", "+@all", "resetchannels", f"&{channel.decode()}")
         try:
             url = f"unix://some:x@{server.unix_path}"
-            with BlockingClient(options(url)) as client, client.subscribe(channel) as messages:
+            with SyncConnector(options(url)) as client, client.subscribe(channel) as messages:
                 with pytest.raises(ServerError, match="NOPERM"):
                     messages.add(b"forbidden")
                 client.command("CLIENT", "KILL", "TYPE", "pubsub")
-                assert messages.get(timeout_ms=10_000, or_gap=True) is None
+                assert messages.get(timeout_ms=10_000, return_on_reconnect=True) is None
                 assert client.command("PUBLISH", channel, "x") == 1
         finally:
-            server.ask("ACL", "DELUSER", "some")
+            server.execute("ACL", "DELUSER", "some")
 
     def test_a_message_ends_the_wait_of_another_thread(self, server: RealServer, channel: bytes) -> None:
-        with BlockingClient(options(server.url)) as client, client.subscribe(channel) as messages:
-            heard: list[Message | None] = []
-            reader = threading.Thread(target=lambda: heard.append(messages.get(timeout_ms=None, or_gap=True)))
+        with SyncConnector(options(server.url)) as client, client.subscribe(channel) as messages:
+            heard: list[PubSubMessage | None] = []
+            reader = threading.Thread(
+                target=lambda: heard.append(messages.get(timeout_ms=None, return_on_reconnect=True))
+            )
             reader.start()
             assert client.command("PUBLISH", channel, "x") == 1
             reader.join(10)
-            assert heard == [Message(channel=channel, payload=b"x")]
+            assert heard == [PubSubMessage(channel=channel, payload=b"x")]

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from echomq.drivers import _aio_recall
-from echomq.drivers.aio import AioClient
-from echomq.drivers.aio_parking import AioParking
-from echomq.errors import Closed, NoPermission, UnexpectedReply, WrongType
+from echomq.drivers.aio import AsyncConnector
+from echomq.drivers.aio_parking import LongPollConnection
+from echomq.errors import ClosedError, NoPermissionError, UnexpectedReplyError, WrongTypeError
 from echomq.options import ConnectionOptions
-from tests.faults.connector.peer import Talk, scripted
-from tests.faults.connector.waiting import blocked
+from tests.faults.connector.peer import ScriptedConnection, scripted_server
+from tests.faults.connector.waiting import wait_for_blocked_clients
 from tests.servers import RealServer, valkey_server
 from tests.tls import make_certificates, tls_proxy
 
@@ -32,23 +32,25 @@ async def _in_time() -> AsyncIterator[None]:
 @pytest.fixture
 def patient_goodbye(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a silent server costs the whole wait, so a slow machine may have it."""
-    monkeypatch.setattr(_aio_recall, "_GOODBYE_S", 50.0)
+    monkeypatch.setattr(_aio_recall, "_CLOSE_TIMEOUT_S", 50.0)
 
 
-async def parked(client: AioClient, parking: AioParking, wait_ms: float = HOUR_MS) -> "asyncio.Task[bytes | None]":
+async def parked(
+    client: AsyncConnector, parking: LongPollConnection, wait_ms: float = HOUR_MS
+) -> "asyncio.Task[bytes | None]":
     waiting = asyncio.ensure_future(parking.park(wait_ms))
-    await blocked(client, 1)
+    await wait_for_blocked_clients(client, 1)
     return waiting
 
 
-async def leave_one_behind(parking: AioParking, is_asked: threading.Event) -> None:
+async def leave_one_behind(parking: LongPollConnection, is_asked: threading.Event) -> None:
     """Park until the server has a BLPOP that outlives the wait."""
     while not is_asked.is_set():
         assert await parking.park(20) is None
 
 
-async def test_a_token_ends_the_wait_with_its_text(client: AioClient) -> None:
-    parking = client.parking(KEY)
+async def test_a_token_ends_the_wait_with_its_text(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEY)
     waiting = await parked(client, parking)
     await client.command("LPUSH", KEY, "17")
     assert await waiting == b"17"
@@ -57,8 +59,8 @@ async def test_a_token_ends_the_wait_with_its_text(client: AioClient) -> None:
     assert await client.command("EXISTS", KEY) == 0
 
 
-async def test_the_time_is_kept_although_the_server_looks_at_it_less_often(client: AioClient) -> None:
-    parking = client.parking(KEY)
+async def test_the_time_is_kept_although_the_server_looks_at_it_less_often(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEY)
     assert await parking.park(1) is None
     loop = asyncio.get_running_loop()
     shortest_s = 1.0
@@ -72,18 +74,18 @@ async def test_the_time_is_kept_although_the_server_looks_at_it_less_often(clien
 async def test_a_wait_goes_on_with_what_an_earlier_one_left_on_the_server() -> None:
     is_asked, parked_again = threading.Event(), threading.Event()
 
-    def slow(talk: Talk) -> None:
-        talk.greet()
+    def slow(talk: ScriptedConnection) -> None:
+        talk.handshake()
         talk.expect(b"BLPOP")
         is_asked.set()
         parked_again.wait(60)
         talk.send(b"*2\r\n$1\r\nk\r\n$1\r\n3\r\n")
         with pytest.raises(EOFError):
-            talk.command()
+            talk.read_command()
 
-    with scripted(slow) as peer:
-        async with AioClient(ConnectionOptions(url=peer.url)) as client:
-            parking = client.parking(KEY)
+    with scripted_server(slow) as peer:
+        async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
+            parking = client.long_poll(KEY)
             await leave_one_behind(parking, is_asked)
             waiting = asyncio.ensure_future(parking.park(HOUR_MS))
             await asyncio.sleep(0)
@@ -91,24 +93,24 @@ async def test_a_wait_goes_on_with_what_an_earlier_one_left_on_the_server() -> N
             assert await waiting == b"3"
 
 
-async def test_a_wake_ends_the_wait_at_once_and_its_token_is_held_and_told(client: AioClient) -> None:
-    parking = client.parking(KEY)
+async def test_a_wake_ends_the_wait_at_once_and_its_token_is_held_and_told(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEY)
     held = asyncio.Event()
-    parking.when_held(held.set)
+    parking.set_token_callback(held.set)
     waiting = await parked(client, parking)
     parking.wake()
     assert await waiting is None
-    assert not parking.holds_token
+    assert not parking.has_token
     await client.command("LPUSH", KEY, "4")
     await held.wait()
-    assert parking.take_held() == b"4"
-    assert not parking.holds_token
+    assert parking.take_token() == b"4"
+    assert not parking.has_token
     parking.wake()  # nobody is parked: nothing happens
 
 
 async def test_a_wake_ends_the_wait_for_a_link_too() -> None:
-    async with AioClient(ConnectionOptions(url="unix:///nowhere/at.all")) as client:
-        parking = client.parking(KEY)
+    async with AsyncConnector(ConnectionOptions(url="unix:///nowhere/at.all")) as client:
+        parking = client.long_poll(KEY)
         waiting = asyncio.ensure_future(parking.park(HOUR_MS))
         await asyncio.sleep(0)
         parking.wake()
@@ -116,8 +118,8 @@ async def test_a_wake_ends_the_wait_for_a_link_too() -> None:
         assert await parking.park(1) is None
 
 
-async def test_a_cut_link_is_a_time_out_and_the_next_wait_has_a_new_one(client: AioClient) -> None:
-    parking = client.parking(KEY)
+async def test_a_cut_link_is_a_time_out_and_the_next_wait_has_a_new_one(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEY)
     for _ in range(3):
         waiting = await parked(client, parking)
         await client.command("CLIENT", "KILL", "TYPE", "normal")  # but the one that asks
@@ -129,8 +131,8 @@ async def test_a_cut_link_is_a_time_out_and_the_next_wait_has_a_new_one(client: 
 
 async def test_a_server_that_restarts_is_parked_at_again() -> None:
     with valkey_server() as server:
-        async with AioClient(ConnectionOptions(url=server.url, reconnect_first_ms=1)) as client:
-            parking = client.parking(KEY)
+        async with AsyncConnector(ConnectionOptions(url=server.url, reconnect_first_ms=1)) as client:
+            parking = client.long_poll(KEY)
             waiting = await parked(client, parking)
             await asyncio.to_thread(server.stop)
             assert await waiting is None
@@ -143,35 +145,37 @@ async def test_a_server_that_restarts_is_parked_at_again() -> None:
 async def test_a_silent_server_is_given_up_after_the_wait_and_the_patience() -> None:
     is_asked = threading.Event()
 
-    def silent(talk: Talk) -> None:
-        talk.greet()
+    def silent(talk: ScriptedConnection) -> None:
+        talk.handshake()
         talk.expect(b"BLPOP")
         is_asked.set()
-        talk.wait_for_end()
+        talk.wait_closed()
 
-    def at_hand(talk: Talk) -> None:
-        talk.greet()
+    def at_hand(talk: ScriptedConnection) -> None:
+        talk.handshake()
         talk.expect(b"BLPOP")
         talk.send(b"*2\r\n$1\r\nk\r\n$1\r\n3\r\n")
-        talk.wait_for_end()
+        talk.wait_closed()
 
-    with scripted(silent, at_hand) as peer:
-        async with AioClient(ConnectionOptions(url=peer.url, reply_timeout_ms=500, reconnect_first_ms=1)) as client:
-            parking = client.parking(KEY)
+    with scripted_server(silent, at_hand) as peer:
+        async with AsyncConnector(
+            ConnectionOptions(url=peer.url, reply_timeout_ms=500, reconnect_first_ms=1)
+        ) as client:
+            parking = client.long_poll(KEY)
             await leave_one_behind(parking, is_asked)
             assert await parking.park(HOUR_MS) is None  # the BLPOP of the first wait is never answered
             assert await parking.park(HOUR_MS) == b"3"
 
 
-async def test_what_the_server_refuses_is_raised_and_the_link_goes_on(client: AioClient) -> None:
-    parking = client.parking(KEY)
+async def test_what_the_server_refuses_is_raised_and_the_link_goes_on(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEY)
     await client.command("SET", KEY, "no list")
-    with pytest.raises(WrongType):
+    with pytest.raises(WrongTypeError):
         await parking.park(HOUR_MS)
     await client.command("DEL", KEY)
     await client.command("ACL", "SETUSER", "default", "-blpop")
     try:
-        with pytest.raises(NoPermission):
+        with pytest.raises(NoPermissionError):
             await parking.park(HOUR_MS)
     finally:
         await client.command("ACL", "SETUSER", "default", "+blpop")
@@ -179,8 +183,8 @@ async def test_what_the_server_refuses_is_raised_and_the_link_goes_on(client: Ai
     assert await parking.park(HOUR_MS) == b"1"
 
 
-async def test_an_operator_who_unblocks_it_does_not_end_the_wait(client: AioClient) -> None:
-    parking = client.parking(KEY)
+async def test_an_operator_who_unblocks_it_does_not_end_the_wait(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEY)
     waiting = await parked(client, parking)
     listed = await client.command("CLIENT", "LIST")
     assert isinstance(listed, bytes)
@@ -191,28 +195,28 @@ async def test_an_operator_who_unblocks_it_does_not_end_the_wait(client: AioClie
 
 
 async def test_an_answer_that_is_none_is_raised() -> None:
-    def confused(talk: Talk) -> None:
-        talk.greet()
+    def confused(talk: ScriptedConnection) -> None:
+        talk.handshake()
         talk.expect(b"BLPOP")
         talk.send(b"+OK\r\n")
-        talk.wait_for_end()
+        talk.wait_closed()
 
-    with scripted(confused) as peer:
-        async with AioClient(ConnectionOptions(url=peer.url)) as client:
-            with pytest.raises(UnexpectedReply):
-                await client.parking(KEY).park(HOUR_MS)
+    with scripted_server(confused) as peer:
+        async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
+            with pytest.raises(UnexpectedReplyError):
+                await client.long_poll(KEY).park(HOUR_MS)
 
 
 @pytest.mark.usefixtures("patient_goodbye")
-async def test_closing_is_quick_and_after_it_the_server_gives_it_no_token(client: AioClient) -> None:
+async def test_closing_is_quick_and_after_it_the_server_gives_it_no_token(client: AsyncConnector) -> None:
     for _ in range(50):
-        parking = client.parking(KEY)
+        parking = client.long_poll(KEY)
         waiting = await parked(client, parking)
         assert await parking.close() is None
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             await waiting
         assert await parking.close() is None
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             await parking.park(1)
         await client.command("LPUSH", KEY, "1")
         assert await client.command("LPOP", KEY) == b"1"
@@ -222,16 +226,16 @@ async def test_closing_is_quick_and_after_it_the_server_gives_it_no_token(client
 async def test_a_token_that_comes_as_it_closes_is_returned() -> None:
     is_asked = threading.Event()
 
-    def late(talk: Talk) -> None:
-        talk.greet()
+    def late(talk: ScriptedConnection) -> None:
+        talk.handshake()
         talk.expect(b"BLPOP")
         is_asked.set()
-        talk.wait_for_end()
+        talk.wait_closed()
         talk.send(b"*2\r\n$1\r\nk\r\n$2\r\n12\r\n")
 
-    with scripted(late) as peer:
-        async with AioClient(ConnectionOptions(url=peer.url)) as client:
-            parking = client.parking(KEY)
+    with scripted_server(late) as peer:
+        async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
+            parking = client.long_poll(KEY)
             await leave_one_behind(parking, is_asked)
             assert await parking.close() == b"12"
             assert await parking.close() is None
@@ -243,16 +247,16 @@ async def test_a_wait_that_was_just_begun_as_it_closes_is_not_sent_after_the_goo
     ends_too = threading.Event()
     asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(str(context)))
 
-    def waits(talk: Talk) -> None:
-        talk.greet()
+    def waits(talk: ScriptedConnection) -> None:
+        talk.handshake()
         talk.expect(b"BLPOP")
         talk.send(b"*2\r\n$1\r\nk\r\n$1\r\n1\r\n")
-        talk.wait_for_end()  # nothing more is sent
+        talk.wait_closed()  # nothing more is sent
         ends_too.wait()
 
-    with scripted(waits) as peer:
-        async with AioClient(ConnectionOptions(url=peer.url)) as client:
-            parking = client.parking(KEY)
+    with scripted_server(waits) as peer:
+        async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
+            parking = client.long_poll(KEY)
             assert await parking.park(HOUR_MS) == b"1"
             waiting = asyncio.ensure_future(parking.park(HOUR_MS))
             closing = asyncio.ensure_future(parking.close())  # in the turn at whose end the wait would be written
@@ -260,25 +264,25 @@ async def test_a_wait_that_was_just_begun_as_it_closes_is_not_sent_after_the_goo
                 await asyncio.sleep(0)
             ends_too.set()
             assert await closing is None
-            with pytest.raises(Closed):
+            with pytest.raises(ClosedError):
                 await waiting
     assert complaints == []
 
 
 async def test_closing_the_client_closes_it(server: RealServer) -> None:
-    client = AioClient(ConnectionOptions(url=server.url))
-    waiting = await parked(client, client.parking(KEY))
+    client = AsyncConnector(ConnectionOptions(url=server.url))
+    waiting = await parked(client, client.long_poll(KEY))
     await client.close()
-    with pytest.raises(Closed):
+    with pytest.raises(ClosedError):
         await waiting
-    with pytest.raises(Closed):
-        client.parking(KEY)
+    with pytest.raises(ClosedError):
+        client.long_poll(KEY)
 
 
 async def test_a_frozen_server_does_not_hold_up_the_closing() -> None:
     with valkey_server() as server:
-        async with AioClient(ConnectionOptions(url=server.url)) as client:
-            parking = client.parking(KEY)
+        async with AsyncConnector(ConnectionOptions(url=server.url)) as client:
+            parking = client.long_poll(KEY)
             waiting = await parked(client, parking)
             server.freeze()
             try:
@@ -286,7 +290,7 @@ async def test_a_frozen_server_does_not_hold_up_the_closing() -> None:
                     assert await parking.close() is None
             finally:
                 server.thaw()
-            with pytest.raises(Closed):
+            with pytest.raises(ClosedError):
                 await waiting
 
 
@@ -294,24 +298,24 @@ async def test_over_tls_a_token_ends_the_wait_and_closing_is_quick(server: RealS
     certificates = make_certificates(tmp_path)
     with tls_proxy(server.unix_path, certificates) as port:
         url = f"valkeys://localhost:{port}?ca_file={certificates.ca}"
-        async with AioClient(ConnectionOptions(url=url)) as client:
-            parking = client.parking(KEY)
+        async with AsyncConnector(ConnectionOptions(url=url)) as client:
+            parking = client.long_poll(KEY)
             waiting = await parked(client, parking)
             await client.command("LPUSH", KEY, "9")
             assert await waiting == b"9"
             waiting = await parked(client, parking)
             assert await parking.close() is None
-            with pytest.raises(Closed):
+            with pytest.raises(ClosedError):
                 await waiting
-            await blocked(client, 0)
+            await wait_for_blocked_clients(client, 0)
 
 
-async def test_a_forked_child_leaves_the_link_alone(client: AioClient) -> None:
-    parking = client.parking(KEY)
+async def test_a_forked_child_leaves_the_link_alone(client: AsyncConnector) -> None:
+    parking = client.long_poll(KEY)
     waiting = await parked(client, parking)
 
     async def in_child() -> None:
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             await parking.park(1)
         assert await parking.close() is None
         await client.command("PING")
@@ -333,11 +337,11 @@ async def test_a_forked_child_leaves_the_link_alone(client: AioClient) -> None:
     assert await waiting == b"6"
 
 
-async def test_a_forked_child_lets_go_of_the_socket(client: AioClient) -> None:
+async def test_a_forked_child_lets_go_of_the_socket(client: AsyncConnector) -> None:
     """Else the server would go on giving it tokens after the end of the parent."""
-    parking = client.parking(KEY)
+    parking = client.long_poll(KEY)
     waiting = await parked(client, parking)
-    links = list(parking._node._ending)
+    links = list(parking._node._open_connections)
     child = os.fork()
     if child == 0:
         try:

@@ -3,9 +3,9 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from echomq.drivers.aio import AioClient
+from echomq.drivers.aio import AsyncConnector
 
-__all__ = ["blocked", "eventually"]
+__all__ = ["eventually", "wait_for_blocked_clients"]
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
@@ -13,7 +13,7 @@ async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
         await asyncio.sleep(0.002)
 
 
-async def blocked(client: AioClient, count: int) -> None:
+async def wait_for_blocked_clients(client: AsyncConnector, count: int) -> None:
     """Wait until so many connections are blocked on the server."""
 
     async def is_so() -> bool:

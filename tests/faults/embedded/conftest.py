@@ -6,17 +6,17 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.faults.embedded.homes import Home
+from tests.faults.embedded.homes import StateDir
 
 
 @pytest.fixture
-def make_home() -> Iterator[Callable[[str], Home]]:
+def make_home() -> Iterator[Callable[[str], StateDir]]:
     """Make homes by name, below a short directory so that their sockets fit."""
-    homes: list[Home] = []
+    homes: list[StateDir] = []
     with TemporaryDirectory(prefix="emq") as root:
 
-        def make(name: str) -> Home:
-            homes.append(Home(Path(root) / name))
+        def make(name: str) -> StateDir:
+            homes.append(StateDir(Path(root) / name))
             return homes[-1]
 
         yield make
@@ -25,5 +25,5 @@ def make_home() -> Iterator[Callable[[str], Home]]:
 
 
 @pytest.fixture
-def home(make_home: Callable[[str], Home]) -> Home:
+def home(make_home: Callable[[str], StateDir]) -> StateDir:
     return make_home("home")

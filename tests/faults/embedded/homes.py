@@ -12,42 +12,42 @@ import time
 from pathlib import Path
 
 from echomq.embedded.locks import FileLock
-from echomq.embedded.paths import Layout
-from echomq.embedded.probe import Health, Link, health
+from echomq.embedded.paths import ServerPaths
+from echomq.embedded.probe import ProbeConnection, ServerStatus, server_status
 
-__all__ = ["LINGER_MS", "PATIENCE_S", "Home", "User", "wait_until_free"]
+__all__ = ["LINGER_MS", "PATIENCE_S", "ClientProcess", "StateDir", "wait_until_free"]
 
 LINGER_MS = 150
 PATIENCE_S = 30.0
 _USER = Path(__file__).with_name("user.py")
 
 
-class User:
+class ClientProcess:
     """A process that uses the embedded server; it obeys line by line."""
 
     def __init__(self, home: Path, *, gate: Path | None = None) -> None:
         command = [sys.executable, str(_USER), str(home), str(LINGER_MS), *([str(gate)] if gate else [])]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
-    def hear(self) -> object:
+    def read_reply(self) -> object:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         assert line, f"the user ended with {self.process.wait()}"
         heard: object = json.loads(line)
         return heard
 
-    def joined(self) -> dict[str, str]:
-        heard = self.hear()
+    def wait_attached(self) -> dict[str, str]:
+        heard = self.read_reply()
         assert isinstance(heard, dict)
         return heard
 
-    def ask(self, command: str) -> object:
+    def execute(self, command: str) -> object:
         assert self.process.stdin is not None
         self.process.stdin.write(command + "\n")
         self.process.stdin.flush()
-        return self.hear()
+        return self.read_reply()
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.close()
@@ -63,66 +63,66 @@ class User:
                     stream.close()
 
 
-class Home:
+class StateDir:
     """A state directory under test."""
 
     linger_ms = LINGER_MS
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.layout = Layout.of_home(path)
+        self.paths = ServerPaths.for_state_dir(path)
 
-    def user(self, *, gate: Path | None = None) -> User:
-        return User(self.path, gate=gate)
+    def start_client(self, *, gate: Path | None = None) -> ClientProcess:
+        return ClientProcess(self.path, gate=gate)
 
     def log(self) -> str:
-        return self.layout.keeper_log.read_text() if self.layout.keeper_log.exists() else ""
+        return self.paths.daemon_log.read_text() if self.paths.daemon_log.exists() else ""
 
-    def keeper_pid(self) -> int:
+    def daemon_pid(self) -> int:
         return int(re.findall(r" \[(\d+)\] (?:started|took over)", self.log())[-1])
 
     def server_pid(self) -> int:
-        return int(self.layout.pid_file.read_text())
+        return int(self.paths.pid_file.read_text())
 
     def call(self, *words: str) -> object:
-        with Link.open(self.layout.socket) as link:
+        with ProbeConnection.open(self.paths.socket) as link:
             return link.call(*words)
 
     def wait_until_stopped(self) -> None:
         """Wait until neither a keeper nor a server is left: the kernel says so through their locks."""
-        for path in (self.layout.keeper_lock, self.layout.server_lock):
+        for path in (self.paths.daemon_lock, self.paths.server_lock):
             wait_until_free(path)
-        assert health(self.layout.socket) is Health.ABSENT
+        assert server_status(self.paths.socket) is ServerStatus.ABSENT
 
     def wait_until_ready(self) -> None:
         deadline = time.monotonic() + PATIENCE_S
-        while health(self.layout.socket) is not Health.READY:
+        while server_status(self.paths.socket) is not ServerStatus.READY:
             assert time.monotonic() < deadline, self.log()
             time.sleep(0.005)  # a server that starts gives no signal to wait for
 
-    def kill_keeper(self) -> None:
-        os.kill(self.keeper_pid(), signal.SIGKILL)
-        wait_until_free(self.layout.keeper_lock)
+    def kill_daemon(self) -> None:
+        os.kill(self.daemon_pid(), signal.SIGKILL)
+        wait_until_free(self.paths.daemon_lock)
 
     def clean(self) -> None:
         """Fail if a process is left, and end it."""
-        if not self.layout.data.exists():
+        if not self.paths.data.exists():
             return
         try:
             self.wait_until_stopped()
         except AssertionError:
             with contextlib.suppress(OSError, IndexError, ValueError):
-                os.kill(self.keeper_pid(), signal.SIGKILL)
+                os.kill(self.daemon_pid(), signal.SIGKILL)
             with contextlib.suppress(OSError, ValueError):
                 os.kill(self.server_pid(), signal.SIGKILL)
             raise
-        if self.layout.socket.parent != self.layout.home:
-            shutil.rmtree(self.layout.socket.parent)
+        if self.paths.socket.parent != self.paths.state_dir:
+            shutil.rmtree(self.paths.socket.parent)
 
 
 def wait_until_free(path: Path) -> None:
     if not path.parent.exists():
         return
-    lock = FileLock.wait(path, shared=False, deadline=time.monotonic() + PATIENCE_S)
+    lock = FileLock.acquire(path, shared=False, deadline=time.monotonic() + PATIENCE_S)
     assert lock is not None, f"{path} is still held"
     lock.close()

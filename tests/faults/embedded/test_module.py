@@ -12,9 +12,9 @@ import pytest
 import echomq
 from echomq import EchoMQ
 from echomq.embedded import acquire
-from echomq.embedded.module import module_path, why_absent
+from echomq.embedded.module import missing_module_reason, module_path
 from echomq.records import Claimed, Completed
-from tests.faults.embedded.homes import Home
+from tests.faults.embedded.homes import StateDir
 
 Installed = Callable[[bytes | None], Path]
 
@@ -34,7 +34,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installed:
             path.parent.mkdir(exist_ok=True)
             path.write_bytes(module)
         elif not path.exists():
-            pytest.skip(why_absent())
+            pytest.skip(missing_module_reason())
         path.chmod(0o644)
         monkeypatch.syspath_prepend(package.parent)
         monkeypatch.setenv("PYTHONPATH", str(package.parent))
@@ -43,29 +43,29 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installed:
     return install
 
 
-def has_module(home: Home) -> bool:
+def has_module(home: StateDir) -> bool:
     return "echomq" in str(home.call("MODULE", "LIST"))
 
 
 def works(url: str) -> bool:
     with EchoMQ(url) as app:
-        jobs = app.blocking_jobs("mail")
+        jobs = app.jobs_sync("mail")
         jobs.enqueue(b"x")
         claimed = jobs.claim(lease_ms=60_000)
         assert isinstance(claimed, Claimed)
-        return isinstance(jobs.complete(claimed.job, claimed.token), Completed)
+        return isinstance(jobs.complete(claimed.job_id, claimed.token), Completed)
 
 
-def test_it_has_the_module_where_a_compiler_was_there(home: Home) -> None:
+def test_it_has_the_module_where_a_compiler_was_there(home: StateDir) -> None:
     if module_path() is None:
-        pytest.skip(why_absent())
+        pytest.skip(missing_module_reason())
     with acquire(home.path, linger_ms=home.linger_ms) as share:
         assert has_module(home)
         assert works(share.url)
     assert "warning" not in home.log()
 
 
-def test_a_module_that_lost_its_execute_bit_is_given_it_again(home: Home, installed: Installed) -> None:
+def test_a_module_that_lost_its_execute_bit_is_given_it_again(home: StateDir, installed: Installed) -> None:
     path = installed(None)
     with acquire(home.path, linger_ms=home.linger_ms) as share:
         assert has_module(home)
@@ -73,7 +73,7 @@ def test_a_module_that_lost_its_execute_bit_is_given_it_again(home: Home, instal
     assert os.access(path, os.X_OK)
 
 
-def test_a_module_that_cannot_be_loaded_is_left_out(home: Home, installed: Installed) -> None:
+def test_a_module_that_cannot_be_loaded_is_left_out(home: StateDir, installed: Installed) -> None:
     path = installed(b"no module\n")
     with acquire(home.path, linger_ms=home.linger_ms) as share:
         assert not has_module(home)
@@ -83,7 +83,7 @@ def test_a_module_that_cannot_be_loaded_is_left_out(home: Home, installed: Insta
     assert "install echomq once more" in warning
 
 
-def test_the_server_command_says_that_it_runs_without_its_module(home: Home, installed: Installed) -> None:
+def test_the_server_command_says_that_it_runs_without_its_module(home: StateDir, installed: Installed) -> None:
     path = installed(b"no module\n")
     command = [sys.executable, "-m", "echomq", "server"]
     environment = {**os.environ, "ECHOMQ_HOME": str(home.path)}

@@ -16,9 +16,9 @@ import pytest
 from echomq.cli import server as server_command
 from echomq.cli.server import serve
 from echomq.embedded import acquire, socket_url
-from echomq.embedded.paths import Layout
-from echomq.embedded.probe import Link
-from tests.faults.embedded.homes import PATIENCE_S, Home, wait_until_free
+from echomq.embedded.paths import ServerPaths
+from echomq.embedded.probe import ProbeConnection
+from tests.faults.embedded.homes import PATIENCE_S, StateDir, wait_until_free
 from tests.servers import free_port
 
 _PROGRAM = """
@@ -69,9 +69,9 @@ def run() -> Iterator[Callable[..., Foreground]]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_in_good_order(home: Home, run: Callable[..., Foreground], number: signal.Signals) -> None:
+def test_a_signal_ends_it_in_good_order(home: StateDir, run: Callable[..., Foreground], number: signal.Signals) -> None:
     server = run(home=home.path)
-    assert server.ready() == [socket_url(home.layout.socket)]
+    assert server.ready() == [socket_url(home.paths.socket)]
     home.call("SET", "job", "1")
     code, out, err = server.end(number)
     assert (code, out) == (0, "")
@@ -80,12 +80,12 @@ def test_a_signal_ends_it_in_good_order(home: Home, run: Callable[..., Foregroun
         assert home.call("GET", "job") == "1"
 
 
-def test_it_listens_on_a_port_and_a_socket(home: Home, run: Callable[..., Foreground]) -> None:
+def test_it_listens_on_a_port_and_a_socket(home: StateDir, run: Callable[..., Foreground]) -> None:
     port = free_port()
     path = home.path.parent / "own.sock"
     server = run(home=home.path, data_dir=home.path.parent / "data", port=port, socket=path)
     assert server.ready() == [socket_url(path), f"valkey://127.0.0.1:{port}"]
-    with Link.open(path) as link:
+    with ProbeConnection.open(path) as link:
         assert link.call("CONFIG", "GET", "bind") == ["bind", "127.0.0.1"]
     with socket.create_connection(("127.0.0.1", port)) as client:
         client.sendall(b"PING\r\n")
@@ -94,17 +94,17 @@ def test_it_listens_on_a_port_and_a_socket(home: Home, run: Callable[..., Foregr
     assert not path.exists()
 
 
-def test_programs_without_an_address_join_it(home: Home, run: Callable[..., Foreground]) -> None:
+def test_programs_without_an_address_join_it(home: StateDir, run: Callable[..., Foreground]) -> None:
     server = run(home=home.path)
     server.ready()
     with acquire(home.path, linger_ms=home.linger_ms):
         assert home.call("SET", "job", "1") == "OK"
     assert server.process.poll() is None
     assert server.end(signal.SIGTERM)[0] == 0
-    assert not home.layout.keeper_log.exists(), "no keeper was needed"
+    assert not home.paths.daemon_log.exists(), "no keeper was needed"
 
 
-def test_a_second_one_on_the_same_data_is_refused(home: Home, run: Callable[..., Foreground]) -> None:
+def test_a_second_one_on_the_same_data_is_refused(home: StateDir, run: Callable[..., Foreground]) -> None:
     data = home.path.parent / "data"
     first = run(home=home.path, data_dir=data)
     first.ready()
@@ -114,7 +114,7 @@ def test_a_second_one_on_the_same_data_is_refused(home: Home, run: Callable[...,
     assert first.end(signal.SIGTERM)[0] == 0
 
 
-def test_it_is_refused_while_the_embedded_server_runs(home: Home) -> None:
+def test_it_is_refused_while_the_embedded_server_runs(home: StateDir) -> None:
     said = io.StringIO()
     with acquire(home.path, linger_ms=home.linger_ms):
         assert serve(home=home.path, err=said) == 1
@@ -122,7 +122,9 @@ def test_it_is_refused_while_the_embedded_server_runs(home: Home) -> None:
     assert "other programs use it" in said.getvalue()
 
 
-def test_it_follows_an_embedded_server_that_nobody_uses_any_more(home: Home, run: Callable[..., Foreground]) -> None:
+def test_it_follows_an_embedded_server_that_nobody_uses_any_more(
+    home: StateDir, run: Callable[..., Foreground]
+) -> None:
     with acquire(home.path, linger_ms=home.linger_ms):
         home.call("SET", "job", "1")
         before = home.server_pid()
@@ -134,7 +136,7 @@ def test_it_follows_an_embedded_server_that_nobody_uses_any_more(home: Home, run
 
 
 def test_it_is_refused_beside_another_on_the_same_directory(
-    home: Home, run: Callable[..., Foreground], monkeypatch: pytest.MonkeyPatch
+    home: StateDir, run: Callable[..., Foreground], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_command, "_UNUSED_MS", 200)
     first = run(home=home.path)
@@ -145,7 +147,7 @@ def test_it_is_refused_beside_another_on_the_same_directory(
     assert first.end(signal.SIGTERM)[0] == 0
 
 
-def test_a_signal_ends_the_wait_for_another_server(home: Home, run: Callable[..., Foreground]) -> None:
+def test_a_signal_ends_the_wait_for_another_server(home: StateDir, run: Callable[..., Foreground]) -> None:
     first = run(home=home.path)
     first.ready()
     second = run(home=home.path)
@@ -155,7 +157,7 @@ def test_a_signal_ends_the_wait_for_another_server(home: Home, run: Callable[...
     assert first.end(signal.SIGTERM)[0] == 0
 
 
-def test_more_signals_do_not_turn_an_orderly_end_into_another(home: Home, run: Callable[..., Foreground]) -> None:
+def test_more_signals_do_not_turn_an_orderly_end_into_another(home: StateDir, run: Callable[..., Foreground]) -> None:
     server = run(home=home.path)
     server.ready()
     server.process.send_signal(signal.SIGINT)
@@ -165,7 +167,7 @@ def test_more_signals_do_not_turn_an_orderly_end_into_another(home: Home, run: C
 
 
 def test_the_files_of_a_directory_that_others_may_look_into_are_closed_to_them(
-    home: Home, run: Callable[..., Foreground]
+    home: StateDir, run: Callable[..., Foreground]
 ) -> None:
     data = home.path.parent / "data"
     data.mkdir()
@@ -178,7 +180,7 @@ def test_the_files_of_a_directory_that_others_may_look_into_are_closed_to_them(
     assert server.end(signal.SIGTERM)[0] == 0
 
 
-def test_one_that_was_killed_leaves_a_server_that_makes_room(home: Home, run: Callable[..., Foreground]) -> None:
+def test_one_that_was_killed_leaves_a_server_that_makes_room(home: StateDir, run: Callable[..., Foreground]) -> None:
     first = run(home=home.path)
     first.ready()
     home.call("SET", "job", "1")
@@ -192,7 +194,7 @@ def test_one_that_was_killed_leaves_a_server_that_makes_room(home: Home, run: Ca
     assert second.end(signal.SIGTERM)[0] == 0
 
 
-def test_the_end_of_the_server_ends_it_with_1(home: Home, run: Callable[..., Foreground]) -> None:
+def test_the_end_of_the_server_ends_it_with_1(home: StateDir, run: Callable[..., Foreground]) -> None:
     server = run(home=home.path)
     server.ready()
     os.kill(home.server_pid(), signal.SIGKILL)
@@ -201,18 +203,18 @@ def test_the_end_of_the_server_ends_it_with_1(home: Home, run: Callable[..., For
     assert "ended by itself" in err
 
 
-def test_a_cut_connection_to_its_server_ends_nothing(home: Home, run: Callable[..., Foreground]) -> None:
+def test_a_cut_connection_to_its_server_ends_nothing(home: StateDir, run: Callable[..., Foreground]) -> None:
     server = run(home=home.path)
     server.ready()
     assert home.call("CLIENT", "KILL", "TYPE", "normal") == 1
     # Its new connection shows that it has noticed.
-    with Link.open(home.layout.socket) as link:
+    with ProbeConnection.open(home.paths.socket) as link:
         while "connected_clients:2" not in str(link.call("INFO", "clients")):
             assert server.process.poll() is None
     assert server.end(signal.SIGTERM)[0] == 0
 
 
-def test_it_runs_with_closed_standard_streams(home: Home) -> None:
+def test_it_runs_with_closed_standard_streams(home: StateDir) -> None:
     process = subprocess.Popen(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *_command(home=home.path)])
     home.wait_until_ready()
     assert home.call("SET", "job", "1") == "OK"
@@ -220,7 +222,7 @@ def test_it_runs_with_closed_standard_streams(home: Home) -> None:
     assert process.wait(PATIENCE_S) == 0
 
 
-def test_an_address_that_nobody_can_read_changes_nothing(home: Home) -> None:
+def test_an_address_that_nobody_can_read_changes_nothing(home: StateDir) -> None:
     reader, writer = os.pipe()
     os.close(reader)
     process = subprocess.Popen(_command(home=home.path), stdout=writer, stderr=subprocess.DEVNULL)
@@ -230,17 +232,17 @@ def test_an_address_that_nobody_can_read_changes_nothing(home: Home) -> None:
     assert process.wait(PATIENCE_S) == 0
 
 
-def test_a_port_in_use_is_named(home: Home) -> None:
+def test_a_port_in_use_is_named(home: StateDir) -> None:
     said = io.StringIO()
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         assert serve(home=home.path, port=taken.getsockname()[1], err=said) == 1
     assert "did not start" in said.getvalue()
-    wait_until_free(home.layout.server_lock)
+    wait_until_free(home.paths.server_lock)
 
 
-def test_a_file_in_the_place_of_the_socket_is_left_alone(home: Home) -> None:
+def test_a_file_in_the_place_of_the_socket_is_left_alone(home: StateDir) -> None:
     precious = home.path.parent / "precious"
     precious.write_text("mine")
     said = io.StringIO()
@@ -249,11 +251,11 @@ def test_a_file_in_the_place_of_the_socket_is_left_alone(home: Home) -> None:
     assert precious.read_text() == "mine"
 
 
-def test_another_server_on_the_socket_is_left_alone(home: Home) -> None:
+def test_another_server_on_the_socket_is_left_alone(home: StateDir) -> None:
     said = io.StringIO()
     with acquire(home.path, linger_ms=home.linger_ms):
         data = home.path.parent / "data"
-        assert serve(home=home.path, data_dir=data, socket=home.layout.socket, err=said) == 1
+        assert serve(home=home.path, data_dir=data, socket=home.paths.socket, err=said) == 1
         assert home.call("PING") == "PONG"
     assert "another server listens on" in said.getvalue()
 
@@ -267,23 +269,25 @@ def test_another_server_on_the_socket_is_left_alone(home: Home) -> None:
         ({"bind": " ", "port": 7000}, "one or more addresses"),
     ],
 )
-def test_an_impossible_argument_ends_it_with_2(home: Home, options: dict[str, object], sentence: str) -> None:
+def test_an_impossible_argument_ends_it_with_2(home: StateDir, options: dict[str, object], sentence: str) -> None:
     said = io.StringIO()
     assert serve(home=home.path, err=said, **options) == 2  # type: ignore[arg-type]  # one table for several types
     assert sentence in said.getvalue()
     assert not home.path.exists()
 
 
-def test_a_socket_path_that_is_too_long_ends_it_with_1(home: Home) -> None:
+def test_a_socket_path_that_is_too_long_ends_it_with_1(home: StateDir) -> None:
     said = io.StringIO()
     assert serve(home=home.path, socket=Path("/" + "s" * 120), err=said) == 1
     assert "longer than 100 bytes" in said.getvalue()
 
 
-def test_the_data_directory_holds_everything_of_a_server_of_its_own(home: Home, run: Callable[..., Foreground]) -> None:
+def test_the_data_directory_holds_everything_of_a_server_of_its_own(
+    home: StateDir, run: Callable[..., Foreground]
+) -> None:
     data = home.path.parent / "data"
     server = run(home=home.path, data_dir=data)
-    assert server.ready() == [socket_url(Layout.of_data_dir(data).socket)]
+    assert server.ready() == [socket_url(ServerPaths.for_data_dir(data).socket)]
     assert server.end(signal.SIGTERM)[0] == 0
     assert (data / "appendonlydir").is_dir()
     assert not home.path.exists()

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from echomq.embedded import acquire
-from echomq.embedded.probe import Link
+from echomq.embedded.probe import ProbeConnection
 
 
 def say(value: object) -> None:
@@ -26,7 +26,7 @@ def main() -> None:
         with Path(gate[0]).open() as barrier:
             fcntl.flock(barrier, fcntl.LOCK_SH)
     with acquire(Path(home), linger_ms=int(linger_ms)) as lease:
-        link = Link.open(lease.socket_path)
+        link = ProbeConnection.open(lease.socket_path)
         report = str(link.call("INFO", "server"))
         run_id = next(line.split(":")[1] for line in report.splitlines() if line.startswith("run_id:"))
         say({"run_id": run_id, "url": lease.url, "socket": str(lease.socket_path)})

@@ -13,7 +13,7 @@ from tests.servers import RealServer
 @pytest.fixture
 async def shop(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
     """The application of the processes, in this process, on an empty server."""
-    server.ask("FLUSHALL")
+    server.execute("FLUSHALL")
     monkeypatch.setenv("ECHOMQ_URL", server.url)
     module = importlib.import_module("tests.faults.process.shop")
     module = importlib.reload(module)

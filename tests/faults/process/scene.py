@@ -10,30 +10,30 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from tests.faults.started import PATIENCE_S, Started
+from tests.faults.started import PATIENCE_S, Subprocess
 
-__all__ = ["PATIENCE_S", "Command", "children_of", "command", "report_of"]
+__all__ = ["PATIENCE_S", "WorkerCommand", "children_of", "parse_report", "start_worker"]
 
 _ROOT = Path(__file__).parents[3]
 _SHOP = "tests.faults.process.shop:app"
 
 
-class Command(Started):
+class WorkerCommand(Subprocess):
     """A running `echomq worker`."""
 
-    async def said(self, part: str, *, times: int = 1) -> str:
+    async def wait_for_output(self, part: str, *, times: int = 1) -> str:
         """Wait for so many lines of its output with this text in them, and return the last of them."""
-        return await self.found(self.out, lambda line: part in line, part, times=times)
+        return await self.wait_for_match(self.out, lambda line: part in line, part, times=times)
 
-    async def logged(self, part: str, *, times: int = 1) -> str:
+    async def wait_for_log(self, part: str, *, times: int = 1) -> str:
         """As `said`, in its log."""
-        return await self.found(self.log, lambda line: part in line, part, times=times)
+        return await self.wait_for_match(self.log, lambda line: part in line, part, times=times)
 
 
 @contextlib.asynccontextmanager
-async def command(
+async def start_worker(
     url: str, *arguments: str, app: str = _SHOP, cwd: Path = _ROOT, before: tuple[str, ...] = (), **environ: str
-) -> AsyncIterator[Command]:
+) -> AsyncIterator[WorkerCommand]:
     """Start `echomq worker`. It, and what it started, is killed at the end at the latest."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
     process = await asyncio.create_subprocess_exec(
@@ -52,7 +52,7 @@ async def command(
         start_new_session=True,
         limit=2**24,
     )
-    started = Command(process)
+    started = WorkerCommand(process)
     try:
         yield started
     finally:
@@ -69,7 +69,7 @@ def children_of(pid: int) -> list[int]:
     return []
 
 
-def report_of(line: str) -> dict[str, Any]:
+def parse_report(line: str) -> dict[str, Any]:
     """Return the report that a process wrote as JSON."""
     report: dict[str, Any] = json.loads(line)
     return report

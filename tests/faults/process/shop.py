@@ -28,7 +28,7 @@ async def greet(name: str, ctx: Context) -> str:
 
 @app.task(queue="mail")
 async def wait(ctx: Context) -> None:
-    say(f"waits {ctx.job} {os.getpid()}")
+    say(f"waits {ctx.job_id} {os.getpid()}")
     await asyncio.Event().wait()
 
 

@@ -32,7 +32,7 @@ async def given() -> AsyncIterator[None]:
 @app.task(queue="stuck")
 async def swallow(ctx: Context) -> None:
     """Go on though it is cancelled."""
-    say(f"runs {ctx.job}")
+    say(f"runs {ctx.job_id}")
     while True:
         try:
             await asyncio.sleep(3600)
@@ -43,14 +43,14 @@ async def swallow(ctx: Context) -> None:
 @app.task(queue="stuck")
 async def block(ctx: Context) -> None:
     """Hold the event loop up."""
-    say(f"runs {ctx.job}")
+    say(f"runs {ctx.job_id}")
     time.sleep(3600)  # noqa: ASYNC251 - the misdeed under test
 
 
 @app.task(queue="stuck")
 async def exit_beside(ctx: Context) -> None:
     """Leave behind what ends the event loop, and wait."""
-    say(f"runs {ctx.job}")
+    say(f"runs {ctx.job_id}")
     KEPT.append(asyncio.ensure_future(_exits()))
     await asyncio.Event().wait()
 
@@ -76,7 +76,7 @@ async def leave(ctx: Context) -> None:
             atexit.register(time.sleep, 3600)
         case _:
             atexit.register(say, "said goodbye")
-    say(f"runs {ctx.job}")
+    say(f"runs {ctx.job_id}")
 
 
 async def _exits() -> None:

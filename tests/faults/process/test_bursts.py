@@ -5,7 +5,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.faults.process.scene import command, report_of
+from tests.faults.process.scene import parse_report, start_worker
 from tests.servers import RealServer, built_module, valkey_server
 
 JSON = ("--log-format", "json")
@@ -26,8 +26,8 @@ def server(request: pytest.FixtureRequest) -> Iterator[RealServer]:
 async def test_a_burst_that_has_run_jobs_ends(server: RealServer, shop: ModuleType, queues: str) -> None:
     """While it asks again nothing comes, pauses or falls due that would end a kept ask."""
     await shop.greet.enqueue("first")
-    async with command(server.url, *JSON, "--burst", "--queues", queues) as worker:
-        report = report_of(await worker.said("stopped"))
+    async with start_worker(server.url, *JSON, "--burst", "--queues", queues) as worker:
+        report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert (report["why"], report["counts"]["completed"]) == ("nothing is left to do", 1)
 
@@ -39,8 +39,8 @@ async def test_paused_queues_and_later_jobs_do_not_keep_a_burst_that_has_run_job
     await shop.nothing.enqueue()
     await shop.greet.enqueue("now")
     await shop.greet.enqueue("later", delay=3_600)
-    async with command(server.url, *JSON, "--burst") as worker:
-        report = report_of(await worker.said("stopped"))
+    async with start_worker(server.url, *JSON, "--burst") as worker:
+        report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert report["counts"]["completed"] == 1
     assert (await shop.app.jobs("bills").counts(("pending",)))["pending"] == 1
@@ -53,8 +53,8 @@ async def test_a_burst_does_all_there_is_and_what_comes_of_it(server: RealServer
     await shop.greet.enqueue("later", delay=3_600)
     for number in range(20):
         await shop.greet.enqueue(str(number), lane=f"l{number % 3}")
-    async with command(server.url, *JSON, "--burst") as worker:
-        report = report_of(await worker.said("stopped"))
+    async with start_worker(server.url, *JSON, "--burst") as worker:
+        report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert report["why"] == "nothing is left to do"
     assert report["counts"]["completed"] in (61, 62)
@@ -64,15 +64,15 @@ async def test_a_burst_does_all_there_is_and_what_comes_of_it(server: RealServer
 async def test_a_burst_without_work_ends(server: RealServer, shop: ModuleType) -> None:
     await shop.app.jobs("bills").pause()
     await shop.nothing.enqueue()
-    async with command(server.url, *JSON, "--burst") as worker:
+    async with start_worker(server.url, *JSON, "--burst") as worker:
         assert await worker.exit_code() == 0
-    assert report_of(worker.out[-1])["counts"]["claimed"] == 0
+    assert parse_report(worker.out[-1])["counts"]["claimed"] == 0
 
 
 async def test_a_burst_of_several_processes_ends_when_all_is_done(server: RealServer, shop: ModuleType) -> None:
     for number in range(50):
         await shop.greet.enqueue(str(number))
-    async with command(server.url, *TWO, "--burst") as worker:
+    async with start_worker(server.url, *TWO, "--burst") as worker:
         assert await worker.exit_code() == 0
     assert worker.out[-1].startswith("stopped (nothing is left to do): 50 completed")
     assert sum(line.startswith("stopped") for line in worker.out) == 1

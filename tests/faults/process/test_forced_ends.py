@@ -8,7 +8,7 @@ import pytest
 from echomq import EchoMQ
 from echomq.ids import JobId
 from echomq.states import JobState
-from tests.faults.process.scene import Command, command, report_of
+from tests.faults.process.scene import WorkerCommand, parse_report, start_worker
 from tests.servers import RealServer
 
 APP = "tests.faults.process.stuck:app"
@@ -19,17 +19,17 @@ PROCESSES = pytest.mark.parametrize("processes", ["1", "2"])
 
 @pytest.fixture
 async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
-    server.ask("FLUSHALL")
+    server.execute("FLUSHALL")
     async with EchoMQ(server.url) as opened:
         yield opened
 
 
 async def enqueued(app: EchoMQ, task: str) -> JobId:
-    return (await app.jobs("stuck").enqueue(f'{{"task": "{task}"}}'.encode())).job
+    return (await app.jobs("stuck").enqueue(f'{{"task": "{task}"}}'.encode())).job_id
 
 
-async def told_twice(worker: Command) -> None:
-    await worker.said("runs")
+async def told_twice(worker: WorkerCommand) -> None:
+    await worker.wait_for_output("runs")
     worker.signal(signal.SIGINT)
     worker.signal(signal.SIGTERM)
 
@@ -37,10 +37,10 @@ async def told_twice(worker: Command) -> None:
 @PROCESSES
 async def test_a_coroutine_that_swallows_its_cancellation(server: RealServer, app: EchoMQ, processes: str) -> None:
     job = await enqueued(app, "swallow")
-    async with command(server.url, *JSON, *HOUR, "--processes", processes, app=APP) as worker:
+    async with start_worker(server.url, *JSON, *HOUR, "--processes", processes, app=APP) as worker:
         await told_twice(worker)
-        report = report_of(await worker.said("stopped"))
-        assert str(job) in await worker.logged("ended by force")
+        report = parse_report(await worker.wait_for_output("stopped"))
+        assert str(job) in await worker.wait_for_log("ended by force")
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["handed_back"] == [str(job)]
     assert await app.jobs("stuck").get_state(job) is JobState.PENDING
@@ -49,21 +49,21 @@ async def test_a_coroutine_that_swallows_its_cancellation(server: RealServer, ap
 @PROCESSES
 async def test_a_coroutine_that_holds_the_event_loop_up(server: RealServer, app: EchoMQ, processes: str) -> None:
     job = await enqueued(app, "block")
-    async with command(server.url, *JSON, "--grace", "0.1", "--processes", processes, app=APP) as worker:
-        await worker.logged("has not turned")
+    async with start_worker(server.url, *JSON, "--grace", "0.1", "--processes", processes, app=APP) as worker:
+        await worker.wait_for_log("has not turned")
         worker.signal(signal.SIGTERM)
-        assert "in block" in await worker.logged("does not end in time")
-        report = report_of(await worker.said("stopped"))
+        assert "in block" in await worker.wait_for_log("does not end in time")
+        report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["abandoned"] == [str(job)]
 
 
 async def test_a_lifespan_that_hangs_as_it_is_left(server: RealServer, app: EchoMQ) -> None:
     job = await enqueued(app, "swallow")
-    async with command(server.url, *JSON, *HOUR, app=APP, STUCK="lifespan") as worker:
+    async with start_worker(server.url, *JSON, *HOUR, app=APP, STUCK="lifespan") as worker:
         await told_twice(worker)
-        await worker.logged("does not end in time")
-        report = report_of(await worker.said("stopped"))
+        await worker.wait_for_log("does not end in time")
+        report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["handed_back"] == [str(job)]
 
@@ -81,28 +81,28 @@ async def test_a_lifespan_that_hangs_as_it_is_left(server: RealServer, app: Echo
 )
 async def test_what_a_task_left_behind(server: RealServer, app: EchoMQ, what: str, says: str) -> None:
     await enqueued(app, "leave")
-    async with command(server.url, *JSON, *HOUR, app=APP, STUCK=what) as worker:
+    async with start_worker(server.url, *JSON, *HOUR, app=APP, STUCK=what) as worker:
         await told_twice(worker)
-        report = report_of(await worker.said("stopped"))
-        assert says in await worker.logged("ended by force")
+        report = parse_report(await worker.wait_for_output("stopped"))
+        assert says in await worker.wait_for_log("ended by force")
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == []
 
 
 async def test_an_exit_that_is_raised_beside_the_worker_ends_it_in_order(server: RealServer, app: EchoMQ) -> None:
     job = await enqueued(app, "exit_beside")
-    async with command(server.url, *HOUR, app=APP) as worker:
-        await worker.said("runs")
+    async with start_worker(server.url, *HOUR, app=APP) as worker:
+        await worker.wait_for_output("runs")
         assert await worker.exit_code() == 3
-        await worker.logged(f"{job} attempt 1 was handed back")
+        await worker.wait_for_log(f"{job} attempt 1 was handed back")
     assert await app.jobs("stuck").get_state(job) is JobState.PENDING
 
 
 @pytest.mark.parametrize("times", [1, 2])
 async def test_what_ends_when_python_asks_it_to_keeps_nobody(server: RealServer, app: EchoMQ, times: int) -> None:
     await enqueued(app, "leave")
-    async with command(server.url, *HOUR, app=APP) as worker:
-        await worker.said("runs")
+    async with start_worker(server.url, *HOUR, app=APP) as worker:
+        await worker.wait_for_output("runs")
         for number in (signal.SIGINT, signal.SIGTERM)[:times]:
             worker.signal(number)
         assert await worker.exit_code() == 0

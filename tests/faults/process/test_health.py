@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.faults.process.scene import PATIENCE_S, Command, command
+from tests.faults.process.scene import PATIENCE_S, WorkerCommand, start_worker
 from tests.servers import RealServer, valkey_server
 
 PORT = ("--health-port", "0", "--grace", "0.1")
@@ -29,8 +29,8 @@ async def get(port: int, path: str) -> tuple[int, dict[str, Any]]:
     return int(head.split()[1]), json.loads(body)
 
 
-async def port_of(worker: Command) -> int:
-    found = re.search(r"http://127\.0\.0\.1:(\d+)", await worker.logged("health is told"))
+async def port_of(worker: WorkerCommand) -> int:
+    found = re.search(r"http://127\.0\.0\.1:(\d+)", await worker.wait_for_log("health is told"))
     assert found is not None
     return int(found[1])
 
@@ -55,7 +55,7 @@ async def own_server() -> AsyncIterator[RealServer]:
 async def test_a_port_that_is_in_use_is_named_with_its_flag(server: RealServer, processes: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
-        async with command(server.url, "--health-port", port, "--processes", processes) as worker:
+        async with start_worker(server.url, "--health-port", port, "--processes", processes) as worker:
             assert await worker.exit_code() == 1
     assert len(worker.log) == 1
     assert worker.log[0].startswith(f"echomq: this machine refused (--health-port {port} cannot be had: ")
@@ -64,7 +64,7 @@ async def test_a_port_that_is_in_use_is_named_with_its_flag(server: RealServer, 
 
 @pytest.mark.parametrize("processes", ["1", "2"])
 async def test_a_server_that_is_away_makes_it_unready_and_not_dead(own_server: RealServer, processes: str) -> None:
-    async with command(own_server.url, *PORT, "--processes", processes) as worker:
+    async with start_worker(own_server.url, *PORT, "--processes", processes) as worker:
         port = await port_of(worker)
         async with asyncio.timeout(PATIENCE_S):  # one that is ready is enough for a probe, and all are meant here
             said = await until(port, "/ready", 200)
@@ -83,9 +83,9 @@ async def test_a_server_that_is_away_makes_it_unready_and_not_dead(own_server: R
 
 async def test_the_counts_are_told_and_a_busy_worker_is_well(server: RealServer, shop: ModuleType) -> None:
     await shop.wait.enqueue()
-    async with command(server.url, *PORT, "--concurrency", "1", "--queues", "mail") as worker:
+    async with start_worker(server.url, *PORT, "--concurrency", "1", "--queues", "mail") as worker:
         port = await port_of(worker)
-        await worker.said("waits")
+        await worker.wait_for_output("waits")
         assert (await get(port, "/ready"))[0] == 200
         status, said = await get(port, "/live")
         assert (status, said["ok"], said["running"], said["counts"]["claimed"]) == (200, True, 1, 1)
@@ -95,9 +95,9 @@ async def test_the_counts_are_told_and_a_busy_worker_is_well(server: RealServer,
 
 async def test_a_process_whose_loop_stands_still_is_dead(server: RealServer, shop: ModuleType) -> None:
     await shop.block.enqueue(60.0)
-    async with command(server.url, *PORT, "--processes", "2", "--queues", "mail") as worker:
+    async with start_worker(server.url, *PORT, "--processes", "2", "--queues", "mail") as worker:
         port = await port_of(worker)
-        await worker.said("blocks")
+        await worker.wait_for_output("blocks")
         said = await until(port, "/live", 503)
         assert "does not answer" in said["why"][0]
         for each in said["processes"]:
@@ -105,7 +105,7 @@ async def test_a_process_whose_loop_stands_still_is_dead(server: RealServer, sho
 
 
 async def test_no_more_than_a_question_is_heard(server: RealServer, shop: ModuleType) -> None:
-    async with command(server.url, *PORT) as worker:
+    async with start_worker(server.url, *PORT) as worker:
         port = await port_of(worker)
         for flood in (b"x" * 100_000, b"\r\n\r\n" * 3, b"GET"):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 from echomq.states import JobState
-from tests.faults.process.scene import Command, children_of, command, report_of
+from tests.faults.process.scene import WorkerCommand, children_of, parse_report, start_worker
 from tests.servers import RealServer
 
 JSON = ("--log-format", "json")
@@ -29,17 +29,17 @@ def pids_in(lines: list[str]) -> set[int]:
     return {int(line.split()[-1]) for line in lines if line.startswith("waits")}
 
 
-async def both_wait(worker: Command) -> set[int]:
-    await worker.said("waits", times=2)
+async def both_wait(worker: WorkerCommand) -> set[int]:
+    await worker.wait_for_output("waits", times=2)
     return pids_in(worker.out)
 
 
 async def test_all_are_told_and_their_reports_are_one(server: RealServer, shop: ModuleType) -> None:
-    jobs = [(await shop.wait.enqueue()).job for _ in range(2)]
-    async with command(server.url, *JSON, *TWO, "--grace", "0.1") as worker:
+    jobs = [(await shop.wait.enqueue()).job_id for _ in range(2)]
+    async with start_worker(server.url, *JSON, *TWO, "--grace", "0.1") as worker:
         pids = await both_wait(worker)
         worker.signal(signal.SIGTERM)
-        report = report_of(await worker.said("stopped"))
+        report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert len(pids) == 2
     assert worker.pid not in pids
@@ -48,12 +48,12 @@ async def test_all_are_told_and_their_reports_are_one(server: RealServer, shop: 
 
 
 async def test_a_second_signal_is_passed_on_as_a_second_one(server: RealServer, shop: ModuleType) -> None:
-    jobs = [(await shop.wait.enqueue()).job for _ in range(2)]
-    async with command(server.url, *JSON, *TWO, "--grace", "3600", "--lease", "300") as worker:
+    jobs = [(await shop.wait.enqueue()).job_id for _ in range(2)]
+    async with start_worker(server.url, *JSON, *TWO, "--grace", "3600", "--lease", "300") as worker:
         await both_wait(worker)
         worker.signal(signal.SIGINT)
         worker.signal(signal.SIGTERM)
-        report = report_of(await worker.said("stopped"))
+        report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert sorted(report["jobs"]["handed_back"]) == sorted(map(str, jobs))
 
@@ -61,29 +61,29 @@ async def test_a_second_signal_is_passed_on_as_a_second_one(server: RealServer, 
 async def test_a_killed_process_is_replaced_and_its_job_runs_again(server: RealServer, shop: ModuleType) -> None:
     for _ in range(2):
         await shop.wait.enqueue()
-    async with command(server.url, *TWO, "--grace", "0.1", "--lease", "1") as worker:
+    async with start_worker(server.url, *TWO, "--grace", "0.1", "--lease", "1") as worker:
         first = min(await both_wait(worker))
         os.kill(first, signal.SIGKILL)
-        assert "another one takes its place" in await worker.logged(f"(pid {first}) was killed by SIGKILL")
-        await worker.said("waits", times=3)
+        assert "another one takes its place" in await worker.wait_for_log(f"(pid {first}) was killed by SIGKILL")
+        await worker.wait_for_output("waits", times=3)
         worker.signal(signal.SIGTERM)
-        await worker.said("  handed back: ")
+        await worker.wait_for_output("  handed back: ")
         assert await worker.exit_code() == 0
 
 
 async def test_nobody_outlives_a_supervisor_that_is_killed(server: RealServer, shop: ModuleType) -> None:
-    jobs = [(await shop.wait.enqueue()).job for _ in range(2)]
-    async with command(server.url, *TWO, "--grace", "0.1", "--lease", "300") as worker:
+    jobs = [(await shop.wait.enqueue()).job_id for _ in range(2)]
+    async with start_worker(server.url, *TWO, "--grace", "0.1", "--lease", "300") as worker:
         await both_wait(worker)
         worker.signal(signal.SIGKILL)
-        await worker.logged("the supervisor is gone", times=2)
+        await worker.wait_for_log("the supervisor is gone", times=2)
         assert await worker.exit_code() == -signal.SIGKILL  # and nobody holds its output open any more
     for job in jobs:
         assert await shop.app.jobs("mail").get_state(job) is JobState.PENDING
 
 
 async def test_what_no_process_can_do_ends_the_supervisor(server: RealServer) -> None:
-    async with command(server.url, "--processes", "2", app="no.such:app") as worker:
+    async with start_worker(server.url, "--processes", "2", app="no.such:app") as worker:
         assert await worker.exit_code() == 2
     assert any("there is no module no" in line for line in worker.log)
 
@@ -91,9 +91,9 @@ async def test_what_no_process_can_do_ends_the_supervisor(server: RealServer) ->
 async def test_a_process_that_has_run_its_jobs_is_replaced(server: RealServer, shop: ModuleType) -> None:
     for number in range(6):
         await shop.greet.enqueue(str(number))
-    async with command(server.url, *TWO, "--max-jobs", "2") as worker:
-        await worker.said("greets", times=6)
-        await worker.logged("ended with exit code 6: another one takes its place in 0.0 s")
+    async with start_worker(server.url, *TWO, "--max-jobs", "2") as worker:
+        await worker.wait_for_output("greets", times=6)
+        await worker.wait_for_log("ended with exit code 6: another one takes its place in 0.0 s")
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
     by_pid = [line.split()[-1] for line in worker.out if line.startswith("greets")]
@@ -104,14 +104,14 @@ async def test_a_process_that_has_run_its_jobs_is_replaced(server: RealServer, s
 async def test_the_first_process_of_a_container_reaps_what_others_left_behind(
     server: RealServer, shop: ModuleType
 ) -> None:
-    job = (await shop.wait.enqueue()).job
+    job = (await shop.wait.enqueue()).job_id
     await shop.leave_behind.enqueue()
-    async with command(server.url, "--grace", "0.1", "--log-level", "debug", before=IN_A_NAMESPACE) as worker:
-        await worker.said("waits")
-        await worker.logged("which somebody has left behind")
-        started = await worker.logged("was started")
+    async with start_worker(server.url, "--grace", "0.1", "--log-level", "debug", before=IN_A_NAMESPACE) as worker:
+        await worker.wait_for_output("waits")
+        await worker.wait_for_log("which somebody has left behind")
+        started = await worker.wait_for_log("was started")
         assert re.search(r" 1 echomq.process process 1 \(pid \d+\) was started", started), started
         (first,) = children_of(worker.pid)
         os.kill(first, signal.SIGTERM)  # which the first process of a container only gets if it handles it
-        assert str(job) in await worker.said("  handed back: ")
+        assert str(job) in await worker.wait_for_output("  handed back: ")
         assert await worker.exit_code() == 0

@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from echomq.process.code_files import CodeFiles
-from tests.faults.process.scene import command
+from tests.faults.process.scene import start_worker
 from tests.servers import RealServer
 
 APP = """
@@ -37,17 +37,17 @@ def path_of_this_program() -> str:
 async def test_a_change_of_a_module_starts_the_processes_anew(
     server: RealServer, shop: ModuleType, folder: Path
 ) -> None:
-    async with command(
+    async with start_worker(
         server.url, "--watch", app="watched:app", cwd=folder, PYTHONPATH=path_of_this_program()
     ) as worker:
         await shop.greet.enqueue("Ada")
-        await worker.said("hello Ada")
-        await worker.logged("files of code are watched")
+        await worker.wait_for_output("hello Ada")
+        await worker.wait_for_log("files of code are watched")
         (folder / "words.py").write_text("WORD = 'salve'\n")  # as long as before, and perhaps in the same second
-        await worker.logged("words.py has changed: the processes start anew")
-        await worker.logged("was started", times=2)
+        await worker.wait_for_log("words.py has changed: the processes start anew")
+        await worker.wait_for_log("was started", times=2)
         await shop.greet.enqueue("Cato")
-        await worker.said("salve Cato")
+        await worker.wait_for_output("salve Cato")
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
 
@@ -64,14 +64,14 @@ async def test_code_that_cannot_run_is_waited_for_until_it_can(
 ) -> None:
     (folder / "watched.py").write_text(f"{APP}\nimport words\nif hasattr(words, 'down'): app.lifespan(words.down)\n")
     (folder / "words.py").write_text(broken)
-    async with command(
+    async with start_worker(
         server.url, "--watch", app="watched:app", cwd=folder, PYTHONPATH=path_of_this_program()
     ) as worker:
-        await worker.logged(error)
-        await worker.logged("another one takes its place when the code changes")
+        await worker.wait_for_log(error)
+        await worker.wait_for_log("another one takes its place when the code changes")
         (folder / "words.py").write_text("WORD = 'at last,'\n")
         await shop.greet.enqueue("Ada")
-        await worker.said("at last, Ada")
+        await worker.wait_for_output("at last, Ada")
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
 

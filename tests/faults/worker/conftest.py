@@ -8,7 +8,7 @@ import pytest
 from echomq import EchoMQ
 from echomq.drivers import _aio_recall
 from echomq.worker import asking, shift
-from tests.faults.worker.probe import Probe, probing
+from tests.faults.worker.probe import ServerProbe, open_probe
 from tests.faults.worker.scene import PATIENCE_S
 from tests.servers import RealServer, built_module, valkey_server
 
@@ -39,7 +39,7 @@ def server(server_arguments: tuple[str, ...]) -> Iterator[RealServer]:
 def _patient_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last words of a worker are waited for, however slow the machine is: only a silent server costs them."""
     monkeypatch.setattr(shift, "LAST_WORDS_MS", int(PATIENCE_S * 1000))
-    monkeypatch.setattr(_aio_recall, "_GOODBYE_S", PATIENCE_S)
+    monkeypatch.setattr(_aio_recall, "_CLOSE_TIMEOUT_S", PATIENCE_S)
     monkeypatch.setattr(asking, "_WAKE_S", PATIENCE_S)
 
 
@@ -55,7 +55,7 @@ async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
 
 
 @pytest.fixture
-async def probe(server: RealServer) -> AsyncIterator[Probe]:
-    async with probing(server) as opened:
-        await opened.parked(0)
+async def probe(server: RealServer) -> AsyncIterator[ServerProbe]:
+    async with open_probe(server) as opened:
+        await opened.wait_for_blocked(0)
         yield opened

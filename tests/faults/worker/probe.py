@@ -4,35 +4,35 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from echomq.drivers.aio import AioClient
+from echomq.drivers.aio import AsyncConnector
 from echomq.options import ConnectionOptions
-from echomq.transitions._bodies import body_of
+from echomq.transitions._bodies import load_script
 from echomq.transitions.catalogue import TRANSITIONS
 from tests.faults.worker.scene import eventually
 from tests.servers import RealServer
 
-__all__ = ["Probe", "heard", "probing"]
+__all__ = ["ServerProbe", "open_probe", "record_commands"]
 
 
-class Probe:
+class ServerProbe:
     """Looks at the server from beside."""
 
-    def __init__(self, client: AioClient) -> None:
+    def __init__(self, client: AsyncConnector) -> None:
         self.client = client
 
-    async def parked(self, count: int) -> None:
+    async def wait_for_blocked(self, count: int) -> None:
         """Wait until so many workers are parked."""
 
         async def are_they() -> bool:
-            return len(await self.parking_links()) == count
+            return len(await self.blocked_client_ids()) == count
 
         await eventually(are_they)
 
-    async def parking_links(self) -> list[str]:
+    async def blocked_client_ids(self) -> list[str]:
         """Return the ids of the connections that wait on the server."""
-        return [link["id"] for link in await self.links() if "b" in link["flags"]]
+        return [link["id"] for link in await self.list_clients() if "b" in link["flags"]]
 
-    async def links(self) -> list[dict[str, str]]:
+    async def list_clients(self) -> list[dict[str, str]]:
         """Return what the server says of each connection."""
         listed = await self.client.command("CLIENT", "LIST")
         assert isinstance(listed, bytes)
@@ -40,19 +40,19 @@ class Probe:
 
 
 @contextlib.asynccontextmanager
-async def probing(server: RealServer) -> AsyncIterator[Probe]:
-    async with AioClient(ConnectionOptions(url=server.url)) as client:
-        yield Probe(client)
+async def open_probe(server: RealServer) -> AsyncIterator[ServerProbe]:
+    async with AsyncConnector(ConnectionOptions(url=server.url)) as client:
+        yield ServerProbe(client)
 
 
 @contextlib.asynccontextmanager
-async def heard(server: RealServer, probe: Probe) -> AsyncIterator[list[str]]:
+async def record_commands(server: RealServer, probe: ServerProbe) -> AsyncIterator[list[str]]:
     """Give the transitions and commands that clients send while the block runs, as the server tells them at its end.
 
     A take that waits on the server is `take_blocking`. What scripts call does not count, and neither does what the
     probe sends.
     """
-    by_sha1 = {body_of(transition).sha1: transition.name for transition in TRANSITIONS}
+    by_sha1 = {load_script(transition).sha1: transition.name for transition in TRANSITIONS}
     names: list[str] = []
     reader, writer = await asyncio.open_unix_connection(server.unix_path)
     writer.write(b"MONITOR\r\n")

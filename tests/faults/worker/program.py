@@ -11,29 +11,29 @@ import signal
 import sys
 import time
 
-from echomq import EchoMQ, Schedules
-from echomq.worker import Run, Worker, WorkerOptions, run_until_signal
+from echomq import AsyncSchedules, EchoMQ
+from echomq.worker import RawContext, RawWorker, WorkerOptions, run_until_signal
 
 
-def say(text: str) -> None:
+def emit(text: str) -> None:
     os.write(1, f"{text}\n".encode())
 
 
-async def handle(run: Run) -> bytes | None:
+async def handle(run: RawContext) -> bytes | None:
     what, _, value = (run.payload or b"").decode().partition(" ")
     if what == "quiet":
         return None
-    say(f"start {run.job} {run.attempt}")
+    emit(f"start {run.job_id} {run.attempt}")
     try:
         await act(what, value, run)
     except asyncio.CancelledError:
-        say(f"cancelled {run.job} {run.attempt}")
+        emit(f"cancelled {run.job_id} {run.attempt}")
         raise
-    say(f"end {run.job} {run.attempt}")
+    emit(f"end {run.job_id} {run.attempt}")
     return b"done by %d" % os.getpid()
 
 
-async def act(what: str, value: str, run: Run) -> None:
+async def act(what: str, value: str, run: RawContext) -> None:
     match what:
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
@@ -56,11 +56,11 @@ def die_at(moment: int) -> None:
     """Have the process killed when a schedule was found due, before it is fired (1), or right after (2)."""
 
     async def die(*_: object) -> None:
-        say("dies")
+        emit("dies")
         os.kill(os.getpid(), signal.SIGKILL)
 
     if moment:
-        setattr(Schedules, "_fire" if moment == 1 else "_completed", die)
+        setattr(AsyncSchedules, "_fire" if moment == 1 else "_completed", die)
 
 
 async def main(url: str, queue: str, options: dict[str, int]) -> None:
@@ -69,11 +69,11 @@ async def main(url: str, queue: str, options: dict[str, int]) -> None:
     if handles_signals:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # what comes when the worker has ended changes nothing any more
     async with EchoMQ(url) as app:
-        worker = Worker(app, queue, handle, options=WorkerOptions(**options))  # type: ignore[arg-type]  # whole numbers
-        asyncio.get_running_loop().call_soon(say, "ready")
+        worker = RawWorker(app, queue, handle, options=WorkerOptions(**options))  # type: ignore[arg-type]  # whole numbers
+        asyncio.get_running_loop().call_soon(emit, "ready")
         report = await (run_until_signal(worker) if handles_signals else worker.run())
-        say("report " + json.dumps({name: list(map(str, ids)) for name, ids in dataclasses.asdict(report).items()}))
-        say("counts " + json.dumps(dataclasses.asdict(worker.counts)))
+        emit("report " + json.dumps({name: list(map(str, ids)) for name, ids in dataclasses.asdict(report).items()}))
+        emit("counts " + json.dumps(dataclasses.asdict(worker.stats)))
 
 
 if __name__ == "__main__":

@@ -11,34 +11,34 @@ from typing import Any, Final
 
 import pytest
 
-from echomq.jobs import Jobs
-from echomq.worker import StopReport, WorkerOptions
+from echomq.jobs import AsyncJobs
+from echomq.worker import ShutdownReport, WorkerOptions
 from echomq.worker.runnable import Runnable
-from tests.faults.started import PATIENCE_S, Started
+from tests.faults.started import PATIENCE_S, Subprocess
 
 __all__ = [
-    "FAST",
+    "FAST_INTERVALS",
     "PATIENCE_S",
     "WorkerProcess",
-    "counted",
     "eventually",
-    "many_times",
-    "quick",
-    "serving",
+    "fast_options",
+    "repeated",
+    "running_worker",
     "task_worker_process",
+    "wait_for_counts",
     "worker_process",
 ]
 
-FAST: Final = {"reap_every_ms": 50, "promote_every_ms": 50, "beat_ms": 50}
+FAST_INTERVALS: Final = {"reap_interval_ms": 50, "promote_interval_ms": 50, "beat_ms": 50}
 _ROOT = Path(__file__).parents[3]
 
-many_times = pytest.mark.parametrize("time_number", range(int(os.environ.get("ECHOMQ_KILLS", "3"))))
+repeated = pytest.mark.parametrize("time_number", range(int(os.environ.get("ECHOMQ_KILLS", "3"))))
 """Has a test run again and again: three times, and by `make soak` twenty times."""
 
 
-def quick(**options: Any) -> WorkerOptions:
+def fast_options(**options: Any) -> WorkerOptions:
     """Return options of a worker that looks after its queue often."""
-    return WorkerOptions(**{**FAST, **options})
+    return WorkerOptions(**{**FAST_INTERVALS, **options})
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
@@ -48,7 +48,7 @@ async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def counted(jobs: Jobs, **expected: int) -> None:
+async def wait_for_counts(jobs: AsyncJobs, **expected: int) -> None:
     """Wait until the queue's counts are these."""
 
     async def is_so() -> bool:
@@ -59,7 +59,7 @@ async def counted(jobs: Jobs, **expected: int) -> None:
 
 
 @contextlib.asynccontextmanager
-async def serving(worker: Runnable) -> AsyncIterator["asyncio.Task[StopReport]"]:
+async def running_worker(worker: Runnable) -> AsyncIterator["asyncio.Task[ShutdownReport]"]:
     """Run the worker while the block runs, then stop it. A crash of the worker is raised at the end."""
     task = asyncio.ensure_future(worker.run())
     await asyncio.sleep(0)
@@ -71,16 +71,16 @@ async def serving(worker: Runnable) -> AsyncIterator["asyncio.Task[StopReport]"]
             await task
 
 
-class WorkerProcess(Started):
+class WorkerProcess(Subprocess):
     """A running `program.py`."""
 
-    async def said(self, beginning: str, *, times: int = 1) -> str:
+    async def wait_for_line(self, beginning: str, *, times: int = 1) -> str:
         """Wait until so many lines began so, and return the last of them."""
-        return await self.found(self.out, lambda line: line.startswith(beginning), beginning, times=times)
+        return await self.wait_for_match(self.out, lambda line: line.startswith(beginning), beginning, times=times)
 
     async def report(self) -> dict[str, list[str]]:
         """Return its stop report, by name."""
-        report: dict[str, list[str]] = json.loads((await self.said("report "))[len("report ") :])
+        report: dict[str, list[str]] = json.loads((await self.wait_for_line("report "))[len("report ") :])
         return report
 
     def count(self, beginning: str) -> int:
@@ -112,7 +112,7 @@ async def _worker_process(program: str, url: str, queue: str, options: dict[str,
     )
     started = WorkerProcess(process)
     try:
-        await started.said("ready")
+        await started.wait_for_line("ready")
         yield started
     finally:
         with contextlib.suppress(ProcessLookupError):

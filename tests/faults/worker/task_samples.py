@@ -13,12 +13,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from echomq import Context, EchoMQ
-from echomq.worker import TaskWorker, WorkerOptions, run_until_signal
+from echomq.worker import Worker, WorkerOptions, run_until_signal
 
 app = EchoMQ("valkey://nowhere.invalid:1")
 
 
-def serve_on(served: EchoMQ) -> None:
+def register_tasks(served: EchoMQ) -> None:
     """Have an application serve these tasks. Their jobs are enqueued as payloads, to whatever queue."""
     for task in app.registry:
         served.registry.add(task)
@@ -32,7 +32,7 @@ def say(text: str) -> None:
 async def act(what: str, value: str = "", *, ctx: Context) -> str:
     if what == "quiet":
         return ""
-    say(f"start {ctx.job} {ctx.attempt}")
+    say(f"start {ctx.job_id} {ctx.attempt}")
     try:
         match what:
             case "die":
@@ -50,15 +50,15 @@ async def act(what: str, value: str = "", *, ctx: Context) -> str:
             case _:
                 pass
     except asyncio.CancelledError:
-        say(f"cancelled {ctx.job} {ctx.attempt}")
+        say(f"cancelled {ctx.job_id} {ctx.attempt}")
         raise
-    say(f"end {ctx.job} {ctx.attempt}")
+    say(f"end {ctx.job_id} {ctx.attempt}")
     return f"done by {os.getpid()}"
 
 
 @app.task(cpu=True, backoff=0.05, timeout=60)
 def compute(what: str, value: str = "", *, ctx: Context) -> str:
-    say(f"start {ctx.job} {ctx.attempt}")
+    say(f"start {ctx.job_id} {ctx.attempt}")
     match what:
         case "exit":
             os._exit(137)
@@ -80,7 +80,7 @@ def compute(what: str, value: str = "", *, ctx: Context) -> str:
 @app.task(backoff=0.05)
 def plain(signs: str, *, ctx: Context) -> str:
     """Say that it began, and wait until it is told to end, by whatever way."""
-    say(f"start {ctx.job} {ctx.attempt}")
+    say(f"start {ctx.job_id} {ctx.attempt}")
     Path(signs, f"began-{ctx.attempt}").touch()
     while not Path(signs, "go-on").exists():
         if ctx.cancelled is not None:
@@ -91,7 +91,7 @@ def plain(signs: str, *, ctx: Context) -> str:
 
 def told(signs: str, name: str, ctx: Context) -> str:
     """Say that a job began, and wait until a file is there."""
-    say(f"start {ctx.job} {ctx.attempt}")
+    say(f"start {ctx.job_id} {ctx.attempt}")
     while not Path(signs, name).exists():
         time.sleep(0.005)
     return "done"
@@ -125,11 +125,11 @@ async def count(most: int) -> AsyncIterator[int]:
 async def main(options: dict[str, int]) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     async with EchoMQ(sys.argv[1]) as served:
-        serve_on(served)
-        worker = TaskWorker(served, sys.argv[2], options=WorkerOptions(**options))  # type: ignore[arg-type]  # whole numbers
+        register_tasks(served)
+        worker = Worker(served, sys.argv[2], options=WorkerOptions(**options))  # type: ignore[arg-type]  # whole numbers
         asyncio.get_running_loop().call_soon(say, "ready")
         await run_until_signal(worker)
-        counts = worker.counts
+        counts = worker.stats
         say(f"refused {counts.lost + counts.stale} completed {counts.completed}")
 
 

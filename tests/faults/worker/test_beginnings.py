@@ -13,9 +13,9 @@ from echomq import EchoMQ
 from echomq.ids import JobId
 from echomq.records import Failed, Finished, Gone, NewJob, Waiting
 from echomq.tasks import Backoff, Context, Middleware, Task
-from echomq.worker import TaskWorker
+from echomq.worker import Worker
 from echomq.worker import threads as worker_threads
-from tests.faults.worker.scene import eventually, quick, serving
+from tests.faults.worker.scene import eventually, fast_options, running_worker
 
 BAD = 13
 GOOD = range(5)
@@ -53,9 +53,11 @@ def _disarmed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def worker(app: EchoMQ, queue: str) -> TaskWorker:
-    options = quick(concurrency=8, lease_ms=5_000, cancel_ms=500, max_attempts=2, retry=Backoff.fixed(50))
-    return TaskWorker(app, queue, options=options)
+def worker(app: EchoMQ, queue: str) -> Worker:
+    options = fast_options(
+        concurrency=8, lease_ms=5_000, cancel_timeout_ms=500, max_attempts=2, retry=Backoff.fixed(50)
+    )
+    return Worker(app, queue, options=options)
 
 
 def checking(app: EchoMQ, runs: Counter[int], *, fails_first: bool) -> Task[..., Any]:
@@ -79,7 +81,7 @@ def upgraded(app: EchoMQ, runs: Counter[int], *, fails_first: bool) -> Task[...,
         if fails_first and ctx.attempt == 1:
             raise ValueError("the first time")
 
-    @upgrade.upgrade(from_v=1)
+    @upgrade.upgrade(from_version=1)
     def from_1(arguments: dict[str, Any]) -> dict[str, Any]:
         WEAPON.fire(arguments["number"])
         return arguments
@@ -97,7 +99,7 @@ async def enqueued(app: EchoMQ, queue: str, payloads: list[bytes]) -> list[JobId
     jobs = app.jobs(queue)
     made = [NewJob(await jobs.mint(), each) for each in payloads]
     await jobs.enqueue_many(made)
-    return [each.job for each in made]
+    return [each.job_id for each in made]
 
 
 async def ended(app: EchoMQ, queue: str, job: JobId) -> Finished | Failed | Gone:
@@ -116,14 +118,14 @@ async def ended(app: EchoMQ, queue: str, job: JobId) -> Finished | Failed | Gone
 @pytest.mark.parametrize("declared", [checking, upgraded])
 @pytest.mark.parametrize("again", [False, True], ids=["first", "again"])
 async def test_what_raises_when_arguments_are_read_fails_that_attempt_and_no_other(
-    app: EchoMQ, queue: str, worker: TaskWorker, kind: type[BaseException], declared: Any, again: bool
+    app: EchoMQ, queue: str, worker: Worker, kind: type[BaseException], declared: Any, again: bool
 ) -> None:
     runs: Counter[int] = Counter()
     task = declared(app, runs, fails_first=again)
     if not again:
         WEAPON.kind = kind
     bad, *good = await enqueued(app, queue, [payload(task, number) for number in (BAD, *GOOD)])
-    async with serving(worker):
+    async with running_worker(worker):
         if again:
             await eventually(lambda: _all_ran(runs))
             WEAPON.kind = kind
@@ -140,7 +142,7 @@ async def _all_ran(runs: Counter[int]) -> bool:
     return len(runs) == len(GOOD) + 1
 
 
-async def _idle(worker: TaskWorker) -> bool:
+async def _idle(worker: Worker) -> bool:
     return worker.running == 0
 
 
@@ -164,7 +166,7 @@ class Threads:
 
 @pytest.fixture
 def threads(monkeypatch: pytest.MonkeyPatch) -> Threads:
-    monkeypatch.setattr(worker_threads, "_AGAIN_S", 0.01)
+    monkeypatch.setattr(worker_threads, "_RETRY_DELAY_S", 0.01)
     return Threads(monkeypatch)
 
 
@@ -178,7 +180,7 @@ class Swallowing(Middleware):
 @pytest.mark.parametrize("hooked", [False, True])
 @pytest.mark.parametrize("allowed", [0, 1], ids=["none", "one"])
 async def test_jobs_for_which_no_thread_can_be_started_run_once_later_and_lose_no_attempt(
-    app: EchoMQ, queue: str, worker: TaskWorker, threads: Threads, allowed: int, hooked: bool
+    app: EchoMQ, queue: str, worker: Worker, threads: Threads, allowed: int, hooked: bool
 ) -> None:
     runs: Counter[int] = Counter()
     let_go = threading.Event()
@@ -192,7 +194,7 @@ async def test_jobs_for_which_no_thread_can_be_started_run_once_later_and_lose_n
         app.add_middleware(Swallowing())
     threads.allowed = allowed
     jobs = await enqueued(app, queue, [plain.message(number).payload() for number in GOOD])
-    async with serving(worker):
+    async with running_worker(worker):
         await eventually(lambda: _refused(threads, 3))
         threads.allowed = 10**9
         let_go.set()

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from echomq import EchoMQ, JobFailed, TaskWorker
-from echomq.errors import AlreadyRunning, InvalidTask
+from echomq import EchoMQ, JobFailedError, Worker
+from echomq.errors import AlreadyRunningError, InvalidTaskError
 
 
 async def test_a_worker_runs_beside_a_block_and_ends_with_it(app: EchoMQ, queue: str) -> None:
@@ -18,12 +18,12 @@ async def test_a_worker_runs_beside_a_block_and_ends_with_it(app: EchoMQ, queue:
         raise LookupError(f"nothing at {number}")
 
     for _ in range(2):  # it can be run again
-        async with TaskWorker(app, queue) as worker:
+        async with Worker(app, queue) as worker:
             assert await (await double.enqueue(21)).result(timeout=30) == 42
-            with pytest.raises(JobFailed, match="LookupError: nothing at 7"):
+            with pytest.raises(JobFailedError, match="LookupError: nothing at 7"):
                 await (await fail.enqueue(7)).result(timeout=30)
         assert worker.running == 0
-        assert worker.counts.completed == 1
+        assert worker.stats.completed == 1
 
 
 async def test_results_of_a_thousand_jobs_come_as_they_end(app: EchoMQ, queue: str) -> None:
@@ -31,7 +31,7 @@ async def test_results_of_a_thousand_jobs_come_as_they_end(app: EchoMQ, queue: s
     async def double(number: int) -> int:
         return 2 * number
 
-    async with TaskWorker(app, queue):
+    async with Worker(app, queue):
         handles = await double.enqueue_many([(number,) for number in range(1_000)])
         async with asyncio.timeout(20):  # long before all are asked about again
             results = await asyncio.gather(*(handle.result() for handle in handles))
@@ -40,7 +40,7 @@ async def test_results_of_a_thousand_jobs_come_as_they_end(app: EchoMQ, queue: s
 
 async def test_an_error_of_the_block_is_what_leaves_it(app: EchoMQ, queue: str) -> None:
     with pytest.raises(LookupError, match="ours"):
-        async with TaskWorker(app, queue):
+        async with Worker(app, queue):
             raise LookupError("ours")
 
 
@@ -48,8 +48,8 @@ async def test_a_worker_that_goes_down_ends_the_block_with_its_error(app: EchoMQ
     @app.task(queue=queue)
     async def later(value: "Undefined") -> None: ...  # type: ignore[name-defined]  # noqa: F821 - that is the case
 
-    with pytest.raises(InvalidTask, match="Undefined"):
-        async with TaskWorker(app, queue):
+    with pytest.raises(InvalidTaskError, match="Undefined"):
+        async with Worker(app, queue):
             await asyncio.Event().wait()
     task = asyncio.current_task()
     assert task is not None
@@ -57,7 +57,7 @@ async def test_a_worker_that_goes_down_ends_the_block_with_its_error(app: EchoMQ
 
 
 async def test_a_block_that_is_cancelled_stops_the_worker(app: EchoMQ, queue: str) -> None:
-    worker = TaskWorker(app, queue)
+    worker = Worker(app, queue)
     inside = asyncio.Event()
 
     async def block() -> None:
@@ -76,7 +76,7 @@ async def test_a_block_that_is_cancelled_stops_the_worker(app: EchoMQ, queue: st
 
 
 async def test_it_cannot_run_beside_two_blocks(app: EchoMQ, queue: str) -> None:
-    async with TaskWorker(app, queue) as worker:
-        with pytest.raises(AlreadyRunning):
+    async with Worker(app, queue) as worker:
+        with pytest.raises(AlreadyRunningError):
             async with worker:
                 pass

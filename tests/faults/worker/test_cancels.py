@@ -5,40 +5,40 @@ import threading
 
 import pytest
 
-from echomq import Context, EchoMQ, JobFailed
+from echomq import Context, EchoMQ, JobFailedError
 from echomq.ids import JobId
-from echomq.records import CancelAsked, Claimed, Token
-from echomq.worker import TaskWorker
-from echomq.worker.cancels import Wishes
-from echomq.worker.hold import Hold
-from tests.faults.worker.scene import PATIENCE_S, quick, serving
+from echomq.records import CancelRequested, Claimed, Token
+from echomq.worker import Worker
+from echomq.worker.cancels import CancellationTracker
+from echomq.worker.hold import ActiveJob
+from tests.faults.worker.scene import PATIENCE_S, fast_options, running_worker
 from tests.harness.jobs import J1, J2
-from tests.unit.worker.parts import until
+from tests.unit.worker.parts import wait_until
 
 
 class Runner:
     def __init__(self) -> None:
-        self.running: dict[Hold, None] = {}
-        self.waiting: dict[Hold, None] = {}
+        self.running: dict[ActiveJob, None] = {}
+        self.waiting: dict[ActiveJob, None] = {}
         self.told: list[tuple[JobId, str]] = []
 
-    def cancelled(self, hold: Hold, reason: str) -> None:
-        self.told.append((hold.job, reason))
+    def handle_cancellation(self, hold: ActiveJob, reason: str) -> None:
+        self.told.append((hold.job_id, reason))
 
 
 async def test_a_cancel_ahead_of_the_answer_with_its_job_is_kept_for_it_and_for_no_retry(
     app: EchoMQ, queue: str
 ) -> None:
     runner = Runner()
-    wishes = Wishes(app.jobs(queue), runner)
+    wishes = CancellationTracker(app.jobs(queue), runner)
     for job in (J1, J2):
-        wishes.heard(b'{"event":"cancel","job":"%s","reason":"why"}' % str(job).encode())
-    wishes.heard(b"no json")
-    wishes.heard(b'{"event":"cancel","job":"no id"}')
+        wishes.handle_message(b'{"event":"cancel","job":"%s","reason":"why"}' % str(job).encode())
+    wishes.handle_message(b"no json")
+    wishes.handle_message(b'{"event":"cancel","job":"no id"}')
     await asyncio.sleep(0)
     for job, token in ((J1, 1), (J2, 2)):
-        runner.running[Hold.of(Claimed(job, b"", Token(token)), deadline_ms=0)] = None
-    await until(lambda: bool(runner.told))
+        runner.running[ActiveJob.from_claim(Claimed(job, b"", Token(token)), deadline_ms=0)] = None
+    await wait_until(lambda: bool(runner.told))
     assert runner.told == [(J1, "why")]
 
 
@@ -50,13 +50,13 @@ async def test_a_job_that_is_cancelled_when_its_time_is_over_is_dead(app: EchoMQ
         while ctx.cancelled != "cancelled: enough" and not let_go.wait(0.005):
             pass
 
-    worker = TaskWorker(app, queue, options=quick(lease_ms=3_600_000, cancel_ms=3_600_000))
-    async with serving(worker):
+    worker = Worker(app, queue, options=fast_options(lease_ms=3_600_000, cancel_timeout_ms=3_600_000))
+    async with running_worker(worker):
         try:
             handle = await long.enqueue()
-            await until(lambda: worker.counts.overdue == 1)
+            await wait_until(lambda: worker.stats.overdue == 1)
             await handle.cancel("enough")
-            with pytest.raises(JobFailed, match="enough"):
+            with pytest.raises(JobFailedError, match="enough"):
                 await handle.result(timeout=PATIENCE_S)
         finally:
             let_go.set()
@@ -67,18 +67,18 @@ async def test_a_job_that_is_put_off_before_its_cancel_is_heard_does_not_wait_to
 ) -> None:
     listens = asyncio.Event()
 
-    async def look(_: Wishes) -> None:
+    async def look(_: CancellationTracker) -> None:
         listens.set()
 
     @app.task(queue=queue)
     async def cross(ctx: Context) -> None:
-        assert isinstance(app.blocking_jobs(queue).cancel(ctx.job, reason="enough"), CancelAsked)  # the loop stands
+        assert isinstance(app.jobs_sync(queue).cancel(ctx.job_id, reason="enough"), CancelRequested)  # the loop stands
         ctx.snooze(3600)
 
-    monkeypatch.setattr(Wishes, "look", look)
-    worker = TaskWorker(app, queue, options=quick(lease_ms=3_600_000))
-    async with serving(worker), asyncio.timeout(PATIENCE_S):
+    monkeypatch.setattr(CancellationTracker, "poll", look)
+    worker = Worker(app, queue, options=fast_options(lease_ms=3_600_000))
+    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await listens.wait()
-        with pytest.raises(JobFailed, match="enough"):
+        with pytest.raises(JobFailedError, match="enough"):
             await (await cross.enqueue()).result()
-    assert worker.counts.postponed == 1
+    assert worker.stats.postponed == 1

@@ -7,16 +7,16 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.ids import JobId
-from echomq.jobs import Jobs
+from echomq.jobs import AsyncJobs
 from echomq.records import NewJob
-from echomq.worker import Run, Worker
-from tests.faults.worker.scene import PATIENCE_S, counted, eventually, quick, serving
+from echomq.worker import RawContext, RawWorker
+from tests.faults.worker.scene import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
 
-FOREIGN = JobId.of_server(b"JOB\xff\xfe")
+FOREIGN = JobId.from_server(b"JOB\xff\xfe")
 
 
-async def command(jobs: Jobs, *parts: str | bytes | int) -> None:
-    client = await jobs._runner.client()  # type: ignore[attr-defined]  # the application's link
+async def command(jobs: AsyncJobs, *parts: str | bytes | int) -> None:
+    client = await jobs._executor.client()  # type: ignore[attr-defined]  # the application's link
     await client.command(*parts)
 
 
@@ -24,16 +24,16 @@ async def test_a_foreign_id_whose_lease_lapsed_keeps_no_other_job_from_running(a
     jobs = app.jobs(queue)
     ran: list[JobId] = []
 
-    async def handler(run: Run) -> None:
-        ran.append(run.job)
+    async def handler(run: RawContext) -> None:
+        ran.append(run.job_id)
 
-    own = {answer.job for answer in await jobs.enqueue_many([b""] * 20)}
-    lapsed = {claimed.job for claimed in (await jobs.claim_many(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
+    own = {answer.job_id for answer in await jobs.enqueue_many([b""] * 20)}
+    lapsed = {claimed.job_id for claimed in (await jobs.claim_many(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
     await command(jobs, "HSET", jobs.keys.job(FOREIGN), "state", "active", "attempts", "1", "payload", "x")
     await command(jobs, "ZADD", jobs.keys.active, 1, FOREIGN)
-    worker = Worker(app, queue, handler, options=quick())
-    async with serving(worker):
-        await counted(jobs, completed=21, pending=0, active=0, schedule=0, dead=0)
+    worker = RawWorker(app, queue, handler, options=fast_options())
+    async with running_worker(worker):
+        await wait_for_counts(jobs, completed=21, pending=0, active=0, schedule=0, dead=0)
     assert len(lapsed) == 10
     assert set(ran) == own | {FOREIGN}
     assert len(ran) == 21
@@ -44,19 +44,19 @@ async def test_lanes_that_cannot_be_served_are_told_and_served_when_their_keys_a
 ) -> None:
     jobs, total = app.jobs(queue), 300  # more than an ask looks at
 
-    async def handler(run: Run) -> None: ...
+    async def handler(run: RawContext) -> None: ...
 
     await jobs.enqueue_many([NewJob(await jobs.mint(), b"", lane=f"lane-{number}") for number in range(total)])
     await command(jobs, "SET", jobs.keys.group_active, "damaged")
-    worker = Worker(app, queue, handler, options=quick(concurrency=1))
-    async with serving(worker):
+    worker = RawWorker(app, queue, handler, options=fast_options(concurrency=1))
+    async with running_worker(worker):
 
         async def has_told() -> bool:
-            return worker.counts.errors >= 3
+            return worker.stats.errors >= 3
 
         await eventually(has_told)
         await command(jobs, "DEL", jobs.keys.group_active)
-        await counted(jobs, completed=total, active=0)
+        await wait_for_counts(jobs, completed=total, active=0)
     assert f"queue {queue}: jobs wait in lanes that cannot be served" in caplog.text
 
 
@@ -68,31 +68,31 @@ async def test_a_job_whose_row_is_broken_while_it_runs_is_named_and_costs_no_oth
     runs: list[JobId] = []
     all_run, go_on = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Run) -> None:
-        runs.append(run.job)
+    async def handler(run: RawContext) -> None:
+        runs.append(run.job_id)
         if len(runs) == 51:
             all_run.set()
         await go_on.wait()
         if run.payload == b"broken" and ends == "raises":
             raise ValueError("boom")
 
-    broken = (await jobs.enqueue(b"broken")).job
+    broken = (await jobs.enqueue(b"broken")).job_id
     await jobs.enqueue_many([b""] * 50)
-    worker = Worker(app, queue, handler, options=quick(concurrency=51, lease_ms=300_000))
+    worker = RawWorker(app, queue, handler, options=fast_options(concurrency=51, lease_ms=300_000))
     with caplog.at_level(logging.ERROR, "echomq.worker"):
-        async with serving(worker), asyncio.timeout(PATIENCE_S):
+        async with running_worker(worker), asyncio.timeout(PATIENCE_S):
             await all_run.wait()
             await command(jobs, "SET", jobs.keys.job(broken), "another program was here")
             go_on.set()
-            await counted(jobs, completed=50)
-            await eventually(lambda: _is(worker.counts.broken == 1))
+            await wait_for_counts(jobs, completed=50)
+            await eventually(lambda: _is(worker.stats.broken == 1))
     assert len(runs) == 51
-    assert (worker.counts.completed, worker.counts.broken, worker.counts.lost) == (50, 1, 0)
+    assert (worker.stats.completed, worker.stats.broken, worker.stats.lost) == (50, 1, 0)
     (record,) = caplog.records
     assert f"the row of {broken} attempt 1" in record.getMessage()
     assert "`remove`" in record.getMessage()
     await jobs.remove(broken)
-    await counted(jobs, active=0)
+    await wait_for_counts(jobs, active=0)
 
 
 async def test_a_damaged_key_that_stops_one_chore_stops_no_other_and_is_mended_at_any_time(
@@ -101,23 +101,23 @@ async def test_a_damaged_key_that_stops_one_chore_stops_no_other_and_is_mended_a
     jobs = app.jobs(queue)
     ran: list[bytes | None] = []
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         ran.append(run.payload)
 
-    lapsed = (await jobs.enqueue(b"lapsed", max_attempts=1)).job
+    lapsed = (await jobs.enqueue(b"lapsed", max_attempts=1)).job_id
     await jobs.claim(lease_ms=1)  # by somebody who never comes back: no attempt is left, so reaping needs the dead set
     await command(jobs, "SET", jobs.keys.dead, "another program was here")
-    worker = Worker(app, queue, handler, options=quick())
-    async with serving(worker):
-        await eventually(lambda: _is(worker.counts.errors >= 2))
+    worker = RawWorker(app, queue, handler, options=fast_options())
+    async with running_worker(worker):
+        await eventually(lambda: _is(worker.stats.errors >= 2))
         await jobs.enqueue_in(b"due", delay_ms=1)
-        await counted(jobs, completed=1)
+        await wait_for_counts(jobs, completed=1)
         assert ran == [b"due"]
-        assert worker.counts.promoted == 1
+        assert worker.stats.promoted == 1
         await command(jobs, "DEL", jobs.keys.dead)
-        await counted(jobs, dead=1, active=0)
-    assert worker.counts.reaped_dead == 1
-    assert [each.job for each in (await jobs.browse("dead")).jobs] == [lapsed]
+        await wait_for_counts(jobs, dead=1, active=0)
+    assert worker.stats.reaped_dead == 1
+    assert [each.job_id for each in (await jobs.browse("dead")).jobs] == [lapsed]
 
 
 async def _is(condition: bool) -> bool:

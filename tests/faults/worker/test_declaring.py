@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from echomq import Context, EchoMQ, Every, NewSchedule, StoredSchedule, TaskWorker, WorkerOptions
-from echomq.errors import InvalidArguments
+from echomq import Context, EchoMQ, Every, NewSchedule, StoredSchedule, Worker, WorkerOptions
+from echomq.errors import InvalidArgumentsError
 from echomq.keys import QueueKeys
-from tests.faults.worker.probe import Probe
-from tests.faults.worker.scene import PATIENCE_S, eventually, quick, serving
+from tests.faults.worker.probe import ServerProbe
+from tests.faults.worker.scene import PATIENCE_S, eventually, fast_options, running_worker
 from tests.servers import RealServer
 
 
@@ -47,7 +47,7 @@ async def served_until(app: EchoMQ, queue: str, *names: str) -> dict[str, Stored
             for name in names
         )
 
-    async with serving(TaskWorker(app, queue, options=quick())):
+    async with running_worker(Worker(app, queue, options=fast_options())):
         await eventually(has_declared)
     return await stored(app, queue)
 
@@ -56,7 +56,7 @@ async def test_a_task_runs_by_itself_as_its_code_declares(code: EchoMQ, queue: s
     ran = tidying(code, queue)
     code.every(0.05)(code.registry.get("tidy"))
     code.cron("0 3 * * *", tz="Europe/Berlin", name="at-night")(code.registry.get("tidy"))
-    async with serving(TaskWorker(code, options=WorkerOptions())), asyncio.timeout(PATIENCE_S):
+    async with running_worker(Worker(code, options=WorkerOptions())), asyncio.timeout(PATIENCE_S):
         await ran.wait()
     found = await stored(code, queue)
     assert set(found) == {"tidy", "at-night"}
@@ -71,12 +71,12 @@ async def test_a_worker_that_starts_again_moves_nothing_and_changes_keep_the_pha
     code.every(3600)(code.registry.get("tidy"))
     first = (await served_until(code, queue, "tidy"))["tidy"]
     again = (await served_until(code, queue, "tidy"))["tidy"]
-    assert (again.next_at_ms, again.timing) == (first.next_at_ms, first.timing)
+    assert (again.next_at_ms, again.trigger) == (first.next_at_ms, first.trigger)
     async with EchoMQ(server.url) as newer:
         tidying(newer, queue)
         newer.every(3600, lane="acme")(newer.registry.get("tidy"))
         changed = (await served_until(newer, queue, "tidy"))["tidy"]
-    assert (changed.lane, changed.next_at_ms, changed.timing) == ("acme", first.next_at_ms, first.timing)
+    assert (changed.lane, changed.next_at_ms, changed.trigger) == ("acme", first.next_at_ms, first.trigger)
 
 
 async def test_a_pause_outlives_a_start_and_what_was_registered_by_hand_stays(code: EchoMQ, queue: str) -> None:
@@ -102,7 +102,7 @@ async def test_what_the_code_declares_no_more_is_told_and_goes_on(
         tidying(newer, queue)
         newer.every(3600)(newer.registry.get("tidy"))
         with caplog.at_level(logging.WARNING, "echomq.worker"):
-            async with serving(TaskWorker(newer, queue, options=quick())), asyncio.timeout(PATIENCE_S):
+            async with running_worker(Worker(newer, queue, options=fast_options())), asyncio.timeout(PATIENCE_S):
                 while "no more" not in caplog.text:  # noqa: ASYNC110 - a log line gives no signal
                     await asyncio.sleep(0.01)
     told = [record.getMessage() for record in caplog.records if "no more" in record.getMessage()]
@@ -116,7 +116,7 @@ async def test_whose_declaration_it_was_before_is_told(
 ) -> None:
     tidying(code, queue)
     code.every(3600)(code.registry.get("tidy"))
-    other = NewSchedule(name="tidy", timing=Every(60_000), payload=b"", source="another.program")
+    other = NewSchedule(name="tidy", trigger=Every(60_000), payload=b"", source="another.program")
     await code.schedules(queue).register_many([other])
     with caplog.at_level(logging.INFO, "echomq.worker"):
         await served_until(code, queue, "tidy")
@@ -125,18 +125,18 @@ async def test_whose_declaration_it_was_before_is_told(
 
 
 async def test_one_whose_record_is_damaged_keeps_no_other_from_being_declared(
-    code: EchoMQ, queue: str, probe: Probe
+    code: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     tidying(code, queue)
     code.every(3600, name="broken")(code.registry.get("tidy"))
     code.every(3600, name="sound")(code.registry.get("tidy"))
     await probe.client.command("SET", QueueKeys(queue).schedule_record("broken"), "another program's")
-    worker = TaskWorker(code, queue, options=quick())
+    worker = Worker(code, queue, options=fast_options())
 
     async def is_declared() -> bool:
-        return "sound" in await stored(code, queue) and worker.counts.errors > 0
+        return "sound" in await stored(code, queue) and worker.stats.errors > 0
 
-    async with serving(worker):
+    async with running_worker(worker):
         await eventually(is_declared)
         await probe.client.command("DEL", QueueKeys(queue).schedule_record("broken"))
 
@@ -149,10 +149,10 @@ async def test_one_whose_record_is_damaged_keeps_no_other_from_being_declared(
 async def test_arguments_that_fit_no_more_keep_a_worker_from_starting(code: EchoMQ, queue: str) -> None:
     tidying(code, queue)
     code.every(3600)(code.registry.get("tidy"))
-    (declared,) = code.timetable
+    (declared,) = code.periodic_registry
     declared.options["args"] = (7,)
-    with pytest.raises(InvalidArguments):
-        await TaskWorker(code, queue).run()
+    with pytest.raises(InvalidArgumentsError):
+        await Worker(code, queue).run()
 
 
 # --- at run time ------------------------------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ async def test_a_schedule_is_registered_at_run_time_with_the_arguments_of_a_task
         if len(ran) == 3:
             enough.set()
 
-    async with serving(TaskWorker(code, queue)), asyncio.timeout(PATIENCE_S):
+    async with running_worker(Worker(code, queue)), asyncio.timeout(PATIENCE_S):
         await code.schedule("of-42", digest.message(42, lane="acme"), every=0.05)
         await enough.wait()
     found = (await stored(code, queue))["of-42"]
@@ -183,4 +183,4 @@ def test_in_plain_code_too(server: RealServer, queue: str) -> None:
         def digest(user_id: int) -> None: ...
 
         app.schedule_sync("of-7", digest.message(7), cron="0 8 * * MON", tz="Europe/Berlin")
-        assert [one.name for one in app.blocking_schedules(queue).list_all()] == ["of-7"]
+        assert [one.name for one in app.schedules_sync(queue).list_all()] == ["of-7"]

@@ -9,20 +9,20 @@ from typing import Final
 
 import pytest
 
-from echomq import EchoMQ, Every, JobId, Missed
+from echomq import EchoMQ, Every, JobId, MisfirePolicy
 from echomq.keys import QueueKeys
 from echomq.records import Failed, StoredSchedule
-from echomq.worker import Run, Worker, WorkerOptions
-from tests.faults.worker.probe import Probe, heard
-from tests.faults.worker.scene import PATIENCE_S, counted, eventually, serving, worker_process
+from echomq.worker import RawContext, RawWorker, WorkerOptions
+from tests.faults.worker.probe import ServerProbe, record_commands
+from tests.faults.worker.scene import PATIENCE_S, eventually, running_worker, wait_for_counts, worker_process
 from tests.servers import RealServer
 
 HOUR_MS: Final = 3_600_000
 BY_ASKING_ALONE: Final = {
     "beat_ms": HOUR_MS,
-    "reap_every_ms": HOUR_MS,
-    "promote_every_ms": HOUR_MS,
-    "fire_every_ms": HOUR_MS,
+    "reap_interval_ms": HOUR_MS,
+    "promote_interval_ms": HOUR_MS,
+    "schedule_interval_ms": HOUR_MS,
 }
 
 
@@ -35,8 +35,8 @@ class Runs:
         self.ids: list[JobId] = []
         self._done = asyncio.Event()
 
-    async def __call__(self, run: Run) -> None:
-        self.ids.append(run.job)
+    async def __call__(self, run: RawContext) -> None:
+        self.ids.append(run.job_id)
         if len(self.ids) == self._enough:
             self._done.set()
 
@@ -45,8 +45,8 @@ class Runs:
             await self._done.wait()
 
 
-def worker(app: EchoMQ, queue: str, handler: Runs, **options: int) -> Worker:
-    return Worker(app, queue, handler, options=WorkerOptions(**{**BY_ASKING_ALONE, **options}))  # type: ignore[arg-type]  # whole numbers
+def worker(app: EchoMQ, queue: str, handler: Runs, **options: int) -> RawWorker:
+    return RawWorker(app, queue, handler, options=WorkerOptions(**{**BY_ASKING_ALONE, **options}))  # type: ignore[arg-type]  # whole numbers
 
 
 async def stored(app: EchoMQ, queue: str, name: str) -> StoredSchedule:
@@ -59,13 +59,13 @@ async def stored(app: EchoMQ, queue: str, name: str) -> StoredSchedule:
 
 
 async def test_an_idle_worker_fires_a_schedule_when_it_is_due_without_asking_meanwhile(
-    server: RealServer, app: EchoMQ, queue: str, probe: Probe
+    server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     runs = Runs(app, queue, 10)
-    async with serving(worker(app, queue, runs)):
-        await probe.parked(1)
-        async with heard(server, probe) as said:
-            await app.schedules(queue).register("s", Every(100), b"", missed=Missed.all())
+    async with running_worker(worker(app, queue, runs)):
+        await probe.wait_for_blocked(1)
+        async with record_commands(server, probe) as said:
+            await app.schedules(queue).register("s", Every(100), b"", misfire=MisfirePolicy.all())
             await runs.done()
     told = await stored(app, queue, "s")
     assert told.dropped == 0
@@ -74,15 +74,17 @@ async def test_an_idle_worker_fires_a_schedule_when_it_is_due_without_asking_mea
     assert said.count("due_schedules") <= 3 * told.fires + 5
 
 
-async def test_what_another_speaker_has_registered_is_fired_as_well(app: EchoMQ, queue: str, probe: Probe) -> None:
+async def test_what_another_speaker_has_registered_is_fired_as_well(
+    app: EchoMQ, queue: str, probe: ServerProbe
+) -> None:
     keys, runs = QueueKeys(queue), Runs(app, queue, 5)
     due_ms = (await app.schedules(queue).list()).now_ms + 100
     await probe.client.command("HSET", keys.repeatable(b"r"), "every_ms", "50", "template", "t")
     await probe.client.command("ZADD", keys.repeat, due_ms, "r")
     serving_worker = worker(app, queue, runs)
-    async with serving(serving_worker):
+    async with running_worker(serving_worker):
         await runs.done()
-    assert serving_worker.counts.fired >= 5
+    assert serving_worker.stats.fired >= 5
 
 
 async def three_wait(app: EchoMQ, queue: str) -> None:
@@ -97,13 +99,13 @@ async def three_wait(app: EchoMQ, queue: str) -> None:
 async def test_a_worker_without_a_free_slot_fires_too(app: EchoMQ, queue: str) -> None:
     free = asyncio.Event()
 
-    async def handler(_: Run) -> None:
+    async def handler(_: RawContext) -> None:
         await free.wait()
 
-    busy = Worker(app, queue, handler, options=WorkerOptions(concurrency=1, fire_every_ms=20))
+    busy = RawWorker(app, queue, handler, options=WorkerOptions(concurrency=1, schedule_interval_ms=20))
     await app.jobs(queue).enqueue(b"")
-    async with serving(busy):
-        await counted(app.jobs(queue), active=1)
+    async with running_worker(busy):
+        await wait_for_counts(app.jobs(queue), active=1)
         await app.schedules(queue).register("s", Every(30), b"")
         await three_wait(app, queue)
         free.set()
@@ -112,7 +114,7 @@ async def test_a_worker_without_a_free_slot_fires_too(app: EchoMQ, queue: str) -
 async def test_a_paused_queue_gets_its_jobs_all_the_same(app: EchoMQ, queue: str) -> None:
     await app.jobs(queue).pause()
     await app.schedules(queue).register("s", Every(20), b"")
-    async with serving(worker(app, queue, Runs(app, queue, 1), fire_every_ms=10)):
+    async with running_worker(worker(app, queue, Runs(app, queue, 1), schedule_interval_ms=10)):
         await three_wait(app, queue)
 
 
@@ -121,33 +123,38 @@ async def test_a_paused_queue_gets_its_jobs_all_the_same(app: EchoMQ, queue: str
 
 async def test_w35_each_tick_is_fired_exactly_once_however_many_workers_fire_it(app: EchoMQ, queue: str) -> None:
     runs = Runs(app, queue, 120)
-    workers = [worker(app, queue, runs, fire_every_ms=1 + at) for at in range(4)]
-    await app.schedules(queue).register("s", Every(10), b"", missed=Missed.all(most=1000))
-    async with serving(workers[0]), serving(workers[1]), serving(workers[2]), serving(workers[3]):
+    workers = [worker(app, queue, runs, schedule_interval_ms=1 + at) for at in range(4)]
+    await app.schedules(queue).register("s", Every(10), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
+    async with (
+        running_worker(workers[0]),
+        running_worker(workers[1]),
+        running_worker(workers[2]),
+        running_worker(workers[3]),
+    ):
         await runs.done()
     await app.schedules(queue).pause("s")
     told = await stored(app, queue, "s")
-    assert sum(each.counts.fired for each in workers) == told.fires
+    assert sum(each.stats.fired for each in workers) == told.fires
     assert len(set(runs.ids)) == len(runs.ids)
     assert told.dropped == 0
 
 
 @pytest.mark.parametrize("moment", [1, 2], ids=["found due", "fired"])
 async def test_case_63_a_worker_that_is_killed_when_it_fires_costs_no_tick_and_doubles_none(
-    server: RealServer, app: EchoMQ, queue: str, probe: Probe, moment: int
+    server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, moment: int
 ) -> None:
     schedules = app.schedules(queue)
-    registered = await schedules.register("s", Every(HOUR_MS), b"", missed=Missed.all())
+    registered = await schedules.register("s", Every(HOUR_MS), b"", misfire=MisfirePolicy.all())
     assert registered.next_at_ms is not None
     await probe.client.command("ZADD", QueueKeys(queue).schedules, registered.next_at_ms - HOUR_MS, "s")
     async with worker_process(server.url, queue, dies_at=moment, **BY_ASKING_ALONE) as doomed:
-        await doomed.said("dies")
+        await doomed.wait_for_line("dies")
         await doomed.exit_code()
     assert (await stored(app, queue, "s")).fires == moment - 1
     runs = Runs(app, queue, 1)
-    async with serving(worker(app, queue, runs)):
+    async with running_worker(worker(app, queue, runs)):
         await runs.done()
-        await counted(app.jobs(queue), completed=1, pending=0)
+        await wait_for_counts(app.jobs(queue), completed=1, pending=0)
     told = await stored(app, queue, "s")
     assert (told.fires, told.dropped, told.next_at_ms) == (1, 0, registered.next_at_ms)
 
@@ -157,7 +164,7 @@ async def test_w35_no_tick_is_lost_or_doubled_however_workers_are_killed(
 ) -> None:
     period_ms, kills = 10, 4
     schedules, jobs = app.schedules(queue), app.jobs(queue)
-    await schedules.register("s", Every(period_ms, 0), b"quiet", missed=Missed.all(most=1000))
+    await schedules.register("s", Every(period_ms, 0), b"quiet", misfire=MisfirePolicy.all(max_catch_up=1000))
     first = (await stored(app, queue, "s")).next_at_ms
     assert first is not None
     async with contextlib.AsyncExitStack() as stack:
@@ -173,7 +180,7 @@ async def test_w35_no_tick_is_lost_or_doubled_however_workers_are_killed(
             fleet.append(await stack.enter_async_context(worker_process(server.url, queue, lease_ms=500)))
         await schedules.pause("s")
         told = await stored(app, queue, "s")
-        await counted(jobs, completed=told.fires, pending=0, active=0, dead=0)
+        await wait_for_counts(jobs, completed=told.fires, pending=0, active=0, dead=0)
     assert told.last_tick_ms is not None
     assert (told.last_tick_ms - first) % period_ms == 0
     assert told.fires == (told.last_tick_ms - first) // period_ms + 1, "one job for each tick, none left out"
@@ -181,14 +188,14 @@ async def test_w35_no_tick_is_lost_or_doubled_however_workers_are_killed(
 
 
 async def test_case_63_what_is_overdue_for_long_is_fired_by_the_next_worker_that_begins(
-    app: EchoMQ, queue: str, probe: Probe
+    app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     """An instant that parking tells nobody of any more: nobody was there when it came."""
     registered = await app.schedules(queue).register("s", Every(HOUR_MS), b"")
     assert registered.next_at_ms is not None
     await probe.client.command("ZADD", QueueKeys(queue).schedules, registered.next_at_ms - 30 * HOUR_MS, "s")
     runs = Runs(app, queue, 1)
-    async with serving(worker(app, queue, runs, fire_every_ms=50)):
+    async with running_worker(worker(app, queue, runs, schedule_interval_ms=50)):
         await runs.done()
     told = await stored(app, queue, "s")
     assert (told.fires, told.dropped, told.next_at_ms) == (1, 29, registered.next_at_ms)
@@ -201,10 +208,10 @@ async def test_case_53_one_whose_runs_fail_or_do_not_overlap_goes_on(app: EchoMQ
     fails: list[JobId] = []
     go_on = asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         if run.payload == b"long":
             await go_on.wait()
-        fails.append(run.job)
+        fails.append(run.job_id)
         if len(fails) >= 3:
             go_on.set()
         raise ValueError
@@ -213,7 +220,7 @@ async def test_case_53_one_whose_runs_fail_or_do_not_overlap_goes_on(app: EchoMQ
     schedules = app.schedules(queue)
     await schedules.register("long", Every(20), b"long", overlaps=False)
     await schedules.register("fails", Every(30), b"fails", max_attempts=1)
-    async with serving(Worker(app, queue, handler, options=options)):
+    async with running_worker(RawWorker(app, queue, handler, options=options)):
         async with asyncio.timeout(PATIENCE_S):
             await go_on.wait()
     told = await stored(app, queue, "long")
@@ -226,13 +233,13 @@ async def test_case_63_the_next_one_does_not_hang_on_the_job_of_the_last(app: Ec
     jobs, schedules = app.jobs(queue), app.schedules(queue)
     await jobs.pause()
     await schedules.register("s", Every(50), b"")
-    async with serving(worker(app, queue, Runs(app, queue, 1), fire_every_ms=10)):
-        await counted(jobs, pending=1)
-        first = (await stored(app, queue, "s")).last_job
+    async with running_worker(worker(app, queue, Runs(app, queue, 1), schedule_interval_ms=10)):
+        await wait_for_counts(jobs, pending=1)
+        first = (await stored(app, queue, "s")).last_job_id
         assert first is not None
         await jobs.remove(first)
 
         async def is_another() -> bool:
-            return (await stored(app, queue, "s")).last_job != first
+            return (await stored(app, queue, "s")).last_job_id != first
 
         await eventually(is_another)

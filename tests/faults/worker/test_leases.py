@@ -9,11 +9,19 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.ids import JobId
-from echomq.jobs import Jobs
+from echomq.jobs import AsyncJobs
 from echomq.records import Claimed, Finished
 from echomq.transitions.claim import claim
-from echomq.worker import Run, Worker, WorkerOptions
-from tests.faults.worker.scene import FAST, PATIENCE_S, counted, eventually, quick, serving, worker_process
+from echomq.worker import RawContext, RawWorker, WorkerOptions
+from tests.faults.worker.scene import (
+    FAST_INTERVALS,
+    PATIENCE_S,
+    eventually,
+    fast_options,
+    running_worker,
+    wait_for_counts,
+    worker_process,
+)
 from tests.servers import RealServer, valkey_server
 
 LEASE_MS = 4_000  # renewed after a third, so that only a machine that stands still for longer than 2 s costs a lease
@@ -24,19 +32,19 @@ async def test_a_job_of_ten_lease_lengths_runs_once(app: EchoMQ, queue: str) -> 
     runs: list[int] = []
     done = asyncio.Event()
 
-    async def handler(run: Run) -> bytes:
+    async def handler(run: RawContext) -> bytes:
         runs.append(run.attempt)
         await asyncio.sleep(10 * SHORT_LEASE_MS / 1000)
         done.set()
         return b"once"
 
-    options = quick(lease_ms=SHORT_LEASE_MS, result_ttl_ms=60_000)
-    job = (await app.jobs(queue).enqueue(b"")).job
-    first, second = (Worker(app, queue, handler, options=options) for _ in range(2))
-    async with serving(first), serving(second), asyncio.timeout(PATIENCE_S):
+    options = fast_options(lease_ms=SHORT_LEASE_MS, result_ttl_ms=60_000)
+    job = (await app.jobs(queue).enqueue(b"")).job_id
+    first, second = (RawWorker(app, queue, handler, options=options) for _ in range(2))
+    async with running_worker(first), running_worker(second), asyncio.timeout(PATIENCE_S):
         await done.wait()
     assert runs == [1]
-    assert first.counts.recovered + second.counts.recovered == 0
+    assert first.stats.recovered + second.stats.recovered == 0
     result = await app.jobs(queue).get_result(job)
     assert isinstance(result, Finished)
     assert (result.result, result.attempts) == (b"once", 1)
@@ -48,7 +56,7 @@ async def test_a_handler_that_blocks_the_loop_for_three_leases_runs_once_and_is_
     runs: list[int] = []
     began, other_is_there, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         runs.append(run.attempt)
         began.set()
         await other_is_there.wait()
@@ -56,19 +64,19 @@ async def test_a_handler_that_blocks_the_loop_for_three_leases_runs_once_and_is_
         done.set()
 
     jobs = app.jobs(queue)
-    options = quick(lease_ms=LEASE_MS)
-    worker = Worker(app, queue, handler, options=options)
+    options = fast_options(lease_ms=LEASE_MS)
+    worker = RawWorker(app, queue, handler, options=options)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
-        job = (await jobs.enqueue(b"sleep 0")).job
-        async with serving(worker), asyncio.timeout(PATIENCE_S):
+        job = (await jobs.enqueue(b"sleep 0")).job_id
+        async with running_worker(worker), asyncio.timeout(PATIENCE_S):
             await began.wait()
-            async with worker_process(server.url, queue, lease_ms=LEASE_MS, **FAST) as other:
+            async with worker_process(server.url, queue, lease_ms=LEASE_MS, **FAST_INTERVALS) as other:
                 other_is_there.set()  # it takes back whatever lapses while this loop is blocked
                 await done.wait()
-                await counted(jobs, completed=1)
+                await wait_for_counts(jobs, completed=1)
                 assert other.count("start") == 0
     assert runs == [1]
-    assert worker.counts.lost == 0
+    assert worker.stats.lost == 0
     warnings = [record.getMessage() for record in caplog.records if "has not turned for" in record.getMessage()]
     first = next(warning for warning in warnings if f"{job} attempt 1" in warning and "It stands at" in warning)
     assert re.findall(r'File "(.*?)"', first) == [__file__], "the program's own frames alone"
@@ -80,7 +88,7 @@ async def test_a_coroutine_whose_renewal_is_refused_is_told_cancelled_and_its_re
     began, told = asyncio.Event(), asyncio.Event()
     seen: list[str | None] = []
 
-    async def handler(run: Run) -> bytes:
+    async def handler(run: RawContext) -> bytes:
         began.set()
         try:
             await asyncio.Event().wait()
@@ -90,10 +98,10 @@ async def test_a_coroutine_whose_renewal_is_refused_is_told_cancelled_and_its_re
         return b"late"
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job
-    worker = Worker(app, queue, handler, options=_no_upkeep())
+    job = (await jobs.enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler, options=_no_upkeep())
     with caplog.at_level(logging.WARNING, "echomq.worker"):
-        async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+        async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await began.wait()
             thief = await _steal(jobs)
             await told.wait()
@@ -101,7 +109,7 @@ async def test_a_coroutine_whose_renewal_is_refused_is_told_cancelled_and_its_re
             await task
     assert seen[0] is not None
     assert "refused" in seen[0]
-    assert (worker.counts.lost, worker.counts.completed) == (1, 0)
+    assert (worker.stats.lost, worker.stats.completed) == (1, 0)
     assert f"{job} attempt 1 is lost" in caplog.text
     await jobs.complete(job, thief.token, result=b"the thief's", result_ttl_ms=60_000)
     assert await _result(jobs, job) == b"the thief's"
@@ -111,7 +119,7 @@ async def test_a_function_whose_renewal_is_refused_sees_it_and_its_result_is_ref
     began = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def handler(run: Run) -> bytes:
+    def handler(run: RawContext) -> bytes:
         loop.call_soon_threadsafe(began.set)
         deadline_s = time.monotonic() + PATIENCE_S
         while not run.lost and time.monotonic() < deadline_s:
@@ -119,13 +127,13 @@ async def test_a_function_whose_renewal_is_refused_sees_it_and_its_result_is_ref
         return b"late"
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job
-    worker = Worker(app, queue, handler, options=_no_upkeep())
-    async with serving(worker), asyncio.timeout(PATIENCE_S):
+    job = (await jobs.enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler, options=_no_upkeep())
+    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await began.wait()
         thief = await _steal(jobs)
         await eventually(lambda: _is_idle(worker))
-    assert (worker.counts.lost, worker.counts.completed, worker.counts.stale) == (1, 0, 0)
+    assert (worker.stats.lost, worker.stats.completed, worker.stats.stale) == (1, 0, 0)
     await jobs.complete(job, thief.token, result=b"the thief's", result_ttl_ms=60_000)
     assert await _result(jobs, job) == b"the thief's"
 
@@ -134,7 +142,7 @@ async def test_a_refused_report_tells_the_handler_before_any_renewal(app: EchoMQ
     began, go_on, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
     seen: list[tuple[object, bool]] = []
 
-    async def handler(run: Run) -> bytes:
+    async def handler(run: RawContext) -> bytes:
         began.set()
         await go_on.wait()
         seen.append((type(await run.progress(b"50%")).__name__, run.lost))
@@ -143,14 +151,14 @@ async def test_a_refused_report_tells_the_handler_before_any_renewal(app: EchoMQ
 
     jobs = app.jobs(queue)
     await jobs.enqueue(b"")
-    worker = Worker(app, queue, handler, options=_no_upkeep(lease_ms=60_000))
-    async with serving(worker), asyncio.timeout(PATIENCE_S):
+    worker = RawWorker(app, queue, handler, options=_no_upkeep(lease_ms=60_000))
+    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await began.wait()
         await _steal(jobs)
         go_on.set()
         await done.wait()
     assert seen == [("Stale", True)]
-    assert (worker.counts.lost, worker.counts.completed) == (1, 0)
+    assert (worker.stats.lost, worker.stats.completed) == (1, 0)
 
 
 async def test_a_server_that_is_silent_for_longer_than_the_lease_costs_the_lease_and_the_job_runs_again(
@@ -159,7 +167,7 @@ async def test_a_server_that_is_silent_for_longer_than_the_lease_costs_the_lease
     attempts: list[int] = []
     began, lost, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         attempts.append(run.attempt)
         began.set()
         if run.attempt > 1:
@@ -173,9 +181,9 @@ async def test_a_server_that_is_silent_for_longer_than_the_lease_costs_the_lease
     with valkey_server() as silent, caplog.at_level(logging.ERROR, "echomq.worker"):
         async with EchoMQ(silent.url) as app, asyncio.timeout(PATIENCE_S):
             jobs = app.jobs("q")
-            worker = Worker(app, "q", handler, options=quick(lease_ms=LEASE_MS, max_attempts=1_000))
-            job = (await jobs.enqueue(b"")).job
-            async with serving(worker):
+            worker = RawWorker(app, "q", handler, options=fast_options(lease_ms=LEASE_MS, max_attempts=1_000))
+            job = (await jobs.enqueue(b"")).job_id
+            async with running_worker(worker):
                 await began.wait()
                 silent.freeze()
                 try:
@@ -183,31 +191,31 @@ async def test_a_server_that_is_silent_for_longer_than_the_lease_costs_the_lease
                 finally:
                     silent.thaw()
                 await done.wait()
-                await counted(jobs, completed=1, pending=0, active=0, schedule=0, dead=0)
+                await wait_for_counts(jobs, completed=1, pending=0, active=0, schedule=0, dead=0)
     # Attempts may be missing between: claims whose answers nobody could read, and what a slow machine costs besides.
     assert attempts[0] == 1
     assert attempts[1:] == sorted(set(attempts[1:]))
     assert attempts[1] > 1
     assert any(f"{job} attempt 1 is lost" in record.getMessage() for record in caplog.records)
-    assert worker.counts.lost >= 1
+    assert worker.stats.lost >= 1
 
 
 def _no_upkeep(lease_ms: int = 9_000) -> WorkerOptions:
     """Options of a worker that leaves the stolen job to the thief."""
-    return WorkerOptions(lease_ms=lease_ms, concurrency=1, reap_every_ms=3_600_000, promote_every_ms=3_600_000)
+    return WorkerOptions(lease_ms=lease_ms, concurrency=1, reap_interval_ms=3_600_000, promote_interval_ms=3_600_000)
 
 
-async def _steal(jobs: Jobs) -> Claimed:
+async def _steal(jobs: AsyncJobs) -> Claimed:
     """Let the only lease lapse by hand, as if its holder had slept, and claim the job's next attempt.
 
     The queue is paused meanwhile, so that no worker claims it before the thief, who does not ask for the pause.
     """
     (leased,) = (await jobs.browse("active")).jobs
-    client = await jobs._runner.client()  # type: ignore[attr-defined]  # the application's link
+    client = await jobs._executor.client()  # type: ignore[attr-defined]  # the application's link
     await jobs.pause()
     recovered: tuple[JobId, ...] = ()
     while not recovered:  # a renewal may come in between
-        await client.command("ZADD", jobs.keys.active, "XX", "1", leased.job)
+        await client.command("ZADD", jobs.keys.active, "XX", "1", leased.job_id)
         recovered = (await jobs.reap()).recovered
     claimed = await client.run(claim(jobs.keys, lease_ms=3_600_000))
     assert isinstance(claimed, Claimed)
@@ -215,11 +223,11 @@ async def _steal(jobs: Jobs) -> Claimed:
     return claimed
 
 
-async def _is_idle(worker: Worker) -> bool:
+async def _is_idle(worker: RawWorker) -> bool:
     return worker.running == 0
 
 
-async def _result(jobs: Jobs, job: JobId) -> bytes:
+async def _result(jobs: AsyncJobs, job: JobId) -> bytes:
     result = await jobs.get_result(job)
     assert isinstance(result, Finished)
     return result.result

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from echomq import EchoMQ, Every, Missed, StoredSchedule
-from echomq.worker import Backoff, Run, Worker
-from tests.faults.worker.scene import PATIENCE_S, counted, quick, serving
+from echomq import EchoMQ, Every, MisfirePolicy, StoredSchedule
+from echomq.worker import Backoff, RawContext, RawWorker
+from tests.faults.worker.scene import PATIENCE_S, fast_options, running_worker, wait_for_counts
 from tests.servers import RealServer, valkey_server
 
 
@@ -24,19 +24,19 @@ async def test_a_server_that_restarts_during_the_work_costs_no_job_and_workers_r
     done: dict[str, int] = {}
     all_restarts_over = asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         if run.payload == b"held":  # so that the work cannot be over before the last restart
             await all_restarts_over.wait()
         await asyncio.sleep(0.001)
-        done[str(run.job)] = done.get(str(run.job), 0) + 1
+        done[str(run.job_id)] = done.get(str(run.job_id), 0) + 1
 
-    options = quick(lease_ms=2_000, concurrency=20, max_attempts=1_000)
+    options = fast_options(lease_ms=2_000, concurrency=20, max_attempts=1_000)
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with EchoMQ(server.url) as app:
             jobs = app.jobs("q")
-            ids = {str(answer.job) for answer in await jobs.enqueue_many([b"held"] * held + [b""] * (total - held))}
-            first, second = Worker(app, "q", handler, options=options), Worker(app, "q", handler, options=options)
-            async with serving(first), serving(second):
+            ids = {str(answer.job_id) for answer in await jobs.enqueue_many([b"held"] * held + [b""] * (total - held))}
+            first, second = RawWorker(app, "q", handler, options=options), RawWorker(app, "q", handler, options=options)
+            async with running_worker(first), running_worker(second):
                 for part in (1, 2):
                     async with asyncio.timeout(PATIENCE_S):
                         while len(done) < part * total // 4:  # noqa: ASYNC110 - the parts stay simple
@@ -47,26 +47,26 @@ async def test_a_server_that_restarts_during_the_work_costs_no_job_and_workers_r
                     else:
                         await asyncio.to_thread(server.restart)
                 all_restarts_over.set()
-                await counted(jobs, completed=total, pending=0, active=0, schedule=0, dead=0)
+                await wait_for_counts(jobs, completed=total, pending=0, active=0, schedule=0, dead=0)
     assert set(done) == ids
 
 
 async def test_delayed_jobs_run_when_due_although_the_server_restarted() -> None:
     late_ms: list[float] = []
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         late_ms.append(time.time() * 1000 - float(run.payload or b"0"))
 
-    options = quick()
+    options = fast_options()
     with valkey_server("--appendfsync", "always", persistent=True) as server:
         async with EchoMQ(server.url) as app:
             jobs = app.jobs("q")
-            async with serving(Worker(app, "q", handler, options=options)):
+            async with running_worker(RawWorker(app, "q", handler, options=options)):
                 for n in range(3):
                     due_ms = int(time.time() * 1000) + 2_000 + 100 * n
                     await jobs.enqueue_at(b"%d" % due_ms, at_ms=due_ms)
                 await asyncio.to_thread(server.restart)
-                await counted(jobs, completed=3)
+                await wait_for_counts(jobs, completed=3)
     assert len(late_ms) == 3
     assert min(late_ms) >= -1
 
@@ -77,19 +77,21 @@ async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away
 ) -> None:
     period_ms = 20
 
-    async def handler(run: Run) -> None: ...
+    async def handler(run: RawContext) -> None: ...
 
     async def has_fired(times: int) -> None:
         async with asyncio.timeout(PATIENCE_S):
-            while sum(worker.counts.fired for worker in workers) < times:  # noqa: ASYNC110 - the parts stay simple
+            while sum(worker.stats.fired for worker in workers) < times:  # noqa: ASYNC110 - the parts stay simple
                 await asyncio.sleep(0.001)
 
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with EchoMQ(server.url) as app:
             schedules = app.schedules("q")
-            workers = [Worker(app, "q", handler, options=quick(lease_ms=2_000)) for _ in range(2)]
-            registered = await schedules.register("s", Every(period_ms, 0), b"", missed=Missed.all(most=1000))
-            async with serving(workers[0]), serving(workers[1]):
+            workers = [RawWorker(app, "q", handler, options=fast_options(lease_ms=2_000)) for _ in range(2)]
+            registered = await schedules.register(
+                "s", Every(period_ms, 0), b"", misfire=MisfirePolicy.all(max_catch_up=1000)
+            )
+            async with running_worker(workers[0]), running_worker(workers[1]):
                 for times in (20, 40):
                     await has_fired(times)
                     if how == "crash":
@@ -101,7 +103,7 @@ async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away
                 await schedules.pause("s")
                 told = await schedules.get("s")
                 assert isinstance(told, StoredSchedule)
-                await counted(app.jobs("q"), completed=told.fires, pending=0, active=0, dead=0)
+                await wait_for_counts(app.jobs("q"), completed=told.fires, pending=0, active=0, dead=0)
     assert told.last_tick_ms is not None
     assert registered.next_at_ms is not None
     assert told.fires == (told.last_tick_ms - registered.next_at_ms) // period_ms + 1
@@ -111,9 +113,9 @@ async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away
 async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: EchoMQ, queue: str) -> None:
     fails_first: set[str] = set()
 
-    async def handler(run: Run) -> bytes:
-        if run.payload == b"fails" and str(run.job) not in fails_first:
-            fails_first.add(str(run.job))
+    async def handler(run: RawContext) -> bytes:
+        if run.payload == b"fails" and str(run.job_id) not in fails_first:
+            fails_first.add(str(run.job_id))
             raise ValueError("first time")
         await run.progress(b"half")
         return b"x"
@@ -122,13 +124,13 @@ async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: E
     await jobs.enqueue_many([b"fails" if n % 10 == 0 else b"" for n in range(3_000)])
     for _ in range(20):
         await jobs.enqueue_in(b"", delay_ms=200)
-    options = quick(concurrency=50, retry=Backoff.fixed(10))
-    worker = Worker(app, queue, handler, options=options)
+    options = fast_options(concurrency=50, retry=Backoff.fixed(10))
+    worker = RawWorker(app, queue, handler, options=options)
     with _flushing(server):
-        async with serving(worker):
-            await counted(jobs, completed=3_020, pending=0, active=0, schedule=0, dead=0)
-    assert (worker.counts.retried, worker.counts.completed) == (300, 3_020)
-    assert (worker.counts.stale, worker.counts.lost, worker.counts.recovered) == (0, 0, 0)
+        async with running_worker(worker):
+            await wait_for_counts(jobs, completed=3_020, pending=0, active=0, schedule=0, dead=0)
+    assert (worker.stats.retried, worker.stats.completed) == (300, 3_020)
+    assert (worker.stats.stale, worker.stats.lost, worker.stats.recovered) == (0, 0, 0)
 
 
 @contextlib.contextmanager

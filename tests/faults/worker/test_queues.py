@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, JobFailed, TaskWorker, WorkerOptions
-from tests.faults.worker.probe import heard, probing
-from tests.faults.worker.scene import PATIENCE_S, counted, eventually, quick, serving
+from echomq import EchoMQ, JobFailedError, Worker, WorkerOptions
+from tests.faults.worker.probe import open_probe, record_commands
+from tests.faults.worker.scene import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
 from tests.servers import RealServer, valkey_server
 
 Body = Callable[[], Coroutine[Any, Any, None]]
@@ -61,8 +61,8 @@ async def test_under_load_jobs_start_by_weight(app: EchoMQ, queue: str) -> None:
     starts = Starts(app, queue)
     for kind in "abc":
         await starts.add(kind, 300)
-    worker = TaskWorker(app, starts.weighted(6, 3, 1), options=quick(concurrency=4))
-    async with serving(worker):
+    worker = Worker(app, starts.weighted(6, 3, 1), options=fast_options(concurrency=4))
+    async with running_worker(worker):
         await starts.started(240)
     first = Counter(starts.order[:200])
     assert 100 <= first["a"] <= 140, first
@@ -75,13 +75,13 @@ async def test_all_jobs_of_all_queues_run_and_never_more_at_once_than_there_are_
     starts.gate.clear()
     for kind in "abc":
         await starts.add(kind, 200)
-    worker = TaskWorker(app, list(starts.queues.values()), options=quick(concurrency=7))
-    async with serving(worker):
+    worker = Worker(app, list(starts.queues.values()), options=fast_options(concurrency=7))
+    async with running_worker(worker):
         await starts.started(7)  # however slowly the answers come
         starts.gate.set()
         await starts.started(600)
         for kind in "abc":
-            await counted(app.jobs(starts.queues[kind]), pending=0, active=0, completed=200)
+            await wait_for_counts(app.jobs(starts.queues[kind]), pending=0, active=0, completed=200)
     assert Counter(starts.order) == {"a": 200, "b": 200, "c": 200}
     assert starts.most == 7
 
@@ -89,8 +89,8 @@ async def test_all_jobs_of_all_queues_run_and_never_more_at_once_than_there_are_
 async def test_one_queue_has_all_slots_while_the_others_have_no_work(app: EchoMQ, queue: str) -> None:
     starts = Starts(app, queue)
     starts.gate.clear()
-    worker = TaskWorker(app, starts.weighted(1, 1, 100), options=quick(concurrency=8))
-    async with serving(worker):
+    worker = Worker(app, starts.weighted(1, 1, 100), options=fast_options(concurrency=8))
+    async with running_worker(worker):
         await starts.add("a", 20)
         await starts.started(8)
         assert starts.running == 8
@@ -102,8 +102,10 @@ async def test_in_strict_order_the_later_queue_starts_when_the_first_has_no_work
     starts = Starts(app, queue)
     await starts.add("b", 100)
     await starts.add("a", 100)
-    worker = TaskWorker(app, [starts.queues["a"], starts.queues["b"]], strict=True, options=quick(concurrency=2))
-    async with serving(worker):
+    worker = Worker(
+        app, [starts.queues["a"], starts.queues["b"]], strict_priority=True, options=fast_options(concurrency=2)
+    )
+    async with running_worker(worker):
         await starts.started(200)
     last_of_a = max(place for place, kind in enumerate(starts.order) if kind == "a")
     before = Counter(starts.order[:last_of_a])
@@ -113,12 +115,12 @@ async def test_in_strict_order_the_later_queue_starts_when_the_first_has_no_work
 async def test_what_arrives_at_a_calm_queue_has_the_next_slot(app: EchoMQ, queue: str) -> None:
     starts = Starts(app, queue)
     starts.gate.clear()
-    worker = TaskWorker(app, starts.weighted(1, 1, 1), options=quick(concurrency=2))
-    async with serving(worker):
+    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=2))
+    async with running_worker(worker):
         await starts.add("a", 50)
         await starts.started(2)
         await starts.add("b", 1)
-        await counted(app.jobs(starts.queues["b"]), pending=0, active=1)  # leased, and waits for a slot
+        await wait_for_counts(app.jobs(starts.queues["b"]), pending=0, active=1)  # leased, and waits for a slot
         assert starts.running == 2
         starts.gate.set()
         await starts.started(4)
@@ -141,10 +143,10 @@ async def test_jobs_that_reach_all_queues_of_an_idle_worker_at_once_begin_all(ap
         return work
 
     tasks = [task_of(name) for name in queues]
-    worker = TaskWorker(app, queues, options=WorkerOptions(concurrency=20, beat_ms=25))
-    async with serving(worker):
+    worker = Worker(app, queues, options=WorkerOptions(concurrency=20, beat_ms=25))
+    async with running_worker(worker):
         for _ in range(5):
-            await eventually(lambda: _is(all(each.is_idle for each in worker.vitals()) and bool(worker.vitals())))
+            await eventually(lambda: _is(all(each.is_idle for each in worker.health()) and bool(worker.health())))
             running.clear()
             gate.clear()
             await asyncio.gather(*(task.enqueue() for task in tasks))
@@ -162,10 +164,10 @@ async def test_a_queue_that_cannot_be_served_takes_no_slot_from_the_others(
     starts = Starts(app, queue)
     held_up = starts.tasks["b"]
     await held_up.enqueue_many([held_up.options(lane=f"lane{number}").message() for number in range(300)])
-    server.ask("SET", f"emq:{{{starts.queues['b']}}}:gactive", "another program wrote this")
+    server.execute("SET", f"emq:{{{starts.queues['b']}}}:gactive", "another program wrote this")
     await starts.add("a", 300)
-    worker = TaskWorker(app, starts.weighted(1, 1, 1), options=quick(concurrency=2))
-    async with serving(worker):
+    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=2))
+    async with running_worker(worker):
         await starts.started(300)
     assert set(starts.order) == {"a"}
 
@@ -173,33 +175,33 @@ async def test_a_queue_that_cannot_be_served_takes_no_slot_from_the_others(
 async def test_a_job_that_waits_for_a_slot_is_handed_back_at_a_stop(app: EchoMQ, queue: str) -> None:
     starts = Starts(app, queue)
     starts.gate.clear()
-    worker = TaskWorker(app, starts.weighted(1, 1, 1), options=quick(concurrency=1, grace_ms=0))
-    async with serving(worker) as serves:
+    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=1, grace_ms=0))
+    async with running_worker(worker) as serves:
         await starts.add("a", 1)
         await starts.started(1)
         await starts.add("b", 1)
-        await counted(app.jobs(starts.queues["b"]), pending=0, active=1)
+        await wait_for_counts(app.jobs(starts.queues["b"]), pending=0, active=1)
         worker.stop()
         async with asyncio.timeout(PATIENCE_S):
             report = await asyncio.shield(serves)
-    assert len(report.handed_back) == 2
-    await counted(app.jobs(starts.queues["b"]), pending=1, active=0)
+    assert len(report.released) == 2
+    await wait_for_counts(app.jobs(starts.queues["b"]), pending=1, active=0)
     assert starts.order == ["a"]
 
 
 async def test_a_job_that_waits_for_a_slot_is_dead_at_once_when_somebody_cancels_it(app: EchoMQ, queue: str) -> None:
     starts = Starts(app, queue)
     starts.gate.clear()
-    worker = TaskWorker(app, starts.weighted(1, 1, 1), options=quick(concurrency=1))
-    async with serving(worker):
+    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=1))
+    async with running_worker(worker):
         await starts.add("a", 1)
         await starts.started(1)
         handle = await starts.tasks["b"].enqueue()
-        await counted(app.jobs(starts.queues["b"]), pending=0, active=1)
+        await wait_for_counts(app.jobs(starts.queues["b"]), pending=0, active=1)
         await handle.cancel("no more")
-        with pytest.raises(JobFailed, match="no more"):
+        with pytest.raises(JobFailedError, match="no more"):
             await handle.result(timeout=PATIENCE_S)
-        await counted(app.jobs(starts.queues["b"]), active=0, dead=1)
+        await wait_for_counts(app.jobs(starts.queues["b"]), active=0, dead=1)
         await starts.add("b", 1)
         starts.gate.set()
         await starts.started(2)
@@ -210,8 +212,8 @@ async def test_a_queue_that_is_paused_holds_no_slots_back(app: EchoMQ, queue: st
     starts = Starts(app, queue)
     await starts.add("a", 50)
     await app.jobs(starts.queues["a"]).pause()
-    worker = TaskWorker(app, starts.weighted(100, 1, 1), options=quick(concurrency=3))
-    async with serving(worker):
+    worker = Worker(app, starts.weighted(100, 1, 1), options=fast_options(concurrency=3))
+    async with running_worker(worker):
         await starts.add("b", 60)
         await starts.started(60)
         assert set(starts.order) == {"b"}
@@ -221,7 +223,7 @@ async def test_a_queue_that_is_paused_holds_no_slots_back(app: EchoMQ, queue: st
 
 async def test_a_client_that_is_closed_ends_the_worker_of_all_queues(app: EchoMQ, queue: str) -> None:
     starts = Starts(app, queue)
-    worker = TaskWorker(app, starts.weighted(1, 1, 1), options=quick(concurrency=3))
+    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=3))
     serves = asyncio.ensure_future(worker.run())
     await starts.add("a", 1)
     await starts.started(1)
@@ -250,14 +252,14 @@ async def test_a_trickle_into_all_queues_ends_no_worker_and_leaves_no_job_behind
         return work
 
     tasks = {name: task_of(name) for name in queues}
-    worker = TaskWorker(app, {name: weight for weight, name in enumerate(queues, 1)}, options=quick(concurrency=8))
-    async with serving(worker):
+    worker = Worker(app, {name: weight for weight, name in enumerate(queues, 1)}, options=fast_options(concurrency=8))
+    async with running_worker(worker):
         for n in range(100):
             for task in tasks.values():
                 await task.enqueue_many([(n + more,) for more in range(n % 2)])
             await asyncio.sleep(0.01)
         for name in queues:
-            await counted(app.jobs(name), pending=0, active=0, completed=50)
+            await wait_for_counts(app.jobs(name), pending=0, active=0, completed=50)
     assert set(ended.values()) == {50}
 
 
@@ -277,7 +279,7 @@ async def test_no_job_sees_the_context_of_the_one_that_gave_it_its_slot(app: Ech
         return work
 
     tasks = [task_of(f"{queue}-{kind}") for kind in "ab"]
-    async with serving(TaskWorker(app, [f"{queue}-{kind}" for kind in "ab"], options=quick(concurrency=1))):
+    async with running_worker(Worker(app, [f"{queue}-{kind}" for kind in "ab"], options=fast_options(concurrency=1))):
         for n in range(60):
             for task in tasks:
                 await task.enqueue(n)
@@ -296,12 +298,12 @@ async def test_an_idle_worker_of_many_queues_sends_no_more_than_one_of_a_single_
     loop = asyncio.get_running_loop()
     with valkey_server(*server_arguments) as server:
         async with contextlib.AsyncExitStack() as stack:
-            probe = await stack.enter_async_context(probing(server))
+            probe = await stack.enter_async_context(open_probe(server))
             app = await stack.enter_async_context(EchoMQ(server.url))
-            await stack.enter_async_context(serving(TaskWorker(app, queues, options=WorkerOptions(beat_ms=beat_ms))))
-            await probe.parked(len(queues))
+            await stack.enter_async_context(running_worker(Worker(app, queues, options=WorkerOptions(beat_ms=beat_ms))))
+            await probe.wait_for_blocked(len(queues))
             began_s = loop.time()
-            async with heard(server, probe) as sent:
+            async with record_commands(server, probe) as sent:
                 await asyncio.sleep(1)  # what is counted is what happens in this time
             beats = (loop.time() - began_s) * 1000 / beat_ms
     assert sent.count("due_schedules") <= len(queues), "each is looked at when the worker begins, and every 15 s"

@@ -12,18 +12,31 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import AlreadyRunning, Closed
+from echomq.errors import AlreadyRunningError, ClosedError
 from echomq.records import Failed, StoredJob
 from echomq.states import JobState
-from echomq.worker import Run, StopReport, Worker, WorkerOptions
-from tests.faults.worker.scene import PATIENCE_S, counted, eventually, quick, serving, worker_process
+from echomq.worker import RawContext, RawWorker, ShutdownReport, WorkerOptions
+from tests.faults.worker.scene import (
+    PATIENCE_S,
+    eventually,
+    fast_options,
+    running_worker,
+    wait_for_counts,
+    worker_process,
+)
 from tests.servers import RealServer
 
 # Nothing here is about leases that lapse or handlers that do not end, so a slow machine has all the time it needs.
-OPTIONS = {"lease_ms": 300_000, "cancel_ms": 120_000, "reap_every_ms": 100, "promote_every_ms": 50, "beat_ms": 50}
+OPTIONS = {
+    "lease_ms": 300_000,
+    "cancel_timeout_ms": 120_000,
+    "reap_interval_ms": 100,
+    "promote_interval_ms": 50,
+    "beat_ms": 50,
+}
 
 
-async def forever(run: Run) -> None:
+async def forever(run: RawContext) -> None:
     await asyncio.Event().wait()
 
 
@@ -31,23 +44,23 @@ async def test_nothing_but_running_jobs_is_held_at_sigterm_and_all_jobs_end_afte
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
     jobs = app.jobs(queue)
-    running = {(await jobs.enqueue(b"first-waits", max_attempts=1)).job for _ in range(2)}
+    running = {(await jobs.enqueue(b"first-waits", max_attempts=1)).job_id for _ in range(2)}
     async with worker_process(server.url, queue, **OPTIONS, grace_ms=200) as stopped:
         for job in running:
-            await stopped.said(f"start {job} 1")
-        delayed = {(await jobs.enqueue_in(b"ok", delay_ms=3_600_000)).job for _ in range(20)}
+            await stopped.wait_for_line(f"start {job} 1")
+        delayed = {(await jobs.enqueue_in(b"ok", delay_ms=3_600_000)).job_id for _ in range(20)}
         stopped.signal(signal.SIGTERM)
         report = await stopped.report()
         assert await stopped.exit_code() == 0
     assert set(report.pop("handed_back")) == {str(job) for job in running}
     assert not any(report.values())
-    await counted(jobs, active=0, pending=2, schedule=20)
+    await wait_for_counts(jobs, active=0, pending=2, schedule=20)
     for job in delayed:
         await jobs.reschedule(job, delay_ms=100)
     async with worker_process(server.url, queue, **OPTIONS) as restarted:
-        await counted(jobs, completed=22, pending=0, active=0, schedule=0, dead=0)
+        await wait_for_counts(jobs, completed=22, pending=0, active=0, schedule=0, dead=0)
         for job in running | delayed:  # the two have one attempt only, and it was not spent by the hand-back
-            await restarted.said(f"end {job}")
+            await restarted.wait_for_line(f"end {job}")
 
 
 async def test_a_storm_of_signals_while_tiny_jobs_flow_loses_and_strands_nothing(
@@ -57,10 +70,10 @@ async def test_a_storm_of_signals_while_tiny_jobs_flow_loses_and_strands_nothing
     total = 30_000
     await jobs.enqueue_many([b"quiet"] * 5_000 + [b"storm 200"] + [b"quiet"] * (total - 5_001))
     async with worker_process(server.url, queue, **OPTIONS, concurrency=100) as worker:
-        await worker.said("start")  # it sends itself the signals, at a moment when there is more to do
+        await worker.wait_for_line("start")  # it sends itself the signals, at a moment when there is more to do
         worker.signal(signal.SIGTERM, times=200)  # and these come at any moment of its end
         report = await worker.report()
-        counts = json.loads((await worker.said("counts "))[len("counts ") :])
+        counts = json.loads((await worker.wait_for_line("counts "))[len("counts ") :])
         assert await worker.exit_code() == 0
     assert (report["abandoned"], report["lost"], report["failed"]) == ([], [], [])
     left = await jobs.counts()
@@ -75,13 +88,13 @@ async def test_a_keyboard_interrupt_of_a_handler_fails_its_attempt_and_ctrl_c_st
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
     jobs = app.jobs(queue)
-    poison = (await jobs.enqueue(b"interrupt")).job
-    healthy = (await jobs.enqueue(b"ok")).job
+    poison = (await jobs.enqueue(b"interrupt")).job_id
+    healthy = (await jobs.enqueue(b"ok")).job_id
     async with worker_process(server.url, queue, **OPTIONS, max_attempts=1, grace_ms=100) as worker:
-        await worker.said(f"end {healthy}")
-        await counted(jobs, dead=1, completed=1)
-        running = (await jobs.enqueue(b"first-waits")).job
-        await worker.said(f"start {running}")
+        await worker.wait_for_line(f"end {healthy}")
+        await wait_for_counts(jobs, dead=1, completed=1)
+        running = (await jobs.enqueue(b"first-waits")).job_id
+        await worker.wait_for_line(f"start {running}")
         worker.signal(signal.SIGINT)
         assert (await worker.report())["handed_back"] == [str(running)]
         assert await worker.exit_code() == 0
@@ -94,21 +107,21 @@ async def test_ctrl_c_ends_a_process_that_handles_no_signals_and_its_job_is_hand
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"first-waits")).job
+    job = (await jobs.enqueue(b"first-waits")).job_id
     async with worker_process(server.url, queue, **OPTIONS, plain_run=1) as worker:
-        await worker.said(f"start {job}")
+        await worker.wait_for_line(f"start {job}")
         worker.signal(signal.SIGINT)
         assert await worker.exit_code() == -signal.SIGINT
     stored = await jobs.get_job(job)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.attempts, stored.unspent) == (JobState.PENDING, 1, 1)
+    assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
 
 
 async def test_a_job_that_interrupts_a_process_that_handles_no_signals_has_spent_its_attempt(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"interrupt")).job
+    job = (await jobs.enqueue(b"interrupt")).job_id
     async with worker_process(server.url, queue, **OPTIONS, plain_run=1, max_attempts=1) as worker:
         assert await worker.exit_code() == -signal.SIGINT
     assert await jobs.get_state(job) is JobState.DEAD
@@ -117,89 +130,89 @@ async def test_a_job_that_interrupts_a_process_that_handles_no_signals_has_spent
 async def test_running_jobs_finish_within_the_grace_and_no_more_are_claimed(app: EchoMQ, queue: str) -> None:
     began, go_on = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         assert not run.stopping
         began.set()
         await go_on.wait()
         assert run.stopping
 
     jobs = app.jobs(queue)
-    first = (await jobs.enqueue(b"")).job
-    worker = Worker(app, queue, handler, options=quick(concurrency=1, **OPTIONS))
-    async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+    first = (await jobs.enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler, options=fast_options(concurrency=1, **OPTIONS))
+    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
-        second = (await jobs.enqueue(b"")).job
+        second = (await jobs.enqueue(b"")).job_id
         worker.stop()
         await asyncio.sleep(0)
         go_on.set()
-        assert await task == StopReport(finished=(first,))
+        assert await task == ShutdownReport(completed=(first,))
     assert await jobs.get_state(second) is JobState.PENDING
 
 
 async def test_a_job_that_fails_within_the_grace_is_reported_as_failed(app: EchoMQ, queue: str) -> None:
     began, go_on = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         began.set()
         await go_on.wait()
         raise ValueError("boom")
 
-    job = (await app.jobs(queue).enqueue(b"")).job
-    worker = Worker(app, queue, handler)
-    async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+    job = (await app.jobs(queue).enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler)
+    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
         await asyncio.sleep(0)
         go_on.set()
-        assert await task == StopReport(failed=(job,))
+        assert await task == ShutdownReport(failed=(job,))
 
 
 async def test_a_second_stop_hands_back_at_once(app: EchoMQ, queue: str) -> None:
     began = asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         began.set()
         await asyncio.Event().wait()
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job
-    worker = Worker(app, queue, handler, options=WorkerOptions(grace_ms=3_600_000))
-    async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+    job = (await jobs.enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(grace_ms=3_600_000))
+    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
         await asyncio.sleep(0.05)
         assert not task.done()
         worker.stop()
-        assert await task == StopReport(handed_back=(job,))
+        assert await task == ShutdownReport(released=(job,))
     stored = await jobs.get_job(job)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.attempts, stored.unspent) == (JobState.PENDING, 1, 1)
+    assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
 
 
 @pytest.mark.parametrize("grace_ms", [3_600_000, 0])
 async def test_a_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, grace_ms: int) -> None:
     began, go_on = threading.Event(), threading.Event()
 
-    def handler(run: Run) -> None:
+    def handler(run: RawContext) -> None:
         began.set()
         go_on.wait(PATIENCE_S)
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job
-    worker = Worker(app, queue, handler, options=WorkerOptions(grace_ms=grace_ms, cancel_ms=3_600_000))
+    job = (await jobs.enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(grace_ms=grace_ms, cancel_timeout_ms=3_600_000))
     try:
-        async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+        async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await asyncio.to_thread(began.wait, PATIENCE_S)
             worker.stop()
             await asyncio.sleep(0.05)
             assert not task.done()
             worker.stop()
-            assert await task == StopReport(handed_back=(job,), still_running=(job,))
+            assert await task == ShutdownReport(released=(job,), still_running=(job,))
     finally:
         go_on.set()
     stored = await jobs.get_job(job)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.attempts, stored.unspent) == (JobState.PENDING, 1, 1)
+    assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
     await _threads_end("echomq-job")
 
 
@@ -207,7 +220,7 @@ async def test_a_second_stop_leaves_cancelled_coroutines_their_time(app: EchoMQ,
     began, go_on = asyncio.Event(), asyncio.Event()
     ended: list[str] = []
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         began.set()
         try:
             await asyncio.Event().wait()
@@ -215,31 +228,31 @@ async def test_a_second_stop_leaves_cancelled_coroutines_their_time(app: EchoMQ,
             await go_on.wait()
             ended.append("in order")
 
-    job = (await app.jobs(queue).enqueue(b"")).job
-    worker = Worker(app, queue, handler, options=WorkerOptions(cancel_ms=3_600_000))
-    async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+    job = (await app.jobs(queue).enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(cancel_timeout_ms=3_600_000))
+    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
         worker.stop()
         await asyncio.sleep(0.3)
         assert not task.done()
         go_on.set()
-        assert await task == StopReport(handed_back=(job,))
+        assert await task == ShutdownReport(released=(job,))
     assert ended == ["in order"]
 
 
 async def test_a_stop_from_another_thread_is_heard(app: EchoMQ, queue: str) -> None:
-    worker = Worker(app, queue, forever)
-    async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+    worker = RawWorker(app, queue, forever)
+    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         thread = threading.Thread(target=worker.stop)
         thread.start()
-        assert await task == StopReport()
+        assert await task == ShutdownReport()
         thread.join()
 
 
 async def test_a_stop_before_the_run_ends_it_as_it_begins(app: EchoMQ, queue: str) -> None:
-    job = (await app.jobs(queue).enqueue(b"")).job
-    worker = Worker(app, queue, forever)
+    job = (await app.jobs(queue).enqueue(b"")).job_id
+    worker = RawWorker(app, queue, forever)
     worker.stop()
     worker.stop()
     async with asyncio.timeout(PATIENCE_S):
@@ -251,34 +264,34 @@ async def test_a_function_that_does_not_end_is_handed_back_and_named(app: EchoMQ
     began, go_on = threading.Event(), threading.Event()
     lost: list[str | None] = []
 
-    def handler(run: Run) -> bytes:
+    def handler(run: RawContext) -> bytes:
         began.set()
         go_on.wait(PATIENCE_S)
         lost.append(run.lost_because)
         return b"late"
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job
-    worker = Worker(app, queue, handler, options=WorkerOptions(grace_ms=0, cancel_ms=50))
+    job = (await jobs.enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(grace_ms=0, cancel_timeout_ms=50))
     try:
-        async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+        async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await asyncio.to_thread(began.wait, PATIENCE_S)
             worker.stop()
             report = await task
-        assert report == StopReport(handed_back=(job,), still_running=(job,))
+        assert report == ShutdownReport(released=(job,), still_running=(job,))
         assert await jobs.get_state(job) is JobState.PENDING
     finally:
         go_on.set()
     await _threads_end("echomq-job")
     assert lost[0] is not None
-    assert worker.counts.completed == 0
+    assert worker.stats.completed == 0
     assert await jobs.get_state(job) is JobState.PENDING
 
 
 async def test_a_coroutine_that_fights_its_cancelling_is_handed_back_and_named(app: EchoMQ, queue: str) -> None:
     began, go_on = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Run) -> bytes:
+    async def handler(run: RawContext) -> bytes:
         began.set()
         while not go_on.is_set():
             try:
@@ -288,12 +301,12 @@ async def test_a_coroutine_that_fights_its_cancelling_is_handed_back_and_named(a
         return b"late"
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job
-    worker = Worker(app, queue, handler, options=WorkerOptions(grace_ms=0, cancel_ms=50))
-    async with serving(worker) as task, asyncio.timeout(PATIENCE_S):
+    job = (await jobs.enqueue(b"")).job_id
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(grace_ms=0, cancel_timeout_ms=50))
+    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
-        assert await task == StopReport(handed_back=(job,), still_running=(job,))
+        assert await task == ShutdownReport(released=(job,), still_running=(job,))
     go_on.set()
     await asyncio.sleep(0)
     assert await jobs.get_state(job) is JobState.PENDING
@@ -302,13 +315,13 @@ async def test_a_coroutine_that_fights_its_cancelling_is_handed_back_and_named(a
 async def test_a_cancelled_run_hands_back_what_it_holds(app: EchoMQ, queue: str) -> None:
     began = asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         began.set()
         await asyncio.Event().wait()
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job
-    task = asyncio.ensure_future(Worker(app, queue, handler).run())
+    job = (await jobs.enqueue(b"")).job_id
+    task = asyncio.ensure_future(RawWorker(app, queue, handler).run())
     async with asyncio.timeout(PATIENCE_S):
         await began.wait()
         task.cancel()
@@ -319,38 +332,41 @@ async def test_a_cancelled_run_hands_back_what_it_holds(app: EchoMQ, queue: str)
 
 async def test_a_worker_whose_application_was_closed_goes_down_with_the_reason(server: RealServer, queue: str) -> None:
     app = EchoMQ(server.url)
-    worker = Worker(app, queue, forever, options=quick(**OPTIONS))
+    worker = RawWorker(app, queue, forever, options=fast_options(**OPTIONS))
     await app.open()
     task = asyncio.ensure_future(worker.run())
-    await counted(app.jobs(queue), pending=0)
+    await wait_for_counts(app.jobs(queue), pending=0)
     await app.aclose()
     async with asyncio.timeout(PATIENCE_S):
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             await task
 
 
 async def test_a_worker_runs_once_at_a_time_and_again_afterwards(app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
 
-    async def handler(run: Run) -> None: ...
+    async def handler(run: RawContext) -> None: ...
 
-    worker = Worker(app, queue, handler, options=quick(**OPTIONS))
+    worker = RawWorker(app, queue, handler, options=fast_options(**OPTIONS))
     for turn in (1, 2):
-        async with serving(worker):
-            with pytest.raises(AlreadyRunning, match="runs already"):
+        async with running_worker(worker):
+            with pytest.raises(AlreadyRunningError, match="runs already"):
                 await worker.run()
             await jobs.enqueue(b"")
-            await counted(jobs, completed=turn)
-    assert worker.counts.completed == 2
+            await wait_for_counts(jobs, completed=turn)
+    assert worker.stats.completed == 2
 
 
 async def test_two_hundred_starts_and_stops_leave_no_task_thread_or_socket(app: EchoMQ, queue: str) -> None:
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         await asyncio.sleep(0)
 
     jobs = app.jobs(queue)
-    worker = Worker(
-        app, queue, handler, options=WorkerOptions(beat_ms=5, reap_every_ms=5, promote_every_ms=5, lease_ms=300_000)
+    worker = RawWorker(
+        app,
+        queue,
+        handler,
+        options=WorkerOptions(beat_ms=5, reap_interval_ms=5, promote_interval_ms=5, lease_ms=300_000),
     )
     await asyncio.gather(worker.run(), _stop_soon(worker, 0))
     tasks, threads, files = asyncio.all_tasks(), set(threading.enumerate()), _open_files()
@@ -365,8 +381,8 @@ async def test_two_hundred_starts_and_stops_leave_no_task_thread_or_socket(app: 
         return not set(threading.enumerate()) - threads and not _open_files() - files
 
     await eventually(nothing_came)
-    assert worker.counts.claimed == worker.counts.completed + worker.counts.released
-    await counted(jobs, active=0, completed=worker.counts.completed)
+    assert worker.stats.claimed == worker.stats.completed + worker.stats.released
+    await wait_for_counts(jobs, active=0, completed=worker.stats.completed)
 
 
 def _open_files() -> Counter[str]:
@@ -378,7 +394,7 @@ def _open_files() -> Counter[str]:
     return names
 
 
-async def _stop_soon(worker: Worker, turns: int) -> None:
+async def _stop_soon(worker: RawWorker, turns: int) -> None:
     """Stop after some turns of the loop, so that over many runs every moment of a start is met."""
     for _ in range(turns):
         await asyncio.sleep(0)

@@ -6,16 +6,16 @@ import contextlib
 import pytest
 
 from echomq import EchoMQ
-from echomq.process.beside import ends_when_idle
-from echomq.process.ending import Ending
-from echomq.process.ends import End
-from echomq.worker import TaskWorker
-from tests.faults.worker.scene import PATIENCE_S, quick, serving
+from echomq.process.beside import stop_when_idle
+from echomq.process.ending import ExitReason
+from echomq.process.ends import WorkerExitCode
+from echomq.worker import Worker
+from tests.faults.worker.scene import PATIENCE_S, fast_options, running_worker
 
 
-@pytest.mark.parametrize(("slots", "end"), [(1, End.LIMIT), (2, End.STOPPED)])
+@pytest.mark.parametrize(("slots", "end"), [(1, WorkerExitCode.LIMIT_REACHED), (2, WorkerExitCode.OK)])
 async def test_a_handler_that_was_given_up_keeps_no_burst_from_ending(
-    app: EchoMQ, queue: str, slots: int, end: End
+    app: EchoMQ, queue: str, slots: int, end: WorkerExitCode
 ) -> None:
     let_go = asyncio.Event()
 
@@ -26,11 +26,11 @@ async def test_a_handler_that_was_given_up_keeps_no_burst_from_ending(
                 await let_go.wait()
 
     await stubborn.enqueue()
-    worker = TaskWorker(app, queue, options=quick(concurrency=slots, cancel_ms=20, lease_ms=3_600_000))
-    ending = Ending(worker)
-    async with serving(worker), asyncio.timeout(PATIENCE_S):
+    worker = Worker(app, queue, options=fast_options(concurrency=slots, cancel_timeout_ms=20, lease_ms=3_600_000))
+    ending = ExitReason(worker)
+    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         try:
-            await ends_when_idle(worker, ending, stall_ms=1)
+            await stop_when_idle(worker, ending, stall_ms=1)
         finally:
             let_go.set()
-    assert (ending.end, worker.counts.dead) == (end, 1)
+    assert (ending.code, worker.stats.dead) == (end, 1)

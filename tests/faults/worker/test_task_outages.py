@@ -13,8 +13,8 @@ from echomq import Context, EchoMQ
 from echomq.errors import EchoMQError
 from echomq.ids import JobId
 from echomq.tasks import Task
-from echomq.worker import TaskWorker
-from tests.faults.worker.scene import counted, eventually, many_times, quick, serving
+from echomq.worker import Worker
+from tests.faults.worker.scene import eventually, fast_options, repeated, running_worker, wait_for_counts
 from tests.servers import RealServer, valkey_server
 
 BETWEEN = 300
@@ -40,13 +40,13 @@ class Producer:
             except EchoMQError:  # it may have happened, or not: nobody was promised anything
                 await asyncio.sleep(0.01)
             else:
-                self.acknowledged.update(handle.job for handle in handles)
+                self.acknowledged.update(handle.job_id for handle in handles)
 
 
 class Traffic:
     """What is enqueued, and what has run."""
 
-    def __init__(self, task: Task[..., None], ran: set[JobId], workers: list[TaskWorker]) -> None:
+    def __init__(self, task: Task[..., None], ran: set[JobId], workers: list[Worker]) -> None:
         self.ran = ran
         self.workers = workers
         self.producers = [Producer(task, size) for size in (1, 1, 1, 20)]
@@ -77,22 +77,22 @@ async def traffic(url: str) -> AsyncIterator[Traffic]:
         @app.task(queue="q", max_attempts=1_000)
         async def note(number: int, *, ctx: Context) -> None:
             await asyncio.sleep(0.001)
-            ran.add(ctx.job)
+            ran.add(ctx.job_id)
 
-        workers = [TaskWorker(app, options=quick(lease_ms=2_000, concurrency=20)) for _ in range(2)]
+        workers = [Worker(app, options=fast_options(lease_ms=2_000, concurrency=20)) for _ in range(2)]
         stage = Traffic(note, ran, workers)
-        async with serving(workers[0]), serving(workers[1]):
+        async with running_worker(workers[0]), running_worker(workers[1]):
             producing = [asyncio.create_task(producer.produce(over)) for producer in stage.producers]
             try:
                 yield stage
             finally:
                 over.set()
                 await asyncio.gather(*producing)
-            await counted(app.jobs("q"), pending=0, active=0, schedule=0, dead=0)
+            await wait_for_counts(app.jobs("q"), pending=0, active=0, schedule=0, dead=0)
     assert stage.acknowledged <= ran
 
 
-@many_times
+@repeated
 @pytest.mark.parametrize(("how", "appendfsync"), [("restart", "everysec"), ("crash", "always")])
 async def test_each_job_that_was_acknowledged_runs_although_the_server_goes_away_under_load(
     how: str, appendfsync: str, caplog: pytest.LogCaptureFixture, time_number: int
@@ -120,12 +120,12 @@ async def test_a_primary_that_becomes_a_replica_under_load_costs_no_job_and_work
         name.symlink_to(old.unix_path)
         async with traffic(f"unix://{name}") as stage:
             await stage.goes_on()
-            assert old.ask("FAILOVER") == b"+OK\r\n"
+            assert old.execute("FAILOVER") == b"+OK\r\n"
             await eventually(lambda: says(new, "ROLE", part=b"master"))
-            errors = [worker.counts.errors for worker in stage.workers]
+            errors = [worker.stats.errors for worker in stage.workers]
 
             async def are_refused() -> bool:
-                return all(worker.counts.errors > so_far for worker, so_far in zip(stage.workers, errors, strict=True))
+                return all(worker.stats.errors > so_far for worker, so_far in zip(stage.workers, errors, strict=True))
 
             await eventually(are_refused)
             assert await says(old, "INFO", "errorstats", part=b"errorstat_READONLY")
@@ -135,4 +135,4 @@ async def test_a_primary_that_becomes_a_replica_under_load_costs_no_job_and_work
 
 
 async def says(server: RealServer, *words: str, part: bytes) -> bool:
-    return part in await asyncio.to_thread(server.ask, *words)
+    return part in await asyncio.to_thread(server.execute, *words)

@@ -3,21 +3,21 @@
 from typing import assert_never
 
 from echomq import (
-    AlreadyThere,
-    BlockingLanes,
+    AlreadyInLane,
     Claimed,
-    ConcurrencySet,
+    ConcurrencyUpdated,
     EchoMQ,
     Empty,
     Gone,
     JobId,
     LaneInfo,
-    LaneSet,
+    LaneUpdated,
     NewJob,
     NotInLane,
     Page,
     Paused,
     Reassigned,
+    SyncLanes,
     Taken,
 )
 
@@ -28,10 +28,10 @@ async def serve(app: EchoMQ) -> list[str | None]:
     await mail.enqueue_at(b"2", at_ms=0, lane="acme")
     await mail.enqueue_in(b"3", delay_ms=10, lane=None)
     await mail.enqueue_many([b"4", NewJob(await mail.mint(), b"5", lane="zoo")], lane="acme")
-    ceiling: ConcurrencySet = await mail.set_concurrency(None)
-    most: int | None = ceiling.most
-    left: bool = await mail.wake(worth=1, watcher=None)
-    match await mail.take(lease_ms=1000, size=10, worth=b"beat", watcher="w", park_ms=500):
+    ceiling: ConcurrencyUpdated = await mail.set_concurrency(None)
+    most: int | None = ceiling.limit
+    left: bool = await mail.wake(wakeups=1, watcher=None)
+    match await mail.take(lease_ms=1000, size=10, wakeups=b"beat", watcher="w", park_ms=500):
         case Taken(jobs=jobs, more=True):
             return [job.lane for job in jobs]
         case Taken() | Paused():
@@ -42,7 +42,7 @@ async def serve(app: EchoMQ) -> list[str | None]:
 
 async def move(app: EchoMQ, job: JobId) -> str | None:
     match await app.lanes("mail").reassign(job, "zoo"):
-        case Reassigned(_, lane) | AlreadyThere(_, lane):
+        case Reassigned(_, lane) | AlreadyInLane(_, lane):
             return lane
         case NotInLane() | Gone():
             return None
@@ -58,9 +58,9 @@ async def look(app: EchoMQ) -> int:
 
 
 def plain(app: EchoMQ) -> list[LaneInfo]:
-    lanes: BlockingLanes = app.blocking_lanes("mail")
-    done: LaneSet = lanes.weight("acme", 3)
-    lanes.limit(done.lane, None)
+    lanes: SyncLanes = app.lanes_sync("mail")
+    done: LaneUpdated = lanes.set_weight("acme", 3)
+    lanes.set_limit(done.lane, None)
     match lanes.claim(lease_ms=1000):
         case Claimed(lane=lane):
             print(lane)
@@ -68,11 +68,11 @@ def plain(app: EchoMQ) -> list[LaneInfo]:
             pass
         case never:
             assert_never(never)
-    batch = lanes.claim_lane(lease_ms=1000, cap=10)
+    batch = lanes.claim_lane(lease_ms=1000, size=10)
     if not isinstance(batch, Paused):
         print([job.token for job in batch])
     page = lanes.list(cursor=None, limit=10)
     waiting: Page = lanes.browse("acme", limit=10, newest_first=False, after=None)
-    more: Page = app.blocking_jobs("mail").browse("pending", lane="acme", after=waiting.after)
+    more: Page = app.jobs_sync("mail").browse("pending", lane="acme", after=waiting.after)
     print(len(more.jobs))
     return [*page.lanes, *lanes.list_all(), lanes.get("acme")]

@@ -5,15 +5,15 @@ from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from typing import Any, assert_never, assert_type
 
-from echomq import CancelAsked, Cancelled, EchoMQ, Ended, Gone, Locked, Missed, ScheduleRegistered
+from echomq import AlreadyDead, Cancelled, CancelRequested, EchoMQ, Gone, Locked, MisfirePolicy, ScheduleRegistered
 from echomq.tasks import (
     Again,
     Backoff,
-    CancelAnswer,
+    CancelResult,
     Context,
     GiveUp,
-    Handle,
     JobChanged,
+    JobHandle,
     JobLogged,
     JobProgressed,
     JobStage,
@@ -34,15 +34,15 @@ async def declare(task: TaskDecorator, context: Context) -> None:
         return f"{user_id}"
 
     handle = await welcome.enqueue(42)
-    assert_type(handle, Handle[str])
+    assert_type(handle, JobHandle[str])
     assert_type(handle.decode(b""), str)
     await welcome.enqueue(42, lane="acme", delay=60)
     await welcome.enqueue(42, lane=None, delay=timedelta(minutes=1), job="JOB0JZGkP8smrw", headers={"trace": "1"})
     await welcome.enqueue(42, at=datetime.now(UTC), expires_in=60, timeout=2.5, max_attempts=1)
-    assert_type(welcome.enqueue_sync(42, lane="acme"), Handle[str])
-    assert_type(await welcome.enqueue_many([(1,), (2,)], lane="acme"), list[Handle[str]])
-    assert_type(await welcome.enqueue_many([welcome.message(1), (2,)]), list[Handle[str]])
-    assert_type(welcome.enqueue_many_sync((number,) for number in range(3)), list[Handle[str]])
+    assert_type(welcome.enqueue_sync(42, lane="acme"), JobHandle[str])
+    assert_type(await welcome.enqueue_many([(1,), (2,)], lane="acme"), list[JobHandle[str]])
+    assert_type(await welcome.enqueue_many([welcome.message(1), (2,)]), list[JobHandle[str]])
+    assert_type(welcome.enqueue_many_sync((number,) for number in range(3)), list[JobHandle[str]])
     assert_type(welcome.message(42, lane="acme"), Message[str])
     await welcome.options(lane="acme").enqueue(42, delay=1)
     assert_type(await welcome(42, context), str)
@@ -51,7 +51,7 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     async def context_first(ctx: Context, user_id: int, subject: str = "", *, copies: int = 1) -> bytes:
         return subject.encode() * copies
 
-    assert_type(await context_first.enqueue(42), Handle[bytes])
+    assert_type(await context_first.enqueue(42), JobHandle[bytes])
     await context_first.enqueue(user_id=42, subject="hello", copies=2)
     await context_first.enqueue(42, lane="acme")
     await context_first.enqueue(42, "hello", lane="acme", delay=60)
@@ -67,7 +67,7 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     await no_context.enqueue(42, lane="acme")
     await no_context.enqueue(subject="hello", user_id=42)
 
-    @no_context.upgrade(from_v=1)
+    @no_context.upgrade(from_version=1)
     def upgrade(arguments: dict[str, Any]) -> dict[str, Any]:
         return arguments
 
@@ -75,15 +75,15 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     def plain(data: bytes, level: float = 0.5) -> int:
         return len(data)
 
-    assert_type(await plain.enqueue(b"", lane="acme"), Handle[int])
-    assert_type(plain.enqueue_sync(b"", 0.1), Handle[int])
+    assert_type(await plain.enqueue(b"", lane="acme"), JobHandle[int])
+    assert_type(plain.enqueue_sync(b"", 0.1), JobHandle[int])
     assert_type(plain(b""), int)
 
     @task
     def plain_with_context(data: bytes, ctx: Context) -> int:
         return len(data)
 
-    assert_type(plain_with_context.enqueue_sync(b""), Handle[int])
+    assert_type(plain_with_context.enqueue_sync(b""), JobHandle[int])
     assert_type(plain_with_context(b"", context), int)
 
     await stream(task)
@@ -92,17 +92,17 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     await ends(handle, plain.handle("JOB0JZGkP8smrw"))
 
 
-async def ends(text: Handle[str], number: Handle[int]) -> None:
+async def ends(text: JobHandle[str], number: JobHandle[int]) -> None:
     assert_type(await text.result(), str)
     assert_type(await text.result(timeout=10), str)
     assert_type(await text.result(timedelta(seconds=10)), str)
     assert_type(number.result_sync(timeout=0.5), int)
     assert_type(await text.status(), JobStatus)
-    assert_type(number.status_sync().stage, JobStage)
-    assert_type(await text.cancel("not needed"), CancelAnswer)
+    assert_type(number.status_sync().state, JobStage)
+    assert_type(await text.cancel("not needed"), CancelResult)
     match number.cancel_sync():
-        case Cancelled() | CancelAsked() | Ended() | Gone() | Locked() as answer:
-            print(answer.job)
+        case Cancelled() | CancelRequested() | AlreadyDead() | Gone() | Locked() as answer:
+            print(answer.job_id)
         case other:
             assert_never(other)
     print(sorted({text: 1}, key=str))
@@ -131,8 +131,8 @@ async def stream(task: TaskDecorator) -> None:
         for at in range(most):
             yield at / most
 
-    assert_type(await counts.enqueue(most=3), Handle[None])
-    assert_type(await counts_with_context.enqueue(3, lane="acme"), Handle[None])
+    assert_type(await counts.enqueue(most=3), JobHandle[None])
+    assert_type(await counts_with_context.enqueue(3, lane="acme"), JobHandle[None])
     async for share in counts(3):
         assert_type(share, float)
 
@@ -189,8 +189,8 @@ async def beside_a_context(task: TaskDecorator, context: Context) -> None:
     async def beside(user_id: int, subject: str = "", *, copies: int = 1, ctx: Context) -> bytes:
         return subject.encode() * copies
 
-    assert_type(await beside.enqueue(42), Handle[bytes])
-    assert_type(beside.enqueue_sync(42, "x", lane="acme", delay=60), Handle[bytes])
+    assert_type(await beside.enqueue(42), JobHandle[bytes])
+    assert_type(beside.enqueue_sync(42, "x", lane="acme", delay=60), JobHandle[bytes])
     assert_type(beside.message(42, "x", copies=2), Message[bytes])
     await beside.enqueue(user_id=42, copies=2, lane="acme")
     await beside.enqueue_many([(1,), (2,)], lane="acme")
@@ -203,7 +203,7 @@ async def beside_a_context(task: TaskDecorator, context: Context) -> None:
     def only_beside(*, ctx: Context) -> int:
         return 1
 
-    assert_type(only_beside.enqueue_sync(), Handle[int])
+    assert_type(only_beside.enqueue_sync(), JobHandle[int])
     await only_beside.enqueue(lane="acme")
 
     @task
@@ -211,7 +211,7 @@ async def beside_a_context(task: TaskDecorator, context: Context) -> None:
         for at in range(most):
             yield at / most
 
-    assert_type(await stream_beside.enqueue(3), Handle[None])
+    assert_type(await stream_beside.enqueue(3), JobHandle[None])
 
 
 def kept(task: TaskDecorator) -> TaskDecorator:
@@ -223,7 +223,7 @@ def kept(task: TaskDecorator) -> TaskDecorator:
     @mail(timeout=3)
     async def other(user_id: int) -> None: ...
 
-    started: Coroutine[Any, Any, Handle[None]] = one.enqueue(1)
+    started: Coroutine[Any, Any, JobHandle[None]] = one.enqueue(1)
     started.close()
     return mail
 
@@ -238,12 +238,12 @@ async def of_an_application(app: EchoMQ) -> str:
 
 
 async def schedule(app: EchoMQ) -> None:
-    @app.cron("30 2 * * *", tz="Europe/Berlin", missed=Missed.all(), overlaps=False)
+    @app.cron("30 2 * * *", tz="Europe/Berlin", missed=MisfirePolicy.all(), overlaps=False)
     @app.task(queue="mail")
     async def nightly(region: str = "eu") -> int:
         return len(region)
 
-    assert_type(await nightly.enqueue("us"), Handle[int])
+    assert_type(await nightly.enqueue("us"), JobHandle[int])
     assert_type(await nightly(), int)
 
     @app.every(60)
@@ -251,7 +251,7 @@ async def schedule(app: EchoMQ) -> None:
     async def context_last(region: str, ctx: Context) -> int:
         return len(region)
 
-    assert_type(await context_last.enqueue("us", delay=5), Handle[int])
+    assert_type(await context_last.enqueue("us", delay=5), JobHandle[int])
 
     @app.every(timedelta(minutes=5), offset=30, name="five", args=("eu",), lane=None)
     async def often(region: str) -> str:

@@ -21,5 +21,5 @@ async def wrong(app: EchoMQ, job: JobId) -> None:
             pass
         case forgotten:
             assert_never(forgotten)  # error: arg-type
-    app.blocking_lanes("mail").claim_weighted(lease_ms=1)[0]  # error: index
+    app.lanes_sync("mail").claim_weighted(lease_ms=1)[0]  # error: index
     print(taken.jobs)

@@ -1,6 +1,6 @@
 """What must not type-check about tasks. Each line that is an error says which."""
 
-from echomq.tasks import Context, Handle, Task, TaskDecorator
+from echomq.tasks import Context, JobHandle, Task, TaskDecorator
 
 
 async def wrong(task: TaskDecorator, context: Context) -> None:
@@ -26,7 +26,7 @@ async def wrong(task: TaskDecorator, context: Context) -> None:
     handle.result_sync(timeout="10")  # error: arg-type
     handle.cancel_sync(7)  # error: arg-type
     welcome.handle(7)  # error: arg-type
-    renamed: Handle[int] = handle  # error: assignment
+    renamed: JobHandle[int] = handle  # error: assignment
 
     @task
     async def context_first(ctx: Context, user_id: int, subject: str = "") -> str:
@@ -67,7 +67,7 @@ async def wrong(task: TaskDecorator, context: Context) -> None:
     @task(quue="mail")  # error: call-overload, untyped-decorator
     async def bad_option() -> None: ...
 
-    @welcome.upgrade(from_v=1)  # error: type-var
+    @welcome.upgrade(from_version=1)  # error: type-var
     def upgrade(arguments: int) -> int:
         return arguments
 

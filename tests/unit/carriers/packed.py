@@ -2,10 +2,10 @@
 
 import hiredis
 
-__all__ = ["parsed"]
+__all__ = ["parse_command"]
 
 
-def parsed(command: bytes | None) -> list[bytes]:
+def parse_command(command: bytes | None) -> list[bytes]:
     """Return the words of one command."""
     reader = hiredis.Reader()
     assert command is not None

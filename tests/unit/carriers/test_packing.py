@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.carriers.module import ModuleCarrier
-from echomq.carriers.packing import LONG, joined
+from echomq.carriers.module import ModuleDispatcher
+from echomq.carriers.packing import MAX_TEMPLATE_ARGS, pack_large
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import NewJob
@@ -18,20 +18,20 @@ ARGS = st.lists(st.binary(max_size=1100) | st.integers(), max_size=20)
 
 @given(st.lists(st.binary(max_size=9), min_size=1), st.lists(st.binary(max_size=9)), ARGS)
 def test_it_is_what_hiredis_makes_of_it(name: list[bytes], keys: list[bytes], args: list[bytes | int]) -> None:
-    assert joined(name, keys, args) == pack((*name, *keys, *args))
+    assert pack_large(name, keys, args) == pack((*name, *keys, *args))
 
 
 @pytest.mark.parametrize("size", [0, 1023, 1024, 70_000])
 def test_long_parts_among_short_ones(size: int) -> None:
-    assert joined((b"X",), (b"k",), (b"a", b"x" * size, 12)) == pack((b"X", b"k", b"a", b"x" * size, b"12"))
+    assert pack_large((b"X",), (b"k",), (b"a", b"x" * size, 12)) == pack((b"X", b"k", b"a", b"x" * size, b"12"))
 
 
 def test_a_batch_and_a_lone_job_are_read_alike() -> None:
-    jobs = [NewJob(JobId.of_snowflake(number), b"payload", 3, "lane") for number in range(LONG)]
-    for count in (1, LONG // 4, LONG):
+    jobs = [NewJob(JobId.from_snowflake(number), b"payload", 3, "lane") for number in range(MAX_TEMPLATE_ARGS)]
+    for count in (1, MAX_TEMPLATE_ARGS // 4, MAX_TEMPLATE_ARGS):
         call = enqueue_many(QueueKeys("q"), jobs[:count])
         reader = hiredis.Reader()
-        reader.feed(ModuleCarrier().carry(call))
+        reader.feed(ModuleDispatcher().encode(call))
         words = reader.gets()
         assert isinstance(words, list)
         assert words[0] == b"EVALSHA"

@@ -7,13 +7,13 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from echomq.blocking_jobs import BlockingJobs
-from echomq.blocking_lanes import BlockingLanes
-from echomq.blocking_scheduling import BlockingSchedules
+from echomq.blocking_jobs import SyncJobs
+from echomq.blocking_lanes import SyncLanes
+from echomq.blocking_scheduling import SyncSchedules
 from echomq.cli.render import View
-from echomq.codec import PAYLOAD_BYTES_MAX
-from echomq.errors import EchoMQError, Unknown
-from echomq.nodes import NodeHolder
+from echomq.codec import MAX_PAYLOAD_BYTES
+from echomq.errors import EchoMQError, OutcomeUnknownError
+from echomq.nodes import NodeIdLease
 from echomq.records import Claimed
 from echomq.resp.reply import Reply
 from echomq.transitions.call import Call
@@ -46,24 +46,24 @@ class Memory:
         self.body = ModelBody()
 
     def run(self, call: Call[Answer]) -> Answer:
-        return self.body.ask(call)
+        return self.body.run_exact(call)
 
     def run_all(self, calls: Sequence[Call[Answer]]) -> list[Answer | EchoMQError]:
-        return [self.body.ask(call) for call in calls]
+        return [self.body.run_exact(call) for call in calls]
 
     def wait(self, future: Future[None]) -> None:
         future.result(0)
 
-    def jobs(self, queue: str = "mail") -> BlockingJobs:
-        return BlockingJobs(queue, self, NodeHolder(node=1), payload_bytes_max=PAYLOAD_BYTES_MAX)
+    def jobs(self, queue: str = "mail") -> SyncJobs:
+        return SyncJobs(queue, self, NodeIdLease(node_id=1), max_payload_bytes=MAX_PAYLOAD_BYTES)
 
-    def schedules(self, queue: str = "mail") -> BlockingSchedules:
-        nodes = NodeHolder(node=1)
-        jobs = BlockingJobs(queue, self, nodes, payload_bytes_max=PAYLOAD_BYTES_MAX)
-        return BlockingSchedules(jobs, self, nodes, payload_bytes_max=PAYLOAD_BYTES_MAX)
+    def schedules(self, queue: str = "mail") -> SyncSchedules:
+        nodes = NodeIdLease(node_id=1)
+        jobs = SyncJobs(queue, self, nodes, max_payload_bytes=MAX_PAYLOAD_BYTES)
+        return SyncSchedules(jobs, self, nodes, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
-    def lanes(self, queue: str = "mail") -> BlockingLanes:
-        return BlockingLanes(queue, self)
+    def lanes(self, queue: str = "mail") -> SyncLanes:
+        return SyncLanes(queue, self)
 
 
 class Lossy(Memory):
@@ -76,7 +76,7 @@ class Lossy(Memory):
     def run(self, call: Call[Answer]) -> Answer:
         answer = super().run(call)
         if call.transition.name in self.losing:
-            raise Unknown(call.about, repeatable=True, reason="the link was lost (closed)")
+            raise OutcomeUnknownError(call.description, idempotent=True, reason="the link was lost (closed)")
         return answer
 
 
@@ -181,17 +181,17 @@ def never_asked(question: str) -> bool:
     raise AssertionError(f"nobody should be asked: {question}")
 
 
-def added(jobs: BlockingJobs, payload: bytes = b"x") -> str:
-    return str(jobs.enqueue(payload).job)
+def added(jobs: SyncJobs, payload: bytes = b"x") -> str:
+    return str(jobs.enqueue(payload).job_id)
 
 
-def claimed(jobs: BlockingJobs) -> Claimed:
+def claimed(jobs: SyncJobs) -> Claimed:
     answer = jobs.claim(lease_ms=1000)
     assert isinstance(answer, Claimed)
     return answer
 
 
-def killed(jobs: BlockingJobs, error: str = "boom", payload: bytes = b"x") -> str:
+def killed(jobs: SyncJobs, error: str = "boom", payload: bytes = b"x") -> str:
     job = added(jobs, payload)
     jobs.retry(job, claimed(jobs).token, delay_ms=0, max_attempts=1, error=error)
     return job

@@ -8,9 +8,9 @@ import pytest
 
 from echomq.cli import docs, main
 from echomq.cli.docs import pages, show_pages
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.embedded import binary
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from tests.unit.cli.stage import Said
 
 ROOT = Path(__file__).parents[3]
@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[3]
 
 def test_the_pages_are_listed_with_what_they_are_about() -> None:
     said = Said()
-    assert show_pages(None, said.view) is Exit.DONE
+    assert show_pages(None, said.view) is ExitCode.OK
     assert [line.split("  ")[0] for line in said.out.getvalue().splitlines()[1:]] == sorted(pages())
     assert "Tasks: functions as jobs" in said.out.getvalue()
 
@@ -26,12 +26,12 @@ def test_the_pages_are_listed_with_what_they_are_about() -> None:
 def test_a_page_is_shown_as_it_is_written() -> None:
     for name in ("tasks", "tasks.md"):
         said = Said()
-        assert show_pages(name, said.view) is Exit.DONE
+        assert show_pages(name, said.view) is ExitCode.OK
         assert said.out.getvalue() == (ROOT / "docs" / "tasks.md").read_text("utf-8")
 
 
 def test_another_page_gets_the_near_one_and_all_there_are() -> None:
-    with pytest.raises(InvalidOption, match=r"page='task' is not possible: .*handlers.* \(did you mean tasks\?\)"):
+    with pytest.raises(InvalidOptionError, match=r"page='task' is not possible: .*handlers.* \(did you mean tasks\?\)"):
         show_pages("task", Said().view)
 
 
@@ -43,7 +43,7 @@ def test_an_installation_has_its_own_before_those_of_a_working_copy(
     assert pages([tmp_path / "_docs", ROOT / "docs"]) == {"tasks": tmp_path / "_docs" / "tasks.md"}
     monkeypatch.setattr(docs, "pages", dict)
     said = Said()
-    assert show_pages(None, said.view) is Exit.NOT_SO
+    assert show_pages(None, said.view) is ExitCode.PRECONDITION_FAILED
 
 
 def test_every_page_that_a_sentence_sends_to_is_there() -> None:

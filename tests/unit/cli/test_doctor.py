@@ -10,25 +10,25 @@ from pathlib import Path
 import pytest
 
 from echomq.app import EchoMQ
-from echomq.carriers.module import COMMANDS
+from echomq.carriers.module import NATIVE_COMMANDS
 from echomq.cli.doctor import doctor
-from echomq.cli.exits import Exit
-from echomq.doctor.ask import examine
+from echomq.cli.exits import ExitCode
+from echomq.doctor.ask import collect_snapshot
 from echomq.doctor.finding import Finding, Level
-from echomq.doctor.told import Place, Right
+from echomq.doctor.told import Permission, ServerLocation
 from echomq.drivers.address import parse_address
-from echomq.drivers.blocking import BlockingClient
+from echomq.drivers.blocking import SyncConnector
 from echomq.embedded.module import module_path
-from echomq.errors import InvalidName, InvalidOption
+from echomq.errors import InvalidNameError, InvalidOptionError
 from echomq.options import ConnectionOptions
-from tests.contract.test_rights import rights as documented
-from tests.harness.wire import Wire
+from tests.contract.test_rights import documented_acl as documented
+from tests.harness.wire import RawConnection
 from tests.servers import RealServer, built_module, free_port, server_binary, valkey_server
 from tests.tls import make_certificates, tls_proxy
 from tests.unit.cli.stage import Said
 
 SECRET = "s3cr3t-and-no-one-elses"
-ALL = len(COMMANDS)
+ALL = len(NATIVE_COMMANDS)
 STAYS = "/usr/lib/valkey/emq.so"
 
 
@@ -60,16 +60,16 @@ class Report:
 @pytest.fixture
 def user(real_server: RealServer) -> Iterator[str]:
     """The address of a user with exactly the documented rights."""
-    with Wire(real_server.unix_path) as admin:
+    with RawConnection(real_server.unix_path) as admin:
         words = [word if word != ">secret" else f">{SECRET}" for word in documented()[1:]]
-        assert admin.ask("ACL", "SETUSER", "clerk", "reset", *words) == b"OK"
+        assert admin.execute("ACL", "SETUSER", "clerk", "reset", *words) == b"OK"
         yield f"unix://clerk:{SECRET}@{real_server.unix_path}"
-        admin.ask("ACL", "DELUSER", "clerk")
+        admin.execute("ACL", "DELUSER", "clerk")
 
 
 def grant(server: RealServer, *words: str) -> None:
-    with Wire(server.unix_path) as admin:
-        assert admin.ask("ACL", "SETUSER", "clerk", *words) == b"OK"
+    with RawConnection(server.unix_path) as admin:
+        assert admin.execute("ACL", "SETUSER", "clerk", *words) == b"OK"
 
 
 def test_a_server_with_the_module(module_server: RealServer) -> None:
@@ -107,12 +107,12 @@ def test_a_server_without_the_module(real_server: RealServer) -> None:
 
 
 def test_blocking_that_is_switched_off(module_server: RealServer) -> None:
-    with Wire(module_server.unix_path) as wire:
-        assert wire.ask("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
+    with RawConnection(module_server.unix_path) as wire:
+        assert wire.execute("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
         try:
             report = Report(module_server.url)
         finally:
-            wire.ask("CONFIG", "SET", "echomq.blocking", "yes")
+            wire.execute("CONFIG", "SET", "echomq.blocking", "yes")
 
     assert report["blocking"] == (
         "note",
@@ -130,12 +130,12 @@ def test_the_steps_it_tells_load_the_module(tmp_path: Path) -> None:
         assert load == f"at once, without a restart:  valkey-cli -s {server.unix_path} MODULE LOAD {STAYS}"
         there = tmp_path / "emq.so"
         subprocess.run(["install", "-D", "-m", "755", path, there], check=True)
-        with Wire(server.unix_path) as wire:
-            assert wire.ask("MODULE", "LOAD", str(there)) == b"OK"
+        with RawConnection(server.unix_path) as wire:
+            assert wire.execute("MODULE", "LOAD", str(there)) == b"OK"
 
         report = Report(server.url)
     assert report["carrier"][0] == "ok"
-    assert (report.code, report.problems) == (Exit.DONE, [])
+    assert (report.code, report.problems) == (ExitCode.OK, [])
 
 
 def test_a_module_that_is_loaded_out_of_an_environment_is_told(tmp_path: Path, module: str) -> None:
@@ -160,7 +160,7 @@ def test_what_programs_called_is_counted(module: str) -> None:
             "No program has called a step by the module or a script since the server's start.",
         )
         with EchoMQ(server.url) as app:
-            jobs = app.blocking_jobs("mail")  # a node number for ids is leased by a script, and given back
+            jobs = app.jobs_sync("mail")  # a node number for ids is leased by a script, and given back
             jobs.enqueue(b"x")
             jobs.claim(lease_ms=1000)
         level, says = Report(server.url)["calls"]
@@ -172,28 +172,28 @@ def test_what_programs_called_is_counted(module: str) -> None:
 
 
 def test_a_user_without_a_password_is_the_one_that_is_told(real_server: RealServer) -> None:
-    with Wire(real_server.unix_path) as admin:
+    with RawConnection(real_server.unix_path) as admin:
         words = [word for word in documented()[1:] if not word.startswith(">")]
-        assert admin.ask("ACL", "SETUSER", "open", "reset", *words, "nopass", "-hset") == b"OK"
+        assert admin.execute("ACL", "SETUSER", "open", "reset", *words, "nopass", "-hset") == b"OK"
         for more in ("-acl", "+acl|whoami"):
-            assert admin.ask("ACL", "SETUSER", "open", more) == b"OK"
+            assert admin.execute("ACL", "SETUSER", "open", more) == b"OK"
             report = Report(f"unix://open@{real_server.unix_path}")
             assert report["rights"][1].startswith("open may not run hset, ")
             assert report.found["connection"]["facts"]["user"] == "open"
-        admin.ask("ACL", "DELUSER", "open")
+        admin.execute("ACL", "DELUSER", "open")
 
 
 def test_the_server_says_who_we_are(real_server: RealServer) -> None:
-    place = Place(name="here", address=parse_address(f"unix://somebody@{real_server.unix_path}"))
-    with BlockingClient(ConnectionOptions(url=real_server.url)) as client:
-        assert examine(client, place).user == "default"
+    place = ServerLocation(name="here", address=parse_address(f"unix://somebody@{real_server.unix_path}"))
+    with SyncConnector(ConnectionOptions(url=real_server.url)) as client:
+        assert collect_snapshot(client, place).user == "default"
 
 
 def test_too_few_replicas() -> None:
     with valkey_server(persistent=True) as server:
         Report(server.url)  # so that the deployment has its version
-        with Wire(server.unix_path) as wire:
-            assert wire.ask("CONFIG", "SET", "min-replicas-to-write", "1") == b"OK"
+        with RawConnection(server.unix_path) as wire:
+            assert wire.execute("CONFIG", "SET", "min-replicas-to-write", "1") == b"OK"
         report = Report(server.url)
     assert report.problems == ["role"]
     assert "it refuses every write (NOREPLICAS)" in report["role"][1]
@@ -211,7 +211,7 @@ def test_a_user_with_the_documented_rights_is_told_what_could_not_be_seen(user: 
             " persistence, replicas, connections, calls, snapshots, blocking, MODULE LOAD and min-replicas-to-write."
         ),
     )
-    assert (report.code, report.problems) == (Exit.DONE, [])
+    assert (report.code, report.problems) == (ExitCode.OK, [])
     assert set(report.found).isdisjoint({"memory", "persistence", "clients", "notifications"})
 
 
@@ -225,9 +225,9 @@ def test_rights_that_are_missing(real_server: RealServer, user: str) -> None:
         "clerk may not run hset and zadd, without which jobs cannot be added and run.",
     )
     assert report.todo("rights")[0] == "ACL SETUSER clerk +blpop +hset +zadd"
-    assert report.code == Exit.FAILED
+    assert report.code == ExitCode.FAILED
     grant(real_server, *report.todo("rights")[0].split()[3:])
-    assert Report(user).code == Exit.DONE
+    assert Report(user).code == ExitCode.OK
 
 
 def test_keys_and_channels_that_are_closed(real_server: RealServer, user: str) -> None:
@@ -264,7 +264,7 @@ def test_a_user_of_one_queue_is_told_to_name_it_and_not_to_grant_what_is_there(
         ),
     )
     assert report.todo("rights") == ["echomq doctor --queue NAME  asks about the queue clerk is for"]
-    assert (report.code, Report(user, queue="mail")["rights"][0]) == (Exit.DONE, "ok")
+    assert (report.code, Report(user, queue="mail")["rights"][0]) == (ExitCode.OK, "ok")
     grant(real_server, "-hset")
     assert Report(user)["rights"][1].startswith("clerk may not run hset, without which")
 
@@ -304,10 +304,10 @@ def test_a_user_who_may_not_run_scripts_is_given_all_that_scripts_need_at_once(
 
 
 def test_a_user_who_may_not_run_some_commands_of_the_module(module_server: RealServer) -> None:
-    own = [f"+emq.{name}" for name in COMMANDS if name not in ("claim", "take")]
-    with Wire(module_server.unix_path) as admin:
+    own = [f"+emq.{name}" for name in NATIVE_COMMANDS if name not in ("claim", "take")]
+    with RawConnection(module_server.unix_path) as admin:
         words = [*documented()[1:], *own]
-        assert admin.ask("ACL", "SETUSER", "clerk", "reset", *words) == b"OK"
+        assert admin.execute("ACL", "SETUSER", "clerk", "reset", *words) == b"OK"
         report = Report(f"unix://clerk:secret@{module_server.unix_path}")
         assert report["carrier"] == (
             "note",
@@ -317,9 +317,9 @@ def test_a_user_who_may_not_run_some_commands_of_the_module(module_server: RealS
             ),
         )
         assert report.todo("carrier")[0] == "ACL SETUSER clerk +emq.claim +emq.take"
-        assert admin.ask(*report.todo("carrier")[0].split()) == b"OK"
+        assert admin.execute(*report.todo("carrier")[0].split()) == b"OK"
         assert Report(f"unix://clerk:secret@{module_server.unix_path}")["carrier"][0] == "ok"
-        admin.ask("ACL", "DELUSER", "clerk")
+        admin.execute("ACL", "DELUSER", "clerk")
 
 
 def test_nothing_of_the_questions_is_logged_as_a_refusal_of_a_command_of_jobs(
@@ -327,10 +327,10 @@ def test_nothing_of_the_questions_is_logged_as_a_refusal_of_a_command_of_jobs(
 ) -> None:
     """Of rights the server is asked; only INFO and CONFIG GET, which are tried, leave a line."""
     grant(real_server, "-hset", "-zadd")
-    with Wire(real_server.unix_path) as admin:
-        admin.ask("ACL", "LOG", "RESET")
+    with RawConnection(real_server.unix_path) as admin:
+        admin.execute("ACL", "LOG", "RESET")
         Report(user)
-        log = admin.ask("ACL", "LOG")
+        log = admin.execute("ACL", "LOG")
     assert isinstance(log, list)
     assert {entry[entry.index(b"object") + 1] for entry in log} == {b"info", b"config|get"}
 
@@ -343,7 +343,7 @@ def test_an_address_where_nobody_listens() -> None:
     level, says = report["connection"]
     assert level == "problem"
     assert says.startswith(f"No connection: valkey://127.0.0.1:{port}/0 cannot be reached (")
-    assert (report.code, list(report.found), report.data["ok"]) == (Exit.FAILED, ["connection"], False)
+    assert (report.code, list(report.found), report.data["ok"]) == (ExitCode.FAILED, ["connection"], False)
     assert SECRET not in report.text
 
 
@@ -356,13 +356,13 @@ def test_a_wrong_password(real_server: RealServer, user: str) -> None:
         f"No connection to unix://clerk@{real_server.unix_path}: the server refused the user name or password"
         " (WRONGPASS "
     )
-    assert (report.code, "wr0ng-guess" in report.text) == (Exit.FAILED, False)
+    assert (report.code, "wr0ng-guess" in report.text) == (ExitCode.FAILED, False)
 
 
 def test_a_password_is_never_shown(real_server: RealServer, user: str) -> None:
     for setting in ("requirepass", "primaryauth"):
-        with Wire(real_server.unix_path) as admin:
-            admin.ask("CONFIG", "SET", setting, "")
+        with RawConnection(real_server.unix_path) as admin:
+            admin.execute("CONFIG", "SET", setting, "")
     grant(real_server, "allcommands")
 
     said = Said()
@@ -374,12 +374,12 @@ def test_a_password_is_never_shown(real_server: RealServer, user: str) -> None:
 
 @pytest.mark.parametrize("url", ["https://x", "valkey://h:notaport"])
 def test_an_address_that_cannot_be_is_refused_like_by_every_command(url: str) -> None:
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         doctor(url, {}, None, Said().view)
 
 
 def test_a_queue_that_cannot_be_is_refused_like_by_every_command(real_server: RealServer) -> None:
-    with pytest.raises(InvalidName):
+    with pytest.raises(InvalidNameError):
         doctor(real_server.url, {}, "no queue", Said().view)
 
 
@@ -394,18 +394,18 @@ def test_settings_that_lose_jobs() -> None:
             "problem",
             "The server keeps nothing on disk: after a restart all queues are empty (appendonly no, save '').",
         )
-        assert (report.problems, report.code) == (["memory", "persistence"], Exit.FAILED)
-        with Wire(server.unix_path) as wire:
+        assert (report.problems, report.code) == (["memory", "persistence"], ExitCode.FAILED)
+        with RawConnection(server.unix_path) as wire:
             for name in report.problems:
-                assert wire.ask(*report.todo(name)[0].partition(",")[0].split()) == b"OK"
+                assert wire.execute(*report.todo(name)[0].partition(",")[0].split()) == b"OK"
         assert Report(server.url).problems == []
 
 
 def test_a_full_server() -> None:
     with valkey_server(persistent=True) as server:
         Report(server.url)  # so that the deployment has its version
-        with Wire(server.unix_path) as wire:
-            assert wire.ask("CONFIG", "SET", "maxmemory", 100_000) == b"OK"
+        with RawConnection(server.unix_path) as wire:
+            assert wire.execute("CONFIG", "SET", "maxmemory", 100_000) == b"OK"
         level, says = Report(server.url)["memory"]
     assert level == "problem"
     assert re.fullmatch(
@@ -414,10 +414,10 @@ def test_a_full_server() -> None:
 
 
 def test_a_replica(real_server: RealServer) -> None:
-    with valkey_server(persistent=True) as replica, Wire(replica.unix_path) as wire:
-        wire.ask("SET", "{emq}:version", "echomq:2.4.2")
+    with valkey_server(persistent=True) as replica, RawConnection(replica.unix_path) as wire:
+        wire.execute("SET", "{emq}:version", "echomq:2.4.2")
         nobody = free_port()
-        assert wire.ask("REPLICAOF", "127.0.0.1", nobody) == b"OK"
+        assert wire.execute("REPLICAOF", "127.0.0.1", nobody) == b"OK"
         report = Report(replica.url)
 
     assert report["role"] == (
@@ -429,8 +429,8 @@ def test_a_replica(real_server: RealServer) -> None:
 
 
 def test_a_replica_of_a_deployment_without_a_version() -> None:
-    with valkey_server(persistent=True) as replica, Wire(replica.unix_path) as wire:
-        wire.ask("REPLICAOF", "127.0.0.1", free_port())
+    with valkey_server(persistent=True) as replica, RawConnection(replica.unix_path) as wire:
+        wire.execute("REPLICAOF", "127.0.0.1", free_port())
         report = Report(replica.url)
 
     assert report["version"] == (
@@ -441,8 +441,8 @@ def test_a_replica_of_a_deployment_without_a_version() -> None:
 
 def test_a_deployment_of_another_version_is_looked_at_all_the_same() -> None:
     with valkey_server(persistent=True) as server:
-        with Wire(server.unix_path) as wire:
-            wire.ask("SET", "{emq}:version", "echomq:9.0.0")
+        with RawConnection(server.unix_path) as wire:
+            wire.execute("SET", "{emq}:version", "echomq:9.0.0")
         report = Report(server.url)
 
     assert report["version"] == (
@@ -459,9 +459,9 @@ def test_a_deployment_of_another_version_is_looked_at_all_the_same() -> None:
 def test_a_node_of_a_cluster() -> None:
     port, bus = free_port(), free_port()
     with valkey_server("--cluster-enabled", "yes", "--cluster-port", str(bus), tcp=True, persistent=True) as server:
-        with Wire(server.unix_path) as wire:
-            assert wire.ask("CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
-            while b"cluster_state:ok" not in bytes_of(wire.ask("CLUSTER", "INFO")):
+        with RawConnection(server.unix_path) as wire:
+            assert wire.execute("CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
+            while b"cluster_state:ok" not in bytes_of(wire.execute("CLUSTER", "INFO")):
                 assert server.pid  # it has no other signal than its state
         report = Report(server.url)
     assert port
@@ -486,9 +486,9 @@ def test_a_certificate_that_nobody_checks(real_server: RealServer, tmp_path: Pat
 
 
 def test_a_clock_that_is_off_is_measured(real_server: RealServer) -> None:
-    place = Place(name="here", address=parse_address(real_server.url))
-    with BlockingClient(ConnectionOptions(url=real_server.url)) as client:
-        told = examine(client, place, now_s=lambda: 0.0)
+    place = ServerLocation(name="here", address=parse_address(real_server.url))
+    with SyncConnector(ConnectionOptions(url=real_server.url)) as client:
+        told = collect_snapshot(client, place, now_s=lambda: 0.0)
 
     assert told.clock_ahead_ms is not None
     assert told.clock_ahead_ms > 1_600_000_000_000
@@ -496,17 +496,17 @@ def test_a_clock_that_is_off_is_measured(real_server: RealServer) -> None:
 
 @pytest.mark.parametrize("resp", [2, 3])
 def test_both_protocols_tell_the_same(module_server: RealServer, resp: int) -> None:
-    place = Place(name="here", address=parse_address(module_server.url))
-    with BlockingClient(ConnectionOptions(url=module_server.url, resp=resp)) as client:
-        told = examine(client, place)
+    place = ServerLocation(name="here", address=parse_address(module_server.url))
+    with SyncConnector(ConnectionOptions(url=module_server.url, resp=resp)) as client:
+        told = collect_snapshot(client, place)
 
     assert told.resp == resp
-    assert told.loaded is not None
-    assert (told.loaded.version, told.loaded.path) == (1, built_module())
+    assert told.loaded_module is not None
+    assert (told.loaded_module.version, told.loaded_module.path) == (1, built_module())
     assert told.info["role"] == told.hello["role"] == "master"
     assert told.config["echomq.blocking"] == "yes"
-    assert set(told.rights.commands.values()) <= {Right.GRANTED, Right.ABSENT}
-    assert told.refused == ()
+    assert set(told.permissions.commands.values()) <= {Permission.GRANTED, Permission.ABSENT}
+    assert told.rejected_commands == ()
 
 
 def test_a_server_that_cannot_be_asked_for_rights_is_told_as_that(real_server: RealServer) -> None:
@@ -516,9 +516,9 @@ def test_a_server_that_cannot_be_asked_for_rights_is_told_as_that(real_server: R
         def command(self, *parts: bytes | str | int) -> object:
             return [] if parts[0] == "EVAL" else None
 
-    told = examine(Old(), Place(name="old", address=parse_address(real_server.url)))
+    told = collect_snapshot(Old(), ServerLocation(name="old", address=parse_address(real_server.url)))
 
-    assert (told.rights.commands, told.rights.keys) == ({}, Right.UNKNOWN)
+    assert (told.permissions.commands, told.permissions.keys) == ({}, Permission.UNKNOWN)
     assert told.clock_ahead_ms is None
 
 
@@ -535,7 +535,7 @@ def test_for_people_each_finding_is_a_line_and_each_thing_to_do_another(real_ser
     assert todo.strip() == "- CONFIG SET appendonly yes, and the same in valkey.conf"
     assert todo.index("-") == lines[0].index(real_server.url)
     assert re.fullmatch(r"echomq: 1 problem, \d notes?\n", said.talk)
-    assert code == Exit.FAILED
+    assert code == ExitCode.FAILED
 
 
 def test_on_a_terminal_sentences_are_folded_and_commands_are_not(real_server: RealServer) -> None:
@@ -567,4 +567,4 @@ def test_without_an_address_it_looks_at_the_embedded_server(tmp_path: Path) -> N
     assert level == "ok"
     assert says.startswith(f"The embedded server in {tmp_path} answers on its unix socket, and a round trip takes ")
     assert report.problems == []
-    assert report.code == Exit.DONE
+    assert report.code == ExitCode.OK

@@ -4,14 +4,14 @@ import re
 
 import pytest
 
-from echomq.blocking_jobs import BlockingJobs
+from echomq.blocking_jobs import SyncJobs
 from echomq.cli import job as verbs
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.job_list import list_jobs
 from echomq.cli.job_retry import retry
-from echomq.errors import Disconnected, InvalidId
+from echomq.errors import DisconnectedError, InvalidIdError
 from echomq.ids import JobId
-from echomq.nodes import NodeHolder
+from echomq.nodes import NodeIdLease
 from tests.unit.cli.stage import ABSENT, Keys, Lossy, Memory, Said, added, claimed, killed
 
 
@@ -19,7 +19,7 @@ def test_add_twice_with_an_id_of_ones_own_is_a_duplicate_and_no_error() -> None:
     jobs = Memory().jobs()
     for word in ("enqueued", "duplicate"):
         said = Said(is_json=True)
-        assert verbs.add(jobs, said.view, b"x", job=ABSENT, delay_ms=None, max_attempts=None) == Exit.DONE
+        assert verbs.add(jobs, said.view, b"x", job=ABSENT, delay_ms=None, max_attempts=None) == ExitCode.OK
         assert said.data == {"queue": "mail", "job": ABSENT, "answer": word}
     assert jobs.counts()["pending"] == 1
 
@@ -48,19 +48,19 @@ def test_add_with_a_lane_waits_in_it_at_once_or_after_the_delay() -> None:
 def test_an_add_whose_answer_was_lost_tells_the_id_that_adds_it_once() -> None:
     for delay_ms in (None, 5000):
         memory, said = Lossy("enqueue", "schedule"), Said()
-        assert verbs.add(memory.jobs(), said.view, b"x", delay_ms=delay_ms) == Exit.FAILED
+        assert verbs.add(memory.jobs(), said.view, b"x", delay_ms=delay_ms) == ExitCode.FAILED
         told = re.search(r"so it may or may not have happened: repeat the command with `--id (JOB\w{11})`", said.talk)
         assert told is not None
         memory.losing = ()
         again = Said(is_json=True)
-        assert verbs.add(memory.jobs(), again.view, b"x", job=told[1], delay_ms=delay_ms) == Exit.DONE
+        assert verbs.add(memory.jobs(), again.view, b"x", job=told[1], delay_ms=delay_ms) == ExitCode.OK
         assert again.data["answer"] == "duplicate"
         assert said.out.getvalue() == ""
 
 
 def test_an_add_that_lost_the_link_before_it_had_an_id_says_that_no_job_was_sent() -> None:
-    jobs = BlockingJobs("mail", Lossy("lease_node"), NodeHolder(), payload_bytes_max=1)
-    with pytest.raises(Disconnected, match=r"the job that needed the id was not sent: try again$"):
+    jobs = SyncJobs("mail", Lossy("lease_node"), NodeIdLease(), max_payload_bytes=1)
+    with pytest.raises(DisconnectedError, match=r"the job that needed the id was not sent: try again$"):
         verbs.add(jobs, Said().view, b"x")
     assert jobs.counts()["pending"] == 0
 
@@ -70,8 +70,8 @@ def test_show_tells_the_row_and_keeps_the_payload_whole_in_json() -> None:
     job = added(jobs, b"y" * 1000)
     said, data = Said(), Said(is_json=True)
 
-    assert verbs.show(jobs, Keys(), said.view, job) == Exit.DONE
-    assert verbs.show(jobs, Keys(), data.view, job) == Exit.DONE
+    assert verbs.show(jobs, Keys(), said.view, job) == ExitCode.OK
+    assert verbs.show(jobs, Keys(), data.view, job) == ExitCode.OK
 
     assert ["state", "pending"] in said.lines
     assert "(1,000 characters)" in said.out.getvalue()
@@ -97,7 +97,7 @@ def test_show_of_a_job_that_is_done_shows_its_kept_result() -> None:
     jobs.complete(job, claimed(jobs).token, result=b"\xff\x00", result_ttl_ms=60_000)
     said = Said(is_json=True)
 
-    assert verbs.show(jobs, Keys(), said.view, job) == Exit.DONE
+    assert verbs.show(jobs, Keys(), said.view, job) == ExitCode.OK
 
     assert said.data["state"] == "completed"
     assert said.data["result"] is None
@@ -110,11 +110,11 @@ def test_a_job_that_is_not_there_ends_with_its_own_code(verb: object) -> None:
     said = Said()
 
     assert callable(verb)
-    assert verb(Memory().jobs(), Keys(), said.view, ABSENT) == Exit.NOT_SO
+    assert verb(Memory().jobs(), Keys(), said.view, ABSENT) == ExitCode.PRECONDITION_FAILED
 
 
 def test_an_id_that_is_none_is_refused_before_anything_is_sent() -> None:
-    with pytest.raises(InvalidId):
+    with pytest.raises(InvalidIdError):
         verbs.show(Memory().jobs(), Keys(), Said().view, "JOB-1")
 
 
@@ -125,13 +125,13 @@ def test_state_is_one_word_also_after_the_end() -> None:
     for step in (lambda: None, lambda: claimed(jobs), lambda: jobs.complete(job, 1, result=b"", result_ttl_ms=9000)):  # type: ignore[arg-type]  # a token is a whole number
         step()
         said = Said()
-        assert verbs.state(jobs, Keys(), said.view, job) == Exit.DONE
+        assert verbs.state(jobs, Keys(), said.view, job) == ExitCode.OK
         words.append(said.out.getvalue())
     assert words == ["pending\n", "active\n", "completed\n"]
 
 
-@pytest.mark.parametrize(("answer", "code", "left"), [(True, Exit.DONE, 0), (False, Exit.NOT_CONFIRMED, 1)])
-def test_remove_asks_and_says_what_the_job_is_doing(*, answer: bool, code: Exit, left: int) -> None:
+@pytest.mark.parametrize(("answer", "code", "left"), [(True, ExitCode.OK, 0), (False, ExitCode.NOT_CONFIRMED, 1)])
+def test_remove_asks_and_says_what_the_job_is_doing(*, answer: bool, code: ExitCode, left: int) -> None:
     jobs = Memory().jobs()
     job = added(jobs)
     said = Said(answer=answer)
@@ -148,7 +148,7 @@ def test_remove_says_what_becomes_of_the_handler_of_a_job_that_runs_and_nothing_
     claimed(jobs)
     for job, told in ((running, True), (added(jobs), False)):
         said = Said()
-        assert verbs.remove(jobs, Keys(), said.view, job, yes=True) == Exit.DONE
+        assert verbs.remove(jobs, Keys(), said.view, job, yes=True) == ExitCode.OK
         assert said.talk.startswith("echomq: it was running: its worker finds out") == told
         assert bool(said.talk) == told
 
@@ -156,7 +156,7 @@ def test_remove_says_what_becomes_of_the_handler_of_a_job_that_runs_and_nothing_
 def test_remove_of_nothing_asks_nobody() -> None:
     said = Said(answer=True)
 
-    assert verbs.remove(Memory().jobs(), Keys(), said.view, ABSENT, yes=False) == Exit.NOT_SO
+    assert verbs.remove(Memory().jobs(), Keys(), said.view, ABSENT, yes=False) == ExitCode.PRECONDITION_FAILED
     assert said.questions == []
 
 
@@ -167,9 +167,9 @@ def test_logs_are_the_last_lines() -> None:
         jobs.add_log(job, b"line %d\x07" % number)
     said = Said()
 
-    assert verbs.logs(jobs, Keys(), said.view, job, limit=2) == Exit.DONE
+    assert verbs.logs(jobs, Keys(), said.view, job, limit=2) == ExitCode.OK
     assert said.out.getvalue() == "line 3\\x07\nline 4\\x07\n"
-    assert verbs.logs(jobs, Keys(), Said().view, ABSENT, limit=2) == Exit.NOT_SO
+    assert verbs.logs(jobs, Keys(), Said().view, ABSENT, limit=2) == ExitCode.PRECONDITION_FAILED
 
 
 def test_logs_say_of_a_job_that_is_there_why_there_are_none() -> None:
@@ -177,12 +177,12 @@ def test_logs_say_of_a_job_that_is_there_why_there_are_none() -> None:
     job = added(jobs)
     silent, done, data = Said(), Said(), Said(is_json=True)
 
-    assert verbs.logs(jobs, Keys(), silent.view, job, limit=2) == Exit.DONE
+    assert verbs.logs(jobs, Keys(), silent.view, job, limit=2) == ExitCode.OK
     token = claimed(jobs).token
     jobs.add_log(job, b"a line", token=token)
     jobs.complete(job, token, result=b"1", result_ttl_ms=60_000)
     for said in (done, data):
-        assert verbs.logs(jobs, Keys(), said.view, job, limit=2) == Exit.DONE
+        assert verbs.logs(jobs, Keys(), said.view, job, limit=2) == ExitCode.OK
 
     assert (silent.out.getvalue(), silent.talk) == ("", f"echomq: job {job} has logged nothing\n")
     assert done.out.getvalue() == ""
@@ -197,7 +197,7 @@ def test_every_id_that_is_shown_can_be_read_back() -> None:
 def test_show_tells_when_a_scheduled_job_is_due_and_when_the_lease_of_a_running_one_ends() -> None:
     memory = Memory()
     jobs, server = memory.jobs(), Keys(memory=memory)
-    later, earlier = jobs.enqueue_at(b"x", at_ms=1704067200007).job, added(jobs)
+    later, earlier = jobs.enqueue_at(b"x", at_ms=1704067200007).job_id, added(jobs)
     claimed(jobs)
     due, leased = Said(is_json=True), Said(is_json=True)
 
@@ -212,11 +212,11 @@ def test_show_tells_when_a_scheduled_job_is_due_and_when_the_lease_of_a_running_
 def test_a_job_that_is_due_after_all_calendars_is_shown_without_the_instant() -> None:
     memory = Memory()
     jobs, server = memory.jobs(), Keys(memory=memory)
-    later = str(jobs.enqueue_at(b"x", at_ms=2**53 - 1).job)
+    later = str(jobs.enqueue_at(b"x", at_ms=2**53 - 1).job_id)
     shown, listed = Said(is_json=True), Said(is_json=True)
 
-    assert verbs.show(jobs, server, shown.view, later) == Exit.DONE
-    assert list_jobs(jobs, server, listed.view, "scheduled", limit=9, newest_first=None) == Exit.DONE
+    assert verbs.show(jobs, server, shown.view, later) == ExitCode.OK
+    assert list_jobs(jobs, server, listed.view, "scheduled", limit=9, newest_first=None) == ExitCode.OK
     assert (shown.data["due_at"], listed.rows("jobs")[0]["due_at"]) == (None, None)
 
 
@@ -225,9 +225,9 @@ def test_a_job_that_is_not_there_is_told_with_the_server_that_was_asked() -> Non
     jobs = Memory().jobs()
     shown, logged, removed, retried = Said(), Said(), Said(), Said()
 
-    assert verbs.show(jobs, Keys(), shown.view, ABSENT) == Exit.NOT_SO
-    assert verbs.logs(jobs, Keys(), logged.view, ABSENT, limit=1) == Exit.NOT_SO
-    assert verbs.remove(jobs, Keys(), removed.view, ABSENT, yes=True) == Exit.NOT_SO
-    assert retry(jobs, Keys(), retried.view, ABSENT, fresh=False) == Exit.NOT_SO
+    assert verbs.show(jobs, Keys(), shown.view, ABSENT) == ExitCode.PRECONDITION_FAILED
+    assert verbs.logs(jobs, Keys(), logged.view, ABSENT, limit=1) == ExitCode.PRECONDITION_FAILED
+    assert verbs.remove(jobs, Keys(), removed.view, ABSENT, yes=True) == ExitCode.PRECONDITION_FAILED
+    assert retry(jobs, Keys(), retried.view, ABSENT, fresh=False) == ExitCode.PRECONDITION_FAILED
 
     assert [said.talk for said in (shown, logged, removed, retried)] == [told] * 4

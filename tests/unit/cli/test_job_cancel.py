@@ -1,9 +1,9 @@
 """`echomq job cancel` over a queue in memory."""
 
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.job_cancel import cancel
 from echomq.ids import JobId
-from echomq.records import Revisited
+from echomq.records import AttemptInfo
 from echomq.states import JobState
 from tests.unit.cli.stage import ABSENT, Keys, Memory, Said, added, claimed, killed
 
@@ -13,8 +13,8 @@ def test_a_job_that_waits_is_deleted() -> None:
     job = added(jobs)
     said, data = Said(), Said(is_json=True)
 
-    assert cancel(jobs, Keys(), said.view, job, reason="") == Exit.DONE
-    assert cancel(jobs, Keys(), data.view, added(jobs), reason="") == Exit.DONE
+    assert cancel(jobs, Keys(), said.view, job, reason="") == ExitCode.OK
+    assert cancel(jobs, Keys(), data.view, added(jobs), reason="") == ExitCode.OK
 
     assert said.lines == [["queue", "mail"], ["job", job], ["answer", "cancelled"]]
     assert said.talk == "echomq: it waited, and is deleted: it will not run\n"
@@ -28,11 +28,11 @@ def test_of_a_job_that_runs_its_worker_is_told_the_reason() -> None:
     claimed(jobs)
     said = Said()
 
-    assert cancel(jobs, Keys(), said.view, job, reason="sold out") == Exit.DONE
+    assert cancel(jobs, Keys(), said.view, job, reason="sold out") == ExitCode.OK
 
     assert said.lines[-1] == ["answer", "asked"]
     assert "its worker is told to end it" in said.talk
-    assert jobs.revisit([job]) == [Revisited(JobId.parse(job), 0, cancel="sold out")]
+    assert jobs.get_attempt_info([job]) == [AttemptInfo(JobId.parse(job), 0, cancel_reason="sold out")]
 
 
 def test_a_job_that_has_ended_is_left_as_it_is() -> None:
@@ -43,7 +43,7 @@ def test_a_job_that_has_ended_is_left_as_it_is() -> None:
     told = {}
     for job in (dead, done, ABSENT):
         said = Said()
-        assert cancel(jobs, Keys(), said.view, job, reason="") == Exit.NOT_SO
+        assert cancel(jobs, Keys(), said.view, job, reason="") == ExitCode.PRECONDITION_FAILED
         assert said.out.getvalue() == ""
         told[job] = said.talk
 

@@ -5,13 +5,13 @@ from typing import TypeAlias, TypeVar
 
 import pytest
 
-from echomq.blocking_lanes import BlockingLanes
+from echomq.blocking_lanes import SyncLanes
 from echomq.cli import lane as verbs
 from echomq.cli.arguments import number_or_none
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.names import Asker
 from echomq.cli.render import View
-from echomq.errors import InvalidId, InvalidName, InvalidOption
+from echomq.errors import InvalidIdError, InvalidNameError, InvalidOptionError
 from echomq.records import Claimed, NewJob, Taken
 from echomq.transitions.call import Call
 from tests.unit.cli.stage import Keys, Memory, Said, Server
@@ -20,7 +20,7 @@ ABSENT = "JOB0NgWefAEJfs"
 
 Answer = TypeVar("Answer")
 
-Setting: TypeAlias = Callable[[BlockingLanes, Asker, View, str, int | None], int]
+Setting: TypeAlias = Callable[[SyncLanes, Asker, View, str, int | None], int]
 
 
 @pytest.fixture
@@ -41,13 +41,13 @@ def lanes_of(said: Said) -> list[dict[str, object]]:
 
 
 def test_list_shows_every_lane_with_its_jobs_and_settings(memory: Memory) -> None:
-    memory.lanes().limit("acme", 7)
-    memory.lanes().weight("zoo", 3)
+    memory.lanes().set_limit("acme", 7)
+    memory.lanes().set_weight("zoo", 3)
     memory.lanes().pause("zoo")
     said, data = Said(), Said(is_json=True)
 
-    assert verbs.list_lanes(memory.lanes(), Keys(), said.view, most=10) == Exit.DONE
-    assert verbs.list_lanes(memory.lanes(), Keys(), data.view, most=10) == Exit.DONE
+    assert verbs.list_lanes(memory.lanes(), Keys(), said.view, most=10) == ExitCode.OK
+    assert verbs.list_lanes(memory.lanes(), Keys(), data.view, most=10) == ExitCode.OK
 
     assert [line[:6] for line in said.lines[1:]] == [
         ["acme", "2", "1", "7", "1", "False"],
@@ -97,10 +97,10 @@ def unequal() -> Memory:
     jobs.enqueue(b"x", lane="flying")
     while not isinstance(claimed := lanes.claim(lease_ms=60_000), Claimed) or claimed.lane != "flying":
         assert isinstance(claimed, Claimed)
-        jobs.release(claimed.job, claimed.token)
+        jobs.release(claimed.job_id, claimed.token)
     lanes.pause("deep")
-    lanes.limit("deep", 5)
-    lanes.limit("acme", 6)
+    lanes.set_limit("deep", 5)
+    lanes.set_limit("acme", 6)
     lanes.pause("set-only")
     return memory
 
@@ -117,8 +117,8 @@ def test_lanes_are_listed_in_the_order_that_is_asked_for(sort: verbs.Sort, names
     memory = unequal()
     said, cut = Said(is_json=True), Said(is_json=True)
 
-    assert verbs.list_lanes(memory.lanes(), Keys(memory=memory), said.view, most=9, sort=sort) == Exit.DONE
-    assert verbs.list_lanes(memory.lanes(), Keys(memory=memory), cut.view, most=2, sort=sort) == Exit.DONE
+    assert verbs.list_lanes(memory.lanes(), Keys(memory=memory), said.view, most=9, sort=sort) == ExitCode.OK
+    assert verbs.list_lanes(memory.lanes(), Keys(memory=memory), cut.view, most=2, sort=sort) == ExitCode.OK
 
     assert [row["lane"] for row in lanes_of(said)] == names
     assert said.talk == "echomq: in all 4 lanes have jobs, and 7 jobs wait in lanes\n"
@@ -173,7 +173,7 @@ def test_show_says_what_keeps_the_whole_queue_from_starting_jobs(memory: Memory)
     for step in (lambda: jobs.set_concurrency(2), lambda: jobs.set_concurrency(1), jobs.pause):
         step()
         said = Said(is_json=True)
-        assert verbs.show(memory.lanes(), Keys(memory=memory), said.view, "zoo") == Exit.DONE
+        assert verbs.show(memory.lanes(), Keys(memory=memory), said.view, "zoo") == ExitCode.OK
         told.append(said.talk.splitlines())
     full = "echomq: the queue runs 1 of at most 1 jobs (`echomq queue concurrency`)"
     paused = "echomq: the queue is paused: nothing starts (`echomq queue resume` ends that)"
@@ -184,7 +184,7 @@ def test_a_queue_without_lanes_says_so_and_names_the_near_queue() -> None:
     said = Said()
     server = Keys([b"emq:{mail}:pending"])
 
-    assert verbs.list_lanes(Memory().lanes("mial"), server, said.view, most=10) == Exit.DONE
+    assert verbs.list_lanes(Memory().lanes("mial"), server, said.view, most=10) == ExitCode.OK
 
     assert said.out.getvalue() == ""
     assert said.talk.splitlines() == [
@@ -200,7 +200,7 @@ def test_a_lane_and_an_id_of_strange_bytes_are_shown_and_cannot_move_the_cursor(
     memory.body.keyspace.list(keys.ring).push(b"\xff\x1b[2J")
     said = Said()
 
-    assert verbs.list_lanes(memory.lanes(), Keys(), said.view, most=10) == Exit.DONE
+    assert verbs.list_lanes(memory.lanes(), Keys(), said.view, most=10) == ExitCode.OK
 
     assert "\x1b" not in said.out.getvalue()
     assert "\\x1b[2J" in said.out.getvalue()
@@ -210,7 +210,7 @@ def test_a_lane_and_an_id_of_strange_bytes_are_shown_and_cannot_move_the_cursor(
 def test_show_tells_one_lane(memory: Memory) -> None:
     said = Said(is_json=True)
 
-    assert verbs.show(memory.lanes(), Keys(), said.view, "acme") == Exit.DONE
+    assert verbs.show(memory.lanes(), Keys(), said.view, "acme") == ExitCode.OK
 
     assert (said.data["queue"], said.data["lane"], said.data["waiting"], said.data["running"]) == ("mail", "acme", 2, 1)
 
@@ -218,7 +218,7 @@ def test_show_tells_one_lane(memory: Memory) -> None:
 def test_show_of_a_mistyped_lane_names_the_near_one(memory: Memory) -> None:
     said = Said()
 
-    assert verbs.show(memory.lanes(), Keys(memory=memory), said.view, "acem") == Exit.NOT_SO
+    assert verbs.show(memory.lanes(), Keys(memory=memory), said.view, "acem") == ExitCode.PRECONDITION_FAILED
 
     assert said.out.getvalue() == ""
     assert said.talk == "echomq: no job of mail waits or runs in lane acem; did you mean acme?\n"
@@ -227,21 +227,21 @@ def test_show_of_a_mistyped_lane_names_the_near_one(memory: Memory) -> None:
 @pytest.mark.parametrize("lane", ["", "a b", "{x}", "a:b", "é", "x" * 129])
 def test_a_name_that_no_lane_can_have_is_refused_as_such(memory: Memory, lane: str) -> None:
     for verb in (verbs.show, verbs.pause, verbs.resume):
-        with pytest.raises(InvalidName, match="lane name"):
+        with pytest.raises(InvalidNameError, match="lane name"):
             verb(memory.lanes(), Keys(), Said().view, lane)
 
 
 def test_a_paused_lane_is_passed_over_until_it_is_resumed(memory: Memory) -> None:
     said = Said(is_json=True)
 
-    assert verbs.pause(memory.lanes(), Keys(), said.view, "acme") == Exit.DONE
+    assert verbs.pause(memory.lanes(), Keys(), said.view, "acme") == ExitCode.OK
 
     assert said.data == {"queue": "mail", "lane": "acme", "paused": True, "waiting": 2}
     taken = memory.jobs().take(lease_ms=1000, size=10)
     assert isinstance(taken, Taken)
     assert [job.lane for job in taken.jobs] == ["zoo"]
 
-    assert verbs.resume(memory.lanes(), Keys(), Said().view, "acme") == Exit.DONE
+    assert verbs.resume(memory.lanes(), Keys(), Said().view, "acme") == ExitCode.OK
     taken = memory.jobs().take(lease_ms=1000, size=10)
     assert isinstance(taken, Taken)
     assert [job.lane for job in taken.jobs] == ["acme", "acme"]
@@ -251,7 +251,7 @@ def test_settings_of_a_mistyped_lane_are_made_and_the_near_name_is_mentioned(mem
     # The lane that was meant goes on running, so this must not pass in silence.
     first, second = Said(), Said()
     for said in (first, second):
-        assert verbs.pause(memory.lanes(), Keys(memory=memory), said.view, "zooo") == Exit.DONE
+        assert verbs.pause(memory.lanes(), Keys(memory=memory), said.view, "zooo") == ExitCode.OK
         assert ["paused", "True"] in said.lines
     assert first.talk.splitlines() == [
         (
@@ -261,7 +261,7 @@ def test_settings_of_a_mistyped_lane_are_made_and_the_near_name_is_mentioned(mem
         "echomq: no job of mail waits or runs in lane zooo; did you mean zoo?",
     ]
     assert second.talk == "", "it is known the second time: it is paused"
-    assert verbs.show(memory.lanes(), Keys(), Said().view, "zooo") == Exit.DONE
+    assert verbs.show(memory.lanes(), Keys(), Said().view, "zooo") == ExitCode.OK
 
 
 @pytest.mark.parametrize(
@@ -280,20 +280,20 @@ def test_a_number_for_a_mistyped_lane_comes_with_the_command_that_undoes_it(
 ) -> None:
     said, undone = Said(), Said()
 
-    assert verb(memory.lanes(), Keys(memory=memory), said.view, "acem", number) == Exit.DONE
+    assert verb(memory.lanes(), Keys(memory=memory), said.view, "acem", number) == ExitCode.OK
     assert said.talk.splitlines() == [
         "echomq: lane acem of mail " + told.format("mail acem"),
         "echomq: no job of mail waits or runs in lane acem; did you mean acme?",
     ]
     verb(memory.lanes(), Keys(memory=memory), undone.view, "acem", None)
     assert undone.talk == ""
-    assert verbs.show(memory.lanes(), Keys(memory=memory), Said().view, "acem") == Exit.NOT_SO
+    assert verbs.show(memory.lanes(), Keys(memory=memory), Said().view, "acem") == ExitCode.PRECONDITION_FAILED
 
 
 def test_what_sets_nothing_for_a_mistyped_lane_says_so(memory: Memory) -> None:
     for verb in (verbs.limit, verbs.weight):
         said = Said()
-        assert verb(memory.lanes(), Keys(memory=memory), said.view, "acem", None) == Exit.DONE
+        assert verb(memory.lanes(), Keys(memory=memory), said.view, "acem", None) == ExitCode.OK
         assert said.talk.startswith("echomq: nothing was set for lane acem of mail, so nothing changed\n")
     resumed = Said()
     verbs.resume(memory.lanes(), Keys(memory=memory), resumed.view, "acem")
@@ -305,7 +305,7 @@ def test_a_setting_in_a_mistyped_queue_names_the_server_and_the_near_queue() -> 
     said = Said()
     server = Server([b"emq:{mail}:pending"])
 
-    assert verbs.pause(server.memory.lanes("mial"), server, said.view, "acme") == Exit.DONE
+    assert verbs.pause(server.memory.lanes("mial"), server, said.view, "acme") == ExitCode.OK
 
     assert said.talk.splitlines() == [
         (
@@ -326,11 +326,11 @@ def test_a_lane_with_a_setting_and_no_job_is_shown(setting: str) -> None:
         case "pause":
             lanes.pause("new")
         case "limit":
-            lanes.limit("new", 2)
+            lanes.set_limit("new", 2)
         case _:
-            lanes.weight("new", 3)
+            lanes.set_weight("new", 3)
 
-    assert verbs.show(lanes, Keys(memory=memory), said.view, "new") == Exit.DONE
+    assert verbs.show(lanes, Keys(memory=memory), said.view, "new") == ExitCode.OK
     assert (said.data["waiting"], said.data["running"], said.data["oldest"], said.talk) == (0, 0, None, "")
 
 
@@ -342,13 +342,13 @@ def test_one_lane_is_one_call_and_a_near_name_is_looked_for_among_the_first_thou
     said = Said()
 
     memory.asked.clear()
-    assert verbs.show(memory.lanes(), Keys(memory=memory), said.view, "t6999") == Exit.DONE
+    assert verbs.show(memory.lanes(), Keys(memory=memory), said.view, "t6999") == ExitCode.OK
     assert memory.asked == ["lanes", "is_paused"]
-    assert verbs.limit(memory.lanes(), Keys(memory=memory), said.view, "t6998", 3) == Exit.DONE
+    assert verbs.limit(memory.lanes(), Keys(memory=memory), said.view, "t6998", 3) == ExitCode.OK
     assert memory.asked == ["lanes", "is_paused", "lanes", "glimit", "depth"]
 
     memory.asked.clear()
-    assert verbs.show(memory.lanes(), Keys(memory=memory), said.view, "t4999x") == Exit.NOT_SO
+    assert verbs.show(memory.lanes(), Keys(memory=memory), said.view, "t4999x") == ExitCode.PRECONDITION_FAILED
     assert memory.asked == ["lanes"] * 6
     assert "did you mean t4999?" in said.talk
 
@@ -369,20 +369,20 @@ def test_a_lane_whose_only_job_runs_is_known(memory: Memory) -> None:
     memory.lanes().drain("acme")
     said = Said()
 
-    assert verbs.limit(memory.lanes(), Keys(), said.view, "acme", 1) == Exit.DONE
+    assert verbs.limit(memory.lanes(), Keys(), said.view, "acme", 1) == ExitCode.OK
     assert said.talk == ""
 
 
 def test_a_limit_is_set_and_taken_away(memory: Memory) -> None:
     said, people = Said(is_json=True), Said()
 
-    assert verbs.limit(memory.lanes(), Keys(), said.view, "acme", 1) == Exit.DONE
+    assert verbs.limit(memory.lanes(), Keys(), said.view, "acme", 1) == ExitCode.OK
     assert said.data["limit"] == 1
     taken = memory.jobs().take(lease_ms=1000, size=10)
     assert isinstance(taken, Taken)
     assert [job.lane for job in taken.jobs] == ["zoo"], "one of acme runs already"
 
-    assert verbs.limit(memory.lanes(), Keys(), people.view, "acme", None) == Exit.DONE
+    assert verbs.limit(memory.lanes(), Keys(), people.view, "acme", None) == ExitCode.OK
     assert ["limit", "none"] in people.lines
     taken = memory.jobs().take(lease_ms=1000, size=10)
     assert isinstance(taken, Taken)
@@ -392,9 +392,9 @@ def test_a_limit_is_set_and_taken_away(memory: Memory) -> None:
 def test_a_weight_is_set_and_taken_away(memory: Memory) -> None:
     said, without = Said(is_json=True), Said(is_json=True)
 
-    assert verbs.weight(memory.lanes(), Keys(), said.view, "acme", 3) == Exit.DONE
+    assert verbs.weight(memory.lanes(), Keys(), said.view, "acme", 3) == ExitCode.OK
     assert said.data["weight"] == 3
-    assert verbs.weight(memory.lanes(), Keys(), without.view, "acme", None) == Exit.DONE
+    assert verbs.weight(memory.lanes(), Keys(), without.view, "acme", None) == ExitCode.OK
     assert without.data["weight"] == 1
 
 
@@ -405,7 +405,7 @@ def test_a_number_or_none_is_read(text: str, number: int | None) -> None:
 
 @pytest.mark.parametrize("text", ["", "None", "1.5", "+1", "٣", "9" * 16])
 def test_what_is_neither_a_number_nor_none_is_refused(text: str) -> None:
-    with pytest.raises(InvalidOption, match="none, or a whole number"):
+    with pytest.raises(InvalidOptionError, match="none, or a whole number"):
         number_or_none("limit", text)
 
 
@@ -413,18 +413,18 @@ def test_what_is_neither_a_number_nor_none_is_refused(text: str) -> None:
 def test_a_limit_out_of_range_is_refused_and_changes_nothing(memory: Memory, most: int) -> None:
     before = memory.body.dump()
 
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         verbs.limit(memory.lanes(), Keys(), Said().view, "acme", most)
     assert memory.body.dump() == before
 
 
 def test_a_waiting_job_is_moved_and_moving_it_again_changes_nothing(memory: Memory) -> None:
     jobs, lanes = memory.jobs(), memory.lanes()
-    job = str(jobs.enqueue(b"5", lane="zoo").job)
+    job = str(jobs.enqueue(b"5", lane="zoo").job_id)
 
     for moved in (True, False):
         said = Said(is_json=True)
-        assert verbs.move(jobs, lanes, Keys(), said.view, job, "acme") == Exit.DONE
+        assert verbs.move(jobs, lanes, Keys(), said.view, job, "acme") == ExitCode.OK
         assert said.data == {"queue": "mail", "job": job, "lane": "acme", "moved": moved}
     assert (lanes.depth("acme"), lanes.depth("zoo")) == (3, 1)
 
@@ -433,25 +433,25 @@ def test_only_a_job_that_waits_in_a_lane_can_be_moved(memory: Memory) -> None:
     jobs, lanes = memory.jobs(), memory.lanes()
     running = memory.lanes().claim(lease_ms=1000)
     assert isinstance(running, Claimed)
-    flat = str(jobs.enqueue(b"flat").job)
+    flat = str(jobs.enqueue(b"flat").job_id)
 
     for job, words in (
-        (str(running.job), "is active"),
+        (str(running.job_id), "is active"),
         (flat, "is in no lane: only a job that was added with one can be moved"),
         (ABSENT, f"mail has no job {ABSENT} on valkey://here:6379/0\n"),
     ):
         said = Said()
-        assert verbs.move(jobs, lanes, Keys(), said.view, job, "zoo") == Exit.NOT_SO
+        assert verbs.move(jobs, lanes, Keys(), said.view, job, "zoo") == ExitCode.PRECONDITION_FAILED
         assert words in said.talk
         assert said.out.getvalue() == ""
-    with pytest.raises(InvalidId):
+    with pytest.raises(InvalidIdError):
         verbs.move(jobs, lanes, Keys(), Said().view, "JOB-1", "zoo")
 
 
 def test_drain_asks_with_the_count_and_leaves_what_runs(memory: Memory) -> None:
     said = Said(answer=True)
 
-    assert verbs.drain(memory.lanes(), Keys(), said.view, "acme", yes=False) == Exit.DONE
+    assert verbs.drain(memory.lanes(), Keys(), said.view, "acme", yes=False) == ExitCode.OK
 
     assert said.questions == ["Delete 2 jobs that wait in lane acme of mail?"]
     assert ["drained", "2"] in said.lines
@@ -463,7 +463,7 @@ def test_drain_asks_with_the_count_and_leaves_what_runs(memory: Memory) -> None:
 def test_no_lane_is_drained_without_a_yes(memory: Memory, *, answer: bool | None) -> None:
     said = Said(answer=answer)
 
-    assert verbs.drain(memory.lanes(), Keys(), said.view, "zoo", yes=False) == Exit.NOT_CONFIRMED
+    assert verbs.drain(memory.lanes(), Keys(), said.view, "zoo", yes=False) == ExitCode.NOT_CONFIRMED
 
     assert memory.lanes().depth("zoo") == 1
     assert said.out.getvalue() == ""
@@ -487,7 +487,7 @@ def test_a_lane_is_drained_in_slices_until_nothing_waits() -> None:
 def test_draining_a_mistyped_lane_asks_nobody_and_names_the_near_one(memory: Memory) -> None:
     said = Said(answer=True)
 
-    assert verbs.drain(memory.lanes(), Keys(memory=memory), said.view, "acmee", yes=False) == Exit.DONE
+    assert verbs.drain(memory.lanes(), Keys(memory=memory), said.view, "acmee", yes=False) == ExitCode.OK
 
     assert said.questions == []
     assert ["drained", "0"] in said.lines

@@ -4,18 +4,18 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.blocking_jobs import BlockingJobs
-from echomq.blocking_lanes import BlockingLanes
+from echomq.blocking_jobs import SyncJobs
+from echomq.blocking_lanes import SyncLanes
 from echomq.cli import queue
-from echomq.cli.exits import Exit
-from echomq.errors import NoPermission
+from echomq.cli.exits import ExitCode
+from echomq.errors import NoPermissionError
 from echomq.records import Claimed, Counts, Taken
 from tests.unit.cli.stage import Keys, Memory, Said, Server
 
 MAIL = (b"emq:{mail}:pending", b"emq:{mail}:job:JOB0NgWefAEJfs", b"emq:{news}:meta", b"{emq}:version")
 
 
-def both(queue: str) -> tuple[BlockingJobs, BlockingLanes]:
+def both(queue: str) -> tuple[SyncJobs, SyncLanes]:
     memory = Memory()
     return memory.jobs(queue), memory.lanes(queue)
 
@@ -28,7 +28,7 @@ def test_counts_shows_every_set_and_counter() -> None:
     jobs.claim(lease_ms=1000)
     said = Said()
 
-    assert queue.counts(jobs, memory.lanes(), Keys(), said.view) == Exit.DONE
+    assert queue.counts(jobs, memory.lanes(), Keys(), said.view) == ExitCode.OK
 
     assert ["pending", "1"] in said.lines
     assert ["active", "1"] in said.lines
@@ -100,11 +100,11 @@ def test_a_ceiling_is_set_and_taken_away() -> None:
     jobs.enqueue_many([b"x"] * 3)
     said, people = Said(is_json=True), Said()
 
-    assert queue.concurrency(jobs, Keys(), said.view, 1) == Exit.DONE
+    assert queue.concurrency(jobs, Keys(), said.view, 1) == ExitCode.OK
     assert said.data == {"queue": "mail", "concurrency": 1, "running": 0}
     assert [len(taken.jobs) for taken in (jobs.take(lease_ms=1000, size=9),) if isinstance(taken, Taken)] == [1]
 
-    assert queue.concurrency(jobs, Keys(), people.view, None) == Exit.DONE
+    assert queue.concurrency(jobs, Keys(), people.view, None) == ExitCode.OK
     assert people.lines == [["queue", "mail"], ["concurrency", "none"], ["running", "1"]]
     assert [len(taken.jobs) for taken in (jobs.take(lease_ms=1000, size=9),) if isinstance(taken, Taken)] == [2]
 
@@ -115,7 +115,7 @@ def test_a_ceiling_of_a_mistyped_queue_is_told_the_near_name() -> None:
     for most, told in ((5, [nothing, done]), (None, [nothing])):
         said = Said()
         server = Server(MAIL)
-        assert queue.concurrency(server.memory.jobs("maill"), server, said.view, most) == Exit.DONE
+        assert queue.concurrency(server.memory.jobs("maill"), server, said.view, most) == ExitCode.OK
         assert said.talk.splitlines() == told
 
 
@@ -140,7 +140,7 @@ def test_obliterate_counts_the_jobs_in_lanes_too() -> None:
     jobs.enqueue_many([b"x"] * 2, lane="zoo")
     said = Said(answer=True)
 
-    assert queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=False) == Exit.DONE
+    assert queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=False) == ExitCode.OK
 
     assert said.questions == ["Delete the queue mail with 7 jobs (6 waiting in lanes), all results and all counters?"]
     assert memory.body.dump() == {}
@@ -149,7 +149,7 @@ def test_obliterate_counts_the_jobs_in_lanes_too() -> None:
 def test_a_mistyped_queue_is_told_the_near_name() -> None:
     said = Said()
 
-    assert queue.counts(*both("mial"), Keys(MAIL), said.view) == Exit.DONE
+    assert queue.counts(*both("mial"), Keys(MAIL), said.view) == ExitCode.OK
 
     assert said.talk == "echomq: there is nothing in mial on valkey://here:6379/0; did you mean mail?\n"
 
@@ -169,7 +169,7 @@ def test_the_keys_are_not_walked_for_a_queue_whose_jobs_are_all_in_lanes() -> No
     said = Said()
 
     for verb in (queue.counts, queue.pause, queue.resume):
-        assert verb(jobs, lanes, server, said.view) == Exit.DONE
+        assert verb(jobs, lanes, server, said.view) == ExitCode.OK
     queue.concurrency(jobs, server, said.view, 5)
     queue.obliterate(jobs, lanes, server, said.view, force=False, yes=True)
 
@@ -180,12 +180,12 @@ def test_a_user_who_may_not_walk_the_keys_gets_the_counts_all_the_same() -> None
     class Refusing(Keys):
         def command(self, *parts: bytes | str | int) -> object:
             if parts[0] == "SCAN":
-                raise NoPermission("NOPERM no scan", about="SCAN")
+                raise NoPermissionError("NOPERM no scan", operation="SCAN")
             return super().command(*parts)
 
     said = Said()
 
-    assert queue.counts(*both("mial"), Refusing(), said.view) == Exit.DONE
+    assert queue.counts(*both("mial"), Refusing(), said.view) == ExitCode.OK
     assert said.talk == "echomq: there is nothing in mial on valkey://here:6379/0\n"
 
 
@@ -194,9 +194,9 @@ def test_pause_keeps_jobs_from_starting_and_resume_ends_it() -> None:
     jobs = memory.jobs()
     jobs.enqueue(b"1")
 
-    assert queue.pause(jobs, memory.lanes(), Keys(), Said().view) == Exit.DONE
+    assert queue.pause(jobs, memory.lanes(), Keys(), Said().view) == ExitCode.OK
     assert not isinstance(jobs.claim(lease_ms=1000), Claimed)
-    assert queue.resume(jobs, memory.lanes(), Keys(), Said().view) == Exit.DONE
+    assert queue.resume(jobs, memory.lanes(), Keys(), Said().view) == ExitCode.OK
     assert isinstance(jobs.claim(lease_ms=1000), Claimed)
 
 
@@ -209,7 +209,7 @@ def test_pause_and_resume_tell_what_waits_and_in_how_many_lanes(verb: object, *,
 
     load = {"waiting": 3, "running": 0, "lanes": 1, "waiting_in_lanes": 2}
     assert callable(verb)
-    assert verb(memory.jobs(), memory.lanes(), Keys(memory=memory), said.view) == Exit.DONE
+    assert verb(memory.jobs(), memory.lanes(), Keys(memory=memory), said.view) == ExitCode.OK
 
     assert said.data == {"queue": "mail", "paused": paused, **load}
 
@@ -237,7 +237,7 @@ def test_drain_deletes_what_waits_and_the_scheduled_only_if_asked(*, scheduled: 
     jobs.claim(lease_ms=1000)
     said = Said(is_json=True)
 
-    assert queue.drain(jobs, Keys(), said.view, scheduled=scheduled, yes=True) == Exit.DONE
+    assert queue.drain(jobs, Keys(), said.view, scheduled=scheduled, yes=True) == ExitCode.OK
 
     assert said.data == {"queue": "mail", "drained": 3 if scheduled else 2}
     found = jobs.counts()
@@ -260,7 +260,7 @@ def test_nothing_is_drained_without_a_yes(*, answer: bool | None) -> None:
     jobs.enqueue(b"1")
     said = Said(answer=answer)
 
-    assert queue.drain(jobs, Keys(), said.view, scheduled=False, yes=False) == Exit.NOT_CONFIRMED
+    assert queue.drain(jobs, Keys(), said.view, scheduled=False, yes=False) == ExitCode.NOT_CONFIRMED
 
     assert jobs.counts()["pending"] == 1
     assert said.out.getvalue() == ""
@@ -276,7 +276,7 @@ def test_obliterate_asks_with_the_count_and_deletes_everything() -> None:
     jobs.enqueue_many([b"x"] * 3)
     said = Said(answer=True)
 
-    assert queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=False) == Exit.DONE
+    assert queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=False) == ExitCode.OK
 
     assert said.questions == ["Delete the queue mail with 3 jobs, all results and all counters?"]
     assert memory.body.dump() == {}
@@ -289,7 +289,9 @@ def test_obliterate_refuses_while_jobs_run_and_leaves_the_queue_as_it_is() -> No
     jobs.claim(lease_ms=1000)
     said = Said()
 
-    assert queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=True) == Exit.NOT_SO
+    assert (
+        queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=True) == ExitCode.PRECONDITION_FAILED
+    )
 
     assert "1 job of mail still run" in said.talk
     assert isinstance(jobs.claim(lease_ms=1000), Claimed), "it was not paused either"
@@ -301,7 +303,7 @@ def test_obliterate_by_force_takes_running_jobs_too() -> None:
     jobs.enqueue(b"x")
     jobs.claim(lease_ms=1000)
 
-    assert queue.obliterate(jobs, memory.lanes(), Keys(), Said().view, force=True, yes=True) == Exit.DONE
+    assert queue.obliterate(jobs, memory.lanes(), Keys(), Said().view, force=True, yes=True) == ExitCode.OK
     assert memory.body.dump() == {}
 
 

@@ -8,13 +8,13 @@ import pytest
 
 from echomq.cli import _schedule_tree as tree
 from echomq.cli import schedule as verbs
-from echomq.cli.exits import Exit
+from echomq.cli.exits import ExitCode
 from echomq.cli.render import View
 from echomq.cli.timings import instant_ms, span_ms, timing_of, timing_text
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.model.keyspace import START_MS
 from echomq.records import NewSchedule
-from echomq.schedules import Cron, Every, Missed, Repeated, Skipped
+from echomq.schedules import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
 from tests.unit.cli.stage import Keys, Lossy, Memory, Said
 
 HOUR = 3_600_000
@@ -28,7 +28,9 @@ def memory() -> Memory:
     memory.body.keyspace.now_ms = START_MS
     schedules = memory.schedules()
     schedules.register("hourly", Every(HOUR, 0), b'{"task": "digest"}')
-    schedules.register("nightly", BERLIN, b"raw", lane="acme", missed=Missed.skip(grace_ms=90_000), overlaps=False)
+    schedules.register(
+        "nightly", BERLIN, b"raw", lane="acme", misfire=MisfirePolicy.skip(grace_ms=90_000), overlaps=False
+    )
     return memory
 
 
@@ -46,11 +48,11 @@ def test_list_shows_each_with_its_timing_and_next_run(memory: Memory) -> None:
     memory.schedules().pause("nightly")
     said, data = Said(), Said(is_json=True)
 
-    assert verbs.list_schedules(memory.schedules(), asking(memory), said.view, most=10) == Exit.DONE
-    assert verbs.list_schedules(memory.schedules(), asking(memory), data.view, most=10) == Exit.DONE
+    assert verbs.list_schedules(memory.schedules(), asking(memory), said.view, most=10) == ExitCode.OK
+    assert verbs.list_schedules(memory.schedules(), asking(memory), data.view, most=10) == ExitCode.OK
 
     assert said.lines[1][:6] == ["hourly", "every", "1h", "2026-01-01T01:00:00.000Z", "waits", "digest"]
-    assert said.lines[2][:8] == ["nightly", *BERLIN.text.split(), "Europe/Berlin", "paused"]
+    assert said.lines[2][:8] == ["nightly", *BERLIN.expression.split(), "Europe/Berlin", "paused"]
     hourly, nightly = msgspec.convert(data.data["schedules"], list[dict[str, object]])
     assert hourly["next_runs"] == [f"2026-01-01T0{hour}:00:00.000Z" for hour in range(1, 6)]
     assert (nightly["next_at"], nightly["next_runs"], nightly["lane"], nightly["task"]) == (None, [], "acme", None)
@@ -59,7 +61,7 @@ def test_list_shows_each_with_its_timing_and_next_run(memory: Memory) -> None:
 
 def test_list_tells_what_the_code_declares_no_more(memory: Memory) -> None:
     def declare(*names: str, source: str) -> None:
-        new = [NewSchedule(name=name, timing=Every(HOUR, 0), payload=b"", source=source) for name in names]
+        new = [NewSchedule(name=name, trigger=Every(HOUR, 0), payload=b"", source=source) for name in names]
         memory.schedules().register_many(new)
 
     declare("stays", "goes", source="myapp.tasks")
@@ -68,7 +70,7 @@ def test_list_tells_what_the_code_declares_no_more(memory: Memory) -> None:
     declare("stays", source="myapp.tasks")
     said, data = Said(), Said(is_json=True)
     for one in (said, data):
-        assert verbs.list_schedules(memory.schedules(), asking(memory), one.view, most=10) == Exit.DONE
+        assert verbs.list_schedules(memory.schedules(), asking(memory), one.view, most=10) == ExitCode.OK
     rows = msgspec.convert(data.data["schedules"], list[dict[str, object]])
     told = {row["schedule"]: (row["declared_by"], row["is_gone_from_code"]) for row in rows}
     assert told == {
@@ -84,21 +86,21 @@ def test_list_tells_what_the_code_declares_no_more(memory: Memory) -> None:
 
 def test_list_stops_at_the_limit_and_says_so(memory: Memory) -> None:
     said = Said(is_json=True)
-    assert verbs.list_schedules(memory.schedules(), asking(memory), said.view, most=1) == Exit.DONE
+    assert verbs.list_schedules(memory.schedules(), asking(memory), said.view, most=1) == ExitCode.OK
     assert said.data["is_complete"] is False
     assert "there are more; these are 1 (--limit)" in said.talk
 
 
 def test_a_queue_without_any_is_told_so_and_that_it_may_be_another() -> None:
     said, memory = Said(), Memory()
-    assert verbs.list_schedules(memory.schedules(), asking(memory), said.view, most=1) == Exit.DONE
+    assert verbs.list_schedules(memory.schedules(), asking(memory), said.view, most=1) == ExitCode.OK
     assert "mail has no schedules on valkey://here:6379/0" in said.talk
     assert "there is nothing in mail" in said.talk
 
 
 def test_show_tells_all_that_is_declared(memory: Memory) -> None:
     said = Said(is_json=True)
-    assert verbs.show(memory.schedules(), asking(memory), said.view, "nightly") == Exit.DONE
+    assert verbs.show(memory.schedules(), asking(memory), said.view, "nightly") == ExitCode.OK
     assert said.data["payload"] == "raw"
     assert said.data["missed"] == "the last one runs if it is no older than 1m30s"
     assert said.data["overlap"] == "a tick gets no job while that of the last one waits or runs"
@@ -108,7 +110,7 @@ def test_show_tells_all_that_is_declared(memory: Memory) -> None:
 def test_what_is_due_is_told_as_due(memory: Memory) -> None:
     memory.body.keyspace.advance(2 * HOUR)
     said = Said(is_json=True)
-    assert verbs.show(memory.schedules(), asking(memory), said.view, "hourly") == Exit.DONE
+    assert verbs.show(memory.schedules(), asking(memory), said.view, "hourly") == ExitCode.OK
     assert said.data["state"] == "due"
 
 
@@ -128,7 +130,7 @@ def test_next_shows_what_the_clock_of_berlin_does_to_a_run_in_spring(memory: Mem
     for one in (said, data):
         assert (
             verbs.next_runs(memory.schedules(), asking(memory), one.view, "nightly", count=3, after_ms=after_ms)
-            == Exit.DONE
+            == ExitCode.OK
         )
     assert [(run["at"], run["local"], run["clock"]) for run in runs_of(data)] == [
         ("2026-03-28T01:30:00.000Z", "Sat 2026-03-28 02:30:00 CET", ""),
@@ -139,7 +141,7 @@ def test_next_shows_what_the_clock_of_berlin_does_to_a_run_in_spring(memory: Mem
 
 
 def test_next_shows_what_the_clock_of_berlin_does_to_a_run_in_autumn(memory: Memory) -> None:
-    memory.schedules().register("both", Cron("30 2 * * *", "Europe/Berlin", repeated=Repeated.BOTH), b"")
+    memory.schedules().register("both", Cron("30 2 * * *", "Europe/Berlin", dst_fold=DstFoldPolicy.BOTH), b"")
     after_ms = instant_ms("after", "2026-10-24T12:00+02:00")
     shown = {}
     for name in ("nightly", "both"):
@@ -163,23 +165,25 @@ def test_next_of_a_period_counts_from_its_next_run_and_of_a_paused_one_says_why_
 
 def test_add_pause_resume_run_and_remove(memory: Memory) -> None:
     schedules, said = memory.schedules(), Said(answer=True, is_json=True)
-    new = NewSchedule(name="new", timing=Every(HOUR, 0), payload=b"x")
-    assert verbs.add(schedules, said.view, new) == Exit.DONE
+    new = NewSchedule(name="new", trigger=Every(HOUR, 0), payload=b"x")
+    assert verbs.add(schedules, said.view, new) == ExitCode.OK
     assert (said.data["answer"], said.data["next_at"]) == ("created", "2026-01-01T01:00:00.000Z")
-    assert verbs.pause(schedules, asking(memory), Said().view, "new") == Exit.DONE
+    assert verbs.pause(schedules, asking(memory), Said().view, "new") == ExitCode.OK
     told = Said()
-    assert verbs.add(schedules, told.view, new) == Exit.DONE
+    assert verbs.add(schedules, told.view, new) == ExitCode.OK
     assert "`echomq schedule resume mail new` ends that" in told.talk
     resumed = Said(is_json=True)
-    assert verbs.resume(schedules, asking(memory), resumed.view, "new") == Exit.DONE
+    assert verbs.resume(schedules, asking(memory), resumed.view, "new") == ExitCode.OK
     assert resumed.data["next_at"] == "2026-01-01T01:00:00.000Z"
     ran, again = Said(is_json=True), Said(is_json=True)
-    assert verbs.run(schedules, memory.jobs(), asking(memory), ran.view, "new", job=None) == Exit.DONE
+    assert verbs.run(schedules, memory.jobs(), asking(memory), ran.view, "new", job=None) == ExitCode.OK
     assert ran.data["answer"] == "enqueued"
-    assert verbs.run(schedules, memory.jobs(), asking(memory), again.view, "new", job=str(ran.data["job"])) == Exit.DONE
+    assert (
+        verbs.run(schedules, memory.jobs(), asking(memory), again.view, "new", job=str(ran.data["job"])) == ExitCode.OK
+    )
     assert again.data["answer"] == "duplicate"
     removed = Said(answer=True)
-    assert verbs.remove(schedules, asking(memory), removed.view, "new", yes=False) == Exit.DONE
+    assert verbs.remove(schedules, asking(memory), removed.view, "new", yes=False) == ExitCode.OK
     assert removed.questions == ["Delete the schedule new of mail?"]
     assert [one.name for one in schedules.list_all()] == ["hourly", "nightly"]
 
@@ -187,17 +191,21 @@ def test_add_pause_resume_run_and_remove(memory: Memory) -> None:
 def test_a_run_whose_answer_was_lost_tells_the_id_that_adds_its_job_once() -> None:
     memory, said, again = Lossy("run_schedule"), Said(), Said(is_json=True)
     memory.schedules().register("hourly", Every(HOUR, 0), b"x")
-    assert verbs.run(memory.schedules(), memory.jobs(), asking(memory), said.view, "hourly", job=None) == Exit.FAILED
+    assert (
+        verbs.run(memory.schedules(), memory.jobs(), asking(memory), said.view, "hourly", job=None) == ExitCode.FAILED
+    )
     told = re.search(r"so it may or may not have happened: repeat the command with `--id (JOB\w{11})`", said.talk)
     assert told is not None
     memory.losing = ()
-    assert verbs.run(memory.schedules(), memory.jobs(), asking(memory), again.view, "hourly", job=told[1]) == Exit.DONE
+    assert (
+        verbs.run(memory.schedules(), memory.jobs(), asking(memory), again.view, "hourly", job=told[1]) == ExitCode.OK
+    )
     assert again.data["answer"] == "duplicate"
     assert said.out.getvalue() == ""
 
 
 def test_remove_asks_and_does_nothing_without_a_yes(memory: Memory) -> None:
-    assert verbs.remove(memory.schedules(), asking(memory), Said().view, "hourly", yes=False) == Exit.NOT_CONFIRMED
+    assert verbs.remove(memory.schedules(), asking(memory), Said().view, "hourly", yes=False) == ExitCode.NOT_CONFIRMED
     assert len(list(memory.schedules().list_all())) == 2
 
 
@@ -213,7 +221,7 @@ def test_a_name_that_is_none_is_told_with_the_near_one(memory: Memory) -> None:
     ]
     for verb in verbs_of:
         said = Said()
-        assert verb(said.view) == Exit.NOT_SO
+        assert verb(said.view) == ExitCode.PRECONDITION_FAILED
         assert "mail has no schedule nightyl on valkey://here:6379/0; did you mean nightly?" in said.talk
 
 
@@ -231,24 +239,24 @@ def test_a_length_of_time_is_read_and_shown(text: str, ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "5", "m", "5m3h", "-5m", "1.5h", "5 m", "5μ"])
 def test_what_is_no_length_of_time_is_refused(text: str) -> None:
-    with pytest.raises(InvalidOption, match="length of time"):
+    with pytest.raises(InvalidOptionError, match="length of time"):
         span_ms("every", text)
 
 
 @pytest.mark.parametrize("text", ["soon", "2026-13-01", ""])
 def test_what_is_no_date_is_refused(text: str) -> None:
-    with pytest.raises(InvalidOption, match="date and time"):
+    with pytest.raises(InvalidOptionError, match="date and time"):
         instant_ms("after", text)
 
 
 def test_a_timing_is_a_period_or_a_cron_text() -> None:
-    assert timing_of("5m", None, "UTC", Skipped.CRON, Repeated.CRON) == Every(300_000)
-    assert timing_of(None, "@daily", "Europe/Berlin", Skipped.SKIP, Repeated.BOTH) == Cron(
-        "0 0 * * *", "Europe/Berlin", Skipped.SKIP, Repeated.BOTH
+    assert timing_of("5m", None, "UTC", DstGapPolicy.CRON, DstFoldPolicy.CRON) == Every(300_000)
+    assert timing_of(None, "@daily", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH) == Cron(
+        "0 0 * * *", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH
     )
     for every, cron in ((None, None), ("5m", "@daily")):
-        with pytest.raises(InvalidOption, match="either --every or --cron"):
-            timing_of(every, cron, "UTC", Skipped.CRON, Repeated.CRON)
+        with pytest.raises(InvalidOptionError, match="either --every or --cron"):
+            timing_of(every, cron, "UTC", DstGapPolicy.CRON, DstFoldPolicy.CRON)
 
 
 def test_what_a_job_gets_is_an_envelope_or_the_payload_itself() -> None:
@@ -257,7 +265,7 @@ def test_what_a_job_gets_is_an_envelope_or_the_payload_itself() -> None:
     assert tree._payload(None, None, "raw") == b"raw"
     assert tree._payload(None, None, None) == b""
     for wrong in (("digest", "[7]", None), ("digest", "x", None), (None, "{}", None), ("digest", None, "raw")):
-        with pytest.raises(InvalidOption):
+        with pytest.raises(InvalidOptionError):
             tree._payload(*wrong)
-    with pytest.raises(InvalidOption, match="task"):
+    with pytest.raises(InvalidOptionError, match="task"):
         tree._payload("", None, None)

@@ -7,18 +7,18 @@ from dataclasses import fields, replace
 import pytest
 
 from echomq.cli.arguments import server_of
-from echomq.cli.demo import as_plain, sentences
-from echomq.cli.exits import Exit, Terminated, exit_code_of
+from echomq.cli.demo import format_report, report_to_json
+from echomq.cli.exits import ExitCode, Terminated, exit_code_of
 from echomq.cli.names import SLICES_MAX, find_queues, near, set_of
 from echomq.cli.render import View, as_json_bytes, columns, created_at, instant, printable
-from echomq.demo.report import Figures, Problem
-from echomq.errors import Disconnected, InvalidOption, UnexpectedReply
+from echomq.demo.report import DemoReport, Problem
+from echomq.errors import DisconnectedError, InvalidOptionError, UnexpectedReplyError
 from echomq.ids import JobId
 from echomq.states import SetName
-from tests.demo.figures import figures
+from tests.demo.figures import make_report
 from tests.unit.cli.stage import Keys, Said, never_asked
 
-GOOD = figures()
+GOOD = make_report()
 
 
 def test_columns_are_as_wide_as_their_widest_cell() -> None:
@@ -77,7 +77,7 @@ def test_instants_are_in_utc_with_milliseconds() -> None:
 
 @pytest.mark.parametrize("raw", [b"", b"x", b"JOB!!!!!!!!!!!", b"JOB" + b"z" * 50, b"JOBzzzzzzzzzzz"])
 def test_an_id_of_another_speaker_that_is_none_has_no_instant(raw: bytes) -> None:
-    assert created_at(JobId.of_server(raw)) is None
+    assert created_at(JobId.from_server(raw)) is None
     assert created_at(None) is None
 
 
@@ -133,7 +133,7 @@ def test_a_server_that_answers_nonsense_is_an_error() -> None:
         def command(self, *parts: bytes | str | int) -> object:
             return b"OK"
 
-    with pytest.raises(UnexpectedReply):
+    with pytest.raises(UnexpectedReplyError):
         find_queues(Nonsense())
 
 
@@ -150,18 +150,18 @@ def test_every_set_has_its_own_word(name: SetName) -> None:
 @pytest.mark.parametrize(
     ("raised", "code", "sentence"),
     [
-        (Disconnected("the server is away"), Exit.FAILED, "echomq: the server is away\n"),
-        (InvalidOption("limit", 0, "more"), Exit.USAGE, "echomq: limit=0 is not possible: allowed is more\n"),
+        (DisconnectedError("the server is away"), ExitCode.FAILED, "echomq: the server is away\n"),
+        (InvalidOptionError("limit", 0, "more"), ExitCode.USAGE, "echomq: limit=0 is not possible: allowed is more\n"),
         (
             PermissionError(13, "Permission denied", "/x"),
-            Exit.FAILED,
+            ExitCode.FAILED,
             "echomq: this machine refused ([Errno 13] Permission denied: '/x')\n",
         ),
-        (KeyboardInterrupt(), Exit.INTERRUPTED, "echomq: interrupted\n"),
-        (Terminated(), Exit.TERMINATED, "echomq: told to end\n"),
+        (KeyboardInterrupt(), ExitCode.INTERRUPTED, "echomq: interrupted\n"),
+        (Terminated(), ExitCode.TERMINATED, "echomq: told to end\n"),
     ],
 )
-def test_what_is_raised_becomes_a_sentence_and_a_code(raised: BaseException, code: Exit, sentence: str) -> None:
+def test_what_is_raised_becomes_a_sentence_and_a_code(raised: BaseException, code: ExitCode, sentence: str) -> None:
     def command() -> int:
         raise raised
 
@@ -179,7 +179,7 @@ def test_a_bug_is_not_hidden() -> None:
 
 
 def test_the_demo_in_json_has_every_figure() -> None:
-    assert set(as_plain(GOOD)) == {"good", *(each.name for each in fields(GOOD))}
+    assert set(report_to_json(GOOD)) == {"good", *(each.name for each in fields(GOOD))}
 
 
 @pytest.mark.parametrize(
@@ -190,33 +190,33 @@ def test_the_demo_in_json_has_every_figure() -> None:
     ],
 )
 def test_what_stands_in_the_figures_about_the_line_is_said(recovered: int, end: str) -> None:
-    about = next(line for line in sentences(replace(GOOD, recovered=recovered)) if line.startswith("From enqueue"))
+    about = next(line for line in format_report(replace(GOOD, recovered=recovered)) if line.startswith("From enqueue"))
 
     assert about.endswith(end)
 
 
 def test_a_good_demo_says_so() -> None:
-    assert sentences(GOOD)[-1] == "Nothing was lost, and every result is right."
+    assert format_report(GOOD)[-1] == "Nothing was lost, and every result is right."
 
 
 @pytest.mark.parametrize("bad", [replace(GOOD, lost=1), replace(GOOD, failed=1), replace(GOOD, different=1)])
-def test_a_bad_demo_says_so_and_names_the_file(bad: Figures) -> None:
-    problem = Problem(kind="lost", path="/lib/a\\x1b.py", job=JobId.parse("JOB0NgWefAEJfs"), reason="there is none")
+def test_a_bad_demo_says_so_and_names_the_file(bad: DemoReport) -> None:
+    problem = Problem(kind="lost", path="/lib/a\\x1b.py", job_id=JobId.parse("JOB0NgWefAEJfs"), reason="there is none")
     figures = replace(bad, problems=(problem,))
 
-    assert not figures.is_good
-    assert sentences(figures)[-2:] == [
+    assert not figures.is_ok
+    assert format_report(figures)[-2:] == [
         "lost: /lib/a\\x1b.py (job JOB0NgWefAEJfs): there is none",
         "SOMETHING IS MISSING OR DIFFERENT.",
     ]
 
 
 def test_a_held_job_that_did_not_come_back_is_no_good_demo() -> None:
-    assert not replace(GOOD, held=2, held_back=1).is_good
+    assert not replace(GOOD, held=2, held_recovered=1).is_ok
 
 
 def test_a_demo_without_a_kill_does_not_claim_one() -> None:
-    assert "No worker was killed" in " ".join(sentences(replace(GOOD, killed=False, held=0, held_back=0)))
+    assert "No worker was killed" in " ".join(format_report(replace(GOOD, killed=False, held=0, held_recovered=0)))
 
 
 def test_a_record_leaves_out_what_is_not_there_for_people_only() -> None:

@@ -3,17 +3,19 @@
 from dataclasses import replace
 from pathlib import Path
 
-from echomq.carriers.module import COMMANDS
-from echomq.doctor.rights_asked import RIGHTS
-from echomq.doctor.told import LoadedModule, OwnModule, Place, Right, Rights, Told
+from echomq.carriers.module import NATIVE_COMMANDS
+from echomq.doctor.rights_asked import REQUIRED_COMMANDS
+from echomq.doctor.told import AclPermissions, BundledModule, LoadedModule, Permission, ServerLocation, ServerSnapshot
 from echomq.drivers.address import parse_address
 
-__all__ = ["HEALTHY", "PLAIN", "at", "granted", "informed", "set_to", "without"]
+__all__ = ["HEALTHY", "NO_MODULE", "with_config", "with_info", "with_permissions", "with_url", "without"]
 
 SO = Path("/usr/lib/echomq/emq.so")
 
-HEALTHY = Told(
-    place=Place(name="valkey://app@10.0.0.5:6379/0", address=parse_address("valkey://app:s3cret@10.0.0.5:6379/0")),
+HEALTHY = ServerSnapshot(
+    location=ServerLocation(
+        name="valkey://app@10.0.0.5:6379/0", address=parse_address("valkey://app:s3cret@10.0.0.5:6379/0")
+    ),
     user="app",
     resp=3,
     version=b"echomq:2.4.2",
@@ -22,8 +24,8 @@ HEALTHY = Told(
     round_trip_ms=0.1234,
     clock_ahead_ms=-3,
     hello={"server": "valkey", "version": "9.1.2", "proto": "3", "mode": "standalone", "role": "master"},
-    loaded=LoadedModule(version=1, path="/srv/emq.so"),
-    own=OwnModule(path=SO, system="Linux x86_64"),
+    loaded_module=LoadedModule(version=1, path="/srv/emq.so"),
+    bundled_module=BundledModule(path=SO, system="Linux x86_64"),
     info={
         "valkey_version": "9.1.2",
         "os": "Linux 6.1.0 x86_64",
@@ -54,29 +56,29 @@ HEALTHY = Told(
         "save": "",
     },
     cluster={},
-    rights=Rights(
+    permissions=AclPermissions(
         queue="mail",
-        commands=dict.fromkeys((*RIGHTS, *(f"emq.{name}" for name in COMMANDS)), Right.GRANTED),
-        keys=Right.GRANTED,
-        deployment=Right.GRANTED,
+        commands=dict.fromkeys((*REQUIRED_COMMANDS, *(f"emq.{name}" for name in NATIVE_COMMANDS)), Permission.GRANTED),
+        keys=Permission.GRANTED,
+        deployment=Permission.GRANTED,
     ),
-    refused=(),
+    rejected_commands=(),
 )
-PLAIN = replace(HEALTHY, loaded=None)
+NO_MODULE = replace(HEALTHY, loaded_module=None)
 """The same server without the module."""
 
 
-def informed(told: Told = HEALTHY, **figures: str) -> Told:
+def with_info(told: ServerSnapshot = HEALTHY, **figures: str) -> ServerSnapshot:
     """Return it with other figures of INFO."""
     return replace(told, info={**told.info, **figures})
 
 
-def set_to(told: Told = HEALTHY, **settings: str) -> Told:
+def with_config(told: ServerSnapshot = HEALTHY, **settings: str) -> ServerSnapshot:
     """Return it with other settings; `_` stands for `-`."""
     return replace(told, config={**told.config, **{name.replace("_", "-"): value for name, value in settings.items()}})
 
 
-def without(told: Told, *names: str) -> Told:
+def without(told: ServerSnapshot, *names: str) -> ServerSnapshot:
     """Return it without these settings and figures."""
     return replace(
         told,
@@ -85,13 +87,15 @@ def without(told: Told, *names: str) -> Told:
     )
 
 
-def granted(told: Told = HEALTHY, *, all_but: tuple[str, ...] = (), instead: Right = Right.DENIED) -> Told:
+def with_permissions(
+    told: ServerSnapshot = HEALTHY, *, all_but: tuple[str, ...] = (), instead: Permission = Permission.DENIED
+) -> ServerSnapshot:
     """Return it with these commands not granted."""
-    commands = {name: instead if name in all_but else right for name, right in told.rights.commands.items()}
-    return replace(told, rights=replace(told.rights, commands=commands))
+    commands = {name: instead if name in all_but else right for name, right in told.permissions.commands.items()}
+    return replace(told, permissions=replace(told.permissions, commands=commands))
 
 
-def at(url: str, told: Told = HEALTHY) -> Told:
+def with_url(url: str, told: ServerSnapshot = HEALTHY) -> ServerSnapshot:
     """Return it at another address."""
     address = parse_address(url)
-    return replace(told, place=Place(name=str(address), address=address))
+    return replace(told, location=ServerLocation(name=str(address), address=address))

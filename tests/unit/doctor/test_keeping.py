@@ -5,33 +5,37 @@ from dataclasses import replace
 import pytest
 
 from echomq.doctor.finding import Finding, Level
-from echomq.doctor.keeping import cluster, memory, persistence, role
-from echomq.doctor.load import clients, notifications
-from echomq.doctor.told import Told
-from tests.unit.doctor.healthy import HEALTHY, informed, set_to, without
+from echomq.doctor.keeping import check_cluster, check_memory, check_persistence, check_role
+from echomq.doctor.load import check_clients, check_notifications
+from echomq.doctor.told import ServerSnapshot
+from tests.unit.doctor.healthy import HEALTHY, with_config, with_info, without
 
 OK, NOTE, PROBLEM = Level
 
 
-def limited(used: int, *, policy: str = "noeviction", evicted: int = 0) -> Told:
-    return informed(maxmemory="1000000", used_memory=str(used), maxmemory_policy=policy, evicted_keys=str(evicted))
+def limited(used: int, *, policy: str = "noeviction", evicted: int = 0) -> ServerSnapshot:
+    return with_info(maxmemory="1000000", used_memory=str(used), maxmemory_policy=policy, evicted_keys=str(evicted))
 
 
-NO_LOG = informed(aof_enabled="0")
+NO_LOG = with_info(aof_enabled="0")
 CLUSTER = replace(HEALTHY, hello={**HEALTHY.hello, "mode": "cluster"})
 
 
-def following(good: int, *, least: str) -> Told:
+def following(good: int, *, least: str) -> ServerSnapshot:
     """A primary that wants so many replicas before it takes a write, and has so many in step."""
-    return set_to(informed(min_slaves_good_slaves=str(good)), min_replicas_to_write=least)
+    return with_config(with_info(min_slaves_good_slaves=str(good)), min_replicas_to_write=least)
 
 
 @pytest.mark.parametrize(
     ("found", "level", "says"),
     [
-        (memory(HEALTHY), OK, "There is no limit of memory, so nothing is thrown away (maxmemory 0, noeviction)."),
         (
-            memory(limited(899_999)),
+            check_memory(HEALTHY),
+            OK,
+            "There is no limit of memory, so nothing is thrown away (maxmemory 0, noeviction).",
+        ),
+        (
+            check_memory(limited(899_999)),
             OK,
             (
                 "899,999 of 1,000,000 bytes are used. A full server refuses new jobs (ServerFull) and loses none"
@@ -39,7 +43,7 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            memory(limited(900_000)),
+            check_memory(limited(900_000)),
             NOTE,
             (
                 "900,000 of 1,000,000 bytes are used. A full server refuses new jobs (ServerFull) and loses none"
@@ -47,12 +51,12 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            memory(limited(1_000_000)),
+            check_memory(limited(1_000_000)),
             PROBLEM,
             "The server is full: 1,000,000 of 1,000,000 bytes are used. New jobs are refused with ServerFull.",
         ),
         (
-            memory(limited(1, policy="allkeys-lru", evicted=1234)),
+            check_memory(limited(1, policy="allkeys-lru", evicted=1234)),
             PROBLEM,
             (
                 "A full server throws away jobs, lanes and leases without an error (maxmemory-policy allkeys-lru). It"
@@ -60,43 +64,43 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            memory(informed(maxmemory_policy="allkeys-random")),
+            check_memory(with_info(maxmemory_policy="allkeys-random")),
             NOTE,
             "Once `maxmemory` is set, a full server throws away jobs (maxmemory-policy allkeys-random).",
         ),
         (
-            memory(limited(1, policy="volatile-ttl")),
+            check_memory(limited(1, policy="volatile-ttl")),
             NOTE,
             "A full server throws away kept results before their time (maxmemory-policy volatile-ttl); jobs stay.",
         ),
         (
-            persistence(HEALTHY),
+            check_persistence(HEALTHY),
             OK,
             "Every write is logged, and a crash of the machine costs about a second (appendfsync everysec).",
         ),
         (
-            persistence(set_to(appendfsync="always")),
+            check_persistence(with_config(appendfsync="always")),
             OK,
             "Every write is on disk before it is answered (appendonly yes, appendfsync always).",
         ),
         (
-            persistence(set_to(appendfsync="no")),
+            check_persistence(with_config(appendfsync="no")),
             NOTE,
             "Every write is logged, and a crash of the machine costs up to about 30 s (appendfsync no).",
         ),
-        (persistence(without(HEALTHY, "appendfsync", "save")), OK, "Every write is logged (appendonly yes)."),
+        (check_persistence(without(HEALTHY, "appendfsync", "save")), OK, "Every write is logged (appendonly yes)."),
         (
-            persistence(informed(aof_last_write_status="err")),
+            check_persistence(with_info(aof_last_write_status="err")),
             PROBLEM,
             "The server cannot write to its disk (aof_last_write_status is err), and may refuse writes (MISCONF).",
         ),
         (
-            persistence(NO_LOG),
+            check_persistence(NO_LOG),
             PROBLEM,
             "The server keeps nothing on disk: after a restart all queues are empty (appendonly no, save '').",
         ),
         (
-            persistence(set_to(NO_LOG, save="3600 1 300 100")),
+            check_persistence(with_config(NO_LOG, save="3600 1 300 100")),
             NOTE,
             (
                 "Writes are not logged: a crash loses all that came after the last snapshot (save 3600 1 300 100)"
@@ -104,7 +108,7 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            persistence(without(NO_LOG, "save")),
+            check_persistence(without(NO_LOG, "save")),
             NOTE,
             (
                 "Writes are not logged: a crash loses all that came after the last snapshot, if there is one"
@@ -112,19 +116,21 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            persistence(informed(set_to(NO_LOG, save="3600 1"), rdb_last_bgsave_status="err")),
+            check_persistence(with_info(with_config(NO_LOG, save="3600 1"), rdb_last_bgsave_status="err")),
             PROBLEM,
             "The server cannot write to its disk (rdb_last_bgsave_status is err), and may refuse writes (MISCONF).",
         ),
-        (role(HEALTHY), OK, "It is a primary with 1 replica, and takes writes."),
-        (role(replace(HEALTHY, info={})), OK, "It is a primary, and takes writes."),
+        (check_role(HEALTHY), OK, "It is a primary with 1 replica, and takes writes."),
+        (check_role(replace(HEALTHY, info={})), OK, "It is a primary, and takes writes."),
         (
-            role(replace(without(HEALTHY, "min-replicas-to-write"), info={}, refused=("INFO", "CONFIG GET"))),
+            check_role(
+                replace(without(HEALTHY, "min-replicas-to-write"), info={}, rejected_commands=("INFO", "CONFIG GET"))
+            ),
             OK,
             "It is a primary. Whether it wants replicas before it takes writes may not be asked.",
         ),
         (
-            role(following(1, least="1")),
+            check_role(following(1, least="1")),
             OK,
             (
                 "It is a primary with 1 replica. It takes writes only while 1 of them follow closely"
@@ -132,7 +138,7 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            role(following(1, least="2")),
+            check_role(following(1, least="2")),
             PROBLEM,
             (
                 "It is a primary with 1 replica. It takes writes only while 2 of them follow closely"
@@ -141,7 +147,7 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            role(without(following(0, least="2"), "min-replicas-to-write")),
+            check_role(without(following(0, least="2"), "min-replicas-to-write")),
             PROBLEM,
             (
                 "It is a primary with 1 replica. It takes writes only while some of them follow closely"
@@ -150,7 +156,7 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            role(without(following(1, least="2"), "min-replicas-to-write")),
+            check_role(without(following(1, least="2"), "min-replicas-to-write")),
             NOTE,
             (
                 "It is a primary with 1 replica. It takes writes only while some of them follow closely"
@@ -158,23 +164,23 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            role(informed(role="slave", master_host="10.0.0.9", master_port="6379")),
+            check_role(with_info(role="slave", master_host="10.0.0.9", master_port="6379")),
             PROBLEM,
             "It is a replica, which takes no writes: jobs can neither be added nor run here.",
         ),
         (
-            cluster(CLUSTER),
+            check_cluster(CLUSTER),
             PROBLEM,
             "It is a node of a cluster, and echomq asks this one only: queues that lie on others are refused (MOVED).",
         ),
         (
-            cluster(replace(CLUSTER, cluster={"cluster_size": "1"})),
+            check_cluster(replace(CLUSTER, cluster={"cluster_size": "1"})),
             NOTE,
             "It is a cluster of one node, which serves all queues.",
         ),
-        (clients(HEALTHY), OK, "7 of 10,000 connections are in use."),
+        (check_clients(HEALTHY), OK, "7 of 10,000 connections are in use."),
         (
-            clients(informed(connected_clients="9000")),
+            check_clients(with_info(connected_clients="9000")),
             NOTE,
             (
                 "9,000 of 10,000 connections are in use. When all are, programs and workers that come are refused; a"
@@ -182,13 +188,13 @@ def following(good: int, *, least: str) -> Told:
             ),
         ),
         (
-            clients(informed(rejected_connections="12")),
+            check_clients(with_info(rejected_connections="12")),
             NOTE,
             "7 of 10,000 connections are in use. 12 were refused since the server's start, when all were.",
         ),
-        (notifications(HEALTHY), OK, "Notifications of keys are off, and echomq needs none."),
+        (check_notifications(HEALTHY), OK, "Notifications of keys are off, and echomq needs none."),
         (
-            notifications(set_to(notify_keyspace_events="AKE")),
+            check_notifications(with_config(notify_keyspace_events="AKE")),
             NOTE,
             "Notifications of keys are on (notify-keyspace-events AKE). echomq needs none, and every step pays.",
         ),
@@ -196,38 +202,44 @@ def following(good: int, *, least: str) -> Told:
 )
 def test_each_sentence(found: Finding | None, level: Level, says: str) -> None:
     assert found is not None
-    assert (found.level, found.says) == (level, says)
+    assert (found.level, found.message) == (level, says)
 
 
 @pytest.mark.parametrize(
     ("found", "todo"),
     [
         (
-            memory(limited(1, policy="allkeys-lru")),
+            check_memory(limited(1, policy="allkeys-lru")),
             "CONFIG SET maxmemory-policy noeviction, and the same in valkey.conf",
         ),
-        (memory(limited(950_000)), "let workers empty the queues, or raise `maxmemory`"),
-        (persistence(NO_LOG), "CONFIG SET appendonly yes, and the same in valkey.conf"),
-        (persistence(set_to(appendfsync="no")), "CONFIG SET appendfsync everysec, and the same in valkey.conf"),
+        (check_memory(limited(950_000)), "let workers empty the queues, or raise `maxmemory`"),
+        (check_persistence(NO_LOG), "CONFIG SET appendonly yes, and the same in valkey.conf"),
         (
-            role(informed(role="slave", master_host="10.0.0.9", master_port="6379")),
+            check_persistence(with_config(appendfsync="no")),
+            "CONFIG SET appendfsync everysec, and the same in valkey.conf",
+        ),
+        (
+            check_role(with_info(role="slave", master_host="10.0.0.9", master_port="6379")),
             "give the address of its primary (10.0.0.9:6379)",
         ),
-        (role(replace(HEALTHY, info={"role": "slave"})), "give the address of its primary"),
-        (cluster(CLUSTER), "use a server that is no cluster, with replicas for its safety"),
-        (clients(informed(connected_clients="9999")), "raise `maxclients`, or end what is not needed"),
+        (check_role(replace(HEALTHY, info={"role": "slave"})), "give the address of its primary"),
+        (check_cluster(CLUSTER), "use a server that is no cluster, with replicas for its safety"),
+        (check_clients(with_info(connected_clients="9999")), "raise `maxclients`, or end what is not needed"),
         (
-            notifications(set_to(notify_keyspace_events="AKE")),
+            check_notifications(with_config(notify_keyspace_events="AKE")),
             "CONFIG SET notify-keyspace-events '', unless another program listens to them",
         ),
     ],
 )
 def test_what_to_do(found: Finding | None, todo: str) -> None:
     assert found is not None
-    assert found.todo == (todo,)
+    assert found.actions == (todo,)
 
 
 def test_of_what_was_not_told_nothing_is_said() -> None:
     told = replace(HEALTHY, info={}, config={}, hello={})
 
-    assert [check(told) for check in (memory, persistence, role, cluster, clients, notifications)] == [None] * 6
+    assert [
+        check(told)
+        for check in (check_memory, check_persistence, check_role, check_cluster, check_clients, check_notifications)
+    ] == [None] * 6

@@ -2,8 +2,8 @@
 
 import pytest
 
-from echomq.drivers.address import Address, Tls, parse_address
-from echomq.errors import InvalidOption
+from echomq.drivers.address import Address, TlsConfig, parse_address
+from echomq.errors import InvalidOptionError
 
 
 @pytest.mark.parametrize(
@@ -19,14 +19,14 @@ from echomq.errors import InvalidOption
         ("valkey://ada:pw@h", Address(host="h", port=6379, username="ada", password="pw")),
         ("valkey://:pw@h", Address(host="h", port=6379, password="pw")),
         ("valkey://a%40b:p%2Fw%3A%23%25@h", Address(host="h", port=6379, username="a@b", password="p/w:#%")),
-        ("valkeys://h", Address(host="h", port=6379, tls=Tls())),
+        ("valkeys://h", Address(host="h", port=6379, tls=TlsConfig())),
         (
             "rediss://h/1?ca_file=/ca.pem&cert_file=/c.pem&key_file=/k.pem&verify=ca",
             Address(
                 host="h",
                 port=6379,
                 database=1,
-                tls=Tls(ca_file="/ca.pem", cert_file="/c.pem", key_file="/k.pem", verify="ca"),
+                tls=TlsConfig(ca_file="/ca.pem", cert_file="/c.pem", key_file="/k.pem", verify="ca"),
             ),
         ),
         ("unix:///run/v.sock", Address(unix_path="/run/v.sock")),
@@ -64,7 +64,7 @@ def test_a_url_has_one_meaning(url: str, address: Address) -> None:
     ],
 )
 def test_another_url_is_refused(url: str) -> None:
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         parse_address(url)
 
 
@@ -81,13 +81,13 @@ def test_another_url_is_refused(url: str) -> None:
     ],
 )
 def test_an_address_without_a_scheme_is_shown_with_one(url: str, sentence: str) -> None:
-    with pytest.raises(InvalidOption, match=sentence):
+    with pytest.raises(InvalidOptionError, match=sentence):
         parse_address(url)
 
 
 @pytest.mark.parametrize("url", ["sentinel://h:26379/main", "cluster://h:7000"])
 def test_a_deployment_of_many_nodes_is_recognised_and_refused(url: str) -> None:
-    with pytest.raises(InvalidOption, match="later"):
+    with pytest.raises(InvalidOptionError, match="later"):
         parse_address(url)
 
 
@@ -109,7 +109,7 @@ def test_no_text_of_an_address_shows_the_password(url: str) -> None:
     ],
 )
 def test_no_error_shows_the_password(url: str) -> None:
-    with pytest.raises(InvalidOption) as caught:
+    with pytest.raises(InvalidOptionError) as caught:
         parse_address(url)
     assert "s3cret" not in str(caught.value)
     assert caught.value.__cause__ is None

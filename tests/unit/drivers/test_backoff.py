@@ -2,21 +2,21 @@
 
 import pytest
 
-from echomq.drivers.backoff import delay_ms
-from tests.hands import FixedDice
+from echomq.drivers.backoff import backoff_delay_ms
+from tests.hands import FixedRandom
 
 
 @pytest.mark.parametrize(
     ("attempt", "base"), [(0, 100), (1, 200), (2, 400), (3, 800), (4, 1600), (5, 2000), (99, 2000)]
 )
 def test_it_doubles_up_to_the_last_wait(attempt: int, base: float) -> None:
-    assert delay_ms(attempt, FixedDice(0.0)) == base
+    assert backoff_delay_ms(attempt, FixedRandom(0.0)) == base
 
 
 def test_jitter_adds_up_to_half_again() -> None:
-    assert delay_ms(0, FixedDice(0.5)) == 125
-    assert delay_ms(99, FixedDice(0.999999)) == pytest.approx(3000, abs=0.1)
+    assert backoff_delay_ms(0, FixedRandom(0.5)) == 125
+    assert backoff_delay_ms(99, FixedRandom(0.999999)) == pytest.approx(3000, abs=0.1)
 
 
 def test_the_bounds_are_options() -> None:
-    assert [delay_ms(attempt, FixedDice(0), first_ms=1, last_ms=3) for attempt in range(4)] == [1, 2, 3, 3]
+    assert [backoff_delay_ms(attempt, FixedRandom(0), initial_ms=1, max_ms=3) for attempt in range(4)] == [1, 2, 3, 3]

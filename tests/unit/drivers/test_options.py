@@ -2,7 +2,7 @@
 
 import pytest
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.options import ConnectionOptions
 
 
@@ -12,7 +12,7 @@ from echomq.options import ConnectionOptions
         {"reply_timeout_ms": 0},
         {"connect_timeout_ms": -1},
         {"ping_interval_ms": 1.5},
-        {"in_flight_max": True},
+        {"max_in_flight": True},
         {"spin_us": -1},
         {"resp": 4},
         {"reconnect_first_ms": 500, "reconnect_last_ms": 100},
@@ -21,7 +21,7 @@ from echomq.options import ConnectionOptions
     ],
 )
 def test_a_value_outside_its_range_is_refused(wrong: dict[str, object]) -> None:
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         ConnectionOptions(**wrong)  # type: ignore[arg-type]  # the point of the test
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from echomq.embedded import module
-from echomq.embedded.settings import own_modules
+from echomq.embedded.settings import default_modules
 
 
 def test_a_wheel_has_it_in_the_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -14,10 +14,10 @@ def test_a_wheel_has_it_in_the_package(tmp_path: Path, monkeypatch: pytest.Monke
     built.parent.mkdir(parents=True)
     monkeypatch.setattr(module, "_PACKAGE", package)
     assert module.module_path() is None
-    assert own_modules() == ()
+    assert default_modules() == ()
     built.touch()
     assert module.module_path() == built
-    assert own_modules() == (built,)
+    assert default_modules() == (built,)
 
 
 def test_a_source_tree_has_it_beside_its_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq.embedded.probe import Health, Link, field_of, health
+from echomq.embedded.probe import ProbeConnection, ServerStatus, info_field, server_status
 from echomq.errors import ProtocolError
 
 Peer = Callable[[bytes], Path]
@@ -42,25 +42,28 @@ def peer(tmp_path: Path) -> Iterator[Peer]:
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [
-        (b"+PONG\r\n", Health.READY),
-        (b"-LOADING Valkey is loading the dataset in memory\r\n", Health.LOADING),
-        (b"-NOAUTH Authentication required.\r\n", Health.READY),
-        (b"+PO", Health.ABSENT),
-        (b"", Health.ABSENT),
+        (b"+PONG\r\n", ServerStatus.READY),
+        (b"-LOADING Valkey is loading the dataset in memory\r\n", ServerStatus.LOADING),
+        (b"-NOAUTH Authentication required.\r\n", ServerStatus.READY),
+        (b"+PO", ServerStatus.ABSENT),
+        (b"", ServerStatus.ABSENT),
     ],
 )
-def test_health_is_what_the_answer_to_a_ping_says(peer: Peer, answer: bytes, expected: Health) -> None:
-    assert health(peer(answer)) is expected
+def test_health_is_what_the_answer_to_a_ping_says(peer: Peer, answer: bytes, expected: ServerStatus) -> None:
+    assert server_status(peer(answer)) is expected
 
 
 def test_nobody_there_is_absent(tmp_path: Path) -> None:
-    assert health(tmp_path / "none") is Health.ABSENT
+    assert server_status(tmp_path / "none") is ServerStatus.ABSENT
     (tmp_path / "stale").touch()
-    assert health(tmp_path / "stale") is Health.ABSENT
+    assert server_status(tmp_path / "stale") is ServerStatus.ABSENT
 
 
 def test_a_peer_that_breaks_resp_is_named(peer: Peer) -> None:
-    with Link.open(peer(b"HTTP/1.1 400 Bad Request\r\n")) as link, pytest.raises(ProtocolError, match="broke RESP"):
+    with (
+        ProbeConnection.open(peer(b"HTTP/1.1 400 Bad Request\r\n")) as link,
+        pytest.raises(ProtocolError, match="broke RESP"),
+    ):
         link.call("PING")
 
 
@@ -68,11 +71,11 @@ def test_an_answer_that_does_not_come_is_a_timeout(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(tmp_path / "s"))
         silent.listen()
-        with Link.open(tmp_path / "s") as link, pytest.raises(TimeoutError):
+        with ProbeConnection.open(tmp_path / "s") as link, pytest.raises(TimeoutError):
             link.call("PING", timeout_ms=20)
 
 
 def test_a_value_is_read_from_a_report() -> None:
     report = "# Clients\r\nconnected_clients:3\r\nconnected_slaves:1\r\n"
-    assert field_of(report, "connected_clients") == "3"
-    assert field_of(report, "clients") == ""
+    assert info_field(report, "connected_clients") == "3"
+    assert info_field(report, "clients") == ""

@@ -1,7 +1,7 @@
 from pathlib import Path
 
-from echomq.embedded.paths import Layout
-from echomq.embedded.settings import Listen, server_arguments
+from echomq.embedded.paths import ServerPaths
+from echomq.embedded.settings import ServerConfig, server_arguments
 
 
 def option(arguments: list[str], name: str) -> list[str]:
@@ -14,12 +14,12 @@ def option(arguments: list[str], name: str) -> list[str]:
     return values
 
 
-def arguments_of(listen: Listen) -> list[str]:
-    return list(server_arguments(Path("/bin/server"), Layout.of_home(Path("/h o/m")), listen))
+def arguments_of(listen: ServerConfig) -> list[str]:
+    return list(server_arguments(Path("/bin/server"), ServerPaths.for_state_dir(Path("/h o/m")), listen))
 
 
 def test_no_port_is_open_and_nothing_is_evicted() -> None:
-    arguments = arguments_of(Listen())
+    arguments = arguments_of(ServerConfig())
     assert arguments[0] == "/bin/server"
     assert option(arguments, "port") == ["0"]
     assert option(arguments, "maxmemory") == ["0"]
@@ -28,7 +28,7 @@ def test_no_port_is_open_and_nothing_is_evicted() -> None:
 
 
 def test_every_write_goes_to_the_append_only_file() -> None:
-    arguments = arguments_of(Listen())
+    arguments = arguments_of(ServerConfig())
     assert option(arguments, "appendonly") == ["yes"]
     assert option(arguments, "appendfsync") == ["everysec"]
     assert option(arguments, "aof-load-truncated") == ["yes"]
@@ -36,12 +36,12 @@ def test_every_write_goes_to_the_append_only_file() -> None:
 
 
 def test_modules_are_loaded_in_their_order() -> None:
-    arguments = arguments_of(Listen(modules=(Path("/a.so"), Path("/b.so"))))
+    arguments = arguments_of(ServerConfig(modules=(Path("/a.so"), Path("/b.so"))))
     assert arguments[-4:] == ["--loadmodule", "/a.so", "--loadmodule", "/b.so"]
 
 
 def test_a_port_listens_where_it_is_told() -> None:
-    arguments = arguments_of(Listen(port=7000, bind=("10.0.0.1", "::1"), protected=False))
+    arguments = arguments_of(ServerConfig(port=7000, bind=("10.0.0.1", "::1"), protected=False))
     assert option(arguments, "port") == ["7000"]
     assert option(arguments, "bind") == ["10.0.0.1", "::1"]
     assert option(arguments, "protected-mode") == ["no"]

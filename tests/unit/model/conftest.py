@@ -1,8 +1,8 @@
 import pytest
 
-from tests.unit.model.speaker import Speaker
+from tests.unit.model.speaker import RawModelClient
 
 
 @pytest.fixture
-def q() -> Speaker:
-    return Speaker()
+def q() -> RawModelClient:
+    return RawModelClient()

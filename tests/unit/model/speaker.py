@@ -7,12 +7,12 @@ from echomq.model.queue import Model
 from echomq.resp.reply import ErrorReply, Reply
 from echomq.transitions.call import Arg, Call, Transition
 
-__all__ = ["MINTED_MS", "Speaker"]
+__all__ = ["MINTED_MS", "RawModelClient"]
 
 MINTED_MS = 1_767_225_600_000
 
 
-class Speaker:
+class RawModelClient:
     """One queue on an audited model."""
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class Speaker:
         self._model = Model(self.space, audit=True)
 
     def job(self, number: int) -> JobId:
-        return JobId.of_snowflake(JobId.smallest_at(MINTED_MS).snowflake + number)
+        return JobId.from_snowflake(JobId.smallest_at(MINTED_MS).snowflake + number)
 
     def say(
         self,
@@ -39,7 +39,7 @@ class Speaker:
             args=tuple(args),
             more_keys="key" if more_keys else None,
             more_args=tuple(f"more_{at}" for at in range(width)),
-            repeatable=False,
+            idempotent=False,
             section="test",
         )
         call = Call(transition, (*keys.values(), *more_keys), (*args.values(), *more_args), lambda reply: reply, name)
@@ -72,10 +72,10 @@ class Speaker:
         """What another speaker's gclaim leaves behind, but for the ring."""
         row = self.space.hash(self.keys.job(job))
         self.space.zset(self.keys.lane(group)).remove(job)
-        row.add(b"attempts", 1)
+        row.increment(b"attempts", 1)
         row.set(b"state", b"active")
         self.space.zset(self.keys.active).add(job, self.space.now_ms + lease_ms)
-        self.space.hash(self.keys.group_active).add(group.encode(), 1)
+        self.space.hash(self.keys.group_active).increment(group.encode(), 1)
 
     def complete(self, job: JobId, token: Arg = 1, *, result: bytes = b"", result_ttl_ms: Arg = b"") -> Reply:
         keys = {"active": self.keys.active, "job": self.keys.job(job)}

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
-from echomq.model.manners import Reads
-from echomq.model.rota import SPARE, Name, Rota, walk
+from echomq.model.manners import ReadBudget
+from echomq.model.rota import SCAN_MARGIN, LaneName, Rotation, rotate
 
 __all__ = ["PlainLane", "Town"]
 
@@ -17,14 +17,14 @@ class PlainLane:
     limit: int | None = None
     is_damaged: bool = False
     served: int = 0
-    log: list[Name] = field(default_factory=list)
-    name: Name = None
+    log: list[LaneName] = field(default_factory=list)
+    name: LaneName = None
 
     @property
     def servable(self) -> int:
         return self.waiting if self.limit is None else max(min(self.waiting, self.limit - self.served), 0)
 
-    def serve(self, most: int, reads: Reads) -> int:
+    def serve(self, most: int, reads: ReadBudget) -> int:
         count = min(most, self.servable, reads.left)
         reads.left -= count
         self.waiting -= count
@@ -36,25 +36,25 @@ class PlainLane:
 class Town:
     """All lanes of a queue, taken from again and again. The flat set is the lane of the name None."""
 
-    def __init__(self, lanes: dict[Name, PlainLane], *, ring: list[bytes] | None = None) -> None:
+    def __init__(self, lanes: dict[LaneName, PlainLane], *, ring: list[bytes] | None = None) -> None:
         self.lanes = lanes
-        self.starts: list[Name] = []
+        self.starts: list[LaneName] = []
         """Whose job started, in order."""
         for name, lane in lanes.items():
             lane.name, lane.log = name, self.starts
         names = [name for name in lanes if name is not None] if ring is None else ring
-        self.rota = Rota(tuple(names), len(names) if None in lanes else None)
+        self.rota = Rotation(tuple(names), len(names) if None in lanes else None)
         self.met: tuple[bytes, ...] = ()
 
-    def take(self, room: int) -> list[Name]:
+    def take(self, room: int) -> list[LaneName]:
         """Serve up to `room` jobs and return whose they are."""
         before = len(self.starts)
-        reads = Reads(room + SPARE)
-        walked = walk(self.rota, lambda name: self.lanes[name], room=room, reads=reads)
-        self.rota, self.met = walked.rota, walked.met
+        reads = ReadBudget(room + SCAN_MARGIN)
+        walked = rotate(self.rota, lambda name: self.lanes[name], capacity=room, budget=reads)
+        self.rota, self.met = walked.rotation, walked.visited
         return self.starts[before:]
 
-    def take_all(self, size: int, starts: int) -> list[Name]:
+    def take_all(self, size: int, starts: int) -> list[LaneName]:
         """Take in batches of `size` until so many jobs have started, and return whose they are."""
         while len(self.starts) < starts and self.take(min(size, starts - len(self.starts))):
             pass

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.model.dump import Dumped, Kind
-from echomq.model.keyspace import Keyspace, WrongKind
-from echomq.model.view import NotANumber
+from echomq.model.dump import KeyDump, KeyType
+from echomq.model.keyspace import Keyspace, KeyTypeError
+from echomq.model.view import NotAnIntegerError
 
 MEMBERS = st.binary(min_size=1, max_size=3)
 
@@ -57,7 +57,7 @@ def test_a_key_of_another_kind_is_refused(kind: str) -> None:
         space.list(b"k").push(b"x")
     else:
         space.string(b"k").set(b"x")
-    with pytest.raises(WrongKind):
+    with pytest.raises(KeyTypeError):
         getattr(space, kind)(b"k")
 
 
@@ -93,8 +93,8 @@ def test_a_field_vanishes_alone_and_takes_an_empty_hash_with_it() -> None:
 def test_counting_what_is_no_number_is_refused() -> None:
     space = Keyspace()
     space.hash(b"h").set(b"f", b"many")
-    with pytest.raises(NotANumber):
-        space.hash(b"h").add(b"f", 1)
+    with pytest.raises(NotAnIntegerError):
+        space.hash(b"h").increment(b"f", 1)
     assert space.hash(b"h").get(b"f") == b"many"
 
 
@@ -110,11 +110,11 @@ def test_a_picture_shows_every_kind_in_one_canonical_form() -> None:
     space.string(b"t").set(b"v")
     space.expire_in(b"t", 500)
     assert space.dump() == {
-        b"z": Dumped(kind=Kind.ZSET, value=((b"a", 2), (b"b", 2))),
-        b"h": Dumped(kind=Kind.HASH, value=((b"x", b"1"), (b"y", b"2"))),
-        b"l": Dumped(kind=Kind.LIST, value=(b"0", b"1")),
-        b"s": Dumped(kind=Kind.SET, value=(b"m",)),
-        b"t": Dumped(kind=Kind.STRING, value=b"v", ttl_ms=500),
+        b"z": KeyDump(kind=KeyType.ZSET, value=((b"a", 2), (b"b", 2))),
+        b"h": KeyDump(kind=KeyType.HASH, value=((b"x", b"1"), (b"y", b"2"))),
+        b"l": KeyDump(kind=KeyType.LIST, value=(b"0", b"1")),
+        b"s": KeyDump(kind=KeyType.SET, value=(b"m",)),
+        b"t": KeyDump(kind=KeyType.STRING, value=b"v", ttl_ms=500),
     }
 
 
@@ -130,8 +130,8 @@ def test_a_loaded_picture_is_the_same_and_alive() -> None:
     other.string(b"old").set(b"gone")
     other.load(space.dump())
     assert other.dump() == space.dump()
-    assert other.string(b"t").add(1) == 8
-    assert other.dump()[b"t"] == Dumped(kind=Kind.STRING, value=b"8", ttl_ms=20)
+    assert other.string(b"t").increment(1) == 8
+    assert other.dump()[b"t"] == KeyDump(kind=KeyType.STRING, value=b"8", ttl_ms=20)
     other.advance(20)
     assert set(other.dump()) == {b"z", b"l", b"s"}
 

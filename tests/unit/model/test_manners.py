@@ -6,25 +6,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.model.manners import Head, Line, Reads, first_fresh
+from echomq.model.manners import EntryKind, ReadBudget, RetryInterleaver, first_fresh
 
-HEADS = {"f": Head.FRESH, "r": Head.TRIED, "x": Head.NOTHING}
+HEADS = {"f": EntryKind.FRESH, "r": EntryKind.RETRY, "x": EntryKind.INVALID}
 
 
-def line(marks: str, *, owes: bool = False, manners: bool = True) -> Line:
+def line(marks: str, *, owes: bool = False, manners: bool = True) -> RetryInterleaver:
     """Return a lane of jobs: `f` a fresh one, `r` one that was tried, `x` what is no job of this lane."""
-    return Line(
+    return RetryInterleaver(
         len(marks),
         lambda place: HEADS[marks[place]],
         lambda place: marks[place] != "r",
-        owes=owes,
-        has_manners=manners,
+        fresh_next=owes,
+        enabled=manners,
     )
 
 
 def order(marks: str, *, owes: bool = False, manners: bool = True) -> str:
     """Return the places, counted from 1, in the order in which one call serves them."""
-    served = line(marks, owes=owes, manners=manners).serve(len(marks), Reads(10_000))
+    served = line(marks, owes=owes, manners=manners).serve(len(marks), ReadBudget(10_000))
     return " ".join(str(place + 1) for place in served)
 
 
@@ -33,10 +33,10 @@ def one_by_one(marks: str, size: int = 1) -> str:
     left, owes, served = list(enumerate(marks, start=1)), False, list[int]()
     while left:
         call = line("".join(mark for _, mark in left), owes=owes)
-        places = call.serve(size, Reads(10_000))
+        places = call.serve(size, ReadBudget(10_000))
         gone = {*places, *(at for at, (_, mark) in enumerate(left) if mark == "x" and at <= max(places, default=at))}
         served += [left[place][0] for place in places]
-        left, owes = [one for at, one in enumerate(left) if at not in gone], call.owes
+        left, owes = [one for at, one in enumerate(left) if at not in gone], call.fresh_next
     return " ".join(map(str, served))
 
 
@@ -97,24 +97,24 @@ def test_among_the_next_fifty_the_first_fresh_job_is_found_whatever_lies_behind_
 def test_no_row_is_read_beyond_what_may_be() -> None:
     looked: list[int] = []
 
-    def look(place: int) -> Head:
+    def look(place: int) -> EntryKind:
         looked.append(place)
-        return Head.NOTHING
+        return EntryKind.INVALID
 
-    long = Line(100, look, lambda place: True)
-    assert long.serve(5, Reads(7)) == []
+    long = RetryInterleaver(100, look, lambda place: True)
+    assert long.serve(5, ReadBudget(7)) == []
     assert looked == list(range(7))
     assert long.waiting == 93
-    assert long.serve(5, Reads(1000)) == []
+    assert long.serve(5, ReadBudget(1000)) == []
     assert looked == list(range(100)), "each once"
 
 
 def test_rows_that_end_in_a_run_serve_nobody_out_of_turn() -> None:
     marks = "rr" + "x" * 20 + "f"
-    lane, reads = line(marks), Reads(6)
+    lane, reads = line(marks), ReadBudget(6)
     assert lane.serve(5, reads) == [0]
     assert reads.left == 0
-    assert lane.serve(5, Reads(100)) == [22, 1]
+    assert lane.serve(5, ReadBudget(100)) == [22, 1]
 
 
 @given(st.integers(1, 400), st.data())
@@ -134,7 +134,7 @@ def test_the_search_halves(size: int, data: st.DataObject) -> None:
 def serve_all(marks: str, sizes: Callable[[], int]) -> list[int]:
     lane, served = line(marks), list[int]()
     while lane.waiting:
-        served += lane.serve(sizes(), Reads(10_000))
+        served += lane.serve(sizes(), ReadBudget(10_000))
     return served
 
 

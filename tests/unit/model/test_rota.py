@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.model.manners import Reads
-from echomq.model.rota import Name, Rota, Unfinished, flat_place, walk
+from echomq.model.manners import ReadBudget
+from echomq.model.rota import LaneName, PartialTurn, Rotation, flat_position, rotate
 from tests.unit.model.stands import PlainLane, Town
 
 A, B, C = b"a", b"b", b"c"
@@ -18,7 +18,7 @@ def jain(counts: list[int]) -> float:
     return total * total / (len(counts) * sum(count * count for count in counts)) if total else 1.0
 
 
-def letters(names: list[Name]) -> str:
+def letters(names: list[LaneName]) -> str:
     return "".join("-" if name is None else name.decode() for name in names)
 
 
@@ -40,7 +40,7 @@ def test_it_does_so_when_it_comes_in_the_middle_of_the_flood(size: int) -> None:
     town.take(size)
     town.lanes[C].waiting = 1
     before = len(town.starts)
-    town.rota = Rota((*town.rota.ring, C), None, town.rota.unfinished)
+    town.rota = Rotation((*town.rota.ring, C), None, town.rota.partial_turn)
     town.take_all(size, before + 10)
     assert town.starts.index(C) - before < 3
 
@@ -65,7 +65,7 @@ def test_the_flat_set_is_one_lane_more(size: int) -> None:
 
 @SIZES
 def test_fifty_lanes_have_as_much_in_each_window_of_five_hundred_starts(size: int) -> None:
-    lanes: dict[Name, PlainLane] = {b"%02d" % at: PlainLane(200 + (at * at * 37) % 20_000) for at in range(50)}
+    lanes: dict[LaneName, PlainLane] = {b"%02d" % at: PlainLane(200 + (at * at * 37) % 20_000) for at in range(50)}
     town = Town(lanes)
     starts = town.take_all(size, 5_000)
     assert len(starts) == 5_000
@@ -82,31 +82,31 @@ def test_fifty_lanes_have_as_much_in_each_window_of_five_hundred_starts(size: in
 def test_turns_go_round_until_the_room_is_used() -> None:
     town = Town({A: PlainLane(9), B: PlainLane(1), None: PlainLane(2)})
     assert letters(town.take(20)) == "ab-a-aaaaaaa"
-    assert town.rota == Rota((), None, None)
+    assert town.rota == Rotation((), None, None)
     assert town.take(20) == []
 
 
 def test_a_turn_that_the_room_cuts_short_goes_on() -> None:
     town = Town({A: PlainLane(9, weight=4), B: PlainLane(9), None: PlainLane(9)})
     assert letters(town.take(3)) == "aaa"
-    assert town.rota == Rota((A, B), 2, Unfinished(A, 1))
+    assert town.rota == Rotation((A, B), 2, PartialTurn(A, 1))
     assert letters(town.take(2)) == "ab"
-    assert town.rota == Rota((A, B), 0, None)
+    assert town.rota == Rotation((A, B), 0, None)
     assert letters(town.take(6)) == "-aaaab"
 
 
 def test_a_turn_cut_short_in_a_later_round_goes_on_too() -> None:
     town = Town({A: PlainLane(9, weight=2), B: PlainLane(9)})
     assert letters(town.take(4)) == "aaba"
-    assert town.rota == Rota((A, B), None, Unfinished(A, 1))
+    assert town.rota == Rotation((A, B), None, PartialTurn(A, 1))
     assert letters(town.take(3)) == "aba"
 
 
 def test_an_unfinished_turn_is_forgotten_when_its_lane_is_not_the_head() -> None:
     town = Town({A: PlainLane(9, weight=4), B: PlainLane(9)})
-    town.rota = Rota((B, A), None, Unfinished(A, 1))
+    town.rota = Rotation((B, A), None, PartialTurn(A, 1))
     assert letters(town.take(6)) == "baaaab"
-    assert town.rota.unfinished is None
+    assert town.rota.partial_turn is None
 
 
 def test_a_limit_is_kept_over_the_rounds_and_a_full_lane_leaves() -> None:
@@ -118,7 +118,7 @@ def test_a_limit_is_kept_over_the_rounds_and_a_full_lane_leaves() -> None:
 def test_a_lane_that_cannot_be_served_is_dropped_and_is_no_turn() -> None:
     town = Town({A: PlainLane(0), B: PlainLane(3), None: PlainLane(3)})
     assert letters(town.take(1)) == "b"
-    assert town.rota == Rota((B,), 0, None)
+    assert town.rota == Rotation((B,), 0, None)
 
 
 def test_the_second_entry_of_a_group_is_dropped_when_it_is_met() -> None:
@@ -140,12 +140,12 @@ def test_a_damaged_lane_goes_to_the_tail_once_and_ends_nothing() -> None:
 
 def test_the_window_is_the_room_and_a_hundred_entries_and_the_turns_end_with_it() -> None:
     stale = [b"s%03d" % at for at in range(150)]
-    lanes: dict[Name, PlainLane] = {name: PlainLane(0) for name in stale}
+    lanes: dict[LaneName, PlainLane] = {name: PlainLane(0) for name in stale}
     town = Town({**lanes, A: PlainLane(2), None: PlainLane(1)}, ring=[*stale, A])
     assert town.take(1) == []
-    assert town.rota == Rota((*stale[101:], A), 50, None)
+    assert town.rota == Rotation((*stale[101:], A), 50, None)
     assert letters(town.take(1)) == "a"
-    assert town.rota == Rota((A,), 0, None)
+    assert town.rota == Rotation((A,), 0, None)
 
 
 def test_lanes_served_in_a_window_that_is_not_the_ring_are_not_served_twice() -> None:
@@ -157,14 +157,14 @@ def test_lanes_served_in_a_window_that_is_not_the_ring_are_not_served_twice() ->
 
 def test_turns_end_when_no_more_rows_may_be_read() -> None:
     town = Town({A: PlainLane(9, weight=9), B: PlainLane(9)})
-    walked = walk(town.rota, lambda name: town.lanes[name], room=9, reads=Reads(4))
+    walked = rotate(town.rota, lambda name: town.lanes[name], capacity=9, budget=ReadBudget(4))
     assert letters(town.starts) == "aaaa"
-    assert walked.rota == Rota((A, B), None, Unfinished(A, 5))
+    assert walked.rotation == Rotation((A, B), None, PartialTurn(A, 5))
 
 
 @pytest.mark.parametrize(("flat", "place"), [(None, 4), (0, 0), (3, 3), (4, 4), (9, 4), (-1, 4)])
 def test_the_flat_set_stands_where_the_rota_says_and_at_most_behind_all(flat: int | None, place: int) -> None:
-    assert flat_place(flat, 4) == place
+    assert flat_position(flat, 4) == place
 
 
 LANES = st.lists(
@@ -177,7 +177,7 @@ def test_many_small_takes_serve_in_the_order_of_one_great_one(
     lanes: list[PlainLane], sizes: list[int], has_flat: bool
 ) -> None:
     def town() -> Town:
-        named: dict[Name, PlainLane] = {
+        named: dict[LaneName, PlainLane] = {
             bytes([97 + at]): PlainLane(lane.waiting, lane.weight, lane.limit) for at, lane in enumerate(lanes)
         }
         return Town({**named, None: PlainLane(7)} if has_flat else named)

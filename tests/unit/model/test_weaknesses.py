@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.ids import JobId
-from tests.unit.model.speaker import MINTED_MS, Speaker
+from tests.unit.model.speaker import MINTED_MS, RawModelClient
 
 
-def child_of(q: Speaker, child: JobId, parent: JobId, *, policy: bytes = b"", queue: bytes = b"") -> None:
+def child_of(q: RawModelClient, child: JobId, parent: JobId, *, policy: bytes = b"", queue: bytes = b"") -> None:
     """Add a child that is ready, as a flow leaves it, and hold its parent."""
     q.enqueue(child)
     row, held = q.space.hash(q.keys.job(child)), q.space.hash(q.keys.job(parent))
@@ -18,10 +18,10 @@ def child_of(q: Speaker, child: JobId, parent: JobId, *, policy: bytes = b"", qu
         return
     held.set(b"state", b"awaiting_children")
     held.set(b"attempts", 0)
-    q.space.string(q.keys.job(parent) + b":dependencies").add(1)
+    q.space.string(q.keys.job(parent) + b":dependencies").increment(1)
 
 
-def test_w1_two_owners_never_hold_a_node_for_the_same_instant(q: Speaker) -> None:
+def test_w1_two_owners_never_hold_a_node_for_the_same_instant(q: RawModelClient) -> None:
     keys = {"nodes": b"{emq}:nodes", "owners": b"{emq}:node_owners"}
 
     def lease(owner: bytes, node: bytes = b"", mark: int = 5000) -> object:
@@ -41,7 +41,7 @@ def test_w1_two_owners_never_hold_a_node_for_the_same_instant(q: Speaker) -> Non
     assert q.say("return_node", keys, {"owner": b"a", "node": b"0", "last_ms": 9}) == [b"not_held"]
 
 
-def test_w2_a_broken_row_is_refused_before_anything_is_consumed(q: Speaker) -> None:
+def test_w2_a_broken_row_is_refused_before_anything_is_consumed(q: RawModelClient) -> None:
     q.space.zset(q.keys.pending).add(q.job(1), 0)
     q.space.string(q.keys.job(q.job(2))).set(b"x")
     q.space.zset(q.keys.pending).add(q.job(2), 0)
@@ -50,7 +50,7 @@ def test_w2_a_broken_row_is_refused_before_anything_is_consumed(q: Speaker) -> N
     assert q.members(q.keys.pending) == [q.job(1), q.job(2), q.job(3)]
 
 
-def test_w2_a_broken_row_does_not_stop_a_batch_and_does_not_vanish(q: Speaker) -> None:
+def test_w2_a_broken_row_does_not_stop_a_batch_and_does_not_vanish(q: RawModelClient) -> None:
     q.space.string(q.keys.job(q.job(1))).set(b"x")
     q.space.zset(q.keys.pending).add(q.job(1), 0)
     q.enqueue(q.job(2))
@@ -61,7 +61,7 @@ def test_w2_a_broken_row_does_not_stop_a_batch_and_does_not_vanish(q: Speaker) -
     assert q.members(q.keys.dead) == [q.job(1)]
 
 
-def test_w3_a_child_that_completes_after_its_lapse_still_counts(q: Speaker) -> None:
+def test_w3_a_child_that_completes_after_its_lapse_still_counts(q: RawModelClient) -> None:
     child_of(q, q.job(1), q.job(9))
     q.claim()
     q.space.advance(1000)
@@ -71,7 +71,7 @@ def test_w3_a_child_that_completes_after_its_lapse_still_counts(q: Speaker) -> N
     assert q.space.hash(q.keys.job(q.job(9)) + b":processed").pairs() == ((bytes(q.job(1)), b"r"),)
 
 
-def test_w4_ghosts_are_dropped_and_never_written_to(q: Speaker) -> None:
+def test_w4_ghosts_are_dropped_and_never_written_to(q: RawModelClient) -> None:
     for key in (q.keys.pending, q.keys.active, q.keys.schedule):
         q.space.zset(key).add(q.job(1), 0)
     assert q.promote() == 1
@@ -80,7 +80,7 @@ def test_w4_ghosts_are_dropped_and_never_written_to(q: Speaker) -> None:
     assert q.space.dump() == {}
 
 
-def test_w5_what_is_not_leased_is_not_extended(q: Speaker) -> None:
+def test_w5_what_is_not_leased_is_not_extended(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     q.claim()
     q.space.advance(1000)
@@ -93,7 +93,7 @@ def test_w5_what_is_not_leased_is_not_extended(q: Speaker) -> None:
     assert q.members(q.keys.active) == []
 
 
-def test_w6_a_postponed_job_frees_its_groups_seat(q: Speaker) -> None:
+def test_w6_a_postponed_job_frees_its_groups_seat(q: RawModelClient) -> None:
     q.space.hash(q.keys.group_limit).set(b"g", 1)
     q.enqueue_grouped(q.job(1))
     q.enqueue_grouped(q.job(2))
@@ -107,14 +107,14 @@ def test_w6_a_postponed_job_frees_its_groups_seat(q: Speaker) -> None:
     assert q.row(q.job(1))[b"unspent"] == b"1"
 
 
-def remove(q: Speaker, job: JobId, did: str = "") -> object:
+def remove(q: RawModelClient, job: JobId, did: str = "") -> object:
     sets = {name: getattr(q.keys, name) for name in ("pending", "active", "schedule", "dead")}
     keys = {"job": q.keys.job(job), **sets, "dedup": q.keys.base + b"de:" + did.encode()}
     return q.say("remove", keys, {"id": job, "did": did.encode()})
 
 
 @pytest.mark.parametrize("leased", [False, True])
-def test_w7_a_removed_grouped_job_leaves_nothing_behind(q: Speaker, *, leased: bool) -> None:
+def test_w7_a_removed_grouped_job_leaves_nothing_behind(q: RawModelClient, *, leased: bool) -> None:
     q.enqueue_grouped(q.job(1))
     q.space.list(q.keys.ring).push(b"g")
     if leased:
@@ -124,7 +124,7 @@ def test_w7_a_removed_grouped_job_leaves_nothing_behind(q: Speaker, *, leased: b
     assert q.space.dump() == {}
 
 
-def test_w8_a_dead_grouped_job_goes_back_to_its_lane(q: Speaker) -> None:
+def test_w8_a_dead_grouped_job_goes_back_to_its_lane(q: RawModelClient) -> None:
     q.enqueue_grouped(q.job(1))
     q.lease_grouped(q.job(1))
     assert q.retry(q.job(1), max_attempts=1) == b"dead"
@@ -135,7 +135,7 @@ def test_w8_a_dead_grouped_job_goes_back_to_its_lane(q: Speaker) -> None:
     assert q.row(q.job(1)).keys() == {b"state", b"attempts", b"payload", b"group", b"unspent"}
 
 
-def test_w9_a_right_token_is_not_enough(q: Speaker) -> None:
+def test_w9_a_right_token_is_not_enough(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     assert str(q.complete(q.job(1), 0)).startswith("EMQSTALE")
     q.claim()
@@ -143,7 +143,7 @@ def test_w9_a_right_token_is_not_enough(q: Speaker) -> None:
     assert str(q.complete(q.job(1))).startswith("EMQSTALE")
 
 
-def test_w10_a_repeated_last_retry_counts_once(q: Speaker) -> None:
+def test_w10_a_repeated_last_retry_counts_once(q: RawModelClient) -> None:
     child_of(q, q.job(1), q.job(9), policy=b"id")
     child_of(q, q.job(2), q.job(9), policy=b"id")
     q.claim()
@@ -153,7 +153,7 @@ def test_w10_a_repeated_last_retry_counts_once(q: Speaker) -> None:
     assert q.space.hash(q.keys.metrics_failed).get(b"count") == b"1"
 
 
-def test_w14_a_job_killed_by_reap_tells_its_parent(q: Speaker) -> None:
+def test_w14_a_job_killed_by_reap_tells_its_parent(q: RawModelClient) -> None:
     child_of(q, q.job(1), q.job(9))
     q.claim()
     q.space.advance(1000)
@@ -162,7 +162,7 @@ def test_w14_a_job_killed_by_reap_tells_its_parent(q: Speaker) -> None:
     assert q.row(q.job(1))[b"last_error"] == b"lease lapsed on attempt 1, and no attempt is left"
 
 
-def test_w15_a_death_climbs_in_the_step_that_made_it_and_once(q: Speaker) -> None:
+def test_w15_a_death_climbs_in_the_step_that_made_it_and_once(q: RawModelClient) -> None:
     child_of(q, q.job(1), q.job(8))
     child_of(q, q.job(2), q.job(8))
     parent = q.space.hash(q.keys.job(q.job(8)))
@@ -175,7 +175,7 @@ def test_w15_a_death_climbs_in_the_step_that_made_it_and_once(q: Speaker) -> Non
     assert list(q.space.list(q.keys.flow_outbox)) == [entry]
 
 
-def test_a_parent_elsewhere_is_told_through_the_outbox(q: Speaker) -> None:
+def test_a_parent_elsewhere_is_told_through_the_outbox(q: RawModelClient) -> None:
     child_of(q, q.job(1), q.job(9), queue=b"other")
     child_of(q, q.job(2), q.job(9), queue=b"other", policy=b"id")
     q.claim()
@@ -187,7 +187,7 @@ def test_a_parent_elsewhere_is_told_through_the_outbox(q: Speaker) -> None:
     assert list(q.space.list(q.keys.flow_outbox)) == [done, failed]
 
 
-def test_w20_a_job_that_kills_its_workers_dies_at_its_own_cap(q: Speaker) -> None:
+def test_w20_a_job_that_kills_its_workers_dies_at_its_own_cap(q: RawModelClient) -> None:
     q.enqueue(q.job(1), max_attempts=2)
     for died in ([], [q.job(1)]):
         q.claim()
@@ -196,7 +196,7 @@ def test_w20_a_job_that_kills_its_workers_dies_at_its_own_cap(q: Speaker) -> Non
     assert q.row(q.job(1))[b"died_at"] == b"%d" % q.space.now_ms
 
 
-def test_w22_a_vanished_parent_is_not_resurrected(q: Speaker) -> None:
+def test_w22_a_vanished_parent_is_not_resurrected(q: RawModelClient) -> None:
     child_of(q, q.job(1), q.job(9))
     q.space.delete(q.keys.job(q.job(9)))
     q.space.delete(q.keys.job(q.job(9)) + b":dependencies")
@@ -205,7 +205,7 @@ def test_w22_a_vanished_parent_is_not_resurrected(q: Speaker) -> None:
     assert set(q.space.dump()) == {q.keys.metrics_completed}
 
 
-def test_w22_a_dead_parent_is_not_made_ready(q: Speaker) -> None:
+def test_w22_a_dead_parent_is_not_made_ready(q: RawModelClient) -> None:
     child_of(q, q.job(1), q.job(9))
     q.claim()
     q.retry(q.job(1), max_attempts=1)
@@ -220,14 +220,14 @@ def test_w22_a_dead_parent_is_not_made_ready(q: Speaker) -> None:
     assert q.members(q.keys.pending) == []
 
 
-def test_w26_empty_means_that_nothing_is_there(q: Speaker) -> None:
+def test_w26_empty_means_that_nothing_is_there(q: RawModelClient) -> None:
     for number in range(99):
         q.space.zset(q.keys.pending).add(q.job(number), 0)
     q.enqueue(q.job(99))
     assert q.claim() == [q.job(99), b"p", 1]
 
 
-def test_w33_a_paused_queue_gives_nothing_out_in_a_batch(q: Speaker) -> None:
+def test_w33_a_paused_queue_gives_nothing_out_in_a_batch(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     assert q.say("pause", {"meta": q.keys.meta}, {}) == 1
     before = q.space.dump()
@@ -238,7 +238,7 @@ def test_w33_a_paused_queue_gives_nothing_out_in_a_batch(q: Speaker) -> None:
 
 
 @pytest.mark.parametrize("lock", ["string", "field with a TTL", "field without one, leased"])
-def test_w36_a_held_job_is_not_removed(q: Speaker, lock: str) -> None:
+def test_w36_a_held_job_is_not_removed(q: RawModelClient, lock: str) -> None:
     q.enqueue(q.job(1))
     row = q.space.hash(q.keys.job(q.job(1)))
     if lock == "string":
@@ -255,13 +255,13 @@ def test_w36_a_held_job_is_not_removed(q: Speaker, lock: str) -> None:
     assert remove(q, q.job(1)) == 1
 
 
-def test_w36_a_skeleton_does_not_make_its_id_a_duplicate(q: Speaker) -> None:
+def test_w36_a_skeleton_does_not_make_its_id_a_duplicate(q: RawModelClient) -> None:
     q.space.hash(q.keys.job(q.job(1))).set(b"lock", b"1")
     assert q.enqueue(q.job(1)) == 1
     assert q.row(q.job(1)) == {b"state": b"pending", b"attempts": b"0", b"payload": b"p"}
 
 
-def test_w37_a_superseded_worker_writes_nothing(q: Speaker) -> None:
+def test_w37_a_superseded_worker_writes_nothing(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     q.claim()
     row = {"job": q.keys.job(q.job(1))}
@@ -274,7 +274,7 @@ def test_w37_a_superseded_worker_writes_nothing(q: Speaker) -> None:
     assert not q.space.published
 
 
-def test_w39_a_completion_leaves_nothing_of_the_job(q: Speaker) -> None:
+def test_w39_a_completion_leaves_nothing_of_the_job(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     q.claim()
     for what in (b"logs", b"lock", b"dependencies", b"processed", b"failed", b"unsuccessful"):
@@ -285,7 +285,7 @@ def test_w39_a_completion_leaves_nothing_of_the_job(q: Speaker) -> None:
     assert set(q.space.dump()) == {q.keys.metrics_completed}
 
 
-def test_w40_what_died_long_ago_is_purged_in_slices(q: Speaker) -> None:
+def test_w40_what_died_long_ago_is_purged_in_slices(q: RawModelClient) -> None:
     for number in range(3):
         q.enqueue(q.job(number))
         q.claim()
@@ -298,7 +298,7 @@ def test_w40_what_died_long_ago_is_purged_in_slices(q: Speaker) -> None:
     assert q.members(q.keys.dead) == [q.job(2)]
 
 
-def test_w40_the_purge_ends_at_the_first_id_minted_too_late(q: Speaker) -> None:
+def test_w40_the_purge_ends_at_the_first_id_minted_too_late(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     q.claim()
     q.retry(q.job(1), max_attempts=1)
@@ -309,7 +309,7 @@ def test_w40_the_purge_ends_at_the_first_id_minted_too_late(q: Speaker) -> None:
     assert q.members(q.keys.dead) == [late]
 
 
-def test_w41_obliterate_misses_nothing(q: Speaker) -> None:
+def test_w41_obliterate_misses_nothing(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     q.enqueue_grouped(q.job(2))
     for suffix in (b"gweight", b"flow:outbox", b"de:x", b"stream:s", b"job:x:processed"):
@@ -332,7 +332,7 @@ def test_w41_obliterate_misses_nothing(q: Speaker) -> None:
     assert set(q.space.dump()) == {b"emq:{qq}:meta"}
 
 
-def test_w44_drain_takes_the_oldest_first_within_its_limit(q: Speaker) -> None:
+def test_w44_drain_takes_the_oldest_first_within_its_limit(q: RawModelClient) -> None:
     for number in range(3):
         q.enqueue(q.job(number))
     keys = {"base": q.keys.base, "pending": q.keys.pending}
@@ -342,14 +342,14 @@ def test_w44_drain_takes_the_oldest_first_within_its_limit(q: Speaker) -> None:
     assert q.space.dump() == {}
 
 
-def test_d11_a_waiting_grouped_job_reads_pending(q: Speaker) -> None:
+def test_d11_a_waiting_grouped_job_reads_pending(q: RawModelClient) -> None:
     q.enqueue_grouped(q.job(1))
     sets = {name: getattr(q.keys, name) for name in ("pending", "active", "schedule", "dead")}
     keys = {**sets, "job": q.keys.job(q.job(1))}
     assert q.say("get_state", keys, {"id": q.job(1)}) == b"pending"
 
 
-def test_repair_puts_lost_jobs_back_and_leaves_the_others(q: Speaker) -> None:
+def test_repair_puts_lost_jobs_back_and_leaves_the_others(q: RawModelClient) -> None:
     for number in range(1, 4):
         q.enqueue(q.job(number))
     q.space.zset(q.keys.pending).remove(q.job(1))
@@ -362,13 +362,13 @@ def test_repair_puts_lost_jobs_back_and_leaves_the_others(q: Speaker) -> None:
     assert q.members(q.keys.dead) == [q.job(2)]
 
 
-def test_remove_drops_the_id_of_a_ghost_and_says_gone(q: Speaker) -> None:
+def test_remove_drops_the_id_of_a_ghost_and_says_gone(q: RawModelClient) -> None:
     q.space.zset(q.keys.schedule).add(q.job(1), 5)
     assert remove(q, q.job(1)) == -1
     assert q.space.dump() == {}
 
 
-def test_remove_takes_a_kept_result_away(q: Speaker) -> None:
+def test_remove_takes_a_kept_result_away(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     q.claim()
     q.complete(q.job(1), result=b"r", result_ttl_ms=10)
@@ -377,7 +377,7 @@ def test_remove_takes_a_kept_result_away(q: Speaker) -> None:
     assert set(q.space.dump()) == {q.keys.metrics_completed}
 
 
-def test_a_refusal_needs_no_more_than_the_row(q: Speaker) -> None:
+def test_a_refusal_needs_no_more_than_the_row(q: RawModelClient) -> None:
     q.enqueue(q.job(1))
     q.claim()
     q.space.string(q.keys.schedule).set(b"another program's")

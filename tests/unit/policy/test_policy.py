@@ -14,13 +14,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from echomq.model.keyspace import Keyspace
-from echomq.model.manners import Head, Line, Reads
-from echomq.model.names import Names
+from echomq.model.manners import EntryKind, ReadBudget, RetryInterleaver
+from echomq.model.names import KeyNames
 from echomq.model.parking import park
-from echomq.model.rota import Name, Rota, Unfinished, flat_place, walk
-from echomq.model.waking import WORTH_MAX, halves, worth_of
+from echomq.model.rota import LaneName, PartialTurn, Rotation, flat_position, rotate
+from echomq.model.waking import MAX_WAKEUPS_PER_TOKEN, split_wakeups, wakeup_count
 
-HEADS = {"f": Head.FRESH, "r": Head.TRIED, "x": Head.NOTHING}
+HEADS = {"f": EntryKind.FRESH, "r": EntryKind.RETRY, "x": EntryKind.INVALID}
 MODULE = Path(__file__).parents[3] / "module"
 SOURCES = ["manners.c", "rota.c", "lanes.c", "parking.c", "parse.c"]
 
@@ -59,8 +59,8 @@ class Stall:
 
     def __post_init__(self) -> None:
         marks = self.marks
-        self.line = Line(
-            len(marks), lambda place: HEADS[marks[place]], lambda place: marks[place] != "r", owes=self.owes
+        self.line = RetryInterleaver(
+            len(marks), lambda place: HEADS[marks[place]], lambda place: marks[place] != "r", fresh_next=self.owes
         )
 
     @property
@@ -68,7 +68,7 @@ class Stall:
         free = max(self.limit - self.act - self.served, 0) if self.limit else self.line.waiting
         return 0 if self.parked else min(self.line.waiting, free)
 
-    def serve(self, most: int, reads: Reads) -> int:
+    def serve(self, most: int, reads: ReadBudget) -> int:
         places = self.line.serve(min(most, self.servable), reads)
         self.starts += ((self.number, place) for place in places)
         self.served += len(places)
@@ -114,7 +114,7 @@ def by_module(policy: ctypes.CDLL, told: Told) -> dict[str, object]:
         )
     )
     length = len(told.ring)
-    numbers = (ctypes.c_longlong * 4)(flat_place(told.flat, length), told.left, told.room, told.reads)
+    numbers = (ctypes.c_longlong * 4)(flat_position(told.flat, length), told.left, told.room, told.reads)
     starts, outcome = (ctypes.c_longlong * (2 * told.room + 2))(), (ctypes.c_longlong * 7)()
     after, owes = (ctypes.c_int * (2 * length + 1))(), (ctypes.c_int * len(stalls))()
     ring = (ctypes.c_int * (length + 1))(*told.ring)
@@ -136,20 +136,20 @@ def by_model(told: Told) -> dict[str, object]:
     starts: list[tuple[int, int]] = []
     for number, stall in enumerate(stalls):
         stall.number, stall.starts = number, starts
-    names: list[Name] = [None, *(b"%d" % n for n in range(1, len(stalls)))]
-    flat = flat_place(told.flat, len(told.ring)) if stalls[0].marks else None
-    unfinished = Unfinished(b"%d" % told.turn, told.left) if told.left else None
-    reads = Reads(told.reads)
-    rota = Rota(tuple(b"%d" % n for n in told.ring), flat, unfinished)
-    walked = walk(rota, lambda name: stalls[names.index(name)], room=told.room, reads=reads)
-    turn = walked.rota.unfinished
+    names: list[LaneName] = [None, *(b"%d" % n for n in range(1, len(stalls)))]
+    flat = flat_position(told.flat, len(told.ring)) if stalls[0].marks else None
+    unfinished = PartialTurn(b"%d" % told.turn, told.left) if told.left else None
+    reads = ReadBudget(told.reads)
+    rota = Rotation(tuple(b"%d" % n for n in told.ring), flat, unfinished)
+    walked = rotate(rota, lambda name: stalls[names.index(name)], capacity=told.room, budget=reads)
+    turn = walked.rotation.partial_turn
     return {
         "starts": starts,
-        "ring": [int(group) for group in walked.rota.ring],
-        "flat": walked.rota.flat if stalls[0].line.waiting else None,
-        "damaged": len(walked.damaged),
+        "ring": [int(group) for group in walked.rotation.ring],
+        "flat": walked.rotation.flat if stalls[0].line.waiting else None,
+        "damaged": len(walked.corrupt),
         "turn": None if turn is None else (int(turn.group), turn.left),
-        "owes": [s.line.owes and s.line.waiting > 0 for s in stalls],
+        "owes": [s.line.fresh_next and s.line.waiting > 0 for s in stalls],
         "reads": reads.left,
     }
 
@@ -206,15 +206,15 @@ WORTHS = st.sampled_from([b"", b"1", b"2", b"64", b"1000", b"1000000", b"1000001
 def test_it_hands_on_what_the_model_does(policy: ctypes.CDLL, worth: bytes, got: int, left: int) -> None:
     policy.policy_hand_on.argtypes = (ctypes.c_char_p, ctypes.c_size_t, ctypes.c_longlong, ctypes.c_longlong)
     policy.policy_hand_on.restype = ctypes.c_longlong
-    rest = worth_of(worth) - max(got, 1) if worth else 0
+    rest = wakeup_count(worth) - max(got, 1) if worth else 0
     if worth == b"beat":
-        rest = min(left, WORTH_MAX) if got else 0
+        rest = min(left, MAX_WAKEUPS_PER_TOKEN) if got else 0
     found = policy.policy_hand_on(worth, len(worth), got, left)
-    assert halves(found) == halves(max(rest, 0))
+    assert split_wakeups(found) == split_wakeups(max(rest, 0))
 
 
 NOW = 1_700_000_000_000
-BASE = Names(b"emq:{q}:")
+BASE = KeyNames(b"emq:{q}:")
 INSTANTS = st.sampled_from([0.0, -inf, inf, 1e15]) | st.sampled_from([-1.5, 0.0, 0.25, 1.0, 7.5, 999.5, 1000.0, 1000.5])
 AWAY = ["", "me", "me ", "me 5", f"me {NOW}", f"mes {NOW + 1}", "you " + "9" * 400]
 FORMS = [f"you  {NOW}", f" you {NOW}", f"you {NOW} ", f"you {NOW}x", f"y\tu {NOW}"]
@@ -229,9 +229,9 @@ def test_it_parks_as_the_model_does(
 ) -> None:
     space, instant = Keyspace(now_ms=NOW), NOW + after
     if watch:
-        space.string(BASE.of(b"watch")).set(watch.encode())
+        space.string(BASE.key(b"watch")).set(watch.encode())
     due, wait_ms = park(space, BASE, watcher, instant, offered)
-    written = (space.string(BASE.of(b"watch")).get() or b"").decode()
+    written = (space.string(BASE.key(b"watch")).get() or b"").decode()
     outcome = (ctypes.c_longlong * 3)()
     text = watch.encode()
     text_of = (ctypes.c_char_p, ctypes.c_size_t)

@@ -7,18 +7,18 @@ from typing import Any, cast
 import pytest
 
 from echomq.clock import SYSTEM_CLOCK
-from echomq.process.beside import beside, ends_when_idle, ends_when_large
-from echomq.process.ending import Ending
-from echomq.process.ends import End
-from echomq.worker import TaskWorker
-from echomq.worker.vitals import Vitals
+from echomq.process.beside import enforce_memory_limit, run_monitors, stop_when_idle
+from echomq.process.ending import ExitReason
+from echomq.process.ends import WorkerExitCode
+from echomq.worker import Worker as TaskWorker
+from echomq.worker.vitals import ConsumerHealth
 
 
 class Worker:
     """Says what it is told to say, and counts what it is asked."""
 
     def __init__(self) -> None:
-        self.stands: list[Vitals] = []
+        self.stands: list[ConsumerHealth] = []
         self.stops = 0
         self.looks = asyncio.Semaphore(0)
 
@@ -26,7 +26,7 @@ class Worker:
     def is_stopping(self) -> bool:
         return self.stops > 0
 
-    def vitals(self) -> Sequence[Vitals]:
+    def vitals(self) -> Sequence[ConsumerHealth]:
         self.looks.release()
         return self.stands
 
@@ -39,20 +39,22 @@ class Worker:
                 await self.looks.acquire()
 
 
-def stands(*, answered_ms: int, is_idle: bool = True) -> Vitals:
-    return Vitals(queue="mail", asked_ms=0, answered_ms=answered_ms, has_room=True, is_idle=is_idle)
+def stands(*, answered_ms: int, is_idle: bool = True) -> ConsumerHealth:
+    return ConsumerHealth(
+        queue="mail", last_fetch_ms=0, last_successful_fetch_ms=answered_ms, has_capacity=True, is_idle=is_idle
+    )
 
 
-def made() -> tuple[Worker, TaskWorker, Ending]:
+def made() -> tuple[Worker, TaskWorker, ExitReason]:
     worker = Worker()
-    return worker, cast("TaskWorker", worker), Ending(cast("TaskWorker", worker))
+    return worker, cast("TaskWorker", worker), ExitReason(cast("TaskWorker", worker))
 
 
 async def test_a_burst_ends_only_when_an_ask_sent_since_all_ended_brought_nothing() -> None:
     worker, as_worker, ending = made()
     before_ms = SYSTEM_CLOCK.monotonic_ms()
     later_ms = before_ms + 3_600_000
-    async with beside(ending, [ends_when_idle(as_worker, ending, stall_ms=1)]):
+    async with run_monitors(ending, [stop_when_idle(as_worker, ending, stall_ms=1)]):
         await worker.looked_at(3)  # nothing has begun
         worker.stands = [stands(answered_ms=before_ms - 1), stands(answered_ms=later_ms)]
         await worker.looked_at(5)  # one of the answers is older than the rest
@@ -64,14 +66,14 @@ async def test_a_burst_ends_only_when_an_ask_sent_since_all_ended_brought_nothin
             while not worker.stops:
                 await worker.looks.acquire()
                 await asyncio.sleep(0)
-    assert (ending.why, ending.end) == ("nothing is left to do", End.STOPPED)
+    assert (ending.message, ending.code) == ("nothing is left to do", WorkerExitCode.OK)
 
 
 async def test_a_limit_that_is_met_while_it_stops_already_does_not_hurry_it() -> None:
     worker, _, ending = made()
     worker.stop()
-    await ends_when_large(1, ending)
-    assert (worker.stops, ending.why, ending.end) == (1, "told to", End.STOPPED)
+    await enforce_memory_limit(1, ending)
+    assert (worker.stops, ending.message, ending.code) == (1, "told to", WorkerExitCode.OK)
 
 
 async def test_a_part_that_fails_ends_the_process_and_says_so(caplog: pytest.LogCaptureFixture) -> None:
@@ -82,8 +84,8 @@ async def test_a_part_that_fails_ends_the_process_and_says_so(caplog: pytest.Log
         failed.set()
         raise ZeroDivisionError
 
-    async with beside(ending, [fails()]):
+    async with run_monitors(ending, [fails()]):
         await failed.wait()
         await asyncio.sleep(0)
-    assert (worker.stops, ending.end) == (1, End.FAILED)
+    assert (worker.stops, ending.code) == (1, WorkerExitCode.FAILED)
     assert "a part of the process failed" in caplog.text

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from echomq.errors import InvalidApp, InvalidOption
-from echomq.process.find_app import check_queues, find_app
+from echomq.errors import InvalidAppError, InvalidOptionError
+from echomq.process.find_app import check_queues, load_app
 
 BARE = "from echomq import EchoMQ\napp = EchoMQ('valkey://x')\n"
 FILES = {
@@ -37,7 +37,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def test_an_application_is_found_in_the_current_directory_however_deep_it_lies() -> None:
-    assert find_app("good:app") is find_app("pack.tasks:app") is find_app("pack.tasks:Box.inner")
+    assert load_app("good:app") is load_app("pack.tasks:app") is load_app("pack.tasks:Box.inner")
 
 
 @pytest.mark.parametrize(
@@ -66,17 +66,17 @@ def test_an_application_is_found_in_the_current_directory_however_deep_it_lies()
     ],
 )
 def test_what_is_wrong_is_a_sentence(place: str, words: str) -> None:
-    with pytest.raises(InvalidApp) as caught:
-        find_app(place)
+    with pytest.raises(InvalidAppError) as caught:
+        load_app(place)
     assert words in str(caught.value)
-    assert caught.value.place == place
+    assert caught.value.target == place
 
 
 def test_of_an_error_in_the_module_only_its_own_part_of_the_traceback_is_shown(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with pytest.raises(InvalidApp):
-        find_app("breaks:app")
+    with pytest.raises(InvalidAppError):
+        load_app("breaks:app")
     shown = capsys.readouterr().err
     assert 'breaks.py", line 1' in shown
     assert shown.count("File ") == 1
@@ -93,15 +93,15 @@ def test_what_echomq_finds_in_the_module_is_a_sentence_with_the_line_and_no_trac
     place: str, words: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ECHOMQ_URL", "localhost:6379")
-    with pytest.raises(InvalidApp) as caught:
-        find_app(place)
+    with pytest.raises(InvalidAppError) as caught:
+        load_app(place)
     assert "importing it failed at " in str(caught.value)
     assert words in str(caught.value)
     assert capsys.readouterr().err == ""
 
 
 def test_a_queue_of_no_task_is_refused() -> None:
-    app = find_app("good:app")
+    app = load_app("good:app")
     check_queues(app, ["mail"])
-    with pytest.raises(InvalidOption, match=r"allowed is the queues of its tasks, mail \(did you mean mail\?\)"):
+    with pytest.raises(InvalidOptionError, match=r"allowed is the queues of its tasks, mail \(did you mean mail\?\)"):
         check_queues(app, ["mial"])

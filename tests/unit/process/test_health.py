@@ -6,14 +6,21 @@ from dataclasses import replace
 
 import pytest
 
-from echomq.process.health import answer
-from echomq.process.pulse import Pulse
+from echomq.process.health import build_response
+from echomq.process.pulse import HealthReport
 from echomq.process.watchdog import Watchdog
-from echomq.worker.vitals import Vitals
+from echomq.worker.vitals import ConsumerHealth
 
 
-def vitals(asked_ms: int, *, has_room: bool = True, queue: str = "mail", crash: str = "") -> Vitals:
-    return Vitals(queue=queue, asked_ms=asked_ms, answered_ms=0, has_room=has_room, is_idle=False, crash=crash)
+def vitals(asked_ms: int, *, has_room: bool = True, queue: str = "mail", crash: str = "") -> ConsumerHealth:
+    return ConsumerHealth(
+        queue=queue,
+        last_fetch_ms=asked_ms,
+        last_successful_fetch_ms=0,
+        has_capacity=has_room,
+        is_idle=False,
+        crash=crash,
+    )
 
 
 def test_a_worker_that_has_room_and_does_not_ask_is_dead() -> None:
@@ -56,18 +63,18 @@ def test_each_queue_is_judged_and_a_crash_at_once() -> None:
     assert "crashed: boom" in dog.look([vitals(40_000, crash="boom"), both[1]], 40_000)
 
 
-async def told(request: str, *pulses: Pulse) -> tuple[int, dict[str, object]]:
-    async def ask() -> Sequence[Pulse]:
+async def told(request: str, *pulses: HealthReport) -> tuple[int, dict[str, object]]:
+    async def ask() -> Sequence[HealthReport]:
         return pulses
 
-    head, _, body = (await answer(request.encode(), ask)).partition(b"\r\n\r\n")
+    head, _, body = (await build_response(request.encode(), ask)).partition(b"\r\n\r\n")
     assert f"Content-Length: {len(body)}".encode() in head or not body
     return int(head.split()[1]), json.loads(body or b"{}")
 
 
-WELL = Pulse(pid=1, running=3, counts={"completed": 2})
-DEAD = Pulse(pid=2, why_dead="it hangs", counts={"completed": 5})
-UNREADY = Pulse(pid=3, why_unready="no link")
+WELL = HealthReport(pid=1, running=3, counts={"completed": 2})
+DEAD = HealthReport(pid=2, why_dead="it hangs", counts={"completed": 5})
+UNREADY = HealthReport(pid=3, why_unready="no link")
 
 
 @pytest.mark.parametrize(
@@ -82,7 +89,7 @@ UNREADY = Pulse(pid=3, why_unready="no link")
         ("/ready", [UNREADY, WELL], 200, []),
     ],
 )
-async def test_what_is_told(path: str, pulses: list[Pulse], status: int, why: list[str]) -> None:
+async def test_what_is_told(path: str, pulses: list[HealthReport], status: int, why: list[str]) -> None:
     found, said = await told(f"GET {path} HTTP/1.1\r\n\r\n", *pulses)
     assert (found, said["why"], said["ok"]) == (status, why, status == 200)
     assert said["counts"] == ({"completed": 7} if DEAD in pulses else {"completed": 2} if WELL in pulses else {})

@@ -8,7 +8,7 @@ import typer
 
 from echomq.cli import _worker_tree
 from echomq.cli._tree import app
-from echomq.process import Plan
+from echomq.process import RuntimeConfig
 from echomq.worker import WorkerOptions
 from tests.pages import page
 
@@ -41,9 +41,9 @@ def test_the_table_has_every_flag_and_no_other() -> None:
 
 
 def test_what_a_worker_is_told_by_flags_is_what_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    plans: list[Plan] = []
+    plans: list[RuntimeConfig] = []
 
-    def run(plan: Callable[[], Plan]) -> int:
+    def run(plan: Callable[[], RuntimeConfig]) -> int:
         plans.append(plan())
         return 0
 

@@ -7,10 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.errors import AuthRefused, Closed, Disconnected, Overloaded, ProtocolError, UnexpectedHello
+from echomq.errors import (
+    AuthenticationError,
+    ClosedError,
+    DisconnectedError,
+    OverloadedError,
+    ProtocolError,
+    UnexpectedHelloError,
+)
 from echomq.options import ConnectionOptions
-from echomq.resp.connection import Connection, Phase, pack
-from echomq.resp.greeting import GreetingSettings
+from echomq.resp.connection import ConnectionState, RespProtocol, pack
+from echomq.resp.greeting import HandshakeSettings
 from echomq.resp.reply import ErrorReply, Reply
 
 HELLO = b"%2\r\n$6\r\nserver\r\n$6\r\nvalkey\r\n$5\r\nproto\r\n:3\r\n"
@@ -36,68 +43,68 @@ REPLIES: list[tuple[bytes, Reply]] = [
 ]
 
 
-def connection(*, in_flight_max: int = 100) -> Connection[str]:
-    return Connection(GreetingSettings(options=ConnectionOptions(in_flight_max=in_flight_max)))
+def connection(*, max_in_flight: int = 100) -> RespProtocol[str]:
+    return RespProtocol(HandshakeSettings(options=ConnectionOptions(max_in_flight=max_in_flight)))
 
 
-def ready(*, in_flight_max: int = 100) -> Connection[str]:
-    made = connection(in_flight_max=in_flight_max)
-    made.take()
+def ready(*, max_in_flight: int = 100) -> RespProtocol[str]:
+    made = connection(max_in_flight=max_in_flight)
+    made.data_to_send()
     assert made.receive(HELLO) == []
-    made.take()
+    made.data_to_send()
     assert made.receive(VERSION) == []
     assert made.is_ready
     return made
 
 
-def asked(*entries: str) -> Connection[str]:
+def asked(*entries: str) -> RespProtocol[str]:
     """A ready connection whose commands have been written."""
     made = ready()
     for entry in entries:
         made.send(entry, pack((b"ECHO", entry)))
-    made.take()
+    made.data_to_send()
     return made
 
 
-def feed_all(made: Connection[str], pieces: list[bytes]) -> list[tuple[str | None, Reply]]:
+def feed_all(made: RespProtocol[str], pieces: list[bytes]) -> list[tuple[str | None, Reply]]:
     return [done for piece in pieces for done in made.receive(piece)]
 
 
 class TestGreeting:
     def test_the_first_bytes_are_hello(self) -> None:
         made = connection()
-        assert made.take() == pack((b"HELLO", 3))
-        assert made.take() == b""
+        assert made.data_to_send() == pack((b"HELLO", 3))
+        assert made.data_to_send() == b""
 
     def test_each_reply_brings_the_next_command(self) -> None:
         made = connection()
-        made.take()
+        made.data_to_send()
         made.receive(HELLO)
-        assert made.take() == pack((b"GET", b"{emq}:version"))
-        assert made.phase is Phase.GREETING
+        assert made.data_to_send() == pack((b"GET", b"{emq}:version"))
+        assert made.state is ConnectionState.HANDSHAKE
         made.receive(VERSION)
         assert made.is_ready
-        assert made.greeted is not None
-        assert made.greeted.resp == 3
+        assert made.server_info is not None
+        assert made.server_info.resp == 3
 
     def test_nothing_may_be_sent_before_its_end(self) -> None:
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             connection().send("a", b"")
 
     @pytest.mark.parametrize("data", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"SSH-2.0-x\r\n", b"\x15\x03\x01\x00\x02"])
     def test_another_protocol_is_unexpected(self, data: bytes) -> None:
         made = connection()
         made.receive(data)
-        assert isinstance(made.error, UnexpectedHello)
+        assert isinstance(made.error, UnexpectedHelloError)
 
     def test_a_refusal_ends_the_connection_and_stays(self) -> None:
         made = connection()
         made.receive(b"-WRONGPASS no\r\n")
-        assert isinstance(made.error, AuthRefused)
+        assert isinstance(made.error, AuthenticationError)
         for _ in range(2):
-            with pytest.raises(AuthRefused):
+            with pytest.raises(AuthenticationError):
                 made.send("a", b"")
-            with pytest.raises(AuthRefused):
+            with pytest.raises(AuthenticationError):
                 made.receive(b"+OK\r\n")
 
     def test_pushes_do_not_disturb_it(self) -> None:
@@ -122,7 +129,7 @@ class TestReplies:
     def test_trailing_bytes_wait_for_their_rest(self) -> None:
         made = asked("a", "b")
         assert made.receive(b":1\r\n$3\r\nx") == [("a", 1)]
-        assert list(made.waiting) == ["b"]
+        assert list(made.pending) == ["b"]
         assert made.receive(b"yz\r\n") == [("b", b"xyz")]
 
     def test_false_is_a_reply(self) -> None:
@@ -132,7 +139,7 @@ class TestReplies:
         done = asked("a", "b").receive(b"-WRONGTYPE no\r\n*2\r\n:1\r\n-OOM full\r\n")
         (_, alone), (_, listed) = done
         assert isinstance(alone, ErrorReply)
-        assert alone.word == "WRONGTYPE"
+        assert alone.code == "WRONGTYPE"
         assert isinstance(listed, list)
         assert isinstance(listed[1], ErrorReply)
 
@@ -151,13 +158,13 @@ class TestReplies:
         made.send("a", pack((b"PING",)))
         made.receive(b"+PONG\r\n")
         assert isinstance(made.error, ProtocolError)
-        assert made.end(Disconnected("x")).unsent == ["a"]
+        assert made.abort(DisconnectedError("x")).unsent == ["a"]
 
     def test_what_was_whole_before_broken_bytes_is_returned(self) -> None:
         made = asked("a", "b")
         assert made.receive(b":1\r\n?broken\r\n") == [("a", 1)]
         assert isinstance(made.error, ProtocolError)
-        assert made.end(Disconnected("x")).sent == ["b"]
+        assert made.abort(DisconnectedError("x")).sent == ["b"]
 
     def test_a_broken_connection_says_so_at_each_use(self) -> None:
         made = asked("a")
@@ -182,7 +189,9 @@ class TestReplies:
             if made.error is not None:
                 assert isinstance(made.error, ProtocolError)
                 break
-        assert [*answered, *made.end(Disconnected("x")).sent] == list("abcdefgh"), "each command ends exactly once"
+        assert [*answered, *made.abort(DisconnectedError("x")).sent] == list("abcdefgh"), (
+            "each command ends exactly once"
+        )
 
     @given(st.lists(st.sampled_from(REPLIES), min_size=1, max_size=20), st.data())
     def test_any_cut_of_the_stream_gives_the_same_replies(
@@ -201,41 +210,41 @@ class TestSending:
         made = ready()
         made.send("a", b"1")
         made.send_all(["b", "c"], [b"2", b"3"])
-        assert made.take() == b"123"
-        assert made.take() == b""
+        assert made.data_to_send() == b"123"
+        assert made.data_to_send() == b""
 
     def test_the_bound_refuses_and_queues_nothing(self) -> None:
-        made = ready(in_flight_max=2)
+        made = ready(max_in_flight=2)
         made.send("a", b"1")
-        with pytest.raises(Overloaded):
+        with pytest.raises(OverloadedError):
             made.send_all(["b", "c"], [b"2", b"3"])
         made.send("b", b"2")
-        with pytest.raises(Overloaded):
+        with pytest.raises(OverloadedError):
             made.send("c", b"3")
-        assert made.take() == b"12"
+        assert made.data_to_send() == b"12"
         assert made.receive(b":1\r\n") == [("a", 1)]
         made.send("c", b"3")
         assert made.in_flight == 2
 
     def test_a_repetition_is_taken_beyond_the_bound_and_while_closing(self) -> None:
-        made = ready(in_flight_max=1)
+        made = ready(max_in_flight=1)
         made.send("a", b"1")
         made.close()
-        made.send_besides("b", b"2")
-        assert made.take() == b"12"
+        made.send_internal("b", b"2")
+        assert made.data_to_send() == b"12"
 
     def test_a_lost_link_tells_sent_from_unsent(self) -> None:
         made = ready()
         for entry in "abc":
             made.send(entry, b"x")
-        made.take()
+        made.data_to_send()
         made.receive(b":1\r\n")
         made.send("d", b"x")
-        lost = made.end(Disconnected("gone"))
+        lost = made.abort(DisconnectedError("gone"))
         assert (lost.sent, lost.unsent) == (["b", "c"], ["d"])
-        again = made.end(Disconnected("gone"))
+        again = made.abort(DisconnectedError("gone"))
         assert (again.sent, again.unsent) == ([], [])
-        with pytest.raises(Disconnected, match="gone"):
+        with pytest.raises(DisconnectedError, match="gone"):
             made.send("e", b"x")
 
     def test_packing_writes_numbers_as_text(self) -> None:
@@ -247,7 +256,7 @@ class TestClosing:
         made = asked("a", "b")
         made.close()
         assert not made.is_drained
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             made.send("c", b"")
         made.receive(b":1\r\n")
         assert not made.is_drained
@@ -262,16 +271,16 @@ class TestClosing:
     def test_while_greeting_it_ends_the_connection(self) -> None:
         made = connection()
         made.close()
-        assert isinstance(made.error, Closed)
+        assert isinstance(made.error, ClosedError)
 
 
 class TestSubscribing:
     CONFIRMED = b">3\r\n$9\r\nsubscribe\r\n$1\r\na\r\n:1\r\n"
 
-    def subscribed(self) -> Connection[str]:
+    def subscribed(self) -> RespProtocol[str]:
         made = ready()
         made.subscribe("s", [b"a", b"b"])
-        assert made.take() == pack((b"SUBSCRIBE", b"a", b"b"))
+        assert made.data_to_send() == pack((b"SUBSCRIBE", b"a", b"b"))
         return made
 
     def test_the_last_confirmation_is_its_reply(self) -> None:
@@ -289,17 +298,17 @@ class TestSubscribing:
     def test_leaving_a_channel_is_answered_by_a_push_alone(self) -> None:
         made = ready()
         made.unsubscribe([b"a"])
-        assert (made.take(), made.in_flight) == (pack((b"UNSUBSCRIBE", b"a")), 0)
+        assert (made.data_to_send(), made.in_flight) == (pack((b"UNSUBSCRIBE", b"a")), 0)
         made.send("ping", pack((b"PING",)))
-        made.take()
+        made.data_to_send()
         left = b">3\r\n$11\r\nunsubscribe\r\n$1\r\na\r\n:0\r\n"
         assert made.receive(left + b"+PONG\r\n") == [(None, [b"unsubscribe", b"a", 0]), ("ping", b"PONG")]
 
     def test_a_dead_connection_leaves_nothing(self) -> None:
         made = ready()
-        made.end(Closed("gone"))
+        made.abort(ClosedError("gone"))
         made.unsubscribe([b"a"])
-        assert made.take() == b""
+        assert made.data_to_send() == b""
 
     def test_a_refusal_is_its_reply(self) -> None:
         ((entry, reply),) = self.subscribed().receive(b"-NOPERM no\r\n")

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from echomq.errors import Disconnected, EchoMQError, WrongType
+from echomq.errors import DisconnectedError, EchoMQError, WrongTypeError
 from echomq.ids import JobId
 from echomq.results.crowd import Crowd
 
-JOBS = [JobId.of_snowflake(number) for number in range(1, 2_502)]
+JOBS = [JobId.from_snowflake(number) for number in range(1, 2_502)]
 BROKEN = JOBS[1]
 
 
@@ -25,7 +25,7 @@ class Server:
         await asyncio.sleep(0)
         if self.error is not None:
             raise self.error
-        return [WrongType("WRONGTYPE", about=str(job)) if job == BROKEN else f"{queue} {job}" for job in jobs]
+        return [WrongTypeError("WRONGTYPE", operation=str(job)) if job == BROKEN else f"{queue} {job}" for job in jobs]
 
 
 async def test_thousands_who_come_together_ask_in_batches_and_each_hears_of_its_own_job() -> None:
@@ -59,13 +59,13 @@ async def test_an_error_about_one_job_is_raised_to_whoever_asked_about_it() -> N
     crowd = Crowd(Server().ask)
     good, broken = await asyncio.gather(*[crowd.answer("mail", job) for job in JOBS[:2]], return_exceptions=True)
     assert good == f"mail {JOBS[0]}"
-    assert isinstance(broken, WrongType)
+    assert isinstance(broken, WrongTypeError)
 
 
 async def test_an_error_about_all_is_raised_to_all_and_the_next_ones_ask_anew() -> None:
     server = Server()
     crowd = Crowd(server.ask)
-    server.error = Disconnected("the link was lost")
+    server.error = DisconnectedError("the link was lost")
     answers = await asyncio.gather(*[crowd.answer("mail", job) for job in JOBS[:3]], return_exceptions=True)
     assert answers == [server.error] * 3
     server.error = None

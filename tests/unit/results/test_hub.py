@@ -8,18 +8,18 @@ from typing import Any, TypeVar
 
 import pytest
 
-from echomq.errors import Closed, EchoMQError, NoPermission, Unknown, WrongType
+from echomq.errors import ClosedError, EchoMQError, NoPermissionError, OutcomeUnknownError, WrongTypeError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import Failed, Finished, Gone, Removed
 from echomq.results import hub as room
 from echomq.results.ears import Ears, OnMessage
-from echomq.results.hub import Hub
+from echomq.results.hub import AsyncResultWaiter
 from echomq.transitions.call import Call
 
 A = TypeVar("A")
 MAIL, WEB = QueueKeys("mail"), QueueKeys("web")
-JOBS = [JobId.of_snowflake(number) for number in range(1, 3_001)]
+JOBS = [JobId.from_snowflake(number) for number in range(1, 3_001)]
 WAITING = [b"waiting", b"pending", b"0"]
 
 
@@ -86,13 +86,13 @@ class Server(Ears):
             on_message(message)
 
 
-def waiting(hub: Hub, keys: QueueKeys, job: JobId) -> "asyncio.Future[Any]":
-    return asyncio.ensure_future(hub.end_of(keys, job))
+def waiting(hub: AsyncResultWaiter, keys: QueueKeys, job: JobId) -> "asyncio.Future[Any]":
+    return asyncio.ensure_future(hub.wait(keys, job))
 
 
 async def test_all_that_come_in_one_turn_are_asked_about_together() -> None:
     server = Server()
-    hub = Hub(server, server)
+    hub = AsyncResultWaiter(server, server)
     tasks = [waiting(hub, MAIL, job) for job in JOBS[:2_500]] + [waiting(hub, WEB, job) for job in JOBS[:10]]
     server.answers = {job: [b"gone"] for job in JOBS}
     assert await asyncio.gather(*tasks) == [Gone(job) for job in [*JOBS[:2_500], *JOBS[:10]]]
@@ -103,7 +103,7 @@ async def test_all_that_come_in_one_turn_are_asked_about_together() -> None:
 
 async def test_one_job_is_asked_about_once_for_all_who_wait_for_it() -> None:
     server = Server()
-    hub = Hub(server, server)
+    hub = AsyncResultWaiter(server, server)
     tasks = [waiting(hub, MAIL, JOBS[0]) for _ in range(5)]
     await server.until_asked(1)
     server.tell(b'{"event":"completed","job":"%b","attempts":2,"completed_at":7}\n"x"' % JOBS[0])
@@ -113,7 +113,7 @@ async def test_one_job_is_asked_about_once_for_all_who_wait_for_it() -> None:
 
 async def test_who_comes_in_the_turn_in_which_an_end_is_told_asks_anew() -> None:
     server = Server()
-    hub = Hub(server, server)
+    hub = AsyncResultWaiter(server, server)
     first = waiting(hub, MAIL, JOBS[0])
     await server.until_asked(1)
     server.answers = {JOBS[0]: [b"dead", b"no paper", b"3"]}
@@ -132,7 +132,7 @@ async def test_who_comes_in_the_turn_in_which_an_end_is_told_asks_anew() -> None
 )
 async def test_each_kind_of_end_is_told(message: bytes, end: Any) -> None:
     server = Server()
-    task = waiting(Hub(server, server), MAIL, JOBS[0])
+    task = waiting(AsyncResultWaiter(server, server), MAIL, JOBS[0])
     await server.until_asked(1)
     for strange in (b"", b"{", b'{"event":"completed"}', b'{"event":"new","job":"%b"}' % JOBS[0], message % JOBS[1]):
         server.tell(strange)
@@ -142,18 +142,18 @@ async def test_each_kind_of_end_is_told(message: bytes, end: Any) -> None:
 
 
 async def test_what_may_have_happened_is_asked_again_and_what_is_refused_is_raised() -> None:
-    server = Server(errors=[Unknown("x", repeatable=True, reason="it broke")])
-    hub = Hub(server, server)
+    server = Server(errors=[OutcomeUnknownError("x", idempotent=True, reason="it broke")])
+    hub = AsyncResultWaiter(server, server)
     task = waiting(hub, MAIL, JOBS[0])
     server.answers = {JOBS[0]: [b"completed", b"1", b"1", b"7"]}
     async with asyncio.timeout(10):  # long before all are asked about again
         assert await task == Finished(JOBS[0], b"1", 1, 7)
     assert server.trips == 2
 
-    server.errors = [NoPermission("NOPERM no", about="watch_many")]
+    server.errors = [NoPermissionError("NOPERM no", operation="watch_many")]
     server.answers = {}
     refused, other = waiting(hub, MAIL, JOBS[1]), waiting(hub, WEB, JOBS[2])
-    with pytest.raises(NoPermission):
+    with pytest.raises(NoPermissionError):
         await refused
     server.tell(b'{"event":"removed","job":"%b"}' % JOBS[2])
     assert await other == Removed(JOBS[2])
@@ -161,10 +161,10 @@ async def test_what_may_have_happened_is_asked_again_and_what_is_refused_is_rais
 
 async def test_a_row_that_is_no_hash_is_the_matter_of_its_job_alone() -> None:
     server = Server(answers={JOBS[0]: [b"broken"], JOBS[1]: [b"gone"]})
-    hub = Hub(server, server)
+    hub = AsyncResultWaiter(server, server)
     broken, gone = waiting(hub, MAIL, JOBS[0]), waiting(hub, MAIL, JOBS[1])
     assert await gone == Gone(JOBS[1])
-    with pytest.raises(WrongType):
+    with pytest.raises(WrongTypeError):
         await broken
 
 
@@ -175,14 +175,14 @@ async def test_what_a_reply_left_out_is_asked_in_the_next() -> None:
             return [answer[:1] if isinstance(answer, tuple) else answer for answer in answers]  # type: ignore[misc]
 
     server = Short(answers={job: [b"gone"] for job in JOBS})
-    hub = Hub(server, server)
+    hub = AsyncResultWaiter(server, server)
     assert len(await asyncio.gather(*(waiting(hub, MAIL, job) for job in JOBS[:3]))) == 3
     assert [len(asked) for asked in server.asked] == [3, 2, 1]
 
 
 async def test_another_link_has_all_asked_about_again() -> None:
     server = Server()
-    hub = Hub(server, server)
+    hub = AsyncResultWaiter(server, server)
     tasks = [waiting(hub, MAIL, job) for job in JOBS[:2]]
     await server.until_asked(1)
     server.link, server.answers = 2, {job: [b"gone"] for job in JOBS}
@@ -193,17 +193,17 @@ async def test_another_link_has_all_asked_about_again() -> None:
 
 
 async def test_all_are_asked_about_again_from_time_to_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(room, "ASK_AGAIN_S", 0.01)
+    monkeypatch.setattr(room, "RECHECK_INTERVAL_S", 0.01)
     server = Server()
-    task = waiting(Hub(server, server), MAIL, JOBS[0])
+    task = waiting(AsyncResultWaiter(server, server), MAIL, JOBS[0])
     await server.until_asked(3)
     server.answers = {JOBS[0]: [b"gone"]}
     assert await task == Gone(JOBS[0])
 
 
 async def test_where_messages_are_refused_it_asks_in_short_intervals(caplog: pytest.LogCaptureFixture) -> None:
-    server = Server(refusal=NoPermission("NOPERM no", about="subscribe"))
-    hub = Hub(server, server)
+    server = Server(refusal=NoPermissionError("NOPERM no", operation="subscribe"))
+    hub = AsyncResultWaiter(server, server)
     tasks = [waiting(hub, MAIL, job) for job in JOBS[:2]]
     await server.until_asked(3)
     assert server.asked[:2] == [[JOBS[0]], [JOBS[1]]], "by get_result, which writes nothing"
@@ -213,18 +213,18 @@ async def test_where_messages_are_refused_it_asks_in_short_intervals(caplog: pyt
 
 
 async def test_an_application_that_is_closed_ends_all_waits_and_nothing_is_left() -> None:
-    server = Server(refusal=Closed("this EchoMQ was closed"))
-    hub = Hub(server, server)
+    server = Server(refusal=ClosedError("this EchoMQ was closed"))
+    hub = AsyncResultWaiter(server, server)
     tasks = [waiting(hub, MAIL, job) for job in JOBS[:3]]
     for task in tasks:
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             await task
     assert server.lost == []
 
 
 async def test_the_task_ends_with_the_last_who_waits_and_begins_anew_with_the_next() -> None:
     server = Server()
-    hub = Hub(server, server)
+    hub = AsyncResultWaiter(server, server)
     before = len(asyncio.all_tasks())
     for trips in (1, 2):
         tasks = [waiting(hub, MAIL, job) for job in JOBS[:3]]

@@ -7,15 +7,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from echomq.errors import InvalidOption
-from echomq.schedules import Cron, Every, Missed, MissedWord, Plan, plan
-from echomq.schedules.plan import LOOKED_AT_MAX
+from echomq.errors import InvalidOptionError
+from echomq.schedules import Cron, Every, FiringPlan, MisfireMode, MisfirePolicy, plan_firing
+from echomq.schedules.plan import MAX_COUNTED_TICKS
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 policies = st.one_of(
-    st.builds(Missed.skip, grace_ms=st.integers(0, 3 * HOUR)),
-    st.just(Missed.once()),
-    st.builds(Missed.all, most=st.integers(1, 30)),
+    st.builds(MisfirePolicy.skip, grace_ms=st.integers(0, 3 * HOUR)),
+    st.just(MisfirePolicy.once()),
+    st.builds(MisfirePolicy.all, most=st.integers(1, 30)),
 )
 
 
@@ -26,9 +26,11 @@ def at(words: str) -> int:
 def test_case_61_a_daily_job_that_came_due_during_a_restart_runs_once() -> None:
     daily = Cron("0 16 * * *")
     due, now = at("2026-06-01 16:00:00"), at("2026-06-01 16:00:16")
-    for missed in (Missed(), Missed.skip(), Missed.all()):
-        assert plan(daily, missed, due_ms=due, now_ms=now) == Plan((due,), 0, due + DAY)
-    assert plan(daily, Missed.skip(grace_ms=15_000), due_ms=due, now_ms=now) == Plan((), 1, due + DAY)
+    for missed in (MisfirePolicy(), MisfirePolicy.skip(), MisfirePolicy.all()):
+        assert plan_firing(daily, missed, due_ms=due, now_ms=now) == FiringPlan((due,), 0, due + DAY)
+    assert plan_firing(daily, MisfirePolicy.skip(grace_ms=15_000), due_ms=due, now_ms=now) == FiringPlan(
+        (), 1, due + DAY
+    )
 
 
 @pytest.mark.parametrize("timing", [Cron("0 * * * *"), Every(HOUR)])
@@ -36,17 +38,21 @@ def test_of_three_days_without_a_worker_each_policy_makes_its_own(timing: Cron |
     due, now = at("2026-06-01 16:00:00"), at("2026-06-04 16:30:00")
     last = at("2026-06-04 16:00:00")
     after = last + HOUR
-    assert plan(timing, Missed.once(), due_ms=due, now_ms=now) == Plan((last,), 72, after)
-    assert plan(timing, Missed.skip(), due_ms=due, now_ms=now) == Plan((), 73, after)
-    assert plan(timing, Missed.skip(grace_ms=30 * MINUTE), due_ms=due, now_ms=now) == Plan((last,), 72, after)
-    assert plan(timing, Missed.all(most=2), due_ms=due, now_ms=now) == Plan((last - HOUR, last), 71, after)
-    assert len(plan(timing, Missed.all(), due_ms=due, now_ms=now).ticks) == 73
+    assert plan_firing(timing, MisfirePolicy.once(), due_ms=due, now_ms=now) == FiringPlan((last,), 72, after)
+    assert plan_firing(timing, MisfirePolicy.skip(), due_ms=due, now_ms=now) == FiringPlan((), 73, after)
+    assert plan_firing(timing, MisfirePolicy.skip(grace_ms=30 * MINUTE), due_ms=due, now_ms=now) == FiringPlan(
+        (last,), 72, after
+    )
+    assert plan_firing(timing, MisfirePolicy.all(max_catch_up=2), due_ms=due, now_ms=now) == FiringPlan(
+        (last - HOUR, last), 71, after
+    )
+    assert len(plan_firing(timing, MisfirePolicy.all(), due_ms=due, now_ms=now).ticks) == 73
 
 
 def test_a_tick_is_due_at_its_own_instant() -> None:
-    assert plan(Every(5), Missed(), due_ms=100, now_ms=100) == Plan((100,), 0, 105)
-    assert plan(Every(5), Missed(), due_ms=100, now_ms=104) == Plan((100,), 0, 105)
-    assert plan(Every(5), Missed(), due_ms=100, now_ms=105) == Plan((105,), 1, 110)
+    assert plan_firing(Every(5), MisfirePolicy(), due_ms=100, now_ms=100) == FiringPlan((100,), 0, 105)
+    assert plan_firing(Every(5), MisfirePolicy(), due_ms=100, now_ms=104) == FiringPlan((100,), 0, 105)
+    assert plan_firing(Every(5), MisfirePolicy(), due_ms=100, now_ms=105) == FiringPlan((105,), 1, 110)
 
 
 @given(
@@ -60,46 +66,48 @@ def test_a_tick_is_due_at_its_own_instant() -> None:
 )
 @settings(max_examples=200)
 def test_each_due_tick_is_fired_or_dropped_and_no_other(
-    timing: Cron | Every, missed: Missed, due: int, late: int
+    timing: Cron | Every, missed: MisfirePolicy, due: int, late: int
 ) -> None:
     if isinstance(timing, Every):
         timing = Every(timing.period_ms, due)
     now = due + late if isinstance(timing, Cron) else due + min(late, 500 * timing.period_ms)
-    made = plan(timing, missed, due_ms=due, now_ms=now)
+    made = plan_firing(timing, missed, due_ms=due, now_ms=now)
     ticks = [due, *takewhile(lambda tick: tick <= now, timing.runs_after(due))]
-    if len(ticks) <= LOOKED_AT_MAX:
+    if len(ticks) <= MAX_COUNTED_TICKS:
         assert made.dropped == len(ticks) - len(made.ticks)
     else:
         assert 0 < made.dropped <= len(ticks) - len(made.ticks)
     assert made.next_ms == next(timing.runs_after(now))
-    match missed.word:
-        case MissedWord.ONCE:
+    match missed.mode:
+        case MisfireMode.ONCE:
             assert made.ticks == (ticks[-1],)
-        case MissedWord.SKIP:
+        case MisfireMode.SKIP:
             assert made.ticks == ((ticks[-1],) if now - ticks[-1] <= missed.grace_ms else ())
-        case MissedWord.ALL:
-            assert made.ticks == tuple(ticks[-missed.most :])
+        case MisfireMode.ALL:
+            assert made.ticks == tuple(ticks[-missed.max_catch_up :])
 
 
 def test_a_text_of_each_minute_that_was_away_for_years_is_judged_without_counting_them_all() -> None:
     due, now = at("2016-01-01 00:00:00"), at("2026-01-01 00:00:30")
-    made = plan(Cron("* * * * *"), Missed.all(most=3), due_ms=due, now_ms=now)
+    made = plan_firing(Cron("* * * * *"), MisfirePolicy.all(max_catch_up=3), due_ms=due, now_ms=now)
     last = at("2026-01-01 00:00:00")
-    assert made == Plan((last - 2 * MINUTE, last - MINUTE, last), LOOKED_AT_MAX - 2, last + MINUTE)
+    assert made == FiringPlan((last - 2 * MINUTE, last - MINUTE, last), MAX_COUNTED_TICKS - 2, last + MINUTE)
 
 
 def test_a_tick_that_newer_rules_of_the_zone_do_not_know_is_fired_all_the_same() -> None:
     due = at("2026-06-01 16:05:00")
-    assert plan(Cron("0 * * * *"), Missed(), due_ms=due, now_ms=due + 1) == Plan((due,), 0, at("2026-06-01 17:00:00"))
+    assert plan_firing(Cron("0 * * * *"), MisfirePolicy(), due_ms=due, now_ms=due + 1) == FiringPlan(
+        (due,), 0, at("2026-06-01 17:00:00")
+    )
 
 
 @pytest.mark.parametrize(
     "numbers", [{"grace_ms": -1}, {"grace_ms": 1.5}, {"most": 0}, {"most": 1001}, {"word": "often"}, {"most": True}]
 )
 def test_a_policy_checks_itself(numbers: dict[str, int]) -> None:
-    with pytest.raises(InvalidOption):
-        Missed(**numbers)  # type: ignore[arg-type]  # what is tested
+    with pytest.raises(InvalidOptionError):
+        MisfirePolicy(**numbers)  # type: ignore[arg-type]  # what is tested
 
 
 def test_a_policy_is_taken_by_its_word() -> None:
-    assert Missed("all") == Missed.all()  # type: ignore[arg-type]  # as read from a record
+    assert MisfirePolicy("all") == MisfirePolicy.all()  # type: ignore[arg-type]  # as read from a record

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from echomq.schedules import Cron, Repeated, Skipped
+from echomq.schedules import Cron, DstFoldPolicy, DstGapPolicy
 from tests.unit.schedules.oracle import Field, Text, minute_by_minute, texts
 
 HOUR_MS = 3_600_000
@@ -51,12 +51,12 @@ TURNS = [
     text=texts,
     before_min=st.integers(-30 * 60, 40 * 60),
     second=st.integers(0, 59),
-    skipped=st.sampled_from(Skipped),
-    repeated=st.sampled_from(Repeated),
+    skipped=st.sampled_from(DstGapPolicy),
+    repeated=st.sampled_from(DstFoldPolicy),
 )
 @settings(max_examples=250)
 def test_they_are_those_of_the_oracle(
-    turn: tuple[str, str], text: Text, before_min: int, second: int, skipped: Skipped, repeated: Repeated
+    turn: tuple[str, str], text: Text, before_min: int, second: int, skipped: DstGapPolicy, repeated: DstFoldPolicy
 ) -> None:
     name, at = turn
     after_s = instant(at) - before_min * 60 + second
@@ -64,8 +64,8 @@ def test_they_are_those_of_the_oracle(
         text,
         ZoneInfo(name),
         after_s,
-        makes_up=skipped is Skipped.AFTER or (skipped is Skipped.CRON and text.is_fixed),
-        runs_again=repeated is Repeated.BOTH or (repeated is Repeated.CRON and not text.is_fixed),
+        makes_up=skipped is DstGapPolicy.AFTER or (skipped is DstGapPolicy.CRON and text.is_fixed),
+        runs_again=repeated is DstFoldPolicy.BOTH or (repeated is DstFoldPolicy.CRON and not text.is_fixed),
         minutes=MINUTES,
     )
     count = 20
@@ -99,7 +99,7 @@ def test_the_last_ones_are_the_end_of_all(turn: tuple[str, str], text: Text, spa
 
 
 def test_the_last_ones_of_years_are_found_without_walking_through_them() -> None:
-    cron = Cron("0 3 * * FRI", "Pacific/Apia", Skipped.SKIP)
+    cron = Cron("0 3 * * FRI", "Pacific/Apia", DstGapPolicy.SKIP)
     until_ms = instant("2012-01-03 00:00") * 1000  # right behind the day that was left out
     found = cron.last_runs(0, until_ms, 6)
     assert found == list(islice(cron.runs_after(found[0] - 1), 6))
@@ -118,19 +118,19 @@ def test_a_tick_comes_strictly_after_the_instant_given() -> None:
 
 def local(cron: Cron, after: str, count: int) -> list[str]:
     runs = islice(cron.runs_after(instant(after) * 1000), count)
-    return [datetime.fromtimestamp(run / 1000, ZoneInfo(cron.zone)).strftime("%d %H:%M%z") for run in runs]
+    return [datetime.fromtimestamp(run / 1000, ZoneInfo(cron.timezone)).strftime("%d %H:%M%z") for run in runs]
 
 
 @pytest.mark.parametrize(
     ("skipped", "runs"),
     [
-        (Skipped.CRON, ["28 02:30+0100", "29 03:00+0200", "30 02:30+0200"]),
-        (Skipped.AFTER, ["28 02:30+0100", "29 03:00+0200", "30 02:30+0200"]),
-        (Skipped.SKIP, ["28 02:30+0100", "30 02:30+0200", "31 02:30+0200"]),
+        (DstGapPolicy.CRON, ["28 02:30+0100", "29 03:00+0200", "30 02:30+0200"]),
+        (DstGapPolicy.AFTER, ["28 02:30+0100", "29 03:00+0200", "30 02:30+0200"]),
+        (DstGapPolicy.SKIP, ["28 02:30+0100", "30 02:30+0200", "31 02:30+0200"]),
     ],
 )
 def test_a_time_of_day_that_is_left_out_comes_right_after_the_jump_or_not_at_all(
-    skipped: Skipped, runs: list[str]
+    skipped: DstGapPolicy, runs: list[str]
 ) -> None:
     assert local(Cron("30 2 * * *", "Europe/Berlin", skipped), "2026-03-28 00:00", 3) == runs
 
@@ -138,13 +138,13 @@ def test_a_time_of_day_that_is_left_out_comes_right_after_the_jump_or_not_at_all
 @pytest.mark.parametrize(
     ("repeated", "runs"),
     [
-        (Repeated.CRON, ["25 02:30+0200", "26 02:30+0100"]),
-        (Repeated.FIRST, ["25 02:30+0200", "26 02:30+0100"]),
-        (Repeated.BOTH, ["25 02:30+0200", "25 02:30+0100"]),
+        (DstFoldPolicy.CRON, ["25 02:30+0200", "26 02:30+0100"]),
+        (DstFoldPolicy.FIRST, ["25 02:30+0200", "26 02:30+0100"]),
+        (DstFoldPolicy.BOTH, ["25 02:30+0200", "25 02:30+0100"]),
     ],
 )
-def test_a_time_of_day_that_is_shown_twice_comes_once_or_each_time(repeated: Repeated, runs: list[str]) -> None:
-    assert local(Cron("30 2 * * *", "Europe/Berlin", repeated=repeated), "2026-10-25 00:00", 2) == runs
+def test_a_time_of_day_that_is_shown_twice_comes_once_or_each_time(repeated: DstFoldPolicy, runs: list[str]) -> None:
+    assert local(Cron("30 2 * * *", "Europe/Berlin", dst_fold=repeated), "2026-10-25 00:00", 2) == runs
 
 
 def test_what_runs_every_so_often_goes_on_evenly_over_both_jumps() -> None:

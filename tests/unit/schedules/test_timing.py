@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.errors import InvalidOption
-from echomq.schedules import EVERY_MS_MAX, Cron, Every, Repeated, Skipped
+from echomq.errors import InvalidOptionError
+from echomq.schedules import MAX_PERIOD_MS, Cron, DstFoldPolicy, DstGapPolicy, Every
 
 NOW = 1_790_000_000_123
 
@@ -27,7 +27,7 @@ NOW = 1_790_000_000_123
     ],
 )
 def test_a_cron_text_has_one_normal_form(text: str, normal: str) -> None:
-    assert Cron(text).text == normal
+    assert Cron(text).expression == normal
     assert Cron(text) == Cron(normal)
 
 
@@ -53,13 +53,13 @@ def test_a_cron_text_has_one_normal_form(text: str, normal: str) -> None:
     ],
 )
 def test_a_text_that_is_none_is_refused_with_the_reason(text: str, said: str) -> None:
-    with pytest.raises(InvalidOption, match=said):
+    with pytest.raises(InvalidOptionError, match=said):
         Cron(text)
 
 
 @given(st.text(alphabet="0123456789*/,-#LWMONJAFEB @\n²é", max_size=40))
 def test_any_text_is_taken_or_refused_and_nothing_else(text: str) -> None:
-    with contextlib.suppress(InvalidOption):
+    with contextlib.suppress(InvalidOptionError):
         assert next(Cron(text).runs_after(NOW)) > NOW
 
 
@@ -67,27 +67,27 @@ def test_any_text_is_taken_or_refused_and_nothing_else(text: str) -> None:
     "zone", ["Nowhere/At_All", "", "localtime", "../../etc/passwd", "/etc/passwd", "Europe", None, 7]
 )
 def test_a_zone_that_is_none_is_refused(zone: str) -> None:
-    with pytest.raises(InvalidOption, match="IANA"):
+    with pytest.raises(InvalidOptionError, match="IANA"):
         Cron("@daily", zone)
 
 
 def test_policies_are_taken_by_their_words() -> None:
-    assert Cron("@daily", "UTC", "skip", "both") == Cron("@daily", "UTC", Skipped.SKIP, Repeated.BOTH)  # type: ignore[arg-type]  # as read from a record
-    with pytest.raises(InvalidOption, match="cron, after, skip"):
+    assert Cron("@daily", "UTC", "skip", "both") == Cron("@daily", "UTC", DstGapPolicy.SKIP, DstFoldPolicy.BOTH)  # type: ignore[arg-type]  # as read from a record
+    with pytest.raises(InvalidOptionError, match="cron, after, skip"):
         Cron("@daily", "UTC", "both")  # type: ignore[arg-type]  # what is tested
 
 
-@pytest.mark.parametrize("period", [0, -1, EVERY_MS_MAX + 1, 1.5, True, None])
+@pytest.mark.parametrize("period", [0, -1, MAX_PERIOD_MS + 1, 1.5, True, None])
 def test_a_period_is_a_whole_number_of_ms(period: int) -> None:
-    with pytest.raises(InvalidOption, match="period_ms"):
+    with pytest.raises(InvalidOptionError, match="period_ms"):
         Every(period)
 
 
 def test_a_period_can_be_given_as_a_timedelta() -> None:
-    assert Every.of(timedelta(minutes=5), phase_ms=7) == Every(300_000, 7)
+    assert Every.from_timedelta(timedelta(minutes=5), phase_ms=7) == Every(300_000, 7)
     for period in (timedelta(microseconds=1), timedelta(0), 5):
-        with pytest.raises(InvalidOption):
-            Every.of(period)  # type: ignore[arg-type]  # what is tested
+        with pytest.raises(InvalidOptionError):
+            Every.from_timedelta(period)  # type: ignore[arg-type]  # what is tested
 
 
 @given(period=st.integers(1, 10**9), phase=st.integers(0, 10**13), after=st.integers(0, 10**13))
@@ -99,5 +99,5 @@ def test_the_ticks_of_a_period_lie_whole_periods_from_the_phase(period: int, pha
 
 
 def test_nobody_knows_the_ticks_of_a_period_without_a_phase() -> None:
-    with pytest.raises(InvalidOption, match="phase_ms"):
+    with pytest.raises(InvalidOptionError, match="phase_ms"):
         next(Every(5).runs_after(0))

@@ -14,9 +14,9 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 
-from echomq.errors import BadInput, InvalidArguments, Unfit
-from echomq.tasks import Context, SendOptions, Task
-from tests.unit.tasks.parts import arrived, stage
+from echomq.errors import DecodeError, InvalidArgumentsError, ValidationError
+from echomq.tasks import Context, EnqueueOptions, Task
+from tests.unit.tasks.parts import make_app, round_trip
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -28,14 +28,14 @@ def taking(hint: Any, *, encoding: Any = "json") -> Task[..., Any]:
         return value
 
     function.__annotations__["value"] = hint
-    task: Task[..., Any] = stage().task(encoding=encoding)(function)
+    task: Task[..., Any] = make_app().task(encoding=encoding)(function)
     return task
 
 
 def refusal(task: Task[..., Any], *args: Any, **kwargs: Any) -> tuple[str | None, str]:
-    with pytest.raises(InvalidArguments) as refused:
+    with pytest.raises(InvalidArgumentsError) as refused:
         task.message(*args, **kwargs)
-    assert isinstance(refused.value, BadInput)
+    assert isinstance(refused.value, ValidationError)
     return refused.value.parameter, refused.value.reason
 
 
@@ -56,7 +56,7 @@ def welcome(user_id: int, subject: str = "", *, ctx: Context, copies: int = 1) -
                 "user",
                 (
                     "got an unexpected keyword argument 'user': do you mean `user_id`? It is no parameter (user_id,"
-                    f" subject, copies) and no option of enqueueing ({', '.join(SendOptions.__annotations__)})"
+                    f" subject, copies) and no option of enqueueing ({', '.join(EnqueueOptions.__annotations__)})"
                 ),
             ),
         ),
@@ -66,7 +66,7 @@ def welcome(user_id: int, subject: str = "", *, ctx: Context, copies: int = 1) -
     ],
 )
 def test_a_sentence_names_the_parameter(args: Any, kwargs: Any, answer: tuple[str | None, str]) -> None:
-    assert refusal(stage().task(welcome), *args, **kwargs) == answer
+    assert refusal(make_app().task(welcome), *args, **kwargs) == answer
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_sentence_names_the_parameter(args: Any, kwargs: Any, answer: tuple[st
 def test_a_context_without_a_hint_is_asked_for_one(args: Any, reason: str) -> None:
     def glob(ctx, depth: int) -> None: ...  # type: ignore[no-untyped-def]  # that is the point
 
-    task: Task[..., Any] = stage().task(glob)
+    task: Task[..., Any] = make_app().task(glob)
     assert refusal(task, *args)[1] == f"{reason}; hint `ctx` with `Context`, and the worker gives it"
 
 
@@ -96,10 +96,10 @@ def test_a_context_without_a_hint_is_asked_for_one(args: Any, reason: str) -> No
     ],
 )
 def test_a_name_that_is_nothing_gets_the_near_one(name: str, guess: str) -> None:
-    parameter, reason = refusal(stage().task(welcome), 1, **{name: 2})
+    parameter, reason = refusal(make_app().task(welcome), 1, **{name: 2})
     assert parameter == name
     assert reason.startswith(f"got an unexpected keyword argument {name!r}{guess}")
-    assert all(option in reason for option in (*SendOptions.__annotations__, "subject"))
+    assert all(option in reason for option in (*EnqueueOptions.__annotations__, "subject"))
 
 
 @dataclass
@@ -147,7 +147,7 @@ def test_a_sentence_names_the_class_that_the_hint_asks_for(hint: Any, value: Any
     ],
 )
 def test_so_does_the_sentence_about_a_payload_however_deep(value: bytes, sentence: str) -> None:
-    with pytest.raises(Unfit, match=re.escape(sentence)):
+    with pytest.raises(DecodeError, match=re.escape(sentence)):
         coder(taking(Order)).decode(b'{"value":%b}' % value)
 
 
@@ -156,8 +156,8 @@ def misuse(task: Task[..., Any]) -> None:
 
 
 def test_the_whole_sentence_says_that_nothing_was_sent() -> None:
-    with pytest.raises(InvalidArguments) as refused:
-        misuse(stage().task(welcome))
+    with pytest.raises(InvalidArgumentsError) as refused:
+        misuse(make_app().task(welcome))
     assert str(refused.value) == (
         "the task welcome does not take the arguments: Expected `int`, got `str` - at `$.user_id` (nothing was sent)"
     )
@@ -220,7 +220,7 @@ def test_a_value_that_would_not_arrive_is_refused(hint: Any, value: Any, sentenc
     ],
 )
 def test_a_value_may_arrive_as_the_hint_says(hint: Any, given: Any, there: Any) -> None:
-    value = arrived(taking(hint), given)
+    value = round_trip(taking(hint), given)
     assert value == there
     assert type(value) is type(there)
 
@@ -228,13 +228,13 @@ def test_a_value_may_arrive_as_the_hint_says(hint: Any, given: Any, there: Any) 
 def test_an_instant_keeps_its_place_in_time_and_loses_the_name_of_its_zone() -> None:
     for fold in (0, 1):  # the hour that comes twice
         given = datetime(2024, 10, 27, 2, 30, tzinfo=BERLIN, fold=fold)
-        value = arrived(taking(datetime), given)
+        value = round_trip(taking(datetime), given)
         assert value.timestamp() == given.timestamp()
         assert value.utcoffset() == given.utcoffset()
 
 
 def test_msgpack_knows_nan_and_ends_at_64_bits() -> None:
-    value = arrived(taking(float, encoding="msgpack"), float("nan"))
+    value = round_trip(taking(float, encoding="msgpack"), float("nan"))
     assert value != value  # NaN
     assert refusal(taking(int, encoding="msgpack"), 2**64)[0] == "value"
 
@@ -270,14 +270,14 @@ def usual_stack() -> Iterator[None]:
 @pytest.mark.usefixtures("usual_stack")
 def test_nesting_has_a_bound_on_both_sides() -> None:
     task = taking(Any)
-    assert arrived(task, deep(100)) == deep(100)
+    assert round_trip(task, deep(100)) == deep(100)
     assert refusal(task, deep(5_000))[1].startswith("it is nested too deeply")
-    with pytest.raises(Unfit, match="nested too deeply"):
+    with pytest.raises(DecodeError, match="nested too deeply"):
         coder(task).decode(b'{"value":' + b"[" * 100_000 + b"]" * 100_000 + b"}")
 
 
 def coder(task: Task[..., Any]) -> Any:
-    return task.definition.shape.arguments("json")
+    return task.definition.schema.arguments("json")
 
 
 @pytest.mark.parametrize(
@@ -293,8 +293,8 @@ def coder(task: Task[..., Any]) -> Any:
 def test_what_other_languages_may_write(arguments: bytes, there: dict[str, Any]) -> None:
     def function(value: int, other: str = "") -> None: ...
 
-    task = stage().task(function)
-    assert coder(task).call(coder(task).decode(arguments), {}) == ((), there)
+    task = make_app().task(function)
+    assert coder(task).to_call_args(coder(task).decode(arguments), {}) == ((), there)
 
 
 @pytest.mark.parametrize(
@@ -320,7 +320,7 @@ def test_what_other_languages_may_write(arguments: bytes, there: dict[str, Any])
     ],
 )
 def test_what_is_not_taken_from_other_languages(arguments: bytes, sentence: str) -> None:
-    with pytest.raises(Unfit) as refused:
+    with pytest.raises(DecodeError) as refused:
         coder(taking(int)).decode(arguments)
     assert sentence in refused.value.reason
     assert len(refused.value.reason) < 600
@@ -333,20 +333,20 @@ def test_a_default_is_the_functions_own_when_it_runs() -> None:
     def function(one: int, other: Any = missing) -> tuple[int, Any]:
         return one, other
 
-    task = stage().task(function)
+    task = make_app().task(function)
     assert task.message(1).arguments == b'{"one":1}'
-    assert arrived(task, 1) == (1, missing)
-    assert arrived(task, 1, None) == (1, None)
+    assert round_trip(task, 1) == (1, missing)
+    assert round_trip(task, 1, None) == (1, None)
 
 
 def test_a_parameter_may_move_and_one_with_a_default_may_be_added() -> None:
     def before(one: int, other: str) -> None: ...
     def after(other: str, *, added: int = 0, one: int) -> None: ...
 
-    made = [stage().task(name="moved")(each) for each in (before, after)]
+    made = [make_app().task(name="moved")(each) for each in (before, after)]
     old = made[0].message(1, "a").payload()
-    request = made[1].definition.shape.arguments("json")
-    assert request.call(request.decode(b'{"one":1,"other":"a"}'), {}) == ((), {"one": 1, "other": "a"})
+    request = made[1].definition.schema.arguments("json")
+    assert request.to_call_args(request.decode(b'{"one":1,"other":"a"}'), {}) == ((), {"one": 1, "other": "a"})
     assert b'{"one":1,"other":"a"}' in old
 
 
@@ -366,14 +366,14 @@ def every_kind(one: int, /, two: int = 2, *rest: int, three: int, four: int = 4,
     ],
 )
 def test_every_kind_of_parameter_travels_under_its_name(args: Any, kwargs: Any, arguments: bytes) -> None:
-    task = stage().task(every_kind)
+    task = make_app().task(every_kind)
     assert task.message(*args, **kwargs).arguments == arguments
-    assert arrived(task, *args, **kwargs) == every_kind(*args, **kwargs)
+    assert round_trip(task, *args, **kwargs) == every_kind(*args, **kwargs)
 
 
 def test_rest_that_was_written_without_what_stands_before_it_gets_the_defaults() -> None:
-    task = stage().task(every_kind)
-    args, kwargs = coder(task).call(coder(task).decode(b'{"one":1,"rest":[6],"three":3}'), {})
+    task = make_app().task(every_kind)
+    args, kwargs = coder(task).to_call_args(coder(task).decode(b'{"one":1,"rest":[6],"three":3}'), {})
     assert every_kind(*args, **kwargs) == (1, 2, (6,), 3, 4, {})
 
 
@@ -381,8 +381,8 @@ def test_rest_that_was_written_without_what_stands_before_it_gets_the_defaults()
 def test_more_cannot_name_another_parameter(name: str) -> None:
     def function(one: int, /, two: int = 2, *, three: int = 3, ctx: Context | None = None, **more: int) -> None: ...
 
-    task = stage().task(function)
-    with pytest.raises(Unfit, match=f"it has `{name}`, which is another parameter") as refused:
+    task = make_app().task(function)
+    with pytest.raises(DecodeError, match=f"it has `{name}`, which is another parameter") as refused:
         coder(task).decode(b'{"one":1,"more":{"%b":1}}' % name.encode())
     assert refused.value.parameter == "more"
 
@@ -390,7 +390,7 @@ def test_more_cannot_name_another_parameter(name: str) -> None:
 def test_more_does_not_take_what_the_worker_gives() -> None:
     def function(ctx: Context, **more: int) -> None: ...
 
-    assert refusal(stage().task(function), ctx=5) == ("ctx", "`ctx` is given by the worker")
+    assert refusal(make_app().task(function), ctx=5) == ("ctx", "`ctx` is given by the worker")
 
 
 def test_what_is_injected_is_called_with_beside_the_arguments() -> None:
@@ -400,17 +400,17 @@ def test_what_is_injected_is_called_with_beside_the_arguments() -> None:
     def by_name(one: int, ctx: Context, two: int = 2) -> Any:
         return one, ctx, two
 
-    assert arrived(stage().task(by_position), 1, 2, 3) == (Context, 1, (2, 3))
-    assert arrived(stage().task(by_name), 1, two=3) == (1, Context, 3)
+    assert round_trip(make_app().task(by_position), 1, 2, 3) == (Context, 1, (2, 3))
+    assert round_trip(make_app().task(by_name), 1, two=3) == (1, Context, 3)
 
 
 def test_a_function_without_parameters_takes_none() -> None:
     def function() -> str:
         return "ran"
 
-    task = stage().task(function)
+    task = make_app().task(function)
     assert task.message().payload() == b'{"task":"function","args":{}}'
-    assert arrived(task) == "ran"
+    assert round_trip(task) == "ran"
     assert refusal(task, 1) == (None, "too many positional arguments")
 
 
@@ -422,7 +422,7 @@ def test_handlers_of_hooks_that_raise_anything_are_refused() -> None:
             if self.number > 1:
                 raise KeyError(self.number)
 
-    with pytest.raises(Unfit, match="2") as refused:
+    with pytest.raises(DecodeError, match="2") as refused:
         coder(taking(Picky)).decode(b'{"value":{"number":2}}')
     assert isinstance(refused.value.__cause__, KeyError)
 
@@ -431,4 +431,4 @@ def test_the_checks_hold_for_functions_too_many_to_list() -> None:
     names = [f"a{at}" for at in range(200)]
     scope: dict[str, Callable[..., Any]] = {}
     exec(f"def wide({', '.join(names)}): return sum([{', '.join(names)}])", scope)
-    assert arrived(stage().task(scope["wide"]), *range(200)) == sum(range(200))
+    assert round_trip(make_app().task(scope["wide"]), *range(200)) == sum(range(200))

@@ -2,9 +2,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.tasks.backoff import Backoff
-from tests.hands import FixedDice
+from tests.hands import FixedRandom
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ from tests.hands import FixedDice
 def test_the_wait_grows_from_first_to_last_and_jitter_takes_its_share(
     policy: Backoff, attempt: int, dice: float, delay_ms: int
 ) -> None:
-    assert policy.delay_ms(attempt, FixedDice(dice)) == delay_ms
+    assert policy.delay_ms(attempt, FixedRandom(dice)) == delay_ms
 
 
 @given(
@@ -44,7 +44,7 @@ def test_the_wait_grows_from_first_to_last_and_jitter_takes_its_share(
     st.floats(0.0, 1.0, exclude_max=True),
 )
 def test_the_wait_is_always_a_whole_number_up_to_last(policy: Backoff, attempt: int, dice: float) -> None:
-    delay_ms = policy.delay_ms(attempt, FixedDice(dice))
+    delay_ms = policy.delay_ms(attempt, FixedRandom(dice))
     assert isinstance(delay_ms, int)
     assert 0 <= delay_ms <= policy.last_ms
 
@@ -54,5 +54,5 @@ def test_the_wait_is_always_a_whole_number_up_to_last(policy: Backoff, attempt: 
     [{"first_ms": -1}, {"first_ms": 5, "last_ms": 4}, {"factor": 0.9}, {"factor": float("nan")}, {"jitter": 1.1}],
 )
 def test_a_policy_outside_its_range_is_refused(values: dict[str, float]) -> None:
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         Backoff(**values)  # type: ignore[arg-type]  # on purpose

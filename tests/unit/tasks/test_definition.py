@@ -5,11 +5,11 @@ from typing import Any, TypeVar
 
 import pytest
 
-from echomq.errors import BadInput, InvalidName, InvalidOption, InvalidTask, UnknownOption
-from echomq.tasks import Again, Backoff, Kind, Policy, Task
-from echomq.tasks.definition import RESULT_TTL_MS, TaskOptions, define
+from echomq.errors import InvalidNameError, InvalidOptionError, InvalidTaskError, UnknownOptionError, ValidationError
+from echomq.tasks import Again, Backoff, RetryPolicy, Task, TaskKind
+from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS, TaskOptions, define_task
 from tests.unit.tasks import late
-from tests.unit.tasks.parts import stage
+from tests.unit.tasks.parts import make_app
 
 T = TypeVar("T")
 
@@ -29,15 +29,15 @@ def decide(error: BaseException, attempt: int) -> Again:
 
 
 def test_what_nobody_says_is_the_mildest() -> None:
-    task = define(plain, {})
+    task = define_task(plain, {})
 
-    assert (task.name, task.queue, task.lane, task.kind, task.v) == ("plain", "default", None, Kind.THREAD, 1)
+    assert (task.name, task.queue, task.lane, task.kind, task.version) == ("plain", "default", None, TaskKind.THREAD, 1)
     assert (task.timeout_ms, task.result_ttl_ms, task.expires_in_ms, task.encoding) == (None, None, None, "json")
-    assert task.policy == Policy()
+    assert task.policy == RetryPolicy()
 
 
 def test_what_is_said_is_kept_in_its_units() -> None:
-    task = define(
+    task = define_task(
         plain,
         {
             "name": "mail.plain",
@@ -57,17 +57,23 @@ def test_what_is_said_is_kept_in_its_units() -> None:
         },
     )
 
-    assert (task.name, task.queue, task.lane, task.kind, task.v) == ("mail.plain", "mail", "acme", Kind.PROCESS, 3)
+    assert (task.name, task.queue, task.lane, task.kind, task.version) == (
+        "mail.plain",
+        "mail",
+        "acme",
+        TaskKind.PROCESS,
+        3,
+    )
     assert (task.timeout_ms, task.result_ttl_ms, task.expires_in_ms) == (1_500, 86_400_000, 60_000)
     assert task.encoding == "msgpack"
-    assert task.policy == Policy(
+    assert task.policy == RetryPolicy(
         max_attempts=5,
         backoff=Backoff.fixed(2_000),
         retry_on=(OSError,),
         never_retry=(ValueError, KeyError),
-        decide=decide,
+        retry_strategy=decide,
     )
-    assert define(plain, {"backoff": Backoff(first_ms=5)}).policy.backoff == Backoff(first_ms=5)
+    assert define_task(plain, {"backoff": Backoff(first_ms=5)}).policy.backoff == Backoff(first_ms=5)
 
 
 def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -89,18 +95,18 @@ def made_coroutine(function: Callable[..., Any]) -> Callable[..., Any]:
 @pytest.mark.parametrize(
     ("function", "kind"),
     [
-        (coroutine, Kind.COROUTINE),
-        (generator, Kind.GENERATOR),
-        (plain, Kind.THREAD),
-        (wrapped(coroutine), Kind.COROUTINE),
-        (wrapped(generator), Kind.GENERATOR),
-        (wrapped(plain), Kind.THREAD),
-        (made_coroutine(plain), Kind.COROUTINE),
-        (made_coroutine(generator), Kind.COROUTINE),
+        (coroutine, TaskKind.COROUTINE),
+        (generator, TaskKind.GENERATOR),
+        (plain, TaskKind.THREAD),
+        (wrapped(coroutine), TaskKind.COROUTINE),
+        (wrapped(generator), TaskKind.GENERATOR),
+        (wrapped(plain), TaskKind.THREAD),
+        (made_coroutine(plain), TaskKind.COROUTINE),
+        (made_coroutine(generator), TaskKind.COROUTINE),
     ],
 )
-def test_where_a_function_runs_follows_from_what_it_is(function: Callable[..., Any], kind: Kind) -> None:
-    assert define(function, {}).kind is kind
+def test_where_a_function_runs_follows_from_what_it_is(function: Callable[..., Any], kind: TaskKind) -> None:
+    assert define_task(function, {}).kind is kind
 
 
 class Holder:
@@ -168,11 +174,11 @@ def nested() -> Callable[[], None]:
     ],
 )
 def test_what_cannot_be_a_task_is_refused_where_it_is_declared(function: Any, options: Any, sentence: str) -> None:
-    with pytest.raises(InvalidTask) as refused:
-        define(function, options)
+    with pytest.raises(InvalidTaskError) as refused:
+        define_task(function, options)
     assert sentence in str(refused.value)
     assert str(refused.value).startswith("the task ")
-    assert isinstance(refused.value, BadInput)
+    assert isinstance(refused.value, ValidationError)
 
 
 @pytest.mark.parametrize(
@@ -190,9 +196,9 @@ def test_what_cannot_be_a_task_is_refused_where_it_is_declared(function: Any, op
     ],
 )
 def test_an_option_that_does_not_exist_gets_the_near_one_and_all_that_do(name: str, sentence: str) -> None:
-    task = stage().task
-    for declare in (lambda: define(plain, {name: 3}), lambda: task(**{name: 3})):  # type: ignore[misc,call-overload]
-        with pytest.raises(UnknownOption) as refused:
+    task = make_app().task
+    for declare in (lambda: define_task(plain, {name: 3}), lambda: task(**{name: 3})):  # type: ignore[misc,call-overload]
+        with pytest.raises(UnknownOptionError) as refused:
             declare()
         assert sentence in str(refused.value)
         assert str(refused.value).endswith(", ".join(TaskOptions.__annotations__))
@@ -201,63 +207,65 @@ def test_an_option_that_does_not_exist_gets_the_near_one_and_all_that_do(name: s
 @pytest.mark.parametrize(
     ("options", "error", "name"),
     [
-        ({"queue": "a b"}, InvalidName, "queue"),
-        ({"queue": 5}, InvalidName, "queue"),
-        ({"lane": "a b"}, InvalidName, "lane"),
-        ({"max_attempts": 0}, InvalidOption, "max_attempts"),
-        ({"timeout": 0}, InvalidOption, "timeout"),
-        ({"timeout": "30"}, InvalidOption, "timeout"),
-        ({"backoff": True}, InvalidOption, "backoff"),
-        ({"backoff": "fast"}, InvalidOption, "backoff"),
-        ({"backoff": -1}, InvalidOption, "backoff"),
-        ({"retry_on": 5}, InvalidOption, "retry_on"),
-        ({"retry_on": int}, InvalidOption, "retry_on"),
-        ({"never_retry": (5,)}, InvalidOption, "never_retry"),
-        ({"decide": "never"}, InvalidOption, "decide"),
-        ({"v": 0}, InvalidOption, "v"),
-        ({"v": 2**31}, InvalidOption, "v"),
-        ({"encoding": "pickle"}, InvalidOption, "encoding"),
-        ({"result_ttl": 0}, InvalidOption, "result_ttl"),
-        ({"expires_in": -1}, InvalidOption, "expires_in"),
-        ({"quue": "mail"}, InvalidOption, "quue"),
-        ({"cpu": 1}, InvalidOption, "cpu"),
+        ({"queue": "a b"}, InvalidNameError, "queue"),
+        ({"queue": 5}, InvalidNameError, "queue"),
+        ({"lane": "a b"}, InvalidNameError, "lane"),
+        ({"max_attempts": 0}, InvalidOptionError, "max_attempts"),
+        ({"timeout": 0}, InvalidOptionError, "timeout"),
+        ({"timeout": "30"}, InvalidOptionError, "timeout"),
+        ({"backoff": True}, InvalidOptionError, "backoff"),
+        ({"backoff": "fast"}, InvalidOptionError, "backoff"),
+        ({"backoff": -1}, InvalidOptionError, "backoff"),
+        ({"retry_on": 5}, InvalidOptionError, "retry_on"),
+        ({"retry_on": int}, InvalidOptionError, "retry_on"),
+        ({"never_retry": (5,)}, InvalidOptionError, "never_retry"),
+        ({"decide": "never"}, InvalidOptionError, "decide"),
+        ({"v": 0}, InvalidOptionError, "v"),
+        ({"v": 2**31}, InvalidOptionError, "v"),
+        ({"encoding": "pickle"}, InvalidOptionError, "encoding"),
+        ({"result_ttl": 0}, InvalidOptionError, "result_ttl"),
+        ({"expires_in": -1}, InvalidOptionError, "expires_in"),
+        ({"quue": "mail"}, InvalidOptionError, "quue"),
+        ({"cpu": 1}, InvalidOptionError, "cpu"),
     ],
 )
-def test_an_option_outside_its_range_is_refused_by_its_name(options: Any, error: type[BadInput], name: str) -> None:
+def test_an_option_outside_its_range_is_refused_by_its_name(
+    options: Any, error: type[ValidationError], name: str
+) -> None:
     with pytest.raises(error, match=name):
-        define(plain, options)
+        define_task(plain, options)
 
 
 def test_a_hint_that_names_what_comes_later_is_read_at_the_first_use() -> None:
     def function(order: "Soon") -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
     options: TaskOptions = {}
-    definition = define(function, options)
-    with pytest.raises(InvalidTask, match="its parameter 'order' has a hint that names Soon"):
-        definition.shape.arguments("json")
+    definition = define_task(function, options)
+    with pytest.raises(InvalidTaskError, match="its parameter 'order' has a hint that names Soon"):
+        definition.schema.arguments("json")
 
     function.__globals__["Soon"] = int
     try:
-        assert definition.shape.arguments("json").encode((1,), {}) == b'{"order":1}'
+        assert definition.schema.arguments("json").encode((1,), {}) == b'{"order":1}'
     finally:
         del function.__globals__["Soon"]
 
 
 def test_an_import_for_type_checkers_only_is_told_at_the_first_use_and_by_the_registry() -> None:
-    here = stage()
+    here = make_app()
     task: Task[..., None] = here.task(late.only_for_checkers)
     here.task(late.forward)
 
     for use in (lambda: task.message(1, 2), here.registry.check):
-        with pytest.raises(InvalidTask, match="its parameter 'price' has a hint that names Decimal") as refused:
+        with pytest.raises(InvalidTaskError, match="its parameter 'price' has a hint that names Decimal") as refused:
             use()
         assert (refused.value.task, refused.value.parameter) == ("only_for_checkers", "price")
 
 
 def test_a_definition_shows_what_matters_and_where_it_stands() -> None:
-    definition = define(plain, {"queue": "mail"})
+    definition = define_task(plain, {"queue": "mail"})
     assert repr(definition) == "Definition('plain', queue='mail', thread)"
-    assert definition.place == f"{__file__}:{plain.__code__.co_firstlineno}"
+    assert definition.location == f"{__file__}:{plain.__code__.co_firstlineno}"
 
 
 def test_a_result_is_kept_for_ten_minutes_unless_there_is_none() -> None:
@@ -271,9 +279,9 @@ def test_a_result_is_kept_for_ten_minutes_unless_there_is_none() -> None:
 
     def later() -> "Undefined": ...  # type: ignore[name-defined]  # noqa: F821 - that is the case
 
-    kept = {function: define(function, {}).result_ttl_ms for function in (text, unhinted, later)}
-    assert kept == dict.fromkeys(kept, RESULT_TTL_MS)
-    none = {function: define(function, {}).result_ttl_ms for function in (plain, coroutine, generator, quoted)}
+    kept = {function: define_task(function, {}).result_ttl_ms for function in (text, unhinted, later)}
+    assert kept == dict.fromkeys(kept, DEFAULT_RESULT_TTL_MS)
+    none = {function: define_task(function, {}).result_ttl_ms for function in (plain, coroutine, generator, quoted)}
     assert none == dict.fromkeys(none)
-    assert define(text, {"result_ttl": None}).result_ttl_ms is None
-    assert define(plain, {"result_ttl": 2}).result_ttl_ms == 2_000
+    assert define_task(text, {"result_ttl": None}).result_ttl_ms is None
+    assert define_task(plain, {"result_ttl": 2}).result_ttl_ms == 2_000

@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.tasks.durations import to_ms, to_unix_ms
 
 
@@ -28,13 +28,13 @@ def test_seconds_become_whole_ms_and_nothing_longer_than_nothing_becomes_nothing
     "value", [-1, -0.001, timedelta(seconds=-1), float("nan"), float("inf"), 10**400, 2**53, True, "30", None, b"1"]
 )
 def test_what_is_no_duration_is_refused_by_name(value: Any) -> None:
-    with pytest.raises(InvalidOption, match=r"^delay="):
+    with pytest.raises(InvalidOptionError, match=r"^delay="):
         to_ms("delay", value)
 
 
 def test_a_duration_that_must_not_be_nothing_is_refused_when_it_is() -> None:
-    with pytest.raises(InvalidOption, match=r"from 0\.001 s on"):
-        to_ms("timeout", 0, least=1)
+    with pytest.raises(InvalidOptionError, match=r"from 0\.001 s on"):
+        to_ms("timeout", 0, minimum=1)
 
 
 def test_an_instant_needs_a_time_zone() -> None:
@@ -42,5 +42,5 @@ def test_an_instant_needs_a_time_zone() -> None:
     assert to_unix_ms("at", datetime(1970, 1, 1, 0, 0, 1, 999, tzinfo=UTC)) == 1_000
     assert to_unix_ms("at", datetime(1969, 1, 1, tzinfo=UTC)) == 0
     for value in (datetime(2030, 1, 1), "2030-01-01", 5, timedelta(1)):  # noqa: DTZ001 - that is the point
-        with pytest.raises(InvalidOption, match="time zone"):
+        with pytest.raises(InvalidOptionError, match="time zone"):
             to_unix_ms("at", value)  # type: ignore[arg-type]

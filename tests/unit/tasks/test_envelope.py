@@ -4,9 +4,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from echomq.errors import Unfit
+from echomq.errors import DecodeError
 from echomq.tasks.encoding import Encoding
-from echomq.tasks.envelope import Envelope, EnvelopeWriter, open_envelope
+from echomq.tasks.envelope import Envelope, EnvelopeWriter, decode_envelope
 from tests.pages import page
 
 MS_MAX = 2**53 - 1
@@ -18,7 +18,7 @@ def test_an_envelope_says_no_more_than_it_must() -> None:
 
 def test_the_example_of_the_page_is_an_envelope() -> None:
     [example] = re.findall(r"^    (\{\"task\".*\})$", page("docs/wire.md"), re.MULTILINE)
-    envelope, encoding = open_envelope(example.encode())
+    envelope, encoding = decode_envelope(example.encode())
     assert (envelope.task, bytes(envelope.arguments(encoding))) == ("welcome", b'{"user_id": 42}')
 
 
@@ -28,7 +28,7 @@ def test_the_table_of_the_page_has_the_keys_that_there_are() -> None:
 
 
 def test_all_that_an_envelope_can_say() -> None:
-    written = EnvelopeWriter("welcome", 2, "json").write_more(
+    written = EnvelopeWriter("welcome", 2, "json").write_with_options(
         b'{"user_id":42}', expires_at=5, timeout_ms=6, headers={"trace": 'a"b'}
     )
     assert written == (
@@ -42,9 +42,9 @@ def test_all_that_an_envelope_can_say() -> None:
 def test_what_is_written_is_read(encoding: Encoding, v: int, more: dict[str, Any]) -> None:
     writer = EnvelopeWriter("mail.null", v, encoding)
     arguments = msgspec.json.encode({"a": None}) if encoding == "json" else msgspec.msgpack.encode({"a": None})
-    payload = writer.write_more(arguments, **more) if more else writer.write(arguments)
+    payload = writer.write_with_options(arguments, **more) if more else writer.write(arguments)
 
-    envelope, found = open_envelope(payload)
+    envelope, found = decode_envelope(payload)
     assert (found, envelope.task, envelope.v) == (encoding, "mail.null", v)
     assert bytes(envelope.arguments(encoding)) == arguments
     assert {name: getattr(envelope, name) for name in more} == more
@@ -67,7 +67,7 @@ def test_what_is_written_is_read(encoding: Encoding, v: int, more: dict[str, Any
     ],
 )
 def test_other_writers_may_leave_out_reorder_repeat_and_add(payload: bytes) -> None:
-    envelope, encoding = open_envelope(payload)
+    envelope, encoding = decode_envelope(payload)
     assert (envelope.task, envelope.v) == ("a", 1)
     assert (envelope.expires_at, envelope.timeout_ms, envelope.headers) == (None, None, None)
     assert bytes(envelope.arguments(encoding)) in (b"{}", b"\x80")
@@ -103,8 +103,8 @@ def test_other_writers_may_leave_out_reorder_repeat_and_add(payload: bytes) -> N
     ],
 )
 def test_what_is_no_envelope_is_refused_with_the_reason(payload: bytes | None, sentence: str) -> None:
-    with pytest.raises(Unfit) as refused:
-        open_envelope(payload)
+    with pytest.raises(DecodeError) as refused:
+        decode_envelope(payload)
     assert sentence in str(refused.value)
     assert str(refused.value).startswith("the payload names no task that can be run: ")
     assert refused.value.task is None

@@ -14,7 +14,7 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from echomq.tasks.hints import UnresolvedHint, UnusableHint, check_hint, resolved_hints
+from echomq.tasks.hints import UnresolvedHintError, UnsupportedHintError, check_hint, resolve_hints
 
 T = TypeVar("T")
 UserId = NewType("UserId", int)
@@ -107,7 +107,7 @@ UNKNOWN: list[tuple[Any, str]] = [
 
 @pytest.mark.parametrize(("hint", "sentence"), UNKNOWN, ids=[str(hint) for hint, _ in UNKNOWN])
 def test_values_of_these_cannot(hint: Any, sentence: str) -> None:
-    with pytest.raises(UnusableHint, match=sentence) as refused:
+    with pytest.raises(UnsupportedHintError, match=sentence) as refused:
         check_hint("value", hint)
     assert refused.value.parameter == "value"
     assert "\n" not in str(refused.value)
@@ -116,14 +116,16 @@ def test_values_of_these_cannot(hint: Any, sentence: str) -> None:
 def test_a_hint_in_quotes_is_read_with_the_names_of_its_module() -> None:
     def function(one: "Tree", other: "list['Tree']", plain: int) -> "str | None": ...
 
-    assert resolved_hints(function) == {"one": Tree, "other": list[Tree], "plain": int, "return": str | None}
+    assert resolve_hints(function) == {"one": Tree, "other": list[Tree], "plain": int, "return": str | None}
 
 
 def test_a_hint_that_names_what_does_not_exist_says_which() -> None:
     def function(one: int, other: "dict[str, Missing]") -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    with pytest.raises(UnresolvedHint, match="names Missing, which does not exist when the program runs") as refused:
-        resolved_hints(function)
+    with pytest.raises(
+        UnresolvedHintError, match="names Missing, which does not exist when the program runs"
+    ) as refused:
+        resolve_hints(function)
     assert refused.value.parameter == "other"
 
 
@@ -133,7 +135,7 @@ class Dangling:
 
 
 def test_a_class_whose_own_hints_cannot_be_read_says_which() -> None:
-    with pytest.raises(UnresolvedHint, match="Nowhere"):
+    with pytest.raises(UnresolvedHintError, match="Nowhere"):
         check_hint("value", list[Dangling])
 
 
@@ -142,5 +144,5 @@ def test_a_hint_that_is_none_at_all_is_refused(text: str) -> None:
     def function(one: Any) -> None: ...
 
     function.__annotations__["one"] = text
-    with pytest.raises(UnusableHint):
-        check_hint("one", resolved_hints(function)["one"])
+    with pytest.raises(UnsupportedHintError):
+        check_hint("one", resolve_hints(function)["one"])

@@ -8,11 +8,11 @@ from typing import Annotated, Any, Generic, TypeVar
 import pydantic
 import pytest
 
-from echomq.errors import InvalidArguments, InvalidTask, Unfit
+from echomq.errors import DecodeError, InvalidArgumentsError, InvalidTaskError
 from echomq.tasks import Task
 from echomq.tasks.encoding import Encoding
-from echomq.tasks.hints import UnusableHint, check_hint
-from tests.unit.tasks.parts import arrived, stage
+from echomq.tasks.hints import UnsupportedHintError, check_hint
+from tests.unit.tasks.parts import make_app, round_trip
 
 T = TypeVar("T")
 
@@ -38,7 +38,7 @@ def taking(hint: Any, encoding: Encoding = "json") -> Task[..., Any]:
         return value
 
     function.__annotations__.update(value=hint, **{"return": hint})
-    task: Task[..., Any] = stage().task(encoding=encoding)(function)
+    task: Task[..., Any] = make_app().task(encoding=encoding)(function)
     return task
 
 
@@ -54,7 +54,7 @@ def taking(hint: Any, encoding: Encoding = "json") -> Task[..., Any]:
     ],
 )
 def test_a_model_arrives_as_it_was_given(encoding: Encoding, hint: Any, value: Any) -> None:
-    assert arrived(taking(hint, encoding), value) == value
+    assert round_trip(taking(hint, encoding), value) == value
 
 
 def test_a_model_is_written_by_its_own_rules() -> None:
@@ -74,15 +74,15 @@ def test_a_model_is_written_by_its_own_rules() -> None:
     ],
 )
 def test_what_a_model_refuses_is_named(arguments: bytes, sentence: str) -> None:
-    with pytest.raises(Unfit) as refused:
-        taking(User).definition.shape.arguments("json").decode(arguments)
+    with pytest.raises(DecodeError) as refused:
+        taking(User).definition.schema.arguments("json").decode(arguments)
     assert sentence in refused.value.reason
     assert refused.value.parameter == "value"
 
 
 def test_another_value_than_the_model_is_refused() -> None:
     for value in ({"name": "Ada"}, 5, None, Page[int](items=[])):
-        with pytest.raises(InvalidArguments) as refused:
+        with pytest.raises(InvalidArgumentsError) as refused:
             taking(User).message(value)
         assert refused.value.parameter == "value"
 
@@ -92,17 +92,17 @@ def test_a_model_that_does_not_read_what_it_writes_is_refused_at_the_call() -> N
         kept: int
         left_out: int = pydantic.Field(default=0, exclude=True)
 
-    with pytest.raises(InvalidArguments, match=r"a int arrives changed|an int arrives changed"):
+    with pytest.raises(InvalidArgumentsError, match=r"a int arrives changed|an int arrives changed"):
         taking(Lossy).message(Lossy(kept=1, left_out=2))
 
 
 def test_a_model_beside_other_types_is_refused_where_it_is_declared() -> None:
-    with pytest.raises(InvalidTask, match="its parameter 'value' has the hint"):
+    with pytest.raises(InvalidTaskError, match="its parameter 'value' has the hint"):
         taking(User | int)
 
 
 def test_a_result_may_be_a_model() -> None:
-    results = taking(User).definition.shape.results
+    results = taking(User).definition.schema.results
     assert results.decode(results.encode(USER)) == USER
 
 
@@ -119,7 +119,9 @@ def test_a_result_may_be_a_model() -> None:
     ids=str,
 )
 def test_a_rule_that_only_pydantic_keeps_is_refused_in_a_hint(hint: Any) -> None:
-    with pytest.raises(UnusableHint, match=r"nobody would keep the rule .* write it as `msgspec\.Meta`, or take a"):
+    with pytest.raises(
+        UnsupportedHintError, match=r"nobody would keep the rule .* write it as `msgspec\.Meta`, or take a"
+    ):
         check_hint("value", hint)
 
 
@@ -131,8 +133,8 @@ def test_what_pydantic_only_tells_about_a_value_is_no_rule() -> None:
 def test_pydantic_is_not_imported_by_tasks_without_models() -> None:
     program = """
 import sys
-from echomq.tasks import Registry, TaskDecorator
-@TaskDecorator(Registry(), None)
+from echomq.tasks import TaskRegistry, TaskDecorator
+@TaskDecorator(TaskRegistry(), None)
 def welcome(user_id: int) -> None: ...
 welcome.message(1).payload()
 assert "pydantic" not in sys.modules

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from echomq.tasks import Task
-from echomq.tasks.results import ResultCoder
-from tests.unit.tasks.parts import stage
+from echomq.tasks.results import ResultCodec
+from tests.unit.tasks.parts import make_app
 
 
 class Late(Exception):
@@ -43,7 +43,7 @@ def work(value: Slow) -> None: ...
 CHECKS: list[Callable[[Task[..., Any], Slow], object]] = [
     lambda task, slow: task.enqueue_sync(slow),
     lambda task, slow: task.enqueue_many_sync([(slow,)]),
-    lambda _, slow: ResultCoder("work", Slow, "json").decode(b'{"number":%d}' % slow.number),
+    lambda _, slow: ResultCodec("work", Slow, "json").decode(b'{"number":%d}' % slow.number),
 ]
 
 
@@ -54,4 +54,4 @@ def test_a_time_limit_that_strikes_in_a_check_is_not_taken_for_the_values(
     slow = Slow()
     slow.number = 1
     with pytest.raises(Late):
-        check(stage().task(work), slow)
+        check(make_app().task(work), slow)

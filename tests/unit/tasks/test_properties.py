@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.errors import InvalidArguments, Unfit, UnknownTask
-from echomq.tasks import Context, Registry, TaskFunction
+from echomq.errors import DecodeError, InvalidArgumentsError, UnknownTaskError
+from echomq.tasks import Context, TaskFunction, TaskRegistry
 from echomq.tasks.encoding import Encoding
-from tests.unit.tasks.parts import Stage, arrived, stage
+from tests.unit.tasks.parts import FakeApp, make_app, round_trip
 from tests.unit.tasks.values import ANYTHING, Case, cases, is_same
 
 ENCODINGS: list[Encoding] = ["json", "msgpack"]
@@ -20,7 +20,7 @@ each_encoding = pytest.mark.parametrize("encoding", ENCODINGS)
 
 
 def task_of(
-    source: str, hints: dict[str, Any], encoding: Encoding, here: Stage | None = None
+    source: str, hints: dict[str, Any], encoding: Encoding, here: FakeApp | None = None
 ) -> TaskFunction[..., Any, ..., Any]:
     """Make a task from the source of its parameters; it returns what it was given, by name."""
     names = [name for name in hints if name != "ctx"]
@@ -29,11 +29,11 @@ def task_of(
     exec(f"def function({source}):\n    return {{{returned}}}", scope)
     function: Callable[..., Any] = scope["function"]
     function.__annotations__ = hints
-    task: TaskFunction[..., Any, ..., Any] = (here or stage()).task(encoding=encoding)(function)
+    task: TaskFunction[..., Any, ..., Any] = (here or make_app()).task(encoding=encoding)(function)
     return task
 
 
-def one_of(case: Case, encoding: Encoding, here: Stage | None = None) -> TaskFunction[..., Any, ..., Any]:
+def one_of(case: Case, encoding: Encoding, here: FakeApp | None = None) -> TaskFunction[..., Any, ..., Any]:
     return task_of("value", {"value": case.hint}, encoding, here)
 
 
@@ -43,7 +43,7 @@ def test_what_fits_arrives_as_it_was_given(encoding: Encoding, data: st.DataObje
     case = data.draw(cases(encoding))
     value = data.draw(case.values)
 
-    assert is_same(arrived(one_of(case, encoding), value)["value"], value)
+    assert is_same(round_trip(one_of(case, encoding), value)["value"], value)
 
 
 @each_encoding
@@ -52,7 +52,7 @@ def test_what_does_not_fit_is_refused_by_the_name_of_its_parameter(encoding: Enc
     case = data.draw(cases(encoding))
     misfit = data.draw(st.sampled_from(case.misfits))
 
-    with pytest.raises(InvalidArguments, match=r"`(\$\.)?value") as refused:
+    with pytest.raises(InvalidArgumentsError, match=r"`(\$\.)?value") as refused:
         one_of(case, encoding).message(misfit)
     assert refused.value.parameter == "value"
 
@@ -64,14 +64,14 @@ def test_whatever_is_given_is_refused_or_arrives_unchanged(encoding: Encoding, d
     value = data.draw(ANYTHING)
 
     task = one_of(case, encoding)
-    refusal: InvalidArguments | None = None
+    refusal: InvalidArgumentsError | None = None
     try:
         task.message(value)
-    except InvalidArguments as error:
+    except InvalidArgumentsError as error:
         refusal = error
 
     if refusal is None:
-        assert is_same(arrived(task, value)["value"], value)
+        assert is_same(round_trip(task, value)["value"], value)
     else:
         assert refusal.parameter == "value"
 
@@ -81,22 +81,22 @@ def test_whatever_is_given_is_refused_or_arrives_unchanged(encoding: Encoding, d
 def test_many_are_judged_and_written_as_each_alone(encoding: Encoding, data: st.DataObject) -> None:
     case = data.draw(cases(encoding) | st.just(Case(Any, st.nothing(), ())))
     values = data.draw(st.lists(case.values | ANYTHING, min_size=1, max_size=4))
-    here = stage()
+    here = make_app()
     task = one_of(case, encoding, here)
     alone: list[bytes] = []
     refusal: tuple[int | None, str] | None = None
     for at, value in enumerate(values):
         try:
             alone.append(task.message(value).arguments)
-        except InvalidArguments as error:
+        except InvalidArgumentsError as error:
             refusal = at, error.reason
             break
 
     if refusal is None:
         task.enqueue_many_sync([(value,) for value in values])
-        assert [message.arguments for message in here.sender.sent] == alone
+        assert [message.arguments for message in here.backend.sent] == alone
     else:
-        with pytest.raises(InvalidArguments) as refused:
+        with pytest.raises(InvalidArgumentsError) as refused:
             task.enqueue_many_sync([(value,) for value in values])
         assert (refused.value.index, refused.value.reason) == refusal
 
@@ -158,15 +158,15 @@ def test_any_function_gets_what_python_itself_would_give_it(
     try:
         expected = task(*context, *args, **kwargs)
     except TypeError:  # left out what is needed
-        with pytest.raises(InvalidArguments):
+        with pytest.raises(InvalidArgumentsError):
             task.options().message(*args, **kwargs)
         return
 
-    assert is_same(arrived(task, *args, **kwargs), expected)
+    assert is_same(round_trip(task, *args, **kwargs), expected)
 
 
-def registry_of_all() -> Registry:
-    made = stage()
+def registry_of_all() -> TaskRegistry:
+    made = make_app()
 
     @made.task
     def whole(value: int, ctx: Context, other: "dict[str, list[float]] | None" = None) -> None: ...
@@ -174,11 +174,11 @@ def registry_of_all() -> Registry:
     @made.task(encoding="msgpack", v=3)
     def anything(value: Any, /, *rest: Any, **more: Any) -> None: ...
 
-    @anything.upgrade(from_v=1)
+    @anything.upgrade(from_version=1)
     def first(arguments: dict[str, Any]) -> dict[str, Any]:
         return {"value": arguments["old"]}
 
-    @anything.upgrade(from_v=2)
+    @anything.upgrade(from_version=2)
     def second(arguments: dict[str, Any]) -> dict[str, Any]:
         return arguments
 
@@ -197,11 +197,11 @@ def read(payload: bytes) -> None:
     """Read a payload as a worker does; nothing else than these may come out of it."""
     sentence = ""
     try:
-        request = ALL.read(payload)
-    except (Unfit, UnknownTask) as error:
+        request = ALL.decode(payload)
+    except (DecodeError, UnknownTaskError) as error:
         sentence = str(error)
     else:
-        args, kwargs = request.call({each.name: Context() for each in request.injected})
+        args, kwargs = request.to_call_args({each.name: Context() for each in request.injected})
         request.definition.function(*args, **kwargs)
 
     assert len(sentence) < 2_000
@@ -211,7 +211,7 @@ def read(payload: bytes) -> None:
 
 def test_the_examples_are_good() -> None:
     for payload in GOOD:
-        assert ALL.read(payload).definition in [task.definition for task in ALL]
+        assert ALL.decode(payload).definition in [task.definition for task in ALL]
 
 
 @given(st.binary(max_size=200))

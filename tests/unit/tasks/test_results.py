@@ -7,11 +7,11 @@ from typing import Annotated, Any
 import pytest
 from msgspec import Meta
 
-from echomq.errors import Unfit, UnfitResult
+from echomq.errors import DecodeError, InvalidResultError
 from echomq.tasks import results
 from echomq.tasks.encoding import Encoding
-from echomq.tasks.results import ResultCoder
-from tests.unit.tasks.parts import stage
+from echomq.tasks.results import ResultCodec
+from tests.unit.tasks.parts import make_app
 
 
 @dataclass
@@ -28,12 +28,12 @@ def signature_hint(hint: Any) -> Any:
     ("hint", "value"), [(int, 5), (Bill, Bill(3)), (None, None), (list[bytes], [b"a"]), (Any, {"a": [1.5]})]
 )
 def test_a_result_comes_back_as_its_hint(encoding: Encoding, hint: Any, value: Any) -> None:
-    coder = ResultCoder("bill", hint, encoding)
+    coder = ResultCodec("bill", hint, encoding)
     assert coder.decode(coder.encode(value)) == value
 
 
 def test_a_reader_need_not_know_how_the_writer_was_set() -> None:
-    json, msgpack = ResultCoder("bill", Bill, "json"), ResultCoder("bill", Bill, "msgpack")
+    json, msgpack = ResultCodec("bill", Bill, "json"), ResultCodec("bill", Bill, "msgpack")
 
     assert json.encode(Bill(3)) == b'{"total":3}'
     assert msgpack.encode(Bill(3)) == b"\xc1\x81\xa5total\x03"
@@ -49,17 +49,17 @@ def test_a_reader_need_not_know_how_the_writer_was_set() -> None:
     ],
 )
 def test_a_result_that_cannot_be_encoded_says_so(value: Any, sentence: str) -> None:
-    coder = ResultCoder("bill", Any, "json")
+    coder = ResultCodec("bill", Any, "json")
     for refuse in (coder.encode, coder.check_encodable):
-        with pytest.raises(UnfitResult, match=r"the task bill returned a.*, which cannot be encoded") as refused:
+        with pytest.raises(InvalidResultError, match=r"the task bill returned a.*, which cannot be encoded") as refused:
             refuse(value)
         assert sentence in str(refused.value)
 
 
 async def test_what_nobody_awaits_is_no_result_and_says_so() -> None:
     future = asyncio.get_running_loop().create_future()
-    with pytest.raises(UnfitResult, match=r"returned a Future, which cannot be encoded.*await what is returned"):
-        ResultCoder("bill", Any, "json").encode(future)
+    with pytest.raises(InvalidResultError, match=r"returned a Future, which cannot be encoded.*await what is returned"):
+        ResultCodec("bill", Any, "json").encode(future)
 
 
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
@@ -76,8 +76,8 @@ async def test_what_nobody_awaits_is_no_result_and_says_so() -> None:
     ],
 )
 def test_a_result_that_does_not_fit_its_hint_says_so(encoding: Encoding, hint: Any, value: Any, sentence: str) -> None:
-    with pytest.raises(UnfitResult, match=f"^the task bill {sentence}") as refused:
-        ResultCoder("bill", signature_hint(hint), encoding).encode(value)
+    with pytest.raises(InvalidResultError, match=f"^the task bill {sentence}") as refused:
+        ResultCodec("bill", signature_hint(hint), encoding).encode(value)
     assert "Its work was done, so it does not run again: correct the hint" in str(refused.value)
 
 
@@ -91,8 +91,8 @@ def test_a_result_that_does_not_fit_its_hint_says_so(encoding: Encoding, hint: A
     ],
 )
 def test_a_result_that_json_would_change_is_refused(hint: Any, value: Any, sentence: str) -> None:
-    with pytest.raises(UnfitResult, match=sentence):
-        ResultCoder("bill", hint, "json").encode(value)
+    with pytest.raises(InvalidResultError, match=sentence):
+        ResultCodec("bill", hint, "json").encode(value)
 
 
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
@@ -114,7 +114,7 @@ def test_a_result_that_json_would_change_is_refused(hint: Any, value: Any, sente
 def test_a_result_fits_when_its_reader_is_given_one_of_the_hint(
     encoding: Encoding, hint: Any, value: Any, arrives: Any
 ) -> None:
-    coder = ResultCoder("bill", hint, encoding)
+    coder = ResultCodec("bill", hint, encoding)
     assert coder.decode(coder.encode(value)) == arrives
 
 
@@ -126,8 +126,8 @@ def test_a_value_of_a_plain_type_is_not_decoded(hint: Any, value: Any, monkeypat
     def looked(*_: object) -> None:
         raise AssertionError("it was decoded")
 
-    monkeypatch.setattr(results, "decoder_of", looked)
-    coder = ResultCoder("bill", hint, "json")
+    monkeypatch.setattr(results, "make_decoder", looked)
+    coder = ResultCodec("bill", hint, "json")
     if hint is None:
         coder.check_encodable(value)  # nothing is kept, whatever it is
     else:
@@ -135,19 +135,21 @@ def test_a_value_of_a_plain_type_is_not_decoded(hint: Any, value: Any, monkeypat
 
 
 def test_a_stored_result_of_another_type_is_told_to_its_reader() -> None:
-    with pytest.raises(Unfit, match="the result does not fit the task bill: Expected `int`, got `str`") as refused:
-        ResultCoder("bill", int, "json").decode(b'"three"')
-    assert refused.value.what == "result"
+    with pytest.raises(
+        DecodeError, match="the result does not fit the task bill: Expected `int`, got `str`"
+    ) as refused:
+        ResultCodec("bill", int, "json").decode(b'"three"')
+    assert refused.value.kind == "result"
 
 
 @pytest.mark.parametrize("result", [b"", b"\xc1", b"\xc1\xc1", b"{", b"\xff", b'"\xff"'])
 def test_any_other_bytes_are_no_result(result: bytes) -> None:
-    with pytest.raises(Unfit):
-        ResultCoder("bill", Any, "json").decode(result)
+    with pytest.raises(DecodeError):
+        ResultCodec("bill", Any, "json").decode(result)
 
 
 def test_what_a_generator_yields_is_encoded_by_its_hint() -> None:
     async def function() -> AsyncIterator[Bill]:
         yield Bill(1)
 
-    assert stage().task(function).definition.shape.results.decode(b'{"total":3}') == Bill(3)
+    assert make_app().task(function).definition.schema.results.decode(b'{"total":3}') == Bill(3)

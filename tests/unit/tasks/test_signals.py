@@ -3,18 +3,18 @@ from datetime import timedelta
 
 import pytest
 
-from echomq.errors import InvalidOption
-from echomq.tasks import Context, Fail, RetryNow, Signal, Snooze
-from echomq.tasks.signals import signal_in
+from echomq.errors import InvalidOptionError
+from echomq.tasks import Context, ControlFlow, Fail, Retry, Snooze
+from echomq.tasks.signals import find_control_flow
 
 
 def test_a_context_raises_the_decisions() -> None:
     context = Context()
     with pytest.raises(Snooze) as snoozed:
         context.snooze(timedelta(minutes=1))
-    with pytest.raises(RetryNow) as retried:
+    with pytest.raises(Retry) as retried:
         context.retry(0.5, reason="the shop is closed")
-    with pytest.raises(RetryNow) as retried_by_policy:
+    with pytest.raises(Retry) as retried_by_policy:
         context.retry()
     with pytest.raises(Fail) as failed:
         context.fail("no such user")
@@ -25,8 +25,8 @@ def test_a_context_raises_the_decisions() -> None:
     assert failed.value.reason == "no such user"
 
 
-@pytest.mark.parametrize("signal", [Snooze(5), RetryNow(), RetryNow(5, "later"), Fail("no")])
-def test_a_signal_is_no_exception_that_a_handler_catches_and_crosses_processes(signal: Signal) -> None:
+@pytest.mark.parametrize("signal", [Snooze(5), Retry(), Retry(5, "later"), Fail("no")])
+def test_a_signal_is_no_exception_that_a_handler_catches_and_crosses_processes(signal: ControlFlow) -> None:
     assert not isinstance(signal, Exception)
 
     copy = pickle.loads(pickle.dumps(signal))
@@ -36,26 +36,26 @@ def test_a_signal_is_no_exception_that_a_handler_catches_and_crosses_processes(s
 
 def test_a_signal_out_of_a_task_group_is_found_in_its_group() -> None:
     signal = Snooze(5)
-    assert signal_in(signal) is signal
-    assert signal_in(BaseExceptionGroup("", [BaseExceptionGroup("", [signal])])) is signal
+    assert find_control_flow(signal) is signal
+    assert find_control_flow(BaseExceptionGroup("", [BaseExceptionGroup("", [signal])])) is signal
 
 
 def test_a_group_with_other_failures_is_a_failure() -> None:
-    assert signal_in(BaseExceptionGroup("", [Snooze(5), ValueError()])) is None
-    assert signal_in(ValueError()) is None
+    assert find_control_flow(BaseExceptionGroup("", [Snooze(5), ValueError()])) is None
+    assert find_control_flow(ValueError()) is None
 
 
 def test_a_group_that_is_too_deep_is_a_failure() -> None:
     error: BaseException = Snooze(5)
     for _ in range(2_000):
         error = BaseExceptionGroup("", [error])
-    assert signal_in(error) is None
+    assert find_control_flow(error) is None
 
 
 def test_what_cannot_be_meant_is_refused() -> None:
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         Context().snooze(-1)
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         Snooze(1.5)  # type: ignore[arg-type]
-    with pytest.raises(InvalidOption, match="reason"):
+    with pytest.raises(InvalidOptionError, match="reason"):
         Context().fail(7)  # type: ignore[arg-type]

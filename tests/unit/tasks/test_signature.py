@@ -6,8 +6,8 @@ from typing import Annotated, Any, TypedDict, Unpack
 import pytest
 
 from echomq.tasks import Context, Depends
-from echomq.tasks.hints import UnresolvedHint, UnusableHint
-from echomq.tasks.signature import Injected, Parameter, signature_of
+from echomq.tasks.hints import UnresolvedHintError, UnsupportedHintError
+from echomq.tasks.signature import InjectedParameter, PayloadParameter, inspect_signature
 from tests.unit.tasks import late
 
 
@@ -17,7 +17,7 @@ class Movie(TypedDict, total=False):
 
 
 def names(function: Callable[..., Any]) -> tuple[list[str], list[str]]:
-    signature = signature_of(function)
+    signature = inspect_signature(function)
     return [each.name for each in signature.parameters], [each.name for each in signature.injected]
 
 
@@ -41,14 +41,14 @@ def test_a_class_of_its_own_below_context_is_wanted_as_such() -> None:
 
     def function(ctx: Mine) -> None: ...
 
-    assert signature_of(function).injected == (Injected("ctx", Declared.POSITIONAL_OR_KEYWORD, Mine),)
+    assert inspect_signature(function).injected == (InjectedParameter("ctx", Declared.POSITIONAL_OR_KEYWORD, Mine),)
 
 
 def test_a_dependency_is_left_out_and_keeps_its_provider() -> None:
-    signature = signature_of(late.injected)
+    signature = inspect_signature(late.injected)
 
     assert [each.name for each in signature.parameters] == ["user_id", "note"]
-    assert [each.wants for each in signature.injected] == [Context, Depends(late.connect)]
+    assert [each.dependency for each in signature.injected] == [Context, Depends(late.connect)]
 
 
 def test_other_classes_are_injected_where_a_program_says_so() -> None:
@@ -56,21 +56,21 @@ def test_other_classes_are_injected_where_a_program_says_so() -> None:
 
     def function(a: int, db: Database) -> None: ...
 
-    assert [each.wants for each in signature_of(function, injected=(Database,)).injected] == [Database]
-    with pytest.raises(UnusableHint):
-        signature_of(function)
+    assert [each.dependency for each in inspect_signature(function, injected=(Database,)).injected] == [Database]
+    with pytest.raises(UnsupportedHintError):
+        inspect_signature(function)
 
 
 def test_hints_that_are_all_texts_are_read() -> None:
-    signature = signature_of(late.forward)
+    signature = inspect_signature(late.forward)
 
     assert [each.hint for each in signature.parameters] == [late.Later, list[late.Later]]
     assert signature.returns is late.Later
 
 
 def test_an_import_for_type_checkers_only_is_named() -> None:
-    with pytest.raises(UnresolvedHint, match=r"names Decimal, .* not under `if TYPE_CHECKING`") as refused:
-        signature_of(late.only_for_checkers)
+    with pytest.raises(UnresolvedHintError, match=r"names Decimal, .* not under `if TYPE_CHECKING`") as refused:
+        inspect_signature(late.only_for_checkers)
     assert refused.value.parameter == "price"
 
 
@@ -78,7 +78,7 @@ def test_a_parameter_without_a_hint_takes_anything() -> None:
     def function(a, b=1):  # type: ignore[no-untyped-def]
         return a, b
 
-    signature = signature_of(function)
+    signature = inspect_signature(function)
     assert [(each.hint, each.has_default) for each in signature.parameters] == [(Any, False), (Any, True)]
     assert signature.returns is Any
 
@@ -87,19 +87,19 @@ def test_rest_and_more_are_a_list_and_a_dict() -> None:
     def function(a: int, *rest: str, **more: float) -> None: ...
     def unpacked(**more: Unpack[Movie]) -> None: ...
 
-    assert [(each.name, each.hint, each.is_optional) for each in signature_of(function).parameters] == [
+    assert [(each.name, each.hint, each.is_optional) for each in inspect_signature(function).parameters] == [
         ("a", int, False),
         ("rest", list[str], True),
         ("more", dict[str, float], True),
     ]
-    assert signature_of(unpacked).parameters == (Parameter("more", Movie, Declared.VAR_KEYWORD, False),)
+    assert inspect_signature(unpacked).parameters == (PayloadParameter("more", Movie, Declared.VAR_KEYWORD, False),)
 
 
 def test_a_context_cannot_stand_for_many() -> None:
     def function(*ctx: Context) -> None: ...
 
-    with pytest.raises(UnusableHint, match="stands for many"):
-        signature_of(function)
+    with pytest.raises(UnsupportedHintError, match="stands for many"):
+        inspect_signature(function)
 
 
 def test_the_result_of_a_generator_is_what_it_yields() -> None:
@@ -112,15 +112,15 @@ def test_the_result_of_a_generator_is_what_it_yields() -> None:
     async def unhinted():  # type: ignore[no-untyped-def]
         yield 1
 
-    assert [signature_of(each).returns for each in (iterator, generator, unhinted)] == [float, int, Any]
+    assert [inspect_signature(each).returns for each in (iterator, generator, unhinted)] == [float, int, Any]
 
 
 def test_the_result_must_be_able_to_travel() -> None:
     def function() -> Callable[[], None]:
         return print
 
-    with pytest.raises(UnusableHint) as refused:
-        signature_of(function)
+    with pytest.raises(UnsupportedHintError) as refused:
+        inspect_signature(function)
     assert refused.value.parameter == "return"
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from echomq.tasks import JobProgressed, JobStage, JobStatus
-from tests.unit.tasks.parts import JOB
+from tests.unit.tasks.parts import JOB_ID
 
 DUE_MS = 1_900_000_000_000
 
@@ -11,60 +11,72 @@ DUE_MS = 1_900_000_000_000
 @pytest.mark.parametrize(
     ("status", "sentence"),
     [
-        (JobStatus(job=JOB, stage=JobStage.SCHEDULED, due_at_ms=DUE_MS), "it is scheduled for 2030-03-17 17:46:40 UTC"),
-        (JobStatus(job=JOB, stage=JobStage.SCHEDULED), "it is scheduled for later"),
         (
-            JobStatus(job=JOB, stage=JobStage.SCHEDULED, due_at_ms=2**53, attempts=2, error="no paper\nand more"),
+            JobStatus(job_id=JOB_ID, state=JobStage.SCHEDULED, due_at_ms=DUE_MS),
+            "it is scheduled for 2030-03-17 17:46:40 UTC",
+        ),
+        (JobStatus(job_id=JOB_ID, state=JobStage.SCHEDULED), "it is scheduled for later"),
+        (
+            JobStatus(job_id=JOB_ID, state=JobStage.SCHEDULED, due_at_ms=2**53, attempts=2, error="no paper\nand more"),
             f"it is scheduled for {2**53} ms since 1970, after attempt 2 failed (no paper)",
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.SCHEDULED, due_at_ms=DUE_MS, attempts=4, unknown=4),
+            JobStatus(job_id=JOB_ID, state=JobStage.SCHEDULED, due_at_ms=DUE_MS, attempts=4, unknown_task_count=4),
             ("it is scheduled for 2030-03-17 17:46:40 UTC, and workers that took it do not know its task (4 times)"),
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.WAITING, attempts=1, unknown=1),
+            JobStatus(job_id=JOB_ID, state=JobStage.PENDING, attempts=1, unknown_task_count=1),
             "it waits in no lane, and workers that took it do not know its task (1 time)",
         ),
-        (JobStatus(job=JOB, stage=JobStage.WAITING), "it waits in no lane"),
-        (JobStatus(job=JOB, stage=JobStage.WAITING, ahead=1), "it waits in no lane, with 1 job ahead of it"),
+        (JobStatus(job_id=JOB_ID, state=JobStage.PENDING), "it waits in no lane"),
+        (JobStatus(job_id=JOB_ID, state=JobStage.PENDING, ahead=1), "it waits in no lane, with 1 job ahead of it"),
         (
-            JobStatus(job=JOB, stage=JobStage.WAITING, lane="acme", ahead=1000, is_ahead_more=True),
+            JobStatus(job_id=JOB_ID, state=JobStage.PENDING, lane="acme", ahead=1000, ahead_is_lower_bound=True),
             "it waits in the lane acme, with 1000 or more jobs ahead of it",
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.WAITING, lane="acme", ahead=0, pauses=("the queue mail", "the lane")),
+            JobStatus(
+                job_id=JOB_ID, state=JobStage.PENDING, lane="acme", ahead=0, pauses=("the queue mail", "the lane")
+            ),
             "it waits in the lane acme, and the queue mail is paused, and the lane is paused, with no job ahead of it",
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.WAITING, queue="mail", running=0, workers=0, server="valkey://here:1/0"),
+            JobStatus(
+                job_id=JOB_ID,
+                state=JobStage.PENDING,
+                queue="mail",
+                active_jobs=0,
+                workers=0,
+                server="valkey://here:1/0",
+            ),
             (
                 "it waits in no lane, and no worker serves the queue mail now on valkey://here:1/0:"
                 " start one, as `echomq worker module:app --queues mail`"
             ),
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.WAITING, queue="mail", ahead=0, running=0),
+            JobStatus(job_id=JOB_ID, state=JobStage.PENDING, queue="mail", ahead=0, active_jobs=0),
             (
                 "it waits in no lane, with no job ahead of it,"
                 " and no job of the queue mail runs now: does a worker serve it?"
             ),
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.WAITING, queue="mail", ahead=0, running=0, workers=1),
+            JobStatus(job_id=JOB_ID, state=JobStage.PENDING, queue="mail", ahead=0, active_jobs=0, workers=1),
             "it waits in no lane, with no job ahead of it",
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.WAITING, queue="mail", ahead=1, running=1, workers=0),
+            JobStatus(job_id=JOB_ID, state=JobStage.PENDING, queue="mail", ahead=1, active_jobs=1, workers=0),
             "it waits in no lane, with 1 job ahead of it",
         ),
         (
             JobStatus(
-                job=JOB,
-                stage=JobStage.SCHEDULED,
+                job_id=JOB_ID,
+                state=JobStage.SCHEDULED,
                 queue="mail",
                 due_at_ms=DUE_MS,
                 overdue_ms=65_000,
-                running=0,
+                active_jobs=0,
                 workers=0,
                 attempts=1,
                 error="no paper",
@@ -75,26 +87,26 @@ DUE_MS = 1_900_000_000_000
             ),
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.DEAD, attempts=1, error="expired: it was to begin 7 ms earlier"),
+            JobStatus(job_id=JOB_ID, state=JobStage.DEAD, attempts=1, error="expired: it was to begin 7 ms earlier"),
             "it expired and never began (it was to begin 7 ms earlier)",
         ),
-        (JobStatus(job=JOB, stage=JobStage.DEAD, attempts=2, error="cancelled: no"), "it was cancelled (no)"),
+        (JobStatus(job_id=JOB_ID, state=JobStage.DEAD, attempts=2, error="cancelled: no"), "it was cancelled (no)"),
         (
-            JobStatus(job=JOB, stage=JobStage.DEAD, attempts=2, error="cancelled"),
+            JobStatus(job_id=JOB_ID, state=JobStage.DEAD, attempts=2, error="cancelled"),
             "it was cancelled (no reason is given)",
         ),
-        (JobStatus(job=JOB, stage=JobStage.DEAD, attempts=1, error="x"), "it is dead after 1 attempt (x)"),
-        (JobStatus(job=JOB, stage=JobStage.RUNNING, attempts=2), "attempt 2 of it runs"),
+        (JobStatus(job_id=JOB_ID, state=JobStage.DEAD, attempts=1, error="x"), "it is dead after 1 attempt (x)"),
+        (JobStatus(job_id=JOB_ID, state=JobStage.ACTIVE, attempts=2), "attempt 2 of it runs"),
         (
-            JobStatus(job=JOB, stage=JobStage.RUNNING, attempts=1, since_ms=DUE_MS),
+            JobStatus(job_id=JOB_ID, state=JobStage.ACTIVE, attempts=1, started_at_ms=DUE_MS),
             "attempt 1 of it runs since 2030-03-17 17:46:40 UTC",
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.DEAD, attempts=3, error=" "),
+            JobStatus(job_id=JOB_ID, state=JobStage.DEAD, attempts=3, error=" "),
             "it is dead after 3 attempts (without an error)",
         ),
         (
-            JobStatus(job=JOB, stage=JobStage.DEAD, attempts=3, error="x" * 300),
+            JobStatus(job_id=JOB_ID, state=JobStage.DEAD, attempts=3, error="x" * 300),
             f"it is dead after 3 attempts ({'x' * 199}…)",
         ),
     ],
@@ -105,7 +117,7 @@ def test_where_a_job_stands_is_a_sentence(status: JobStatus, sentence: str) -> N
 
 @pytest.mark.parametrize("stage", JobStage)
 def test_every_stage_has_a_sentence(stage: JobStage) -> None:
-    assert str(JobStatus(job=JOB, stage=stage))
+    assert str(JobStatus(job_id=JOB_ID, state=stage))
 
 
 @pytest.mark.parametrize(
@@ -135,5 +147,5 @@ def test_progress_tells_what_it_can(progress: str, told: tuple[object, ...]) -> 
     ],
 )
 def test_a_status_tells_progress_as_events_do(progress: bytes | None, told: tuple[object, ...]) -> None:
-    status = JobStatus(job=JOB, stage=JobStage.RUNNING, progress=progress)
+    status = JobStatus(job_id=JOB_ID, state=JobStage.ACTIVE, progress=progress)
     assert (status.fraction, status.message) == told

@@ -9,10 +9,16 @@ import msgspec
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import InvalidArguments, InvalidName, InvalidOption, InvalidTask, UnknownOption
-from echomq.schedules import Cron, Every, Missed, Repeated, Skipped
+from echomq.errors import (
+    InvalidArgumentsError,
+    InvalidNameError,
+    InvalidOptionError,
+    InvalidTaskError,
+    UnknownOptionError,
+)
+from echomq.schedules import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
 from echomq.tasks import Context, Task
-from echomq.tasks.timetable import scheduled, timing_of
+from echomq.tasks.timetable import build_schedule, build_trigger
 
 
 @pytest.fixture
@@ -22,26 +28,26 @@ def app() -> EchoMQ:
 
 
 def test_a_cron_text_stands_above_a_task(app: EchoMQ) -> None:
-    @app.cron("30 2 * * *", tz="Europe/Berlin", missed=Missed.all(), overlaps=False)
+    @app.cron("30 2 * * *", tz="Europe/Berlin", missed=MisfirePolicy.all(), overlaps=False)
     @app.task(queue="mail", lane="acme", max_attempts=4)
     async def nightly(ctx: Context) -> None: ...
 
     assert isinstance(nightly, Task)
-    (declared,) = app.timetable.of("mail")
-    new = declared.new()
-    assert (new.name, new.timing) == ("nightly", Cron("30 2 * * *", "Europe/Berlin"))
-    assert (new.lane, new.max_attempts, new.missed, new.overlaps) == ("acme", 4, Missed.all(), False)
+    (declared,) = app.periodic_registry.for_queue("mail")
+    new = declared.to_schedule()
+    assert (new.name, new.trigger) == ("nightly", Cron("30 2 * * *", "Europe/Berlin"))
+    assert (new.lane, new.max_attempts, new.misfire, new.overlaps) == ("acme", 4, MisfirePolicy.all(), False)
     assert new.source == __name__
     assert msgspec.json.decode(new.payload) == {"task": "nightly", "args": {}}
-    assert app.timetable.of("default") == []
+    assert app.periodic_registry.for_queue("default") == []
 
 
 def test_a_cron_text_without_a_zone_goes_by_utc(app: EchoMQ) -> None:
     @app.cron("30 2 * * *")
     def nightly() -> None: ...
 
-    assert [declared.timing for declared in app.timetable] == [Cron("30 2 * * *", "UTC")]
-    assert timing_of(cron="30 2 * * *") == Cron("30 2 * * *", "UTC")
+    assert [declared.trigger for declared in app.periodic_registry] == [Cron("30 2 * * *", "UTC")]
+    assert build_trigger(cron="30 2 * * *") == Cron("30 2 * * *", "UTC")
 
 
 def test_one_task_has_many_schedules_with_names_and_arguments_of_their_own(app: EchoMQ) -> None:
@@ -50,9 +56,9 @@ def test_one_task_has_many_schedules_with_names_and_arguments_of_their_own(app: 
     @app.task(lane="plain")
     def report(region: str) -> None: ...
 
-    new = {declared.name: declared.new() for declared in app.timetable}
-    assert new["eu"].timing == Every(3_600_000, 60_000)
-    assert new["us"].timing == Every(90_000)
+    new = {declared.name: declared.to_schedule() for declared in app.periodic_registry}
+    assert new["eu"].trigger == Every(3_600_000, 60_000)
+    assert new["us"].trigger == Every(90_000)
     assert (new["eu"].lane, new["us"].lane) == ("acme", "plain")
     assert [msgspec.json.decode(one.payload)["args"] for one in new.values()] == [{"region": "us"}, {"region": "eu"}]
 
@@ -75,13 +81,13 @@ def test_tasks_and_schedules_that_name_no_queue_have_the_applications() -> None:
         "count": "shop",
         "welcome": "mail",
     }
-    assert {declared.name for declared in app.timetable.of("shop")} == {"tidy", "count"}
-    with pytest.raises(InvalidName):
+    assert {declared.name for declared in app.periodic_registry.for_queue("shop")} == {"tidy", "count"}
+    with pytest.raises(InvalidNameError):
         EchoMQ(queue="my shop")
 
 
 def test_an_unknown_zone_is_told_by_the_name_of_its_option(app: EchoMQ) -> None:
-    with pytest.raises(InvalidOption, match=r"^tz='Europe/Berln' is not possible"):
+    with pytest.raises(InvalidOptionError, match=r"^tz='Europe/Berln' is not possible"):
         app.cron("@daily", tz="Europe/Berln")
 
 
@@ -90,7 +96,7 @@ def test_a_plain_function_becomes_a_task(app: EchoMQ) -> None:
     async def tidy() -> str:
         return "done"
 
-    (declared,) = app.timetable.of("default")
+    (declared,) = app.periodic_registry.for_queue("default")
     assert declared.task is app.registry.get("tidy")
     assert isinstance(tidy, Task)
 
@@ -113,7 +119,7 @@ def test_a_plain_function_becomes_a_task(app: EchoMQ) -> None:
 def test_a_timing_or_option_that_is_none_is_refused_where_it_stands(
     app: EchoMQ, declare: Callable[[EchoMQ], object]
 ) -> None:
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         declare(app)
 
 
@@ -128,7 +134,7 @@ def test_a_timing_or_option_that_is_none_is_refused_where_it_stands(
     ],
 )
 def test_an_option_that_a_schedule_lacks_gets_the_right_place(app: EchoMQ, options: Any, sentence: str) -> None:
-    with pytest.raises(UnknownOption, match=re.escape(sentence)):
+    with pytest.raises(UnknownOptionError, match=re.escape(sentence)):
         app.every(60, **options)
 
 
@@ -137,29 +143,29 @@ def test_arguments_that_do_not_fit_are_refused_where_the_schedule_stands(app: Ec
     async def welcome(user_id: int) -> None: ...
 
     for options in ({}, {"args": ("x",)}, {"kwargs": {"user": 7}}):
-        with pytest.raises(InvalidArguments, match=r"welcome .*; a schedule gives them by `args=` and `kwargs=`"):
+        with pytest.raises(InvalidArgumentsError, match=r"welcome .*; a schedule gives them by `args=` and `kwargs=`"):
             app.every(60, **options)(welcome)
-    assert len(app.timetable) == 0
+    assert len(app.periodic_registry) == 0
 
 
 def test_names_are_checked_and_each_is_there_once_in_a_queue(app: EchoMQ) -> None:
     @app.task
     async def tidy() -> None: ...
 
-    with pytest.raises(InvalidName):
+    with pytest.raises(InvalidNameError):
         app.every(60, name="a b")(tidy)
     app.every(60)(tidy)
-    with pytest.raises(InvalidTask, match="has a schedule of the name tidy already"):
+    with pytest.raises(InvalidTaskError, match="has a schedule of the name tidy already"):
         app.cron("@hourly")(tidy)
     app.cron("@hourly", name="tidy2")(tidy)
-    assert [declared.name for declared in app.timetable] == ["tidy", "tidy2"]
+    assert [declared.name for declared in app.periodic_registry] == ["tidy", "tidy2"]
 
 
 def test_a_task_stands_below_its_schedules(app: EchoMQ) -> None:
     @app.every(60)
     async def tidy() -> None: ...
 
-    with pytest.raises(InvalidTask, match=r"already, by another decorator below .* write `@app.every\(…\)`"):
+    with pytest.raises(InvalidTaskError, match=r"already, by another decorator below .* write `@app.every\(…\)`"):
         app.task(tidy)
 
 
@@ -168,18 +174,18 @@ def test_a_hint_that_comes_later_is_read_when_a_worker_starts(app: EchoMQ) -> No
     @app.task
     async def later(what: "NotYet | None" = None) -> None: ...  # type: ignore[name-defined]  # noqa: F821 - that is it
 
-    with pytest.raises(InvalidTask):
-        app.timetable.check()
+    with pytest.raises(InvalidTaskError):
+        app.periodic_registry.check()
 
 
 # --- timings ----------------------------------------------------------------------------------------------------------
 
 
 def test_a_timing_is_a_period_or_a_cron_text() -> None:
-    assert timing_of(every=1.5) == Every(1_500)
-    assert timing_of(every=timedelta(days=1), offset=timedelta(hours=2)) == Every(86_400_000, 7_200_000)
-    text = timing_of(cron="@daily", tz="Europe/Berlin", skipped=Skipped.SKIP, repeated=Repeated.BOTH)
-    assert text == Cron("0 0 * * *", "Europe/Berlin", Skipped.SKIP, Repeated.BOTH)
+    assert build_trigger(every=1.5) == Every(1_500)
+    assert build_trigger(every=timedelta(days=1), offset=timedelta(hours=2)) == Every(86_400_000, 7_200_000)
+    text = build_trigger(cron="@daily", tz="Europe/Berlin", skipped=DstGapPolicy.SKIP, repeated=DstFoldPolicy.BOTH)
+    assert text == Cron("0 0 * * *", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH)
 
 
 @pytest.mark.parametrize(
@@ -193,8 +199,8 @@ def test_a_timing_is_a_period_or_a_cron_text() -> None:
     ],
 )
 def test_what_does_not_go_together_is_refused(wrong: dict[str, Any]) -> None:
-    with pytest.raises(InvalidOption):
-        timing_of(**wrong)
+    with pytest.raises(InvalidOptionError):
+        build_trigger(**wrong)
 
 
 # --- messages ---------------------------------------------------------------------------------------------------------
@@ -204,21 +210,21 @@ def test_a_task_in_place_of_its_message_is_refused(app: EchoMQ) -> None:
     @app.task
     def send_mail(user_id: int) -> None: ...
 
-    with pytest.raises(InvalidOption) as refused:
+    with pytest.raises(InvalidOptionError) as refused:
         app.schedule_sync("x", send_mail, cron="@daily")  # type: ignore[arg-type]  # that is the point
     assert str(refused.value) == (
         "message=Task('send_mail', queue='default') is not possible: allowed is what `send_mail.message(…)` returns for"
         " the arguments of its jobs"
     )
-    with pytest.raises(InvalidOption, match=r"allowed is what `task\.message\(…\)` returns"):
-        scheduled("x", "send_mail", Every(1))  # type: ignore[arg-type]  # that is the point
+    with pytest.raises(InvalidOptionError, match=r"allowed is what `task\.message\(…\)` returns"):
+        build_schedule("x", "send_mail", Every(1))  # type: ignore[arg-type]  # that is the point
 
 
 def test_a_message_says_what_the_jobs_are_like(app: EchoMQ) -> None:
     @app.task(expires_in=60)
     async def welcome(user_id: int) -> None: ...
 
-    new = scheduled("w", welcome.message(7, lane="acme", timeout=2, headers={"a": "b"}), Every(1000))
+    new = build_schedule("w", welcome.message(7, lane="acme", timeout=2, headers={"a": "b"}), Every(1000))
     assert msgspec.json.decode(new.payload) == {
         "task": "welcome",
         "args": {"user_id": 7},
@@ -233,5 +239,5 @@ def test_what_only_one_job_can_have_is_refused(app: EchoMQ, option: dict[str, An
     @app.task
     async def welcome(user_id: int) -> None: ...
 
-    with pytest.raises(InvalidOption, match="for one job"):
-        scheduled("w", welcome.options(**option).message(7), Every(1000))
+    with pytest.raises(InvalidOptionError, match="for one job"):
+        build_schedule("w", welcome.options(**option).message(7), Every(1000))

@@ -52,8 +52,8 @@ def test(request: pytest.FixtureRequest) -> Iterator[AppUnderTest]:
         try:
             yield test
         finally:
-            test.app.blocking_jobs(QUEUE).pause()
-            test.app.blocking_jobs(QUEUE).obliterate(force=True)
+            test.app.jobs_sync(QUEUE).pause()
+            test.app.jobs_sync(QUEUE).obliterate(force=True)
 
 
 def test_a_program_of_plain_code(test: AppUnderTest) -> None:
@@ -64,7 +64,7 @@ def test_a_program_of_plain_code(test: AppUnderTest) -> None:
     test.assert_enqueued(flaky, "hello", lane="acme", count=1)
 
     report = test.drain_sync(raise_errors=False)
-    assert {task.name: [str(ran.fate) for ran in report.of(task)] for task in (flaky, double, count)} == {
+    assert {task.name: [str(ran.outcome) for ran in report.for_task(task)] for task in (flaky, double, count)} == {
         "flaky": ["retried", "retried", "completed", "completed"],
         "double": ["completed"],
         "count": ["completed"],

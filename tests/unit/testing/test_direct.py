@@ -3,9 +3,9 @@
 import pytest
 
 from echomq import Context
-from echomq.errors import InvalidOption
-from echomq.tasks import Fail, RetryNow, Snooze
-from echomq.testing import DirectRun
+from echomq.errors import InvalidOptionError
+from echomq.tasks import Fail, Retry, Snooze
+from echomq.testing import FakeJob
 
 
 class Pool:
@@ -18,7 +18,7 @@ class Special(Pool):
 
 async def test_what_is_reported_is_kept() -> None:
     before: object = [1]
-    run = DirectRun(checkpoint=before)
+    run = FakeJob(checkpoint=before)
     ctx = run.context
     assert ctx.checkpoint_value == [1], run
     await ctx.progress(0.5, "half")
@@ -26,7 +26,7 @@ async def test_what_is_reported_is_kept() -> None:
     await ctx.log("one")
     ctx.log_sync("two")
     await ctx.checkpoint({"row": (1, 2)})
-    assert run.reported == [(0.5, "half"), (None, "more")]
+    assert run.progress_updates == [(0.5, "half"), (None, "more")]
     assert run.logs == ["one", "two"]
     kept: object = ctx.checkpoint_value
     assert kept == {"row": [1, 2]}, "as plain JSON values"
@@ -35,7 +35,7 @@ async def test_what_is_reported_is_kept() -> None:
 
 
 def test_the_run_is_what_the_test_says() -> None:
-    run = DirectRun(task="mail", queue="q", lane="acme", attempt=3, headers={"a": "b"}, timeout_ms=5)
+    run = FakeJob(task="mail", queue="q", lane="acme", attempt=3, headers={"a": "b"}, timeout_ms=5)
     ctx = run.context
     assert (ctx.task, ctx.queue, ctx.lane, ctx.attempt, dict(ctx.headers), ctx.timeout_ms) == (
         "mail",
@@ -45,7 +45,7 @@ def test_the_run_is_what_the_test_says() -> None:
         {"a": "b"},
         5,
     )
-    assert (ctx.job, ctx.cancelled, ctx.stopping) == (run.job, None, False)
+    assert (ctx.job_id, ctx.cancelled, ctx.stopping) == (run.job_id, None, False)
     run.cancelled, run.stopping = "its time is over", True
     assert (ctx.cancelled, ctx.stopping) == ("its time is over", True)
     assert repr(ctx).startswith("Context(mail, JOB")
@@ -53,20 +53,20 @@ def test_the_run_is_what_the_test_says() -> None:
 
 def test_it_gives_what_a_lifespan_would() -> None:
     special = Special()
-    assert DirectRun(gives=(special, 7)).context.get(Pool) is special
-    with pytest.raises(InvalidOption, match="Pool"):
-        DirectRun().context.get(Pool)
+    assert FakeJob(resources=(special, 7)).context.get(Pool) is special
+    with pytest.raises(InvalidOptionError, match="Pool"):
+        FakeJob().context.get(Pool)
 
 
 def test_what_a_worker_refuses_is_refused() -> None:
-    ctx = DirectRun().context
-    with pytest.raises(InvalidOption, match="0 to 1"):
+    ctx = FakeJob().context
+    with pytest.raises(InvalidOptionError, match="0 to 1"):
         ctx.progress_sync(2)
-    with pytest.raises(InvalidOption, match="0 to 1, and words go to `message=`"):
+    with pytest.raises(InvalidOptionError, match="0 to 1, and words go to `message=`"):
         ctx.progress_sync("half")  # type: ignore[arg-type]  # the mistake under test
-    with pytest.raises(InvalidOption, match="JSON"):
+    with pytest.raises(InvalidOptionError, match="JSON"):
         ctx.checkpoint_sync(object())
-    with pytest.raises(InvalidOption, match="a str"):
+    with pytest.raises(InvalidOptionError, match="a str"):
         ctx.log_sync(5)  # type: ignore[arg-type]  # the mistake under test
 
 
@@ -74,18 +74,18 @@ def test_what_a_worker_refuses_is_refused() -> None:
     ("decide", "signal"),
     [
         (lambda ctx: ctx.snooze(1), Snooze),
-        (lambda ctx: ctx.retry(1), RetryNow),
+        (lambda ctx: ctx.retry(1), Retry),
         (lambda ctx: ctx.fail("no"), Fail),
     ],
 )
 def test_decisions_are_raised(decide: "object", signal: type[BaseException]) -> None:
     assert callable(decide)
     with pytest.raises(signal):
-        decide(DirectRun().context)
+        decide(FakeJob().context)
 
 
 def test_two_runs_share_nothing() -> None:
-    one, other = DirectRun(), DirectRun()
+    one, other = FakeJob(), FakeJob()
     one.context.log_sync("line")
     assert other.logs == []
     assert isinstance(one.context, Context)

@@ -10,11 +10,11 @@ from typing import Annotated
 
 import pytest
 
-from echomq import Context, Depends, EchoMQ, JobFailed, JobStage, TaskWorker, WorkerOptions
-from echomq.errors import DrainEndless, DrainInLoop, Unfit
-from echomq.records import CancelAsked, Claimed, Removed
+from echomq import Context, Depends, EchoMQ, JobFailedError, JobStage, Worker, WorkerOptions
+from echomq.errors import DecodeError, DrainInLoopError, DrainLimitError
+from echomq.records import CancelRequested, Claimed, Removed
 from echomq.tasks import Middleware
-from echomq.testing import Fate, ManualClock, MemoryApp, memory_app
+from echomq.testing import AttemptOutcome, ManualClock, MemoryApp, memory_app
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 PAIR = WorkerOptions(concurrency=2)
@@ -33,8 +33,8 @@ def test() -> Iterator[MemoryApp]:
         yield test
 
 
-def fates(test: MemoryApp, **options: bool) -> list[Fate]:
-    return [ran.fate for ran in test.drain_sync(**options)]  # type: ignore[arg-type]  # one option, a bool
+def fates(test: MemoryApp, **options: bool) -> list[AttemptOutcome]:
+    return [ran.outcome for ran in test.drain_sync(**options)]  # type: ignore[arg-type]  # one option, a bool
 
 
 class TestOutcomes:
@@ -48,9 +48,9 @@ class TestOutcomes:
             test.drain_sync()
         assert caught.traceback[-1].name == "broken"
         assert caught.value.__notes__ == [
-            f"echomq: broken, {handle.job} attempt 1: retried, runs again in 5000 ms: LookupError: why"
+            f"echomq: broken, {handle.job_id} attempt 1: retried, runs again in 5000 ms: LookupError: why"
         ]
-        assert handle.status_sync().stage is JobStage.SCHEDULED
+        assert handle.status_sync().state is JobStage.SCHEDULED
         test.assert_enqueued(broken, "why", delay=5)
 
     def test_without_raising_the_report_has_it(self, test: MemoryApp) -> None:
@@ -61,7 +61,7 @@ class TestOutcomes:
         broken.enqueue_sync()
         report = test.drain_sync(raise_errors=False)
         (ran,) = report
-        assert (ran.fate, ran.attempt, ran.again_in_ms, ran.task) == (Fate.RETRIED, 1, 5000, "broken")
+        assert (ran.outcome, ran.attempt, ran.retry_in_ms, ran.task) == (AttemptOutcome.RETRIED, 1, 5000, "broken")
         assert isinstance(ran.error, LookupError)
         assert "test_drain.py" in (ran.error_text or "")
         assert report.errors == (ran.error,)
@@ -70,7 +70,7 @@ class TestOutcomes:
         test.clock.advance(4.999)
         assert fates(test, raise_errors=False) == []
         test.clock.advance(0.001)
-        assert fates(test, raise_errors=False) == [Fate.DEAD]
+        assert fates(test, raise_errors=False) == [AttemptOutcome.DEAD]
 
     def test_a_wait_by_lot_is_the_longest_there_can_be(self, test: MemoryApp) -> None:
         @test.app.task(backoff=None, max_attempts=2)
@@ -79,7 +79,7 @@ class TestOutcomes:
 
         broken.enqueue_sync()
         (ran,) = test.drain_sync(raise_errors=False)
-        assert ran.again_in_ms == 1000
+        assert ran.retry_in_ms == 1000
 
     def test_decisions_are_no_errors(self, test: MemoryApp) -> None:
         @test.app.task(name="decide")
@@ -94,13 +94,13 @@ class TestOutcomes:
 
         handles = [decide.enqueue_sync(what) for what in ("snooze", "retry", "fail")]
         report = test.drain_sync()
-        assert [(ran.fate, ran.again_in_ms) for ran in report] == [
-            (Fate.POSTPONED, 60_000),
-            (Fate.RETRIED, 30_000),
-            (Fate.DEAD, None),
+        assert [(ran.outcome, ran.retry_in_ms) for ran in report] == [
+            (AttemptOutcome.DEFERRED, 60_000),
+            (AttemptOutcome.RETRIED, 30_000),
+            (AttemptOutcome.DEAD, None),
         ]
         assert report.errors == ()
-        with pytest.raises(JobFailed, match="no use"):
+        with pytest.raises(JobFailedError, match="no use"):
             handles[2].result_sync(timeout=0)
 
     def test_nothing_more_is_begun_after_an_error_and_the_next_drain_goes_on(self, test: MemoryApp) -> None:
@@ -114,7 +114,7 @@ class TestOutcomes:
         with pytest.raises(LookupError):
             test.drain_sync()
         assert len(test.enqueued(perhaps)) == 1
-        assert fates(test) == [Fate.COMPLETED]
+        assert fates(test) == [AttemptOutcome.COMPLETED]
 
     def test_errors_of_jobs_that_ran_together_come_together(self, test: MemoryApp) -> None:
         together = asyncio.Barrier(2)
@@ -143,9 +143,9 @@ class TestOutcomes:
         def square(number: int) -> int:
             return number * number
 
-        jobs = test.app.blocking_jobs("default")
+        jobs = test.app.jobs_sync("default")
         jobs.enqueue(b'{"task":"square","args":{"number":"two"}}')
-        with pytest.raises(Unfit, match="number"):
+        with pytest.raises(DecodeError, match="number"):
             test.drain_sync()
         assert jobs.counts()["dead"] == 1
 
@@ -167,16 +167,16 @@ class TestOutcomes:
         test.assert_enqueued(late, expires_in=60)
         test.clock.advance(61)
         (ran,) = test.drain_sync()
-        assert (ran.fate, ran.error) == (Fate.DEAD, None)
+        assert (ran.outcome, ran.error) == (AttemptOutcome.DEAD, None)
         assert (ran.error_text or "").startswith("expired")
 
     def test_a_job_that_is_removed_while_it_runs_is_refused(self, test: MemoryApp) -> None:
         @test.app.task
         def remove(ctx: Context) -> None:
-            assert isinstance(test.app.blocking_jobs("default").remove(ctx.job), Removed)
+            assert isinstance(test.app.jobs_sync("default").remove(ctx.job_id), Removed)
 
         remove.enqueue_sync()
-        assert fates(test) == [Fate.REFUSED]
+        assert fates(test) == [AttemptOutcome.LOST]
 
     async def test_a_job_that_is_cancelled_while_it_runs_ends(self, test: MemoryApp) -> None:
         begun = asyncio.Event()
@@ -189,9 +189,9 @@ class TestOutcomes:
         handle = await endless.enqueue()
         draining = asyncio.create_task(test.drain())
         await begun.wait()
-        assert isinstance(await handle.cancel("enough"), CancelAsked)
+        assert isinstance(await handle.cancel("enough"), CancelRequested)
         (ran,) = await draining
-        assert (ran.fate, ran.error_text) == (Fate.DEAD, "cancelled: enough")
+        assert (ran.outcome, ran.error_text) == (AttemptOutcome.DEAD, "cancelled: enough")
 
 
 class TestWhatRuns:
@@ -230,7 +230,7 @@ class TestWhatRuns:
         def note(ctx: Context) -> None:
             ran.append(ctx.lane)
 
-        lanes = test.app.blocking_lanes("default")
+        lanes = test.app.lanes_sync("default")
         for lane in ("acme", "acme", "bolt", "bolt", "paused"):
             note.enqueue_sync(lane=lane)
         lanes.pause("paused")
@@ -242,11 +242,11 @@ class TestWhatRuns:
         @test.app.task
         def task() -> None: ...
 
-        test.app.blocking_jobs("default").pause()
+        test.app.jobs_sync("default").pause()
         task.enqueue_sync()
         assert fates(test) == []
-        test.app.blocking_jobs("default").resume()
-        assert fates(test) == [Fate.COMPLETED]
+        test.app.jobs_sync("default").resume()
+        assert fates(test) == [AttemptOutcome.COMPLETED]
 
     def test_what_is_for_later_runs_when_the_clock_has_moved(self, test: MemoryApp) -> None:
         @test.app.task
@@ -255,7 +255,7 @@ class TestWhatRuns:
         task.enqueue_sync(delay=60)
         assert fates(test) == []
         test.clock.advance(60)
-        assert fates(test) == [Fate.COMPLETED]
+        assert fates(test) == [AttemptOutcome.COMPLETED]
 
     def test_a_job_whose_holder_died_runs_again_after_its_lease(self, test: MemoryApp) -> None:
         @test.app.task
@@ -263,7 +263,7 @@ class TestWhatRuns:
             return ctx.attempt
 
         handle = task.enqueue_sync()
-        claimed = test.app.blocking_jobs("default").claim(lease_ms=1000)
+        claimed = test.app.jobs_sync("default").claim(lease_ms=1000)
         assert isinstance(claimed, Claimed)
         assert fates(test) == []
         test.clock.advance(1)
@@ -300,7 +300,7 @@ class TestWhatRuns:
         broken.enqueue_sync(delay=5)
         report = test.run_for_sync(60, raise_errors=False)
         assert at == [5, 15, 25]
-        assert report.fates == {Fate.RETRIED: 2, Fate.DEAD: 1}
+        assert report.outcomes == {AttemptOutcome.RETRIED: 2, AttemptOutcome.DEAD: 1}
         assert (test.clock.now - NOON).total_seconds() == 60
 
     def test_functions_run_in_the_tests_thread_with_no_loop_to_be_seen(self, test: MemoryApp) -> None:
@@ -385,7 +385,7 @@ class TestBounds:
             await again.enqueue()
 
         again.enqueue_sync()
-        with pytest.raises(DrainEndless, match="5 jobs were run and more are ready"):
+        with pytest.raises(DrainLimitError, match="5 jobs were run and more are ready"):
             test.drain_sync(limit=5)
         (job,) = test.enqueued(again)
         assert job.attempts == 1, "it was handed back"
@@ -396,7 +396,7 @@ class TestBounds:
             await again.enqueue(delay=1)
 
         again.enqueue_sync()
-        with pytest.raises(DrainEndless, match="5 jobs"):
+        with pytest.raises(DrainLimitError, match="5 jobs"):
             test.run_for_sync(60, limit=5)
 
     def test_a_schedule_that_is_due_too_often_is_named_with_the_way_out(self, test: MemoryApp) -> None:
@@ -405,7 +405,7 @@ class TestBounds:
         def tick() -> None: ...
 
         with pytest.raises(
-            DrainEndless, match=r"a schedule is due that often .*`clock\.advance\(…\)` and then `drain`"
+            DrainLimitError, match=r"a schedule is due that often .*`clock\.advance\(…\)` and then `drain`"
         ):
             test.run_for_sync(timedelta(days=1), limit=5)
         test.drain_sync()
@@ -413,9 +413,9 @@ class TestBounds:
         assert len(test.drain_sync()) == 1
 
     async def test_a_plain_drain_is_refused_in_a_loop(self, test: MemoryApp) -> None:
-        with pytest.raises(DrainInLoop, match=r"use `await drain\(\.\.\.\)`"):
+        with pytest.raises(DrainInLoopError, match=r"use `await drain\(\.\.\.\)`"):
             test.drain_sync()
-        with pytest.raises(DrainInLoop, match="run_for"):
+        with pytest.raises(DrainInLoopError, match="run_for"):
             test.run_for_sync(1)
 
     async def test_a_drain_that_is_cancelled_hands_back_what_runs(self, test: MemoryApp) -> None:
@@ -432,7 +432,7 @@ class TestBounds:
         draining.cancel()
         with pytest.raises(asyncio.CancelledError):
             await draining
-        assert (await handle.status()).stage is JobStage.WAITING
+        assert (await handle.status()).state is JobStage.PENDING
 
     def test_nothing_is_left_running(self, test: MemoryApp) -> None:
         @test.app.task
@@ -454,7 +454,7 @@ class TestBounds:
 
 
 async def test_a_worker_runs_the_same_application_when_it_is_on_a_server_again(test: MemoryApp) -> None:
-    worker = TaskWorker(test.app, "default", options=WorkerOptions(beat_ms=10))
+    worker = Worker(test.app, "default", options=WorkerOptions(beat_ms=10))
 
     @test.app.task
     async def task() -> str:

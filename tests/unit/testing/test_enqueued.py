@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import InvalidArguments, InvalidOption
+from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.testing import ManualClock, MemoryApp, memory_app
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
@@ -76,7 +76,7 @@ class TestAssertEnqueued:
         test.assert_not_enqueued(welcome, 1, loud=True)
 
     def test_options_are_compared_as_far_as_they_are_given(self, test: MemoryApp) -> None:
-        id_of = welcome.enqueue_sync(1, lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}).job
+        id_of = welcome.enqueue_sync(1, lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}).job_id
         test.assert_enqueued(
             welcome, 1, lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}, job=id_of
         )
@@ -113,7 +113,7 @@ class TestAssertEnqueued:
     def test_the_message_says_what_is_enqueued_instead(self, test: MemoryApp) -> None:
         welcome.enqueue_sync(41, lane="acme")
         goodbye.enqueue_sync(["ada"], delay=60)
-        test.app.blocking_jobs("mail").enqueue(b"???")
+        test.app.jobs_sync("mail").enqueue(b"???")
         with pytest.raises(AssertionError) as caught:
             test.assert_enqueued(welcome, 42, lane="acme")
         first, *instead = str(caught.value).splitlines()
@@ -135,11 +135,11 @@ class TestAssertEnqueued:
             test.assert_enqueued(goodbye)
 
     def test_what_the_task_does_not_take_is_refused(self, test: MemoryApp) -> None:
-        with pytest.raises(InvalidArguments, match="user_id"):
+        with pytest.raises(InvalidArgumentsError, match="user_id"):
             test.assert_enqueued(welcome, "one")  # type: ignore[misc]  # what is refused
-        with pytest.raises(InvalidArguments, match="colour"):
+        with pytest.raises(InvalidArgumentsError, match="colour"):
             test.assert_enqueued(welcome, 1, colour="red")  # type: ignore[call-arg]  # what is refused
-        with pytest.raises(InvalidOption, match="delay"):
+        with pytest.raises(InvalidOptionError, match="delay"):
             test.assert_enqueued(welcome, delay=-1)
 
     def test_a_task_of_many_names_and_one_that_counts(self, test: MemoryApp) -> None:
@@ -148,7 +148,7 @@ class TestAssertEnqueued:
         test.assert_not_enqueued(many, colour="blue", lane="fast")
         counting.enqueue_sync(count=3)
         assert len(test.assert_enqueued(counting, count=3)) == 1
-        with pytest.raises(InvalidOption, match="count"):
+        with pytest.raises(InvalidOptionError, match="count"):
             test.assert_not_enqueued(welcome, count=2)
 
     def test_a_parameter_with_an_options_name_is_the_tasks_own(self, test: MemoryApp) -> None:

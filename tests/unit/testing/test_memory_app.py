@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Enqueued, Every, JobFailed, JobStage, StillWaiting
-from echomq.errors import InvalidOption, NotInMemory
+from echomq import Context, EchoMQ, Enqueued, Every, JobFailedError, JobStage, ResultTimeoutError
+from echomq.errors import InvalidOptionError, RequiresServerError
 from echomq.ids import JobId
 from echomq.model.queue import Model
 from echomq.records import Cancelled, Duplicate, Logs
@@ -23,7 +23,7 @@ NOWHERE = "unix:///nowhere/at/all.sock"
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 
 app = EchoMQ(NOWHERE)
-mail = app.blocking_jobs("mail")  # made before any block, as a program does it
+mail = app.jobs_sync("mail")  # made before any block, as a program does it
 
 
 @app.task(queue="mail")
@@ -44,10 +44,10 @@ def test() -> Iterator[MemoryApp]:
 
 def test_a_task_is_enqueued_run_and_answered_without_a_server(test: MemoryApp) -> None:
     handle = welcome.enqueue_sync(42)
-    assert handle.status_sync().stage is JobStage.WAITING
+    assert handle.status_sync().state is JobStage.PENDING
     test.drain_sync()
     assert handle.result_sync(timeout=0) == "welcome 42"
-    assert welcome.handle(str(handle.job)).result_sync(timeout=0) == "welcome 42"
+    assert welcome.handle(str(handle.job_id)).result_sync(timeout=0) == "welcome 42"
 
 
 async def test_so_it_is_in_an_event_loop(test: MemoryApp) -> None:
@@ -92,19 +92,19 @@ def test_threads_may_use_it_at_once(test: MemoryApp, monkeypatch: pytest.MonkeyP
 
 
 def _enqueue_many(_: int) -> list[JobId]:
-    return [welcome.enqueue_sync(number).job for number in range(50)]
+    return [welcome.enqueue_sync(number).job_id for number in range(50)]
 
 
 def test_a_failed_job_raises_from_its_handle(test: MemoryApp) -> None:
     handle = broken.enqueue_sync()
     test.drain_sync(raise_errors=False)
-    with pytest.raises(JobFailed, match="it is broken"):
+    with pytest.raises(JobFailedError, match="it is broken"):
         handle.result_sync(timeout=0)
 
 
 def test_what_nobody_runs_is_still_waiting(test: MemoryApp) -> None:
     handle = welcome.enqueue_sync(1)
-    with pytest.raises(StillWaiting, match="with no job ahead of it"):
+    with pytest.raises(ResultTimeoutError, match="with no job ahead of it"):
         handle.result_sync(timeout=0)
     assert isinstance(handle.cancel_sync(), Cancelled)
     assert not test.enqueued()
@@ -113,11 +113,11 @@ def test_what_nobody_runs_is_still_waiting(test: MemoryApp) -> None:
 def test_faces_that_were_made_before_the_block_work_in_it(test: MemoryApp) -> None:
     answer = mail.enqueue(b"raw", lane="acme")
     assert isinstance(answer, Enqueued)
-    assert isinstance(mail.enqueue(b"raw", job=answer.job), Duplicate)
-    (lane,) = test.app.blocking_lanes("mail").list_all()
+    assert isinstance(mail.enqueue(b"raw", job_id=answer.job_id), Duplicate)
+    (lane,) = test.app.lanes_sync("mail").list_all()
     assert (lane.lane, lane.depth) == ("acme", 1)
-    test.app.blocking_schedules("mail").register("hourly", Every(3_600_000), b"raw")
-    (schedule,) = test.app.blocking_schedules("mail").list_all()
+    test.app.schedules_sync("mail").register("hourly", Every(3_600_000), b"raw")
+    (schedule,) = test.app.schedules_sync("mail").list_all()
     assert schedule.next_at_ms == (NOON + timedelta(hours=1)).timestamp() * 1000
 
 
@@ -138,22 +138,22 @@ def test_blocks_can_be_within_one_another_and_the_inner_one_counts() -> None:
 
 def test_ids_and_times_are_those_of_the_clock(test: MemoryApp) -> None:
     handle = welcome.enqueue_sync(1)
-    assert handle.job.minted_at_ms == NOON.timestamp() * 1000
+    assert handle.job_id.minted_at_ms == NOON.timestamp() * 1000
     test.clock.advance(timedelta(days=3))
-    assert welcome.enqueue_sync(1).job.minted_at_ms == (NOON + timedelta(days=3)).timestamp() * 1000
+    assert welcome.enqueue_sync(1).job_id.minted_at_ms == (NOON + timedelta(days=3)).timestamp() * 1000
     assert app.server_clock.now_ms_sync() == test.clock.unix_ms()
 
 
 def test_more_jobs_than_an_id_has_numbers_for_in_one_ms_have_ids_of_their_own(test: MemoryApp) -> None:
     jobs = mail.enqueue_many([b""] * 5000)
-    assert len({answer.job for answer in jobs}) == 5000
+    assert len({answer.job_id for answer in jobs}) == 5000
     assert mail.counts()["pending"] == 5000
     assert test.clock.now == NOON
 
 
 def test_a_node_number_of_ones_own_is_kept() -> None:
-    with memory_app(EchoMQ(NOWHERE, node=7)) as test:
-        assert test.app.blocking_jobs("mail").mint().node == 7
+    with memory_app(EchoMQ(NOWHERE, node_id=7)) as test:
+        assert test.app.jobs_sync("mail").mint().node == 7
 
 
 def test_closing_has_no_effect_in_the_block_and_the_object_serves_again(test: MemoryApp) -> None:
@@ -168,11 +168,11 @@ def test_closing_has_no_effect_in_the_block_and_the_object_serves_again(test: Me
 
 def test_what_another_block_has_left_in_the_object_is_restored() -> None:
     own = EchoMQ(NOWHERE)
-    held = own._nodes._of_process  # nothing else shows what a server had leased to it before
+    held = own._nodes._by_pid  # nothing else shows what a server had leased to it before
     with memory_app(own):
-        own.blocking_jobs("mail").mint()
-    assert own._nodes._of_process is held
-    assert own.server_clock.known_ms() is None
+        own.jobs_sync("mail").mint()
+    assert own._nodes._by_pid is held
+    assert own.server_clock.cached_ms() is None
 
 
 def test_a_new_application_is_made_where_none_is_given() -> None:
@@ -188,7 +188,7 @@ def test_a_new_application_is_made_where_none_is_given() -> None:
 
 
 async def test_there_is_nothing_for_a_worker_to_wait_on(test: MemoryApp) -> None:
-    with pytest.raises(NotInMemory, match=r"no wake-ups of .* to wait for: its jobs are run by `drain`"):
+    with pytest.raises(RequiresServerError, match=r"no wake-ups of .* to wait for: its jobs are run by `drain`"):
         await test.app.new_parking("mail")
 
 
@@ -206,7 +206,7 @@ def test_progress_logs_and_a_checkpoint_are_kept_as_on_a_server(test: MemoryApp)
     handle = report.enqueue_sync()
     test.drain_sync()
     assert handle.status_sync().progress == b'{"fraction":0.5,"message":"half"}'
-    logs = test.app.blocking_jobs("progress").logs(handle.job)
+    logs = test.app.jobs_sync("progress").logs(handle.job_id)
     assert isinstance(logs, Logs)
     assert logs.lines == (b"begun",)
 
@@ -225,9 +225,9 @@ class TestManualClock:
         clock.advance(1.5)
         clock.move_to(NOON + timedelta(minutes=1))
         assert clock.now == NOON + timedelta(minutes=1)
-        with pytest.raises(InvalidOption, match="goes forward"):
+        with pytest.raises(InvalidOptionError, match="goes forward"):
             clock.move_to(NOON)
-        with pytest.raises(InvalidOption, match="duration"):
+        with pytest.raises(InvalidOptionError, match="duration"):
             clock.advance(-1)
         assert clock.unix_ms() == clock.monotonic_ms()
         assert repr(clock) == "ManualClock(2030-05-01T12:01:00+00:00)"

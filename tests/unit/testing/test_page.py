@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from mypy import api
 
-from echomq.testing import Fate
+from echomq.testing import AttemptOutcome
 from tests.pages import ROOT, files_of, page
 
 PAGE = page("docs/testing.md")
@@ -59,7 +59,7 @@ def test_by_the_setting_no_test_reaches_the_server(project: Path) -> None:
 
 
 def test_each_fate_is_told() -> None:
-    assert re.findall(r"^\| `([A-Z_]+)` \|", PAGE, re.MULTILINE) == [fate.name for fate in Fate]
+    assert re.findall(r"^\| `([A-Z_]+)` \|", PAGE, re.MULTILINE) == [fate.name for fate in AttemptOutcome]
 
 
 def test_they_satisfy_a_strict_type_checker(project: Path) -> None:

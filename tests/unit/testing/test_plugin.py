@@ -106,7 +106,7 @@ def test_the_private_server_is_one_for_the_run_and_empty_for_each_test(run: pyte
         """
         import os
         import pytest
-        from echomq import TaskWorker
+        from echomq import Worker
         from tasks import app, sign_up, welcome
 
         urls = set()
@@ -128,7 +128,7 @@ def test_the_private_server_is_one_for_the_run_and_empty_for_each_test(run: pyte
 
         @pytest.mark.asyncio
         async def test_a_worker(echomq_real_app):
-            worker = TaskWorker(app)
+            worker = Worker(app)
 
             handle = await welcome.enqueue(3)
             import asyncio

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from echomq import EchoMQ, JobStage, TaskWorker
-from echomq.blocking_jobs import BlockingJobs
-from echomq.drivers.blocking import BlockingClient
+from echomq import EchoMQ, JobStage, Worker
+from echomq.blocking_jobs import SyncJobs
+from echomq.drivers.blocking import SyncConnector
 from echomq.errors import EchoMQError
 from echomq.options import ConnectionOptions
 from echomq.tasks import Task
@@ -30,7 +30,7 @@ class Program:
 
         self.app = app
         self.double: Task[[int], int] = double
-        self.jobs: BlockingJobs = app.blocking_jobs(QUEUE)
+        self.jobs: SyncJobs = app.jobs_sync(QUEUE)
 
 
 @pytest.fixture
@@ -48,24 +48,26 @@ def test_plain_code_is_on_the_server_again(program: Program) -> None:
     outside = program.double.enqueue_sync(1)
     held = program.jobs.mint().node
     with memory_app(program.app) as test:
-        assert outside.status_sync().stage is JobStage.GONE
+        assert outside.status_sync().state is JobStage.ABSENT
         inside = program.double.enqueue_sync(2)
         test.drain_sync()
         assert inside.result_sync(timeout=1) == 4
         test.clock.advance(10**9)
         assert program.app.server_clock.now_ms_sync() == test.clock.unix_ms()
-    assert outside.status_sync().stage is JobStage.WAITING
-    assert inside.status_sync().stage is JobStage.GONE
+    assert outside.status_sync().state is JobStage.PENDING
+    assert inside.status_sync().state is JobStage.ABSENT
     assert program.jobs.mint().node == held
-    assert abs(program.app.server_clock.now_ms_sync() - outside.job.minted_at_ms) < 3_600_000
+    assert abs(program.app.server_clock.now_ms_sync() - outside.job_id.minted_at_ms) < 3_600_000
 
 
 async def test_one_event_loop_goes_from_one_to_the_other_and_back(program: Program) -> None:
     async def on_the_server(number: int) -> int:
-        async with TaskWorker(program.app, QUEUE):
+        async with Worker(program.app, QUEUE):
             handle = await program.double.enqueue(number)
             answer = await handle.result(timeout=20)
-            assert (await asyncio.to_thread(handle.status_sync)).stage is JobStage.DONE, "the other face sees it too"
+            assert (await asyncio.to_thread(handle.status_sync)).state is JobStage.COMPLETED, (
+                "the other face sees it too"
+            )
             return answer
 
     assert await on_the_server(1) == 2
@@ -85,10 +87,10 @@ def test_closing_it_in_the_block_does_not_close_it_afterwards(program: Program) 
         asyncio.run(program.app.aclose())
 
     async def enqueue() -> JobStage:
-        return (await (await program.double.enqueue(1)).status()).stage
+        return (await (await program.double.enqueue(1)).status()).state
 
-    assert asyncio.run(enqueue()) is JobStage.WAITING
-    assert program.double.enqueue_sync(1).status_sync().stage is JobStage.WAITING
+    assert asyncio.run(enqueue()) is JobStage.PENDING
+    assert program.double.enqueue_sync(1).status_sync().state is JobStage.PENDING
 
 
 def test_a_schedule_that_is_declared_in_the_block_is_registered_by_the_drain() -> None:
@@ -99,7 +101,7 @@ def test_a_schedule_that_is_declared_in_the_block_is_registered_by_the_drain() -
         def tick() -> None: ...
 
         test.drain_sync()
-        assert [stored.name for stored in test.app.blocking_schedules(QUEUE).list_all()] == ["tick"]
+        assert [stored.name for stored in test.app.schedules_sync(QUEUE).list_all()] == ["tick"]
 
 
 def test_a_hint_that_cannot_be_read_yet_is_told_by_the_drain() -> None:
@@ -117,14 +119,14 @@ def test_the_private_server_is_gone_after_its_block() -> None:
     threads = set(threading.enumerate())
     with private_server() as server:
         with server_app(server.url) as test:
-            test.app.blocking_jobs(QUEUE).enqueue(b"")
+            test.app.jobs_sync(QUEUE).enqueue(b"")
         pid = int(Path(server.url.removeprefix("unix://")).with_name("server.pid").read_text())
         os.kill(pid, 0)
         server.clear()
         with server_app(server.url) as test:
-            assert test.app.blocking_jobs(QUEUE).counts()["pending"] == 0
+            assert test.app.jobs_sync(QUEUE).counts()["pending"] == 0
     assert not set(threading.enumerate()) - threads
     with pytest.raises(EchoMQError):
-        BlockingClient.connect(ConnectionOptions(url=server.url))
+        SyncConnector.connect(ConnectionOptions(url=server.url))
     with pytest.raises(ProcessLookupError):
         os.kill(pid, 0)

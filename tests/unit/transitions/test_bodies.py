@@ -8,7 +8,7 @@ from importlib.resources import files
 import pytest
 
 from echomq.transitions import complete, counts, enqueue, extend_many
-from echomq.transitions._bodies import body_of, locate
+from echomq.transitions._bodies import load_script, locate_error
 from echomq.transitions.call import Transition
 from echomq.transitions.catalogue import TRANSITIONS
 
@@ -104,7 +104,7 @@ def test_a_body_uses_every_key_and_argument_it_is_given(transition: Transition) 
     text = code(source(transition.name))
     for name in transition.args:
         assert re.search(rf"\b{name}\b", text), f"{transition.name} never looks at {name}"
-    whole = code(body_of(transition).text.decode())
+    whole = code(load_script(transition).text.decode())
     for key in transition.keys:
         # A fragment that many bodies share builds the key from the base, as it does for jobs that a body comes upon.
         used = re.search(rf"\b{key}_key\b", text) or f"'{SUFFIXES.get(key, key)}'" in whole
@@ -154,7 +154,7 @@ def test_every_fragment_is_used_by_a_body() -> None:
 
 @each
 def test_a_whole_script_has_each_fragment_once_and_before_its_use(transition: Transition) -> None:
-    text = body_of(transition).text.decode()
+    text = load_script(transition).text.decode()
     for fragment in uses(source(transition.name)):
         for name in {fragment} & BRINGS[fragment]:
             definitions = [*re.finditer(rf"^local (?:function )?(?:\w+, )*{name}\b", code(text), re.MULTILINE)]
@@ -168,17 +168,17 @@ def test_a_whole_script_has_each_fragment_once_and_before_its_use(transition: Tr
 
 @each
 def test_a_script_is_known_by_the_hash_of_its_text(transition: Transition) -> None:
-    body = body_of(transition)
+    body = load_script(transition)
     assert body.sha1.decode() == hashlib.sha1(body.text, usedforsecurity=False).hexdigest()
     assert len(body.origins) == len(body.text.decode().split("\n"))
-    assert body_of(transition) is body
+    assert load_script(transition) is body
 
 
 @each
 def test_each_line_of_a_script_can_be_found_again_in_its_file(transition: Transition) -> None:
-    lines = body_of(transition).text.decode().split("\n")
+    lines = load_script(transition).text.decode().split("\n")
     for number, line in enumerate(lines, start=1):
-        place = locate(transition, f"ERR odd script: abc, on @user_script:{number}.")
+        place = locate_error(transition, f"ERR odd script: abc, on @user_script:{number}.")
         assert place is not None
         file, _, row = place.rpartition(":")
         if "bound names" not in file:
@@ -187,20 +187,20 @@ def test_each_line_of_a_script_can_be_found_again_in_its_file(transition: Transi
 
 
 def test_a_message_that_names_no_line_has_no_place() -> None:
-    assert locate(enqueue.TRANSITION, "ERR odd") is None
-    assert locate(enqueue.TRANSITION, "ERR odd on @user_script:99999.") is None
+    assert locate_error(enqueue.ENQUEUE, "ERR odd") is None
+    assert locate_error(enqueue.ENQUEUE, "ERR odd on @user_script:99999.") is None
 
 
 def test_a_function_of_a_library_is_found_like_a_script() -> None:
-    assert locate(enqueue.TRANSITION, "ERR on @user_function:1.") == "enqueue (bound names):1"
+    assert locate_error(enqueue.ENQUEUE, "ERR on @user_function:1.") == "enqueue (bound names):1"
 
 
 def test_names_are_bound_to_their_positions() -> None:
-    assert body_of(complete.TRANSITION).text.decode().splitlines()[1:3] == [
+    assert load_script(complete.COMPLETE).text.decode().splitlines()[1:3] == [
         "local active_key, job_key = KEYS[1], KEYS[2]",
         "local id, token, base, result_ttl_ms, result = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]",
     ]
-    assert body_of(counts.TRANSITION).text.decode().splitlines()[1:4] == [
+    assert load_script(counts.COUNTS).text.decode().splitlines()[1:4] == [
         "local base_key = KEYS[1]",
         "local more_keys_at = 2",
         "local more_args_at, more_args_width = 1, 1",
@@ -209,18 +209,18 @@ def test_names_are_bound_to_their_positions() -> None:
 
 def test_a_script_opens_with_the_refusal_of_too_few_and_too_many_keys_and_arguments() -> None:
     refusal = "complete takes the keys active job and the arguments id token base [result_ttl_ms] [result]"
-    assert complete.TRANSITION.arity == refusal
-    assert body_of(complete.TRANSITION).text.decode().splitlines()[0] == (
+    assert complete.COMPLETE.usage == refusal
+    assert load_script(complete.COMPLETE).text.decode().splitlines()[0] == (
         f"if #KEYS ~= 2 or #ARGV < 3 or #ARGV > 5 then return redis.error_reply('ERR {refusal}') end"
     )
     assert (
-        body_of(extend_many.TRANSITION)
+        load_script(extend_many.EXTEND_MANY)
         .text.decode()
         .splitlines()[0]
         .startswith("if #KEYS ~= 1 or #ARGV < 2 or #ARGV % 2 ~= 0 then")
     )
-    assert body_of(counts.TRANSITION).text.decode().splitlines()[0].startswith("if #KEYS < 1 then")
-    assert counts.TRANSITION.arity == "counts takes the keys base {set} and the arguments {metric}"
+    assert load_script(counts.COUNTS).text.decode().splitlines()[0].startswith("if #KEYS < 1 then")
+    assert counts.COUNTS.usage == "counts takes the keys base {set} and the arguments {metric}"
 
 
 @each
@@ -228,13 +228,13 @@ def test_a_transition_takes_its_names_less_the_optional_ones_and_whole_groups(tr
     keys, args = len(transition.keys), len(transition.args)
     for count in range(max(keys, args) + 9):
         fits = keys - transition.optional_keys <= count <= keys or (count > keys and transition.more_keys is not None)
-        assert transition.takes(count, args) == fits
+        assert transition.accepts(count, args) == fits
         further = count - args
         whole = bool(transition.more_args) and further > 0 and further % len(transition.more_args) == 0
-        assert transition.takes(keys, count) == (-transition.optional <= further <= 0 or whole)
+        assert transition.accepts(keys, count) == (-transition.optional_args <= further <= 0 or whole)
 
 
 def test_a_missing_body_is_named() -> None:
-    odd = Transition(name="no_such_thing", keys=(), args=(), repeatable=True, section="ours")
+    odd = Transition(name="no_such_thing", keys=(), args=(), idempotent=True, section="ours")
     with pytest.raises(LookupError, match=r"echomq/transitions/no_such_thing\.lua is missing"):
-        body_of(odd)
+        load_script(odd)

@@ -3,14 +3,14 @@
 import pytest
 
 from echomq.errors import (
-    KindRefused,
-    Loading,
-    NoPermission,
-    ReadOnly,
+    IdNamespaceError,
+    NoPermissionError,
+    OutOfMemoryError,
+    ReadOnlyError,
     ServerError,
-    ServerFull,
-    UnexpectedReply,
-    WrongType,
+    ServerLoadingError,
+    UnexpectedReplyError,
+    WrongTypeError,
 )
 from echomq.resp.reply import ErrorReply, Reply
 from echomq.transitions.call import Call
@@ -215,16 +215,16 @@ def test_every_transition_has_a_reply_in_this_table() -> None:
 @pytest.mark.parametrize("reply", NONSENSE, ids=repr)
 @pytest.mark.parametrize("row", ROWS, ids=str)
 def test_a_reply_that_no_transition_has_is_unexpected(row: Row, reply: Reply) -> None:
-    with pytest.raises(UnexpectedReply) as caught:
+    with pytest.raises(UnexpectedReplyError) as caught:
         row.call.decode(reply)
     assert caught.value.reply is reply
-    assert caught.value.about == row.call.about
+    assert caught.value.operation == row.call.description
 
 
 @pytest.mark.parametrize(("name", "reply"), MALFORMED, ids=repr)
 def test_a_reply_with_a_wrong_part_is_refused_as_a_whole(name: str, reply: Reply) -> None:
     call = next(row.call for row in ROWS if str(row) == name)
-    with pytest.raises(ServerError if isinstance(reply, ErrorReply) else UnexpectedReply):
+    with pytest.raises(ServerError if isinstance(reply, ErrorReply) else UnexpectedReplyError):
         call.decode(reply)
 
 
@@ -232,12 +232,12 @@ def test_a_reply_with_a_wrong_part_is_refused_as_a_whole(name: str, reply: Reply
 @pytest.mark.parametrize(
     ("text", "raised"),
     [
-        ("EMQKIND x is no job id", KindRefused),
-        ("WRONGTYPE the row of x is not a hash", WrongType),
-        ("OOM command not allowed", ServerFull),
-        ("READONLY You can't write", ReadOnly),
-        ("LOADING the dataset", Loading),
-        ("NOPERM this user", NoPermission),
+        ("EMQKIND x is no job id", IdNamespaceError),
+        ("WRONGTYPE the row of x is not a hash", WrongTypeError),
+        ("OOM command not allowed", OutOfMemoryError),
+        ("READONLY You can't write", ReadOnlyError),
+        ("LOADING the dataset", ServerLoadingError),
+        ("NOPERM this user", NoPermissionError),
         ("ERR lease_ms must be a whole number", ServerError),
         ("EMQRATE of another edition", ServerError),
     ],
@@ -246,11 +246,11 @@ def test_an_error_reply_becomes_the_exception_of_its_first_word(row: Row, text: 
     with pytest.raises(raised) as caught:
         row.call.decode(ErrorReply(text))
     assert type(caught.value) is raised
-    assert caught.value.word == text.split(maxsplit=1)[0]
+    assert caught.value.code == text.split(maxsplit=1)[0]
     assert text in str(caught.value)
 
 
 def test_the_message_names_the_job_or_the_queue() -> None:
     for row in ROWS:
-        about = row.call.about
+        about = row.call.description
         assert str(J) in about or about.endswith(("of mail", "of a node number")), about

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from echomq.worker import crew
-from tests.unit.worker.task_bench import Bench
+from tests.unit.worker.task_bench import ExecutorHarness
 
 
 @pytest.fixture
-async def bench() -> AsyncIterator[Bench]:
-    with Bench.open() as bench:
+async def bench() -> AsyncIterator[ExecutorHarness]:
+    with ExecutorHarness.open() as bench:
         yield bench
     await asyncio.sleep(0)  # what was closed goes with the loop's next turn
 

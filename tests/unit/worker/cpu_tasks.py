@@ -99,8 +99,8 @@ def report(ctx: Context) -> list[object]:
     ctx.progress_sync(0.5, "half")
     ctx.log_sync("a line")
     ctx.checkpoint_sync({"at": 7})
-    assert current_job() == ctx.job  # for log records
-    return [seen, ctx.checkpoint_value, str(ctx.job), ctx.attempt, ctx.lane, ctx.queue, ctx.task]
+    assert current_job() == ctx.job_id  # for log records
+    return [seen, ctx.checkpoint_value, str(ctx.job_id), ctx.attempt, ctx.lane, ctx.queue, ctx.task]
 
 
 @app.task(cpu=True)

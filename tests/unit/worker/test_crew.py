@@ -9,12 +9,12 @@ import pytest
 
 from echomq.worker import crew as worker_crew
 from echomq.worker.crew import Crew
-from echomq.worker.hold import Hold
-from tests.unit.worker.parts import claimed, until
+from echomq.worker.hold import ActiveJob
+from tests.unit.worker.parts import make_claimed, wait_until
 
 WHO: ContextVar[int | None] = ContextVar("who", default=None)
 
-Body = Callable[[Hold], Coroutine[Any, None, None]]
+Body = Callable[[ActiveJob], Coroutine[Any, None, None]]
 
 
 class Scene:
@@ -22,32 +22,32 @@ class Scene:
 
     def __init__(self, body: Body, count: int) -> None:
         self.body = body
-        self.holds = [Hold.of(claimed(n), deadline_ms=0) for n in range(count)]
+        self.holds = [ActiveJob.from_claim(make_claimed(n), deadline_ms=0) for n in range(count)]
         self.ended: list[int] = []
         self.tasks: dict[int, asyncio.Task[object] | None] = {}
         self.crew = Crew(self._make)
         for hold in self.holds:
             self.crew.add(hold)
 
-    async def _make(self, hold: Hold) -> None:
+    async def _make(self, hold: ActiveJob) -> None:
         hold.is_started = True
         number = self.number(hold)
         self.tasks[number] = asyncio.current_task()
-        assert hold.task is asyncio.current_task(), "the loop's watch names the job that holds it up by this"
+        assert hold.asyncio_task is asyncio.current_task(), "the loop's watch names the job that holds it up by this"
         try:
             await self.body(hold)
         finally:
             assert asyncio.current_task() is self.tasks[number]
             self.ended.append(number)
 
-    def number(self, hold: Hold) -> int:
+    def number(self, hold: ActiveJob) -> int:
         return self.holds.index(hold)
 
     async def all_ended(self) -> None:
-        await until(lambda: len(self.ended) == len(self.holds))
+        await wait_until(lambda: len(self.ended) == len(self.holds))
 
 
-async def nothing(hold: Hold) -> None:
+async def nothing(hold: ActiveJob) -> None:
     pass
 
 
@@ -71,16 +71,16 @@ async def test_one_alone_begins_in_the_next_turn_of_the_loop() -> None:
 async def test_more_may_be_added_at_any_time_also_beside_one_that_waits() -> None:
     gate = asyncio.Event()
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         if scene.number(hold) == 1:
             await gate.wait()
 
     scene = Scene(body, 1)
     await scene.all_ended()
     for number in (1, 2):
-        scene.holds.append(Hold.of(claimed(number), deadline_ms=0))
+        scene.holds.append(ActiveJob.from_claim(make_claimed(number), deadline_ms=0))
         scene.crew.add(scene.holds[-1])
-        await until(lambda: number in scene.tasks)  # noqa: B023 - it is awaited here
+        await wait_until(lambda: number in scene.tasks)  # noqa: B023 - it is awaited here
     assert scene.ended == [0, 2]
     gate.set()
     await scene.all_ended()
@@ -90,7 +90,7 @@ async def test_each_has_a_context_of_its_own_also_after_it_has_waited() -> None:
     WHO.set(-1)
     seen: list[tuple[int | None, ...]] = []
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         before = WHO.get()
         WHO.set(scene.number(hold))
         if scene.number(hold) in (2, 3):
@@ -109,12 +109,12 @@ async def test_each_has_a_context_of_its_own_also_after_it_has_waited() -> None:
 async def test_one_that_waits_keeps_the_task_and_the_others_have_their_own() -> None:
     gate = asyncio.Event()
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         if scene.number(hold) in (1, 3):
             await gate.wait()
 
     scene = Scene(body, 5)
-    await until(lambda: scene.ended == [0, 2, 4])
+    await wait_until(lambda: scene.ended == [0, 2, 4])
     assert scene.tasks[0] is scene.tasks[1]
     assert len({scene.tasks[n] for n in range(1, 5)}) == 4
     gate.set()
@@ -124,7 +124,7 @@ async def test_one_that_waits_keeps_the_task_and_the_others_have_their_own() -> 
 async def test_a_timeout_that_began_before_the_first_wait_ends_it() -> None:
     late: list[int] = []
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         try:
             async with asyncio.timeout(0.001):
                 await asyncio.Event().wait()
@@ -141,7 +141,7 @@ async def test_what_a_future_brings_arrives_be_it_a_value_or_an_error() -> None:
     futures = [loop.create_future() for _ in range(2)]
     got: list[object] = []
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         got.append(await futures[0])
         try:
             await futures[1]
@@ -159,7 +159,7 @@ async def test_what_a_future_brings_arrives_be_it_a_value_or_an_error() -> None:
 async def test_a_cancellation_reaches_the_one_that_waits_and_it_may_go_on() -> None:
     got: list[str] = []
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError as error:
@@ -167,7 +167,7 @@ async def test_a_cancellation_reaches_the_one_that_waits_and_it_may_go_on() -> N
         await asyncio.sleep(0)
 
     scene = Scene(body, 2)
-    await until(lambda: all(hold.cancel is not None for hold in scene.holds))
+    await wait_until(lambda: all(hold.cancel is not None for hold in scene.holds))
     await asyncio.sleep(0)
     for hold in scene.holds:
         assert hold.cancel is not None
@@ -179,20 +179,20 @@ async def test_a_cancellation_reaches_the_one_that_waits_and_it_may_go_on() -> N
 async def test_what_is_cancelled_before_it_begins_never_begins() -> None:
     gate = asyncio.Event()
 
-    async def body(hold: Hold) -> None:
-        scene.holds[2].is_cancelled = True
+    async def body(hold: ActiveJob) -> None:
+        scene.holds[2].cancelled_by_worker = True
         await gate.wait()
 
     scene = Scene(body, 4)
-    scene.holds[0].is_cancelled = True
-    await until(lambda: 3 in scene.tasks)
+    scene.holds[0].cancelled_by_worker = True
+    await wait_until(lambda: 3 in scene.tasks)
     gate.set()
-    await until(lambda: len(scene.ended) == 2)
+    await wait_until(lambda: len(scene.ended) == 2)
     assert set(scene.tasks) == {1, 3}
 
 
 async def test_one_that_cancels_its_own_task_and_ends_does_not_cancel_the_next() -> None:
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         if scene.number(hold) == 0:
             task = asyncio.current_task()
             assert task is not None
@@ -210,7 +210,7 @@ async def test_the_loop_turns_between_two_that_take_long(monkeypatch: pytest.Mon
     monkeypatch.setattr(worker_crew, "monotonic", lambda: now[0])
     turns: list[list[int]] = []
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         asyncio.get_running_loop().call_soon(lambda: turns.append([*scene.ended]))
         now[0] += 0.003
 
@@ -224,14 +224,14 @@ async def test_one_that_raises_against_its_contract_takes_no_other_with_it() -> 
     told: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: told.append(context["exception"]))
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         if scene.number(hold) == 1:
             raise ZeroDivisionError
 
     scene = Scene(body, 4)
     await scene.all_ended()
     assert scene.ended == [0, 1, 2, 3]
-    scene.holds.append(Hold.of(claimed(4), deadline_ms=0))
+    scene.holds.append(ActiveJob.from_claim(make_claimed(4), deadline_ms=0))
     scene.crew.add(scene.holds[-1])
     await scene.all_ended()
     assert [type(error) for error in told] == [ZeroDivisionError]
@@ -256,7 +256,7 @@ async def test_a_task_factory_that_begins_at_once_changes_nothing(factory: Any) 
         pytest.skip("this Python has no asyncio.eager_task_factory")
     gate = asyncio.Event()
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         if scene.number(hold) in (1, 3):
             await gate.wait()
 
@@ -265,10 +265,10 @@ async def test_a_task_factory_that_begins_at_once_changes_nothing(factory: Any) 
     try:
         scene = Scene(body, 5)
         assert not scene.tasks, "nothing begins inside `add`"
-        await until(lambda: scene.ended == [0, 2, 4])
+        await wait_until(lambda: scene.ended == [0, 2, 4])
         gate.set()
         await scene.all_ended()
-        scene.holds.append(Hold.of(claimed(5), deadline_ms=0))
+        scene.holds.append(ActiveJob.from_claim(make_claimed(5), deadline_ms=0))
         scene.crew.add(scene.holds[-1])
         await scene.all_ended()
     finally:
@@ -283,7 +283,7 @@ def cancel_all_but(*kept: asyncio.Task[object] | None) -> None:
 async def test_where_somebody_cancels_all_tasks_before_they_begin_others_take_their_place() -> None:
     this, gate = asyncio.current_task(), asyncio.Event()
 
-    async def body(hold: Hold) -> None:
+    async def body(hold: ActiveJob) -> None:
         if scene.number(hold) == 0:
             loop = asyncio.get_running_loop()
             loop.call_soon(cancel_all_but, this, asyncio.current_task())  # the others have theirs by then
@@ -291,7 +291,7 @@ async def test_where_somebody_cancels_all_tasks_before_they_begin_others_take_th
 
     scene = Scene(body, 4)
     cancel_all_but(this)
-    await until(lambda: len(scene.tasks) == 4)
+    await wait_until(lambda: len(scene.tasks) == 4)
     gate.set()
     await scene.all_ended()
     assert len(set(scene.tasks.values())) == 4

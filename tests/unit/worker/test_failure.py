@@ -1,7 +1,7 @@
 import pytest
 
 from echomq.tasks import Fail
-from echomq.worker.failure import describe, refused_result
+from echomq.worker.failure import format_error, refused_result
 
 
 class Mute(Exception):
@@ -28,41 +28,41 @@ def deep(depth: int) -> None:
 
 
 def test_a_failure_tells_type_message_and_where() -> None:
-    text = describe(raised(ValueError("boom")))
+    text = format_error(raised(ValueError("boom")))
     assert text.startswith("ValueError: boom\n")
     assert "test_failure.py" in text
 
 
 def test_a_class_of_the_users_tells_its_module() -> None:
-    assert describe(Wordless()).split(".")[-1].startswith("Wordless")
+    assert format_error(Wordless()).split(".")[-1].startswith("Wordless")
 
 
 def test_a_class_of_the_program_itself_needs_no_module() -> None:
     kinds = [type("CardDeclined", (Exception,), {"__module__": name}) for name in ("__main__", "__mp_main__")]
-    assert [describe(kind("no money")) for kind in kinds] == ["CardDeclined: no money"] * 2
+    assert [format_error(kind("no money")) for kind in kinds] == ["CardDeclined: no money"] * 2
 
 
 def test_an_exception_without_text_is_its_type() -> None:
-    assert describe(KeyError()) == "KeyError"
+    assert format_error(KeyError()) == "KeyError"
 
 
 def test_an_exception_whose_text_cannot_be_made_is_described_all_the_same() -> None:
-    assert "its text could not be made: ValueError" in describe(Mute())
-    assert "its text could not be made: TypeError" in describe(Wordless())
+    assert "its text could not be made: ValueError" in format_error(Mute())
+    assert "its text could not be made: TypeError" in format_error(Wordless())
 
 
 def test_a_long_message_is_cut_and_says_so() -> None:
-    text = describe(ValueError("x" * 10_000_000))
+    text = format_error(ValueError("x" * 10_000_000))
     assert len(text) < 3_000
     assert "(10000000 characters)" in text
 
 
 def test_lone_surrogates_are_replaced() -> None:
-    assert describe(ValueError("\udcff\udcfe")) == "ValueError: ??"
+    assert format_error(ValueError("\udcff\udcfe")) == "ValueError: ??"
 
 
 def test_a_group_tells_its_members_up_to_a_bound() -> None:
-    text = describe(ExceptionGroup("several", [ValueError(str(n)) for n in range(100)]))
+    text = format_error(ExceptionGroup("several", [ValueError(str(n)) for n in range(100)]))
     assert "ValueError: 0" in text
     assert "ValueError: 9" in text
     assert "ValueError: 10" not in text
@@ -70,14 +70,14 @@ def test_a_group_tells_its_members_up_to_a_bound() -> None:
 
 def test_the_first_line_of_a_group_names_its_first_members() -> None:
     group = ExceptionGroup("several", [ValueError("one\nline"), KeyError("x"), OSError("no"), OSError("more")])
-    first = describe(group).splitlines()[0]
+    first = format_error(group).splitlines()[0]
     assert first == "ExceptionGroup: several (4 sub-exceptions) [ValueError: one; KeyError: 'x'; OSError: no; …]"
 
 
 def test_the_first_members_of_a_group_and_the_cause_tell_where() -> None:
     group = BaseExceptionGroup("several", [raised(ValueError(str(n))) for n in range(5)])
     group.__cause__ = raised(KeyError("inner"))
-    lines = describe(group).splitlines()
+    lines = format_error(group).splitlines()
     at = [number for number, line in enumerate(lines) if "  File " in line]
     assert [lines[number - 1] for number in at] == [
         "  with ValueError: 0", "  with ValueError: 1", "  with ValueError: 2", "after KeyError: 'inner'"
@@ -88,23 +88,23 @@ def test_the_first_members_of_a_group_and_the_cause_tell_where() -> None:
 def test_notes_are_told_within_bounds() -> None:
     error = ValueError("boom")
     error.add_note("while reading order 7")
-    assert describe(error) == "ValueError: boom\nwhile reading order 7"
+    assert format_error(error) == "ValueError: boom\nwhile reading order 7"
     error.__notes__ = [5, *["x" * 10_000] * 100]  # type: ignore[list-item]  # the misdeed under test
-    assert len(describe(error)) < 6_000
+    assert len(format_error(error)) < 6_000
     error.__notes__ = 7  # type: ignore[assignment]  # the misdeed under test
-    assert describe(error) == "ValueError: boom"
+    assert format_error(error) == "ValueError: boom"
 
 
 def test_the_cause_is_told() -> None:
     error = ValueError("outer")
     error.__cause__ = KeyError("inner")
-    assert "after KeyError: 'inner'" in describe(error)
+    assert "after KeyError: 'inner'" in format_error(error)
 
 
 def test_a_deep_traceback_keeps_its_end_within_a_bound() -> None:
     with pytest.raises(ValueError) as caught:
         deep(900)
-    text = describe(caught.value)
+    text = format_error(caught.value)
     assert len(text) < 9_000
     assert "at the bottom" in text
 
@@ -123,4 +123,4 @@ async def test_a_coroutine_as_result_tells_how_to_mend_it() -> None:
 
 
 def test_a_decision_tells_its_reason_alone() -> None:
-    assert describe(Fail("no such user")) == "no such user"
+    assert format_error(Fail("no such user")) == "no such user"

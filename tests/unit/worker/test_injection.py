@@ -12,17 +12,17 @@ from typing import Annotated, Any
 import pytest
 
 from echomq import EchoMQ, Middleware
-from echomq.errors import EchoMQError, InvalidOption, InvalidTask
+from echomq.errors import EchoMQError, InvalidOptionError, InvalidTaskError
 from echomq.tasks import Context, Depends
-from echomq.tasks.context import Seat
+from echomq.tasks.context import ContextBackend
 from echomq.worker.context import current_job
-from echomq.worker.lifespans import entered
-from echomq.worker.log_filter import JobFilter
+from echomq.worker.lifespans import enter_lifespans
+from echomq.worker.log_filter import JobLogFilter
 from echomq.worker.providers import takes_context
 from echomq.worker.verdict import Answered, Buried, Failed, Outcome, Postponed
 from tests.unit.worker import cpu_tasks
-from tests.unit.worker.parts import jid
-from tests.unit.worker.task_bench import Bench, message
+from tests.unit.worker.parts import make_job_id
+from tests.unit.worker.task_bench import ExecutorHarness, payload_for
 
 EVENTS: ContextVar[list[str]] = ContextVar("events")
 
@@ -63,7 +63,7 @@ async def test_lifespans_give_by_type_and_are_left_in_reverse(events: list[str])
         note("leave second")
 
     async with contextlib.AsyncExitStack() as stack:
-        given = await entered(app.lifespans, stack)
+        given = await enter_lifespans(app.lifespans, stack)
     assert given == {Pool: pool}
     assert events == ["enter first", "enter second", "leave second", "leave first"]
 
@@ -76,9 +76,9 @@ async def test_two_objects_of_one_type_are_refused() -> None:
 
     app.lifespan(give)
     app.lifespan(give)
-    with pytest.raises(InvalidOption, match="one object of each type"):
+    with pytest.raises(InvalidOptionError, match="one object of each type"):
         async with contextlib.AsyncExitStack() as stack:
-            await entered(app.lifespans, stack)
+            await enter_lifespans(app.lifespans, stack)
 
 
 def test_a_lifespan_is_an_asynchronous_generator() -> None:
@@ -90,11 +90,11 @@ def test_a_lifespan_is_an_asynchronous_generator() -> None:
 
     mistakes: list[Any] = [plainly, returns, Pool()]
     for mistake in mistakes:
-        with pytest.raises(InvalidOption, match=r"^lifespan=.* allowed is an `async def` that yields once"):
+        with pytest.raises(InvalidOptionError, match=r"^lifespan=.* allowed is an `async def` that yields once"):
             EchoMQ("valkey://127.0.0.1:1").lifespan(mistake)
 
 
-async def test_what_a_lifespan_gave_is_there_by_its_type(bench: Bench) -> None:
+async def test_what_a_lifespan_gave_is_there_by_its_type(bench: ExecutorHarness) -> None:
     pool = bench.given[Pool] = Pool()
 
     @bench.app.task(result_ttl=1)
@@ -105,18 +105,18 @@ async def test_what_a_lifespan_gave_is_there_by_its_type(bench: Bench) -> None:
     def use_plain(ctx: Context, given: Annotated[Pool | None, Depends(Pool)] = None) -> bool:
         return ctx.get(Pool) is pool is given
 
-    assert await bench.outcome(message(use)) == Answered(b"true", 1_000)
-    assert await bench.outcome(message(use_plain)) == Answered(b"true", 1_000)
+    assert await bench.outcome(payload_for(use)) == Answered(b"true", 1_000)
+    assert await bench.outcome(payload_for(use_plain)) == Answered(b"true", 1_000)
 
 
-async def test_what_no_lifespan_gave_is_refused_with_what_they_give(bench: Bench) -> None:
+async def test_what_no_lifespan_gave_is_refused_with_what_they_give(bench: ExecutorHarness) -> None:
     bench.given[Pool] = Pool()
 
     @bench.app.task
     async def use(ctx: Context) -> None:
         ctx.get(threading.Event)
 
-    outcome = await bench.outcome(message(use))
+    outcome = await bench.outcome(payload_for(use))
     assert isinstance(outcome, Failed)
     assert "Context.get='Event' is not possible: allowed is a type that a lifespan gives: Pool" in outcome.error
 
@@ -154,7 +154,7 @@ async def yields_later() -> AsyncIterator[str]:
         note("leave later")
 
 
-async def test_a_coroutine_may_depend_on_providers_of_every_kind(bench: Bench, events: list[str]) -> None:
+async def test_a_coroutine_may_depend_on_providers_of_every_kind(bench: ExecutorHarness, events: list[str]) -> None:
     @bench.app.task(result_ttl=1)
     async def use(
         a: Annotated[str, Depends(plain)] = "",
@@ -166,11 +166,13 @@ async def test_a_coroutine_may_depend_on_providers_of_every_kind(bench: Bench, e
         note("run")
         return [a, b, c, d, e]
 
-    assert await bench.outcome(message(use)) == Answered(b'["plain","use","awaited","yielded","yielded later"]', 1_000)
+    assert await bench.outcome(payload_for(use)) == Answered(
+        b'["plain","use","awaited","yielded","yielded later"]', 1_000
+    )
     assert events == ["enter", "enter later", "run", "leave later", "leave"]
 
 
-async def test_a_plain_function_may_depend_on_plain_providers(bench: Bench, events: list[str]) -> None:
+async def test_a_plain_function_may_depend_on_plain_providers(bench: ExecutorHarness, events: list[str]) -> None:
     @bench.app.task(result_ttl=1)
     def use(
         a: Annotated[str, Depends(plain)] = "",
@@ -180,15 +182,15 @@ async def test_a_plain_function_may_depend_on_plain_providers(bench: Bench, even
         note("run")
         return [a, b, c]
 
-    assert await bench.outcome(message(use)) == Answered(b'["plain","use","yielded"]', 1_000)
+    assert await bench.outcome(payload_for(use)) == Answered(b'["plain","use","yielded"]', 1_000)
     assert events == ["enter", "run", "leave"]
 
 
-async def test_a_plain_function_cannot_depend_on_what_is_awaited(bench: Bench) -> None:
+async def test_a_plain_function_cannot_depend_on_what_is_awaited(bench: ExecutorHarness) -> None:
     @bench.app.task
     def use(a: Annotated[str, Depends(awaited)] = "") -> None: ...
 
-    with pytest.raises(InvalidTask, match="cannot wait"):
+    with pytest.raises(InvalidTaskError, match="cannot wait"):
         bench.begin()
 
 
@@ -215,16 +217,18 @@ def by_name(*, ctx: Context) -> str:
         (by_name, "depends on by_name, which takes `ctx`"),
     ],
 )
-async def test_what_takes_something_else_than_a_context_is_refused(bench: Bench, provider: Any, sentence: str) -> None:
+async def test_what_takes_something_else_than_a_context_is_refused(
+    bench: ExecutorHarness, provider: Any, sentence: str
+) -> None:
     @bench.app.task
     async def use(a: Annotated[object, Depends(provider)] = None) -> None: ...
 
-    with pytest.raises(InvalidTask, match=sentence):
+    with pytest.raises(InvalidTaskError, match=sentence):
         bench.begin()
 
 
 @pytest.mark.parametrize(
-    "hint", [Context, Context | None, object, Any, inspect.Parameter.empty, "Context", "Nowhere", Seat]
+    "hint", [Context, Context | None, object, Any, inspect.Parameter.empty, "Context", "Nowhere", ContextBackend]
 )
 def test_whatever_may_be_meant_for_a_context_is_given_it(hint: Any) -> None:
     def provider(ctx: Any) -> None: ...
@@ -235,29 +239,29 @@ def test_whatever_may_be_meant_for_a_context_is_given_it(hint: Any) -> None:
     assert not takes_context(dict)
 
 
-async def test_a_task_in_a_process_cannot_depend_on_what_a_lifespan_gave(bench: Bench) -> None:
+async def test_a_task_in_a_process_cannot_depend_on_what_a_lifespan_gave(bench: ExecutorHarness) -> None:
     bench.given[str] = "given"
     bench.app.registry.add(cpu_tasks.depends_on_text)
-    with pytest.raises(InvalidTask, match="stays in the worker's process"):
+    with pytest.raises(InvalidTaskError, match="stays in the worker's process"):
         bench.begin()
 
 
-async def test_a_provider_is_called_once_in_a_run(bench: Bench, events: list[str]) -> None:
+async def test_a_provider_is_called_once_in_a_run(bench: ExecutorHarness, events: list[str]) -> None:
     @bench.app.task
     async def use(a: Annotated[str, Depends(yields)] = "", b: Annotated[str, Depends(yields)] = "") -> None: ...
 
-    await bench.outcome(message(use))
+    await bench.outcome(payload_for(use))
     assert events == ["enter", "leave"]
 
 
-async def test_what_a_provider_raises_fails_the_run(bench: Bench) -> None:
+async def test_what_a_provider_raises_fails_the_run(bench: ExecutorHarness) -> None:
     def broken() -> str:
         raise ValueError("no pool")
 
     @bench.app.task
     async def use(a: Annotated[str, Depends(broken)] = "") -> None: ...
 
-    outcome = await bench.outcome(message(use))
+    outcome = await bench.outcome(payload_for(use))
     assert isinstance(outcome, Failed)
     assert outcome.error.startswith("ValueError: no pool")
 
@@ -308,7 +312,7 @@ class Awaited(Middleware):
         note(f"after {value} {type(error).__name__}")
 
 
-def declared(bench: Bench, kind: str) -> Any:
+def declared(bench: ExecutorHarness, kind: str) -> Any:
     """Declare a task of a kind, which does as it is told."""
 
     async def act(how: str) -> str | None:
@@ -336,20 +340,20 @@ KINDS = pytest.mark.parametrize("kind", ["coroutine", "thread"])
 @KINDS
 @pytest.mark.parametrize("hooks", [Plain(), Awaited()], ids=["plain", "awaited"])
 async def test_hooks_run_around_a_run_that_returns(
-    bench: Bench, events: list[str], kind: str, hooks: Middleware
+    bench: ExecutorHarness, events: list[str], kind: str, hooks: Middleware
 ) -> None:
     bench.app.add_middleware(hooks)
-    assert await bench.outcome(message(declared(bench, kind), "fine")) == Answered(b'"fine"', 1_000)
+    assert await bench.outcome(payload_for(declared(bench, kind), "fine")) == Answered(b'"fine"', 1_000)
     assert events == ["enter act", "before", "run", "after fine NoneType", "leave"]
 
 
 @KINDS
 @pytest.mark.parametrize("hooks", [Plain(), Awaited()], ids=["plain", "awaited"])
 async def test_hooks_run_around_a_run_that_raises(
-    bench: Bench, events: list[str], kind: str, hooks: Middleware
+    bench: ExecutorHarness, events: list[str], kind: str, hooks: Middleware
 ) -> None:
     bench.app.add_middleware(hooks)
-    outcome = await bench.outcome(message(declared(bench, kind), "raise"))
+    outcome = await bench.outcome(payload_for(declared(bench, kind), "raise"))
     assert isinstance(outcome, Failed)
     assert outcome.error.startswith("ValueError: boom")
     assert "in acted" in outcome.error
@@ -357,19 +361,21 @@ async def test_hooks_run_around_a_run_that_raises(
 
 
 @KINDS
-async def test_a_stop_iteration_passes_through_hooks_as_a_failure(bench: Bench, events: list[str], kind: str) -> None:
+async def test_a_stop_iteration_passes_through_hooks_as_a_failure(
+    bench: ExecutorHarness, events: list[str], kind: str
+) -> None:
     bench.app.add_middleware(Awaited())
-    outcome = await bench.outcome(message(declared(bench, kind), "stop"))
+    outcome = await bench.outcome(payload_for(declared(bench, kind), "stop"))
     assert isinstance(outcome, Failed)
     assert "StopIteration" in outcome.error
     assert events[-1] == "leave"
 
 
 @KINDS
-async def test_what_was_added_first_is_outermost(bench: Bench, events: list[str], kind: str) -> None:
+async def test_what_was_added_first_is_outermost(bench: ExecutorHarness, events: list[str], kind: str) -> None:
     bench.app.add_middleware(Plain("1 "))
     bench.app.add_middleware(Plain("2 "))
-    await bench.outcome(message(declared(bench, kind), "x"))
+    await bench.outcome(payload_for(declared(bench, kind), "x"))
     assert [each for each in events if "after" not in each] == [
         "1 enter act", "2 enter act", "1 before", "2 before", "run", "2 leave", "1 leave"
     ]  # fmt: skip
@@ -377,26 +383,26 @@ async def test_what_was_added_first_is_outermost(bench: Bench, events: list[str]
 
 
 @KINDS
-async def test_a_hook_before_decides_as_the_task_does(bench: Bench, events: list[str], kind: str) -> None:
+async def test_a_hook_before_decides_as_the_task_does(bench: ExecutorHarness, events: list[str], kind: str) -> None:
     class Later(Middleware):
         def before(self, ctx: Context) -> None:
             ctx.snooze(3)
 
     bench.app.add_middleware(Later())
-    assert await bench.outcome(message(declared(bench, kind), "x")) == Postponed(3_000)
+    assert await bench.outcome(payload_for(declared(bench, kind), "x")) == Postponed(3_000)
     assert events == []
 
 
 @KINDS
 async def test_what_a_hook_after_raises_changes_nothing(
-    bench: Bench, events: list[str], kind: str, caplog: pytest.LogCaptureFixture
+    bench: ExecutorHarness, events: list[str], kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Bad(Middleware):
         def after(self, ctx: Context, value: object, error: BaseException | None) -> None:
             raise ValueError("bad hook")
 
     bench.app.add_middleware(Bad())
-    assert await bench.outcome(message(declared(bench, kind), "x")) == Answered(b'"x"', 1_000)
+    assert await bench.outcome(payload_for(declared(bench, kind), "x")) == Answered(b'"x"', 1_000)
     (record,) = caplog.records
     assert record.exc_info
     _, failure, trace = record.exc_info
@@ -407,7 +413,7 @@ async def test_what_a_hook_after_raises_changes_nothing(
 
 @KINDS
 async def test_a_cancellation_of_a_hooks_own_making_changes_nothing(
-    bench: Bench, events: list[str], kind: str, caplog: pytest.LogCaptureFixture
+    bench: ExecutorHarness, events: list[str], kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Flush(Middleware):
         async def after(self, ctx: Context, value: object, error: BaseException | None) -> None:
@@ -416,12 +422,14 @@ async def test_a_cancellation_of_a_hooks_own_making_changes_nothing(
             await flushing
 
     bench.app.add_middleware(Flush())
-    assert await bench.outcome(message(declared(bench, kind), "x")) == Answered(b'"x"', 1_000)
+    assert await bench.outcome(payload_for(declared(bench, kind), "x")) == Answered(b'"x"', 1_000)
     assert "a hook after a run of act failed, which changes nothing" in caplog.text
 
 
 @KINDS
-async def test_a_context_manager_that_swallows_leaves_no_value(bench: Bench, events: list[str], kind: str) -> None:
+async def test_a_context_manager_that_swallows_leaves_no_value(
+    bench: ExecutorHarness, events: list[str], kind: str
+) -> None:
     class Calm(Middleware):
         @contextlib.contextmanager
         def around(self, ctx: Context) -> Iterator[None]:
@@ -429,12 +437,14 @@ async def test_a_context_manager_that_swallows_leaves_no_value(bench: Bench, eve
                 yield
 
     bench.app.add_middleware(Calm())
-    outcome: Outcome = await bench.outcome(message(declared(bench, kind), "raise"))
+    outcome: Outcome = await bench.outcome(payload_for(declared(bench, kind), "raise"))
     assert outcome == Answered(b"null", 1_000)
 
 
 @pytest.mark.parametrize("kind", ["coroutine", "thread", "process"])
-async def test_hooks_are_told_of_a_value_that_is_no_result(bench: Bench, events: list[str], kind: str) -> None:
+async def test_hooks_are_told_of_a_value_that_is_no_result(
+    bench: ExecutorHarness, events: list[str], kind: str
+) -> None:
     async def coroutine() -> Any:
         return object()
 
@@ -444,15 +454,17 @@ async def test_hooks_are_told_of_a_value_that_is_no_result(bench: Bench, events:
     bench.app.add_middleware(Plain())
     if kind == "process":
         bench.app.registry.add(cpu_tasks.misbehave)
-        outcome = await bench.outcome(message(cpu_tasks.misbehave, "unfit"))
+        outcome = await bench.outcome(payload_for(cpu_tasks.misbehave, "unfit"))
     else:
         function: Any = coroutine if kind == "coroutine" else thread
-        outcome = await bench.outcome(message(bench.app.task(function)))
+        outcome = await bench.outcome(payload_for(bench.app.task(function)))
     assert isinstance(outcome, Buried)
     assert events[-2:] == [f"after None {'EndedElsewhere' if kind == 'process' else 'UnfitResult'}", "leave"]
 
 
-async def test_a_context_manager_swallows_what_was_raised_in_a_process(bench: Bench, events: list[str]) -> None:
+async def test_a_context_manager_swallows_what_was_raised_in_a_process(
+    bench: ExecutorHarness, events: list[str]
+) -> None:
     class Calm(Middleware):
         @contextlib.contextmanager
         def around(self, ctx: Context) -> Iterator[None]:
@@ -461,11 +473,11 @@ async def test_a_context_manager_swallows_what_was_raised_in_a_process(bench: Be
 
     bench.app.registry.add(cpu_tasks.misbehave)
     bench.app.add_middleware(Calm())
-    assert await bench.outcome(message(cpu_tasks.misbehave, "raise")) == Answered(b"null", 600_000)
+    assert await bench.outcome(payload_for(cpu_tasks.misbehave, "raise")) == Answered(b"null", 600_000)
 
 
 def test_only_middleware_is_added() -> None:
-    with pytest.raises(InvalidOption):
+    with pytest.raises(InvalidOptionError):
         EchoMQ("valkey://127.0.0.1:1").add_middleware(Plain)  # type: ignore[arg-type]  # the mistake under test
 
 
@@ -499,26 +511,26 @@ class AfterOfTwo(Middleware):
     ],
 )
 def test_hooks_that_cannot_be_called_are_refused_at_once(middleware: type[Middleware], sentence: str) -> None:
-    with pytest.raises(InvalidOption, match=sentence):
+    with pytest.raises(InvalidOptionError, match=sentence):
         EchoMQ("valkey://127.0.0.1:1").add_middleware(middleware())
 
 
-async def test_hooks_run_around_a_task_in_a_process(bench: Bench, events: list[str]) -> None:
+async def test_hooks_run_around_a_task_in_a_process(bench: ExecutorHarness, events: list[str]) -> None:
     for task in (cpu_tasks.pid, cpu_tasks.misbehave, cpu_tasks.put_off):
         bench.app.registry.add(task)
     bench.app.add_middleware(Plain())
     bench.begin()
-    outcome = await bench.next_outcome(message(cpu_tasks.pid))
+    outcome = await bench.next_outcome(payload_for(cpu_tasks.pid))
     (pid,) = bench.processes.pids
     assert outcome == Answered(b"%d" % pid, 600_000)
     assert events == ["enter pid", "before", f"after {pid} NoneType", "leave"]
 
-    outcome = await bench.next_outcome(message(cpu_tasks.misbehave, "raise"))
+    outcome = await bench.next_outcome(payload_for(cpu_tasks.misbehave, "raise"))
     assert isinstance(outcome, Failed)
     assert "in misbehave" in outcome.error
     assert events[-2:] == ["after None EndedElsewhere", "leave"]
-    assert await bench.next_outcome(message(cpu_tasks.put_off)) == Postponed(5_000)
-    outcome = await bench.next_outcome(message(cpu_tasks.misbehave, "exit"))
+    assert await bench.next_outcome(payload_for(cpu_tasks.put_off)) == Postponed(5_000)
+    outcome = await bench.next_outcome(payload_for(cpu_tasks.misbehave, "exit"))
     assert isinstance(outcome, Failed)
     assert "exit code 137" in outcome.error
     assert events[-2:] == ["after None TaskProcessEnded", "leave"]
@@ -532,7 +544,7 @@ class Seen(Middleware):
 
     def note(self, hook: str) -> None:
         record = logging.LogRecord("app", logging.INFO, "", 0, hook, (), None)
-        JobFilter().filter(record)
+        JobLogFilter().filter(record)
         self.seen.append((hook, current_job(), vars(record)["task"]))
 
 
@@ -574,7 +586,7 @@ class NamingLater(Seen):
 
 @pytest.mark.parametrize("hooks", [Naming, NamingLater])
 @pytest.mark.parametrize("kind", ["coroutine", "thread", "generator", "process"])
-async def test_hooks_know_the_job_that_they_run_for(bench: Bench, kind: str, hooks: type[Seen]) -> None:
+async def test_hooks_know_the_job_that_they_run_for(bench: ExecutorHarness, kind: str, hooks: type[Seen]) -> None:
     async def coroutine() -> None: ...
 
     async def generator() -> AsyncIterator[int]:
@@ -589,6 +601,6 @@ async def test_hooks_know_the_job_that_they_run_for(bench: Bench, kind: str, hoo
     task: Any = cpu_tasks.pid if kind == "process" else bench.app.task(functions[kind])
     naming = hooks()
     bench.app.add_middleware(naming)
-    assert isinstance(await bench.outcome(message(task)), Answered)
-    assert naming.seen == [(hook, jid(), task.name) for hook in ("enter", "before", "after", "leave")]
+    assert isinstance(await bench.outcome(payload_for(task)), Answered)
+    assert naming.seen == [(hook, make_job_id(), task.name) for hook in ("enter", "before", "after", "leave")]
     assert current_job() is None

@@ -18,4 +18,4 @@ from echomq.worker import task_worker
     ],
 )
 def test_many_tasks_are_cut(tasks: list[str], said: str) -> None:
-    assert task_worker._known(tasks) == said
+    assert task_worker._describe_tasks(tasks) == said

@@ -9,17 +9,17 @@ from typing import cast
 
 import pytest
 
-from echomq.drivers.blocking import BlockingClient
-from echomq.errors import Closed, Disconnected, EchoMQError
+from echomq.drivers.blocking import SyncConnector
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import NotExtended
 from echomq.transitions.call import Call
-from echomq.worker.hold import Hold, Holds
-from echomq.worker.lease import LeaseKeeper
+from echomq.worker.hold import ActiveJob, ActiveJobSet
+from echomq.worker.lease import Heartbeat
 from echomq.worker.options import WorkerOptions
-from tests.hands import HandClock
-from tests.unit.worker.parts import hold, jid, until
+from tests.hands import FakeClock
+from tests.unit.worker.parts import make_active_job, make_job_id, wait_until
 
 LEASE_MS = 900
 
@@ -51,16 +51,16 @@ class Client:
 class Bench:
     def __init__(self) -> None:
         self.client = Client()
-        self.clock = HandClock()
-        self.holds = Holds()
-        self.lost: list[Hold] = []
+        self.clock = FakeClock()
+        self.holds = ActiveJobSet()
+        self.lost: list[ActiveJob] = []
         self.errors = 0
-        self.keeper = LeaseKeeper(
+        self.keeper = Heartbeat(
             QueueKeys("q"),
             self.holds,
             WorkerOptions(lease_ms=LEASE_MS),
             clock=self.clock,
-            new_client=lambda: cast("BlockingClient", self.client),
+            new_connector=lambda: cast("SyncConnector", self.client),
             on_lost=self.lost.append,
             on_error=self._failed,
         )
@@ -68,8 +68,8 @@ class Bench:
     def _failed(self) -> None:
         self.errors += 1
 
-    def hold(self, number: int = 1) -> Hold:
-        made = hold(number, deadline_ms=self.clock.now_ms + LEASE_MS)
+    def hold(self, number: int = 1) -> ActiveJob:
+        made = make_active_job(number, deadline_ms=self.clock.now_ms + LEASE_MS)
         self.holds.add([made])
         return made
 
@@ -79,7 +79,7 @@ class Bench:
 
     async def end(self) -> None:
         self.keeper.stop()
-        assert await self.keeper.ended(within_ms=60_000)
+        assert await self.keeper.join(timeout_ms=60_000)
 
 
 @pytest.fixture(autouse=True)
@@ -98,7 +98,7 @@ async def test_leases_are_renewed_before_they_end_and_nobody_is_lost() -> None:
     bench.keeper.start()
     for _ in range(6):
         bench.a_third_passes()
-        await until(lambda: held.deadline_ms == bench.clock.now_ms + LEASE_MS)
+        await wait_until(lambda: held.deadline_ms == bench.clock.now_ms + LEASE_MS)
     await bench.end()
     assert not bench.lost
     assert bench.client.threads == {"echomq-lease"}
@@ -109,96 +109,96 @@ async def test_nothing_held_costs_no_call() -> None:
     bench = Bench()
     bench.keeper.start()
     held = bench.hold()
-    bench.holds.drop([held])
+    bench.holds.discard([held])
     renewed = bench.hold(2)
     deadline_ms = renewed.deadline_ms
     bench.a_third_passes()
-    await until(lambda: renewed.deadline_ms > deadline_ms)
+    await wait_until(lambda: renewed.deadline_ms > deadline_ms)
     assert held.deadline_ms <= deadline_ms
     await bench.end()
 
 
 async def test_a_refused_renewal_is_a_lost_lease() -> None:
     bench = Bench()
-    bench.client.refused = (jid(1),)
+    bench.client.refused = (make_job_id(1),)
     held, other = bench.hold(1), bench.hold(2)
     bench.keeper.start()
     bench.a_third_passes()
-    await until(lambda: bench.lost == [held])
-    assert held.lost is not None
-    assert "refused" in held.lost
-    assert other.lost is None
+    await wait_until(lambda: bench.lost == [held])
+    assert held.lost_reason is not None
+    assert "refused" in held.lost_reason
+    assert other.lost_reason is None
     await bench.end()
 
 
 async def test_a_refused_renewal_of_an_ended_attempt_is_nothing() -> None:
     bench = Bench()
-    bench.client.refused = (jid(1),)
+    bench.client.refused = (make_job_id(1),)
     held = bench.hold(1)
-    held.is_ended = True
+    held.is_resolved = True
     bench.keeper.start()
     bench.a_third_passes()
-    await until(lambda: bench.client.calls >= 2)
+    await wait_until(lambda: bench.client.calls >= 2)
     await bench.end()
-    assert held.lost is None
+    assert held.lost_reason is None
     assert not bench.lost
 
 
 async def test_a_lease_that_cannot_be_renewed_is_lost_at_its_deadline() -> None:
     bench = Bench()
-    bench.client.trouble = Disconnected("no link")
+    bench.client.trouble = DisconnectedError("no link")
     held = bench.hold()
     bench.keeper.start()
     bench.a_third_passes()
-    await until(lambda: bench.errors > 0)
+    await wait_until(lambda: bench.errors > 0)
     assert not bench.lost
     bench.clock.now_ms = held.deadline_ms
-    await until(lambda: bench.lost == [held])
-    assert held.lost is not None
-    assert "ran out" in held.lost
+    await wait_until(lambda: bench.lost == [held])
+    assert held.lost_reason is not None
+    assert "ran out" in held.lost_reason
     assert bench.errors > 0
     await bench.end()
 
 
 async def test_an_outage_shorter_than_the_lease_loses_nothing() -> None:
     bench = Bench()
-    bench.client.trouble = Disconnected("no link")
+    bench.client.trouble = DisconnectedError("no link")
     held = bench.hold()
     first_deadline_ms = held.deadline_ms
     bench.keeper.start()
     bench.a_third_passes()
-    await until(lambda: bench.errors > 0)
+    await wait_until(lambda: bench.errors > 0)
     bench.client.trouble = None
-    await until(lambda: held.deadline_ms > first_deadline_ms)
+    await wait_until(lambda: held.deadline_ms > first_deadline_ms)
     await bench.end()
     assert not bench.lost
 
 
 async def test_a_client_closed_for_good_takes_the_keeper_down() -> None:
     bench = Bench()
-    bench.client.trouble = Closed("closed")
+    bench.client.trouble = ClosedError("closed")
     bench.hold()
     bench.keeper.start()
     bench.a_third_passes()
     async with asyncio.timeout(60):
-        assert isinstance(await bench.keeper.crash(), Closed)
+        assert isinstance(await bench.keeper.wait_for_crash(), ClosedError)
 
 
 async def test_a_blocked_loop_is_warned_about_with_job_lag_and_stack(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     held = bench.hold()
-    held.task = asyncio.current_task()  # whatever runs now is the culprit
+    held.asyncio_task = asyncio.current_task()  # whatever runs now is the culprit
     bench.hold(2)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         bench.keeper.start()
         bench.a_third_passes()
-        await until(lambda: held.deadline_ms == bench.clock.now_ms + LEASE_MS)
+        await wait_until(lambda: held.deadline_ms == bench.clock.now_ms + LEASE_MS)
         for _ in range(9):  # three leases pass while the loop does not turn, and the thread renews all the same
             bench.a_third_passes()
             _block_until(lambda: held.deadline_ms == bench.clock.now_ms + LEASE_MS)
-        await until(lambda: "turns again" in caplog.text)
+        await wait_until(lambda: "turns again" in caplog.text)
     warning = next(each.getMessage() for each in caplog.records if "has not turned" in each.getMessage())
-    assert f"it ran {held.job} attempt 1; leases" in warning
+    assert f"it ran {held.job_id} attempt 1; leases" in warning
     stack = warning.partition("It stands at")[2]
     assert stack.index("in test_a_blocked_loop") < stack.index("in _block_until")  # the innermost frame is the last
     again = [each.getMessage() for each in caplog.records if "has not turned" in each.getMessage()][1:]

@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 
 from echomq import Middleware
-from echomq.transitions.retry import ERROR_BYTES_MAX
+from echomq.transitions.retry import MAX_ERROR_BYTES
 from echomq.worker.verdict import Answered, Buried, Failed, Outcome
 from tests.unit.worker import nasty
-from tests.unit.worker.task_bench import Bench, message
+from tests.unit.worker.task_bench import ExecutorHarness, payload_for
 
 KINDS = pytest.mark.parametrize("kind", nasty.by_kind)
 
 
 @pytest.fixture
-async def bench() -> AsyncIterator[Bench]:
-    with Bench.open() as bench:
+async def bench() -> AsyncIterator[ExecutorHarness]:
+    with ExecutorHarness.open() as bench:
         for task in nasty.app.registry:
             bench.app.registry.add(task)
         bench.begin()
@@ -25,22 +25,22 @@ async def bench() -> AsyncIterator[Bench]:
     await asyncio.sleep(0)  # what was closed goes with the loop's next turn
 
 
-async def outcome(bench: Bench, kind: str, how: str) -> Outcome:
+async def outcome(bench: ExecutorHarness, kind: str, how: str) -> Outcome:
     async with asyncio.timeout(120):
-        return await bench.next_outcome(message(nasty.by_kind[kind], how))
+        return await bench.next_outcome(payload_for(nasty.by_kind[kind], how))
 
 
-async def runs_on(bench: Bench, kind: str) -> None:
+async def runs_on(bench: ExecutorHarness, kind: str) -> None:
     assert isinstance(await outcome(bench, kind, "fine"), Answered)
 
 
 def is_bounded_text(error: str) -> bool:
-    return 0 < len(error.encode()) <= ERROR_BYTES_MAX  # `encode` raises where UTF-8 cannot express it
+    return 0 < len(error.encode()) <= MAX_ERROR_BYTES  # `encode` raises where UTF-8 cannot express it
 
 
 @KINDS
 @pytest.mark.parametrize("how", nasty.RAISED)
-async def test_whatever_is_raised_becomes_text(bench: Bench, kind: str, how: str) -> None:
+async def test_whatever_is_raised_becomes_text(bench: ExecutorHarness, kind: str, how: str) -> None:
     ended = await outcome(bench, kind, how)
     assert isinstance(ended, Failed), ended
     assert is_bounded_text(ended.error)
@@ -51,7 +51,7 @@ async def test_whatever_is_raised_becomes_text(bench: Bench, kind: str, how: str
 @pytest.mark.parametrize("kind", ["coroutine", "coroutine_at_once", "thread", "process"])
 @pytest.mark.parametrize("how", nasty.RETURNED)
 async def test_whatever_is_returned_and_has_no_form_is_a_failure_that_says_so(
-    bench: Bench, kind: str, how: str
+    bench: ExecutorHarness, kind: str, how: str
 ) -> None:
     ended = await outcome(bench, kind, how)
     assert isinstance(ended, Failed | Buried), ended
@@ -61,7 +61,7 @@ async def test_whatever_is_returned_and_has_no_form_is_a_failure_that_says_so(
 
 @pytest.mark.parametrize("kind", ["coroutine", "thread"])
 @pytest.mark.parametrize("how", nasty.RAISED)
-async def test_whatever_is_raised_passes_through_hooks(bench: Bench, kind: str, how: str) -> None:
+async def test_whatever_is_raised_passes_through_hooks(bench: ExecutorHarness, kind: str, how: str) -> None:
     class Quiet(Middleware):
         async def after(self, ctx: object, value: object, error: BaseException | None) -> None:
             await asyncio.sleep(0)
@@ -75,7 +75,7 @@ async def test_whatever_is_raised_passes_through_hooks(bench: Bench, kind: str, 
 
 
 @pytest.mark.parametrize("kind", ["coroutine", "coroutine_at_once", "thread"])
-async def test_an_interrupt_fails_the_attempt(bench: Bench, kind: str) -> None:
+async def test_an_interrupt_fails_the_attempt(bench: ExecutorHarness, kind: str) -> None:
     async def interrupted() -> None:
         raise KeyboardInterrupt
 
@@ -85,7 +85,7 @@ async def test_an_interrupt_fails_the_attempt(bench: Bench, kind: str) -> None:
     function = interrupted_plainly if kind == "thread" else interrupted
     task = bench.app.task(name="interrupted")(function)
     bench.begin()
-    ended = await bench.next_outcome(message(task))
+    ended = await bench.next_outcome(payload_for(task))
     assert isinstance(ended, Failed)
     assert "KeyboardInterrupt" in ended.error
 
@@ -106,13 +106,15 @@ def exits(error: BaseException, attempt: int) -> None:
 
 
 @pytest.mark.parametrize("options", [{"decide": exits}, {"never_retry": Incomparable}, {"retry_on": Incomparable}])
-async def test_a_policy_that_fails_leaves_the_decision_to_the_backoff(bench: Bench, options: dict[str, Any]) -> None:
+async def test_a_policy_that_fails_leaves_the_decision_to_the_backoff(
+    bench: ExecutorHarness, options: dict[str, Any]
+) -> None:
     async def fail() -> None:
         raise ValueError("boom")
 
     task = bench.app.task(name="fail", backoff=3, **options)(fail)
     bench.begin()
-    ended = await bench.next_outcome(message(task))
+    ended = await bench.next_outcome(payload_for(task))
     assert isinstance(ended, Failed)
     assert ended.delay_ms == 3_000
     assert "boom" in ended.error

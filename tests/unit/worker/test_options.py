@@ -1,6 +1,6 @@
 import pytest
 
-from echomq.errors import InvalidOption
+from echomq.errors import InvalidOptionError
 from echomq.worker import WorkerOptions
 
 
@@ -13,15 +13,15 @@ from echomq.worker import WorkerOptions
         {"lease_ms": 299},
         {"beat_ms": 0},
         {"max_attempts": 0},
-        {"slice_size": 1_001},
+        {"maintenance_batch_size": 1_001},
         {"grace_ms": -1},
         {"result_ttl_ms": 0},
-        {"process_memory_max_bytes": 0},
+        {"max_process_memory_bytes": 0},
         {"retry": 5},
     ],
 )
 def test_options_outside_their_range_are_refused_by_name(values: dict[str, object]) -> None:
-    with pytest.raises(InvalidOption) as caught:
+    with pytest.raises(InvalidOptionError) as caught:
         WorkerOptions(**values)  # type: ignore[arg-type]  # on purpose
     assert caught.value.name == next(iter(values))
 

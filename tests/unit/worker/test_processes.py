@@ -14,25 +14,25 @@ from typing import Any
 
 import pytest
 
-from echomq.errors import TaskProcessEnded
+from echomq.errors import TaskProcessExitedError
 from echomq.ids import JobId
 from echomq.tasks import Backoff, Task
 from echomq.worker import processes as worker_processes
-from echomq.worker.process_talk import Order, Say, Told
-from echomq.worker.processes import Processes
+from echomq.worker.process_talk import RunRequest, UpdateReply, UpdateRequest
+from echomq.worker.processes import ProcessPool
 from echomq.worker.task_process import TaskProcess
 from echomq.worker.verdict import Answered, Buried, Failed, Outcome, Postponed
-from tests.busy import busy_pool
+from tests.busy import saturated_executor
 from tests.unit.worker import cpu_tasks
 
-JOB = str(JobId.of_snowflake(42))
+JOB = str(JobId.from_snowflake(42))
 PATIENCE_S = 120
 _ROOT = Path(__file__).parents[3]
 
 
 @contextlib.asynccontextmanager
-async def processes(most: int = 1, **limits: int) -> AsyncIterator[Processes]:
-    pool = Processes(most, **limits)
+async def processes(most: int = 1, **limits: int) -> AsyncIterator[ProcessPool]:
+    pool = ProcessPool(most, **limits)
     try:
         async with asyncio.timeout(PATIENCE_S):
             yield pool
@@ -40,10 +40,10 @@ async def processes(most: int = 1, **limits: int) -> AsyncIterator[Processes]:
         pool.close()
 
 
-def order(declared: Task[..., Any], /, *args: object, **more: Any) -> Order:
+def order(declared: Task[..., Any], /, *args: object, **more: Any) -> RunRequest:
     function = declared.definition.function
     payload = declared.message(*args).payload()
-    return Order(
+    return RunRequest(
         **{
             "module": function.__module__,
             "qualname": function.__qualname__,
@@ -61,16 +61,16 @@ def order(declared: Task[..., Any], /, *args: object, **more: Any) -> Order:
     )
 
 
-async def run(pool: Processes, ordered: Order, said: list[Say] | None = None) -> Outcome:
-    async def tell(say: Say) -> Told:
+async def run(pool: ProcessPool, ordered: RunRequest, said: list[UpdateRequest] | None = None) -> Outcome:
+    async def tell(say: UpdateRequest) -> UpdateReply:
         assert said is not None
         said.append(say)
-        return Told()
+        return UpdateReply()
 
     return await pool.run(ordered, on_begin=lambda: None, tell=tell)
 
 
-async def pid_of(pool: Processes) -> int:
+async def pid_of(pool: ProcessPool) -> int:
     outcome = await run(pool, order(cpu_tasks.pid))
     assert isinstance(outcome, Answered)
     return int(outcome.result or b"")
@@ -87,9 +87,9 @@ async def test_a_task_runs_in_another_process_which_is_used_again() -> None:
 async def test_the_time_of_a_task_begins_before_what_it_depends_on_is_made() -> None:
     happened: list[str] = []
 
-    async def tell(say: Say) -> Told:
+    async def tell(say: UpdateRequest) -> UpdateReply:
         happened.append(say.value.decode())
-        return Told()
+        return UpdateReply()
 
     async with processes() as pool:
         ordered = order(cpu_tasks.depends_on_what_reports)
@@ -146,7 +146,7 @@ async def test_a_fork_that_comes_back_from_the_task_says_nothing_for_it() -> Non
 
 async def test_a_process_that_crashes_is_missed_although_a_fork_of_it_lives(tmp_path: Path) -> None:
     async with processes() as pool:
-        with pytest.raises(TaskProcessEnded, match="SIGSEGV"):
+        with pytest.raises(TaskProcessExitedError, match="SIGSEGV"):
             await run(pool, order(cpu_tasks.fork, "crash", str(tmp_path / "pid")))
         assert await pid_of(pool) in pool.pids
     await until_gone(int((tmp_path / "pid").read_text()))
@@ -171,7 +171,7 @@ class Machine:
             return popen(*args, **more)
 
         monkeypatch.setattr(subprocess, "Popen", starts)
-        monkeypatch.setattr(worker_processes, "_AGAIN_S", 0.001)
+        monkeypatch.setattr(worker_processes, "_SPAWN_RETRY_DELAY_S", 0.001)
 
 
 async def test_where_no_process_can_be_started_jobs_are_put_off_and_the_log_says_so_now_and_then(
@@ -195,10 +195,10 @@ async def test_where_no_more_processes_can_be_started_a_job_takes_one_that_becam
 ) -> None:
     has_begun, may_end = asyncio.Event(), asyncio.Event()
 
-    async def tell(_: Say) -> Told:
+    async def tell(_: UpdateRequest) -> UpdateReply:
         has_begun.set()
         await may_end.wait()
-        return Told()
+        return UpdateReply()
 
     async def refused() -> None:
         may_end.set()
@@ -209,13 +209,13 @@ async def test_where_no_more_processes_can_be_started_a_job_takes_one_that_becam
         first = asyncio.ensure_future(pool.run(order(cpu_tasks.report), on_begin=lambda: None, tell=tell))
         await has_begun.wait()
         monkeypatch.setattr(TaskProcess, "start", refused)
-        monkeypatch.setattr(worker_processes, "_AGAIN_S", 0.001)
+        monkeypatch.setattr(worker_processes, "_SPAWN_RETRY_DELAY_S", 0.001)
         assert [await pid_of(pool)] == pool.pids
 
 
 async def test_a_thread_that_a_task_left_behind_cannot_report_any_more() -> None:
     async with processes() as pool:
-        said: list[Say] = []
+        said: list[UpdateRequest] = []
         for _ in range(20):
             outcome = await run(pool, order(cpu_tasks.leave_a_thread), said)
             assert isinstance(outcome, Answered)
@@ -239,7 +239,7 @@ async def test_the_death_of_a_process_is_seen_while_a_fork_in_c_holds_its_link(
     if not tells_early:  # as where the system tells of no process that has ended, other than to whoever reaps it
         monkeypatch.delattr(os, "waitid")
     async with processes() as pool:
-        with pytest.raises(TaskProcessEnded, match="SIGSEGV"):
+        with pytest.raises(TaskProcessExitedError, match="SIGSEGV"):
             await run(pool, order(cpu_tasks.fork_in_c_and_die, str(tmp_path / "pid"), leaves_session))
         (fork,) = await told_by(tmp_path / "pid")
         if leaves_session or not tells_early:
@@ -249,7 +249,7 @@ async def test_the_death_of_a_process_is_seen_while_a_fork_in_c_holds_its_link(
 
 
 async def test_a_fork_cannot_report_and_is_told_so() -> None:
-    said: list[Say] = []
+    said: list[UpdateRequest] = []
     async with processes() as pool:
         outcome = await run(pool, order(cpu_tasks.report_in_fork), said)
     assert isinstance(outcome, Answered)
@@ -258,7 +258,7 @@ async def test_a_fork_cannot_report_and_is_told_so() -> None:
 
 
 async def test_threads_of_a_task_report_one_at_a_time() -> None:
-    said: list[Say] = []
+    said: list[UpdateRequest] = []
     async with processes() as pool:
         await run(pool, order(cpu_tasks.report_from_threads), said)
     assert len(said) == 400
@@ -268,7 +268,7 @@ async def test_a_process_that_ends_before_the_function_is_called_is_replaced_onc
     async with processes() as pool:
         for _ in range(2):
             await pid_of(pool)
-            with pytest.raises(TaskProcessEnded, match="exit code 7"):
+            with pytest.raises(TaskProcessExitedError, match="exit code 7"):
                 await run(pool, order(cpu_tasks.die_before))
 
 
@@ -292,15 +292,15 @@ async def until_gone(pid: int) -> None:
 async def test_a_process_that_dies_fails_its_attempt_and_is_replaced(how: str, says: str) -> None:
     async with processes() as pool:
         before = await pid_of(pool)
-        with pytest.raises(TaskProcessEnded, match=says):
+        with pytest.raises(TaskProcessExitedError, match=says):
             await run(pool, order(cpu_tasks.misbehave, how))
         assert await pid_of(pool) != before
 
 
 async def test_the_death_of_a_process_is_seen_while_the_program_holds_all_threads_of_the_loop() -> None:
-    async with busy_pool(), processes() as pool:
+    async with saturated_executor(), processes() as pool:
         before = await pid_of(pool)
-        with pytest.raises(TaskProcessEnded, match="exit code 137"):
+        with pytest.raises(TaskProcessExitedError, match="exit code 137"):
             await run(pool, order(cpu_tasks.misbehave, "exit"))
         assert await pid_of(pool) != before
 
@@ -347,7 +347,7 @@ async def test_a_module_that_cannot_be_imported_fails_the_attempt() -> None:
 
 
 async def test_a_context_tells_the_job_and_reports_through_the_worker() -> None:
-    said: list[Say] = []
+    said: list[UpdateRequest] = []
     async with processes() as pool:
         outcome = await run(pool, order(cpu_tasks.report, checkpoint=b"[1]", token=4, lane="acme"), said)
     assert isinstance(outcome, Answered)
@@ -360,8 +360,8 @@ async def test_a_context_tells_the_job_and_reports_through_the_worker() -> None:
 
 
 async def test_a_report_that_cannot_be_told_raises_in_the_task() -> None:
-    async def tell(_: Say) -> Told:
-        return Told(error="the link is down")
+    async def tell(_: UpdateRequest) -> UpdateReply:
+        return UpdateReply(error="the link is down")
 
     async with processes() as pool:
         outcome = await pool.run(order(cpu_tasks.report), on_begin=lambda: None, tell=tell)
@@ -394,7 +394,7 @@ async def test_to_close_kills_all(tmp_path: Path) -> None:
         running = asyncio.ensure_future(run(pool, order(cpu_tasks.wait, str(began))))
         pids = await told_by(began)
         pool.close()
-        with pytest.raises(TaskProcessEnded):
+        with pytest.raises(TaskProcessExitedError):
             await running
         await gone(*pids)
 
@@ -497,8 +497,8 @@ if __name__ == "__main__":
 
 _UNGUARDED = """
 import asyncio
-from echomq import EchoMQ, TaskWorker
-from echomq.worker.child import is_child
+from echomq import EchoMQ, Worker
+from echomq.worker.child import is_task_process
 
 app = EchoMQ("valkey://nowhere.invalid:1")
 
@@ -507,8 +507,8 @@ def answer() -> int:
     return 42
 
 async def main():
-    if is_child():
-        await TaskWorker(app).run()
+    if is_task_process():
+        await Worker(app).run()
     from tests.unit.worker.test_processes import order, processes, run
     async with processes() as pool:
         print(await run(pool, order(answer)))
@@ -573,6 +573,6 @@ async def test_programs_in_groups_of_their_own_end_with_the_run_or_the_worker(tm
             running.cancel()
         else:
             pool.close()
-        with pytest.raises((asyncio.CancelledError, TaskProcessEnded)):
+        with pytest.raises((asyncio.CancelledError, TaskProcessExitedError)):
             await running
         await gone(*pids)

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from echomq.worker.context import Run, current_job
-from echomq.worker.hold import Hold
-from echomq.worker.run import Handler, Runner
+from echomq.worker.context import RawContext, current_job
+from echomq.worker.hold import ActiveJob
+from echomq.worker.run import RawExecutor, RawHandler
 from echomq.worker.verdict import Buried, Cancelled, Outcome, Raised, Returned
-from tests.unit.worker.parts import desk, hold, until
+from tests.unit.worker.parts import make_active_job, make_resources, wait_until
 
 
 class OwnBase(BaseException):
@@ -21,43 +21,43 @@ class OwnBase(BaseException):
 
 
 class CallableObject:
-    async def __call__(self, run: Run) -> bytes:
+    async def __call__(self, run: RawContext) -> bytes:
         return b"from an object"
 
 
 class Bench:
     """A runner, and the endings it told."""
 
-    def __init__(self, handler: Handler, *, threads: int = 2, ctrl_c_raises: bool = False) -> None:
-        self.endings: list[tuple[Hold, Outcome]] = []
+    def __init__(self, handler: RawHandler, *, threads: int = 2, ctrl_c_raises: bool = False) -> None:
+        self.endings: list[tuple[ActiveJob, Outcome]] = []
         self.interrupts: list[KeyboardInterrupt] = []
-        self.runner = Runner(
+        self.runner = RawExecutor(
             handler,
-            desk(),
+            make_resources(),
             threads=threads,
             on_end=lambda h, o: self.endings.append((h, o)),
             on_interrupt=self.interrupts.append if ctrl_c_raises else None,
         )
 
     async def outcome(self) -> Outcome:
-        self.runner.start(hold())
+        self.runner.start(make_active_job())
         async with asyncio.timeout(60):
-            await self.runner.idle()
+            await self.runner.wait_idle()
         self.runner.close()
         ((_, outcome),) = self.endings
         return outcome
 
 
-def both(handler: Callable[[Run], Any]) -> list[Handler]:
-    async def in_loop(run: Run) -> bytes | None:
+def both(handler: Callable[[RawContext], Any]) -> list[RawHandler]:
+    async def in_loop(run: RawContext) -> bytes | None:
         result: bytes | None = handler(run)
         return result
 
     return [in_loop, handler]
 
 
-def raising(error: BaseException) -> Callable[[Run], bytes]:
-    def handler(run: Run) -> bytes:
+def raising(error: BaseException) -> Callable[[RawContext], bytes]:
+    def handler(run: RawContext) -> bytes:
         raise error
 
     return handler
@@ -124,7 +124,7 @@ async def test_a_plain_function_that_returns_a_coroutine_fails_and_leaves_no_war
     async def inner() -> bytes:
         return b"never"
 
-    def handler(run: Run) -> Awaitable[bytes]:
+    def handler(run: RawContext) -> Awaitable[bytes]:
         return inner()
 
     outcome = await Bench(handler).outcome()
@@ -133,7 +133,7 @@ async def test_a_plain_function_that_returns_a_coroutine_fails_and_leaves_no_war
 
 
 async def test_partials_and_objects_of_coroutines_run_in_the_loop() -> None:
-    async def handler(_extra: int, run: Run) -> bytes:
+    async def handler(_extra: int, run: RawContext) -> bytes:
         return b"from a partial"
 
     for made, result in ((functools.partial(handler, 1), b"from a partial"), (CallableObject(), b"from an object")):
@@ -145,22 +145,22 @@ async def test_partials_and_objects_of_coroutines_run_in_the_loop() -> None:
 async def test_a_handler_cancelled_by_the_worker_is_cancelled() -> None:
     began = asyncio.Event()
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         began.set()
         await asyncio.Event().wait()
 
-    bench, attempt = Bench(handler), hold()
+    bench, attempt = Bench(handler), make_active_job()
     bench.runner.start(attempt)
     await began.wait()
     bench.runner.cancel(attempt, "stopping")
-    await bench.runner.idle()
+    await bench.runner.wait_idle()
     assert bench.endings == [(attempt, Cancelled())]
 
 
 async def test_a_handler_that_finishes_in_spite_of_its_cancelling_has_a_result() -> None:
     began = asyncio.Event()
 
-    async def handler(run: Run) -> bytes:
+    async def handler(run: RawContext) -> bytes:
         began.set()
         try:
             await asyncio.Event().wait()
@@ -168,24 +168,24 @@ async def test_a_handler_that_finishes_in_spite_of_its_cancelling_has_a_result()
             return b"done all the same"
         return b"never"
 
-    bench, attempt = Bench(handler), hold()
+    bench, attempt = Bench(handler), make_active_job()
     bench.runner.start(attempt)
     await began.wait()
     bench.runner.cancel(attempt, "stopping")
-    await bench.runner.idle()
+    await bench.runner.wait_idle()
     assert bench.endings == [(attempt, Returned(b"done all the same"))]
 
 
 async def test_a_handler_that_was_never_begun_is_cancelled_once() -> None:
     ran = []
 
-    async def handler(run: Run) -> None:
+    async def handler(run: RawContext) -> None:
         ran.append(run)
 
-    bench, attempt = Bench(handler), hold()
+    bench, attempt = Bench(handler), make_active_job()
     bench.runner.start(attempt)
     bench.runner.cancel(attempt, "stopping")
-    await bench.runner.idle()
+    await bench.runner.wait_idle()
     await asyncio.sleep(0)
     assert bench.endings == [(attempt, Cancelled())]
     assert not ran
@@ -195,31 +195,31 @@ async def test_a_function_that_waits_for_a_thread_can_be_cancelled_and_one_that_
     began, go_on = threading.Event(), threading.Event()
     ran = []
 
-    def handler(run: Run) -> None:
-        ran.append(run.job)
+    def handler(run: RawContext) -> None:
+        ran.append(run.job_id)
         began.set()
         go_on.wait(10)
 
-    bench, first, second = Bench(handler, threads=1), hold(1), hold(2)
+    bench, first, second = Bench(handler, threads=1), make_active_job(1), make_active_job(2)
     bench.runner.start(first)
     bench.runner.start(second)
     await asyncio.to_thread(began.wait, 10)
     bench.runner.cancel(second, "stopping")
     bench.runner.cancel(first, "stopping")
-    await until(lambda: len(bench.runner.running) == 1)
+    await wait_until(lambda: len(bench.runner.running) == 1)
     assert bench.endings == [(second, Cancelled())]
     go_on.set()
-    await bench.runner.idle()
+    await bench.runner.wait_idle()
     bench.runner.close()
     assert bench.endings[1:] == [(first, Returned(None))]
-    assert ran == [first.job]
+    assert ran == [first.job_id]
 
 
 @pytest.mark.parametrize("kind", [0, 1], ids=["loop", "thread"])
 async def test_the_job_is_known_to_whatever_the_handler_calls(kind: int) -> None:
     seen = []
     assert await Bench(both(lambda _: seen.append(current_job()))[kind]).outcome() == Returned(None)
-    assert seen == [hold().job]
+    assert seen == [make_active_job().job_id]
     assert current_job() is None
 
 

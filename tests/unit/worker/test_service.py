@@ -2,8 +2,8 @@ import asyncio
 
 import pytest
 
-from echomq.errors import AuthRefused, Closed, Disconnected, KindRefused
-from echomq.worker.service import Service, first_crash, is_final
+from echomq.errors import AuthenticationError, ClosedError, DisconnectedError, IdNamespaceError
+from echomq.worker.service import Service, is_fatal, wait_for_first_crash
 
 
 class Waits(Service):
@@ -14,7 +14,7 @@ class Waits(Service):
 
     async def _serve(self) -> None:
         self.begun += 1
-        await self._pause(3_600_000)
+        await self._sleep(3_600_000)
         self.ordered += 1
 
 
@@ -38,9 +38,9 @@ async def test_a_service_runs_until_it_is_told_to_stop() -> None:
     service.start()
     await asyncio.sleep(0)
     service.stop()
-    assert await service.ended(within_ms=60_000)
+    assert await service.join(timeout_ms=60_000)
     assert (service.begun, service.ordered) == (1, 1)
-    assert await service.crash() is None
+    assert await service.wait_for_crash() is None
 
 
 async def test_start_stop_and_ended_may_be_repeated() -> None:
@@ -51,7 +51,7 @@ async def test_start_stop_and_ended_may_be_repeated() -> None:
     for _ in range(3):
         service.stop()
         service.start()
-        assert await service.ended(within_ms=60_000)
+        assert await service.join(timeout_ms=60_000)
     assert service.begun == 1
 
 
@@ -59,7 +59,7 @@ async def test_a_service_that_was_never_started_ends_at_once() -> None:
     service = Waits()
     service.stop()
     service.start()
-    assert await service.ended(within_ms=0)
+    assert await service.join(timeout_ms=0)
     assert service.begun == 0
 
 
@@ -67,7 +67,7 @@ async def test_a_service_that_does_not_end_is_cancelled() -> None:
     service = Stubborn("stubborn")
     service.start()
     service.stop()
-    assert not await service.ended(within_ms=1)
+    assert not await service.join(timeout_ms=1)
 
 
 @pytest.mark.parametrize(("bad", "words"), [(Crashes("c"), "a bug"), (Ends("e"), "ended by itself")])
@@ -76,9 +76,9 @@ async def test_the_first_crash_is_told(bad: Service, words: str) -> None:
     good.start()
     bad.start()
     async with asyncio.timeout(60):
-        assert words in str(await first_crash([good, bad]))
+        assert words in str(await wait_for_first_crash([good, bad]))
     good.stop()
-    assert await good.ended(within_ms=60_000)
+    assert await good.join(timeout_ms=60_000)
 
 
 async def test_a_loop_cancelled_by_somebody_else_has_crashed() -> None:
@@ -88,7 +88,7 @@ async def test_a_loop_cancelled_by_somebody_else_has_crashed() -> None:
     assert service._task is not None
     service._task.cancel()
     async with asyncio.timeout(60):
-        assert "cancelled by somebody else" in str(await first_crash([service]))
+        assert "cancelled by somebody else" in str(await wait_for_first_crash([service]))
 
 
 async def test_starting_and_stopping_in_any_turn_leaves_no_task() -> None:
@@ -102,12 +102,12 @@ async def test_starting_and_stopping_in_any_turn_leaves_no_task() -> None:
         for service in services:
             service.stop()
         for service in services:
-            assert await service.ended(within_ms=60_000)
+            assert await service.join(timeout_ms=60_000)
     assert asyncio.all_tasks() == before
 
 
 def test_only_refusals_for_good_are_final() -> None:
-    assert is_final(Closed("x"))
-    assert is_final(AuthRefused("x"))
-    assert not is_final(Disconnected("x"))
-    assert not is_final(KindRefused("EMQKIND", about="x"))
+    assert is_fatal(ClosedError("x"))
+    assert is_fatal(AuthenticationError("x"))
+    assert not is_fatal(DisconnectedError("x"))
+    assert not is_fatal(IdNamespaceError("EMQKIND", operation="x"))

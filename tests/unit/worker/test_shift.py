@@ -9,14 +9,14 @@ from typing import cast
 import pytest
 
 from echomq.app import EchoMQ
-from echomq.errors import Closed, Disconnected, EchoMQError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.ids import JobId
 from echomq.keys import QueueKeys
 from echomq.records import (
     Claimed,
     Completed,
     Completion,
-    FiredDue,
+    FireDueResult,
     NotExtended,
     PromotedMany,
     Reaped,
@@ -24,12 +24,12 @@ from echomq.records import (
     Taken,
     Token,
 )
-from echomq.worker import Run, StopReport, Worker, WorkerOptions
+from echomq.worker import RawContext, RawWorker, ShutdownReport, WorkerOptions
 from echomq.worker.crew import Crew
-from echomq.worker.hold import Hold
-from echomq.worker.shift import UNSETTLED_MAX
-from tests.hands import FixedDice, HandClock
-from tests.unit.worker.parts import FakeParking, claimed, jid, until
+from echomq.worker.hold import ActiveJob
+from echomq.worker.shift import MAX_PENDING_ACKS
+from tests.hands import FakeClock, FixedRandom
+from tests.unit.worker.parts import FakeLongPoll, make_claimed, make_job_id, wait_until
 
 LEASE_MS = 60_000
 
@@ -42,12 +42,12 @@ class Queue:
 
     server = "valkey://here:1/0"
 
-    def __init__(self, clock: HandClock) -> None:
+    def __init__(self, clock: FakeClock) -> None:
         self.clock = clock
         self.ready: list[Claimed] = []
         self.answers_take_ms = 0
         self.released: list[JobId] = []
-        self.parkings: list[FakeParking] = []
+        self.parkings: list[FakeLongPoll] = []
         self.woke: list[tuple[int, str | None]] = []
         self.completed: list[JobId] = []
         self.trouble: EchoMQError | None = None
@@ -77,8 +77,8 @@ class Queue:
     def way(self) -> str:
         return "what the test says"
 
-    async def new_parking(self, _queue: str) -> FakeParking:
-        self.parkings.append(FakeParking())
+    async def new_parking(self, _queue: str) -> FakeLongPoll:
+        self.parkings.append(FakeLongPoll())
         return self.parkings[-1]
 
     async def wake(self, *, worth: int, watcher: str | None) -> bool:
@@ -98,8 +98,8 @@ class Queue:
         await self.completes.wait()
         if self.trouble is not None:
             raise self.trouble
-        self.completed += [item.job for item in items]
-        return [Completed(item.job) for item in items]
+        self.completed += [item.job_id for item in items]
+        return [Completed(item.job_id) for item in items]
 
     async def release(self, job: JobId, token: Token, *, unbegun: bool) -> Released:
         if self.trouble is not None:
@@ -113,33 +113,33 @@ class Queue:
     async def promote(self, *, limit: int) -> PromotedMany:
         return PromotedMany(0, more=False)
 
-    async def fire_due(self, *, limit: int) -> FiredDue:
-        return FiredDue((), more=False, now_ms=0, next_at_ms=None)
+    async def fire_due(self, *, limit: int) -> FireDueResult:
+        return FireDueResult((), more=False, now_ms=0, next_at_ms=None)
 
 
 class Bench:
     def __init__(self) -> None:
-        self.clock = HandClock()
+        self.clock = FakeClock()
         self.queue = Queue(self.clock)
-        self.runs: list[Run] = []
+        self.runs: list[RawContext] = []
         self.go_on = asyncio.Event()
-        self.worker = Worker(
+        self.worker = RawWorker(
             cast("EchoMQ", self.queue),
             "q",
             self._handle,
-            options=WorkerOptions(lease_ms=LEASE_MS, cancel_ms=200, beat_ms=1),
+            options=WorkerOptions(lease_ms=LEASE_MS, cancel_timeout_ms=200, beat_ms=1),
             clock=self.clock,
-            dice=FixedDice(0.0),
+            rng=FixedRandom(0.0),
         )
 
-    async def running_one(self) -> "asyncio.Task[StopReport]":
+    async def running_one(self) -> "asyncio.Task[ShutdownReport]":
         """Run the worker, and return when it runs one job, which does not end before it is told to go on."""
-        self.queue.ready = [claimed(1)]
+        self.queue.ready = [make_claimed(1)]
         task = asyncio.ensure_future(self.worker.run())
-        await until(lambda: len(self.runs) == 1)
+        await wait_until(lambda: len(self.runs) == 1)
         return task
 
-    async def _handle(self, run: Run) -> None:
+    async def _handle(self, run: RawContext) -> None:
         self.runs.append(run)
         await self.go_on.wait()
 
@@ -148,40 +148,40 @@ async def test_jobs_whose_claim_was_answered_after_their_lease_are_handed_back_u
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = Bench()
-    bench.queue.ready = [claimed(1), claimed(2)]
+    bench.queue.ready = [make_claimed(1), make_claimed(2)]
     bench.queue.answers_take_ms = LEASE_MS
     task = asyncio.ensure_future(bench.worker.run())
     with caplog.at_level(logging.WARNING, "echomq.worker"):
-        await until(lambda: len(bench.queue.released) == 2)
+        await wait_until(lambda: len(bench.queue.released) == 2)
     bench.worker.stop()
     await task
     assert not bench.runs
     assert "the answer came after the lease" in caplog.text
-    assert bench.worker.counts.released == 2
+    assert bench.worker.stats.released == 2
 
 
 async def test_jobs_of_an_ask_that_is_answered_during_the_stop_are_handed_back_unrun() -> None:
     bench = Bench()
-    bench.queue.ready = [claimed(1), claimed(2)]
+    bench.queue.ready = [make_claimed(1), make_claimed(2)]
     bench.queue.gate.clear()
     task = asyncio.ensure_future(bench.worker.run())
-    await until(lambda: bench.queue.asks == 1)
+    await wait_until(lambda: bench.queue.asks == 1)
     bench.worker.stop()
     await asyncio.sleep(0)
     bench.queue.gate.set()
-    assert await task == StopReport(handed_back=(jid(1), jid(2)))
+    assert await task == ShutdownReport(released=(make_job_id(1), make_job_id(2)))
     assert not bench.runs
 
 
 async def test_an_ending_that_cannot_be_told_before_the_end_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     task = await bench.running_one()
-    bench.queue.trouble = Disconnected("no link")
+    bench.queue.trouble = DisconnectedError("no link")
     with caplog.at_level(logging.ERROR, "echomq.worker"):
         bench.go_on.set()
         bench.worker.stop()
-        assert await task == StopReport(abandoned=(jid(1),))
-    assert str(jid(1)) in caplog.text
+        assert await task == ShutdownReport(abandoned=(make_job_id(1),))
+    assert str(make_job_id(1)) in caplog.text
 
 
 async def test_a_result_that_comes_after_the_deadline_is_refused_here() -> None:
@@ -189,7 +189,7 @@ async def test_a_result_that_comes_after_the_deadline_is_refused_here() -> None:
     task = await bench.running_one()
     bench.clock.now_ms += LEASE_MS
     bench.go_on.set()
-    await until(lambda: bench.worker.counts.lost == 1)
+    await wait_until(lambda: bench.worker.stats.lost == 1)
     bench.worker.stop()
     await task
     assert bench.queue.completed == []
@@ -198,10 +198,10 @@ async def test_a_result_that_comes_after_the_deadline_is_refused_here() -> None:
 async def test_a_crash_hands_back_and_is_raised() -> None:
     bench = Bench()
     task = await bench.running_one()
-    bench.queue.trouble = Closed("closed")
-    bench.queue.parkings[0].end()
+    bench.queue.trouble = ClosedError("closed")
+    bench.queue.parkings[0].end_park()
     async with asyncio.timeout(60):
-        with pytest.raises(Closed):
+        with pytest.raises(ClosedError):
             await task
     assert bench.worker.running == 0
 
@@ -214,27 +214,27 @@ async def test_a_bug_in_a_loop_is_raised_and_running_jobs_are_handed_back(monkey
         raise ZeroDivisionError
 
     monkeypatch.setattr(bench.queue, "take", bug)
-    bench.queue.parkings[0].end()
+    bench.queue.parkings[0].end_park()
     async with asyncio.timeout(60):
         with pytest.raises(ZeroDivisionError):
             await task
-    assert bench.queue.released == [jid(1)]
+    assert bench.queue.released == [make_job_id(1)]
 
 
 async def test_jobs_behind_one_that_cannot_even_begin_are_handed_back(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
-    bench.queue.ready = [claimed(number) for number in range(1, 6)]
+    bench.queue.ready = [make_claimed(number) for number in range(1, 6)]
     add = Crew.add
 
-    def odd(crew: Crew, hold: Hold) -> None:
-        if hold.job == jid(2):
+    def odd(crew: Crew, hold: ActiveJob) -> None:
+        if hold.job_id == make_job_id(2):
             raise ZeroDivisionError
         add(crew, hold)
 
     monkeypatch.setattr(Crew, "add", odd)
     with pytest.raises(ZeroDivisionError):
         await bench.worker.run()
-    assert set(bench.queue.released) == {jid(number) for number in range(1, 6)}
+    assert set(bench.queue.released) == {make_job_id(number) for number in range(1, 6)}
 
 
 async def test_a_worker_whose_endings_were_held_up_asks_again_when_they_are_told() -> None:
@@ -242,13 +242,13 @@ async def test_a_worker_whose_endings_were_held_up_asks_again_when_they_are_told
     bench = Bench()
     bench.go_on.set()
     bench.queue.completes.clear()
-    jobs = UNSETTLED_MAX + 1_000
-    bench.queue.ready = [claimed(number) for number in range(jobs)]
+    jobs = MAX_PENDING_ACKS + 1_000
+    bench.queue.ready = [make_claimed(number) for number in range(jobs)]
     task = asyncio.ensure_future(bench.worker.run())
-    await until(lambda: len(bench.runs) >= UNSETTLED_MAX and not bench.worker.vitals()[0].has_room)
-    await until(lambda: bench.worker.running == 0)
+    await wait_until(lambda: len(bench.runs) >= MAX_PENDING_ACKS and not bench.worker.health()[0].has_capacity)
+    await wait_until(lambda: bench.worker.running == 0)
     assert len(bench.runs) < jobs, "no more is fetched while so many endings wait to be told"
     bench.queue.completes.set()
-    await until(lambda: len(bench.queue.completed) == jobs)
+    await wait_until(lambda: len(bench.queue.completed) == jobs)
     bench.worker.stop()
     await task

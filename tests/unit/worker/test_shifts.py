@@ -7,15 +7,15 @@ from typing import cast
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from echomq.worker.share import Share
-from echomq.worker.shift import Shift
-from echomq.worker.shifts import Shifts
+from echomq.worker.share import SlotAllocation
+from echomq.worker.shift import QueueConsumer
+from echomq.worker.shifts import ConsumerSet
 
 
 class FakeShift:
     """Asks as a real one does: at once when it may, else when it is told to look again."""
 
-    def __init__(self, share: Share) -> None:
+    def __init__(self, share: SlotAllocation) -> None:
         self.share = share
         self.running = self.waiting = self.promised = 0
         self.size: int | None = None
@@ -39,23 +39,23 @@ class FakeShift:
         self.may_look = False
         most = self.share.free()
         if self.is_stuck:
-            self.share.rests()
+            self.share.yield_share()
         elif most and is_kept:
             self.size = 1
         elif most:
             self.size, self.promised = most, min(most, max(0, free))
-            self.share.asks(most)
+            self.share.reserve(most)
 
-    def answer(self, jobs: int, *, is_hungry: bool) -> None:
+    def answer(self, jobs: int, *, is_backlogged: bool) -> None:
         assert self.size is not None
         for _ in range(min(self.size, jobs)):
-            if self.share.start():
+            if self.share.acquire():
                 self.running += 1
                 self.promised -= self.promised > 0
             else:
                 self.waiting += 1
         self.size, self.promised, self.may_look = None, 0, True
-        self.share.answered(is_hungry=is_hungry)
+        self.share.fetch_finished(is_backlogged=is_backlogged)
 
 
 class Scene:
@@ -64,11 +64,11 @@ class Scene:
         self.all: list[FakeShift] = []
         queues = dict(zip("abcd", weights, strict=False))
         self.soon: list[Callable[[], None]] = []
-        Shifts(queues, self._new_shift, concurrency=concurrency, strict=strict, soon=self.soon.append)
+        ConsumerSet(queues, self._new_shift, concurrency=concurrency, strict=strict, call_soon=self.soon.append)
 
-    def _new_shift(self, _queue: str, share: Share) -> Shift:
+    def _new_shift(self, _queue: str, share: SlotAllocation) -> QueueConsumer:
         self.all.append(FakeShift(share))
-        return cast("Shift", self.all[-1])
+        return cast("QueueConsumer", self.all[-1])
 
     @property
     def free(self) -> int:
@@ -79,7 +79,7 @@ class Scene:
         moves: list[Callable[[], None]] = [partial(self._turn, self.all[number % len(self.all)])]
         for shift in self.all:
             if shift.size is not None:
-                moves.append(partial(shift.answer, number, is_hungry=yes))
+                moves.append(partial(shift.answer, number, is_backlogged=yes))
             elif shift.may_look:
                 moves.append(partial(shift.look, self.free, is_kept=True))
                 moves.append(partial(shift.look, self.free, is_kept=False))
@@ -94,11 +94,11 @@ class Scene:
 
     def _end(self, shift: FakeShift) -> None:
         shift.running -= 1
-        shift.share.ended()  # all that may ask are told, this one too
+        shift.share.release()  # all that may ask are told, this one too
 
     def _lose(self, shift: FakeShift) -> None:
         shift.waiting -= 1
-        shift.share.forget_waiting()
+        shift.share.discard_waiting()
         shift.may_look = True
 
     def turn(self) -> None:
@@ -143,9 +143,9 @@ def test_all_jobs_that_wait_begin_when_a_promise_is_over() -> None:
     asks.look(5, is_kept=False)
     for shift in calm:
         shift.look(0, is_kept=True)
-        shift.answer(1, is_hungry=True)
+        shift.answer(1, is_backlogged=True)
     assert [shift.waiting for shift in calm] == [1, 1]
-    asks.answer(0, is_hungry=False)
+    asks.answer(0, is_backlogged=False)
     assert [shift.running for shift in calm] == [1, 1]
 
 
@@ -154,8 +154,8 @@ def test_a_queue_that_cannot_ask_leaves_the_slots_to_the_others() -> None:
     stuck, other = scene.all
     for shift in scene.all:
         shift.look(scene.free, is_kept=False)
-        shift.answer(0, is_hungry=True)
-    scene.all[1].share.start()  # so that the first one is dealt the next slot
+        shift.answer(0, is_backlogged=True)
+    scene.all[1].share.acquire()  # so that the first one is dealt the next slot
     other.running += 1
     assert other.share.free() == 0
     stuck.is_stuck = True
@@ -169,13 +169,13 @@ def test_of_many_jobs_that_end_in_one_turn_of_the_loop_each_queue_is_told_once()
     scene = Scene(8, [1, 1, 1], strict=False)
     for shift in scene.all:
         shift.look(scene.free, is_kept=False)
-        shift.answer(9, is_hungry=True)
+        shift.answer(9, is_backlogged=True)
     scene.turn()
     busy = scene.all[0]
     assert busy.running == 8
     before = [shift.told for shift in scene.all]
     for _ in range(8):
         busy.running -= 1
-        busy.share.ended()
+        busy.share.release()
     scene.turn()
     assert [shift.told - was for shift, was in zip(scene.all, before, strict=True)] == [1, 1, 1]

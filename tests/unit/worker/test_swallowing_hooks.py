@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from echomq.tasks import Context, Middleware
 from echomq.worker.verdict import Answered, Buried, Failed, Postponed
 from tests.unit.worker import cpu_tasks
-from tests.unit.worker.task_bench import Bench, message
+from tests.unit.worker.task_bench import ExecutorHarness, payload_for
 
 
 class Calm(Middleware):
@@ -16,9 +16,9 @@ class Calm(Middleware):
             yield
 
 
-async def test_a_hook_that_swallows_errors_swallows_no_decision_of_a_process(bench: Bench) -> None:
+async def test_a_hook_that_swallows_errors_swallows_no_decision_of_a_process(bench: ExecutorHarness) -> None:
     bench.app.add_middleware(Calm())
     bench.app.registry.add(cpu_tasks.end_by)
     bench.begin()
     for how, kind in {"snooze": Postponed, "retry": Failed, "fail": Buried, "raise": Answered}.items():
-        assert type(await bench.next_outcome(message(cpu_tasks.end_by, how))) is kind
+        assert type(await bench.next_outcome(payload_for(cpu_tasks.end_by, how))) is kind

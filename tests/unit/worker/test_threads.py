@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from echomq.worker import threads as worker_threads
-from echomq.worker.threads import Threads
-from tests.unit.worker.parts import until
+from echomq.worker.threads import ThreadPool
+from tests.unit.worker.parts import wait_until
 
 
 class Machine:
@@ -28,7 +28,7 @@ class Machine:
             start(thread)
 
         monkeypatch.setattr(threading.Thread, "start", starts)
-        monkeypatch.setattr(worker_threads, "_AGAIN_S", 0.001)
+        monkeypatch.setattr(worker_threads, "_RETRY_DELAY_S", 0.001)
 
 
 @pytest.fixture
@@ -45,11 +45,11 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 async def test_what_finds_no_thread_waits_for_those_there_are(
     machine: Machine, pool: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
 ) -> None:
-    threads, gate = Threads(pool, "mail"), threading.Event()
+    threads, gate = ThreadPool(pool, "mail"), threading.Event()
     first = threads.submit(gate.wait)
     machine.is_full = True
     second = threads.submit(lambda: 2)
-    await until(lambda: machine.refusals >= 3)
+    await wait_until(lambda: machine.refusals >= 3)
     assert not second.done()
     gate.set()
     assert (await first, await second) == (True, 2)
@@ -65,8 +65,8 @@ async def test_where_there_is_no_thread_at_all_one_is_started_as_soon_as_that_ca
     caplog.set_level(logging.CRITICAL)
     ran: list[int] = []
     machine.is_full = True
-    futures = [Threads(pool, "mail").submit(lambda: ran.append(1)) for _ in range(3)]
-    await until(lambda: machine.refusals >= 9)
+    futures = [ThreadPool(pool, "mail").submit(lambda: ran.append(1)) for _ in range(3)]
+    await wait_until(lambda: machine.refusals >= 9)
     assert not ran
     machine.is_full = False
     for future in futures:
@@ -76,7 +76,7 @@ async def test_where_there_is_no_thread_at_all_one_is_started_as_soon_as_that_ca
 
 async def test_what_is_cancelled_while_it_waits_never_runs(machine: Machine, pool: ThreadPoolExecutor) -> None:
     ran: list[int] = []
-    threads = Threads(pool, "mail")
+    threads = ThreadPool(pool, "mail")
     machine.is_full = True
     first = threads.submit(lambda: ran.append(1))
     first.cancel()

@@ -5,60 +5,68 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.errors import Disconnected
+from echomq.errors import DisconnectedError
 from echomq.ids import JobId
-from echomq.jobs import Jobs
-from echomq.records import Gone, Revisited, Stale, Token, Updated
+from echomq.jobs import AsyncJobs
+from echomq.records import AttemptInfo, Gone, Stale, Token, Updated
 from echomq.worker import prelude, turns
-from echomq.worker.turns import Turns
+from echomq.worker.turns import PoisonJobGate
 from echomq.worker.verdict import Answered, Cancelled, Postponed
 from tests.unit.worker import cpu_tasks
-from tests.unit.worker.parts import HandTime, hold, until
-from tests.unit.worker.task_bench import Bench, message
+from tests.unit.worker.parts import ManualLoopTime, make_active_job, wait_until
+from tests.unit.worker.task_bench import ExecutorHarness, payload_for
 
 Answers = list[Updated | Stale | Gone | Exception]
 
 
 class TestTurns:
     async def test_one_has_its_turn_at_a_time_and_the_next_one_when_it_has_ended(self) -> None:
-        those, first, second = Turns(), hold(), hold()
-        assert await those.take(first, is_apart=False)
-        waiting = asyncio.ensure_future(those.take(second, is_apart=False))
+        those, first, second = PoisonJobGate(), make_active_job(), make_active_job()
+        assert await those.acquire(first, in_subprocess=False)
+        waiting = asyncio.ensure_future(those.acquire(second, in_subprocess=False))
         await asyncio.sleep(0)
         assert not waiting.done()
-        those.end(second)  # which has none yet
-        those.end(first)
+        those.release(second)  # which has none yet
+        those.release(first)
         assert await waiting
 
     async def test_who_waits_behind_others_for_longer_than_a_moment_gets_none(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        time, those, first, second = HandTime(monkeypatch), Turns(), hold(), hold()
-        assert await those.take(first, is_apart=False)
-        waiting = asyncio.ensure_future(those.take(second, is_apart=False))
-        await time.passes(0)
-        await time.passes(900)
+        time, those, first, second = ManualLoopTime(monkeypatch), PoisonJobGate(), make_active_job(), make_active_job()
+        assert await those.acquire(first, in_subprocess=False)
+        waiting = asyncio.ensure_future(those.acquire(second, in_subprocess=False))
+        await time.advance(0)
+        await time.advance(900)
         assert not waiting.done()
-        await time.passes(200)
+        await time.advance(200)
         assert await waiting is False
-        assert await those.take(second, is_apart=False) is False, "it does not wait behind one that is at it for long"
-        those.end(first)
-        assert await those.take(second, is_apart=False)
+        assert await those.acquire(second, in_subprocess=False) is False, (
+            "it does not wait behind one that is at it for long"
+        )
+        those.release(first)
+        assert await those.acquire(second, in_subprocess=False)
 
     async def test_jobs_in_processes_of_their_own_run_together_and_beside_no_other(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        time, those, apart, other, inside = HandTime(monkeypatch), Turns(), hold(), hold(), hold()
-        assert await those.take(apart, is_apart=True)
-        assert await those.take(other, is_apart=True)
-        await time.passes(1_100)
-        assert not await those.take(inside, is_apart=False)
-        those.end(apart)
-        assert not await those.take(inside, is_apart=False)
-        those.end(other)
-        assert await those.take(inside, is_apart=False)
-        await time.passes(1_100)
-        assert not await those.take(apart, is_apart=True)
+        time, those, apart, other, inside = (
+            ManualLoopTime(monkeypatch),
+            PoisonJobGate(),
+            make_active_job(),
+            make_active_job(),
+            make_active_job(),
+        )
+        assert await those.acquire(apart, in_subprocess=True)
+        assert await those.acquire(other, in_subprocess=True)
+        await time.advance(1_100)
+        assert not await those.acquire(inside, in_subprocess=False)
+        those.release(apart)
+        assert not await those.acquire(inside, in_subprocess=False)
+        those.release(other)
+        assert await those.acquire(inside, in_subprocess=False)
+        await time.advance(1_100)
+        assert not await those.acquire(apart, in_subprocess=True)
 
 
 class Told:
@@ -70,8 +78,8 @@ class Told:
         self.answers: Answers = []
         self.begun: list[Token] = []
 
-    async def revisit(self, jobs: list[JobId]) -> list[Revisited]:
-        return [Revisited(job, self.unspent, lapsed=self.lapsed) for job in jobs]
+    async def revisit(self, jobs: list[JobId]) -> list[AttemptInfo]:
+        return [AttemptInfo(job, self.unspent, expired_attempt=self.lapsed) for job in jobs]
 
     async def begin(self, job: JobId, token: Token) -> Updated | Stale | Gone:
         self.begun.append(token)
@@ -84,14 +92,14 @@ class Told:
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> Told:
     told = Told()
-    monkeypatch.setattr(Jobs, "revisit", lambda _, jobs: told.revisit(jobs))
-    monkeypatch.setattr(Jobs, "begin", lambda _, job, token: told.begin(job, token))
-    monkeypatch.setattr(prelude, "_AGAIN_S", 0.0)
+    monkeypatch.setattr(AsyncJobs, "get_attempt_info", lambda _, jobs: told.revisit(jobs))
+    monkeypatch.setattr(AsyncJobs, "mark_started", lambda _, job, token: told.begin(job, token))
+    monkeypatch.setattr(prelude, "_RETRY_DELAY_S", 0.0)
     return told
 
 
 @pytest.fixture
-async def waits(bench: Bench) -> tuple[bytes, list[asyncio.Event]]:
+async def waits(bench: ExecutorHarness) -> tuple[bytes, list[asyncio.Event]]:
     """Return the message of a task that runs until its event is set, and the events of its runs."""
     runs: list[asyncio.Event] = []
 
@@ -101,113 +109,117 @@ async def waits(bench: Bench) -> tuple[bytes, list[asyncio.Event]]:
         await runs[-1].wait()
 
     bench.begin()
-    return message(wait), runs
+    return payload_for(wait), runs
 
 
 Waits = tuple[bytes, list[asyncio.Event]]
 
 
 async def test_last_attempts_run_one_at_a_time_and_the_server_is_told_first(
-    bench: Bench, told: Told, waits: Waits
+    bench: ExecutorHarness, told: Told, waits: Waits
 ) -> None:
     payload, runs = waits
     for _ in range(3):
         bench.start(payload, attempt=3)
     for number in range(1, 4):
-        await until(lambda: bool(runs))
+        await wait_until(lambda: bool(runs))
         assert len(told.begun) == number
         runs.pop().set()
-    await until(lambda: len(bench.endings) == 3)
+    await wait_until(lambda: len(bench.endings) == 3)
     assert all(isinstance(outcome, Answered) for _, outcome in bench.endings)
 
 
-async def test_others_run_beside_them_and_are_not_told_of(bench: Bench, told: Told, waits: Waits) -> None:
+async def test_others_run_beside_them_and_are_not_told_of(bench: ExecutorHarness, told: Told, waits: Waits) -> None:
     payload, runs = waits
     bench.start(payload, attempt=3)
-    await until(lambda: len(runs) == 1)
+    await wait_until(lambda: len(runs) == 1)
     told.lapsed = 0
     bench.start(payload, attempt=2)
     bench.start(payload, attempt=1)
-    await until(lambda: len(runs) == 3)
+    await wait_until(lambda: len(runs) == 3)
     assert told.begun == [3]
 
 
 async def test_who_waits_behind_a_long_one_is_put_off_for_longer_each_time_and_runs_at_last_all_the_same(
-    bench: Bench, told: Told, waits: Waits, monkeypatch: pytest.MonkeyPatch
+    bench: ExecutorHarness, told: Told, waits: Waits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     payload, runs = waits
-    monkeypatch.setattr(turns, "_PATIENCE_S", 0.0)
+    monkeypatch.setattr(turns, "_GATE_TIMEOUT_S", 0.0)
     bench.start(payload, attempt=3)
-    await until(lambda: len(runs) == 1)
+    await wait_until(lambda: len(runs) == 1)
     for attempt in range(3, 15):
         bench.start(payload, attempt=attempt)
-        await until(lambda: len(bench.runner.running) == 1)
+        await wait_until(lambda: len(bench.runner.running) == 1)
     delays = [outcome.delay_ms for _, outcome in bench.endings if isinstance(outcome, Postponed)]
     assert len(delays) == 12
     assert delays == sorted(delays)
     assert delays[0] < 1_000
     bench.start(payload, attempt=15)
-    await until(lambda: len(runs) == 2)
+    await wait_until(lambda: len(runs) == 2)
     assert told.begun == [3, 15]
 
 
-async def test_a_process_of_its_own_has_its_turn_too(bench: Bench, told: Told) -> None:
+async def test_a_process_of_its_own_has_its_turn_too(bench: ExecutorHarness, told: Told) -> None:
     bench.app.registry.add(cpu_tasks.misbehave)
     bench.begin()
-    bench.start(message(cpu_tasks.misbehave, "raise"), attempt=3)
-    await until(lambda: bool(bench.endings))
+    bench.start(payload_for(cpu_tasks.misbehave, "raise"), attempt=3)
+    await wait_until(lambda: bool(bench.endings))
     assert told.begun == [3]
 
 
 @pytest.mark.parametrize("answer", [Stale, Gone])
 async def test_a_job_that_is_not_ours_any_more_does_not_begin(
-    bench: Bench, told: Told, waits: Waits, answer: Callable[[JobId], Stale | Gone]
+    bench: ExecutorHarness, told: Told, waits: Waits, answer: Callable[[JobId], Stale | Gone]
 ) -> None:
     payload, runs = waits
-    told.answers = [answer(hold().job)]
+    told.answers = [answer(make_active_job().job_id)]
     first = bench.start(payload, attempt=3)
-    await until(lambda: bool(bench.endings))
+    await wait_until(lambda: bool(bench.endings))
     assert bench.endings == [(first, Cancelled())]
     bench.start(payload, attempt=3)
-    await until(lambda: len(runs) == 1)
+    await wait_until(lambda: len(runs) == 1)
 
 
-async def test_that_a_job_begins_is_told_again_when_the_link_was_lost(bench: Bench, told: Told, waits: Waits) -> None:
+async def test_that_a_job_begins_is_told_again_when_the_link_was_lost(
+    bench: ExecutorHarness, told: Told, waits: Waits
+) -> None:
     payload, runs = waits
-    told.answers = [Disconnected("the link was lost")]
+    told.answers = [DisconnectedError("the link was lost")]
     bench.start(payload, attempt=3)
-    await until(lambda: len(runs) == 1)
+    await wait_until(lambda: len(runs) == 1)
     assert told.begun == [3, 3]
 
 
 async def test_a_job_that_is_to_end_before_it_begins_gives_its_turn_back(
-    bench: Bench, told: Told, waits: Waits, monkeypatch: pytest.MonkeyPatch
+    bench: ExecutorHarness, told: Told, waits: Waits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     payload, runs = waits
     asked = asyncio.Event()
 
-    async def begin(_jobs: Jobs, _job: JobId, _token: Token) -> Updated:
+    async def begin(_jobs: AsyncJobs, _job: JobId, _token: Token) -> Updated:
         asked.set()
         await asyncio.Event().wait()
         raise AssertionError
 
     with monkeypatch.context() as patch:
-        patch.setattr(Jobs, "begin", begin)
+        patch.setattr(AsyncJobs, "mark_started", begin)
         first = bench.start(payload, attempt=3)
         await asked.wait()
         second = bench.start(payload, attempt=3)
-        await until(lambda: second.cancel is not None)
+        await wait_until(lambda: second.cancel is not None)
         bench.runner.cancel(first, "the worker is stopping")
         bench.runner.cancel(second, "the worker is stopping")
     assert bench.endings == [(first, Cancelled()), (second, Cancelled())]
     bench.start(payload, attempt=3)
-    await until(lambda: len(runs) == 1)
+    await wait_until(lambda: len(runs) == 1)
 
 
-async def test_a_bug_as_it_begins_fails_the_job_and_gives_its_turn_back(bench: Bench, told: Told, waits: Waits) -> None:
+async def test_a_bug_as_it_begins_fails_the_job_and_gives_its_turn_back(
+    bench: ExecutorHarness, told: Told, waits: Waits
+) -> None:
     payload, runs = waits
     told.answers = [ZeroDivisionError()]
     bench.start(payload, attempt=3)
     bench.start(payload, attempt=3)
-    await until(lambda: len(runs) == 1)
+    await wait_until(lambda: len(runs) == 1)
     assert len(bench.endings) == 1

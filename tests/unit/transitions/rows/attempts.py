@@ -1,21 +1,21 @@
 """The rows of how attempts begin, go on and end."""
 
 from echomq.records import (
-    Awaited,
-    Broken,
+    AttemptInfo,
     Claimed,
     ClaimedMany,
     Completed,
     Completion,
+    Corrupt,
     Dead,
     Delayed,
     Empty,
     Extended,
     Gone,
+    LongPollResult,
     NotExtended,
     Paused,
     Released,
-    Revisited,
     Scheduled,
     Stale,
     Taken,
@@ -23,7 +23,7 @@ from echomq.records import (
     Updated,
 )
 from echomq.resp.reply import ErrorReply
-from echomq.transitions.begin import begin
+from echomq.transitions.begin import mark_started
 from echomq.transitions.claim import claim
 from echomq.transitions.claim_many import claim_many
 from echomq.transitions.complete import complete
@@ -33,7 +33,7 @@ from echomq.transitions.extend import extend
 from echomq.transitions.extend_many import extend_many
 from echomq.transitions.release import release
 from echomq.transitions.retry import bury, retry
-from echomq.transitions.revisit import revisit
+from echomq.transitions.revisit import get_attempt_info
 from echomq.transitions.save_checkpoint import save_checkpoint
 from echomq.transitions.take import take, take_blocking
 from echomq.transitions.wake import wake
@@ -75,7 +75,7 @@ ROWS: tuple[Row, ...] = (
         "active .",
         (J, 3, b"", b"", K, 3, 9, b"r"),
         ([b"completed", b"gone"], (Completed(J), Gone(K))),
-        ([b"stale", b"broken"], (Stale(J), Broken(K))),
+        ([b"stale", b"broken"], (Stale(J), Corrupt(K))),
     ),
     row(
         delay(KEYS, J, T, delay_ms=8),
@@ -85,9 +85,11 @@ ROWS: tuple[Row, ...] = (
         (JOB_GONE, Gone(J)),
         (STALE, Stale(J)),
     ),
-    row(delay(KEYS, J, T, at_ms=8, unspent=True), "$ active schedule", (J, 3, b"at", 8, b"1")),
-    row(delay(KEYS, J, T, at_ms=8, unspent=True, unknown=4), "$ active schedule", (J, 3, b"at", 8, b"1", 4)),
-    row(delay(KEYS, J, T, at_ms=8, unknown=4), "$ active schedule", (J, 3, b"at", 8, b"", 4)),
+    row(delay(KEYS, J, T, at_ms=8, uncounted=True), "$ active schedule", (J, 3, b"at", 8, b"1")),
+    row(
+        delay(KEYS, J, T, at_ms=8, uncounted=True, unknown_deferrals=4), "$ active schedule", (J, 3, b"at", 8, b"1", 4)
+    ),
+    row(delay(KEYS, J, T, at_ms=8, unknown_deferrals=4), "$ active schedule", (J, 3, b"at", 8, b"", 4)),
     row(extend(KEYS, J, T, lease_ms=5), "active $", (J, 3, 5), (1, Extended(J)), (-1, Gone(J)), (STALE, Stale(J))),
     row(
         extend_many(KEYS, [(J, T), (K, Token(4))], lease_ms=5),
@@ -105,11 +107,11 @@ ROWS: tuple[Row, ...] = (
             [b"taken", 1, 0, 0, [], [[J, b"p", 3, b"red"], [K, None, 3, b""]]],
             Taken((Claimed(J, b"p", T, "red"), Claimed(K, None, T)), more=True, full=False, due=False, wait_ms=0),
         ),
-        ([b"empty", 0, 1, 0, [K], []], Taken((), more=False, full=False, due=True, wait_ms=0, broken=(K,))),
+        ([b"empty", 0, 1, 0, [K], []], Taken((), more=False, full=False, due=True, wait_ms=0, corrupt=(K,))),
         ([b"full", 0, 0, 7, [], []], Taken((), more=False, full=True, due=False, wait_ms=7)),
     ),
     row(
-        take(KEYS, lease_ms=5, size=2, worth=b"9", watcher="me", park_ms=77),
+        take(KEYS, lease_ms=5, size=2, wakeups=b"9", watcher="me", park_ms=77),
         "ring pending active meta wake dead .",
         (5, 2, b"9", b"me", 77),
     ),
@@ -117,21 +119,21 @@ ROWS: tuple[Row, ...] = (
         take_blocking(KEYS, lease_ms=5, size=2, watcher="me", park_ms=77, block_ms=9),
         "ring pending active meta wake dead .",
         (5, 2, b"", b"me", 77, b"BLOCK", 9),
-        ([b"paused", 3], Awaited(Paused(), 3)),
-        ([b"paused", -1], Awaited(Paused(), 0, may_wait=False)),
-        ([b"empty", 0, 0, 0, [], [], 12], Awaited(None, 12)),
-        (ErrorReply("UNBLOCKED by an operator"), Awaited(None, 0)),
+        ([b"paused", 3], LongPollResult(Paused(), 3)),
+        ([b"paused", -1], LongPollResult(Paused(), 0, can_block=False)),
+        ([b"empty", 0, 0, 0, [], [], 12], LongPollResult(None, 12)),
+        (ErrorReply("UNBLOCKED by an operator"), LongPollResult(None, 0)),
         (
             [b"taken", 0, 0, 7, [], [[J, b"p", 3, b""]], 0],
-            Awaited(Taken((Claimed(J, b"p", T),), more=False, full=False, due=False, wait_ms=7), 0),
+            LongPollResult(Taken((Claimed(J, b"p", T),), more=False, full=False, due=False, wait_ms=7), 0),
         ),
         (
             [b"empty", 0, 0, 7, [], [], -1],
-            Awaited(Taken((), more=False, full=False, due=False, wait_ms=7), 0, may_wait=False),
+            LongPollResult(Taken((), more=False, full=False, due=False, wait_ms=7), 0, can_block=False),
         ),
     ),
-    row(wake(KEYS, worth=9, watcher="me"), "wake ring pending .", (9, b"me"), (1, True), (0, False)),
-    row(wake(KEYS, worth=9), "wake ring pending .", (9, b"")),
+    row(wake(KEYS, wakeups=9, watcher="me"), "wake ring pending .", (9, b"me"), (1, True), (0, False)),
+    row(wake(KEYS, wakeups=9), "wake ring pending .", (9, b"")),
     row(
         release(KEYS, J, T),
         "active $ .",
@@ -166,7 +168,7 @@ ROWS: tuple[Row, ...] = (
         ([b"stale"], Stale(J)),
     ),
     row(
-        begin(KEYS, J, T),
+        mark_started(KEYS, J, T),
         "active $",
         (J, 3),
         ([b"begun"], Updated(J)),
@@ -174,11 +176,14 @@ ROWS: tuple[Row, ...] = (
         ([b"stale"], Stale(J)),
     ),
     row(
-        revisit(KEYS, [J, K]),
+        get_attempt_info(KEYS, [J, K]),
         ".",
         (J, K),
-        ([[b"2", b"\x00", b"\xff", b"7", b"5", b"1"], b"gone"], (Revisited(J, 2, b"\x00", "\ufffd", 7, 5, 1), Gone(K))),
-        ([[b"0", None, None, b"0", b"0", b"0"], b"broken"], (Revisited(J, 0), Broken(K))),
-        ([[b"0", b"", b"", b"0", b"0", b"0"]], (Revisited(J, 0, b"", ""),)),
+        (
+            [[b"2", b"\x00", b"\xff", b"7", b"5", b"1"], b"gone"],
+            (AttemptInfo(J, 2, b"\x00", "\ufffd", 7, 5, 1), Gone(K)),
+        ),
+        ([[b"0", None, None, b"0", b"0", b"0"], b"broken"], (AttemptInfo(J, 0), Corrupt(K))),
+        ([[b"0", b"", b"", b"0", b"0", b"0"]], (AttemptInfo(J, 0, b"", ""),)),
     ),
 )

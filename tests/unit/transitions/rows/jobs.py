@@ -2,13 +2,13 @@
 
 from echomq.records import (
     Absent,
-    Broken,
     BrowsedJob,
+    Corrupt,
     Counts,
     Failed,
     Finished,
-    Glanced,
     Gone,
+    JobSummary,
     Logged,
     Logs,
     Metrics,
@@ -25,7 +25,7 @@ from echomq.transitions.counts import counts
 from echomq.transitions.get_job import get_job
 from echomq.transitions.get_result import get_result
 from echomq.transitions.get_state import get_state
-from echomq.transitions.glance import glance
+from echomq.transitions.glance import get_summaries
 from echomq.transitions.logs import logs
 from echomq.transitions.metrics import metrics
 from echomq.transitions.update_data import update_data
@@ -101,7 +101,7 @@ ROWS: tuple[Row, ...] = (
         (
             STORED,
             StoredJob(
-                job=J,
+                job_id=J,
                 state=JobState.UNKNOWN,
                 attempts=2,
                 payload=b"\xff",
@@ -113,12 +113,12 @@ ROWS: tuple[Row, ...] = (
         (
             [b"attempts", b"2", b"checkpoint", b"\xff", b"cancel", b"\xff", b"watchers", b"me you"],
             StoredJob(
-                job=J,
+                job_id=J,
                 state=JobState.UNKNOWN,
                 attempts=2,
                 payload=None,
                 checkpoint=b"\xff",
-                cancel="\ufffd",
+                cancel_reason="\ufffd",
                 watchers=("me", "you"),
             ),
         ),
@@ -147,14 +147,14 @@ ROWS: tuple[Row, ...] = (
         ([b"gone"], Gone(J)),
     ),
     row(
-        glance(KEYS, [J, K], error_bytes=7, payload_bytes=8),
+        get_summaries(KEYS, [J, K], error_bytes=7, payload_bytes=8),
         ".",
         (7, 8, J, K),
         (
             [[b"2", b"red", b"99", b"\xff", b"\xff"], b"gone"],
-            (Glanced(J, 2, "red", 99, "\ufffd", b"\xff"), Gone(K)),
+            (JobSummary(J, 2, "red", 99, "\ufffd", b"\xff"), Gone(K)),
         ),
-        ([[b"0", None, None, None, None], b"broken"], (Glanced(J, 0), Broken(K))),
+        ([[b"0", None, None, None, None], b"broken"], (JobSummary(J, 0), Corrupt(K))),
         ([b"gone"], (Gone(J),)),
     ),
     row(metrics(KEYS, CountName.FAILED), "metrics:failed metrics:failed:data", (), ([4, 0], Metrics(4, 0))),
@@ -168,11 +168,11 @@ ROWS: tuple[Row, ...] = (
             (Finished(J, b"\xff", 3, 99), Failed(K, "\ufffd", 2)),
         ),
         ([[b"waiting", b"active", b"1"], [b"gone"]], (Waiting(J, JobState.ACTIVE, 1), Gone(K))),
-        ([[b"waiting", b"", b"many"], [b"broken"]], (Broken(J), Broken(K))),
-        ([[b"completed", b"r", b"", b""], [b"dead", b"", b"x"]], (Broken(J), Broken(K))),
+        ([[b"waiting", b"", b"many"], [b"broken"]], (Corrupt(J), Corrupt(K))),
+        ([[b"completed", b"r", b"", b""], [b"dead", b"", b"x"]], (Corrupt(J), Corrupt(K))),
         ([[b"gone"]], (Gone(J),)),
     ),
-    row(watch_job(KEYS, "me", J), ".", (b"me", J), ([[b"gone"]], Gone(J)), ([[b"broken"]], Broken(J))),
+    row(watch_job(KEYS, "me", J), ".", (b"me", J), ([[b"gone"]], Gone(J)), ([[b"broken"]], Corrupt(J))),
     row(update_data(KEYS, J, b"p"), "$", (b"p",), (1, Updated(J)), (-1, Gone(J)), (STALE, Stale(J))),
     row(update_data(KEYS, J, b"p", token=T), "$", (b"p", 3)),
     row(

@@ -1,14 +1,14 @@
 """The rows of lanes."""
 
 from echomq.records import (
-    AlreadyThere,
+    AlreadyInLane,
     Claimed,
     Drained,
     Empty,
     Gone,
     LaneInfo,
     LanePage,
-    LaneSet,
+    LaneUpdated,
     NotInLane,
     Paused,
     Reassigned,
@@ -25,7 +25,7 @@ from echomq.transitions.greassign import greassign
 from echomq.transitions.gresume import gresume
 from echomq.transitions.gwclaim import gwclaim
 from echomq.transitions.gweight import gweight
-from echomq.transitions.lanes import lanes, one_lane
+from echomq.transitions.lanes import get_lane, lanes
 from echomq.transitions.waiting import waiting
 from tests.unit.transitions.rows.row import BASE, KEYS, J, K, Row, T, row
 
@@ -61,7 +61,7 @@ ROWS: tuple[Row, ...] = (
         ([], ()),
         ([[J, b"p", 3, b"red"]], (Claimed(J, b"p", T, "red"),)),
     ),
-    row(gbclaim(KEYS, lease_ms=5, cap=7), "ring active meta", (BASE, 5, 7)),
+    row(gbclaim(KEYS, lease_ms=5, size=7), "ring active meta", (BASE, 5, 7)),
     row(
         gdrain(KEYS, "red", limit=2),
         ". g:red:pending ring",
@@ -70,10 +70,10 @@ ROWS: tuple[Row, ...] = (
         (2, Drained(2, more=True)),
     ),
     row(gdrain(KEYS, "red"), ". g:red:pending ring", (b"red", 1000)),
-    row(glimit(KEYS, "red", 4), "glimit gactive ring paused wake", (BASE, b"red", 4), (1, LaneSet("red"))),
+    row(glimit(KEYS, "red", 4), "glimit gactive ring paused wake", (BASE, b"red", 4), (1, LaneUpdated("red"))),
     row(glimit(KEYS, "red", None), "glimit gactive ring paused wake", (BASE, b"red", b"")),
-    row(gpause(KEYS, "red"), "paused ring", (b"red",), (1, LaneSet("red"))),
-    row(gresume(KEYS, "red"), "paused ring glimit gactive wake", (BASE, b"red"), (1, LaneSet("red"))),
+    row(gpause(KEYS, "red"), "paused ring", (b"red",), (1, LaneUpdated("red"))),
+    row(gresume(KEYS, "red"), "paused ring glimit gactive wake", (BASE, b"red"), (1, LaneUpdated("red"))),
     row(greap_group(KEYS, "red"), "active .", (b"red", 100), (0, 0), (7, 7)),
     row(greap_group(KEYS, "red", limit=5, max_attempts=3), "active .", (b"red", 5, 3)),
     row(
@@ -81,11 +81,11 @@ ROWS: tuple[Row, ...] = (
         "$ g:red:pending ring paused glimit gactive wake",
         (J, b"red", BASE),
         (1, Reassigned(J, "red")),
-        (0, AlreadyThere(J, "red")),
+        (0, AlreadyInLane(J, "red")),
         (-1, Gone(J)),
         (-2, NotInLane(J)),
     ),
-    row(gweight(KEYS, "red", 4), "gweight", (b"red", 4), (1, LaneSet("red"))),
+    row(gweight(KEYS, "red", 4), "gweight", (b"red", 4), (1, LaneUpdated("red"))),
     row(gweight(KEYS, "red", None), "gweight", (b"red", b"")),
     row(
         lanes(KEYS),
@@ -105,7 +105,7 @@ ROWS: tuple[Row, ...] = (
     ),
     row(lanes(KEYS, cursor="lanes red", limit=5), ".", (b"lanes red", 5)),
     row(
-        one_lane(KEYS, "red"),
+        get_lane(KEYS, "red"),
         ".",
         (b"", b"", b"red"),
         (

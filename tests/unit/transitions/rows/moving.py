@@ -2,9 +2,9 @@
 
 from echomq.ids import JobId
 from echomq.records import (
-    CancelAsked,
+    AlreadyDead,
     Cancelled,
-    Ended,
+    CancelRequested,
     Gone,
     Locked,
     NotDead,
@@ -63,10 +63,10 @@ ROWS: tuple[Row, ...] = (
         "active pending",
         (BASE, 3, b"", b"ids"),
         ([b"reaped", 0, [], [], []], Reaped((), (), (), more=False)),
-        ([b"reaped", 3, [J], [K], [b"JOBghost"]], Reaped((J,), (K,), (JobId.of_server(b"JOBghost"),), more=True)),
+        ([b"reaped", 3, [J], [K], [b"JOBghost"]], Reaped((J,), (K,), (JobId.from_server(b"JOBghost"),), more=True)),
     ),
     row(reap(KEYS, max_attempts=4), "active pending", (BASE, 100, 4, b"ids")),
-    row(reap(KEYS, begins=True), "active pending", (BASE, 100, b"", b"ids", b"1")),
+    row(reap(KEYS, track_starts=True), "active pending", (BASE, 100, b"", b"ids", b"1")),
     row(
         remove(KEYS, J),
         "$ pending active schedule dead de:",
@@ -92,7 +92,7 @@ ROWS: tuple[Row, ...] = (
         (-1, Gone(J)),
         (ErrorReply("EMQSTATE it is not dead"), NotDead(J)),
     ),
-    row(reprocess(KEYS, J, fresh=True), "$ dead pending", (J, b"1")),
+    row(reprocess(KEYS, J, reset_attempts=True), "$ dead pending", (J, b"1")),
     row(
         reprocess_many(KEYS),
         "dead .",
@@ -100,8 +100,8 @@ ROWS: tuple[Row, ...] = (
         ([b"reprocessed", 2, b""], ReprocessedMany(2, None)),
         ([b"reprocessed", 2, K], ReprocessedMany(2, K)),
     ),
-    row(reprocess_many(KEYS, limit=3, after=J, fresh=True), "dead .", (3, J, b"1")),
-    row(reprocess_many(KEYS, spared=["cancelled", "expired"]), "dead .", (100, b"", b"", b"cancelled expired")),
+    row(reprocess_many(KEYS, limit=3, after=J, reset_attempts=True), "dead .", (3, J, b"1")),
+    row(reprocess_many(KEYS, skip_reasons=["cancelled", "expired"]), "dead .", (100, b"", b"", b"cancelled expired")),
     row(
         reschedule(KEYS, J, at_ms=8),
         "$ schedule wake",
@@ -115,8 +115,8 @@ ROWS: tuple[Row, ...] = (
         "$ pending active schedule dead .",
         (J, "é".encode()),
         ([b"cancelled"], Cancelled(J)),
-        ([b"asked"], CancelAsked(J)),
-        ([b"dead"], Ended(J)),
+        ([b"asked"], CancelRequested(J)),
+        ([b"dead"], AlreadyDead(J)),
         ([b"gone"], Gone(J)),
         ([b"locked"], Locked(J)),
     ),

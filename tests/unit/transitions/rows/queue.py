@@ -1,14 +1,14 @@
 """The rows of what holds for a queue as a whole, and of node numbers."""
 
 from echomq.records import (
-    ActiveJobs,
-    ConcurrencySet,
+    ConcurrencyUpdated,
     Drained,
+    HasActiveJobs,
     MoreToObliterate,
     NodeLeased,
     NodeNotHeld,
     NodeReturned,
-    NodesTaken,
+    NoNodeAvailable,
     NotPaused,
     Obliterated,
     Paused,
@@ -30,8 +30,8 @@ __all__ = ["ROWS"]
 ROWS: tuple[Row, ...] = (
     row(drain(KEYS, limit=2), ". pending", (2,), (1, Drained(1, more=False)), (2, Drained(2, more=True))),
     row(drain(KEYS, schedule=True), ". pending schedule", (1000,)),
-    row(set_concurrency(KEYS, 4), "meta .", (4,), (1, ConcurrencySet(4))),
-    row(set_concurrency(KEYS, None), "meta .", (b"",), (1, ConcurrencySet(None))),
+    row(set_concurrency(KEYS, 4), "meta .", (4,), (1, ConcurrencyUpdated(4))),
+    row(set_concurrency(KEYS, None), "meta .", (b"",), (1, ConcurrencyUpdated(None))),
     row(is_paused(KEYS), "meta", (), (None, False), (b"1", True), (b"", True)),
     Row(
         lease_node(b"me", node=None, mark_ms=5, lease_ms=6),
@@ -39,11 +39,11 @@ ROWS: tuple[Row, ...] = (
         (b"me", b"", 5, 6, 0),
         (
             ([b"leased", b"7", b"0", b"5"], NodeLeased(7, 0, 5)),
-            ([b"exhausted", b"12"], NodesTaken(12)),
+            ([b"exhausted", b"12"], NoNodeAvailable(12)),
         ),
     ),
     Row(
-        lease_node(b"me", node=0, mark_ms=5, lease_ms=6, wish=9),
+        lease_node(b"me", node=0, mark_ms=5, lease_ms=6, preferred=9),
         (b"{emq}:nodes", b"{emq}:node_owners"),
         (b"me", 0, 5, 6, 9),
         (),
@@ -55,7 +55,7 @@ ROWS: tuple[Row, ...] = (
         (0, Obliterated()),
         (b"17", MoreToObliterate("17")),
         (ErrorReply("EMQSTATE not paused"), NotPaused()),
-        (ErrorReply("EMQSTATE active jobs present"), ActiveJobs()),
+        (ErrorReply("EMQSTATE active jobs present"), HasActiveJobs()),
     ),
     row(obliterate(KEYS, force=True, budget=5, cursor="17"), "meta .", (b"force", 5, b"17")),
     row(pause(KEYS), "meta", (), (1, Paused())),

@@ -7,23 +7,23 @@ from echomq.records import (
     Duplicate,
     NewSchedule,
     Occurrence,
-    OccurrenceFate,
-    OtherNow,
+    OccurrenceOutcome,
     RepeatsFired,
     ScheduleChange,
+    ScheduleCursor,
     ScheduleEarly,
     ScheduleFired,
     ScheduleGone,
     ScheduleMoved,
     SchedulePage,
     SchedulePaused,
-    SchedulePlace,
     ScheduleRegistered,
     ScheduleRemoved,
     ScheduleResumed,
+    StaleReferenceTime,
     StoredSchedule,
 )
-from echomq.schedules import Cron, Every, Missed, Plan, Repeated, Skipped
+from echomq.schedules import Cron, DstFoldPolicy, DstGapPolicy, Every, FiringPlan, MisfirePolicy
 from echomq.transitions.due_schedules import due_schedules
 from echomq.transitions.fire_repeats import fire_repeats
 from echomq.transitions.fire_schedule import fire_schedule
@@ -39,25 +39,25 @@ __all__ = ["ROWS"]
 
 ROWS: tuple[Row, ...] = (
     row(
-        register_schedule(KEYS, NewSchedule(name="n", timing=Every(9), payload=b"p")),
+        register_schedule(KEYS, NewSchedule(name="n", trigger=Every(9), payload=b"p")),
         "schedules:n schedules wake",
         (b"n", 9, b"", b"", b"", b"", b"", b"p", b"", b"", b"once", 60_000, 100, b"allow", b"", b"", b""),
         ([b"created", b"12"], ScheduleRegistered("n", ScheduleChange.CREATED, 12)),
         ([b"kept", b""], ScheduleRegistered("n", ScheduleChange.KEPT, None)),
         ([b"updated", b"12"], ScheduleRegistered("n", ScheduleChange.UPDATED, 12)),
         ([b"retimed", b"12"], ScheduleRegistered("n", ScheduleChange.RETIMED, 12)),
-        ([b"now", b"11"], OtherNow("n", 11)),
+        ([b"now", b"11"], StaleReferenceTime("n", 11)),
     ),
     row(
         register_schedule(
             KEYS,
             NewSchedule(
                 name="n",
-                timing=Cron("0 0 * * *", "Europe/Berlin", Skipped.SKIP, Repeated.BOTH),
+                trigger=Cron("0 0 * * *", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH),
                 payload=b"p",
                 lane="red",
                 max_attempts=4,
-                missed=Missed.all(most=7),
+                misfire=MisfirePolicy.all(max_catch_up=7),
                 overlaps=False,
                 source="myapp.tasks",
             ),
@@ -71,7 +71,7 @@ ROWS: tuple[Row, ...] = (
     ),
     row(
         register_schedule(
-            KEYS, NewSchedule(name="n", timing=Every(9, 2), payload=b"p", missed=Missed.skip(grace_ms=5))
+            KEYS, NewSchedule(name="n", trigger=Every(9, 2), payload=b"p", misfire=MisfirePolicy.skip(grace_ms=5))
         ),
         "schedules:n schedules wake",
         (b"n", 9, 2, b"", b"", b"", b"", b"p", b"", b"", b"skip", 5, 100, b"allow", b"", b"", b""),
@@ -95,12 +95,12 @@ ROWS: tuple[Row, ...] = (
         "schedules:n schedules wake",
         (b"n", b"", b""),
         ([b"resumed", b"12"], ScheduleResumed("n", 12)),
-        ([b"now", b"11"], OtherNow("n", 11)),
+        ([b"now", b"11"], StaleReferenceTime("n", 11)),
         ([b"gone"], ScheduleGone("n")),
     ),
-    row(resume_schedule(KEYS, "n", timing=Every(9, 2)), "schedules:n schedules wake", (b"n", b"", b"")),
+    row(resume_schedule(KEYS, "n", trigger=Every(9, 2)), "schedules:n schedules wake", (b"n", b"", b"")),
     row(
-        resume_schedule(KEYS, "n", timing=Cron("@hourly"), after_ms=3_600_000),
+        resume_schedule(KEYS, "n", trigger=Cron("@hourly"), after_ms=3_600_000),
         "schedules:n schedules wake",
         (b"n", 3_600_000, 7_200_000),
     ),
@@ -133,27 +133,32 @@ ROWS: tuple[Row, ...] = (
             DueSchedules(
                 11,
                 (
-                    DueSchedule("n", 10, Every(9, 2), Missed(Missed.all().word, 5, 7)),
-                    DueSchedule("m", 11, Cron("@daily", repeated=Repeated.FIRST), Missed(Missed.once().word, 5, 7)),
+                    DueSchedule("n", 10, Every(9, 2), MisfirePolicy(MisfirePolicy.all().mode, 5, 7)),
+                    DueSchedule(
+                        "m",
+                        11,
+                        Cron("@daily", dst_fold=DstFoldPolicy.FIRST),
+                        MisfirePolicy(MisfirePolicy.once().mode, 5, 7),
+                    ),
                 ),
                 12,
                 ("\ufffd",),
             ),
         ),
     ),
-    row(due_schedules(KEYS, limit=7, after=SchedulePlace(b"9", b"n")), "schedules repeat", (7, b"9", b"n")),
+    row(due_schedules(KEYS, limit=7, after=ScheduleCursor(b"9", b"n")), "schedules repeat", (7, b"9", b"n")),
     row(
         fire_schedule(KEYS, "n", due_ms=10, jobs=[J, K]),
         "schedules:n schedules pending .",
         (b"n", 10, b"", b"", J, b"", K, b""),
         (
             [b"fired", b"12", b"3", [[J, b"10", b"enqueued"], [K, b"11", b"overlap"]]],
-            ScheduleFired("n", (Occurrence(J, 10), Occurrence(K, 11, OccurrenceFate.OVERLAP)), 3, 12),
+            ScheduleFired("n", (Occurrence(J, 10), Occurrence(K, 11, OccurrenceOutcome.OVERLAP)), 3, 12),
         ),
         (
             [b"fired", b"12", b"0", [[J, b"10", b"dead"], [K, b"11", b"duplicate"]]],
             ScheduleFired(
-                "n", (Occurrence(J, 10, OccurrenceFate.DEAD), Occurrence(K, 11, OccurrenceFate.DUPLICATE)), 0, 12
+                "n", (Occurrence(J, 10, OccurrenceOutcome.DEAD), Occurrence(K, 11, OccurrenceOutcome.DUPLICATE)), 0, 12
             ),
         ),
         ([b"fired", b"12", b"3", []], ScheduleFired("n", (), 3, 12)),
@@ -162,7 +167,7 @@ ROWS: tuple[Row, ...] = (
         ([b"gone"], ScheduleGone("n")),
     ),
     row(
-        fire_schedule(KEYS, "n", due_ms=10, jobs=[J], plan=Plan((10,), 3, 12)),
+        fire_schedule(KEYS, "n", due_ms=10, jobs=[J], plan=FiringPlan((10,), 3, 12)),
         "schedules:n schedules pending .",
         (b"n", 10, 12, 3, J, 10),
     ),
@@ -193,23 +198,23 @@ ROWS: tuple[Row, ...] = (
                     StoredSchedule(
                         name="n",
                         next_at_ms=12,
-                        timing=Every(9, 2),
+                        trigger=Every(9, 2),
                         payload=b"p",
                         lane="red",
-                        missed=Missed(Missed.skip().word, 5, 7),
+                        misfire=MisfirePolicy(MisfirePolicy.skip().mode, 5, 7),
                         overlaps=False,
                         fires=3,
-                        last_job=JobId.of_server(b"odd"),
+                        last_job_id=JobId.from_server(b"odd"),
                         last_tick_ms=12,
                         last_at_ms=13,
                     ),
                 ),
                 11,
-                SchedulePlace(b"12", b"n"),
+                ScheduleCursor(b"12", b"n"),
             ),
         ),
     ),
-    row(list_schedules(KEYS, limit=7, after=SchedulePlace(b"inf", b"n")), "schedules", (7, b"inf", b"n")),
+    row(list_schedules(KEYS, limit=7, after=ScheduleCursor(b"inf", b"n")), "schedules", (7, b"inf", b"n")),
     row(
         get_schedule(KEYS, "n"),
         "schedules",
@@ -218,7 +223,7 @@ ROWS: tuple[Row, ...] = (
         (
             [b"schedules", b"11", 0, [[b"n", b"inf", []]]],
             StoredSchedule(
-                name="n", next_at_ms=None, timing=None, payload=None, fault="its record is no hash, or gone"
+                name="n", next_at_ms=None, trigger=None, payload=None, error="its record is no hash, or gone"
             ),
         ),
     ),
