@@ -48,7 +48,7 @@ ports: $(VENV)/installed
 
 frameworks: $(VENV)/installed
 	$(BIN)/pip install --quiet --group frameworks
-	$(BIN)/pytest tests/unit/test_frameworks_page.py
+	$(BIN)/pytest tests/docs/test_frameworks_page.py
 
 soak: $(VENV)/installed
 	$(BIN)/pytest tests/stateful --hypothesis-profile=soak -p no:randomly
@@ -58,11 +58,11 @@ soak: $(VENV)/installed
 
 fuzz: $(VENV)/installed
 	$(MAKE) -C module sanitize starve
-	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz --seconds $$(( $(SECONDS) * 3 / 8 ))
-	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz_guided --seconds $$(( $(SECONDS) / 8 ))
-	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz_waiting --seconds $$(( $(SECONDS) / 8 ))
-	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz_waiting --seconds $$(( $(SECONDS) / 8 )) --starve
-	PYTHONPATH=. $(BIN)/python -m tests.module.fuzz --seconds $$(( $(SECONDS) / 4 )) --starve
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) * 3 / 8 ))
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.guided --seconds $$(( $(SECONDS) / 8 ))
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.blocking --seconds $$(( $(SECONDS) / 8 ))
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.blocking --seconds $$(( $(SECONDS) / 8 )) --starve
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) / 4 )) --starve
 
 bench: $(VENV)/installed
 	$(BIN)/pip install --quiet --requirement bench/requirements.txt

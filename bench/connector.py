@@ -32,14 +32,14 @@ import valkey.asyncio
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq.drivers.aio import AsyncConnector
-from echomq.drivers.blocking import SyncConnector
-from echomq.ids import JobId
-from echomq.keys import QueueKeys
-from echomq.options import ConnectionOptions
-from echomq.transitions._bodies import load_script
-from echomq.transitions.enqueue import ENQUEUE, enqueue
-from tests.servers import RealServer, valkey_server
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.scripts import load_script
+from echomq.protocol.transitions.enqueue import ENQUEUE, enqueue
+from tests.support.servers import RealServer, valkey_server
 
 TASKS = 512
 PAYLOAD = b"x" * 100

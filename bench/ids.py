@@ -9,7 +9,7 @@ import sys
 import timeit
 import uuid
 
-from echomq.ids import Minter
+from echomq.protocol.ids import Minter
 
 ROUNDS = 9
 CALLS = 50_000

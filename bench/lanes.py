@@ -36,24 +36,18 @@ from typing import TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq.drivers.blocking import SyncConnector
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
-from echomq.ids import JobId
-from echomq.keys import QueueKeys
-from echomq.options import ConnectionOptions
-from echomq.records import Claimed, Completion, NewJob, Taken
-from echomq.transitions.call import Call
-from echomq.transitions.complete import complete
-from echomq.transitions.complete_many import complete_many
-from echomq.transitions.enqueue import enqueue
-from echomq.transitions.enqueue_many import enqueue_many
-from echomq.transitions.gdrain import gdrain
-from echomq.transitions.genqueue import genqueue
-from echomq.transitions.glimit import glimit
-from echomq.transitions.gpause import gpause
-from echomq.transitions.gresume import gresume
-from echomq.transitions.take import take
-from tests.servers import RealServer, valkey_server
+from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Claimed, Completion, NewJob, Taken
+from echomq.protocol.transitions.ack import complete, complete_many
+from echomq.protocol.transitions.claim import take
+from echomq.protocol.transitions.enqueue import enqueue, enqueue_many, genqueue
+from echomq.protocol.transitions.lanes import gdrain, glimit, gpause, gresume
+from tests.support.servers import RealServer, valkey_server
 
 SIZES = (10, 1_000, 100_000)
 SCENES = (0, *SIZES)

@@ -32,32 +32,18 @@ from typing import TypeVar, cast
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq.ids import JobId
-from echomq.keys import QueueKeys
-from echomq.records import Completion, NewJob, Token
-from echomq.resp.reply import ErrorReply
-from echomq.transitions._bodies import load_script
-from echomq.transitions.call import Call
-from echomq.transitions.claim import claim
-from echomq.transitions.claim_many import claim_many
-from echomq.transitions.complete import complete
-from echomq.transitions.complete_many import complete_many
-from echomq.transitions.enqueue import enqueue
-from echomq.transitions.enqueue_many import enqueue_many
-from echomq.transitions.extend import extend
-from echomq.transitions.extend_many import extend_many
-from echomq.transitions.gbclaim import gbclaim
-from echomq.transitions.gclaim import gclaim
-from echomq.transitions.genqueue import genqueue
-from echomq.transitions.gwclaim import gwclaim
-from echomq.transitions.promote import promote
-from echomq.transitions.reap import reap
-from echomq.transitions.release import release
-from echomq.transitions.retry import retry
-from echomq.transitions.take import take
-from echomq.transitions.wake import wake
-from tests.harness.wire import CommandPart, RawConnection
-from tests.servers import RealServer, built_module, valkey_server
+from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Completion, NewJob, Token
+from echomq.protocol.scripts import load_script
+from echomq.protocol.transitions.ack import complete, complete_many, release, retry
+from echomq.protocol.transitions.attempt import extend, extend_many
+from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.transitions.enqueue import enqueue, enqueue_many, genqueue
+from echomq.protocol.transitions.maintenance import promote, reap
+from tests.support.connection import CommandPart, RawConnection
+from tests.support.servers import RealServer, built_module, valkey_server
 
 LEASE_MS = 3_600_000
 PIPELINE = 400

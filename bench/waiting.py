@@ -22,11 +22,11 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq.keys import QueueKeys
-from tests.harness.state import make_job_id
-from tests.harness.wire import RawConnection
-from tests.module.waiters import BlockingTaker, TakeRequest, take_command, wait_for_blocked
-from tests.servers import RealServer, built_module, valkey_server
+from echomq.protocol.keys import QueueKeys
+from tests.support.blocking_take import BlockingTaker, TakeRequest, take_command, wait_for_blocked
+from tests.support.connection import RawConnection
+from tests.support.servers import RealServer, built_module, valkey_server
+from tests.support.state import make_job_id
 
 NUMBERS = (1, 10, 100, 1000)
 KEYS = QueueKeys("bench")

@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq import EchoMQ
 from echomq.worker import RawContext, RawWorker, WorkerOptions
-from tests.servers import RealServer, built_module, valkey_server
+from tests.support.servers import RealServer, built_module, valkey_server
 
 # Name, producers, and whether each waits for its job to run before it enqueues the next.
 STREAMS = [("stream", 1, False), ("stream 20", 20, False), ("chain", 1, True), ("chain 20", 20, True)]

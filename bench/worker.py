@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from peers.contenders import BARE, Contender, own, peers
 
-from tests.servers import RealServer, built_module, valkey_server
+from tests.support.servers import RealServer, built_module, valkey_server
 
 TIMEOUT_S = 300
 PEER_JOBS = 10  # a peer gets a tenth of the jobs, since it takes ten times as long

@@ -24,10 +24,10 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq import Context, EchoMQ
-from echomq.jobs import AsyncJobs
-from echomq.records import ClaimedMany, Completion
+from echomq.client._async.jobs import AsyncJobs
+from echomq.protocol.records import ClaimedMany, Completion
 from echomq.worker import RawContext, RawHandler, RawWorker, Worker, WorkerOptions
-from tests.servers import RealServer, valkey_server
+from tests.support.servers import RealServer, valkey_server
 
 SLOTS = 100
 

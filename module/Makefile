@@ -3,7 +3,7 @@
 #   make           the module; with WERROR=1 what the compiler warns of is an error, as for whoever works on it (.ci/run)
 #   make sanitize  with the address and undefined-behaviour sanitizers, for a server that preloads them
 #   make starve    likewise, and with memory that is refused now and then (EMQ_STARVE_ONE_IN of the environment)
-#   make guided    with the sanitizers and libFuzzer, by clang; tests/module/fuzz_guided.py finds LIBFUZZER for it
+#   make guided    with the sanitizers and libFuzzer, by clang; tests/fuzz/guided.py finds LIBFUZZER for it
 CC ?= cc
 WARNINGS = -Wall -Wextra -Wpedantic -Wconversion -Wsign-conversion -Wshadow -Wstrict-prototypes -Wmissing-prototypes \
 	-Wpointer-arith -Wwrite-strings -Wundef -Wvla -Wformat=2 $(if $(WERROR),-Werror)

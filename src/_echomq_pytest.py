@@ -16,7 +16,7 @@ import pytest
 
 if TYPE_CHECKING:
     from echomq.app import EchoMQ
-    from echomq.testing.program import AppUnderTest, MemoryApp
+    from echomq.testing.app import AppUnderTest, MemoryApp
     from echomq.testing.server import PrivateServer
 
 __all__ = ["echomq_app", "echomq_application", "echomq_real_app", "echomq_server"]
@@ -33,7 +33,7 @@ def echomq_application() -> "EchoMQ":
 @pytest.fixture
 def echomq_app(echomq_application: "EchoMQ") -> "Iterator[MemoryApp]":
     """Give the application in memory, without a server: see `echomq.testing.MemoryApp`."""
-    from echomq.testing.program import memory_app
+    from echomq.testing.app import memory_app
 
     with memory_app(echomq_application) as test:
         yield test
@@ -51,7 +51,7 @@ def echomq_server() -> "Iterator[PrivateServer]":
 @pytest.fixture
 def echomq_real_app(echomq_application: "EchoMQ", echomq_server: "PrivateServer") -> "Iterator[AppUnderTest]":
     """Give the application on the private server, which is empty before each test: see `AppUnderTest`."""
-    from echomq.testing.program import server_app
+    from echomq.testing.app import server_app
 
     echomq_server.clear()
     with server_app(echomq_server.url, echomq_application) as test:

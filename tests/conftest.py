@@ -1,8 +1,4 @@
-"""One private server for each worker of the run, the bodies under test, and what holds for the whole run.
-
-``--script-flush-hz=50`` empties the script cache of every server of the run 50 times a second while all tests run: any
-call may then meet ``NOSCRIPT``.
-"""
+"""Shared fixtures, markers and command-line options. See CONTRIBUTING.md for the test tiers."""
 
 import contextlib
 import gc
@@ -10,6 +6,7 @@ import itertools
 import socket
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -17,50 +14,77 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-# The tests are imported by their path from the root, also when pytest is not started as a module.
+# Make `tests.*` importable regardless of how pytest was started.
 sys.path[:0] = [root for root in [str(Path(__file__).parents[1])] if root not in sys.path]
 
-pytest.register_assert_rewrite("tests.harness.case")
+pytest.register_assert_rewrite("tests.support.case")
 
-from echomq.keys import QueueKeys  # noqa: E402 - after the path
-from tests.features import server_version, skip_reason  # noqa: E402
-from tests.harness.bodies import BODIES, open_body  # noqa: E402
-from tests.harness.body import Body  # noqa: E402
-from tests.harness.case import Case  # noqa: E402
-from tests.harness.wire import RawConnection  # noqa: E402
-from tests.servers import RealServer, built_module, valkey_server  # noqa: E402
+from echomq.protocol.keys import QueueKeys  # noqa: E402
+from tests.support.bodies import BODIES, open_body  # noqa: E402
+from tests.support.body import Body  # noqa: E402
+from tests.support.case import Case  # noqa: E402
+from tests.support.connection import RawConnection  # noqa: E402
+from tests.support.features import server_version, skip_reason  # noqa: E402
+from tests.support.servers import RealServer, built_module, valkey_server  # noqa: E402
 
-_QUIET = (hypothesis.HealthCheck.too_slow, hypothesis.HealthCheck.function_scoped_fixture)
-hypothesis.settings.register_profile("ci", deadline=None, print_blob=True, suppress_health_check=_QUIET)
 hypothesis.settings.register_profile(
-    "soak", deadline=None, print_blob=True, suppress_health_check=_QUIET, max_examples=500, stateful_step_count=100
+    "extended",
+    deadline=None,
+    print_blob=True,
+    suppress_health_check=(hypothesis.HealthCheck.too_slow, hypothesis.HealthCheck.function_scoped_fixture),
 )
-hypothesis.settings.register_profile("ports", deadline=None, print_blob=True, suppress_health_check=_QUIET)
-hypothesis.settings.load_profile("ci")
+_EXTENDED = hypothesis.settings.get_profile("extended")
+hypothesis.settings.register_profile("default", _EXTENDED, max_examples=40)
+hypothesis.settings.register_profile("soak", _EXTENDED, max_examples=500, stateful_step_count=100)
 
 _DATABASES = 16
 _numbers = itertools.count()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--extended", action="store_true", help="also run extended tests and all sampled parameter sets")
     parser.addoption(
         "--script-flush-hz",
         type=float,
         default=0.0,
-        help="empty the script cache of every server of the run so often a second (0: never)",
+        help="flush the script cache of every test server this many times per second, so any call may get NOSCRIPT",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "needs(feature): what the server must have, see tests/features.py")
+    for marker in (
+        "needs(feature): skip unless the server has the feature; see tests/support/features.py",
+        "extended: run only with --extended",
+        "sample(count): without --extended, run only this many parameter sets per implementation",
+    ):
+        config.addinivalue_line("markers", marker)
+    profile = "extended" if config.getoption("--extended") else "default"
+    hypothesis.settings.load_profile(config.getoption("--hypothesis-profile") or profile)
 
 
 def pytest_report_header() -> str:
     return f"server: {server_version()}"
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip what the server of this run cannot show, each with the feature that it lacks."""
+def _extended_only(items: list[pytest.Item]) -> set[pytest.Item]:
+    """Return the tests that the default run leaves out. The choice is the same in every run."""
+    excluded: set[pytest.Item] = set()
+    groups: dict[tuple[str, object, int], list[pytest.Item]] = defaultdict(list)
+    for item in sorted(items, key=lambda item: item.nodeid):
+        if item.get_closest_marker("extended"):
+            excluded.add(item)
+        elif (mark := item.get_closest_marker("sample")) and hasattr(item, "callspec"):
+            groups[item.nodeid.partition("[")[0], item.callspec.params.get("body"), mark.args[0]].append(item)
+    for (_, _, count), group in groups.items():
+        excluded |= set(group) - {group[index * len(group) // count] for index in range(count)}
+    return excluded
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.getoption("--extended"):
+        excluded = _extended_only(items)
+        config.hook.pytest_deselected(items=list(excluded))
+        items[:] = [item for item in items if item not in excluded]
     for item in items:
         for mark in item.iter_markers("needs"):
             if (reason := skip_reason(*mark.args)) is not None:
@@ -68,7 +92,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Keep the collector off the tests themselves: a walk through them all stops a process for as long as a lease."""
+    """Exclude collected tests from garbage collection: scanning them can pause a worker for a whole lease."""
     gc.collect()
     gc.freeze()
 
@@ -80,10 +104,10 @@ def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
         return
     started: list[RealServer] = []
-    plain_start = RealServer.start
+    original_start = RealServer.start
 
     def start(self: RealServer) -> None:
-        plain_start(self)
+        original_start(self)
         if not self.is_exclusive:
             started.append(self)
 
@@ -101,7 +125,7 @@ def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def _flush_all(servers: list[RealServer], done: threading.Event, period_s: float) -> None:
     while not done.wait(period_s):
-        for server in [each for each in servers if each.is_running]:
+        for server in [candidate for candidate in servers if candidate.is_running]:
             with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as peer:  # stopped or frozen by its test
                 peer.settimeout(0.2)
                 peer.connect(server.unix_path)
@@ -109,39 +133,46 @@ def _flush_all(servers: list[RealServer], done: threading.Event, period_s: float
                 peer.recv(64)
 
 
+@pytest.fixture(scope="module")
+def server() -> Iterator[RealServer]:
+    """A server used by a single test file."""
+    with valkey_server() as started:
+        yield started
+
+
 @pytest.fixture(scope="session")
 def real_server() -> Iterator[RealServer]:
-    """The server of this worker. At the end no test may have left a key behind, but those of the deployment."""
+    """A server shared by all tests in this process. Tests must delete the queue keys they create."""
     with valkey_server() as server:
         yield server
-        _is_clean(server)
+        _assert_no_leftover_keys(server)
 
 
 @pytest.fixture(scope="session")
 def module() -> str:
-    """The path of the module, built from this tree. Without a compiler there is none, and its tests are skipped."""
+    """The path of the native module, built from this tree."""
     path = built_module()
     if path is None:
-        pytest.skip("no C compiler, so there is no module")
+        pytest.skip("the native module needs a C compiler")
     return path
 
 
 @pytest.fixture(scope="session")
 def module_server(module: str) -> Iterator[RealServer]:
-    """The server of this worker that has the module loaded."""
+    """Like `real_server`, with the native module loaded."""
     with valkey_server("--loadmodule", module) as server:
         yield server
-        _is_clean(server)
+        _assert_no_leftover_keys(server)
 
 
-def _is_clean(server: RealServer) -> None:
-    with RawConnection(server.unix_path) as wire:
+def _assert_no_leftover_keys(server: RealServer) -> None:
+    with RawConnection(server.unix_path) as connection:
         for number in range(_DATABASES):
-            wire.execute("SELECT", number)
-            keys = wire.execute("KEYS", "*")
+            connection.execute("SELECT", number)
+            keys = connection.execute("KEYS", "*")
             assert isinstance(keys, list)
-            left = [key for key in keys if not key.startswith(b"{emq}:")]
-            assert not left, f"keys that no test cleaned up in database {number}: {left}"
+            leftover = [key for key in keys if not key.startswith(b"{emq}:")]
+            assert not leftover, f"keys that no test cleaned up in database {number}: {leftover}"
 
 
 @pytest.fixture
@@ -152,7 +183,7 @@ def keys() -> QueueKeys:
 
 @pytest.fixture(params=BODIES)
 def body(request: pytest.FixtureRequest) -> Iterator[Body]:
-    """Each body of the transitions in turn, over an empty database."""
+    """Each implementation of the transitions (Lua, C and the model), with an empty database."""
     servers = [partial(request.getfixturevalue, name) for name in ("real_server", "module_server")]
     with open_body(request.param, *servers) as opened:
         try:
@@ -163,5 +194,5 @@ def body(request: pytest.FixtureRequest) -> Iterator[Body]:
 
 @pytest.fixture
 def case(body: Body, keys: QueueKeys) -> Case:
-    """A queue on one body: see `Case`."""
+    """A queue on each implementation."""
     return Case(body, keys)

@@ -5,7 +5,7 @@
 
 On each: the contract of every transition by the script and by the module; random programs in lock-step with the model;
 what replicas and the append-only file get of the module; blocking; two speakers at one queue; and the connector, the
-application and the worker in trouble. What a server lacks is skipped with a reason (`tests/features.py`). A server that
+application and the worker in trouble. What a server lacks is skipped with a reason (`tests/support/features.py`). A server that
 cannot be had is told, and is no failure. Exit status 1 if a test failed on any.
 """
 
@@ -20,12 +20,18 @@ from pathlib import Path
 from tools.other_servers import Missing, Obtained, judged, obtain
 
 _ROOT = Path(__file__).parents[1]
-_TESTS = ("tests/contract", "tests/interop", "tests/stateful", "tests/module", "tests/faults/test_module_effects.py")
+_TESTS = (
+    "tests/contract",
+    "tests/interop",
+    "tests/stateful",
+    "tests/module",
+    "tests/faults/test_module_replication.py",
+)
 _FACES = (
     "tests/faults/connector",
     "tests/faults/app",
-    "tests/faults/worker/test_flow.py",
-    "tests/faults/worker/test_keeping.py",
+    "tests/integration/worker/test_processing.py",
+    "tests/faults/worker/test_long_poll.py",
 )
 
 

@@ -8,9 +8,9 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-from echomq.ids import JobId
-from echomq.keys import NODE_OWNERS_KEY, NODES_KEY, VERSION_KEY, QueueKeys
-from echomq.states import STATE_CHANGES, JobState
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY, VERSION_KEY, QueueKeys
+from echomq.protocol.states import STATE_CHANGES, JobState
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 KEYS = QueueKeys("q")

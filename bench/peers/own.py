@@ -18,7 +18,7 @@ from pathlib import Path
 from echomq import ConnectionOptions, EchoMQ
 from echomq.tasks import Context
 from echomq.worker import RawContext, RawWorker, WorkerOptions
-from echomq.worker.task_worker import Worker
+from echomq.worker.worker import Worker
 from peers.aio import Send, SendMany, Tally, send_bulk, send_each, work
 from peers.tally import arguments, send_all
 

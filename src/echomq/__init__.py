@@ -1,14 +1,18 @@
 """echomq: a job queue for Python on Valkey.
 
 The application object is `EchoMQ`. Its `task` makes functions tasks (`echomq.tasks`); `EchoMQ.jobs` gives the jobs of a
-queue, `EchoMQ.lanes` its lanes, `EchoMQ.schedules` its schedules. Answers and records stand in `echomq.records`,
+queue, `EchoMQ.lanes` its lanes, `EchoMQ.schedules` its schedules. Answers and records stand in `echomq.protocol.records`,
 exceptions in `echomq.errors`, the worker in `echomq.worker`.
 """
 
 from echomq.app import EchoMQ, connect, connect_blocking
-from echomq.blocking_jobs import SyncJobs
-from echomq.blocking_lanes import SyncLanes
-from echomq.blocking_scheduling import SyncSchedules
+from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.lanes import AsyncLanes
+from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.schedules import SyncSchedules
+from echomq.connector.options import ConnectionOptions
 from echomq.errors import (
     EchoMQError,
     JobFailedError,
@@ -18,11 +22,8 @@ from echomq.errors import (
     ResultTimeoutError,
     TaskMismatchError,
 )
-from echomq.ids import BrandedId, JobId, Minter
-from echomq.jobs import AsyncJobs
-from echomq.lanes import AsyncLanes
-from echomq.options import ConnectionOptions
-from echomq.records import (
+from echomq.protocol.ids import BrandedId, JobId, Minter
+from echomq.protocol.records import (
     Absent,
     AlreadyDead,
     AlreadyInLane,
@@ -96,9 +97,8 @@ from echomq.records import (
     Updated,
     Waiting,
 )
-from echomq.schedules import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
-from echomq.scheduling import AsyncSchedules
-from echomq.states import CountName, JobState, SetName
+from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
 from echomq.tasks import Again, Backoff, Context, Depends, GiveUp, JobHandle, JobStage, JobStatus, Middleware, Task
 from echomq.worker import RawContext, RawWorker, ShutdownReport, Worker, WorkerOptions
 

@@ -15,38 +15,44 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack, cast
 
-from echomq.blocking_jobs import SyncJobs
-from echomq.blocking_lanes import SyncLanes
-from echomq.blocking_scheduling import SyncSchedules
-from echomq.blocking_sends import SyncProducer
-from echomq.blocking_statuses import SyncStatusReader
-from echomq.blocks import ScopeCounter
-from echomq.bystanders import replacing
-from echomq.clock import Clock
-from echomq.codec import MAX_PAYLOAD_BYTES
-from echomq.drivers.address import parse_address
-from echomq.drivers.aio_parking import LongPollConnection
-from echomq.drivers.aio_subscription import AioSubscription
-from echomq.drivers.aside import run_in_thread
-from echomq.drivers.blocking import SyncConnector
+from echomq._utils.aio import BlockingCallGuard, run_in_thread
+from echomq._utils.clock import Clock
+from echomq._utils.locks import ForkSafeLock
+from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.lanes import AsyncLanes
+from echomq.client._async.producer import AsyncProducer
+from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._async.status import AsyncStatusReader
+from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.producer import SyncProducer
+from echomq.client._sync.schedules import SyncSchedules
+from echomq.client._sync.status import SyncStatusReader
+from echomq.client.backend import JobFollower, TaskSender
+from echomq.client.connections import (
+    AioClients,
+    AsyncConnectionManager,
+    BlockingClients,
+    ServerAddress,
+    SyncConnectionManager,
+    replacing,
+)
+from echomq.client.node_lease import NodeIdLease
+from echomq.client.results import AioResults, BlockingResults
+from echomq.client.server_clock import ServerClock
+from echomq.client.session import ScopeCounter
+from echomq.connector.address import parse_address
+from echomq.connector.aio.long_poll import LongPollConnection
+from echomq.connector.aio.pubsub import AioSubscription
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError, InvalidOptionError
-from echomq.forks import ForkSafeLock
-from echomq.jobs import AsyncJobs
-from echomq.keys import QueueKeys, check_queue
-from echomq.lanes import AsyncLanes
-from echomq.links import AioClients, AsyncConnectionManager, BlockingClients, SyncConnectionManager
-from echomq.loop_guard import BlockingCallGuard
-from echomq.nodes import NodeIdLease
-from echomq.options import ConnectionOptions
-from echomq.records import ScheduleRegistered
-from echomq.results import AioResults, BlockingResults, JobFollower
-from echomq.schedules import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
-from echomq.scheduling import AsyncSchedules
-from echomq.senders import TaskSender
-from echomq.sends import AsyncProducer
-from echomq.server_address import ServerAddress
-from echomq.server_clock import ServerClock
-from echomq.statuses import AsyncStatusReader
+from echomq.protocol.keys import QueueKeys, check_queue
+from echomq.protocol.limits import MAX_PAYLOAD_BYTES
+from echomq.protocol.records import ScheduleRegistered
+from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
+from echomq.protocol.transitions.claim import TAKE
+from echomq.protocol.validation import check_number
 from echomq.tasks import (
     Message,
     Middleware,
@@ -59,9 +65,7 @@ from echomq.tasks import (
 )
 from echomq.tasks.durations import Duration
 from echomq.tasks.middleware import check_middleware
-from echomq.tasks.timetable import build_schedule, build_trigger
-from echomq.transitions.checks import check_number
-from echomq.transitions.take import TAKE
+from echomq.tasks.periodic import build_schedule, build_trigger
 
 __all__ = ["EchoMQ", "Lifespan", "connect", "connect_blocking"]
 
@@ -99,7 +103,7 @@ class EchoMQ:
 
     `url` is an address such as ``valkey://user:password@host:6379/0``, ``valkeys://…`` (TLS) or ``unix:///path``;
     `connection` are the connection's other settings; `node` is a node number of your own, 0..1023, instead of a leased
-    one (see `echomq.ids` for what that risks); `max_payload_bytes` is the limit of one payload; `home` is the embedded
+    one (see `echomq.protocol.ids` for what that risks); `max_payload_bytes` is the limit of one payload; `home` is the embedded
     server's directory, instead of `ECHOMQ_HOME`. `queue` is where the jobs of tasks wait that name no queue themselves:
     give each of several programs that share a server one of its own, or they run each other's jobs.
     """

@@ -11,20 +11,25 @@ promise was broken, and its class says by whom:
 
 Each message is one sentence for a person: what happened to which job or key, and what to do next. The facts of the
 message are attributes too. `docs/errors.md` is the table of them.
+
+What the last error of a dead job says of its end, where that was no failure: it expired, or somebody cancelled it.
+
+A worker writes these as ``expired: …`` and ``cancelled: …``, and any speaker may read them.
 """
 
 from collections.abc import Sequence
-from typing import Any
-
-from echomq.deaths import parse_dead_reason
+from typing import Any, Final, NamedTuple
 
 __all__ = [
+    "CANCELLED",
+    "EXPIRED",
     "AlreadyRunningError",
     "AuthenticationError",
     "ClockOutOfRangeError",
     "ClosedError",
     "ConnectTimeoutError",
     "ConnectionFailedError",
+    "DeadReason",
     "DecodeError",
     "DemoFailedError",
     "DisconnectedError",
@@ -76,7 +81,32 @@ __all__ = [
     "UnknownTaskError",
     "ValidationError",
     "WrongTypeError",
+    "parse_dead_reason",
 ]
+
+
+CANCELLED: Final = "cancelled"
+EXPIRED: Final = "expired"
+
+_WORDS: Final = {CANCELLED: "was cancelled", EXPIRED: "expired and never began"}
+
+
+class DeadReason(NamedTuple):
+    """How a job ended, `CANCELLED` or `EXPIRED`, and why."""
+
+    kind: str
+    detail: str
+
+    @property
+    def summary(self) -> str:
+        """How it ended, in words that follow its name."""
+        return _WORDS[self.kind]
+
+
+def parse_dead_reason(error: str) -> DeadReason | None:
+    """Return what an error tells. None: the job failed."""
+    kind, _, why = error.partition(":")
+    return DeadReason(kind.strip(), why.strip() or "no reason is given") if kind.strip() in _WORDS else None
 
 
 class EchoMQError(Exception):

@@ -8,85 +8,62 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from echomq.keys import QueueKeys
-from echomq.records import Completion, NewJob, NewSchedule, Token
-from echomq.schedules import Every, FiringPlan, MisfirePolicy
-from echomq.states import CountName, SetName
-from echomq.transitions.add_log import add_log
-from echomq.transitions.begin import mark_started
-from echomq.transitions.browse import browse
-from echomq.transitions.call import Call
-from echomq.transitions.cancel import cancel
-from echomq.transitions.claim import claim
-from echomq.transitions.claim_many import claim_many
-from echomq.transitions.complete import complete
-from echomq.transitions.complete_many import complete_many
-from echomq.transitions.counts import counts
-from echomq.transitions.delay import delay
-from echomq.transitions.depth import depth
-from echomq.transitions.drain import drain
-from echomq.transitions.due_schedules import due_schedules
-from echomq.transitions.enqueue import enqueue
-from echomq.transitions.enqueue_many import enqueue_many
-from echomq.transitions.extend import extend
-from echomq.transitions.extend_many import extend_many
-from echomq.transitions.fire_repeats import fire_repeats
-from echomq.transitions.fire_schedule import fire_schedule
-from echomq.transitions.gbclaim import gbclaim
-from echomq.transitions.gclaim import gclaim
-from echomq.transitions.gdrain import gdrain
-from echomq.transitions.genqueue import genqueue
-from echomq.transitions.get_job import get_job
-from echomq.transitions.get_result import get_result
-from echomq.transitions.get_state import get_state
-from echomq.transitions.glance import get_summaries
-from echomq.transitions.glimit import glimit
-from echomq.transitions.gpause import gpause
-from echomq.transitions.greap_group import greap_group
-from echomq.transitions.greassign import greassign
-from echomq.transitions.gresume import gresume
-from echomq.transitions.gwclaim import gwclaim
-from echomq.transitions.gweight import gweight
-from echomq.transitions.is_paused import is_paused
-from echomq.transitions.lanes import get_lane, lanes
-from echomq.transitions.lease_node import lease_node
-from echomq.transitions.list_schedules import get_schedule, list_schedules
-from echomq.transitions.logs import logs
-from echomq.transitions.metrics import metrics
-from echomq.transitions.obliterate import obliterate
-from echomq.transitions.pause import pause
-from echomq.transitions.pause_schedule import pause_schedule
-from echomq.transitions.promote import promote
-from echomq.transitions.promote_now import promote_now
-from echomq.transitions.purge import purge
-from echomq.transitions.reap import reap
-from echomq.transitions.register_schedule import register_schedule
-from echomq.transitions.release import release
-from echomq.transitions.remove import remove
-from echomq.transitions.remove_schedule import remove_schedule
-from echomq.transitions.repair import repair
-from echomq.transitions.reprocess import reprocess
-from echomq.transitions.reprocess_many import reprocess_many
-from echomq.transitions.reschedule import reschedule
-from echomq.transitions.resume import resume
-from echomq.transitions.resume_schedule import resume_schedule
-from echomq.transitions.retry import bury, retry
-from echomq.transitions.return_node import return_node
-from echomq.transitions.revisit import get_attempt_info
-from echomq.transitions.run_schedule import run_schedule
-from echomq.transitions.save_checkpoint import save_checkpoint
-from echomq.transitions.schedule import enqueue_at, enqueue_in
-from echomq.transitions.set_concurrency import set_concurrency
-from echomq.transitions.take import take
-from echomq.transitions.update_data import update_data
-from echomq.transitions.update_progress import update_progress
-from echomq.transitions.waiting import waiting
-from echomq.transitions.wake import wake
-from echomq.transitions.watch_many import watch_many
-from tests.harness.body import Body
-from tests.harness.case import Case
-from tests.harness.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED
-from tests.harness.state import HOUR, NEVER, Seed
+from echomq.protocol.call import Call
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Completion, NewJob, NewSchedule, Token
+from echomq.protocol.states import CountName, SetName
+from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
+from echomq.protocol.transitions.ack import bury, complete, complete_many, delay, release, retry
+from echomq.protocol.transitions.attempt import (
+    add_log,
+    extend,
+    extend_many,
+    get_attempt_info,
+    mark_started,
+    save_checkpoint,
+    update_progress,
+)
+from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
+from echomq.protocol.transitions.firing import due_schedules, fire_repeats, fire_schedule, run_schedule
+from echomq.protocol.transitions.jobs import (
+    cancel,
+    promote_now,
+    remove,
+    reprocess,
+    reprocess_many,
+    reschedule,
+    update_data,
+)
+from echomq.protocol.transitions.lanes import (
+    depth,
+    gdrain,
+    get_lane,
+    glimit,
+    gpause,
+    greassign,
+    gresume,
+    gweight,
+    lanes,
+    waiting,
+)
+from echomq.protocol.transitions.maintenance import greap_group, promote, purge, reap, repair
+from echomq.protocol.transitions.nodes import lease_node, return_node
+from echomq.protocol.transitions.queries import browse, counts, get_job, get_state, get_summaries, logs, metrics
+from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume, set_concurrency
+from echomq.protocol.transitions.results import get_result, watch_many
+from echomq.protocol.transitions.schedules import (
+    get_schedule,
+    list_schedules,
+    pause_schedule,
+    register_schedule,
+    remove_schedule,
+    resume_schedule,
+)
+from tests.support.body import Body
+from tests.support.case import Case
+from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED
+from tests.support.state import HOUR, NEVER, Seed
 
 __all__ = ["ISOLATES_FAILURES", "SAMPLES", "TOLERATES_CORRUPT_ROWS", "UNCHECKED_KEYS", "Sample"]
 

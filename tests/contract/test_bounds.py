@@ -7,29 +7,20 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.keys import QueueKeys
-from echomq.records import Token
-from echomq.states import SetName
-from echomq.transitions.begin import mark_started
-from echomq.transitions.browse import browse
-from echomq.transitions.call import Call
-from echomq.transitions.cancel import cancel
-from echomq.transitions.claim import claim
-from echomq.transitions.claim_many import claim_many
-from echomq.transitions.complete import complete
-from echomq.transitions.drain import drain
-from echomq.transitions.obliterate import obliterate
-from echomq.transitions.promote import promote
-from echomq.transitions.purge import purge
-from echomq.transitions.reap import reap
-from echomq.transitions.remove import remove
-from echomq.transitions.repair import repair
-from echomq.transitions.reprocess_many import reprocess_many
-from echomq.transitions.retry import retry
-from echomq.transitions.save_checkpoint import save_checkpoint
-from tests.harness.case import Case
-from tests.harness.lua import LuaBody
-from tests.harness.state import HOUR, Seed, make_job_id
+from echomq.protocol.call import Call
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
+from echomq.protocol.states import SetName
+from echomq.protocol.transitions.ack import complete, retry
+from echomq.protocol.transitions.attempt import mark_started, save_checkpoint
+from echomq.protocol.transitions.claim import claim, claim_many
+from echomq.protocol.transitions.jobs import cancel, remove, reprocess_many
+from echomq.protocol.transitions.maintenance import promote, purge, reap, repair
+from echomq.protocol.transitions.queries import browse
+from echomq.protocol.transitions.queues import drain, obliterate
+from tests.support.case import Case
+from tests.support.lua_body import LuaBody
+from tests.support.state import HOUR, Seed, make_job_id
 
 MANY = 2500
 # The harness, whoever empties the script cache, and what a server asks itself when it makes a new one.

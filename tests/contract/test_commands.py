@@ -6,20 +6,20 @@ from typing import cast
 
 import pytest
 
-from echomq.carriers.module import NATIVE_COMMANDS
-from echomq.drivers.blocking import SyncConnector
-from echomq.keys import QueueKeys
-from echomq.options import ConnectionOptions
-from echomq.records import Claimed
-from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions.catalogue import TRANSITIONS
-from echomq.transitions.claim import claim
-from echomq.transitions.enqueue import enqueue
-from tests.harness.jobs import J1, J2
-from tests.harness.module import documented_usage, native_commands
-from tests.harness.unloading import assert_server_survives, unload
-from tests.harness.wire import RawConnection
-from tests.servers import RealServer, valkey_server
+from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.catalog import TRANSITIONS
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Claimed
+from echomq.protocol.transitions.claim import claim
+from echomq.protocol.transitions.enqueue import enqueue
+from tests.support.connection import RawConnection
+from tests.support.jobs import J1, J2
+from tests.support.module_body import documented_usage, native_commands
+from tests.support.servers import RealServer, valkey_server
+from tests.support.unloading import assert_server_survives, unload
 
 served = [transition for transition in TRANSITIONS if transition.name in NATIVE_COMMANDS]
 

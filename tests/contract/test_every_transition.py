@@ -6,14 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import EchoMQError, ServerError, WrongTypeError
-from echomq.resp.reply import ErrorReply
-from echomq.transitions.call import Call
-from echomq.transitions.catalogue import TRANSITIONS
+from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.catalog import TRANSITIONS
 from tests.contract.samples import ISOLATES_FAILURES, SAMPLES, TOLERATES_CORRUPT_ROWS, UNCHECKED_KEYS, Sample
-from tests.harness.case import Case
-from tests.harness.jobs import J1, PARENT
-from tests.harness.lua import LuaBody
-from tests.harness.state import Entry, Seed, State
+from tests.support.case import Case
+from tests.support.jobs import J1, PARENT
+from tests.support.lua_body import LuaBody
+from tests.support.state import Entry, Seed, State
 
 each = pytest.mark.parametrize("sample", SAMPLES, ids=str)
 STRING = Entry("string", b"another program's")

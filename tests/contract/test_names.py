@@ -6,12 +6,12 @@ from typing import Any, Never
 
 import pytest
 
-from echomq.blocking_jobs import SyncJobs
+from echomq.client._sync.jobs import SyncJobs
+from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
-from echomq.ids import JobId
-from echomq.keys import QueueKeys
-from echomq.nodes import NodeIdLease
-from echomq.records import Completion, NewJob, Token
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Completion, NewJob, Token
 
 STRANGE = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
 STRANGE_IDS = [*STRANGE, "123", "JOB0KHTOWnGLu", "JOB0KHTOWnGLu-", "JOBzzzzzzzzzzz", "ORD0KHTOWnGLuC", "job0KHTOWnGLuC"]

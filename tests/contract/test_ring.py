@@ -4,35 +4,18 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.records import Completion, NewJob, Token
-from echomq.transitions.call import Call
-from echomq.transitions.claim import claim
-from echomq.transitions.complete import complete
-from echomq.transitions.complete_many import complete_many
-from echomq.transitions.delay import delay
-from echomq.transitions.enqueue_many import enqueue_many
-from echomq.transitions.gbclaim import gbclaim
-from echomq.transitions.gclaim import gclaim
-from echomq.transitions.gdrain import gdrain
-from echomq.transitions.genqueue import genqueue
-from echomq.transitions.glimit import glimit
-from echomq.transitions.gpause import gpause
-from echomq.transitions.greap_group import greap_group
-from echomq.transitions.greassign import greassign
-from echomq.transitions.gresume import gresume
-from echomq.transitions.gwclaim import gwclaim
-from echomq.transitions.promote import promote
-from echomq.transitions.reap import reap
-from echomq.transitions.release import release
-from echomq.transitions.remove import remove
-from echomq.transitions.repair import repair
-from echomq.transitions.reprocess import reprocess
-from echomq.transitions.retry import retry
-from echomq.transitions.take import take
-from tests.harness.case import Case
-from tests.harness.jobs import BLUE, J1, J2, J3, J4, RED
-from tests.harness.lua import LuaBody
-from tests.harness.state import HOUR, Seed, make_job_id
+from echomq.protocol.call import Call
+from echomq.protocol.records import Completion, NewJob, Token
+from echomq.protocol.transitions.ack import complete, complete_many, delay, release, retry
+from echomq.protocol.transitions.claim import claim, gbclaim, gclaim, gwclaim, take
+from echomq.protocol.transitions.enqueue import enqueue_many, genqueue
+from echomq.protocol.transitions.jobs import remove, reprocess
+from echomq.protocol.transitions.lanes import gdrain, glimit, gpause, greassign, gresume
+from echomq.protocol.transitions.maintenance import greap_group, promote, reap, repair
+from tests.support.case import Case
+from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
+from tests.support.lua_body import LuaBody
+from tests.support.state import HOUR, Seed, make_job_id
 
 ONE = Token(1)
 red, blue = RED.encode(), BLUE.encode()

@@ -7,17 +7,17 @@ from typing import cast
 
 import pytest
 
-from echomq.carriers.module import NATIVE_COMMANDS
-from echomq.drivers.blocking import SyncConnector
+from echomq.connector.dispatch import NATIVE_COMMANDS
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ReadOnlyError
-from echomq.keys import QueueKeys
-from echomq.options import ConnectionOptions
-from echomq.resp.reply import ErrorReply
-from tests.faults.load import Workload
-from tests.harness.wire import RawConnection
-from tests.module.fuzz_server import wait_for_replication
-from tests.module.waiters import TakeRequest, wait_for_blocked
-from tests.servers import RealServer, valkey_server
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.keys import QueueKeys
+from tests.faults.workload import Workload
+from tests.fuzz.server import wait_for_replication
+from tests.support.blocking_take import TakeRequest, wait_for_blocked
+from tests.support.connection import RawConnection
+from tests.support.servers import RealServer, valkey_server
 
 STEPS = 1200
 POLLS = 200_000

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from echomq.keys import QueueKeys
-from tests.harness.case import Case
-from tests.harness.lua import LuaBody
-from tests.harness.module import ModuleBody
-from tests.interop.speaker import ForeignClient
-from tests.servers import RealServer
+from echomq.protocol.keys import QueueKeys
+from tests.interop.foreign_client import ForeignClient
+from tests.support.case import Case
+from tests.support.lua_body import LuaBody
+from tests.support.module_body import ModuleBody
+from tests.support.servers import RealServer
 
 
 @pytest.fixture(params=["lua", "module"])

@@ -4,11 +4,12 @@ import json
 
 import pytest
 
-from echomq.drivers.blocking import SyncConnector
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import IdNamespaceError, ValidationError
-from echomq.keys import VERSION_KEY
-from echomq.options import ConnectionOptions
-from echomq.records import (
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.keys import VERSION_KEY
+from echomq.protocol.records import (
     Claimed,
     ClaimedMany,
     Completed,
@@ -39,42 +40,23 @@ from echomq.records import (
     Token,
     Updated,
 )
-from echomq.resp.reply import ErrorReply
-from echomq.states import CountName, JobState, SetName
-from echomq.transitions.add_log import add_log
-from echomq.transitions.browse import browse
-from echomq.transitions.claim import claim
-from echomq.transitions.claim_many import claim_many
-from echomq.transitions.complete import complete
-from echomq.transitions.counts import counts
-from echomq.transitions.delay import delay
-from echomq.transitions.drain import drain
-from echomq.transitions.enqueue import enqueue
-from echomq.transitions.extend import extend
-from echomq.transitions.extend_many import extend_many
-from echomq.transitions.get_state import get_state
-from echomq.transitions.is_paused import is_paused
-from echomq.transitions.logs import logs
-from echomq.transitions.metrics import metrics
-from echomq.transitions.obliterate import obliterate
-from echomq.transitions.pause import pause
-from echomq.transitions.promote import promote
-from echomq.transitions.reap import reap
-from echomq.transitions.remove import remove
-from echomq.transitions.reprocess import reprocess
-from echomq.transitions.resume import resume
-from echomq.transitions.retry import retry
-from echomq.transitions.schedule import enqueue_in
-from echomq.transitions.update_data import update_data
-from echomq.transitions.update_progress import update_progress
-from tests.harness.case import Case, with_args
-from tests.harness.jobs import J1, J2, J3, J4
-from tests.harness.lua import LuaBody
-from tests.harness.published import without_extensions
-from tests.harness.state import HOUR
-from tests.harness.wire import RawConnection
-from tests.interop.speaker import ForeignClient
-from tests.servers import RealServer
+from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.transitions.ack import complete, delay, retry
+from echomq.protocol.transitions.attempt import add_log, extend, extend_many, update_progress
+from echomq.protocol.transitions.claim import claim, claim_many
+from echomq.protocol.transitions.enqueue import enqueue, enqueue_in
+from echomq.protocol.transitions.jobs import remove, reprocess, update_data
+from echomq.protocol.transitions.maintenance import promote, reap
+from echomq.protocol.transitions.queries import browse, counts, get_state, logs, metrics
+from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume
+from tests.interop.foreign_client import ForeignClient
+from tests.support.base_protocol import without_extensions
+from tests.support.case import Case, with_args
+from tests.support.connection import RawConnection
+from tests.support.jobs import J1, J2, J3, J4
+from tests.support.lua_body import LuaBody
+from tests.support.servers import RealServer
+from tests.support.state import HOUR
 
 ONE, TWO = Token(1), Token(2)
 

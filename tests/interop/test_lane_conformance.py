@@ -8,12 +8,12 @@ from collections import Counter
 
 import pytest
 
-from tests.harness.case import Case
-from tests.harness.jobs import BLUE, J1, J2, J3, J4, RED
-from tests.harness.model import ModelBody
-from tests.harness.state import HOUR, make_job_id
-from tests.interop.speaker import ForeignClient
-from tests.interop.verbs import Ours, Theirs, Verbs
+from tests.interop.adapters import Ours, Theirs, Verbs
+from tests.interop.foreign_client import ForeignClient
+from tests.support.case import Case
+from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
+from tests.support.model_body import ModelBody
+from tests.support.state import HOUR, make_job_id
 
 GREEN = "PRT00000000003"
 PAIRS = ("echomq alone", "model alone", "echomq sets", "echomq runs")

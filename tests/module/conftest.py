@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.harness.module import ModuleBody
-from tests.harness.wire import RawConnection
-from tests.servers import RealServer, valkey_server
+from tests.support.connection import RawConnection
+from tests.support.module_body import ModuleBody
+from tests.support.servers import RealServer, valkey_server
 
 
 @pytest.fixture(scope="session")

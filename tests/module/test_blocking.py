@@ -5,33 +5,23 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from echomq.carriers.lua import LuaDispatcher
-from echomq.carriers.module import ModuleDispatcher
-from echomq.drivers.blocking import SyncConnector
-from echomq.ids import JobId
-from echomq.keys import QueueKeys
-from echomq.options import ConnectionOptions
-from echomq.records import Token
-from echomq.transitions.complete import complete
-from echomq.transitions.enqueue import enqueue
-from echomq.transitions.genqueue import genqueue
-from echomq.transitions.glimit import glimit
-from echomq.transitions.gpause import gpause
-from echomq.transitions.gresume import gresume
-from echomq.transitions.pause import pause
-from echomq.transitions.promote import promote
-from echomq.transitions.reap import reap
-from echomq.transitions.release import release
-from echomq.transitions.reprocess import reprocess
-from echomq.transitions.resume import resume
-from echomq.transitions.retry import retry
-from echomq.transitions.schedule import enqueue_at
-from echomq.transitions.set_concurrency import set_concurrency
-from tests.harness.jobs import J1, J2, J3, RED
-from tests.harness.state import make_job_id
-from tests.harness.wire import CommandPart, RawConnection
-from tests.module.waiters import BlockingTaker, TakeRequest, blocked_takers, take_command, wait_for_blocked
-from tests.servers import RealServer
+from echomq.connector.dispatch import LuaDispatcher, ModuleDispatcher
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
+from echomq.protocol.transitions.ack import complete, release, retry
+from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, genqueue
+from echomq.protocol.transitions.jobs import reprocess
+from echomq.protocol.transitions.lanes import glimit, gpause, gresume
+from echomq.protocol.transitions.maintenance import promote, reap
+from echomq.protocol.transitions.queues import pause, resume, set_concurrency
+from tests.support.blocking_take import BlockingTaker, TakeRequest, blocked_takers, take_command, wait_for_blocked
+from tests.support.connection import CommandPart, RawConnection
+from tests.support.jobs import J1, J2, J3, RED
+from tests.support.servers import RealServer
+from tests.support.state import make_job_id
 
 ONE = TakeRequest()
 

@@ -8,12 +8,12 @@ from typing import cast
 
 import pytest
 
-from echomq.keys import QueueKeys, key_slot
-from echomq.resp.reply import ErrorReply, Reply
-from tests.harness.jobs import J1, J2, J3
-from tests.harness.wire import CommandPart, RawConnection
-from tests.module.waiters import TakeRequest, blocked_takers, take_command
-from tests.servers import RealServer, free_port, valkey_server
+from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.keys import QueueKeys, key_slot
+from tests.support.blocking_take import TakeRequest, blocked_takers, take_command
+from tests.support.connection import CommandPart, RawConnection
+from tests.support.jobs import J1, J2, J3
+from tests.support.servers import RealServer, free_port, valkey_server
 
 KEYS = QueueKeys("moving")
 SETSLOT = ("CLUSTER", "SETSLOT", key_slot(KEYS.base))

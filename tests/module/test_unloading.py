@@ -9,13 +9,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from echomq.keys import QueueKeys
-from echomq.resp.reply import ErrorReply
-from tests.harness.jobs import J1
-from tests.harness.unloading import assert_server_survives, unload
-from tests.harness.wire import CommandPart, RawConnection
-from tests.module.waiters import TakeRequest, wait_for_blocked
-from tests.servers import RealServer, valkey_server
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.keys import QueueKeys
+from tests.support.blocking_take import TakeRequest, wait_for_blocked
+from tests.support.connection import CommandPart, RawConnection
+from tests.support.jobs import J1
+from tests.support.servers import RealServer, valkey_server
+from tests.support.unloading import assert_server_survives, unload
 
 KEYS = QueueKeys("leaving")
 ENQUEUE: tuple[CommandPart, ...] = ("EMQ.ENQUEUE", KEYS.job(J1), KEYS.pending, KEYS.wake, J1, "x")

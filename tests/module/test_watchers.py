@@ -5,22 +5,19 @@ from typing import cast
 
 import pytest
 
-from echomq.ids import JobId
-from echomq.keys import QueueKeys
-from echomq.records import Completion, Failed, Finished, Gone, Token
-from echomq.resp.reply import ErrorReply, Reply
-from echomq.transitions._bodies import load_script
-from echomq.transitions.call import Call
-from echomq.transitions.complete import complete
-from echomq.transitions.complete_many import complete_many
-from echomq.transitions.reap import reap
-from echomq.transitions.retry import bury
-from echomq.transitions.watch_many import decode_notification
-from tests.harness.case import Case
-from tests.harness.jobs import J1
-from tests.harness.module import ModuleBody
-from tests.harness.wire import CommandPart, RawConnection
-from tests.servers import RealServer, valkey_server
+from echomq.protocol.call import Call, ErrorReply, Reply
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Completion, Failed, Finished, Gone, Token
+from echomq.protocol.scripts import load_script
+from echomq.protocol.transitions.ack import bury, complete, complete_many
+from echomq.protocol.transitions.maintenance import reap
+from echomq.protocol.transitions.results import decode_notification
+from tests.support.case import Case
+from tests.support.connection import CommandPart, RawConnection
+from tests.support.jobs import J1
+from tests.support.module_body import ModuleBody
+from tests.support.servers import RealServer, valkey_server
 
 KEYS, DATABASE, ONE = QueueKeys("a"), 9, Token(1)
 ENDINGS: dict[str, Callable[[], Call[object]]] = {

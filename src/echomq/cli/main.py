@@ -19,8 +19,8 @@ def run() -> None:
         names = f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'}"
         print(MISSING.format(names=names), file=sys.stderr)
         sys.exit(1)
-    from echomq.cli._tree import app  # noqa: PLC0415 - it needs the extra
-    from echomq.cli.exits import give_up_writing  # noqa: PLC0415 - as above
+    from echomq.cli.app import app  # noqa: PLC0415 - it needs the extra
+    from echomq.cli.exit_codes import give_up_writing  # noqa: PLC0415 - as above
 
     try:
         app()

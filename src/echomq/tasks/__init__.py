@@ -3,22 +3,17 @@
 `docs/wire.md`, "The envelope", says what a job's payload is.
 """
 
-from echomq.tasks.backoff import Backoff
 from echomq.tasks.context import Context, Depends
 from echomq.tasks.decorator import TaskDecorator
 from echomq.tasks.definition import TaskDefinition, TaskKind, TaskOptions
-from echomq.tasks.event import JobChanged, JobEvent, JobLogged, JobProgressed
-from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle
+from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
+from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions, TaskBackend
 from echomq.tasks.middleware import Middleware
-from echomq.tasks.outcome import unwrap_result
-from echomq.tasks.policy import Again, GiveUp, RetryPolicy, decide_retry
-from echomq.tasks.registry import TaskRegistry
-from echomq.tasks.request import TaskRequest
-from echomq.tasks.sending import EnqueueOptions, Message, ResolvedOptions, TaskBackend
-from echomq.tasks.signals import ControlFlow, Fail, Retry, Snooze
-from echomq.tasks.status import JobStage, JobStatus
+from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
+from echomq.tasks.registry import TaskRegistry, TaskRequest
+from echomq.tasks.retry import Again, Backoff, ControlFlow, Fail, GiveUp, Retry, RetryPolicy, Snooze, decide_retry
+from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStage, JobStatus
 from echomq.tasks.task import PositionalTask, Task, TaskFunction
-from echomq.tasks.timetable import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
 
 __all__ = [
     "Again",

@@ -6,9 +6,9 @@ from time import monotonic
 from typing import NoReturn, Protocol, TypeVar
 
 from echomq.errors import InvalidOptionError
-from echomq.ids import JobId
+from echomq.protocol.ids import JobId
 from echomq.tasks.durations import Duration, to_ms
-from echomq.tasks.signals import Fail, Retry, Snooze
+from echomq.tasks.retry import Fail, Retry, Snooze
 
 __all__ = ["Context", "ContextBackend", "Depends"]
 

@@ -18,8 +18,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, Unpack, o
 
 from echomq.tasks.context import Context
 from echomq.tasks.definition import TaskOptions, check_options, define_task
+from echomq.tasks.message import TaskBackend
 from echomq.tasks.registry import TaskRegistry
-from echomq.tasks.sending import TaskBackend
 from echomq.tasks.task import PositionalTask, TaskFunction
 
 __all__ = ["TaskDecorator"]

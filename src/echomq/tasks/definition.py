@@ -1,4 +1,12 @@
-"""A task as it is declared: every setting checked, before anything is sent or run."""
+"""A task as it is declared: every setting checked, before anything is sent or run.
+
+What a task takes and returns, worked out as soon as its hints can be read.
+
+A hint may name what its module defines further down, so a hint that cannot be read where the task is declared is tried
+again at the first use. Only then is it an error.
+
+How payloads of older versions become payloads of the version that runs.
+"""
 
 import inspect
 import re
@@ -8,18 +16,18 @@ from enum import StrEnum
 from types import FunctionType
 from typing import Any, Final, TypedDict
 
-from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownOptionError
-from echomq.keys import check_lane, check_queue
-from echomq.tasks.backoff import Backoff
+from echomq._utils.text import did_you_mean
+from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownOptionError, UnknownTaskError
+from echomq.protocol.keys import check_lane, check_queue
+from echomq.protocol.validation import check_number
 from echomq.tasks.durations import Duration, to_ms
-from echomq.tasks.encoding import Encoding
-from echomq.tasks.envelope import MAX_VERSION, EnvelopeWriter
-from echomq.tasks.guesses import did_you_mean
-from echomq.tasks.hints import returns_none
-from echomq.tasks.policy import RetryPolicy, RetryStrategy
-from echomq.tasks.shape import TaskSchema
-from echomq.tasks.upgrades import Upgrades
-from echomq.transitions.checks import check_number
+from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
+from echomq.tasks.serialization.arguments import ArgumentCodec
+from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.serialization.envelope import MAX_VERSION, EnvelopeWriter
+from echomq.tasks.serialization.hints import UnresolvedHintError, UnsupportedHintError, returns_none
+from echomq.tasks.serialization.results import ResultCodec
+from echomq.tasks.signature import TaskSignature, inspect_signature
 
 __all__ = [
     "DEFAULT_RESULT_TTL_MS",
@@ -27,9 +35,116 @@ __all__ = [
     "TaskDefinition",
     "TaskKind",
     "TaskOptions",
+    "TaskSchema",
+    "Upgrade",
+    "Upgrades",
     "check_options",
     "define_task",
 ]
+
+
+class TaskSchema:
+    """The signature of a task and what encodes by it. Safe to use from several threads."""
+
+    __slots__ = ("_arguments", "_encoding", "_function", "_results", "_signature", "_task")
+
+    def __init__(self, task: str, function: Callable[..., object], encoding: Encoding) -> None:
+        self._task = task
+        self._function = function
+        self._encoding: Encoding = encoding
+        self._signature: TaskSignature | None = None
+        self._arguments: dict[Encoding, ArgumentCodec] = {}
+        self._results: ResultCodec | None = None
+
+    @property
+    def signature(self) -> TaskSignature:
+        """What the function takes. Raises `InvalidTaskError` as long as a hint cannot be read."""
+        if self._signature is None:
+            try:
+                self._signature = inspect_signature(self._function)
+            except (UnresolvedHintError, UnsupportedHintError) as error:
+                raise self._refused(error) from error
+        return self._signature
+
+    @property
+    def results(self) -> ResultCodec:
+        """What encodes results. Raises `InvalidTaskError` as `signature` does."""
+        if self._results is None:
+            self._results = ResultCodec(self._task, self.signature.returns, self._encoding)
+        return self._results
+
+    def arguments(self, encoding: Encoding) -> ArgumentCodec:
+        """Return what encodes arguments. Raises `InvalidTaskError` as `signature` does.
+
+        Payloads may lie in the queue that were written when the task had another encoding.
+        """
+        coder = self._arguments.get(encoding)
+        if coder is None:
+            coder = self._arguments[encoding] = ArgumentCodec(self._task, self.signature, encoding)
+        return coder
+
+    def check(self) -> None:
+        """Raise `InvalidTaskError` for what is wrong for good; pass over hints that may name what comes later."""
+        try:
+            self.arguments(self._encoding)
+        except InvalidTaskError as error:
+            if not isinstance(error.__cause__, UnresolvedHintError):
+                raise
+
+    def _refused(self, error: UnresolvedHintError | UnsupportedHintError) -> InvalidTaskError:
+        if error.parameter == "return":
+            return InvalidTaskError(self._task, f"its result {error}")
+        return InvalidTaskError(self._task, str(error), parameter=error.parameter)
+
+
+Upgrade = Callable[[dict[str, Any]], dict[str, Any]]
+"""Arguments by name, as they stand in a payload of one version, to those of the next."""
+
+
+class Upgrades:
+    """The upgrades of one task, whose payloads are of version `v` today: one for each step from a version before."""
+
+    __slots__ = ("_steps", "_task", "v")
+
+    def __init__(self, task: str, v: int) -> None:
+        self._task = task
+        self._steps: dict[int, Upgrade] = {}
+        self.v = v
+
+    def add(self, from_version: int, upgrade: Upgrade) -> None:
+        """Have payloads of `from_version` upgraded to the next version. Raises `InvalidOptionError` and `InvalidTaskError`."""
+        if not isinstance(from_version, int) or isinstance(from_version, bool) or not 1 <= from_version < self.v:
+            raise InvalidOptionError("from_version", from_version, f"a version before the task's own, v={self.v}")
+        if from_version in self._steps:
+            raise InvalidTaskError(self._task, f"it has two upgrades from v={from_version}")
+        self._steps[from_version] = upgrade
+
+    def apply(self, arguments: dict[str, Any], v: int) -> dict[str, Any]:
+        """Return arguments of version `v` as those of today's, one step after the other.
+
+        Raises `UnknownTaskError` for a later version, which another worker may know, and `DecodeError` when a step is missing,
+        fails, or returns no dict.
+        """
+        if v > self.v:
+            raise UnknownTaskError(self._task, f"is known here as v={self.v} only, and the payload is v={v}", version=v)
+        for step in range(v, self.v):
+            arguments = self._step(step, arguments)
+        return arguments
+
+    def _step(self, from_version: int, arguments: dict[str, Any]) -> dict[str, Any]:
+        upgrade = self._steps.get(from_version)
+        if upgrade is None:
+            raise DecodeError(self._task, f"it is of v={from_version}, from which the task has no upgrade")
+        try:
+            upgraded: object = upgrade(arguments)
+        except Exception as error:
+            raise DecodeError(self._task, f"its upgrade from v={from_version} raised {type(error).__name__}") from error
+        if not isinstance(upgraded, dict):
+            raise DecodeError(
+                self._task, f"its upgrade from v={from_version} returned a {type(upgraded).__name__}, not a dict"
+            )
+        return upgraded
+
 
 TASK_ALLOWED: Final = "1 to 128 of the characters A-Z a-z 0-9 . _ -"
 DEFAULT_RESULT_TTL_MS: Final = 600_000

@@ -4,7 +4,7 @@ import math
 from datetime import UTC, datetime, timedelta
 
 from echomq.errors import InvalidOptionError
-from echomq.transitions.checks import MAX_SAFE_INTEGER
+from echomq.protocol.validation import MAX_SAFE_INTEGER
 
 __all__ = ["Duration", "to_ms", "to_unix_ms"]
 

@@ -1,21 +1,24 @@
 """What a caller holds of a job that was enqueued: its result, its status, its end.
 
 Who asks the server is not decided here: a `HandleBackend` does the I/O, for asyncio and for plain code.
+
+What a job's end means to whoever waits for its result: a value, or an exception that says what happened.
 """
 
 from collections.abc import AsyncGenerator
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar, assert_never, cast
 
 import msgspec
 
-from echomq.ids import JobId
-from echomq.records import AlreadyDead, Cancelled, CancelRequested, Gone, Locked
+from echomq.errors import JobFailedError, ResultNotFoundError
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Failed, Finished, Gone, Locked, Removed
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.durations import Duration, to_ms
-from echomq.tasks.event import JobEvent
-from echomq.tasks.status import JobStatus
+from echomq.tasks.status import JobEvent, JobStatus
 
-__all__ = ["CancelResult", "HandleBackend", "JobHandle"]
+__all__ = ["CancelResult", "HandleBackend", "JobHandle", "unwrap_result"]
+
 
 R = TypeVar("R")
 
@@ -140,3 +143,29 @@ class HandleBackend(Protocol):
 
 def _timeout_ms(timeout: Duration | None) -> int | None:
     return None if timeout is None else to_ms("timeout", timeout)
+
+
+def unwrap_result(handle: JobHandle[R], end: Finished | Failed | Gone | Removed) -> R:
+    """Return the value that a task has returned.
+
+    Raises `JobFailedError` for a job that is dead, `ResultNotFoundError` for one that was removed or is there no more, and `DecodeError`
+    for a stored result that is not of the task's type. A task that keeps no results gives None instead when its job is
+    there no more: it was done, or somebody removed it.
+    """
+    match end:
+        case Finished(result=result):
+            if not result and handle.definition.result_ttl_ms is None:
+                return cast("R", None)  # whatever its hint says: `JobHandle.result` describes it
+            return handle.decode(result)
+        case Failed(error=error, attempts=attempts):
+            raise JobFailedError(str(end.job_id), handle.definition.name, error, attempts)
+        case Gone():
+            if handle.definition.result_ttl_ms is None:
+                return cast("R", None)  # whatever its hint says: `JobHandle.result` describes it
+            raise ResultNotFoundError(str(end.job_id), handle.definition.name)
+        case Removed():
+            raise ResultNotFoundError(
+                str(end.job_id), handle.definition.name, "it was removed, or cancelled, while it waited"
+            )
+        case _:
+            assert_never(end)

@@ -18,7 +18,8 @@ class Middleware:
             @contextmanager
             def around(self, ctx):
                 began = time.perf_counter()
-                yield
+
+    Yield:
                 TIMES[ctx.task].observe(time.perf_counter() - began)
 
     All run in the worker's event loop, whatever the task is, so a plain one must not block. What `around` and `before`

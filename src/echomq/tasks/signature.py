@@ -14,7 +14,7 @@ from inspect import Parameter as Declared
 from typing import Any, Final
 
 from echomq.tasks.context import Context, Depends
-from echomq.tasks.hints import UnsupportedHintError, check_hint, resolve_hints
+from echomq.tasks.serialization.hints import UnsupportedHintError, check_hint, resolve_hints
 
 __all__ = ["InjectedParameter", "PayloadParameter", "TaskSignature", "inspect_signature"]
 

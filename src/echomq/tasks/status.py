@@ -1,15 +1,62 @@
-"""Where a job stands, and the sentence that says so to a person."""
+"""Where a job stands, and the sentence that says so to a person.
+
+What a task has told of its progress, taken apart: an event and a status say the same of it.
+
+What happens to a job, as whoever follows it is told.
+"""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
-from echomq.deaths import parse_dead_reason
-from echomq.ids import JobId
-from echomq.tasks.progress import parse_progress
+import msgspec
 
-__all__ = ["JobStage", "JobStatus"]
+from echomq.errors import parse_dead_reason
+from echomq.protocol.ids import JobId
+
+__all__ = [
+    "JobChanged",
+    "JobEvent",
+    "JobLogged",
+    "JobProgressed",
+    "JobStage",
+    "JobStatus",
+    "Progress",
+    "parse_progress",
+]
+
+
+class Progress(NamedTuple):
+    """How far a job is, from 0 to 1, and what was told in words; None for what was not told.
+
+    `value` is what a generator has yielded, as plain JSON values, where it was neither a share nor words.
+    """
+
+    fraction: float | None = None
+    message: str | None = None
+    value: object = None
+
+
+_NOTHING = Progress()
+
+
+def parse_progress(told: str | bytes | None) -> Progress:
+    """Return what a `Context` or a generator has told; nothing for what another program has written there."""
+    if told is None:
+        return _NOTHING
+    try:
+        fields: object = msgspec.json.decode(told)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return _NOTHING
+    if not isinstance(fields, dict):
+        return _NOTHING
+    fraction, message = fields.get("fraction"), fields.get("message")
+    return Progress(
+        fraction if isinstance(fraction, int | float) else None,
+        message if isinstance(message, str) else None,
+        fields.get("value"),
+    )
 
 
 class JobStage(StrEnum):
@@ -166,3 +213,46 @@ def _instant(ms: int | None) -> str:
 def _cut(text: str) -> str:
     line = text.strip().splitlines()[0] if text.strip() else "without an error"
     return line if len(line) <= 200 else f"{line[:199]}…"
+
+
+@dataclass(frozen=True, slots=True)
+class JobChanged:
+    """The job stands where `status` says: the first event, each change of its stage or its attempt, and the last.
+
+    It is looked at twice a second, and at each other event; what passed by in between is left out: a job that ran for a
+    moment may be told as waiting, and then as done.
+    """
+
+    status: JobStatus
+
+
+@dataclass(frozen=True, slots=True)
+class JobProgressed:
+    """The task has told its progress, as text: what a `Context` and a generator write is a JSON object."""
+
+    progress: str
+
+    @property
+    def fraction(self) -> float | None:
+        """How far the job is, from 0 to 1, where that was told."""
+        return parse_progress(self.progress).fraction
+
+    @property
+    def message(self) -> str | None:
+        """What was told in words."""
+        return parse_progress(self.progress).message
+
+    @property
+    def value(self) -> object:
+        """What a generator has yielded, as plain JSON values, where it was neither a share nor words."""
+        return parse_progress(self.progress).value
+
+
+@dataclass(frozen=True, slots=True)
+class JobLogged:
+    """A line was written to the job's log. None for one too long to be told: `AsyncJobs.logs` has it."""
+
+    line: str | None
+
+
+JobEvent = JobChanged | JobProgressed | JobLogged

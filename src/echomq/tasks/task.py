@@ -10,13 +10,12 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack, cast
 
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
-from echomq.ids import JobId
-from echomq.tasks.arguments import ArgumentCodec
+from echomq.protocol.ids import JobId
+from echomq.tasks._overloads import Enqueue, EnqueueByPosition, EnqueueMany, EnqueueManyByPosition
 from echomq.tasks.context import Context
-from echomq.tasks.definition import TaskDefinition
-from echomq.tasks.enqueue import Enqueue, EnqueueByPosition, EnqueueMany, EnqueueManyByPosition
+from echomq.tasks.definition import TaskDefinition, Upgrade
 from echomq.tasks.handle import JobHandle
-from echomq.tasks.sending import (
+from echomq.tasks.message import (
     OPTION_NAMES,
     EnqueueOptions,
     Message,
@@ -25,7 +24,7 @@ from echomq.tasks.sending import (
     resolve_options,
     unknown_name,
 )
-from echomq.tasks.upgrades import Upgrade
+from echomq.tasks.serialization.arguments import ArgumentCodec
 
 __all__ = ["PositionalTask", "Task", "TaskFunction"]
 

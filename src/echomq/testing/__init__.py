@@ -8,11 +8,11 @@ with memory_app(app) as test:
 With pytest the fixtures `echomq_app`, `echomq_real_app` and `echomq_server` are there by themselves.
 """
 
+from echomq.testing.app import AppUnderTest, MemoryApp, memory_app, server_app
+from echomq.testing.assertions import EnqueuedJob
 from echomq.testing.clock import ManualClock
-from echomq.testing.direct import FakeJob
-from echomq.testing.enqueued import EnqueuedJob
-from echomq.testing.program import AppUnderTest, MemoryApp, memory_app, server_app
-from echomq.testing.report import AttemptOutcome, DrainedAttempt, DrainReport
+from echomq.testing.context import FakeJob
+from echomq.testing.drain import AttemptOutcome, DrainedAttempt, DrainReport
 from echomq.testing.server import PrivateServer, private_server
 
 __all__ = [

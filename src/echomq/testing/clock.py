@@ -4,7 +4,7 @@ import time
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from echomq.clock import RandomSource
+from echomq._utils.clock import RandomSource
 from echomq.errors import InvalidOptionError
 from echomq.tasks.durations import Duration, to_ms, to_unix_ms
 

@@ -5,37 +5,161 @@
 
 What runs a task, judges how it ended and decides what follows is the worker's own. What is missing is all that goes by
 itself: nothing is fetched ahead, no lease is renewed, and nothing waits for a time to come.
+
+Runs tasks as a worker does, in the thread of the test, and keeps what they raise.
+
+Runs functions where they are submitted, so that what a test does and what a plain task does share one thread.
+
+A worker runs plain functions in threads, where there is no event loop. So none is to be seen here either: a function
+may use `asyncio.run`, and libraries that refuse to block a running loop, such as Django's database layer, do not. A
+connection or a transaction that belongs to the test's thread can be used by the task.
+
+What a drain ran, and how each job ended.
 """
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from asyncio.events import _get_running_loop, _set_running_loop
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from enum import StrEnum
 from types import TracebackType
-from typing import Final
+from typing import Any, Final, ParamSpec, TypeVar
 
+from echomq._utils.clock import Clock, RandomSource
 from echomq.app import EchoMQ
-from echomq.clock import Clock, RandomSource
 from echomq.errors import DrainLimitError, EchoMQError
-from echomq.records import Claimed, Paused
-from echomq.tasks.envelope import peek_task_name
-from echomq.testing.inline import InlinePool
-from echomq.testing.report import AttemptOutcome, DrainedAttempt, DrainReport
-from echomq.testing.runner import InlineRunner
-from echomq.transitions.checks import MAX_LEASE_MS
-from echomq.worker.calling import WorkerResources
-from echomq.worker.cancels import CancellationListener, CancellationTracker
-from echomq.worker.context import QueueResources
-from echomq.worker.counts import WorkerStats
-from echomq.worker.firing import Scheduler
-from echomq.worker.hold import ActiveJob
-from echomq.worker.ledger import AckVerdict, PendingAck
-from echomq.worker.lifespans import enter_lifespans
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Claimed, Paused
+from echomq.protocol.validation import MAX_LEASE_MS
+from echomq.tasks import ControlFlow, Task
+from echomq.tasks.serialization.envelope import peek_task_name
+from echomq.worker.acker import AckVerdict, PendingAck, send_ack
+from echomq.worker.cancellation import CancellationListener, CancellationTracker
+from echomq.worker.execution.executor import Executor
+from echomq.worker.execution.invoke import WorkerResources
+from echomq.worker.job import ActiveJob, Attempt, QueueResources
 from echomq.worker.options import WorkerOptions
-from echomq.worker.settle import send_ack
-from echomq.worker.strangers import KnownTaskFilter
-from echomq.worker.verdict import AckAction, BuryAction, DeferAction, DropAction, Outcome, RetryAction, resolve_action
+from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, Outcome, RetryAction, resolve_action
+from echomq.worker.scheduler import KnownTaskFilter, Scheduler
+from echomq.worker.stats import WorkerStats
+from echomq.worker.worker import enter_lifespans
 
-__all__ = ["Drain"]
+__all__ = ["AttemptOutcome", "Drain", "DrainReport", "DrainedAttempt", "InlinePool", "InlineRunner"]
+
+
+class InlineRunner(Executor):
+    """A `Executor` that keeps in `raised` what handlers raise, decisions aside."""
+
+    def __init__(
+        self, means: WorkerResources, desk: QueueResources, *, on_end: Callable[[ActiveJob, Outcome], None]
+    ) -> None:
+        super().__init__(means, desk, on_end=on_end)
+        self.raised: dict[ActiveJob, BaseException] = {}
+
+    def _judged(self, attempt: Attempt, error: BaseException) -> Outcome:
+        if not isinstance(error, ControlFlow):
+            self.raised[attempt.hold] = error
+        return super()._judged(attempt, error)
+
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class InlinePool(ThreadPoolExecutor):
+    """A pool of no threads."""
+
+    def __init__(self) -> None:
+        super().__init__(1)  # a thread would be started by the first `submit`, which is replaced
+
+    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> "Future[R]":
+        """Run the function now, and return what it gave."""
+        future: Future[R] = Future()
+        future.set_running_or_notify_cancel()
+        loop = _get_running_loop()
+        _set_running_loop(None)
+        try:
+            future.set_result(fn(*args, **kwargs))
+        except BaseException as error:
+            future.set_exception(error)
+        finally:
+            _set_running_loop(loop)
+        return future
+
+
+class AttemptOutcome(StrEnum):
+    """What became of a job when its attempt ended."""
+
+    COMPLETED = "completed"
+    RETRIED = "retried"  # the attempt failed, and the job runs again after a while
+    DEFERRED = "postponed"  # the job runs again after a while, and the attempt is not spent
+    DEAD = "dead"
+    RELEASED = "handed back"  # the drain was broken off: the job is ready again, and the attempt is not spent
+    LOST = "refused"  # somebody else decides about the job, or it was removed while it ran
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrainedAttempt:
+    """One attempt that a drain ran.
+
+    `task` is None where the payload names none. `error` is what its handler raised, and `error_text` what is stored of
+    a failure. `retry_in_ms` is after how long the job runs again.
+    """
+
+    job_id: JobId
+    queue: str
+    lane: str | None
+    task: str | None
+    attempt: int
+    outcome: AttemptOutcome
+    result: bytes | None = None
+    error: BaseException | None = None
+    error_text: str | None = None
+    retry_in_ms: int | None = None
+
+    def __str__(self) -> str:
+        again = "" if self.retry_in_ms is None else f", runs again in {self.retry_in_ms} ms"
+        why = "" if self.error_text is None else f": {self.error_text.splitlines()[0]}"
+        return (
+            f"{self.task or 'a payload of no task'}, {self.job_id} attempt {self.attempt}: {self.outcome}{again}{why}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class DrainReport:
+    """What a drain ran, in the order in which it ended."""
+
+    attempts: tuple[DrainedAttempt, ...] = field(default=())
+
+    def __len__(self) -> int:
+        return len(self.attempts)
+
+    def __iter__(self) -> Iterator[DrainedAttempt]:
+        return iter(self.attempts)
+
+    def __add__(self, other: "DrainReport") -> "DrainReport":
+        return DrainReport(self.attempts + other.attempts)
+
+    def __str__(self) -> str:
+        return "\n".join(map(str, self.attempts)) or "nothing was ready"
+
+    @property
+    def outcomes(self) -> dict[AttemptOutcome, int]:
+        """How many attempts ended in which way."""
+        return dict(Counter(each.outcome for each in self.attempts))
+
+    @property
+    def errors(self) -> tuple[BaseException, ...]:
+        """What handlers raised, but for their decisions (`snooze`, `retry`, `fail`)."""
+        return tuple(each.error for each in self.attempts if each.error is not None)
+
+    def for_task(self, task: Task[..., Any]) -> tuple[DrainedAttempt, ...]:
+        """Return the attempts of one task."""
+        return tuple(each for each in self.attempts if each.task == task.name)
+
 
 # Nobody renews a lease here, and a handler may move the clock far.
 _LEASE_MS: Final = MAX_LEASE_MS

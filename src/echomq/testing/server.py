@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from echomq.bystanders import allow_test_server
-from echomq.drivers.blocking import SyncConnector
+from echomq.client.connections import allow_test_server
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded import acquire
 from echomq.embedded.locks import POLL_MS, is_held
 from echomq.embedded.paths import ServerPaths
 from echomq.errors import EmbeddedServerError
-from echomq.options import ConnectionOptions
 
 __all__ = ["PrivateServer", "private_server"]
 

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
-from echomq.batches import MAX_BATCH_SIZE
 from echomq.errors import InvalidOptionError
-from echomq.tasks.backoff import Backoff
-from echomq.transitions.checks import MAX_LEASE_MS, check_number
+from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.validation import MAX_LEASE_MS, check_number
+from echomq.tasks.retry import Backoff
 
 __all__ = ["WorkerOptions"]
 

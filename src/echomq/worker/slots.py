@@ -10,17 +10,33 @@ A queue that comes back after a rest begins where the hungriest stands: it has n
 A queue that is not hungry may ask for one job even when no slot is free, so that somebody waits on the server for what
 arrives there. A job that comes so, without a slot, waits in the worker for the next one and is the first to get it:
 there is one for each queue at most.
+
+What one queue has of a worker's slots: all of them, or its part of those that many queues share.
+
+How many jobs a worker may still begin, for one that is to end after a number of them.
 """
 
-from collections.abc import Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
 from heapq import heapify, heapreplace
-from typing import Final
+from typing import ClassVar, Final
 
 from echomq.errors import InvalidOptionError
-from echomq.keys import check_queue
-from echomq.transitions.checks import check_number
+from echomq.protocol.keys import check_queue
+from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.validation import check_number
 
-__all__ = ["MAX_QUEUES", "MAX_QUEUE_WEIGHT", "SlotPool", "check_weights"]
+__all__ = [
+    "MAX_QUEUES",
+    "MAX_QUEUE_WEIGHT",
+    "ExclusiveSlots",
+    "JobLimit",
+    "SharedSlots",
+    "SlotAllocation",
+    "SlotPool",
+    "check_weights",
+]
+
 
 MAX_QUEUES: Final = 64
 MAX_QUEUE_WEIGHT: Final = 1_000
@@ -198,3 +214,151 @@ def _whole_shares(weights: dict[str, int], begins: dict[str, float], free: int) 
         if place + 1 == len(order) or level <= begins[order[place + 1]]:
             break
     return {name: max(0, int((level - begins[name]) * weight)) for name, weight in weights.items()}
+
+
+class SlotAllocation(ABC):
+    """Slots, as the shift of one queue sees them."""
+
+    notifies_on_release: ClassVar[bool]
+    """Whether the shifts of all queues that may ask for more are told when a slot is given back, this one's too."""
+
+    @property
+    @abstractmethod
+    def max_long_poll_size(self) -> int:
+        """For how many jobs an ask may be that the server keeps until there is work."""
+
+    @abstractmethod
+    def free(self) -> int:
+        """Return for how many jobs the queue may ask now."""
+
+    @abstractmethod
+    def reserve(self, size: int) -> None:
+        """Note an ask that will be answered at once."""
+
+    @abstractmethod
+    def fetch_finished(self, *, is_backlogged: bool) -> None:
+        """Note that the ask was answered, or failed, and whether the queue has more than it gave."""
+
+    @abstractmethod
+    def yield_share(self) -> None:
+        """Note that the queue will not ask for a while, whatever it has: until it does, others may have its slots."""
+
+    @abstractmethod
+    def acquire(self) -> bool:
+        """Take a slot for a job. False: there is none; the job waits, and its shift is told when there is."""
+
+    @abstractmethod
+    def release(self) -> None:
+        """Give a slot back."""
+
+    @abstractmethod
+    def discard_waiting(self) -> None:
+        """Say that a job that waits for a slot will not run here."""
+
+
+class ExclusiveSlots(SlotAllocation):
+    """All slots: nobody else wants any, so that nothing has to be promised."""
+
+    __slots__ = ("_concurrency", "_running")
+
+    notifies_on_release = False
+
+    def __init__(self, concurrency: int) -> None:
+        self._concurrency = concurrency
+        self._running = 0
+
+    @property
+    def max_long_poll_size(self) -> int:
+        """As many as one ask can be for."""
+        return MAX_BATCH_SIZE
+
+    def free(self) -> int:
+        """Return how many are not taken."""
+        return self._concurrency - self._running
+
+    def reserve(self, size: int) -> None:
+        """Note nothing."""
+
+    def fetch_finished(self, *, is_backlogged: bool) -> None:
+        """Note nothing."""
+
+    def yield_share(self) -> None:
+        """Note nothing."""
+
+    def acquire(self) -> bool:
+        """Take a slot. There always is one, since no more is asked for."""
+        self._running += 1
+        return True
+
+    def release(self) -> None:
+        """Give a slot back."""
+        self._running -= 1
+
+    def discard_waiting(self) -> None:
+        """Forget nothing: no job waits."""
+
+
+class SharedSlots(SlotAllocation):
+    """A part of the slots that many queues share. `on_change` is called when there may be more for others."""
+
+    __slots__ = ("_on_change", "_queue", "_slots")
+
+    notifies_on_release = True
+
+    def __init__(self, slots: SlotPool, queue: str, on_change: Callable[[], None]) -> None:
+        self._slots = slots
+        self._queue = queue
+        self._on_change = on_change
+
+    @property
+    def max_long_poll_size(self) -> int:
+        """One: slots are promised to nobody for as long as the server keeps an ask, so it may have to wait for one."""
+        return 1
+
+    def free(self) -> int:
+        """Return for how many jobs the queue may ask now."""
+        return self._slots.fetch_limit(self._queue)
+
+    def reserve(self, size: int) -> None:
+        """Note an ask that will be answered at once."""
+        self._slots.reserve(self._queue, size)
+
+    def fetch_finished(self, *, is_backlogged: bool) -> None:
+        """Note that the ask was answered, or failed."""
+        self._slots.fetch_finished(self._queue, is_backlogged=is_backlogged)
+        self._on_change()
+
+    def yield_share(self) -> None:
+        """Note that the queue will not ask for a while."""
+        self._slots.fetch_finished(self._queue, is_backlogged=False)
+        self._on_change()
+
+    def acquire(self) -> bool:
+        """Take a slot for a job, or have it wait."""
+        return self._slots.acquire(self._queue)
+
+    def release(self) -> None:
+        """Give a slot back."""
+        self._slots.release()
+        self._on_change()
+
+    def discard_waiting(self) -> None:
+        """Say that a job that waits for a slot will not run here."""
+        self._slots.discard_waiting(self._queue)
+
+
+class JobLimit:
+    """A number of jobs, shared by all queues. `on_spent` is called once, when the last of them is taken."""
+
+    def __init__(self, jobs: int, on_reached: Callable[[], None]) -> None:
+        self._on_spent = on_reached
+        self.remaining = jobs
+        """How many may still begin."""
+
+    def take(self, wanted: int) -> int:
+        """Return how many of so many may begin. The others have to be handed back: the worker is about to stop."""
+        taken = min(wanted, self.remaining)
+        self.remaining -= taken
+        if taken and not self.remaining:
+            self._on_spent()
+        return taken

@@ -4,10 +4,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from echomq.drivers.aio import AsyncConnector
-from echomq.options import ConnectionOptions
-from tests.contract.drivers.speakers import CONNECTOR_FACTORIES, ConnectorFactory
-from tests.servers import RealServer
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.connector.options import ConnectionOptions
+from tests.integration.connector.adapters import CONNECTOR_FACTORIES, ConnectorFactory
+from tests.support.servers import RealServer
 
 
 @pytest.fixture(params=CONNECTOR_FACTORIES)

@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from echomq.drivers.aio import AsyncConnector
-from echomq.drivers.blocking import SyncConnector
-from echomq.ids import JobId
-from echomq.keys import QueueKeys
-from echomq.options import ConnectionOptions
-from echomq.records import Enqueued
-from echomq.transitions.enqueue import enqueue
-from tests.servers import RealServer, valkey_server
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Enqueued
+from echomq.protocol.transitions.enqueue import enqueue
+from tests.support.servers import RealServer, valkey_server
 
 KEYS = QueueKeys("fork")
 CHILDREN = 4

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from echomq.drivers.aio import AsyncConnector
+from echomq.connector.aio.connector import AsyncConnector
 
 __all__ = ["eventually", "wait_for_blocked_clients"]
 

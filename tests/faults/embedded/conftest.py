@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.faults.embedded.homes import StateDir
+from tests.faults.embedded.harness import StateDir
 
 
 @pytest.fixture

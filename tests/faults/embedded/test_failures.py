@@ -16,7 +16,7 @@ from echomq.embedded.locks import FileLock, is_held
 from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection
 from echomq.errors import EmbeddedServerError, EmbeddedUnavailableError, InvalidOptionError
-from tests.faults.embedded.homes import PATIENCE_S, StateDir
+from tests.faults.embedded.harness import PATIENCE_S, StateDir
 
 
 def test_a_missing_package_is_named(home: StateDir, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from echomq.embedded import acquire
 from echomq.embedded.locks import FileLock, is_held
 from echomq.embedded.probe import ProbeConnection
 from echomq.errors import EmbeddedServerError
-from tests.faults.embedded.homes import StateDir
+from tests.faults.embedded.harness import StateDir
 
 
 def test_twenty_processes_at_the_same_instant_share_one_server(home: StateDir, tmp_path: Path) -> None:

@@ -12,9 +12,9 @@ import pytest
 import echomq
 from echomq import EchoMQ
 from echomq.embedded import acquire
-from echomq.embedded.module import missing_module_reason, module_path
-from echomq.records import Claimed, Completed
-from tests.faults.embedded.homes import StateDir
+from echomq.embedded.binaries import missing_module_reason, module_path
+from echomq.protocol.records import Claimed, Completed
+from tests.faults.embedded.harness import StateDir
 
 Installed = Callable[[bytes | None], Path]
 

@@ -13,18 +13,18 @@ from pathlib import Path
 
 import pytest
 
-from echomq.cli import server as server_command
-from echomq.cli.server import serve
+from echomq.cli.commands import server as server_command
+from echomq.cli.commands.server import serve
 from echomq.embedded import acquire, socket_url
 from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection
-from tests.faults.embedded.homes import PATIENCE_S, StateDir, wait_until_free
-from tests.servers import free_port
+from tests.faults.embedded.harness import PATIENCE_S, StateDir, wait_until_free
+from tests.support.servers import free_port
 
 _PROGRAM = """
 import json, sys
 from pathlib import Path
-from echomq.cli.server import serve
+from echomq.cli.commands.server import serve
 options = json.loads(sys.argv[1])
 for name in ("home", "socket", "data_dir"):
     if options.get(name):

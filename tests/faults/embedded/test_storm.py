@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from echomq.embedded import acquire
-from tests.faults.embedded.homes import StateDir, wait_until_free
+from tests.faults.embedded.harness import StateDir, wait_until_free
 
 _USERS = 6
 _ROUNDS = 12

@@ -6,11 +6,12 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from echomq import EchoMQ
-from echomq.drivers import _aio_recall
-from echomq.worker import asking, shift
-from tests.faults.worker.probe import ServerProbe, open_probe
-from tests.faults.worker.scene import PATIENCE_S
-from tests.servers import RealServer, built_module, valkey_server
+from echomq.connector.aio import long_poll
+from echomq.worker import consumer
+from echomq.worker.fetch import fetcher
+from tests.support.server_probe import ServerProbe, open_probe
+from tests.support.servers import RealServer, built_module, valkey_server
+from tests.support.workers import PATIENCE_S
 
 _numbers = itertools.count()
 
@@ -38,9 +39,9 @@ def server(server_arguments: tuple[str, ...]) -> Iterator[RealServer]:
 @pytest.fixture(autouse=True)
 def _patient_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last words of a worker are waited for, however slow the machine is: only a silent server costs them."""
-    monkeypatch.setattr(shift, "LAST_WORDS_MS", int(PATIENCE_S * 1000))
-    monkeypatch.setattr(_aio_recall, "_CLOSE_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr(asking, "_WAKE_S", PATIENCE_S)
+    monkeypatch.setattr(consumer, "LAST_WORDS_MS", int(PATIENCE_S * 1000))
+    monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(fetcher, "_WAKE_S", PATIENCE_S)
 
 
 @pytest.fixture

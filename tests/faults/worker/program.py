@@ -11,7 +11,8 @@ import signal
 import sys
 import time
 
-from echomq import AsyncSchedules, EchoMQ
+from echomq import EchoMQ
+from echomq.client._async.schedules import AsyncSchedules
 from echomq.worker import RawContext, RawWorker, WorkerOptions, run_until_signal
 
 

@@ -6,13 +6,13 @@ import time
 import pytest
 
 from echomq import EchoMQ
-from echomq.ids import JobId
-from echomq.jobs import AsyncJobs
-from echomq.records import Failed, Finished, StoredJob, Token
-from echomq.states import JobState
+from echomq.client._async.jobs import AsyncJobs
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Failed, Finished, StoredJob, Token
+from echomq.protocol.states import JobState
 from echomq.worker import RawContext, RawWorker
-from tests.faults.worker.scene import PATIENCE_S, fast_options, running_worker, wait_for_counts, worker_process
-from tests.servers import RealServer
+from tests.support.servers import RealServer
+from tests.support.workers import PATIENCE_S, fast_options, running_worker, wait_for_counts, worker_process
 
 LEASE_MS = 4_000  # only a machine that stands still for longer than 2 s costs a lease that is renewed
 OPTIONS = {"lease_ms": LEASE_MS, "reap_interval_ms": 100, "promote_interval_ms": 50, "beat_ms": 100}

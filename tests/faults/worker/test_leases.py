@@ -8,12 +8,13 @@ import time
 import pytest
 
 from echomq import EchoMQ
-from echomq.ids import JobId
-from echomq.jobs import AsyncJobs
-from echomq.records import Claimed, Finished
-from echomq.transitions.claim import claim
+from echomq.client._async.jobs import AsyncJobs
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Claimed, Finished
+from echomq.protocol.transitions.claim import claim
 from echomq.worker import RawContext, RawWorker, WorkerOptions
-from tests.faults.worker.scene import (
+from tests.support.servers import RealServer, valkey_server
+from tests.support.workers import (
     FAST_INTERVALS,
     PATIENCE_S,
     eventually,
@@ -22,7 +23,6 @@ from tests.faults.worker.scene import (
     wait_for_counts,
     worker_process,
 )
-from tests.servers import RealServer, valkey_server
 
 LEASE_MS = 4_000  # renewed after a third, so that only a machine that stands still for longer than 2 s costs a lease
 SHORT_LEASE_MS = 2_000

@@ -10,10 +10,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from echomq import EchoMQ, Every, MisfirePolicy, StoredSchedule
+from echomq import EchoMQ, Every, MisfirePolicy
+from echomq.protocol.records import StoredSchedule
 from echomq.worker import Backoff, RawContext, RawWorker
-from tests.faults.worker.scene import PATIENCE_S, fast_options, running_worker, wait_for_counts
-from tests.servers import RealServer, valkey_server
+from tests.support.servers import RealServer, valkey_server
+from tests.support.workers import PATIENCE_S, fast_options, running_worker, wait_for_counts
 
 
 @pytest.mark.parametrize("how", ["restart", "crash"])

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.ids import JobId
-from echomq.records import Failed, Finished
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Failed, Finished
 from echomq.tasks import Task
 from tests.faults.worker import task_samples as samples
-from tests.faults.worker.scene import WorkerProcess, repeated, task_worker_process, wait_for_counts
-from tests.servers import RealServer
+from tests.support.servers import RealServer
+from tests.support.workers import WorkerProcess, repeated, task_worker_process, wait_for_counts
 
 LEASE_MS = 3_000
 OPTIONS = {"lease_ms": LEASE_MS, "reap_interval_ms": 100, "promote_interval_ms": 50, "beat_ms": 100, "processes": 2}

@@ -11,11 +11,11 @@ import pytest
 
 from echomq import Context, EchoMQ
 from echomq.errors import EchoMQError
-from echomq.ids import JobId
+from echomq.protocol.ids import JobId
 from echomq.tasks import Task
 from echomq.worker import Worker
-from tests.faults.worker.scene import eventually, fast_options, repeated, running_worker, wait_for_counts
-from tests.servers import RealServer, valkey_server
+from tests.support.servers import RealServer, valkey_server
+from tests.support.workers import eventually, fast_options, repeated, running_worker, wait_for_counts
 
 BETWEEN = 300
 

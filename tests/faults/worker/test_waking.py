@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from echomq import EchoMQ
 from echomq.errors import ServerError
-from echomq.records import ClaimedMany, NewJob
-from echomq.transitions.enqueue import enqueue
+from echomq.protocol.records import ClaimedMany, NewJob
+from echomq.protocol.transitions.enqueue import enqueue
 from echomq.worker import Backoff, RawContext, RawWorker, WorkerOptions
-from tests.faults.worker.probe import ServerProbe, open_probe, record_commands
-from tests.faults.worker.scene import PATIENCE_S, eventually, running_worker, wait_for_counts, worker_process
-from tests.servers import RealServer, valkey_server
+from tests.support.server_probe import ServerProbe, open_probe, record_commands
+from tests.support.servers import RealServer, valkey_server
+from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_for_counts, worker_process
 
 HOUR_MS: Final = 3_600_000
 K: Final = 4
@@ -562,7 +562,7 @@ async def test_a_stream_costs_a_worker_less_than_a_park_and_an_ask_for_each_job(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "echomq.worker.linger.MAX_LINGER_MS", 100
+        "echomq.worker.fetch.batching.MAX_LINGER_MS", 100
     )  # long, so that the jobs of a slow machine stream too
     jobs, total = app.jobs(queue), 1_000
 

@@ -2,14 +2,14 @@
 
 from typing import assert_never
 
-from echomq import (
+from echomq import EchoMQ, JobId
+from echomq.client._sync.lanes import SyncLanes
+from echomq.protocol.records import (
     AlreadyInLane,
     Claimed,
     ConcurrencyUpdated,
-    EchoMQ,
     Empty,
     Gone,
-    JobId,
     LaneInfo,
     LaneUpdated,
     NewJob,
@@ -17,7 +17,6 @@ from echomq import (
     Page,
     Paused,
     Reassigned,
-    SyncLanes,
     Taken,
 )
 

@@ -5,7 +5,8 @@ from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from typing import Any, assert_never, assert_type
 
-from echomq import AlreadyDead, Cancelled, CancelRequested, EchoMQ, Gone, Locked, MisfirePolicy, ScheduleRegistered
+from echomq import EchoMQ, MisfirePolicy
+from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Gone, Locked, ScheduleRegistered
 from echomq.tasks import (
     Again,
     Backoff,

@@ -2,7 +2,8 @@
 
 from typing import assert_never
 
-from echomq import EchoMQ, JobId, Reassigned, Taken
+from echomq import EchoMQ, JobId
+from echomq.protocol.records import Reassigned, Taken
 
 
 async def wrong(app: EchoMQ, job: JobId) -> None:

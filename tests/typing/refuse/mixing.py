@@ -2,10 +2,12 @@
 
 from typing import assert_never
 
-from echomq import BrandedId, Claimed, EchoMQ, Empty, JobId
-from echomq.keys import QueueKeys
-from echomq.transitions.complete import complete
-from echomq.transitions.enqueue import enqueue
+from echomq import EchoMQ, JobId
+from echomq.protocol.ids import BrandedId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Claimed, Empty
+from echomq.protocol.transitions.ack import complete
+from echomq.protocol.transitions.enqueue import enqueue
 
 
 async def wrong(app: EchoMQ, claimed: Claimed, event: BrandedId) -> None:

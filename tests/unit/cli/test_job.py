@@ -4,15 +4,14 @@ import re
 
 import pytest
 
-from echomq.blocking_jobs import SyncJobs
-from echomq.cli import job as verbs
-from echomq.cli.exits import ExitCode
-from echomq.cli.job_list import list_jobs
-from echomq.cli.job_retry import retry
+from echomq.cli.commands import job as verbs
+from echomq.cli.commands.job import list_jobs, retry
+from echomq.cli.exit_codes import ExitCode
+from echomq.client._sync.jobs import SyncJobs
+from echomq.client.node_lease import NodeIdLease
 from echomq.errors import DisconnectedError, InvalidIdError
-from echomq.ids import JobId
-from echomq.nodes import NodeIdLease
-from tests.unit.cli.stage import ABSENT, Keys, Lossy, Memory, Said, added, claimed, killed
+from echomq.protocol.ids import JobId
+from tests.unit.cli.helpers import ABSENT, Keys, Lossy, Memory, Said, added, claimed, killed
 
 
 def test_add_twice_with_an_id_of_ones_own_is_a_duplicate_and_no_error() -> None:

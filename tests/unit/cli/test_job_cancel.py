@@ -1,11 +1,11 @@
 """`echomq job cancel` over a queue in memory."""
 
-from echomq.cli.exits import ExitCode
-from echomq.cli.job_cancel import cancel
-from echomq.ids import JobId
-from echomq.records import AttemptInfo
-from echomq.states import JobState
-from tests.unit.cli.stage import ABSENT, Keys, Memory, Said, added, claimed, killed
+from echomq.cli.commands.job import cancel
+from echomq.cli.exit_codes import ExitCode
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import AttemptInfo
+from echomq.protocol.states import JobState
+from tests.unit.cli.helpers import ABSENT, Keys, Memory, Said, added, claimed, killed
 
 
 def test_a_job_that_waits_is_deleted() -> None:

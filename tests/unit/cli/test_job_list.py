@@ -4,12 +4,12 @@ from functools import partial
 
 import pytest
 
-from echomq.cli.exits import ExitCode
-from echomq.cli.job_list import list_jobs
+from echomq.cli.commands.job import list_jobs
+from echomq.cli.exit_codes import ExitCode
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.ids import JobId
-from echomq.records import Taken
-from tests.unit.cli.stage import ABSENT, Keys, Memory, Said, added, claimed, killed
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Taken
+from tests.unit.cli.helpers import ABSENT, Keys, Memory, Said, added, claimed, killed
 
 
 def test_list_pages_until_the_limit_and_says_that_there_is_more() -> None:

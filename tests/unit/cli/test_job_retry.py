@@ -2,10 +2,10 @@
 
 import pytest
 
-from echomq.cli.exits import ExitCode
-from echomq.cli.job_retry import retry, retry_all
-from echomq.records import Taken
-from tests.unit.cli.stage import ABSENT, Keys, Memory, Said, killed
+from echomq.cli.commands.job import retry, retry_all
+from echomq.cli.exit_codes import ExitCode
+from echomq.protocol.records import Taken
+from tests.unit.cli.helpers import ABSENT, Keys, Memory, Said, killed
 
 
 def test_retry_makes_a_dead_job_ready_and_refuses_any_other() -> None:
@@ -59,7 +59,7 @@ def test_retry_of_one_job_runs_it_however_it_ended() -> None:
 
 
 def test_retry_all_goes_on_over_many_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.cli.job_retry.MAX_BATCH_SIZE", 10)
+    monkeypatch.setattr("echomq.cli.commands.job.MAX_BATCH_SIZE", 10)
     jobs = Memory().jobs()
     ids = [answer.job_id for answer in jobs.enqueue_many([b"x"] * 25)]
     taken = jobs.take(lease_ms=1000, size=25)

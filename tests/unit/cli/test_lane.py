@@ -5,16 +5,16 @@ from typing import TypeAlias, TypeVar
 
 import pytest
 
-from echomq.blocking_lanes import SyncLanes
-from echomq.cli import lane as verbs
-from echomq.cli.arguments import number_or_none
-from echomq.cli.exits import ExitCode
-from echomq.cli.names import Asker
-from echomq.cli.render import View
+from echomq.cli.commands import lane as verbs
+from echomq.cli.exit_codes import ExitCode
+from echomq.cli.lookup import Asker
+from echomq.cli.options import number_or_none
+from echomq.cli.output import View
+from echomq.client._sync.lanes import SyncLanes
 from echomq.errors import InvalidIdError, InvalidNameError, InvalidOptionError
-from echomq.records import Claimed, NewJob, Taken
-from echomq.transitions.call import Call
-from tests.unit.cli.stage import Keys, Memory, Said, Server
+from echomq.protocol.call import Call
+from echomq.protocol.records import Claimed, NewJob, Taken
+from tests.unit.cli.helpers import Keys, Memory, Said, Server
 
 ABSENT = "JOB0NgWefAEJfs"
 

@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.blocking_jobs import SyncJobs
-from echomq.blocking_lanes import SyncLanes
-from echomq.cli import queue
-from echomq.cli.exits import ExitCode
+from echomq.cli.commands import queue
+from echomq.cli.exit_codes import ExitCode
+from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.lanes import SyncLanes
 from echomq.errors import NoPermissionError
-from echomq.records import Claimed, Counts, Taken
-from tests.unit.cli.stage import Keys, Memory, Said, Server
+from echomq.protocol.records import Claimed, Counts, Taken
+from tests.unit.cli.helpers import Keys, Memory, Said, Server
 
 MAIL = (b"emq:{mail}:pending", b"emq:{mail}:job:JOB0NgWefAEJfs", b"emq:{news}:meta", b"{emq}:version")
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from echomq.embedded import lease
+from echomq.embedded import attach
 from echomq.embedded.locks import FileLock, is_held
 from echomq.embedded.paths import ServerPaths
 from echomq.errors import EmbeddedServerError
-from tests.handlers import interrupt_at_every_point
+from tests.support.interrupts import interrupt_at_every_point
 
 # The test runner may have threads; the child only closes files and ends.
 may_fork = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -49,10 +49,10 @@ def test_a_look_that_a_signal_handler_breaks_off_leaves_it_free(path: Path) -> N
 def test_a_start_that_a_signal_handler_breaks_off_lets_others_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lease, "start_daemon", lambda *_, **__: None)
+    monkeypatch.setattr(attach, "start_daemon", lambda *_, **__: None)
     layout = ServerPaths.for_state_dir(tmp_path)
     layout.prepare()
-    for _ in interrupt_at_every_point(lambda: lease._start_once(layout, 0.0, 0)):
+    for _ in interrupt_at_every_point(lambda: attach._start_once(layout, 0.0, 0)):
         taken(layout.start_lock, shared=False).close()
         taken(layout.daemon_lock, shared=False).close()
 

@@ -16,7 +16,7 @@ import pytest
 
 from echomq.errors import DecodeError, InvalidArgumentsError, ValidationError
 from echomq.tasks import Context, EnqueueOptions, Task
-from tests.unit.tasks.parts import make_app, round_trip
+from tests.unit.tasks.helpers import make_app, round_trip
 
 BERLIN = ZoneInfo("Europe/Berlin")
 

@@ -3,8 +3,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import InvalidOptionError
-from echomq.tasks.backoff import Backoff
-from tests.hands import FixedRandom
+from echomq.tasks.retry import Backoff
+from tests.support.fakes import FixedRandom
 
 
 @pytest.mark.parametrize(

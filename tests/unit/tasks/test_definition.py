@@ -8,8 +8,8 @@ import pytest
 from echomq.errors import InvalidNameError, InvalidOptionError, InvalidTaskError, UnknownOptionError, ValidationError
 from echomq.tasks import Again, Backoff, RetryPolicy, Task, TaskKind
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS, TaskOptions, define_task
-from tests.unit.tasks import late
-from tests.unit.tasks.parts import make_app
+from tests.unit.tasks import forward_refs as late
+from tests.unit.tasks.helpers import make_app
 
 T = TypeVar("T")
 

@@ -5,9 +5,9 @@ import msgspec
 import pytest
 
 from echomq.errors import DecodeError
-from echomq.tasks.encoding import Encoding
-from echomq.tasks.envelope import Envelope, EnvelopeWriter, decode_envelope
-from tests.pages import page
+from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.serialization.envelope import Envelope, EnvelopeWriter, decode_envelope
+from tests.docs.pages import page
 
 MS_MAX = 2**53 - 1
 

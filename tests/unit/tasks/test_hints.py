@@ -14,7 +14,7 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from echomq.tasks.hints import UnresolvedHintError, UnsupportedHintError, check_hint, resolve_hints
+from echomq.tasks.serialization.hints import UnresolvedHintError, UnsupportedHintError, check_hint, resolve_hints
 
 T = TypeVar("T")
 UserId = NewType("UserId", int)

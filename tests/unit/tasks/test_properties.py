@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from echomq.errors import DecodeError, InvalidArgumentsError, UnknownTaskError
 from echomq.tasks import Context, TaskFunction, TaskRegistry
-from echomq.tasks.encoding import Encoding
-from tests.unit.tasks.parts import FakeApp, make_app, round_trip
-from tests.unit.tasks.values import ANYTHING, Case, cases, is_same
+from echomq.tasks.serialization.codecs import Encoding
+from tests.unit.tasks.helpers import FakeApp, make_app, round_trip
+from tests.unit.tasks.strategies import ANYTHING, Case, cases, is_same
 
 ENCODINGS: list[Encoding] = ["json", "msgpack"]
 NAMES = ["user_id", "größe", "type_", "_private", "name", "self", "args", "task", "v", "lane"]

@@ -5,7 +5,7 @@ import pytest
 
 from echomq.errors import DecodeError, InvalidTaskError, UnknownTaskError
 from echomq.tasks import Context
-from tests.unit.tasks.parts import make_app
+from tests.unit.tasks.helpers import make_app
 
 
 def welcome(user_id: int, ctx: Context) -> str:

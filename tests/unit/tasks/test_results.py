@@ -8,10 +8,10 @@ import pytest
 from msgspec import Meta
 
 from echomq.errors import DecodeError, InvalidResultError
-from echomq.tasks import results
-from echomq.tasks.encoding import Encoding
-from echomq.tasks.results import ResultCodec
-from tests.unit.tasks.parts import make_app
+from echomq.tasks.serialization import results
+from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.serialization.results import ResultCodec
+from tests.unit.tasks.helpers import make_app
 
 
 @dataclass

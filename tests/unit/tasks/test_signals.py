@@ -5,7 +5,7 @@ import pytest
 
 from echomq.errors import InvalidOptionError
 from echomq.tasks import Context, ControlFlow, Fail, Retry, Snooze
-from echomq.tasks.signals import find_control_flow
+from echomq.tasks.retry import find_control_flow
 
 
 def test_a_context_raises_the_decisions() -> None:

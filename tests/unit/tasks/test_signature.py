@@ -6,9 +6,9 @@ from typing import Annotated, Any, TypedDict, Unpack
 import pytest
 
 from echomq.tasks import Context, Depends
-from echomq.tasks.hints import UnresolvedHintError, UnsupportedHintError
+from echomq.tasks.serialization.hints import UnresolvedHintError, UnsupportedHintError
 from echomq.tasks.signature import InjectedParameter, PayloadParameter, inspect_signature
-from tests.unit.tasks import late
+from tests.unit.tasks import forward_refs as late
 
 
 class Movie(TypedDict, total=False):

@@ -3,7 +3,7 @@
 import pytest
 
 from echomq.tasks import JobProgressed, JobStage, JobStatus
-from tests.unit.tasks.parts import JOB_ID
+from tests.unit.tasks.helpers import JOB_ID
 
 DUE_MS = 1_900_000_000_000
 

@@ -8,9 +8,9 @@ from typing import Any, cast
 import pytest
 
 from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidNameError, InvalidOptionError
-from echomq.ids import JobId
+from echomq.protocol.ids import JobId
 from echomq.tasks import Context, JobHandle, ResolvedOptions, Task
-from tests.unit.tasks.parts import JOB_ID, make_app
+from tests.unit.tasks.helpers import JOB_ID, make_app
 
 OTHER = JobId.from_snowflake(8)
 

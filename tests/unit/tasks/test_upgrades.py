@@ -4,7 +4,7 @@ import pytest
 
 from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownTaskError
 from echomq.tasks import Task
-from tests.unit.tasks.parts import FakeApp, make_app
+from tests.unit.tasks.helpers import FakeApp, make_app
 
 
 def made(v: int = 3) -> tuple[FakeApp, Task[..., None]]:

@@ -10,10 +10,10 @@ from typing import Annotated
 
 import pytest
 
-from echomq import Context, Depends, EchoMQ, JobFailedError, JobStage, Worker, WorkerOptions
+from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
 from echomq.errors import DecodeError, DrainInLoopError, DrainLimitError
-from echomq.records import CancelRequested, Claimed, Removed
-from echomq.tasks import Middleware
+from echomq.protocol.records import CancelRequested, Claimed, Removed
+from echomq.tasks import JobStage, Middleware
 from echomq.testing import AttemptOutcome, ManualClock, MemoryApp, memory_app
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Enqueued, Every, JobFailedError, JobStage, ResultTimeoutError
+from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError
 from echomq.errors import InvalidOptionError, RequiresServerError
-from echomq.ids import JobId
-from echomq.model.queue import Model
-from echomq.records import Cancelled, Duplicate, Logs
-from echomq.resp.reply import Reply
+from echomq.protocol.call import Call, Reply
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Cancelled, Duplicate, Enqueued, Logs
+from echomq.tasks import JobStage
 from echomq.testing import ManualClock, MemoryApp, memory_app
-from echomq.transitions.call import Call
+from echomq.testing.model.engine import Model
 
 NOWHERE = "unix:///nowhere/at/all.sock"
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)

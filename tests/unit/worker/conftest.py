@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from echomq.worker import crew
-from tests.unit.worker.task_bench import ExecutorHarness
+from echomq.worker.execution import coroutines
+from tests.unit.worker.execution.harness import ExecutorHarness
 
 
 @pytest.fixture
@@ -19,4 +19,4 @@ async def bench() -> AsyncIterator[ExecutorHarness]:
 @pytest.fixture(autouse=True)
 def _one_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     """Which runs share a turn of the loop does not hang on how busy the machine is."""
-    monkeypatch.setattr(crew, "monotonic", lambda: 0.0)
+    monkeypatch.setattr(coroutines, "monotonic", lambda: 0.0)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from echomq.worker import task_worker
+from echomq.worker import worker
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ from echomq.worker import task_worker
     ],
 )
 def test_many_tasks_are_cut(tasks: list[str], said: str) -> None:
-    assert task_worker._describe_tasks(tasks) == said
+    assert worker._describe_tasks(tasks) == said

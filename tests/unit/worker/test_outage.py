@@ -5,8 +5,8 @@ import logging
 import pytest
 
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError, ReadOnlyError
-from echomq.worker.outage import OutageLogger
-from tests.hands import FakeClock
+from echomq.worker.service import OutageLogger
+from tests.support.fakes import FakeClock
 
 
 def test_of_all_that_fail_the_first_tells_and_pauses_grow(caplog: pytest.LogCaptureFixture) -> None:

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from echomq.worker.ways import Ways
+from echomq.worker.fetch.fetcher import Ways
 
 
 class Bench:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from echomq import EchoMQ, RawContext, RawWorker
+from echomq import EchoMQ
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.worker import Backoff
+from echomq.worker import Backoff, RawContext, RawWorker
 
 
 async def handler(run: RawContext) -> None:

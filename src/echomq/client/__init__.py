@@ -1,0 +1,1 @@
+"""Clients for jobs, lanes and schedules."""

@@ -1,0 +1,1 @@
+"""Client implementations for a single queue."""

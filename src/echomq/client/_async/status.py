@@ -1,0 +1,172 @@
+"""Where jobs stand, put together from several looks at the server, for asyncio.
+
+`blocking_statuses.py` is made from this file by `tools/blocking.py`; change this one.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.lanes import AsyncLanes
+from echomq.protocol.ids import JobId
+from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.records import Absent, BrowsedJob, Failed, Finished, Gone, JobSummary, StoredJob, Waiting
+from echomq.protocol.states import CountName, JobState, SetName
+from echomq.tasks import JobStage, JobStatus
+from echomq.tasks.serialization.envelope import check_task
+
+__all__ = ["AsyncStatusReader"]
+
+# A job that has been due for so long should have been made ready by a worker.
+_OVERDUE_MS: Final = 3_000
+
+# So much of an error is read to tell its headline.
+_HEADLINE_BYTES: Final = 1_000
+
+_STAGES = {
+    JobState.PENDING: JobStage.PENDING,
+    JobState.ACTIVE: JobStage.ACTIVE,
+    JobState.SCHEDULED: JobStage.SCHEDULED,
+    JobState.DEAD: JobStage.DEAD,
+    JobState.AWAITING_CHILDREN: JobStage.AWAITING_CHILDREN,
+    JobState.UNKNOWN: JobStage.UNKNOWN,
+}
+
+
+class AsyncStatusReader:
+    """Looks at jobs. A few round trips for each: for people, and for whoever asks now and then."""
+
+    def __init__(
+        self,
+        jobs_of: Callable[[str], AsyncJobs],
+        lanes_of: Callable[[str], AsyncLanes],
+        listeners: Callable[[bytes], Awaitable[int | None]],
+        now_ms: Callable[[], Awaitable[int]],
+        server: Callable[[], str],
+    ) -> None:
+        self._jobs_of = jobs_of
+        self._lanes_of = lanes_of
+        self._listeners = listeners
+        self._now_ms = now_ms
+        self._server = server
+
+    async def status(self, queue: str, job_id: JobId, *, task: str | None = None) -> JobStatus:
+        """Return where a job stands. Raises what a call can raise, and `TaskMismatchError` unless it is of `task`, if given.
+
+        Of a job that is done nobody can tell any more which task it was of.
+        """
+        jobs = self._jobs_of(queue)
+        state = await jobs.get_state(job_id)
+        row = Absent(job_id) if state is JobState.ABSENT else await jobs.get_job(job_id)
+        if isinstance(row, Absent):
+            return await self._ended(jobs, job_id)
+        if task is not None:
+            check_task(row.payload, job_id, task)
+        status = _status(queue, row, _STAGES[state])
+        match status.state:
+            case JobStage.PENDING:
+                return await self._waiting(queue, status)
+            case JobStage.SCHEDULED:
+                return await self._scheduled(jobs, status)
+            case _:
+                return status
+
+    async def outlines(self, queue: str, waiting: Sequence[Waiting]) -> list[JobStatus]:
+        """Return where many jobs of a queue stand that had not ended, in order, as far as that is cheap to tell.
+
+        That leaves out the instant that a job is due, what is ahead of it, and whether its lane is paused.
+        """
+        jobs = self._jobs_of(queue)
+        pauses = (f"the queue {queue}",) if await jobs.is_paused() else ()
+        counts = await jobs.counts([CountName.ACTIVE])
+        workers = await self._listeners(jobs.keys.cancels)
+        rows = await jobs.get_summaries([each.job_id for each in waiting], error_bytes=_HEADLINE_BYTES)
+        return [
+            JobStatus(
+                job_id=each.job_id,
+                state=JobStage.ABSENT if isinstance(row, Gone) else _STAGES[each.state],
+                queue=queue,
+                attempts=each.attempts,
+                lane=row.lane if isinstance(row, JobSummary) else None,
+                pauses=pauses,
+                active_jobs=None if pauses else counts[CountName.ACTIVE],
+                workers=None if pauses else workers,
+                error=row.error if isinstance(row, JobSummary) else None,
+            )
+            for each, row in zip(waiting, rows, strict=True)
+        ]
+
+    async def _ended(self, jobs: AsyncJobs, job_id: JobId) -> JobStatus:
+        match await jobs.get_result(job_id):
+            case Finished(attempts=attempts):
+                return JobStatus(job_id=job_id, state=JobStage.COMPLETED, attempts=attempts)
+            case Failed(error=error, attempts=attempts):
+                return JobStatus(job_id=job_id, state=JobStage.DEAD, attempts=attempts, error=error)
+            case _:
+                return JobStatus(job_id=job_id, state=JobStage.ABSENT)
+
+    async def _scheduled(self, jobs: AsyncJobs, status: JobStatus) -> JobStatus:
+        """Say when a job is due, and who should have made it ready when it has been for a while."""
+        page = await jobs.browse(SetName.SCHEDULE, limit=MAX_BATCH_SIZE)
+        status = replace(status, due_at_ms=_at_ms(page.jobs, status.job_id))
+        if status.due_at_ms is None:
+            return status
+        overdue_ms = await self._now_ms() - status.due_at_ms
+        return status if overdue_ms < _OVERDUE_MS else await self._served(jobs, replace(status, overdue_ms=overdue_ms))
+
+    async def _served(self, jobs: AsyncJobs, status: JobStatus) -> JobStatus:
+        """Say how many jobs of the queue run, and how many workers listen for wishes that running ones end.
+
+        All workers of tasks do, but for those on a link that has no messages.
+        """
+        counts = await jobs.counts([CountName.ACTIVE])
+        return replace(
+            status,
+            active_jobs=counts[CountName.ACTIVE],
+            workers=await self._listeners(jobs.keys.cancels),
+            server=self._server(),
+        )
+
+    async def _waiting(self, queue: str, status: JobStatus) -> JobStatus:
+        """Say what a job waits for: pauses, and those ahead of it, as far as the first thousand."""
+        jobs, lane = self._jobs_of(queue), status.lane
+        pauses = [f"the queue {queue}"] if await jobs.is_paused() else []
+        if lane is not None and (await self._lanes_of(queue).get(lane)).paused:
+            pauses.append("the lane")
+        page = await jobs.browse(SetName.PENDING, lane=lane, limit=MAX_BATCH_SIZE, newest_first=False)
+        ahead = next((at for at, each in enumerate(page.jobs) if each.job_id == status.job_id), None)
+        if ahead is None and page.after is None:  # it was taken between two looks
+            return replace(status, pauses=tuple(pauses))
+        status = replace(
+            status,
+            pauses=tuple(pauses),
+            ahead=len(page.jobs) if ahead is None else ahead,
+            ahead_is_lower_bound=ahead is None,
+        )
+        return status if pauses else await self._served(jobs, status)
+
+
+def _status(queue: str, row: StoredJob, stage: JobStage) -> JobStatus:
+    claimed_at = row.extra.get(b"claimed_at", b"")  # only the module's claim leaves it
+    return JobStatus(
+        job_id=row.job_id,
+        state=stage,
+        queue=queue,
+        attempts=row.attempts,
+        lane=row.lane,
+        started_at_ms=int(claimed_at) if stage is JobStage.ACTIVE and claimed_at.isdigit() else None,
+        progress=row.progress,
+        error=row.last_error,
+        unknown_task_count=_unknown(row),
+    )
+
+
+def _unknown(row: StoredJob) -> int:
+    """Return how often in a row its task was not known, up to its last attempt (docs/wire.md, the field `unknown`)."""
+    times, _, attempts = row.extra.get(b"unknown", b"").partition(b" ")
+    return int(times) if times.isdigit() and attempts == b"%d" % row.attempts else 0
+
+
+def _at_ms(page: tuple[BrowsedJob, ...], job_id: JobId) -> int | None:
+    return next((each.at_ms for each in page if each.job_id == job_id), None)

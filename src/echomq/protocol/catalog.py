@@ -1,0 +1,115 @@
+"""Every transition of this edition, by name: what the carriers load and the model must know."""
+
+from typing import Final
+
+from echomq.protocol.call import Transition
+from echomq.protocol.transitions.ack import COMPLETE, COMPLETE_MANY, DELAY, RELEASE, RETRY
+from echomq.protocol.transitions.attempt import (
+    ADD_LOG,
+    BEGIN,
+    EXTEND,
+    EXTEND_MANY,
+    REVISIT,
+    SAVE_CHECKPOINT,
+    UPDATE_PROGRESS,
+)
+from echomq.protocol.transitions.claim import CLAIM, CLAIM_MANY, GBCLAIM, GCLAIM, GWCLAIM, TAKE, WAKE
+from echomq.protocol.transitions.enqueue import ENQUEUE, ENQUEUE_MANY, GENQUEUE, SCHEDULE
+from echomq.protocol.transitions.firing import DUE_SCHEDULES, FIRE_REPEATS, FIRE_SCHEDULE, RUN_SCHEDULE
+from echomq.protocol.transitions.jobs import (
+    CANCEL,
+    PROMOTE_NOW,
+    REMOVE,
+    REPROCESS,
+    REPROCESS_MANY,
+    RESCHEDULE,
+    UPDATE_DATA,
+)
+from echomq.protocol.transitions.lanes import DEPTH, GDRAIN, GLIMIT, GPAUSE, GREASSIGN, GRESUME, GWEIGHT, LANES, WAITING
+from echomq.protocol.transitions.maintenance import GREAP_GROUP, PROMOTE, PURGE, REAP, REPAIR
+from echomq.protocol.transitions.nodes import LEASE_NODE, RETURN_NODE
+from echomq.protocol.transitions.queries import BROWSE, COUNTS, GET_JOB, GET_STATE, GLANCE, LOGS, METRICS
+from echomq.protocol.transitions.queues import DRAIN, IS_PAUSED, OBLITERATE, PAUSE, RESUME, SET_CONCURRENCY
+from echomq.protocol.transitions.results import GET_RESULT, WATCH_MANY
+from echomq.protocol.transitions.schedules import (
+    LIST_SCHEDULES,
+    PAUSE_SCHEDULE,
+    REGISTER_SCHEDULE,
+    REMOVE_SCHEDULE,
+    RESUME_SCHEDULE,
+)
+
+__all__ = ["TRANSITIONS"]
+
+TRANSITIONS: Final[tuple[Transition, ...]] = (
+    ADD_LOG,
+    BEGIN,
+    BROWSE,
+    CANCEL,
+    CLAIM,
+    CLAIM_MANY,
+    COMPLETE,
+    COMPLETE_MANY,
+    COUNTS,
+    DELAY,
+    DEPTH,
+    DRAIN,
+    DUE_SCHEDULES,
+    ENQUEUE,
+    ENQUEUE_MANY,
+    EXTEND,
+    EXTEND_MANY,
+    FIRE_REPEATS,
+    FIRE_SCHEDULE,
+    GBCLAIM,
+    GCLAIM,
+    GDRAIN,
+    GENQUEUE,
+    GET_JOB,
+    GET_RESULT,
+    GET_STATE,
+    GLANCE,
+    GLIMIT,
+    GPAUSE,
+    GREAP_GROUP,
+    GREASSIGN,
+    GRESUME,
+    GWCLAIM,
+    GWEIGHT,
+    IS_PAUSED,
+    LANES,
+    LEASE_NODE,
+    LIST_SCHEDULES,
+    LOGS,
+    METRICS,
+    OBLITERATE,
+    PAUSE,
+    PAUSE_SCHEDULE,
+    PROMOTE,
+    PROMOTE_NOW,
+    PURGE,
+    REAP,
+    REGISTER_SCHEDULE,
+    RELEASE,
+    REMOVE,
+    REMOVE_SCHEDULE,
+    REPAIR,
+    REPROCESS,
+    REPROCESS_MANY,
+    RESCHEDULE,
+    RESUME,
+    RESUME_SCHEDULE,
+    RETRY,
+    RETURN_NODE,
+    REVISIT,
+    RUN_SCHEDULE,
+    SAVE_CHECKPOINT,
+    SCHEDULE,
+    SET_CONCURRENCY,
+    TAKE,
+    UPDATE_DATA,
+    UPDATE_PROGRESS,
+    WAITING,
+    WAKE,
+    WATCH_MANY,
+)

@@ -1,1 +1,0 @@
-"""RESP: one connection as a state machine, without a socket."""

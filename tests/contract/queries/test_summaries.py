@@ -1,0 +1,59 @@
+"""glance: docs/wire.md, reading."""
+
+import pytest
+from msgspec.structs import replace
+
+from echomq.protocol.records import Corrupt, Gone, JobSummary
+from echomq.protocol.transitions.queries import get_summaries
+from tests.support.case import Case
+from tests.support.jobs import J1, J2, J3, J4, RED
+from tests.support.state import make_job_id
+
+
+def test_each_is_told_in_order_and_nothing_changes(case: Case) -> None:
+    seed = case.seed().dead(J1, 3, last_error=b"first\nsecond", payload=b"1234", group=RED.encode())
+    seed.pending(J2, payload=b"12345").corrupt_row(J3).fields(case.keys.job(J4), last_error=b"of a skeleton")
+    case.given(seed)
+    said = (JobSummary(J1, 3, RED, None, "first", b"1234"), JobSummary(J2, 0), Corrupt(J3), Gone(J4))
+    case.assert_no_change(get_summaries(case.keys, [J1, J2, J3, J4], error_bytes=5, payload_bytes=4), said)
+
+
+def test_no_payload_is_told_unless_it_is_asked_for(case: Case) -> None:
+    case.given(case.seed().pending(J1, payload=b""))
+    case.assert_no_change(get_summaries(case.keys, [J1], error_bytes=0, payload_bytes=0), (JobSummary(J1, 0),))
+    case.assert_no_change(
+        get_summaries(case.keys, [J1], error_bytes=0, payload_bytes=1), (JobSummary(J1, 0, payload=b""),)
+    )
+
+
+def test_the_instant_of_a_death_is_told(case: Case) -> None:
+    case.given(case.seed().dead(J1, 1, died_at=5))
+    case.assert_no_change(
+        get_summaries(case.keys, [J1], error_bytes=0, payload_bytes=0), (JobSummary(J1, 1, died_at_ms=5),)
+    )
+
+
+@pytest.mark.parametrize("count", [b"many", b"", b"1.5"])
+def test_a_count_that_is_none_hides_no_other_job(case: Case, count: bytes) -> None:
+    case.given(case.seed().dead(J1, count, died_at=count).dead(J2, 1))
+    case.assert_reply(
+        get_summaries(case.keys, [J1, J2], error_bytes=0, payload_bytes=0),
+        [[b"0", None, None, None, None], [b"1", None, None, None, None]],
+    )
+
+
+def test_a_reply_ends_behind_four_mebibytes_that_were_read(case: Case) -> None:
+    jobs = [make_job_id(number) for number in range(1, 81)]
+    seed = case.seed()
+    for job in jobs:
+        seed.dead(job, last_error=b"x" * 32768, payload=b"x" * 32768)
+    case.given(seed)
+    assert len(case.body.run(get_summaries(case.keys, jobs, error_bytes=1, payload_bytes=1))) == 65
+    assert len(case.body.run(get_summaries(case.keys, jobs[65:], error_bytes=1, payload_bytes=1))) == 15
+
+
+@pytest.mark.parametrize("body", ["lua"], indirect=True)  # nobody else can send the model a batch
+def test_a_batch_has_at_most_a_thousand_ids(case: Case) -> None:
+    call = get_summaries(case.keys, [J1], error_bytes=0, payload_bytes=0)
+    assert len(case.body.run(call)) == 1
+    case.assert_error_code(replace(call, args=(0, 0, *[J1] * 1001)), "ERR")

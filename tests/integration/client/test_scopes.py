@@ -1,0 +1,159 @@
+"""Blocks that enter one application (`with app:`) inside each other, beside each other, and in tasks."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from echomq import EchoMQ
+from echomq.errors import ClosedError
+from tests.support.servers import RealServer
+from tests.support.subprocesses_tests import run_python
+
+PATIENCE_S = 60
+
+
+@pytest.fixture
+def app(server: RealServer) -> EchoMQ:
+    return EchoMQ(server.url)
+
+
+def test_a_block_inside_another_one_does_not_close(app: EchoMQ, queue: str) -> None:
+    with app:
+        with app:
+            app.jobs_sync(queue).enqueue(b"inner")
+        app.jobs_sync(queue).enqueue(b"outer")
+    with pytest.raises(ClosedError, match="enter it again"):
+        app.jobs_sync(queue).enqueue(b"after")
+
+
+async def test_blocks_of_both_faces_hold_it_open_together(app: EchoMQ, queue: str) -> None:
+    async with app:
+        async with app:
+            with app:
+                await app.jobs(queue).enqueue(b"inner")
+            await app.jobs(queue).enqueue(b"between")
+        await app.jobs(queue).enqueue(b"outer")
+    with pytest.raises(ClosedError, match="enter it again"):
+        await app.jobs(queue).enqueue(b"after")
+
+
+def test_a_thread_that_ends_its_block_ends_no_other_ones(app: EchoMQ, queue: str) -> None:
+    has_entered, has_left = threading.Event(), threading.Event()
+
+    def other() -> None:
+        with app:
+            has_entered.set()
+            assert has_left.wait(PATIENCE_S)
+            app.jobs_sync(queue).enqueue(b"x")
+
+    with ThreadPoolExecutor(1) as threads:
+        with app:
+            done = threads.submit(other)
+            assert has_entered.wait(PATIENCE_S)
+        has_left.set()
+        done.result(PATIENCE_S)
+    with pytest.raises(ClosedError):
+        app.jobs_sync(queue).enqueue(b"x")
+
+
+def test_threads_and_loops_that_come_and_go_never_find_it_closed(app: EchoMQ, queue: str) -> None:
+    async def in_loop() -> None:
+        for _ in range(10):
+            async with app:
+                await app.jobs(queue).enqueue(b"x")
+
+    def in_thread(number: int) -> None:
+        if number % 2:
+            asyncio.run(in_loop())
+            return
+        for _ in range(10):
+            with app:
+                app.jobs_sync(queue).enqueue(b"x")
+
+    with ThreadPoolExecutor(6) as threads:
+        list(threads.map(in_thread, range(6)))
+    with app:
+        assert app.jobs_sync(queue).counts()["pending"] == 60
+
+
+async def test_a_loop_enters_again_after_a_block_of_plain_code_was_the_last(app: EchoMQ, queue: str) -> None:
+    with app:
+        await app.jobs(queue).enqueue(b"before")
+    async with app:
+        for _ in range(3):
+            await app.jobs(queue).enqueue(b"after")
+            assert app.way() is not None
+
+
+def test_a_close_is_for_all_and_later_blocks_count_anew(app: EchoMQ, queue: str) -> None:
+    with app:
+        app.close()
+        with pytest.raises(ClosedError):
+            app.jobs_sync(queue).enqueue(b"x")
+    with app, app:
+        app.jobs_sync(queue).enqueue(b"x")
+    with pytest.raises(ClosedError):
+        app.jobs_sync(queue).enqueue(b"x")
+
+
+def test_one_that_cannot_be_opened_is_left_closed(tmp_path: Path) -> None:
+    app = EchoMQ(f"unix://{tmp_path}/nobody")
+    for _ in range(2):
+        with pytest.raises(Exception, match="nobody"), app:
+            pass
+    with pytest.raises(ClosedError):
+        app.jobs_sync("q").enqueue(b"x")
+
+
+PROGRAM = """
+import asyncio
+from echomq import EchoMQ, Worker
+from echomq.worker import WorkerOptions
+
+app = EchoMQ(queue="entered")
+
+@app.task
+def second(number: int) -> int:
+    return number
+
+@app.task
+def in_thread(number: int) -> None:
+    with app:
+        second.enqueue_sync(number)
+
+@app.task
+async def in_loop(number: int) -> None:
+    async with app:
+        await second.enqueue(number)
+
+@app.task(cpu=True)
+def in_process(number: int) -> None:
+    with app:
+        second.enqueue_sync(number)
+
+@app.task(cpu=True)
+def later_in_process(number: int) -> None:
+    second.enqueue_sync(number)
+
+async def main() -> None:
+    async with Worker(app, options=WorkerOptions(processes=1)) as worker:
+        for task in (in_thread, in_loop, in_process, later_in_process):
+            print(await (await task.enqueue(1)).result(timeout=60))
+        while worker.counts.completed < 8:
+            await asyncio.sleep(0.01)
+    print(await (await second.enqueue(1)).cancel())
+
+if __name__ == "__main__":
+    asyncio.run(main())
+"""
+
+
+def test_a_task_may_enter_the_application_that_its_worker_serves(server: RealServer, tmp_path: Path) -> None:
+    program = tmp_path / "program.py"
+    program.write_text(PROGRAM)
+    *values, cancelled = run_python(str(program), ECHOMQ_URL=server.url)
+    assert values == ["None"] * 4
+    assert "Cancelled" in cancelled

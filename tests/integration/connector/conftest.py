@@ -1,0 +1,19 @@
+"""A server of this suite's own, since it changes settings of the whole server, and both drivers in turn."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.integration.connector.adapters import CONNECTOR_FACTORIES, ConnectorFactory
+from tests.support.servers import RealServer, valkey_server
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[RealServer]:
+    with valkey_server(tcp=True) as running:
+        yield running
+
+
+@pytest.fixture(params=CONNECTOR_FACTORIES)
+def factory(request: pytest.FixtureRequest) -> ConnectorFactory:
+    return CONNECTOR_FACTORIES[request.param]

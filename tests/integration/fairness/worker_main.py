@@ -1,0 +1,31 @@
+"""A worker process of the fairness tests: ``python -m tests.integration.fairness.worker_main URL UNIX_PATH QUEUE OPTIONS``.
+
+Each start of a job is one entry of a list on the server, ``<lane> <job> <attempt>``, so that the starts of all
+processes stand in one order.
+"""
+
+import asyncio
+import json
+import sys
+
+from echomq import EchoMQ
+from echomq.worker import RawContext, RawWorker, WorkerOptions, run_until_signal
+from tests.support.connection import RawConnection
+
+STARTS = b"tests:starts"
+
+
+async def main(url: str, unix_path: str, queue: str, options: dict[str, int]) -> None:
+    wire = RawConnection(unix_path)
+
+    async def handle(run: RawContext) -> None:
+        wire.execute(b"RPUSH", STARTS, f"{run.lane or ''} {run.job_id} {run.attempt}")
+        await asyncio.sleep(float(run.payload or b"0"))
+
+    async with EchoMQ(url) as app:
+        await run_until_signal(RawWorker(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]  # whole numbers
+    wire.close()
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1], sys.argv[2], sys.argv[3], json.loads(sys.argv[4])))

@@ -1,0 +1,105 @@
+"""In memory and on a server a program sees the same."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+
+from echomq import Context, EchoMQ
+from echomq.protocol.ids import JobId
+from echomq.tasks import JobEvent
+from echomq.testing import AppUnderTest, memory_app, server_app
+from echomq.worker import WorkerOptions
+from tests.support.servers import RealServer
+
+app = EchoMQ("unix:///nowhere/at/all.sock")
+QUEUE = "alike"
+
+
+@app.task(queue=QUEUE, max_attempts=2, backoff=0)
+async def flaky(word: str, ctx: Context) -> str:
+    await ctx.progress(0.5, word)
+    await ctx.log(f"attempt {ctx.attempt}")
+    if ctx.attempt == 1:
+        raise LookupError(word)
+    return word.upper()
+
+
+@app.task(queue=QUEUE)
+def double(number: int) -> int:
+    return 2 * number
+
+
+@app.task(queue=QUEUE)
+async def count(upto: int) -> AsyncIterator[int]:
+    for number in range(upto):
+        yield number
+
+
+@app.task(queue=QUEUE)
+async def through(number: int) -> int:
+    return await (await double.enqueue(number)).result(timeout=30)
+
+
+@pytest.fixture(params=["memory", "server"])
+def test(request: pytest.FixtureRequest) -> Iterator[AppUnderTest]:
+    if request.param == "memory":
+        with memory_app(app) as test:
+            yield test
+        return
+    server: RealServer = request.getfixturevalue("real_server")
+    with server_app(server.url, app) as test:
+        try:
+            yield test
+        finally:
+            test.app.jobs_sync(QUEUE).pause()
+            test.app.jobs_sync(QUEUE).obliterate(force=True)
+
+
+def test_a_program_of_plain_code(test: AppUnderTest) -> None:
+    handles = [flaky.enqueue_sync("hello", lane="acme"), flaky.enqueue_sync("you", lane="bolt")]
+    number = double.enqueue_sync(4)
+    count.enqueue_sync(3)
+    assert len(test.enqueued()) == 4
+    test.assert_enqueued(flaky, "hello", lane="acme", count=1)
+
+    report = test.drain_sync(raise_errors=False)
+    assert {task.name: [str(ran.outcome) for ran in report.for_task(task)] for task in (flaky, double, count)} == {
+        "flaky": ["retried", "retried", "completed", "completed"],
+        "double": ["completed"],
+        "count": ["completed"],
+    }
+    assert [handle.result_sync(timeout=5) for handle in handles] == ["HELLO", "YOU"]
+    assert number.result_sync(timeout=5) == 8
+    assert str(number.status_sync()) == "it was done by attempt 1"
+    assert test.enqueued() == []
+
+
+async def test_a_job_that_waits_for_another(test: AppUnderTest) -> None:
+    handle = await through.enqueue(21)
+    await test.drain(options=WorkerOptions(concurrency=2))
+    assert await handle.result(timeout=5) == 42
+
+
+async def test_a_job_that_is_followed(test: AppUnderTest) -> None:
+    handle = await flaky.enqueue("hello")
+    events: list[JobEvent] = []
+    begun = asyncio.Event()
+
+    async def follow() -> None:
+        async for event in handle.events():
+            events.append(event)
+            begun.set()
+
+    following = asyncio.create_task(follow())
+    await begun.wait()
+    await test.drain(raise_errors=False)
+    await following
+    told = [type(event).__name__ for event in events]
+    assert told[0] == told[-1] == "JobChanged"
+    assert {"JobProgressed", "JobLogged"} <= set(told)
+
+
+def test_an_unknown_job(test: AppUnderTest) -> None:
+    handle = double.handle(JobId.parse("JOB0SVsEr2G3Qf"))
+    assert str(handle.status_sync()).startswith("there is no job of this id")

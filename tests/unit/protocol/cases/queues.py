@@ -1,0 +1,63 @@
+"""The rows of what holds for a queue as a whole, and of node numbers."""
+
+from echomq.protocol.call import ErrorReply
+from echomq.protocol.records import (
+    ConcurrencyUpdated,
+    Drained,
+    HasActiveJobs,
+    MoreToObliterate,
+    NodeLeased,
+    NodeNotHeld,
+    NodeReturned,
+    NoNodeAvailable,
+    NotPaused,
+    Obliterated,
+    Paused,
+    Resumed,
+)
+from echomq.protocol.transitions.nodes import lease_node, return_node
+from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume, set_concurrency
+from tests.unit.protocol.cases.base import KEYS, Row, row
+
+__all__ = ["ROWS"]
+
+ROWS: tuple[Row, ...] = (
+    row(drain(KEYS, limit=2), ". pending", (2,), (1, Drained(1, more=False)), (2, Drained(2, more=True))),
+    row(drain(KEYS, schedule=True), ". pending schedule", (1000,)),
+    row(set_concurrency(KEYS, 4), "meta .", (4,), (1, ConcurrencyUpdated(4))),
+    row(set_concurrency(KEYS, None), "meta .", (b"",), (1, ConcurrencyUpdated(None))),
+    row(is_paused(KEYS), "meta", (), (None, False), (b"1", True), (b"", True)),
+    Row(
+        lease_node(b"me", node=None, mark_ms=5, lease_ms=6),
+        (b"{emq}:nodes", b"{emq}:node_owners"),
+        (b"me", b"", 5, 6, 0),
+        (
+            ([b"leased", b"7", b"0", b"5"], NodeLeased(7, 0, 5)),
+            ([b"exhausted", b"12"], NoNodeAvailable(12)),
+        ),
+    ),
+    Row(
+        lease_node(b"me", node=0, mark_ms=5, lease_ms=6, preferred=9),
+        (b"{emq}:nodes", b"{emq}:node_owners"),
+        (b"me", 0, 5, 6, 9),
+        (),
+    ),
+    row(
+        obliterate(KEYS),
+        "meta .",
+        (b"", 1000),
+        (0, Obliterated()),
+        (b"17", MoreToObliterate("17")),
+        (ErrorReply("EMQSTATE not paused"), NotPaused()),
+        (ErrorReply("EMQSTATE active jobs present"), HasActiveJobs()),
+    ),
+    row(obliterate(KEYS, force=True, budget=5, cursor="17"), "meta .", (b"force", 5, b"17")),
+    row(pause(KEYS), "meta", (), (1, Paused())),
+    row(resume(KEYS), "meta .", (), (1, Resumed())),
+    Row(
+        return_node(b"me", 7, last_ms=5),
+        (b"{emq}:nodes", b"{emq}:node_owners"),
+        (b"me", 7, 5),
+        (([b"returned"], NodeReturned()), ([b"not_held"], NodeNotHeld())),
+    ),
+)

@@ -1,0 +1,8 @@
+import pytest
+
+from tests.unit.testing.model.raw_client import RawModelClient
+
+
+@pytest.fixture
+def q() -> RawModelClient:
+    return RawModelClient()

@@ -1,0 +1,143 @@
+"""Fetching from a queue that answers as it is told: what the tests of asking, parking and waiting share."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final, cast
+
+from echomq.client._async.jobs import AsyncJobs
+from echomq.connector.aio.long_poll import LongPollConnection
+from echomq.errors import EchoMQError
+from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Claimed, LongPollResult, Paused, Taken
+from echomq.worker import maintenance
+from echomq.worker.fetch.fetcher import Fetcher
+from echomq.worker.job import ActiveJob
+from echomq.worker.options import WorkerOptions
+from echomq.worker.service import OutageLogger
+from echomq.worker.slots import ExclusiveSlots
+from echomq.worker.stats import WorkerStats
+from tests.support.fakes import FakeClock, FixedRandom
+from tests.unit.worker.helpers import FakeLongPoll, make_claimed, wait_until
+
+__all__ = ["HOUR_MS", "FakeMaintenance", "FakeQueue", "FetchHarness", "taken"]
+
+HOUR_MS: Final = 3_600_000
+
+
+class FakeQueue:
+    """Answers each ask with as many jobs as `ready` and `size` allow, or with the next of `instead`."""
+
+    queue = "q"
+    keys = QueueKeys("q")
+
+    def __init__(self, ready: int) -> None:
+        self.ready = ready
+        self.sizes: list[int] = []
+        self.wakeups: list[bytes] = []
+        self.watchers: set[str] = set()
+        self.park_ms = 0
+        self.wake_calls: list[tuple[int, str | None]] = []
+        self.scripted: list[EchoMQError | Paused | Taken] = []
+        self.gate = asyncio.Event()
+        self.gate.set()
+
+    async def take(self, *, lease_ms: int, size: int, worth: bytes, watcher: str, park_ms: int) -> Taken | Paused:
+        self.sizes.append(size)
+        self.wakeups.append(worth)
+        self.watchers.add(watcher)
+        self.park_ms = park_ms
+        await self.gate.wait()
+        if self.scripted:
+            answer = self.scripted.pop(0)
+            if isinstance(answer, EchoMQError):
+                raise answer
+            return answer
+        count = min(self.ready, size)
+        self.ready -= count
+        return taken(*[make_claimed(self.ready + n) for n in range(count)], more=self.ready > 0, wait_ms=park_ms)
+
+    async def wake(self, *, worth: int, watcher: str | None) -> bool:
+        self.wake_calls.append((worth, watcher))
+        return True
+
+
+def taken(
+    *jobs: Claimed, more: bool = False, due: bool = False, wait_ms: int = 0, broken: tuple[JobId, ...] = ()
+) -> Taken:
+    return Taken(jobs, more=more, full=False, due=due, wait_ms=wait_ms, corrupt=broken)
+
+
+class FakeMaintenance:
+    def __init__(self) -> None:
+        self.catch_ups = 0
+        self.triggers = 0
+        self.due = 0
+
+    async def catch_up(self) -> bool:
+        self.catch_ups += 1
+        self.due -= 1
+        return self.due >= 0
+
+    def trigger(self) -> None:
+        self.triggers += 1
+
+
+class FetchHarness:
+    def __init__(
+        self, *, ready: int, slots: int, batch_window_ms: int = HOUR_MS, beat_ms: int = 1_000, can_block: bool = False
+    ) -> None:
+        self.queue = FakeQueue(ready)
+        self.clock = FakeClock(1_000)
+        self.maintenance = FakeMaintenance()
+        self.connection = FakeLongPoll()
+        self.connection.can_block = can_block
+        self.slots = slots
+        self.running = 0
+        self.counts = WorkerStats()
+        self.claimed: list[ActiveJob] = []
+        self.on_claimed: Callable[[], object] = lambda: None
+        self.fetcher = Fetcher(
+            cast("AsyncJobs", self.queue),
+            WorkerOptions(concurrency=slots, batch_window_ms=batch_window_ms, beat_ms=beat_ms, lease_ms=5_000),
+            self.counts,
+            cast("maintenance.Maintenance", self.maintenance),
+            clock=self.clock,
+            rng=FixedRandom(0.0),
+            way=lambda: None,
+            new_long_poll=self._new_parking,
+            slots=ExclusiveSlots(slots),
+            outage=OutageLogger(self.clock),
+            free=lambda: self.slots - self.running,
+            on_claimed=self._on_claimed,
+        )
+
+    async def _new_parking(self) -> LongPollConnection:
+        return cast("LongPollConnection", self.connection)
+
+    async def wait_for_long_poll(self) -> Call[LongPollResult]:
+        """Wait until the server keeps an ask, and return it."""
+        await wait_until(lambda: self.connection.is_polling)
+        return self.connection.calls[-1]
+
+    async def wait_until_parked(self) -> None:
+        await wait_until(lambda: self.connection.is_parked)
+
+    def _on_claimed(self, holds: Sequence[ActiveJob]) -> None:
+        self.running += len(holds)
+        self.claimed += holds
+        self.on_claimed()
+
+    def free(self, count: int) -> None:
+        for _ in range(count):
+            self.running -= 1
+            self.fetcher.slot_freed(is_last=self.running == 0)
+
+    async def run_pending(self) -> None:
+        for _ in range(20):
+            await asyncio.sleep(0)
+
+    async def stop(self) -> None:
+        self.fetcher.stop()
+        assert await self.fetcher.join(timeout_ms=60_000)
