@@ -1,0 +1,23 @@
+/* ACL checks for keys and channels that a command does not declare.
+ *
+ * The server checks only declared keys. Commands that open others require access to the whole queue; users with
+ * narrower permissions fall back to the Lua scripts, where the server checks each key. A caller without a user is
+ * another module and is not restricted. */
+#ifndef EMQ_ACCESS_ACL_H
+#define EMQ_ACCESS_ACL_H
+
+#include "core/types.h"
+
+/* Reply with NOPERM and return false unless the user can read and write every key of the queue. */
+bool emq_check_queue_access(struct emq_cmd *cmd);
+
+/* Return the connected client's user name, or NULL if the caller is not a client. The caller frees it. */
+RedisModuleString *emq_client_user(RedisModuleCtx *ctx);
+
+/* Check that a blocked client still belongs to `user` and may still run the command. Replies and returns false if
+ * not. */
+bool emq_recheck_permissions(struct emq_cmd *cmd, RedisModuleString *user, RedisModuleString **argv, int argc);
+
+bool emq_can_publish(struct emq_cmd *cmd, RedisModuleString *channel);
+
+#endif

@@ -1,0 +1,146 @@
+/* Validates a call before any key is opened: arity, argument sizes, queue, permissions and cluster slot. See
+ * validate.h. */
+#include "access/validate.h"
+
+#include <stdio.h>
+#include <string.h>
+#include <strings.h>
+
+#include "access/acl.h"
+#include "access/cluster.h"
+#include "core/context.h"
+#include "core/reply.h"
+
+/* Names and ids are copied into every key derived from them, so their size is limited. */
+#define MAX_NAME_BYTES (64 * 1024)
+
+int emq_key_count(const struct emq_spec *spec) {
+    int count = 0;
+    while (spec->keys[count].name != NULL) count++;
+    return count;
+}
+
+static bool has_block_option(const struct emq_cmd *cmd, int args) {
+    if (!cmd->spec->blocks || args != cmd->spec->max_args + 2) return false;
+    struct emq_span word = emq_arg(cmd, cmd->argc - 2);
+    return word.len == strlen("BLOCK") && strncasecmp(word.ptr, "BLOCK", word.len) == 0;
+}
+
+static bool has_valid_arity(const struct emq_cmd *cmd) {
+    const struct emq_spec *spec = cmd->spec;
+    int args = cmd->argc - emq_key_count(spec);
+    if (has_block_option(cmd, args)) return true;
+    if (args < spec->min_args) return false;
+    return spec->max_args > 0 ? args <= spec->max_args
+                              : (args - spec->min_args) % (spec->args_per_job > 0 ? spec->args_per_job : 1) == 0;
+}
+
+static void reply_arity_error(struct emq_cmd *cmd) {
+    char text[320];
+    const struct emq_spec *spec = cmd->spec;
+    snprintf(text, sizeof text, "ERR %s takes the keys %s and the arguments %s%s", spec->name, spec->keys_usage,
+             spec->args, spec->blocks ? " [BLOCK block_ms]" : "");
+    emq_reply_error_text(cmd, text);
+}
+
+/* Return whether argument `pos` is user data, which has no size limit. Positions in a batch are mapped to the first
+ * job, so the cost does not grow with the batch size. */
+static bool is_data_arg(const struct emq_spec *spec, int pos) {
+    static const char *const data_args[] = {"payload", "result", "reason", "[result", "result}"};
+    int first = emq_key_count(spec) + spec->min_args;
+    if (spec->args_per_job > 0 && pos > first) pos = first + (pos - first) % spec->args_per_job;
+    const char *word = spec->args;
+    for (int current = emq_key_count(spec); *word != '\0'; current++) {
+        size_t len = strcspn(word, " "), name_len = len > 0 && word[len - 1] == ']' ? len - 1 : len;
+        if (current == pos) {
+            for (size_t i = 0; i < sizeof data_args / sizeof *data_args; i++) {
+                if (strlen(data_args[i]) == name_len && memcmp(data_args[i], word, name_len) == 0) return true;
+            }
+            return false;
+        }
+        word += len + strspn(word + len, " ");
+    }
+    return false;
+}
+
+static bool has_valid_lengths(const struct emq_cmd *cmd) {
+    int keys = emq_key_count(cmd->spec);
+    for (int i = 0; i < cmd->argc; i++) {
+        if (emq_arg(cmd, i).len > MAX_NAME_BYTES && (i < keys || !is_data_arg(cmd->spec, i))) return false;
+    }
+    return true;
+}
+
+/* Return the key's "emq:{name}:" prefix, or an empty span. An empty hash tag is rejected: in a cluster, each key
+ * would hash to a different slot but be stored under the command's. */
+static struct emq_span base_of(struct emq_span key) {
+    enum { PREFIX_LEN = 5 };
+    struct emq_span base = {key.ptr, 0};
+    if (key.len <= PREFIX_LEN || memcmp(key.ptr, "emq:{", PREFIX_LEN) != 0 || key.ptr[PREFIX_LEN] == '}') return base;
+    for (size_t current = PREFIX_LEN + 1; current + 1 < key.len; current++) {
+        if (key.ptr[current] == '}' && key.ptr[current + 1] == ':') {
+            base.len = current + 2;
+            break;
+        }
+    }
+    return base;
+}
+
+static bool starts_with(struct emq_span key, struct emq_span base) {
+    return key.len >= base.len && memcmp(key.ptr, base.ptr, base.len) == 0;
+}
+
+static bool is_base(struct emq_span text, struct emq_span base) {
+    return text.len == base.len && starts_with(text, base);
+}
+
+static void reply_key_error(struct emq_cmd *cmd, struct emq_span key, const char *problem) {
+    char text[320];
+    snprintf(text, sizeof text, "ERR the key %.*s %s", (int)(key.len < 160 ? key.len : 160), key.ptr, problem);
+    emq_reply_error_text(cmd, text);
+}
+
+static bool check_single_queue(struct emq_cmd *cmd) {
+    const struct emq_spec *spec = cmd->spec;
+    struct emq_span base = base_of(emq_arg(cmd, 0));
+    if (base.len == 0) {
+        reply_key_error(cmd, emq_arg(cmd, 0), "must start with emq:{queue}:");
+        return false;
+    }
+    for (int i = 1, keys = emq_key_count(spec); i < keys; i++) {
+        if (starts_with(emq_arg(cmd, i), base)) continue;
+        reply_key_error(cmd, emq_arg(cmd, i), "must belong to the same queue as the first key");
+        return false;
+    }
+    if (spec->base_pos >= 0 && !is_base(emq_arg(cmd, spec->base_pos), base)) {
+        emq_reply_error_text(cmd, "ERR base must be the emq:{queue}: prefix of the keys");
+        return false;
+    }
+    cmd->base = base;
+    return true;
+}
+
+int emq_find_base(const struct emq_spec *spec) {
+    int current = 0;
+    for (; spec->keys[current].name != NULL; current++) {
+        if (strcmp(spec->keys[current].name, "base") == 0) return current;
+    }
+    for (const char *word = spec->args; *word != '\0'; current++) {
+        size_t len = strcspn(word, " ");
+        if (len == 4 && memcmp(word, "base", 4) == 0) return current;
+        word += len + strspn(word + len, " ");
+    }
+    return -1;
+}
+
+bool emq_validate_call(struct emq_cmd *cmd) {
+    if (!has_valid_arity(cmd)) {
+        reply_arity_error(cmd);
+    } else if (!has_valid_lengths(cmd)) {
+        emq_reply_error_text(cmd, "ERR keys, ids and numbers must not be longer than 64 KiB");
+    } else {
+        return check_single_queue(cmd) && emq_check_queue_access(cmd) &&
+               (!emq_in_cluster || emq_check_slot_stable(cmd));
+    }
+    return false;
+}

@@ -1,0 +1,239 @@
+/* EMQ.COMPLETE and EMQ.COMPLETE_MANY: acknowledge successful jobs.
+ *
+ * The fencing token must match, and the job must be either leased, or reaped but not yet claimed again. */
+#include "commands/complete.h"
+
+#include "core/context.h"
+#include "core/reply.h"
+#include "core/string_cache.h"
+#include "core/text.h"
+#include "policy/lanes.h"
+#include "queue/fencing.h"
+#include "queue/flows.h"
+#include "queue/lane_state.h"
+#include "queue/watchers.h"
+#include "storage/batch.h"
+#include "storage/keys.h"
+#include "storage/rows.h"
+#include "storage/write.h"
+#include "util/parse.h"
+
+/* The returned key has no handle if this command already opened it as another type. */
+static struct emq_key *open_result(struct emq_cmd *cmd, const struct emq_key *row) {
+    struct emq_span parts[] = {row->entry.name, emq_literal(":result")};
+    return emq_open(cmd, emq_join(cmd, parts, 2, "", 0), EMQ_HASH, true);
+}
+
+static void store_result(struct emq_cmd *cmd, struct emq_key *result_key, RedisModuleString *attempts,
+                         RedisModuleString *result, long long ttl_ms) {
+    RedisModuleString *pairs[] = {emq_interned[EMQ_RESULT],       result,
+                                  emq_interned[EMQ_ATTEMPTS],     attempts,
+                                  emq_interned[EMQ_COMPLETED_AT], emq_timestamp_string(cmd, emq_now(cmd))};
+    emq_delete(cmd, result_key);
+    result_key->wrong_type = false;
+    emq_hset(cmd, result_key, pairs, 6);
+    emq_expire(cmd, result_key, ttl_ms);
+}
+
+int emq_complete(struct emq_cmd *cmd) {
+    enum { ACTIVE, JOB, ID, TOKEN, BASE, RESULT_TTL, RESULT };
+    RedisModuleString *id = cmd->argv[ID];
+    long long ttl_ms = 0, count;
+    struct emq_key *row = emq_open_arg(cmd, JOB, EMQ_HASH, true);
+    if (row->wrong_type) return emq_reply_error(cmd, emq_corrupt_row_error(id));
+    static const enum emq_interned_id fields[4] = {EMQ_ATTEMPTS, EMQ_GROUP, EMQ_PARENT, EMQ_WATCHERS};
+    RedisModuleString *values[4];
+    emq_hget4(cmd, row, fields, values);
+    RedisModuleString *attempts = values[0], *group = values[1], *parent_id = values[2], *watchers = values[3];
+    if (attempts == NULL) return emq_reply_int(cmd, 0);
+    if (!emq_token_matches(attempts, cmd->argv[TOKEN])) return emq_reply_stale(cmd);
+    if (emq_has_arg(cmd, RESULT_TTL) && !emq_int_arg(cmd, RESULT_TTL, "result_ttl_ms", 0, EMQ_MAX_INT, &ttl_ms)) {
+        return REDISMODULE_OK;
+    }
+    struct emq_key *active = emq_open_arg(cmd, ACTIVE, EMQ_ZSET, true);
+    struct emq_key *metrics = emq_queue_key(cmd, EMQ_KEY_COMPLETED);
+    struct emq_error error = emq_load_counter(cmd, metrics, emq_interned[EMQ_COUNT], &count);
+    if (error.code == EMQ_OK) error = emq_load_free_slots(cmd, active);
+
+    struct emq_lane_ref *lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
+    if (lane != NULL && lane->state.corrupt) return emq_reply_error(cmd, lane->error);
+    struct emq_parent parent = {0};
+    if (parent_id != NULL && error.code == EMQ_OK) {
+        error = emq_load_parent(cmd, parent_id, emq_hget(cmd, row, emq_interned[EMQ_PARENT_QUEUE]), &parent);
+    }
+    if (!emq_check_ack(cmd, active, id, lane, error)) return REDISMODULE_OK;
+    struct emq_key *result_key = ttl_ms > 0 ? open_result(cmd, row) : NULL;
+    /* An existing value of another type is overwritten, unless this command is using that key. */
+    if (result_key != NULL && result_key->handle == NULL) return emq_reply_error(cmd, emq_type_error(result_key));
+    if (!emq_begin_writes(cmd, 16)) return REDISMODULE_OK;
+
+    /* This is both the last check and the first write. */
+    if (!emq_end_lease(cmd, active, id, lane)) return emq_reply_not_held(cmd, lane);
+    RedisModuleString *result = emq_has_arg(cmd, RESULT) ? cmd->argv[RESULT] : NULL;
+    emq_delete_job(cmd, row);
+    if (result_key != NULL)
+        store_result(cmd, result_key, attempts, result != NULL ? result : emq_interned[EMQ_EMPTY], ttl_ms);
+    emq_hincr(cmd, metrics, emq_interned[EMQ_COUNT], count, 1);
+    emq_child_completed(cmd, &parent, id, result != NULL ? result : id);
+    struct emq_job_event event = {id, attempts, result != NULL ? result : emq_interned[EMQ_EMPTY], true};
+    emq_notify_watchers(cmd, watchers, &event);
+    emq_flush_lanes(cmd);
+    return emq_reply_int(cmd, 1);
+}
+
+/* ---- EMQ.COMPLETE_MANY ------------------------------------------------------------------------------------------- */
+
+enum { ACTIVE, BASE, JOBS, TOKEN = 1, RESULT_TTL, RESULT, ARGS_PER_JOB };
+
+enum verdict { COMPLETED, GONE, STALE, CORRUPT };
+
+struct completion {
+    struct emq_key *row, *result_key; /* result_key is NULL if no result is stored */
+    struct emq_lane_ref *lane;
+    RedisModuleString **args, *attempts, *watchers;
+    struct emq_parent *parent; /* may be NULL */
+    long long ttl_ms;
+    bool duplicate, leased;
+    enum verdict verdict;
+};
+
+struct batch {
+    struct completion jobs[EMQ_MAX_BATCH];
+    struct emq_parent parents[EMQ_MAX_BATCH];
+    RedisModuleString *leases[EMQ_MAX_BATCH];
+    struct emq_key *rows[EMQ_MAX_BATCH]; /* of completed jobs */
+    uint32_t count, parent_count, leased, completed;
+    struct emq_key *active;
+};
+
+static bool was_completed(const struct batch *batch, uint32_t pos) {
+    const struct emq_key *row = batch->jobs[pos].row;
+    if (!batch->jobs[pos].duplicate) return false;
+    for (uint32_t i = 0; i < pos; i++) {
+        if (batch->jobs[i].row == row && batch->jobs[i].verdict == COMPLETED) return true;
+    }
+    return false;
+}
+
+static bool is_ready(struct emq_cmd *cmd, const struct completion *completion) {
+    double score;
+    return emq_zscore(completion->lane != NULL ? completion->lane->set : emq_queue_key(cmd, EMQ_KEY_PENDING),
+                      *completion->args, &score);
+}
+
+static enum verdict check_completion(struct emq_cmd *cmd, struct batch *batch, uint32_t pos) {
+    struct completion *completion = &batch->jobs[pos];
+    struct emq_key *row = completion->row;
+    double score;
+    if (row->wrong_type) return CORRUPT;
+    static const enum emq_interned_id fields[4] = {EMQ_ATTEMPTS, EMQ_GROUP, EMQ_PARENT, EMQ_WATCHERS};
+    RedisModuleString *values[4];
+    emq_hget4(cmd, row, fields, values);
+    RedisModuleString *group = values[1], *parent_id = values[2];
+    completion->attempts = values[0];
+    completion->watchers = values[3];
+    if (completion->attempts == NULL || was_completed(batch, pos)) return GONE;
+    if (!emq_token_matches(completion->attempts, completion->args[TOKEN])) return STALE;
+    completion->lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
+    if (completion->lane != NULL && completion->lane->state.corrupt) return CORRUPT;
+    completion->leased = emq_zscore(batch->active, *completion->args, &score);
+    if (!completion->leased && !is_ready(cmd, completion)) return STALE;
+    if (parent_id == NULL) return COMPLETED;
+    completion->parent = &batch->parents[batch->parent_count++];
+    RedisModuleString *queue = emq_hget(cmd, row, emq_interned[EMQ_PARENT_QUEUE]);
+    return emq_load_parent(cmd, parent_id, queue, completion->parent).code == EMQ_OK ? COMPLETED : CORRUPT;
+}
+
+static void update_ready_set(struct emq_cmd *cmd, struct completion *completion) {
+    if (completion->leased) {
+        if (completion->lane != NULL) emq_adjust_in_flight(&completion->lane->state, -1);
+    } else if (completion->lane != NULL) {
+        emq_remove_from_lane(cmd, completion->lane, *completion->args);
+    } else {
+        emq_zrem(cmd, emq_queue_key(cmd, EMQ_KEY_PENDING), *completion->args);
+    }
+}
+
+static void publish_result(struct emq_cmd *cmd, struct completion *completion) {
+    RedisModuleString *id = *completion->args, *result = completion->args[RESULT];
+    if (completion->parent != NULL) {
+        emq_child_completed(cmd, completion->parent, id, emq_span_of(result).len > 0 ? result : id);
+    }
+    if (completion->result_key != NULL)
+        store_result(cmd, completion->result_key, completion->attempts, result, completion->ttl_ms);
+    struct emq_job_event event = {id, completion->attempts, result, true};
+    emq_notify_watchers(cmd, completion->watchers, &event);
+}
+
+static void write_batch(struct emq_cmd *cmd, struct batch *batch) {
+    emq_zrem_all(cmd, batch->active, batch->leases, batch->leased);
+    cmd->leases_ended = batch->leased;
+    emq_delete_jobs(cmd, batch->rows, batch->completed);
+    for (uint32_t i = 0; i < batch->count; i++) {
+        if (batch->jobs[i].verdict == COMPLETED) update_ready_set(cmd, &batch->jobs[i]);
+    }
+    for (uint32_t i = 0; i < batch->count; i++) {
+        if (batch->jobs[i].verdict == COMPLETED) publish_result(cmd, &batch->jobs[i]);
+    }
+}
+
+/* Replies and returns false if an argument is invalid. Corrupt data affects only the job it belongs to. */
+static bool plan_batch(struct emq_cmd *cmd, struct batch *batch) {
+    /* Open all rows first, so a repeated id is not confused with a job that is another job's parent. */
+    for (uint32_t pos = 0; pos < batch->count; pos++) {
+        struct completion *completion = &batch->jobs[pos];
+        *completion = (struct completion){.args = cmd->argv + JOBS + (size_t)pos * ARGS_PER_JOB};
+        completion->row = emq_batch_row(cmd, JOBS + (int)pos * ARGS_PER_JOB, true, &completion->duplicate);
+    }
+    for (uint32_t pos = 0; pos < batch->count; pos++) {
+        struct completion *completion = &batch->jobs[pos];
+        int ttl_pos = JOBS + (int)pos * ARGS_PER_JOB + RESULT_TTL;
+        if (emq_has_arg(cmd, ttl_pos) &&
+            !emq_int_arg(cmd, ttl_pos, "result_ttl_ms", 0, EMQ_MAX_INT, &completion->ttl_ms)) {
+            return false;
+        }
+        completion->verdict = check_completion(cmd, batch, pos);
+        if (completion->verdict == COMPLETED && completion->ttl_ms > 0) {
+            completion->result_key = open_result(cmd, completion->row);
+            if (completion->result_key->handle == NULL) completion->verdict = CORRUPT; /* in use as another type */
+        }
+        if (completion->verdict != COMPLETED) continue;
+        batch->rows[batch->completed++] = completion->row;
+        if (completion->leased) batch->leases[batch->leased++] = *completion->args;
+    }
+    return true;
+}
+
+static int reply_verdicts(struct emq_cmd *cmd, const struct batch *batch) {
+    static const struct emq_span names[] = {
+        [COMPLETED] = {"completed", 9}, [GONE] = {"gone", 4}, [STALE] = {"stale", 5}, [CORRUPT] = {"broken", 6}};
+    RedisModule_ReplyWithArray(cmd->ctx, (long)batch->count);
+    for (uint32_t i = 0; i < batch->count; i++) {
+        struct emq_span name = names[batch->jobs[i].verdict];
+        RedisModule_ReplyWithStringBuffer(cmd->ctx, name.ptr, name.len);
+    }
+    return REDISMODULE_OK;
+}
+
+int emq_complete_many(struct emq_cmd *cmd) {
+    struct batch batch;
+    long long counter;
+    batch.parent_count = batch.leased = batch.completed = 0;
+    if (!emq_batch_count(cmd, JOBS, ARGS_PER_JOB, &batch.count)) return REDISMODULE_OK;
+    struct emq_key *active = batch.active = emq_open_arg(cmd, ACTIVE, EMQ_ZSET, true);
+    struct emq_key *metrics = emq_queue_key(cmd, EMQ_KEY_COMPLETED), *pending = emq_queue_key(cmd, EMQ_KEY_PENDING);
+    struct emq_error counter_error = emq_load_counter(cmd, metrics, emq_interned[EMQ_COUNT], &counter);
+    if (pending->wrong_type) return emq_reply_error(cmd, emq_type_error(pending));
+    /* A corrupt wake list does not fail the batch, but a corrupt active set does. */
+    struct emq_error limit_error = emq_load_free_slots(cmd, active);
+    if (active->wrong_type && (batch.count > 0 || limit_error.code != EMQ_OK))
+        return emq_reply_error(cmd, emq_type_error(active));
+    if (!plan_batch(cmd, &batch)) return REDISMODULE_OK;
+    if (!emq_begin_writes(cmd, 8 * (size_t)batch.parent_count + 2 * (size_t)batch.completed + 8)) return REDISMODULE_OK;
+    if (batch.completed == 0) return reply_verdicts(cmd, &batch);
+
+    write_batch(cmd, &batch);
+    if (counter_error.code == EMQ_OK) emq_hincr(cmd, metrics, emq_interned[EMQ_COUNT], counter, batch.completed);
+    emq_flush_lanes(cmd);
+    return reply_verdicts(cmd, &batch);
+}

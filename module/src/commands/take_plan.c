@@ -1,0 +1,365 @@
+/* The read phase of EMQ.TAKE, which connects the policy layer to the keyspace. See take_plan.h. */
+#include "commands/take_plan.h"
+
+#include <string.h>
+
+#include "core/context.h"
+#include "core/memory.h"
+#include "core/reply.h"
+#include "core/text.h"
+#include "policy/interleave.h"
+#include "queue/lane_state.h"
+#include "storage/keys.h"
+#include "storage/rows.h"
+#include "util/min.h"
+#include "util/parse.h"
+
+#define MAX_WEIGHT 1000 /* stored weights and quotas are clamped to this */
+
+RedisModuleString *take_field_name(struct take *take, int field) {
+    static const char *const names[FIELD_COUNT] = {[FIELD_FLAT] = "flat", [FIELD_TURN] = "turn", [FIELD_LEFT] = "left"};
+    if (take->field_names[field] == NULL) {
+        take->field_names[field] =
+            emq_own(take->cmd, RedisModule_CreateString(NULL, names[field], strlen(names[field])));
+    }
+    return take->field_names[field];
+}
+
+/* ---- Reading jobs for policy/interleave.h ------------------------------------------------------------------------ */
+
+/* Reads from the head use the set's iterator. It cannot seek by rank, so reads from the middle use ZRANGE. */
+static RedisModuleString *next_id(struct take_cursor *cursor) {
+    RedisModuleKey *set = cursor->set->handle;
+    double score;
+    if (set == NULL) return NULL;
+    if (!cursor->iterating) {
+        cursor->iterating = true;
+        RedisModule_ZsetFirstInScoreRange(set, REDISMODULE_NEGATIVE_INFINITE, REDISMODULE_POSITIVE_INFINITE, 0, 0);
+    } else {
+        RedisModule_ZsetRangeNext(set);
+    }
+    if (RedisModule_ZsetRangeEndReached(set)) return NULL;
+    return emq_own(cursor->take->cmd, RedisModule_ZsetRangeCurrentElement(set, &score));
+}
+
+static RedisModuleCallReply *zrange(struct take_cursor *cursor, long long first, long long last) {
+    return RedisModule_Call(cursor->take->cmd->ctx, "ZRANGE", "!sll", cursor->set->name, first, last);
+}
+
+static RedisModuleString *id_from_reply(struct take_cursor *cursor, RedisModuleCallReply *ids, long long pos) {
+    if (ids == NULL || RedisModule_CallReplyType(ids) != REDISMODULE_REPLY_ARRAY) return NULL;
+    RedisModuleCallReply *id = RedisModule_CallReplyArrayElement(ids, (size_t)pos);
+    return id == NULL ? NULL : emq_own(cursor->take->cmd, RedisModule_CreateStringFromCallReply(id));
+}
+
+static bool is_in_page(const struct take_cursor *cursor, long long pos) {
+    return cursor->page != NULL && pos >= cursor->page_start && pos < cursor->page_end;
+}
+
+static RedisModuleString *id_from_page(struct take_cursor *cursor, long long pos) {
+    enum { MAX_PAGE_SIZE = 500 };
+    if (!is_in_page(cursor, pos)) {
+        if (cursor->page != NULL) RedisModule_FreeCallReply(cursor->page);
+        cursor->page_size = cursor->page_size == 0 ? EMQ_LINEAR_SEARCH : emq_min(2 * cursor->page_size, MAX_PAGE_SIZE);
+        cursor->page_start = pos;
+        cursor->page_end = pos + cursor->page_size;
+        cursor->page = zrange(cursor, pos, cursor->page_end - 1);
+    }
+    return id_from_reply(cursor, cursor->page, pos - cursor->page_start);
+}
+
+static enum emq_head classify_job(void *context, long long pos, int slot) {
+    struct take_cursor *cursor = context;
+    struct take *take = cursor->take;
+    if (cursor->base.interleaver.run_start >= 0 && pos >= cursor->base.interleaver.run_start)
+        cursor->paged_from = cursor->base.interleaver.run_start;
+    bool paged = cursor->paged_from >= 0 && pos >= cursor->paged_from;
+    RedisModuleString *id = paged ? id_from_page(cursor, pos) : next_id(cursor);
+    struct emq_ready_job *job = &cursor->slot[slot];
+    job->id = id;
+    if (id == NULL) return EMQ_HEAD_NONE;
+    return emq_classify_head(take->cmd, id, cursor->group, job, &take->skipped);
+}
+
+static bool is_fresh(void *context, long long pos) {
+    struct take_cursor *cursor = context;
+    struct emq_cmd *cmd = cursor->take->cmd;
+    RedisModuleString *id;
+    /* The first call fetches a page that covers the linear search. Binary search fetches single ids. */
+    if (cursor->page == NULL || is_in_page(cursor, pos)) {
+        id = id_from_page(cursor, pos);
+    } else {
+        RedisModuleCallReply *reply = zrange(cursor, pos, pos);
+        id = id_from_reply(cursor, reply, 0);
+        if (reply != NULL) RedisModule_FreeCallReply(reply);
+    }
+    if (id == NULL) return true;
+    struct emq_key *row = emq_open_row(cmd, emq_span_of(id));
+    long long attempt_count, uncounted;
+    if (!emq_to_counter(emq_hget(cmd, row, emq_interned[EMQ_ATTEMPTS]), 0, &attempt_count)) attempt_count = 0;
+    if (!emq_to_counter(emq_hget(cmd, row, emq_interned[EMQ_UNSPENT]), 0, &uncounted)) uncounted = 0;
+    return attempt_count <= uncounted;
+}
+
+static void remove_job(void *context, int slot, bool served) {
+    struct take_cursor *cursor = context;
+    struct take *take = cursor->take;
+    struct emq_ready_job *job = &cursor->slot[slot];
+    if (served && take->served < EMQ_MAX_CLAIM) take->jobs[take->served++] = *job;
+    if (job->id == NULL || take->removal_count == EMQ_MAX_ROWS) return;
+    take->removals[take->removal_count] = (struct removal){job->id, END_OF_LIST};
+    if (cursor->first == END_OF_LIST) {
+        cursor->first = take->removal_count;
+    } else {
+        take->removals[cursor->last].next = take->removal_count;
+    }
+    cursor->last = take->removal_count++;
+}
+
+static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job};
+
+/* ---- Opening lanes for policy/rotation.h ------------------------------------------------------------------------- */
+
+static void cursor_init(struct take *take, struct take_cursor *cursor, struct emq_lane *lane, struct emq_key *set,
+                        RedisModuleString *group, bool fresh_next) {
+    cursor->base = (struct emq_lane_cursor){.lane = lane, .weight = 1, .is_flat = group == NULL};
+    emq_interleaver_init(&cursor->base.interleaver, &READER, cursor, lane->depth, fresh_next);
+    cursor->take = take;
+    cursor->set = set;
+    cursor->group = group;
+    cursor->was_fresh_next = fresh_next;
+    cursor->iterating = false;
+    cursor->paged_from = -1;
+    cursor->page = NULL;
+    cursor->page_start = cursor->page_end = cursor->page_size = 0;
+    cursor->first = cursor->last = END_OF_LIST;
+}
+
+static struct emq_lane_cursor *open_lane(void *context, long long pos) {
+    struct take *take = context;
+    struct emq_cmd *cmd = take->cmd;
+    RedisModuleString *group = emq_own(cmd, RedisModule_ListGet(take->ring->handle, (long)pos));
+    if (group == NULL) return NULL;
+    struct emq_lane_ref *lane = emq_load_ring_lane(cmd, group);
+    if (lane->visited) return NULL;
+    lane->visited = true;
+    if (take->visited % CURSORS_PER_CHUNK == 0) {
+        struct take_cursor *chunk = emq_try_alloc(CURSORS_PER_CHUNK * sizeof *chunk);
+        if (chunk == NULL) {
+            emq_set_out_of_memory(cmd);
+            return NULL;
+        }
+        take->cursors[take->visited / CURSORS_PER_CHUNK] = chunk;
+    }
+    struct take_cursor *cursor = take_cursor_at(take, take->visited++);
+    cursor_init(take, cursor, &lane->state, lane->set, lane->group, emq_sismember(cmd, take->fresh_next_key, group));
+    long long weight;
+    if (emq_to_counter(emq_hget(cmd, take->weights, group), 1, &weight) && weight > 1) {
+        cursor->base.weight = emq_min(weight, MAX_WEIGHT);
+    }
+    cursor->base.resumes = take->stored[FIELD_TURN] != NULL && emq_equal(group, take->stored[FIELD_TURN]);
+    return &cursor->base;
+}
+
+/* ---- Planning ---------------------------------------------------------------------------------------------------- */
+
+/* The `rota` hash stores what the ring cannot: the flat set's position and any interrupted turn. */
+static struct emq_error load_rotation(struct take *take, struct emq_rotation *rotation) {
+    struct emq_cmd *cmd = take->cmd;
+    if (emq_is_absent(take->rotation_key) && emq_is_absent(take->fresh_next_key)) return EMQ_NO_ERROR;
+    if (take->rotation_key->wrong_type) return emq_type_error(take->rotation_key);
+    if (take->fresh_next_key->wrong_type) return emq_type_error(take->fresh_next_key);
+    for (int field = 0; field < FIELD_COUNT; field++) {
+        take->stored[field] = emq_hget(cmd, take->rotation_key, take_field_name(take, field));
+    }
+    long long number;
+    if (take->stored[FIELD_FLAT] != NULL && emq_to_counter(take->stored[FIELD_FLAT], 0, &number) && number >= 0) {
+        rotation->flat_pos = emq_min(number, rotation->length);
+    }
+    bool resumes = take->stored[FIELD_TURN] != NULL && take->stored[FIELD_LEFT] != NULL &&
+                   emq_to_counter(take->stored[FIELD_LEFT], 0, &number);
+    rotation->resumed_quota = resumes && number >= 1 ? emq_min(number, MAX_WEIGHT) : 0;
+    return EMQ_NO_ERROR;
+}
+
+static struct emq_error plan_jobs(struct take *take) {
+    struct emq_cmd *cmd = take->cmd;
+    long long capacity = take->capacity, reads_left = capacity + EMQ_EXTRA_READS;
+    take->rotation_key = emq_open_in_queue(cmd, "rota", EMQ_HASH, true);
+    take->fresh_next_key = emq_open_in_queue(cmd, "fresh_next", EMQ_SET, false);
+    if (take->ring->wrong_type) return emq_type_error(take->ring);
+    if (take->pending->wrong_type) return emq_type_error(take->pending);
+    struct emq_rotation *rotation = &take->rotation;
+    emq_rotation_init(rotation, open_lane, take, &take->flat.base, emq_length(take->ring), capacity);
+    struct emq_error error = load_rotation(take, rotation);
+    if (error.code != EMQ_OK) return error;
+    take->flat_lane = (struct emq_lane){.depth = emq_length(take->pending)};
+    bool fresh_next = emq_sismember(cmd, take->fresh_next_key, emq_interned[EMQ_EMPTY]);
+    cursor_init(take, &take->flat, &take->flat_lane, take->pending, NULL, fresh_next);
+    if (rotation->length > 0) take->weights = emq_open_in_queue(cmd, "gweight", EMQ_HASH, false);
+    emq_plan_rotation(rotation, &reads_left);
+    take->ring_left = rotation->length - rotation->popped + rotation->tail_count;
+    take->flat_left = take->flat_lane.depth;
+    take->corrupt_lanes = rotation->corrupt_lanes;
+    return take->skipped.count > 0 ? emq_plan_skipped(cmd, &take->skipped) : EMQ_NO_ERROR;
+}
+
+bool take_has_more(const struct take *take) {
+    return take->flat_left + take->ring_left > take->corrupt_lanes &&
+           !(take->queue_limit > 0 && take->served >= take->free_slots);
+}
+
+/* Return the lowest score of at least `from`, or infinity if there is none or the key has the wrong type. */
+static double first_score(struct emq_key *set, double from) {
+    double score = REDISMODULE_POSITIVE_INFINITE;
+    if (emq_length(set) == 0) return score;
+    RedisModule_ZsetFirstInScoreRange(set->handle, from, REDISMODULE_POSITIVE_INFINITE, 0, 0);
+    if (!RedisModule_ZsetRangeEndReached(set->handle)) {
+        RedisModule_FreeString(NULL, RedisModule_ZsetRangeCurrentElement(set->handle, &score));
+    }
+    RedisModule_ZsetRangeStop(set->handle);
+    return score;
+}
+
+/* Return when the next schedule or repeatable job is due. Entries more than a minute overdue are ignored, so one
+ * that no worker can fire does not stop all workers from parking. */
+static double next_schedule_time(struct emq_cmd *cmd) {
+    enum { MAX_OVERDUE_MS = 60000 };
+    double from = (double)(emq_now(cmd) - MAX_OVERDUE_MS);
+    double schedules = first_score(emq_open_in_queue(cmd, "schedules", EMQ_ZSET, false), from);
+    double repeats = first_score(emq_open_in_queue(cmd, "repeat", EMQ_ZSET, false), from);
+    return schedules < repeats ? schedules : repeats;
+}
+
+static struct emq_error load_parking(struct take *take) {
+    struct emq_cmd *cmd = take->cmd;
+    struct emq_span watch = EMQ_EMPTY_SPAN;
+    struct emq_key *schedule = emq_open_in_queue(cmd, "schedule", EMQ_ZSET, false);
+    if (schedule->wrong_type) return emq_type_error(schedule);
+    double due = first_score(schedule, REDISMODULE_NEGATIVE_INFINITE), repeats = next_schedule_time(cmd);
+    double expiry = first_score(take->active, REDISMODULE_NEGATIVE_INFINITE);
+    if (expiry < due) due = expiry;
+    if (repeats < due) due = repeats;
+    if (take->served > 0 && (double)(emq_now(cmd) + take->lease_ms) < due)
+        due = (double)(emq_now(cmd) + take->lease_ms);
+    if (take->watcher.len > 0) {
+        take->watch = emq_open_in_queue(cmd, "watch", EMQ_STRING, true);
+        if (take->watch->wrong_type) return emq_type_error(take->watch);
+        if (!emq_is_absent(take->watch)) {
+            watch.ptr = RedisModule_StringDMA(take->watch->handle, &watch.len, REDISMODULE_READ);
+            if (watch.ptr == NULL) watch = EMQ_EMPTY_SPAN;
+        }
+    }
+    take->parking = emq_plan_parking(due, emq_now(cmd), take->max_wait_ms, take->watcher, watch);
+    return EMQ_NO_ERROR;
+}
+
+/* ---- Steps of a take --------------------------------------------------------------------------------------------- */
+
+static bool parse_watcher(struct take *take) {
+    enum { MAX_LEN = 64 };
+    if (!emq_has_arg(take->cmd, TAKE_WATCHER)) return true;
+    take->watcher = emq_arg(take->cmd, TAKE_WATCHER);
+    bool valid = take->watcher.len <= MAX_LEN;
+    for (size_t i = 0; valid && i < take->watcher.len; i++) {
+        valid = take->watcher.ptr[i] >= '!' && take->watcher.ptr[i] <= '~';
+    }
+    if (!valid) {
+        emq_reply_error_text(take->cmd, "ERR watcher must be 1 to 64 printable ASCII characters without spaces");
+    }
+    return valid;
+}
+
+static bool parse_numbers(struct take *take) {
+    struct emq_cmd *cmd = take->cmd;
+    enum { HOUR_MS = 3600000 };
+    return emq_int_arg(cmd, TAKE_LEASE, "lease_ms", 1, EMQ_MAX_INT, &take->lease_ms) &&
+           (!emq_has_arg(cmd, TAKE_SIZE) || emq_int_arg(cmd, TAKE_SIZE, "size", 1, EMQ_MAX_INT, &take->size)) &&
+           (!emq_has_arg(cmd, TAKE_PARK) || emq_int_arg(cmd, TAKE_PARK, "park_ms", 1, HOUR_MS, &take->max_wait_ms)) &&
+           (TAKE_BLOCK >= cmd->argc || emq_int_arg(cmd, TAKE_BLOCK_MS, "BLOCK", 1, HOUR_MS, &take->block_ms));
+}
+
+bool take_parse_args(struct take *take) {
+    if (!parse_numbers(take)) return false;
+    take->size = emq_min(take->size, EMQ_MAX_CAPACITY);
+    if (emq_has_arg(take->cmd, TAKE_WAKEUPS)) take->wakeups = emq_arg(take->cmd, TAKE_WAKEUPS);
+    return parse_watcher(take);
+}
+
+static struct emq_error load_and_plan(struct take *take, bool *paused) {
+    struct emq_cmd *cmd = take->cmd;
+    struct emq_key *meta = emq_open_arg(cmd, TAKE_META, EMQ_HASH, false);
+    struct emq_error error = emq_type_error(meta);
+    *paused = error.code == EMQ_OK && emq_hget(cmd, meta, emq_interned[EMQ_PAUSED_FIELD]) != NULL;
+    if (*paused) return error;
+    take->active = emq_open_arg(cmd, TAKE_ACTIVE, EMQ_ZSET, true);
+    take->wake = emq_open_arg(cmd, TAKE_WAKE, EMQ_LIST, true);
+    if (error.code == EMQ_OK) error = emq_type_error(take->active);
+    if (error.code == EMQ_OK) error = emq_type_error(take->wake);
+    if (error.code == EMQ_OK) {
+        take->queue_limit = emq_queue_limit(cmd, meta);
+        take->free_slots = take->queue_limit - emq_length(take->active);
+        take->capacity = take->queue_limit > 0 ? emq_min(take->size, take->free_slots) : take->size;
+    }
+    if (error.code == EMQ_OK && take->capacity > 0) {
+        take->ring = emq_open_arg(cmd, TAKE_RING, EMQ_LIST, true);
+        take->pending = emq_open_arg(cmd, TAKE_PENDING, EMQ_ZSET, true);
+        error = plan_jobs(take);
+    }
+    return error;
+}
+
+static void cursor_close(struct take_cursor *cursor) {
+    if (cursor->iterating) RedisModule_ZsetRangeStop(cursor->set->handle);
+    if (cursor->page != NULL) RedisModule_FreeCallReply(cursor->page);
+    cursor->iterating = false;
+    cursor->page = NULL;
+}
+
+enum take_status take_plan(struct take *take) {
+    bool paused;
+    struct emq_error error = load_and_plan(take, &paused);
+    for (uint32_t i = 0; i < take->visited; i++) cursor_close(take_cursor_at(take, i));
+    cursor_close(&take->flat);
+    if (emq_reply_if_out_of_memory(take->cmd)) return TAKE_FAILED;
+    if (paused) return TAKE_PAUSED;
+    if (error.code == EMQ_OK) return TAKE_PLANNED;
+    emq_reply_error(take->cmd, error);
+    return TAKE_FAILED;
+}
+
+bool take_begin_writes(struct take *take) {
+    enum { BOOKKEEPING_STRINGS = 16 };
+    return emq_begin_writes(take->cmd, emq_claim_string_count(take->served, &take->skipped) + BOOKKEEPING_STRINGS);
+}
+
+bool take_plan_parking(struct take *take) {
+    struct emq_error error = EMQ_NO_ERROR;
+    if (take->served < take->size && !take_has_more(take)) error = load_parking(take);
+    if (error.code != EMQ_OK) emq_reply_error(take->cmd, error);
+    return error.code == EMQ_OK && take_begin_writes(take);
+}
+
+/* The struct is large, so its arrays are deliberately left uninitialized. */
+void take_init(struct take *take, struct emq_cmd *cmd) {
+    take->cmd = cmd;
+    take->size = 1;
+    take->max_wait_ms = 1000;
+    take->block_ms = take->waited_ms = 0;
+    take->has_waited = false;
+    take->wakeups = take->watcher = EMQ_EMPTY_SPAN;
+    take->capacity = take->ring_left = take->flat_left = take->corrupt_lanes = 0;
+    take->parking = (struct emq_parking){false, 0, false, false, 0};
+    take->watch = NULL;
+    take->flat.iterating = false;
+    take->flat.page = NULL;
+    take->visited = take->served = take->removal_count = 0;
+    take->skipped.count = take->skipped.relocated = 0;
+    memset(take->stored, 0, sizeof take->stored);
+    memset(take->field_names, 0, sizeof take->field_names);
+}
+
+void take_free(struct take *take) {
+    for (uint32_t i = 0; i < take->visited; i += CURSORS_PER_CHUNK)
+        RedisModule_Free(take->cursors[i / CURSORS_PER_CHUNK]);
+}

@@ -1,0 +1,97 @@
+/* Replies, and checks that reply on failure. See reply.h. */
+#include "core/reply.h"
+
+#include <stdio.h>
+#include <string.h>
+
+#include "core/context.h"
+#include "core/memory.h"
+#include "util/parse.h"
+
+int emq_reply_int(struct emq_cmd *cmd, long long number) {
+    return emq_reply_if_out_of_memory(cmd) ? REDISMODULE_OK : RedisModule_ReplyWithLongLong(cmd->ctx, number);
+}
+
+int emq_reply_status(struct emq_cmd *cmd, const char *status) {
+    if (emq_reply_if_out_of_memory(cmd)) return REDISMODULE_OK;
+    RedisModule_ReplyWithArray(cmd->ctx, 1);
+    return RedisModule_ReplyWithStringBuffer(cmd->ctx, status, strlen(status));
+}
+
+/* Keys and ids are truncated to this length in error messages. */
+#define MAX_QUOTED_BYTES 512
+
+int emq_reply_error_text(struct emq_cmd *cmd, const char *text) {
+    if (cmd->out_of_memory) text = "OOM memory allocation failed; no changes were made";
+    char safe[4 * MAX_QUOTED_BYTES];
+    size_t len = 0;
+    for (; text[len] != '\0' && len + 1 < sizeof safe; len++) {
+        safe[len] = text[len] == '\r' || text[len] == '\n' ? ' ' : text[len];
+    }
+    safe[len] = '\0';
+    return RedisModule_ReplyWithError(cmd->ctx, safe);
+}
+
+/* These messages are part of the wire format and must match the Lua scripts. */
+static size_t format_error(struct emq_error error, char *text, size_t capacity) {
+    int key = (int)(error.key.len < MAX_QUOTED_BYTES ? error.key.len : MAX_QUOTED_BYTES);
+    int field = (int)(error.field.len < MAX_QUOTED_BYTES ? error.field.len : MAX_QUOTED_BYTES);
+    int len = 0;
+    switch (error.code) {
+    case EMQ_WRONG_TYPE:
+        len = snprintf(text, capacity, "WRONGTYPE the key %.*s holds a value of another type", key, error.key.ptr);
+        break;
+    case EMQ_FIELD_NOT_INTEGER:
+        len = snprintf(text, capacity, "ERR the field %.*s of %.*s is not a whole number", field, error.field.ptr, key,
+                       error.key.ptr);
+        break;
+    case EMQ_KEY_NOT_INTEGER:
+        len = snprintf(text, capacity, "ERR %.*s is not a whole number", key, error.key.ptr);
+        break;
+    case EMQ_CORRUPT_ROW:
+        len = snprintf(text, capacity, "WRONGTYPE the row of %.*s is not a hash", key, error.key.ptr);
+        break;
+    case EMQ_OK:
+        break;
+    }
+    return len < 0 ? 0 : (size_t)len < capacity ? (size_t)len : capacity - 1;
+}
+
+int emq_reply_error(struct emq_cmd *cmd, struct emq_error error) {
+    char text[3 * MAX_QUOTED_BYTES] = "";
+    format_error(error, text, sizeof text);
+    return emq_reply_error_text(cmd, text);
+}
+
+RedisModuleString *emq_error_string(struct emq_cmd *cmd, struct emq_error error) {
+    char text[3 * MAX_QUOTED_BYTES] = "";
+    size_t len = format_error(error, text, sizeof text);
+    return emq_own(cmd, RedisModule_CreateString(NULL, text, len));
+}
+
+int emq_reply_stale(struct emq_cmd *cmd) {
+    return emq_reply_error_text(cmd, "EMQSTALE the token is not the current one, or the job is not leased");
+}
+
+bool emq_reply_if_out_of_memory(struct emq_cmd *cmd) {
+    if (cmd->out_of_memory) emq_reply_error_text(cmd, "");
+    return cmd->out_of_memory;
+}
+
+bool emq_int_arg(struct emq_cmd *cmd, int pos, const char *name, long long min, long long max, long long *number) {
+    struct emq_span text = emq_arg(cmd, pos);
+    if (emq_parse_int(text.ptr, text.len, min, max, number)) return true;
+    char message[160];
+    snprintf(message, sizeof message, "ERR %s must be a whole number from %lld to %lld", name, min, max);
+    emq_reply_error_text(cmd, message);
+    return false;
+}
+
+bool emq_has_arg(const struct emq_cmd *cmd, int pos) { return pos < cmd->argc && emq_arg(cmd, pos).len > 0; }
+
+bool emq_begin_writes(struct emq_cmd *cmd, size_t strings) {
+    emq_reserve_for_writes(cmd, strings);
+    if (emq_reply_if_out_of_memory(cmd)) return false;
+    cmd->writing = true;
+    return true;
+}

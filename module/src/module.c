@@ -1,0 +1,241 @@
+/* The module's entry point and command table. See ../README.md for an overview.
+ *
+ * EMQ.<NAME> has the same keys, arguments, replies and effects as the Lua script of that name. The module uses only
+ * built-in data types and replicates as built-in commands, so replicas and AOF files do not need it, and it can be
+ * removed with jobs in any state. */
+#include <stdio.h>
+#include <string.h>
+
+#include "access/cluster.h"
+#include "access/validate.h"
+#include "commands/claim.h"
+#include "commands/complete.h"
+#include "commands/enqueue.h"
+#include "commands/lease.h"
+#include "commands/maintenance.h"
+#include "commands/retry.h"
+#include "commands/take.h"
+#include "commands/take_block.h"
+#include "commands/wake.h"
+#include "core/context.h"
+#include "core/text.h"
+#include "core/types.h"
+
+#define RO (REDISMODULE_CMD_KEY_RO | REDISMODULE_CMD_KEY_ACCESS)
+#define RW (REDISMODULE_CMD_KEY_RW | REDISMODULE_CMD_KEY_ACCESS | REDISMODULE_CMD_KEY_UPDATE)
+#define NOT_KEY (REDISMODULE_CMD_KEY_RO | REDISMODULE_CMD_KEY_NOT_KEY) /* only selects the cluster slot */
+
+/* X(command, name, flags, min_args, max_args, args_per_job, keys, keys_usage, args, summary) */
+#define EMQ_COMMANDS(X)                                                                                                \
+    X("EMQ.ENQUEUE", enqueue, "write deny-oom fast", 2, 3, 0, KEYS({"job", RW}, {"pending", RW}, {"wake", RW}),        \
+      "job pending [wake]", "id payload [max_attempts]", "Enqueues a job.")                                            \
+    X("EMQ.GENQUEUE", genqueue, "write deny-oom fast", 3, 4, 0,                                                        \
+      KEYS({"job", RW}, {"lane", RW}, {"ring", RW}, {"paused", RO}, {"glimit", RO}, {"gactive", RW}, {"wake", RW},     \
+           {"lanes", RW}),                                                                                             \
+      "job lane ring paused glimit gactive wake [lanes]", "id payload group [max_attempts]",                           \
+      "Enqueues a job in a lane.")                                                                                     \
+    X("EMQ.CLAIM", claim, "write fast", 1, 1, 0, KEYS({"pending", RW}, {"active", RW}, {"base", NOT_KEY}),             \
+      "pending active base", "lease_ms", "Leases the oldest ready job of the flat set.")                               \
+    X("EMQ.GCLAIM", gclaim, "write fast", 2, 2, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                   \
+      "ring active [meta]", "base lease_ms", "Leases the oldest job of the next lane.")                                \
+    X("EMQ.GWCLAIM", gwclaim, "write", 2, 2, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                      \
+      "ring active [meta]", "base lease_ms", "Leases jobs from the next lane, up to its weight.")                      \
+    X("EMQ.GBCLAIM", gbclaim, "write", 2, 3, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                      \
+      "ring active [meta]", "base lease_ms [cap]", "Leases a batch of jobs from the next lane.")                       \
+    X("EMQ.CLAIM_MANY", claim_many, "write", 2, 2, 0,                                                                  \
+      KEYS({"pending", RW}, {"active", RW}, {"meta", RO}, {"dead", RW}, {"base", NOT_KEY}),                            \
+      "pending active meta dead base", "lease_ms size", "Leases the oldest ready jobs of the flat set.")               \
+    X("EMQ.TAKE", take, "write blocking", 2, 5, 0,                                                                     \
+      KEYS({"ring", RW}, {"pending", RW}, {"active", RW}, {"meta", RO}, {"wake", RW}, {"dead", RW},                    \
+           {"base", NOT_KEY}),                                                                                         \
+      "ring pending active meta wake dead base", "lease_ms size [worth] [watcher] [park_ms]",                          \
+      "Leases jobs from the lanes and the flat set in weighted round-robin order.")                                    \
+    X("EMQ.WAKE", wake, "write fast", 1, 2, 0, KEYS({"wake", RW}, {"ring", RO}, {"pending", RO}, {"base", NOT_KEY}),   \
+      "wake ring pending base", "worth [watcher]", "Forwards the wake-up of a worker that stops waiting.")             \
+    X("EMQ.COMPLETE", complete, "write fast", 3, 5, 0, KEYS({"active", RW}, {"job", RW}), "active job",                \
+      "id token base [result_ttl_ms] [result]", "Completes a job.")                                                    \
+    X("EMQ.RETRY", retry, "write fast", 6, 6, 0, KEYS({"active", RW}, {"schedule", RW}, {"dead", RW}, {"job", RW}),    \
+      "active schedule dead job", "id token delay_ms max_attempts reason base",                                        \
+      "Schedules a retry of a failed job, or dead-letters it.")                                                        \
+    X("EMQ.RELEASE", release, "write fast", 2, 3, 0, KEYS({"active", RW}, {"job", RW}, {"base", NOT_KEY}),             \
+      "active job base", "id token [unbegun]", "Requeues a job without counting the attempt.")                         \
+    X("EMQ.EXTEND", extend, "write fast", 3, 3, 0, KEYS({"active", RW}, {"job", RO}), "active job",                    \
+      "id token lease_ms", "Extends the lease of a job.")                                                              \
+    X("EMQ.ENQUEUE_MANY", enqueue_many, "write deny-oom", 0, 0, 4, KEYS({"pending", RW}, {"base", NOT_KEY}),           \
+      "pending base", "{id payload max_attempts group}", "Enqueues a batch of jobs.")                                  \
+    X("EMQ.COMPLETE_MANY", complete_many, "write", 0, 0, 4, KEYS({"active", RW}, {"base", NOT_KEY}), "active base",    \
+      "{id token result_ttl_ms result}", "Completes a batch of jobs.")                                                 \
+    X("EMQ.EXTEND_MANY", extend_many, "write", 2, 0, 2, KEYS({"active", RW}), "active", "base lease_ms {id token}",    \
+      "Extends a batch of leases to the same deadline.")                                                               \
+    X("EMQ.PROMOTE", promote, "write", 1, 2, 0, KEYS({"schedule", RW}, {"pending", RW}), "schedule pending",           \
+      "base [limit]", "Makes due jobs ready.")                                                                         \
+    X("EMQ.REAP", reap, "write", 1, 5, 0, KEYS({"active", RW}, {"pending", RW}), "active pending",                     \
+      "base [limit] [max_attempts] [naming] [begins]", "Recovers jobs whose lease expired.")
+
+/* Each command needs its own entry point, because the server passes no user data to it. */
+static int run(RedisModuleCtx *ctx, RedisModuleString **argv, int argc, int index);
+
+#define KEYS(...) {__VA_ARGS__}
+#define EMQ_INDEX(command, name, ...) N_##name,
+enum { EMQ_COMMANDS(EMQ_INDEX) COMMAND_COUNT };
+#define EMQ_ENTRY(command, name, ...)                                                                                  \
+    static int enter_##name(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) {                                 \
+        return run(ctx, argv, argc, N_##name);                                                                         \
+    }
+EMQ_COMMANDS(EMQ_ENTRY)
+#define EMQ_SPEC(command_, name_, flags_, min_, max_, per_job_, keys_, usage_, args_, summary_)                        \
+    {.command = command_,                                                                                              \
+     .name = #name_,                                                                                                   \
+     .run = enter_##name_,                                                                                             \
+     .body = emq_##name_,                                                                                              \
+     .flags = flags_,                                                                                                  \
+     .keys = keys_,                                                                                                    \
+     .args = args_,                                                                                                    \
+     .keys_usage = usage_,                                                                                             \
+     .min_args = min_,                                                                                                 \
+     .max_args = max_,                                                                                                 \
+     .args_per_job = per_job_,                                                                                         \
+     .summary = summary_,                                                                                              \
+     .blocks = N_##name_ == N_take,                                                                                    \
+     .declares_all_keys = N_##name_ == N_enqueue || N_##name_ == N_extend},
+static struct emq_spec SPECS[COMMAND_COUNT] = {EMQ_COMMANDS(EMQ_SPEC)};
+
+static int run(RedisModuleCtx *ctx, RedisModuleString **argv, int argc, int index) {
+    const struct emq_spec *spec = &SPECS[index];
+    struct emq_cmd cmd;
+    emq_cmd_init(&cmd, ctx, spec, argv + 1, argc - 1);
+    if (emq_validate_call(&cmd)) spec->body(&cmd);
+    emq_cmd_free(&cmd);
+    return REDISMODULE_OK;
+}
+
+/* ---- Metadata for COMMAND INFO, COMMAND DOCS and ACLs ------------------------------------------------------------ */
+
+/* Split a usage string such as "id payload [max_attempts]" in place, and return the argument count. */
+static int split_args(char *text, RedisModuleCommandArg *args, int capacity) {
+    int count = 0;
+    for (char *word = strtok(text, " ]}"); word != NULL && count < capacity; word = strtok(NULL, " ]}")) {
+        bool is_optional = word[0] == '[';
+        args[count++] = (RedisModuleCommandArg){.name = word + is_optional,
+                                                .type = REDISMODULE_ARG_TYPE_STRING,
+                                                .key_spec_index = -1,
+                                                .flags = is_optional ? REDISMODULE_CMD_ARG_OPTIONAL : 0};
+    }
+    return count;
+}
+
+static int set_command_info(RedisModuleCtx *ctx, const struct emq_spec *spec) {
+    static const RedisModuleCommandInfoVersion version = {
+        1, sizeof(RedisModuleCommandHistoryEntry), sizeof(RedisModuleCommandKeySpec), sizeof(RedisModuleCommandArg)};
+    RedisModuleCommandKeySpec keys[EMQ_MAX_KEYS + 1] = {{0}};
+    RedisModuleCommandArg args[EMQ_MAX_KEYS + EMQ_MAX_ARGS + 3] = {{0}}, job_args[EMQ_MAX_ARGS + 1] = {{0}};
+    char usage[160];
+    int count = emq_key_count(spec);
+    for (int i = 0; i < count; i++) {
+        keys[i] = (RedisModuleCommandKeySpec){.flags = spec->keys[i].flags,
+                                              .begin_search_type = REDISMODULE_KSPEC_BS_INDEX,
+                                              .bs.index.pos = i + 1,
+                                              .find_keys_type = REDISMODULE_KSPEC_FK_RANGE,
+                                              .fk.range = {0, 1, 0}};
+        args[i] =
+            (RedisModuleCommandArg){.name = spec->keys[i].name, .type = REDISMODULE_ARG_TYPE_KEY, .key_spec_index = i};
+    }
+    snprintf(usage, sizeof usage, "%s", spec->args);
+    char *group = strchr(usage, '{'); /* the repeated group is always last */
+    if (group != NULL) *group++ = '\0';
+    count += split_args(usage, args + count, EMQ_MAX_ARGS);
+    if (group != NULL) {
+        split_args(group, job_args, EMQ_MAX_ARGS);
+        args[count++] = (RedisModuleCommandArg){.name = "job",
+                                                .type = REDISMODULE_ARG_TYPE_BLOCK,
+                                                .key_spec_index = -1,
+                                                .flags = REDISMODULE_CMD_ARG_MULTIPLE,
+                                                .subargs = job_args};
+    }
+    if (spec->blocks) {
+        args[count] = (RedisModuleCommandArg){.name = "block_ms",
+                                              .type = REDISMODULE_ARG_TYPE_INTEGER,
+                                              .key_spec_index = -1,
+                                              .token = "BLOCK",
+                                              .flags = REDISMODULE_CMD_ARG_OPTIONAL};
+    }
+    /* Accept any arity here, so that emq_validate_call can return the same error as the Lua script. */
+    RedisModuleCommandInfo info = {.version = &version,
+                                   .summary = spec->summary,
+                                   .complexity = "O(log N) per job, where N is the size of the sets involved",
+                                   .since = "1.0.0",
+                                   .arity = -1,
+                                   .key_specs = keys,
+                                   .args = args};
+    RedisModuleCommand *command = RedisModule_GetCommand(ctx, spec->command);
+    return command == NULL ? REDISMODULE_ERR : RedisModule_SetCommandInfo(command, &info);
+}
+
+/* Without categories, a user with "+@all -@write" could run the command. They can only be set at load time, and not
+ * at all on Redis 7.0. */
+static int set_acl_categories(RedisModuleCtx *ctx, const struct emq_spec *spec) {
+    if (RedisModule_SetCommandACLCategories == NULL) return REDISMODULE_OK;
+    RedisModuleCommand *command = RedisModule_GetCommand(ctx, spec->command);
+    if (command == NULL) return REDISMODULE_ERR;
+    char categories[64];
+    snprintf(categories, sizeof categories, "write %s%s", strstr(spec->flags, "fast") != NULL ? "fast" : "slow",
+             spec->blocks ? " blocking" : "");
+    return RedisModule_SetCommandACLCategories(command, categories);
+}
+
+/* ---- Loading ----------------------------------------------------------------------------------------------------- */
+
+/* COMMAND INFO returns null for an unknown command. */
+static bool has_command(RedisModuleCtx *ctx, const char *name) {
+    RedisModuleCallReply *reply = RedisModule_Call(ctx, "COMMAND", "cc", "INFO", name);
+    if (reply == NULL) return false;
+    RedisModuleCallReply *info = RedisModule_CallReplyArrayElement(reply, 0);
+    bool exists = info != NULL && RedisModule_CallReplyType(info) == REDISMODULE_REPLY_ARRAY;
+    RedisModule_FreeCallReply(reply);
+    return exists;
+}
+
+/* Return the first unavailable command that the module calls or replicates as. If one were renamed, the server would
+ * skip replication or crash. PUBLISH and CLIENT are optional. */
+static const char *missing_command(RedisModuleCtx *ctx) {
+    static const char *const required[] = {"COMMAND", "ZADD",      "ZREM", "HSET",  "HDEL",      "LPUSH",
+                                           "RPUSH",   "LPOP",      "LREM", "LTRIM", "DECR",      "DEL",
+                                           "SET",     "PEXPIREAT", "SADD", "SREM",  "SISMEMBER", "ZRANGE"};
+    for (size_t i = 0; i < sizeof required / sizeof *required; i++) {
+        if (!has_command(ctx, required[i])) return required[i];
+    }
+    if (emq_in_cluster && !has_command(ctx, "EXISTS")) return "EXISTS";
+    /* See stay_blocked in take_block.c and has_user in acl.c. */
+    bool needs_ping = RedisModule_CachedMicroseconds == NULL || ValkeyModule_ACLCheckKeyPrefixPermissions == NULL;
+    return needs_ping && !has_command(ctx, "PING") ? "PING" : NULL;
+}
+
+__attribute__((visibility("default"))) int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc);
+
+int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) {
+    (void)argv;
+    if (emq_api_load(ctx) != NULL || RedisModule_IsModuleNameBusy("echomq")) return REDISMODULE_ERR;
+    RedisModule_SetModuleAttribs(ctx, "echomq", 1, REDISMODULE_APIVER_1);
+    if (argc > 0) {
+        RedisModule_Log(ctx, "warning", "the module takes no arguments");
+        return REDISMODULE_ERR;
+    }
+    emq_in_cluster = (RedisModule_GetContextFlags(ctx) & REDISMODULE_CTX_FLAGS_CLUSTER) != 0;
+    const char *missing = missing_command(ctx);
+    if (missing != NULL) {
+        RedisModule_Log(ctx, "warning", "cannot load: the required command %s is renamed or disabled", missing);
+        return REDISMODULE_ERR;
+    }
+    RedisModule_SetModuleOptions(ctx, REDISMODULE_OPTION_NO_IMPLICIT_SIGNAL_MODIFIED);
+    emq_intern_strings();
+    for (int i = 0; i < COMMAND_COUNT; i++) {
+        SPECS[i].base_pos = emq_find_base(&SPECS[i]);
+        if (RedisModule_CreateCommand(ctx, SPECS[i].command, SPECS[i].run, SPECS[i].flags, 1, emq_key_count(&SPECS[i]),
+                                      1) != REDISMODULE_OK ||
+            set_command_info(ctx, &SPECS[i]) != REDISMODULE_OK ||
+            set_acl_categories(ctx, &SPECS[i]) != REDISMODULE_OK) {
+            return REDISMODULE_ERR;
+        }
+    }
+    return emq_register_blocking_config(ctx) ? REDISMODULE_OK : REDISMODULE_ERR;
+}

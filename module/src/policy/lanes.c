@@ -1,0 +1,56 @@
+/* Pure decisions about lanes and wake-ups. See lanes.h. */
+#include "policy/lanes.h"
+
+#include "util/min.h"
+
+/* The number of waiting jobs that the lane's concurrency limit allows to start. */
+long long emq_servable_count(const struct emq_lane *lane) {
+    if (lane->paused) return 0;
+    if (!lane->limited) return lane->depth;
+    long long free_slots = emq_min(lane->depth, lane->limit - lane->in_flight);
+    return free_slots > 0 ? free_slots : 0;
+}
+
+bool emq_is_serviceable(const struct emq_lane *lane) {
+    return lane->depth > 0 && !lane->paused && !(lane->limited && lane->in_flight >= lane->limit);
+}
+
+/* A decrement stops at 0, but an increment builds on a negative count left by another client. A malformed count is
+ * left unchanged. */
+void emq_adjust_in_flight(struct emq_lane *lane, long long delta) {
+    if (!lane->in_flight_valid) return;
+    lane->in_flight += delta;
+    if (delta < 0 && lane->in_flight < 0) lane->in_flight = 0;
+    lane->in_flight_changed = true;
+}
+
+/* For a corrupt lane, only its intact keys are updated. */
+struct emq_lane_update emq_plan_lane_update(const struct emq_lane *lane) {
+    struct emq_lane_update update = {EMQ_COUNT_KEEP, EMQ_RING_KEEP, EMQ_REGISTRY_KEEP, 0};
+    if (lane->in_flight_changed) update.count = lane->in_flight > 0 ? EMQ_COUNT_SET : EMQ_COUNT_DROP;
+    if (lane->corrupt) {
+        if (lane->job_removed && lane->depth == 0 && !lane->ring_corrupt) update.ring = EMQ_RING_LEAVE;
+    } else {
+        long long servable = emq_servable_count(lane);
+        if (servable > lane->initial_servable) update.wakeups = servable - lane->initial_servable;
+        if (servable > 0 && !lane->on_ring) update.ring = EMQ_RING_ENTER;
+        if (servable == 0 && lane->on_ring) update.ring = EMQ_RING_LEAVE;
+    }
+    bool has_jobs = lane->depth > 0 || lane->in_flight > 0;
+    if (has_jobs != lane->registered && lane->in_flight_valid && !lane->set_corrupt)
+        update.registered = has_jobs ? EMQ_REGISTRY_ADD : EMQ_REGISTRY_REMOVE;
+    return update;
+}
+
+/* One wake-up token per lane that entered the ring. If the list was empty, one more covers the remaining wake-ups. */
+struct emq_wake_plan emq_plan_wakeups(long long existing, long long entered, long long wakeups) {
+    struct emq_wake_plan plan = {0, 0, false};
+    if ((entered <= 0 && wakeups <= 0) || (existing > 0 && entered == 0)) return plan;
+    plan.ones = emq_min(entered, EMQ_MAX_WAKE_TOKENS);
+    if (existing == 0 && wakeups > plan.ones) {
+        plan.ones = emq_min(entered, EMQ_MAX_WAKE_TOKENS - 1);
+        plan.rest = emq_min(wakeups - plan.ones, EMQ_MAX_WAKEUPS);
+    }
+    plan.trim = existing + plan.ones + (plan.rest ? 1 : 0) > EMQ_MAX_WAKE_TOKENS;
+    return plan;
+}

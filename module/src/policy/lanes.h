@@ -1,0 +1,49 @@
+/* Pure decisions about lanes and wake-ups. queue/lane_state.c does the reading and writing. */
+#ifndef EMQ_POLICY_LANES_H
+#define EMQ_POLICY_LANES_H
+
+#include <stdbool.h>
+
+#define EMQ_MAX_WAKE_TOKENS 64
+#define EMQ_MAX_WAKEUPS 1000
+
+/* The state of one lane, including changes made by the running command. */
+struct emq_lane {
+    long long depth;            /* waiting jobs */
+    long long in_flight;        /* 0 unless in_flight_valid */
+    long long limit;            /* concurrency limit, if `limited` */
+    long long initial_servable; /* emq_servable_count when the lane was loaded */
+    bool in_flight_valid;       /* the stored counter is an integer */
+    bool limited;               /* false if the limit is missing or malformed */
+    bool paused;
+    bool on_ring;
+    bool registered; /* listed in the `lanes` key */
+    bool in_flight_changed;
+    bool job_removed;
+    bool set_corrupt;  /* the lane's ready set has the wrong type */
+    bool ring_corrupt; /* the ring has the wrong type */
+    bool corrupt;      /* any key the lane depends on is corrupt */
+};
+
+/* The writes a lane needs at the end of a command. */
+struct emq_lane_update {
+    enum { EMQ_COUNT_KEEP, EMQ_COUNT_SET, EMQ_COUNT_DROP } count;
+    enum { EMQ_RING_KEEP, EMQ_RING_ENTER, EMQ_RING_LEAVE } ring;
+    enum { EMQ_REGISTRY_KEEP, EMQ_REGISTRY_ADD, EMQ_REGISTRY_REMOVE } registered;
+    long long wakeups; /* jobs that became servable */
+};
+
+/* Push `ones` wake-up tokens of "1", then one of `rest` unless it is 0. If `trim` is set, trim the list to
+ * EMQ_MAX_WAKE_TOKENS. */
+struct emq_wake_plan {
+    long long ones, rest;
+    bool trim;
+};
+
+long long emq_servable_count(const struct emq_lane *lane);
+bool emq_is_serviceable(const struct emq_lane *lane);
+void emq_adjust_in_flight(struct emq_lane *lane, long long delta);
+struct emq_lane_update emq_plan_lane_update(const struct emq_lane *lane);
+struct emq_wake_plan emq_plan_wakeups(long long existing, long long entered, long long wakeups);
+
+#endif

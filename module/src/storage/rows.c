@@ -1,0 +1,48 @@
+/* Job rows: the hash that stores the state of each job. See rows.h. */
+#include "storage/rows.h"
+
+#include "core/context.h"
+#include "core/string_cache.h"
+#include "storage/keys.h"
+#include "storage/write.h"
+
+struct emq_key *emq_open_row(struct emq_cmd *cmd, struct emq_span id) {
+    return emq_open_derived(cmd, "job:", id, "", EMQ_HASH, true);
+}
+
+struct emq_error emq_corrupt_row_error(RedisModuleString *id) {
+    return (struct emq_error){EMQ_CORRUPT_ROW, emq_span_of(id), EMQ_EMPTY_SPAN};
+}
+
+struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id field) {
+    return (struct emq_error){EMQ_FIELD_NOT_INTEGER, key->entry.name, emq_span_of(emq_interned[field])};
+}
+
+bool emq_token_matches(const RedisModuleString *attempts, const RedisModuleString *token) {
+    return emq_equal(attempts, token) && !emq_equal_cstr(token, "0");
+}
+
+struct emq_error emq_load_attempts_left(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,
+                                        long long max_attempts, enum emq_attempts_left *left) {
+    long long attempt_count, uncounted, row_limit;
+    RedisModuleString *stored_limit = emq_hget(cmd, row, emq_interned[EMQ_MAX_ATTEMPTS]);
+    if (!emq_to_counter(attempts, 0, &attempt_count)) return emq_field_error(row, EMQ_ATTEMPTS);
+    if (!emq_to_counter(emq_hget(cmd, row, emq_interned[EMQ_UNSPENT]), 0, &uncounted)) {
+        return emq_field_error(row, EMQ_UNSPENT);
+    }
+    if (!emq_to_counter(stored_limit, 0, &row_limit)) return emq_field_error(row, EMQ_MAX_ATTEMPTS);
+    long long used = attempt_count - uncounted;
+    if (stored_limit != NULL) max_attempts = row_limit;
+    *left = used >= max_attempts ? EMQ_NONE_LEFT : used + 1 >= max_attempts ? EMQ_ONE_LEFT : EMQ_SOME_LEFT;
+    return EMQ_NO_ERROR;
+}
+
+/* Only the module writes claimed_at; other clients may ignore it. */
+void emq_lease(struct emq_cmd *cmd, struct emq_key *row, struct emq_key *active, RedisModuleString *id, long long token,
+               long long lease_ms) {
+    RedisModuleString *pairs[] = {emq_interned[EMQ_ATTEMPTS],   emq_int_string(cmd, token),
+                                  emq_interned[EMQ_STATE],      emq_interned[EMQ_ACTIVE],
+                                  emq_interned[EMQ_CLAIMED_AT], emq_timestamp_string(cmd, emq_now(cmd))};
+    emq_hset(cmd, row, pairs, sizeof pairs / sizeof *pairs);
+    emq_zadd(cmd, active, emq_now(cmd) + lease_ms, id);
+}

@@ -1,0 +1,24 @@
+/* Job rows: the hash that stores the state of each job. */
+#ifndef EMQ_STORAGE_ROWS_H
+#define EMQ_STORAGE_ROWS_H
+
+#include "core/text.h"
+#include "core/types.h"
+
+struct emq_key *emq_open_row(struct emq_cmd *cmd, struct emq_span id);
+struct emq_error emq_corrupt_row_error(RedisModuleString *id);
+struct emq_error emq_field_error(const struct emq_key *key, enum emq_interned_id field);
+
+/* Return whether `token` is the job's current fencing token. Tokens are compared as bytes. */
+bool emq_token_matches(const RedisModuleString *attempts, const RedisModuleString *token);
+
+enum emq_attempts_left { EMQ_SOME_LEFT, EMQ_ONE_LEFT, EMQ_NONE_LEFT };
+
+/* Determine how many attempts remain. A limit stored in the row overrides `max_attempts`. */
+struct emq_error emq_load_attempts_left(struct emq_cmd *cmd, struct emq_key *row, const RedisModuleString *attempts,
+                                        long long max_attempts, enum emq_attempts_left *left);
+
+void emq_lease(struct emq_cmd *cmd, struct emq_key *row, struct emq_key *active, RedisModuleString *id, long long token,
+               long long lease_ms);
+
+#endif

@@ -1,0 +1,45 @@
+/* Write primitives. The key must be validated and open for writing.
+ *
+ * Each function changes a key, replicates the change as a built-in command, sends the same keyspace notification and
+ * invalidates WATCH. Hot paths replicate with the "s" format, which does not allocate. */
+#ifndef EMQ_STORAGE_WRITE_H
+#define EMQ_STORAGE_WRITE_H
+
+#include "core/types.h"
+
+/* emq_zadd returns whether the member is new, and emq_zrem whether it existed. */
+bool emq_zadd(struct emq_cmd *cmd, struct emq_key *key, long long score, RedisModuleString *member);
+bool emq_zrem(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *member);
+
+/* `pairs` alternates fields and values; `count` includes both. */
+void emq_hset(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **pairs, size_t count);
+
+void emq_hincr(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field, long long from, long long by);
+bool emq_hsetnx(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field, RedisModuleString *value);
+void emq_hdel(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *field);
+
+/* At most EMQ_LANES_PER_WRITE fields. */
+void emq_hdel_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **fields, size_t count);
+
+/* The key must be open read-only. */
+void emq_srem(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *member);
+
+void emq_lpush(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *value);
+void emq_rpush(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *value);
+void emq_lpush_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **values, size_t count);
+void emq_rpush_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **values, size_t count);
+void emq_lpop(struct emq_cmd *cmd, struct emq_key *key, long long count);
+
+/* Remove the last occurrence of `value`, known to be at `offset` from the tail (1 is the last element). */
+void emq_lrem_at(struct emq_cmd *cmd, struct emq_key *key, long offset, RedisModuleString *value);
+
+void emq_lrem_last(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *value);
+void emq_ltrim(struct emq_cmd *cmd, struct emq_key *key, long long max);
+void emq_decr(struct emq_cmd *cmd, struct emq_key *key, long long from);
+void emq_delete(struct emq_cmd *cmd, struct emq_key *key);
+void emq_expire(struct emq_cmd *cmd, struct emq_key *key, long long after_ms);
+
+/* Delete a row and its auxiliary keys. */
+void emq_delete_job(struct emq_cmd *cmd, struct emq_key *row);
+
+#endif
