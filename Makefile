@@ -57,12 +57,12 @@ soak: $(VENV)/installed
 	$(BIN)/python tools/soak_demo.py --times 20
 
 fuzz: $(VENV)/installed
-	$(MAKE) -C module sanitize starve
+	$(MAKE) -C module sanitize fail-alloc
 	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) * 3 / 8 ))
 	PYTHONPATH=. $(BIN)/python -m tests.fuzz.guided --seconds $$(( $(SECONDS) / 8 ))
 	PYTHONPATH=. $(BIN)/python -m tests.fuzz.blocking --seconds $$(( $(SECONDS) / 8 ))
-	PYTHONPATH=. $(BIN)/python -m tests.fuzz.blocking --seconds $$(( $(SECONDS) / 8 )) --starve
-	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) / 4 )) --starve
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.blocking --seconds $$(( $(SECONDS) / 8 )) --fail-alloc
+	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seconds $$(( $(SECONDS) / 4 )) --fail-alloc
 
 bench: $(VENV)/installed
 	$(BIN)/pip install --quiet --requirement bench/requirements.txt
@@ -74,7 +74,7 @@ tables: $(VENV)/installed
 	$(BIN)/python tools/module_page.py
 
 figures: $(VENV)/installed
-	$(BIN)/python tools/module_page.py --figures
+	$(BIN)/python tools/module_page.py --measure
 
 clean:
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -40,7 +40,7 @@ class ModuleHook(BuildHookInterface):  # type: ignore[type-arg]  # hatchling giv
         target = root / ("module/emq.so" if is_editable else "build/emq.so")
         reason = target.with_name("why_not.txt")
         reason.unlink(missing_ok=True)
-        trouble = _LEFT_OUT if wish == "no" else compile_module(root / "module", target)
+        trouble = _LEFT_OUT if wish == "no" else compile_module(root / "module" / "src", target)
         if trouble is not None:
             if wish == "require":
                 raise RuntimeError(f"the module cannot be built: {trouble}")
@@ -73,12 +73,14 @@ def compile_module(sources: Path, target: Path) -> str | None:
         return "servers that load modules do not run on this system"
     if compiler is None:
         return "no C compiler was there when it was built (cc, gcc, clang, or the one that CC names)"
-    files = sorted(str(path) for path in sources.glob("*.c"))
+    files = sorted(str(path) for path in sources.rglob("*.c"))
     if not files:
         return f"its sources were not in {sources} when it was built"
     target.parent.mkdir(parents=True, exist_ok=True)
     fresh = target.with_name(f"{target.name}.{os.getpid()}")
-    done = subprocess.run([*compiler, *FLAGS, "-o", str(fresh), *files], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [*compiler, *FLAGS, f"-I{sources}", "-o", str(fresh), *files], capture_output=True, text=True, check=False
+    )
     if done.returncode:
         return f"the C compiler {compiler[0]} failed when it was built: {done.stderr.strip()[:2000]}"
     fresh.replace(target)  # a server may have the old one loaded: its pages must not change under it

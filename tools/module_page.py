@@ -1,4 +1,4 @@
-"""Keeps docs/module.md true: the list of commands and the rights are those of module/emq.c, the figures are measured.
+"""Keeps docs/module.md true: the list of commands and the rights are those of module/src/module.c, the figures are measured.
 
     python tools/module_page.py            writes the list and the lines of rights
     python tools/module_page.py --check    exits with 1 when one is stale
@@ -50,7 +50,7 @@ Costs = dict[tuple[str, int], tuple[float, float, float, float]]
 
 
 def commands_of(source: str) -> dict[str, tuple[str, str, str]]:
-    """Return the commands of module/emq.c: keys, arguments and summary of each, in the order of the table."""
+    """Return the commands of module/src/module.c: keys, arguments and summary of each, in the order of the table."""
     table = source.partition("#define EMQ_COMMANDS(X)")[2].partition("\n\n")[0].replace("\\\n", "\n")
     found: dict[str, tuple[str, str, str]] = {}
     for name, rest in _ENTRY.findall(table.strip()):
@@ -149,8 +149,8 @@ def replaced(page: str, name: str, text: str) -> str:
 
 
 def with_commands(page: str) -> str:
-    """Return the page with the list of module/emq.c, and the lines of rights with and without its commands."""
-    commands = commands_of((ROOT / "module" / "emq.c").read_text(encoding="utf-8"))
+    """Return the page with the list of module/src/module.c, and the lines of rights with and without its commands."""
+    commands = commands_of((ROOT / "module" / "src" / "module.c").read_text(encoding="utf-8"))
     page = replaced(page, "without", without_commands(WIRE.read_text(encoding="utf-8")))
     return replaced(replaced(page, "commands", list_of(commands)), "rights", rights_of(commands))
 

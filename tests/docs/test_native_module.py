@@ -121,7 +121,7 @@ def test_the_list_and_the_line_of_rights_are_those_of_the_module() -> None:
 
 
 def test_the_list_has_exactly_the_commands_there_are() -> None:
-    commands = module_page.commands_of((ROOT / "module" / "emq.c").read_text(encoding="utf-8"))
+    commands = module_page.commands_of((ROOT / "module" / "src" / "module.c").read_text(encoding="utf-8"))
 
     assert {name.removeprefix("EMQ.").lower() for name in commands} == NATIVE_COMMANDS
     assert len(NATIVE_COMMANDS) == 18

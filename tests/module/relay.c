@@ -1,13 +1,13 @@
-/* Another module, for tests: RELAY calls a command as modules do, in nobody's name. With RELAYK it may be given a promise. */
-#include "emq_api.h"
+/* A test module. RELAY calls a command without a user, as modules do. RELAYK also allows the command to block. */
+#include "core/server_api.h"
 
 static RedisModuleCallReply *(*call)(RedisModuleCtx *ctx, const char *name, const char *fmt, ...);
 static int (*reply_with)(RedisModuleCtx *ctx, RedisModuleCallReply *reply);
 static int (*reply_error)(RedisModuleCtx *ctx, const char *text);
 static const char *(*text_of)(const RedisModuleString *string, size_t *len);
 
-static int relay_as(RedisModuleCtx *ctx, const char *how, RedisModuleString **argv, int argc) {
-    RedisModuleCallReply *reply = call(ctx, text_of(argv[1], 0), how, argv + 2, (size_t)argc - 2);
+static int relay_as(RedisModuleCtx *ctx, const char *format, RedisModuleString **argv, int argc) {
+    RedisModuleCallReply *reply = call(ctx, text_of(argv[1], 0), format, argv + 2, (size_t)argc - 2);
     return reply != 0 ? reply_with(ctx, reply) : reply_error(ctx, "ERR no reply");
 }
 
@@ -17,7 +17,7 @@ static int relayk(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) { ret
 __attribute__((visibility("default"))) int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc);
 int RedisModule_OnLoad(RedisModuleCtx *ctx, RedisModuleString **argv, int argc) {
     int (*get)(const char *name, void *target) = *(int (**)(const char *, void *))ctx;
-    void (*name)(RedisModuleCtx * ctx, const char *name, int ver, int apiver);
+    void (*name)(RedisModuleCtx *ctx, const char *name, int ver, int apiver);
     int (*create)(RedisModuleCtx *ctx, const char *name, RedisModuleCmdFunc run, const char *flags, int, int, int);
     (void)argv, (void)argc;
     get("RedisModule_Call", &call);

@@ -5,9 +5,9 @@
 
 #define EMQ_API_DEFINE(result, name, parameters) result(*RedisModule_##name) parameters;
 EMQ_API_REQUIRED(EMQ_API_DEFINE)
-EMQ_API_OPTIONAL(EMQ_API_DEFINE) int (*ValkeyModule_ACLCheckKeyPrefixPermissions)(RedisModuleUser *user,
-                                                                                  const char *prefix, size_t len,
-                                                                                  unsigned int flags);
+EMQ_API_OPTIONAL(EMQ_API_DEFINE)
+int (*ValkeyModule_ACLCheckKeyPrefixPermissions)(RedisModuleUser *user, const char *prefix, size_t len,
+                                                 unsigned int flags);
 int (*ValkeyModule_ACLCheckPermissions)(RedisModuleUser *user, RedisModuleString **argv, int argc, int db, int *reason);
 #undef EMQ_API_DEFINE
 

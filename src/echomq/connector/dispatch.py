@@ -252,7 +252,7 @@ NATIVE_COMMANDS: Final = frozenset(
         "wake",
     }
 )
-"""The transitions that the module has commands for: its table in module/emq.c, and a test compares them."""
+"""The transitions that the module has commands for: its table in module/src/module.c, and a test compares them."""
 
 _COMMAND_UNAVAILABLE: Final = re.compile(
     r"^(ERR unknown command|NOPERM .* permissions? to run).*\bemq\.|^ERR \w+ takes the keys ", re.IGNORECASE

@@ -1,6 +1,6 @@
 """Joining the embedded server, and leaving it: the side of the clients.
 
-Joining takes a share of `users.lock` first, which keeps the server from going away, then makes sure that a keeper lives
+Joining takes a share of `clients.lock` first, which keeps the server from going away, then makes sure that a keeper lives
 (the one who gets `start.lock` starts it, the others wait) and that the server answers.
 
 Starts the keeper as a process of its own and waits for what it says.

@@ -140,4 +140,4 @@ def _find_build_output(name: str) -> Path | None:
 def _module_source_dir() -> Path | None:
     """Return the directory of the sources in C, in a source tree."""
     beside = _PACKAGE.parents[1] / "module"
-    return beside if (beside / "emq.h").is_file() else None
+    return beside if (beside / "src" / "module.c").is_file() else None

@@ -5,7 +5,7 @@
      server died   v  |  started again, later each time
                restarting -> gave up
 
-A user is whoever shares `users.lock`. Once per linger time the keeper tries to take that lock alone. If it can, and
+A user is whoever shares `clients.lock`. Once per linger time the keeper tries to take that lock alone. If it can, and
 could the time before, and nobody came and went in between (the file's time is unchanged), and nobody else is connected,
 then nobody uses the server. It keeps the lock while the server shuts down, so whoever comes now waits for the end and
 starts a new keeper: nobody is ever handed a server that is going away.
@@ -107,7 +107,7 @@ class Daemon:
         self._stop = stop
         self._linger_ms = linger_ms
         self._listen = ServerConfig()
-        self._idle_mtime_ns: int | None = None  # the time of users.lock when it was last found free
+        self._idle_mtime_ns: int | None = None  # the time of clients.lock when it was last found free
         self._restarts = 0
         self._up_since = 0.0
 

@@ -1,10 +1,10 @@
 """Where the embedded server lives: one private directory per user, and every file in it.
 
     <home>/                 0700, owned by the user
-      users.lock            shared lock of each open client; exclusive while the keeper shuts down
+      clients.lock            shared lock of each open client; exclusive while the keeper shuts down
       start.lock            held by the one process that is starting a keeper
-      keeper.lock           held by the keeper (or by `echomq server`) as long as it lives
-      keeper.log            what the keeper did
+      daemon.lock           held by the keeper (or by `echomq server`) as long as it lives
+      daemon.log            what the keeper did
       server.log            what the server says
       server.pid            written by the server, for people
       valkey.sock           where clients connect, unless the path is too long for a socket
@@ -83,7 +83,7 @@ class ServerPaths:
     @property
     def clients_lock(self) -> Path:
         """The lock that every open client shares."""
-        return self.state_dir / "users.lock"
+        return self.state_dir / "clients.lock"
 
     @property
     def start_lock(self) -> Path:
@@ -93,7 +93,7 @@ class ServerPaths:
     @property
     def daemon_lock(self) -> Path:
         """The lock of the process that watches the server."""
-        return self.state_dir / "keeper.lock"
+        return self.state_dir / "daemon.lock"
 
     @property
     def server_lock(self) -> Path:
@@ -103,7 +103,7 @@ class ServerPaths:
     @property
     def daemon_log(self) -> Path:
         """The keeper's log."""
-        return self.state_dir / "keeper.log"
+        return self.state_dir / "daemon.log"
 
     @property
     def server_log(self) -> Path:

@@ -19,7 +19,7 @@ __all__ = ["LINGER_MS", "PATIENCE_S", "ClientProcess", "StateDir", "wait_until_f
 
 LINGER_MS = 150
 PATIENCE_S = 30.0
-_USER = Path(__file__).with_name("user.py")
+_USER = Path(__file__).with_name("client.py")
 
 
 class ClientProcess:

@@ -1,108 +1,119 @@
-/* The policy files of the module on plain numbers, for the test beside this file. A job is a mark: `f` a fresh one, `r`
- * one that was tried, `x` no job of this lane. Lane 0 is the flat set. */
+/* ctypes harness for the policy layer. A lane is a string with one character per job: `f` is fresh, `r` is a retry
+ * and `x` is invalid. Lane 0 is the flat set. */
 #include <stdlib.h>
 #include <string.h>
 
-#include "parking.h"
-#include "rota.h"
+#include "policy/parking.h"
+#include "policy/rotation.h"
 
-struct plain {
-    struct emq_stall is;
+struct fake_lane {
+    struct emq_lane_cursor cursor;
     struct emq_lane lane;
-    const char *marks;
+    const char *jobs;
     long long slot[2];
-    int number, met;
-    struct town *town;
+    int number, visited;
+    struct fake_queue *queue;
 };
 
-struct town {
-    struct plain *lanes;
+struct fake_queue {
+    struct fake_lane *lanes;
     const int *ring;
-    long long count, *starts; /* lane and place of each job, in order */
+    long long count, *served_jobs; /* (lane, position) pairs in serving order */
 };
 
-static enum emq_head look(void *who, long long place, int slot) {
-    struct plain *lane = who;
-    lane->slot[slot] = place;
-    return lane->marks[place] == 'f' ? EMQ_HEAD_FRESH : lane->marks[place] == 'r' ? EMQ_HEAD_TRIED : EMQ_HEAD_NONE;
+static enum emq_head classify_job(void *context, long long pos, int slot) {
+    struct fake_lane *lane = context;
+    lane->slot[slot] = pos;
+    return lane->jobs[pos] == 'f' ? EMQ_HEAD_FRESH : lane->jobs[pos] == 'r' ? EMQ_HEAD_RETRY : EMQ_HEAD_NONE;
 }
 
-static bool is_fresh(void *who, long long place) { return ((struct plain *)who)->marks[place] != 'r'; }
+static bool is_fresh(void *context, long long pos) { return ((struct fake_lane *)context)->jobs[pos] != 'r'; }
 
-static void leave(void *who, int slot, bool served) {
-    struct plain *lane = who;
-    struct town *town = lane->town;
+static void remove_job(void *context, int slot, bool served) {
+    struct fake_lane *lane = context;
+    struct fake_queue *queue = lane->queue;
     if (!served) return;
-    town->starts[2 * town->count] = lane->number;
-    town->starts[2 * town->count++ + 1] = lane->slot[slot];
+    queue->served_jobs[2 * queue->count] = lane->number;
+    queue->served_jobs[2 * queue->count++ + 1] = lane->slot[slot];
 }
 
-static const struct emq_sight SIGHT = {look, is_fresh, leave};
+static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job};
 
-static struct emq_stall *step(void *who, long long place) {
-    struct town *town = who;
-    struct plain *lane = &town->lanes[town->ring[place]];
-    if (lane->met) return NULL;
-    lane->met = 1;
-    return &lane->is;
+static struct emq_lane_cursor *open_lane(void *context, long long pos) {
+    struct fake_queue *queue = context;
+    struct fake_lane *lane = &queue->lanes[queue->ring[pos]];
+    if (lane->visited) return NULL;
+    lane->visited = 1;
+    return &lane->cursor;
 }
 
 struct policy_lane {
-    const char *marks;
-    long long weight, limit, act; /* limit 0: none */
-    int parked, damaged, owes, resumes;
+    const char *jobs;
+    long long weight, limit, in_flight; /* limit is 0 if unlimited */
+    int paused, corrupt, fresh_next, resumes;
 };
 
-/* `told` is {flat_at, resumed, room, reads}. Fills `starts`, `ring_after`, `owes_after`, and `outcome` with {jobs, entries
- * of the ring, flat's place, damaged, unfinished lane or 0, what is left of its turn, reads left}. */
-void policy_walk(int count, const struct policy_lane *given, int length, const int *ring, const long long *told,
-                 long long *starts, int *ring_after, int *owes_after, long long *outcome);
-void policy_walk(int count, const struct policy_lane *given, int length, const int *ring, const long long *told,
-                 long long *starts, int *ring_after, int *owes_after, long long *outcome) {
-    struct plain *lanes = calloc((size_t)count, sizeof *lanes);
-    struct town town = {lanes, ring, 0, starts};
-    struct emq_rota *rota = malloc(sizeof *rota);
-    long long reads = told[3], after = 0;
-    memset(rota, 0x5a, sizeof *rota);
+/* `params` is {flat_pos, resumed_quota, capacity, read budget}. `outcome` receives {jobs served, ring length, flat
+ * position, corrupt lanes, unfinished lane or 0, its remaining quota, reads left}. */
+void policy_rotate(int count, const struct policy_lane *specs, int length, const int *ring, const long long *params,
+                   long long *served_jobs, int *ring_after, int *fresh_next_after, long long *outcome);
+void policy_rotate(int count, const struct policy_lane *specs, int length, const int *ring, const long long *params,
+                   long long *served_jobs, int *ring_after, int *fresh_next_after, long long *outcome) {
+    struct fake_lane *lanes = calloc((size_t)count, sizeof *lanes);
+    struct fake_queue queue = {lanes, ring, 0, served_jobs};
+    struct emq_rotation *rotation = malloc(sizeof *rotation);
+    long long reads_left = params[3], after = 0;
+    memset(rotation, 0x5a, sizeof *rotation);
     for (int i = 0; i < count; i++) {
-        long long depth = (long long)strlen(given[i].marks);
-        lanes[i].marks = given[i].marks;
+        long long depth = (long long)strlen(specs[i].jobs);
+        lanes[i].jobs = specs[i].jobs;
         lanes[i].number = i;
-        lanes[i].town = &town;
-        lanes[i].lane = (struct emq_lane){.depth = depth, .act = given[i].act, .limit = given[i].limit,
-                                          .act_known = true, .limited = given[i].limit > 0,
-                                          .parked = given[i].parked, .troubled = given[i].damaged};
-        lanes[i].is = (struct emq_stall){.lane = &lanes[i].lane, .weight = given[i].weight, .is_flat = i == 0,
-                                         .resumes = given[i].resumes};
-        emq_line_up(&lanes[i].is.line, &SIGHT, &lanes[i], depth, given[i].owes);
+        lanes[i].queue = &queue;
+        lanes[i].lane = (struct emq_lane){.depth = depth,
+                                          .in_flight = specs[i].in_flight,
+                                          .limit = specs[i].limit,
+                                          .in_flight_valid = true,
+                                          .limited = specs[i].limit > 0,
+                                          .paused = specs[i].paused,
+                                          .corrupt = specs[i].corrupt};
+        lanes[i].cursor = (struct emq_lane_cursor){
+            .lane = &lanes[i].lane, .weight = specs[i].weight, .is_flat = i == 0, .resumes = specs[i].resumes};
+        emq_interleaver_init(&lanes[i].cursor.interleaver, &READER, &lanes[i], depth, specs[i].fresh_next);
     }
-    emq_rota_begin(rota, step, &town, &lanes[0].is, length, told[2]);
-    if (told[0] >= 0) rota->flat_at = told[0];
-    rota->resumed = told[1];
-    emq_go_round(rota, &reads);
-    for (long long i = rota->passed; i < length; i++) ring_after[after++] = ring[i];
-    for (uint32_t i = 0; i < rota->tail_count; i++) ring_after[after++] = ((struct plain *)rota->tail[i]->line.who)->number;
-    for (int i = 0; i < count; i++) owes_after[i] = lanes[i].is.line.owes && lanes[i].lane.depth > 0;
-    struct emq_stall *cut = rota->unfinished;
-    long long found[] = {town.count, after, lanes[0].lane.depth > 0 ? rota->ahead : -1, rota->damaged,
-                         cut != NULL ? ((struct plain *)cut->line.who)->number : 0, cut != NULL ? rota->share : 0, reads};
-    memcpy(outcome, found, sizeof found);
-    free(rota);
+    emq_rotation_init(rotation, open_lane, &queue, &lanes[0].cursor, length, params[2]);
+    if (params[0] >= 0) rotation->flat_pos = params[0];
+    rotation->resumed_quota = params[1];
+    emq_plan_rotation(rotation, &reads_left);
+    for (long long i = rotation->popped; i < length; i++) ring_after[after++] = ring[i];
+    for (uint32_t i = 0; i < rotation->tail_count; i++)
+        ring_after[after++] = ((struct fake_lane *)rotation->tail[i]->interleaver.context)->number;
+    for (int i = 0; i < count; i++)
+        fresh_next_after[i] = lanes[i].cursor.interleaver.fresh_next && lanes[i].lane.depth > 0;
+    struct emq_lane_cursor *unfinished = rotation->unfinished;
+    long long result[] = {queue.count,
+                          after,
+                          lanes[0].lane.depth > 0 ? rotation->next_flat_pos : -1,
+                          rotation->corrupt_lanes,
+                          unfinished != NULL ? ((struct fake_lane *)unfinished->interleaver.context)->number : 0,
+                          unfinished != NULL ? rotation->unfinished_quota : 0,
+                          reads_left};
+    memcpy(outcome, result, sizeof result);
+    free(rotation);
     free(lanes);
 }
 
-long long policy_hand_on(const char *worth, size_t len, long long got, long long left);
-long long policy_hand_on(const char *worth, size_t len, long long got, long long left) {
-    return emq_hand_on((struct emq_text){worth, len}, got, left);
+long long policy_wakeups_to_forward(const char *wakeups, size_t len, long long claimed, long long left);
+long long policy_wakeups_to_forward(const char *wakeups, size_t len, long long claimed, long long left) {
+    return emq_wakeups_to_forward((struct emq_span){wakeups, len}, claimed, left);
 }
 
-void policy_park(double next, long long now_ms, long long offered, const char *watcher, size_t watcher_len,
+void policy_park(double next, long long now_ms, long long max_wait_ms, const char *watcher, size_t watcher_len,
                  const char *watch, size_t watch_len, long long *outcome);
-void policy_park(double next, long long now_ms, long long offered, const char *watcher, size_t watcher_len,
+void policy_park(double next, long long now_ms, long long max_wait_ms, const char *watcher, size_t watcher_len,
                  const char *watch, size_t watch_len, long long *outcome) {
-    struct emq_parking found = emq_park(next, now_ms, offered, (struct emq_text){watcher, watcher_len},
-                                        (struct emq_text){watch, watch_len});
-    outcome[0] = found.due;
-    outcome[1] = found.wait_ms;
-    outcome[2] = found.watches ? found.until_ms : 0;
+    struct emq_parking result = emq_plan_parking(next, now_ms, max_wait_ms, (struct emq_span){watcher, watcher_len},
+                                                 (struct emq_span){watch, watch_len});
+    outcome[0] = result.due;
+    outcome[1] = result.wait_ms;
+    outcome[2] = result.watches ? result.until_ms : 0;
 }

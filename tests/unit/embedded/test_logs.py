@@ -8,17 +8,17 @@ from echomq.errors import EmbeddedServerError
 
 def test_a_log_is_two_files_of_a_bounded_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "MAX_LOG_BYTES", 1_000)
-    log = tmp_path / "keeper.log"
+    log = tmp_path / "daemon.log"
     for number in range(200):
         logs.append(log, f"line {number}")
-    assert sorted(tmp_path.iterdir()) == [log, tmp_path / "keeper.log.1"]
+    assert sorted(tmp_path.iterdir()) == [log, tmp_path / "daemon.log.1"]
     assert all(path.stat().st_size < 1_200 for path in tmp_path.iterdir())
     assert "line 199" in log.read_text()
 
 
 @pytest.mark.parametrize("mode", [None, 0o644])
 def test_a_log_is_its_users_alone(tmp_path: Path, mode: int | None) -> None:
-    noted, given = tmp_path / "keeper.log", tmp_path / "server.log"
+    noted, given = tmp_path / "daemon.log", tmp_path / "server.log"
     if mode is not None:
         for path in (noted, given):
             path.touch()

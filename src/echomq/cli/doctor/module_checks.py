@@ -238,7 +238,7 @@ def _steps(told: ServerSnapshot, path: Path) -> tuple[str, ...]:
         return (
             (
                 "the embedded server loads it at its next start: end the programs that use it, and wait ten seconds. If"
-                " it could not load it, keeper.log in its state directory says so"
+                " it could not load it, daemon.log in its state directory says so"
             ),
         )
     return (

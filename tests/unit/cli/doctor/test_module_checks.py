@@ -355,6 +355,6 @@ def test_the_embedded_server_loads_it_by_itself() -> None:
     assert loaded_by(replace(NO_MODULE, location=place)).actions == (
         (
             "the embedded server loads it at its next start: end the programs that use it, and wait ten seconds. If it"
-            " could not load it, keeper.log in its state directory says so"
+            " could not load it, daemon.log in its state directory says so"
         ),
     )

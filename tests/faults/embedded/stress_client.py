@@ -1,4 +1,4 @@
-"""A user that comes and goes: python storm_user.py HOME LINGER_MS ROUNDS SEED. Prints each number that it got."""
+"""A user that comes and goes: python stress_client.py HOME LINGER_MS ROUNDS SEED. Prints each number that it got."""
 
 import random
 import sys

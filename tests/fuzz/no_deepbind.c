@@ -1,4 +1,4 @@
-/* For the fuzzer's server alone: servers open modules with RTLD_DEEPBIND, which the sanitizers cannot live with. */
+/* Preloaded into the fuzzed server. It opens modules with RTLD_DEEPBIND, which the sanitizers do not support. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 

@@ -14,7 +14,7 @@ from tests.faults.embedded.harness import StateDir, wait_until_free
 _USERS = 6
 _ROUNDS = 12
 _STORM_LINGER_MS = 50
-_PROGRAM = Path(__file__).with_name("storm_user.py")
+_PROGRAM = Path(__file__).with_name("stress_client.py")
 
 
 def test_nothing_is_lost_while_users_and_keepers_are_killed(home: StateDir) -> None:
