@@ -1,11 +1,13 @@
-"""The programs in the pages: where they stand, what they promise to print, and how they are run.
+"""Extract and run the examples in Markdown pages.
 
-Each runs on a machine with no server and no settings but a home of its own. A program whose first line is its file's
-name, such as `# worker.py`, serves until it is stopped or is part of another: its page's test makes that file.
+A `python` block is a complete program, run against an embedded server. A comment after `print(...)` is the expected
+output, in which `…` matches any text. A block that starts with `# name.py` is a module for the page's other examples.
+A shell block after `<!-- test: worker -->` starts a worker for the page. `py` blocks are fragments and are not run.
 """
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -24,21 +26,12 @@ __all__ = [
     "programs_of",
     "promised",
     "run_program",
+    "running_worker",
     "serving",
 ]
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = (
-    "README.md",
-    "docs/tasks.md",
-    "docs/handlers.md",
-    "docs/using.md",
-    "docs/lanes.md",
-    "docs/schedules.md",
-    "docs/operating.md",
-    "docs/embedded.md",
-    "docs/module.md",
-)
+PAGES = ("README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md")))
 
 _PROGRAM = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)
 _FILE = re.compile(r"# (\w+\.py)\n")
@@ -50,29 +43,29 @@ def page(path: str) -> str:
 
 
 def programs_of(text: str) -> list[str]:
-    """Return the Python programs of a page that run as they stand and end by themselves, in order."""
+    """Return the standalone programs of a page, in order."""
     return [program for program in _PROGRAM.findall(text) if not _FILE.match(program)]
 
 
 def files_of(text: str) -> dict[str, str]:
-    """Return the Python programs of a page that have a file's name, under that name."""
+    """Return the named modules of a page by file name."""
     return {match[1]: program for program in _PROGRAM.findall(text) if (match := _FILE.match(program))}
 
 
 def promised(program: str) -> list[str]:
-    """Return what stands behind the prints, in order; `…` is any text."""
+    """Return the expected output of each `print` call, in order."""
     return re.findall(r"print\(.*\) +# (.*)$", program, re.MULTILINE)
 
 
 def environment(home: Path) -> dict[str, str]:
-    """Return the environment of a program that knows nothing of echomq but its home."""
+    """Return an environment whose only echomq setting is the embedded server's state directory."""
     environ = {key: value for key, value in os.environ.items() if not key.startswith("ECHOMQ_")}
     return {**environ, "ECHOMQ_HOME": str(home)}
 
 
 def operate(home: Path, *arguments: str) -> str:
-    """Run the command `echomq` and return what it printed."""
-    done = subprocess.run(
+    """Run an `echomq` command and return its standard output."""
+    result = subprocess.run(
         [sys.executable, "-W", "error", "-m", "echomq", *arguments],
         env=environment(home),
         stdin=subprocess.DEVNULL,
@@ -81,16 +74,30 @@ def operate(home: Path, *arguments: str) -> str:
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, (arguments, done.stderr)
-    return done.stdout
+    assert result.returncode == 0, (arguments, result.stderr)
+    return result.stdout
+
+
+@contextmanager
+def running_worker(command: str, directory: Path, home: Path) -> Iterator[None]:
+    """Run an `echomq worker` command line and check that it shuts down cleanly."""
+    with subprocess.Popen(
+        [sys.executable, "-m", *shlex.split(command)], cwd=directory, env=environment(home)
+    ) as worker:
+        try:
+            yield
+            worker.terminate()
+            assert worker.wait(timeout=60) == 0
+        finally:
+            worker.kill()
 
 
 @contextmanager
 def serving(path: Path, home: Path, log: Path) -> Iterator[Callable[[str], None]]:
-    """Run a file that serves until SIGTERM, which must end it well; yields what waits for a text in its log."""
+    """Run a script until SIGTERM. Yields a function that waits for a string to appear in its log."""
     with (
-        log.open("wb") as written,
-        subprocess.Popen([sys.executable, "-W", "error", str(path)], env=environment(home), stderr=written) as process,
+        log.open("wb") as log_file,
+        subprocess.Popen([sys.executable, "-W", "error", str(path)], env=environment(home), stderr=log_file) as process,
     ):
 
         def wait_for(text: str) -> None:
@@ -110,7 +117,7 @@ def serving(path: Path, home: Path, log: Path) -> Iterator[Callable[[str], None]
 
 def run_program(program: str, home: Path) -> list[str]:
     """Run a program and return the lines it printed; a warning is an error."""
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-W", "error", "-c", program],
         env=environment(home),
         capture_output=True,
@@ -118,12 +125,12 @@ def run_program(program: str, home: Path) -> list[str]:
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines()
+    assert result.returncode == 0, result.stderr
+    return result.stdout.splitlines()
 
 
 def check_program(program: str, home: Path) -> None:
-    """Run a program and hold each print to what stands behind it."""
+    """Run a program and compare its output with the comments after its `print` calls."""
     printed = run_program(program, home)
     assert len(printed) == len(promised(program)), printed
     for line, pattern in zip(printed, promised(program), strict=True):

@@ -1,0 +1,53 @@
+"""Run the server-dependent tests against other Valkey and Redis versions (`make test-servers`).
+
+    python -m tools.server_matrix
+    python -m tools.server_matrix --server /opt/redis/redis-server --extended
+
+Unknown options are passed to pytest. A server that is unavailable on this machine is reported but is not a failure.
+"""
+
+import argparse
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tools.fetch_servers import MissingServer, fetch_servers, identify
+
+_ROOT = Path(__file__).parents[1]
+_TESTS = (
+    "tests/contract",
+    "tests/interop",
+    "tests/property",
+    "tests/module",
+    "tests/integration/connector",
+    "tests/integration/client",
+    "tests/integration/worker/test_processing.py",
+    "tests/faults/connector",
+    "tests/faults/test_module_replication.py",
+    "tests/faults/worker/test_long_poll.py",
+)
+
+
+def main() -> int:
+    """Run the tests on each server and return the exit status."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--server", action="append", type=Path, default=[], help="test this binary instead; repeatable")
+    args, pytest_args = parser.parse_known_args()
+    command = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "--dist", "worksteal", *pytest_args, *_TESTS]
+    failed = []
+    for server in [identify(path, str(path)) for path in args.server] or fetch_servers(_ROOT / "build" / "servers"):
+        if isinstance(server, MissingServer):
+            print(f"Not tested: {server.reason}", flush=True)
+            continue
+        print(f"Testing {server.name}", flush=True)
+        env = {**os.environ, "ECHOMQ_TEST_SERVER": str(server.path.absolute())}
+        if subprocess.run(command, cwd=_ROOT, env=env, check=False).returncode:
+            failed.append(server.name)
+    if failed:
+        print(f"Tests failed on: {', '.join(failed)}")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
