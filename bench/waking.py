@@ -218,7 +218,7 @@ async def _idle_cost(server: RealServer, workers: int, beats: int) -> float:
         for _ in range(workers):
             app = await stack.enter_async_context(EchoMQ(server.url))
             await stack.enter_async_context(
-                _serving(RawWorker(app, "bench.idle", handler, options=WorkerOptions(beat_ms=BEAT_MS)))
+                _serving(RawWorker(app, "bench.idle", handler, options=WorkerOptions(poll_interval=2 * BEAT_MS / 1000)))
             )
         await _until_parked(server, workers)
         began_s = time.perf_counter()

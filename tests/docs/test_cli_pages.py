@@ -52,7 +52,7 @@ def test_what_a_worker_is_told_by_flags_is_what_it_does(monkeypatch: pytest.Monk
     with COMMAND.make_context("worker", words.split()) as context, pytest.raises(typer.Exit):
         COMMAND.invoke(context)
     assert plans[0].options == WorkerOptions(
-        max_attempts=5, processes=2, purge_dead_after_ms=86_400_000, grace_ms=500, lease_ms=7_000, concurrency=3
+        max_attempts=5, cpu_processes=2, purge_dead_after=86400, shutdown_timeout=0.5, lease=7, concurrency=3
     )
     with COMMAND.make_context("worker", ["m:app"]) as context, pytest.raises(typer.Exit):
         COMMAND.invoke(context)

@@ -103,7 +103,7 @@ def test_services_wait_for_as_long_as_a_worker_may_take_to_stop() -> None:
 
     assert (len(graces), len(waits)) == (2, 4)
     for grace in graces:
-        plan = RuntimeConfig(app="shop.jobs:app", options=WorkerOptions(grace_ms=int(grace) * 1000))
+        plan = RuntimeConfig(app="shop.jobs:app", options=WorkerOptions(shutdown_timeout=int(grace)))
         assert all(int(wait) > plan.kill_timeout for wait in waits)
 
 

@@ -29,7 +29,7 @@ __all__ = [
     "worker_process",
 ]
 
-FAST_INTERVALS: Final = {"reap_interval_ms": 50, "promote_interval_ms": 50, "beat_ms": 50}
+FAST_INTERVALS: Final = {"reap_interval": 0.05, "promote_interval": 0.05, "poll_interval": 0.1}
 _ROOT = Path(__file__).parents[2]
 
 repeated = pytest.mark.parametrize("time_number", range(int(os.environ.get("ECHOMQ_KILLS", "3"))))
@@ -87,18 +87,18 @@ class WorkerProcess(Subprocess):
         return sum(line.startswith(beginning) for line in self.out)
 
 
-def worker_process(url: str, queue: str, **options: int) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
+def worker_process(url: str, queue: str, **options: float) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
     """Start `program.py` in a process of its own and wait until it serves. It is killed at the end at the latest."""
     return _worker_process("program", url, queue, options)
 
 
-def task_worker_process(url: str, queue: str, **options: int) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
+def task_worker_process(url: str, queue: str, **options: float) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
     """As `worker_process`, for `task_samples.py`."""
     return _worker_process("task_samples", url, queue, options)
 
 
 @contextlib.asynccontextmanager
-async def _worker_process(program: str, url: str, queue: str, options: dict[str, int]) -> AsyncIterator[WorkerProcess]:
+async def _worker_process(program: str, url: str, queue: str, options: dict[str, float]) -> AsyncIterator[WorkerProcess]:
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",

@@ -316,7 +316,7 @@ class Drain:
             processes=None,
             server_clock=self._app.server_clock,
             counts=WorkerStats(),
-            backoff=self._options.retry,
+            backoff=self._options.backoff,
             grace_ms=self._options.cancel_timeout_ms,
             dice=self._dice,
             given=given,

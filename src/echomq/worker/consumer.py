@@ -408,11 +408,11 @@ class QueueConsumer(Served):
 
     async def _grace(self) -> None:
         """Wait until all handlers have ended, the grace is over, or a second stop was asked for."""
-        if self._at_once.is_set() or not self._options.grace_ms:
+        if self._at_once.is_set() or not self._options.shutdown_timeout_ms:
             return
         idle = asyncio.ensure_future(self._runner.wait_idle())
         hurry = asyncio.ensure_future(self._at_once.wait())
-        await asyncio.wait({idle, hurry}, timeout=self._options.grace_ms / 1000, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({idle, hurry}, timeout=self._options.shutdown_timeout_ms / 1000, return_when=asyncio.FIRST_COMPLETED)
         for waiter in (idle, hurry):
             waiter.cancel()
         await asyncio.gather(idle, hurry, return_exceptions=True)

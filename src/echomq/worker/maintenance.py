@@ -57,7 +57,7 @@ class Maintenance:
         self._options = options
         self._counts = counts
         self._purged_up_to: JobId | None = None
-        sweep_ms = max(_SWEEP_MS, 2 * options.beat_ms)
+        sweep_ms = max(_SWEEP_MS, options.poll_interval_ms)
         new_chore = partial(PeriodicService, queue=jobs.queue, counts=counts, rng=rng, outage=outage)
         self._moving = [
             new_chore("reap", self._reap, interval_ms=options.reap_interval_ms, is_suspended=is_idle),

@@ -1,7 +1,9 @@
-"""What a worker is told, as one frozen object that checks itself."""
+"""Worker configuration."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
+from echomq.tasks.durations import Duration, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_LEASE_MS, check_number
@@ -9,73 +11,99 @@ from echomq.tasks.retry import Backoff
 
 __all__ = ["WorkerOptions"]
 
+_MIN_DURATIONS_MS: Final = {
+    "lease": 300,
+    "poll_interval": 1,
+    "shutdown_timeout": 0,
+    "cancel_timeout": 0,
+    "reap_interval": 1,
+    "promote_interval": 1,
+    "schedule_interval": 1,
+    "purge_interval": 1,
+    "batch_window": 0,
+}
+_OPTIONAL_DURATIONS: Final = ("result_ttl", "purge_dead_after", "loop_lag_threshold")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
-    """Settings of a worker. Raises `InvalidOptionError` for a value outside its range. `docs/operating.md` sizes them."""
+    """Settings for a `Worker`. Durations are given in seconds or as a `timedelta`.
 
-    # Jobs that run at once: tasks of the loop for coroutine handlers, threads for plain functions. 1 to 10 000.
+    Args:
+        concurrency: Maximum number of jobs that run at the same time, from 1 to 10,000.
+        cpu_processes: Maximum number of subprocesses for `cpu=True` tasks. None uses one per CPU core.
+        max_process_memory_bytes: Replace a `cpu=True` subprocess if it uses more memory than this after a job.
+            None sets no limit.
+        lease: How long a job stays reserved without a heartbeat, from 0.3 seconds to one week. If the worker is
+            killed, its jobs run again after this time. Leases are renewed, so this does not limit a job's run time.
+        poll_interval: How long an idle worker blocks on the server before it fetches again. New jobs wake the worker
+            immediately, so this only bounds the delay after a missed wake-up. It is multiplied by the number of queues.
+        max_attempts: Attempt limit for jobs that do not set their own. Failures and expired leases count as attempts.
+        backoff: Retry delay for tasks that do not set their own.
+        result_ttl: How long the results of raw handlers are stored. None stores no results.
+        shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.
+        cancel_timeout: How long a cancelled handler may take to exit.
+        reap_interval: How often a busy worker recovers jobs whose lease has expired.
+        promote_interval: How often a busy worker makes due jobs pending.
+        schedule_interval: How often a busy worker checks for new or changed schedules.
+        purge_dead_after: Delete dead jobs once they reach this age. None keeps them.
+        purge_interval: How often to check for dead jobs to delete.
+        maintenance_batch_size: Maximum number of jobs or schedules per maintenance call, from 1 to 1,000.
+        batch_window: How long acknowledgements and fetches may be delayed to form a larger batch. 0 disables the delay.
+        loop_lag_threshold: Log a warning if the event loop is blocked for this long. None uses a third of the lease,
+            up to one second.
+
+    Raises:
+        InvalidOptionError: A value has the wrong type or is out of range.
+    """
+
     concurrency: int = 10
-    # Processes for tasks with `cpu=True`, started as they are needed. None: one for each core.
-    processes: int | None = None
-    # A process for tasks with `cpu=True` that uses more memory after a job is replaced. None: it is used for ever.
+    cpu_processes: int | None = None
     max_process_memory_bytes: int | None = None
-    # How long a claim lasts without renewal: the time after which the job of a killed worker runs again. 300 ms to a
-    # week. It says nothing about how long a job may run, since leases are renewed at a third of it.
-    lease_ms: int = 30_000
-    # An idle worker waits on the server for two of these and asks then: one command in this time at most. New jobs wake
-    # it at once; what wakes nobody (jobs of a speaker that leaves no wake-up, or a wake-up that died with its worker)
-    # waits two at most. A worker of n queues waits n times as long for each of them, so that it sends no more in all.
-    beat_ms: int = 1_000
-    # Attempts of a job that has no `max_attempts` of its own. Failures and lapsed leases count, hand-backs do not.
+    lease: Duration = 30
+    poll_interval: Duration = 2
     max_attempts: int = 3
-    # The wait before a failed job runs again.
-    retry: Backoff = Backoff()  # noqa: RUF009 - frozen
-    # How long results are kept, None for not at all.
-    result_ttl_ms: int | None = None
-    # After `stop()`: how long running jobs may go on before they are cancelled and handed back.
-    grace_ms: int = 30_000
-    # How long a cancelled handler may take to end at a stop.
-    cancel_timeout_ms: int = 2_000
-    # How often a busy worker takes lapsed leases back, and makes due jobs ready. Idle workers do it when it is due.
-    reap_interval_ms: int = 1_000
-    promote_interval_ms: int = 500
-    # How often a busy worker asks for schedules that it does not know of. Those it knows it fires when they are due.
-    schedule_interval_ms: int = 500
-    # Dead jobs older than this are deleted. None keeps them.
-    purge_dead_after_ms: int | None = None
-    purge_interval_ms: int = 60_000
-    # Jobs moved by one step of reap, promote, fire and purge, 1 to 1000. More are moved by more steps.
+    backoff: Backoff = Backoff()  # noqa: RUF009 - immutable
+    result_ttl: Duration | None = None
+    shutdown_timeout: Duration = 30
+    cancel_timeout: Duration = 2
+    reap_interval: Duration = 1
+    promote_interval: Duration = 0.5
+    schedule_interval: Duration = 0.5
+    purge_dead_after: Duration | None = None
+    purge_interval: Duration = 60
     maintenance_batch_size: int = 100
-    # How long an ending, or a free slot while others run, waits for company, and for 2 ms of it at most an ask in a
-    # stream of jobs. 0: not at all.
-    batch_window_ms: int = 2
-    # A warning is logged when the event loop did not turn for this long. None: a third of the lease, at most 1 s.
-    loop_lag_threshold_ms: int | None = None
+    batch_window: Duration = 0.002
+    loop_lag_threshold: Duration | None = None
+
+    # The durations above in milliseconds, converted once because some are read for every job.
+    lease_ms: int = field(init=False, repr=False)
+    poll_interval_ms: int = field(init=False, repr=False)
+    result_ttl_ms: int | None = field(init=False, repr=False)
+    shutdown_timeout_ms: int = field(init=False, repr=False)
+    cancel_timeout_ms: int = field(init=False, repr=False)
+    reap_interval_ms: int = field(init=False, repr=False)
+    promote_interval_ms: int = field(init=False, repr=False)
+    schedule_interval_ms: int = field(init=False, repr=False)
+    purge_dead_after_ms: int | None = field(init=False, repr=False)
+    purge_interval_ms: int = field(init=False, repr=False)
+    batch_window_ms: int = field(init=False, repr=False)
+    loop_lag_threshold_ms: int | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         check_number("concurrency", self.concurrency, minimum=1, maximum=10_000)
-        check_number("lease_ms", self.lease_ms, minimum=300, maximum=MAX_LEASE_MS)
+        check_number("max_attempts", self.max_attempts, minimum=1)
         check_number("maintenance_batch_size", self.maintenance_batch_size, minimum=1, maximum=MAX_BATCH_SIZE)
-        for name in (
-            "beat_ms",
-            "max_attempts",
-            "reap_interval_ms",
-            "promote_interval_ms",
-            "schedule_interval_ms",
-            "purge_interval_ms",
-        ):
-            check_number(name, getattr(self, name), minimum=1)
-        for name in ("grace_ms", "cancel_timeout_ms", "batch_window_ms"):
-            check_number(name, getattr(self, name))
-        for name in (
-            "processes",
-            "max_process_memory_bytes",
-            "result_ttl_ms",
-            "purge_dead_after_ms",
-            "loop_lag_threshold_ms",
-        ):
-            if getattr(self, name) is not None:
-                check_number(name, getattr(self, name), minimum=1)
-        if not isinstance(self.retry, Backoff):
-            raise InvalidOptionError("retry", self.retry, "a Backoff")
+        for name in ("cpu_processes", "max_process_memory_bytes"):
+            if (value := getattr(self, name)) is not None:
+                check_number(name, value, minimum=1)
+        if not isinstance(self.backoff, Backoff):
+            raise InvalidOptionError("backoff", self.backoff, "a Backoff instance")
+
+        for name, minimum_ms in _MIN_DURATIONS_MS.items():
+            object.__setattr__(self, f"{name}_ms", to_ms(name, getattr(self, name), minimum=minimum_ms))
+        for name in _OPTIONAL_DURATIONS:
+            value = getattr(self, name)
+            object.__setattr__(self, f"{name}_ms", None if value is None else to_ms(name, value, minimum=1))
+        if self.lease_ms > MAX_LEASE_MS:
+            raise InvalidOptionError("lease", self.lease, "at most one week")

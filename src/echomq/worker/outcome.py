@@ -191,7 +191,7 @@ def resolve_action(
         case Cancelled():
             return ReleaseAction()
         case Raised(error):
-            return RetryAction(options.retry.delay_ms(hold.token, dice), options.max_attempts, error)
+            return RetryAction(options.backoff.delay_ms(hold.token, dice), options.max_attempts, error)
         case _:
             return _of_task(outcome, options)
 

@@ -223,12 +223,12 @@ class Runnable(ABC):
     def _pass_on(self) -> None:
         if self._served is None:
             return
-        if self._stops == 1 and self._options.grace_ms and (running := self._served.running):
+        if self._stops == 1 and self._options.shutdown_timeout_ms and (running := self._served.running):
             LOG.info(  # until they have ended nothing else is seen of the stop
                 "the worker is told to stop and lets %s finish, for %g s at most; a second signal hands back at once"
                 " what still runs",
                 pluralize(running, "job"),
-                self._options.grace_ms / 1000,
+                self._options.shutdown_timeout_ms / 1000,
             )
         self._served.asked_to_stop(self._stops)
 
@@ -258,7 +258,7 @@ class Worker(Runnable):
     `run` begins. They share `options.concurrency` slots: under load by weight, in starts of jobs, and with `strict` in
     their order alone, so that a queue waits while one before it has work. A slot that one queue has no use for is the
     others'. Coroutines run in the event loop, plain functions in a pool of `options.concurrency` threads, those with
-    `cpu=True` in `options.processes` processes. With `jobs_max` it stops by itself, in order, when it has begun so many
+    `cpu=True` in `options.cpu_processes` processes. With `jobs_max` it stops by itself, in order, when it has begun so many
     jobs since it was made, and begins no other. Raises
     `InvalidNameError` and `InvalidOptionError` for queues that cannot be meant; `run` raises `InvalidTaskError` for a task whose hints
     cannot be read, and `InvalidArgumentsError` for a schedule whose arguments do not fit its task.
@@ -311,7 +311,7 @@ class Worker(Runnable):
             wishes: list[CancellationTracker] = []
             new_runner = partial(_new_runner, self._means(threads, processes, given), wishes)
             # Each queue is waited for by itself: the more there are, the longer, so that all cost what one would.
-            options = replace(self._options, beat_ms=self._options.beat_ms * len(weights))
+            options = replace(self._options, poll_interval=self._options.poll_interval_ms * len(weights) / 1000)
             new_shift = partial(
                 self._new_shift, options, new_runner, OutageLogger(self._clock), ctrl_c_raises=ctrl_c_raises
             )
@@ -324,7 +324,7 @@ class Worker(Runnable):
 
     def _new_processes(self) -> ProcessPool:
         options = self._options
-        return ProcessPool(options.processes or os.cpu_count() or 1, memory_max_bytes=options.max_process_memory_bytes)
+        return ProcessPool(options.cpu_processes or os.cpu_count() or 1, memory_max_bytes=options.max_process_memory_bytes)
 
     def _means(
         self, threads: ThreadPoolExecutor, processes: ProcessPool, given: Mapping[type, object]
@@ -335,7 +335,7 @@ class Worker(Runnable):
             processes=processes,
             server_clock=self._app.server_clock,
             counts=self._counts,
-            backoff=self._options.retry,
+            backoff=self._options.backoff,
             grace_ms=self._options.cancel_timeout_ms,
             dice=self._dice,
             given=given,

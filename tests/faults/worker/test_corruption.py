@@ -78,7 +78,7 @@ async def test_a_job_whose_row_is_broken_while_it_runs_is_named_and_costs_no_oth
 
     broken = (await jobs.enqueue(b"broken")).job_id
     await jobs.enqueue_many([b""] * 50)
-    worker = RawWorker(app, queue, handler, options=fast_options(concurrency=51, lease_ms=300_000))
+    worker = RawWorker(app, queue, handler, options=fast_options(concurrency=51, lease=300))
     with caplog.at_level(logging.ERROR, "echomq.worker"):
         async with running_worker(worker), asyncio.timeout(PATIENCE_S):
             await all_run.wait()

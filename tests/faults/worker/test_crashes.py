@@ -15,7 +15,7 @@ from tests.support.servers import RealServer
 from tests.support.workers import PATIENCE_S, fast_options, running_worker, wait_for_counts, worker_process
 
 LEASE_MS = 4_000  # only a machine that stands still for longer than 2 s costs a lease that is renewed
-OPTIONS = {"lease_ms": LEASE_MS, "reap_interval_ms": 100, "promote_interval_ms": 50, "beat_ms": 100}
+OPTIONS = {"lease": LEASE_MS / 1000, "reap_interval": 0.1, "promote_interval": 0.05, "poll_interval": 0.2}
 
 
 async def test_the_job_of_a_killed_worker_runs_again_after_its_lease_and_the_attempt_counts(
@@ -23,9 +23,9 @@ async def test_the_job_of_a_killed_worker_runs_again_after_its_lease_and_the_att
 ) -> None:
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"first-waits")).job_id
-    async with worker_process(server.url, queue, **OPTIONS, result_ttl_ms=3_600_000) as doomed:
+    async with worker_process(server.url, queue, **OPTIONS, result_ttl=3600) as doomed:
         await doomed.wait_for_line(f"start {job} 1")
-        async with worker_process(server.url, queue, **OPTIONS, result_ttl_ms=3_600_000) as other:
+        async with worker_process(server.url, queue, **OPTIONS, result_ttl=3600) as other:
             await asyncio.sleep(1.5 * LEASE_MS / 1000)  # longer than the lease: only renewal keeps the job where it is
             assert other.count("start") == 0
             (leased,) = (await jobs.browse("active")).jobs

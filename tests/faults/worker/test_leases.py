@@ -38,7 +38,7 @@ async def test_a_job_of_ten_lease_lengths_runs_once(app: EchoMQ, queue: str) -> 
         done.set()
         return b"once"
 
-    options = fast_options(lease_ms=SHORT_LEASE_MS, result_ttl_ms=60_000)
+    options = fast_options(lease=SHORT_LEASE_MS / 1000, result_ttl=60)
     job = (await app.jobs(queue).enqueue(b"")).job_id
     first, second = (RawWorker(app, queue, handler, options=options) for _ in range(2))
     async with running_worker(first), running_worker(second), asyncio.timeout(PATIENCE_S):
@@ -64,13 +64,13 @@ async def test_a_handler_that_blocks_the_loop_for_three_leases_runs_once_and_is_
         done.set()
 
     jobs = app.jobs(queue)
-    options = fast_options(lease_ms=LEASE_MS)
+    options = fast_options(lease=LEASE_MS / 1000)
     worker = RawWorker(app, queue, handler, options=options)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         job = (await jobs.enqueue(b"sleep 0")).job_id
         async with running_worker(worker), asyncio.timeout(PATIENCE_S):
             await began.wait()
-            async with worker_process(server.url, queue, lease_ms=LEASE_MS, **FAST_INTERVALS) as other:
+            async with worker_process(server.url, queue, lease=LEASE_MS / 1000, **FAST_INTERVALS) as other:
                 other_is_there.set()  # it takes back whatever lapses while this loop is blocked
                 await done.wait()
                 await wait_for_counts(jobs, completed=1)
@@ -181,7 +181,7 @@ async def test_a_server_that_is_silent_for_longer_than_the_lease_costs_the_lease
     with valkey_server() as silent, caplog.at_level(logging.ERROR, "echomq.worker"):
         async with EchoMQ(silent.url) as app, asyncio.timeout(PATIENCE_S):
             jobs = app.jobs("q")
-            worker = RawWorker(app, "q", handler, options=fast_options(lease_ms=LEASE_MS, max_attempts=1_000))
+            worker = RawWorker(app, "q", handler, options=fast_options(lease=LEASE_MS / 1000, max_attempts=1_000))
             job = (await jobs.enqueue(b"")).job_id
             async with running_worker(worker):
                 await began.wait()
@@ -202,7 +202,7 @@ async def test_a_server_that_is_silent_for_longer_than_the_lease_costs_the_lease
 
 def _no_upkeep(lease_ms: int = 9_000) -> WorkerOptions:
     """Options of a worker that leaves the stolen job to the thief."""
-    return WorkerOptions(lease_ms=lease_ms, concurrency=1, reap_interval_ms=3_600_000, promote_interval_ms=3_600_000)
+    return WorkerOptions(lease=lease_ms / 1000, concurrency=1, reap_interval=3600, promote_interval=3600)
 
 
 async def _steal(jobs: AsyncJobs) -> Claimed:

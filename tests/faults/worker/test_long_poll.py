@@ -80,7 +80,7 @@ async def test_a_worker_that_stops_while_jobs_arrive_loses_none_and_spends_no_at
     loop = asyncio.get_running_loop()
     with ThreadPoolExecutor(1) as pool:
         for number in range(rounds):
-            worker = RawWorker(app, queue, handler, options=WorkerOptions(beat_ms=HOUR_MS))
+            worker = RawWorker(app, queue, handler, options=WorkerOptions(poll_interval=3600))
             async with running_worker(worker):
                 await probe.wait_for_blocked(1)
                 producing = loop.run_in_executor(pool, produce, 0.0005)
@@ -98,7 +98,7 @@ async def test_a_worker_that_may_not_unblock_itself_stops_all_the_same(
 ) -> None:
     await probe.client.command("ACL", "SETUSER", "plain", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
     async with EchoMQ(server.url.replace("unix://", "unix://plain:secret@")) as app:
-        worker = RawWorker(app, queue, Started(), options=WorkerOptions(beat_ms=HOUR_MS))
+        worker = RawWorker(app, queue, Started(), options=WorkerOptions(poll_interval=3600))
         async with running_worker(worker):
             await probe.wait_for_blocked(1)
         await probe.wait_for_blocked(0)
@@ -114,7 +114,7 @@ async def test_a_killed_worker_whose_ask_was_kept_is_given_nothing(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     jobs = app.jobs(queue)
-    async with worker_process(server.url, queue, beat_ms=HOUR_MS) as killed:
+    async with worker_process(server.url, queue, poll_interval=3600) as killed:
         await probe.wait_for_blocked(1)
         killed.kill()
         await killed.exit_code()
@@ -128,12 +128,12 @@ async def test_a_worker_that_stands_still_for_longer_than_its_lease_runs_nothing
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     jobs, started = app.jobs(queue), Started()
-    async with worker_process(server.url, queue, beat_ms=HOUR_MS, lease_ms=300) as still:
+    async with worker_process(server.url, queue, poll_interval=3600, lease=0.3) as still:
         await probe.wait_for_blocked(1)
         still.signal(signal.SIGSTOP)
         await jobs.enqueue(b"")
         await wait_for_counts(jobs, active=1)  # it was given the job
-        async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(beat_ms=50))):
+        async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(poll_interval=0.1))):
             await started.one()
             await wait_for_counts(jobs, completed=1)
         assert [run.attempt for run in started.runs] == [2]
@@ -159,7 +159,7 @@ async def test_where_nobody_may_wait_any_more_workers_park_and_the_module_can_be
     with valkey_server("--loadmodule", module, "--enable-module-command", "yes") as server:
         async with EchoMQ(server.url) as app, open_probe(server) as probe:
             jobs = app.jobs(queue)
-            async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(beat_ms=100))):
+            async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(poll_interval=0.2))):
                 await jobs.enqueue(b"")
                 await started.one()
                 await probe.client.command("CONFIG", "SET", "echomq.blocking", "no")
@@ -218,7 +218,7 @@ async def test_where_nobody_may_wait_an_idle_worker_costs_no_more_than_without_t
     if paused:
         await app.jobs(queue).pause()
     options = WorkerOptions(
-        beat_ms=beat_ms, reap_interval_ms=HOUR_MS, promote_interval_ms=HOUR_MS, schedule_interval_ms=HOUR_MS
+        poll_interval=2 * beat_ms / 1000, reap_interval=3600, promote_interval=3600, schedule_interval=3600
     )
     async with nobody_waits(probe.client), running_worker(RawWorker(app, queue, Started(), options=options)):
         await waits_with(probe, "blpop")
@@ -237,7 +237,7 @@ async def test_a_user_who_may_not_take_by_the_command_is_woken_by_tokens(
     await probe.client.command("ACL", "SETUSER", "scripts", "on", ">secret", "~*", "&*", "+@all", "-emq.take")
     started = Started()
     async with EchoMQ(server.url.replace("unix://", "unix://scripts:secret@")) as app:
-        worker = RawWorker(app, queue, started, options=WorkerOptions(beat_ms=HOUR_MS))
+        worker = RawWorker(app, queue, started, options=WorkerOptions(poll_interval=3600))
         async with running_worker(worker):
             for _ in range(3):
                 await waits_with(probe, "blpop")
@@ -278,7 +278,7 @@ async def test_a_delayed_job_starts_when_it_is_due_though_the_server_looks_at_ti
     """The job is due after some waits that were too short to be told of it."""
     jobs, late_ms = app.jobs(queue), []
     started = Started()
-    async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(beat_ms=50))):
+    async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(poll_interval=0.1))):
         for _ in range(12):
             scheduled = time.monotonic()
             await jobs.enqueue_in(b"", delay_ms=330)
@@ -291,7 +291,7 @@ async def test_a_delayed_job_starts_when_it_is_due_though_the_server_looks_at_ti
 async def test_a_paused_queue_is_looked_after_while_asks_are_kept(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, started = app.jobs(queue), Started()
     await jobs.pause()
-    options = WorkerOptions(beat_ms=50, reap_interval_ms=50, promote_interval_ms=50)
+    options = WorkerOptions(poll_interval=0.1, reap_interval=0.05, promote_interval=0.05)
     async with running_worker(RawWorker(app, queue, started, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.enqueue_in(b"", delay_ms=100)
@@ -307,7 +307,7 @@ async def test_a_queue_that_is_resumed_before_its_only_job_is_due_is_served(
     """Nothing can be served at the resume, so it wakes nobody: the beat or the worker's clock must see to the job."""
     jobs, started = app.jobs(queue), Started()
     await jobs.pause()
-    options = WorkerOptions(beat_ms=beat_ms, reap_interval_ms=HOUR_MS, promote_interval_ms=promote_interval_ms)
+    options = WorkerOptions(poll_interval=2 * beat_ms / 1000, reap_interval=3600, promote_interval=promote_interval_ms / 1000)
     async with running_worker(RawWorker(app, queue, started, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.enqueue_in(b"", delay_ms=500)
@@ -320,7 +320,7 @@ async def test_a_queue_that_is_paused_while_an_ask_is_kept_is_looked_after(
     app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     jobs, started = app.jobs(queue), Started()
-    options = WorkerOptions(beat_ms=50, reap_interval_ms=50, promote_interval_ms=50)
+    options = WorkerOptions(poll_interval=0.1, reap_interval=0.05, promote_interval=0.05)
     async with running_worker(RawWorker(app, queue, started, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.pause()

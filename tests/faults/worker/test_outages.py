@@ -31,7 +31,7 @@ async def test_a_server_that_restarts_during_the_work_costs_no_job_and_workers_r
         await asyncio.sleep(0.001)
         done[str(run.job_id)] = done.get(str(run.job_id), 0) + 1
 
-    options = fast_options(lease_ms=2_000, concurrency=20, max_attempts=1_000)
+    options = fast_options(lease=2, concurrency=20, max_attempts=1_000)
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with EchoMQ(server.url) as app:
             jobs = app.jobs("q")
@@ -88,7 +88,7 @@ async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with EchoMQ(server.url) as app:
             schedules = app.schedules("q")
-            workers = [RawWorker(app, "q", handler, options=fast_options(lease_ms=2_000)) for _ in range(2)]
+            workers = [RawWorker(app, "q", handler, options=fast_options(lease=2)) for _ in range(2)]
             registered = await schedules.register(
                 "s", Every(period_ms, 0), b"", misfire=MisfirePolicy.all(max_catch_up=1000)
             )
@@ -125,7 +125,7 @@ async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: E
     await jobs.enqueue_many([b"fails" if n % 10 == 0 else b"" for n in range(3_000)])
     for _ in range(20):
         await jobs.enqueue_in(b"", delay_ms=200)
-    options = fast_options(concurrency=50, retry=Backoff.fixed(10))
+    options = fast_options(concurrency=50, backoff=Backoff.fixed(10))
     worker = RawWorker(app, queue, handler, options=options)
     with _flushing(server):
         async with running_worker(worker):

@@ -18,7 +18,7 @@ from tests.support.servers import RealServer
 from tests.support.workers import WorkerProcess, repeated, task_worker_process, wait_for_counts
 
 LEASE_MS = 3_000
-OPTIONS = {"lease_ms": LEASE_MS, "reap_interval_ms": 100, "promote_interval_ms": 50, "beat_ms": 100, "processes": 2}
+OPTIONS = {"lease": LEASE_MS / 1000, "reap_interval": 0.1, "promote_interval": 0.05, "poll_interval": 0.2, "cpu_processes": 2}
 
 
 async def enqueued(app: EchoMQ, queue: str, task: Task[..., Any], *args: object, times: int = 1) -> list[JobId]:
@@ -36,7 +36,7 @@ async def test_all_of_a_hundred_jobs_of_a_killed_worker_run_again_and_each_compl
     server: RealServer, app: EchoMQ, queue: str, time_number: int
 ) -> None:
     """Within one lease and a beat, by the server's clock. Half a lease more is for a machine that is busy elsewhere."""
-    options = {**OPTIONS, "lease_ms": 2 * LEASE_MS, "concurrency": 100}
+    options = {**OPTIONS, "lease": 2 * LEASE_MS / 1000, "concurrency": 100}
     jobs = app.jobs(queue)
     ids = await enqueued(app, queue, samples.act, "first-waits", times=100)
     async with task_worker_process(server.url, queue, **options) as doomed:
@@ -50,7 +50,7 @@ async def test_all_of_a_hundred_jobs_of_a_killed_worker_run_again_and_each_compl
     ends = [end for end in await jobs.get_results(ids) if isinstance(end, Finished)]
     assert [end.attempts for end in ends] == [2] * 100
     late_ms = max(end.completed_at_ms for end in ends) - killed_ms
-    assert late_ms < options["lease_ms"] + options["beat_ms"] + options["lease_ms"] / 2
+    assert late_ms / 1000 < 1.5 * options["lease"] + options["poll_interval"] / 2
 
 
 @repeated

@@ -79,7 +79,7 @@ async def traffic(url: str) -> AsyncIterator[Traffic]:
             await asyncio.sleep(0.001)
             ran.add(ctx.job_id)
 
-        workers = [Worker(app, options=fast_options(lease_ms=2_000, concurrency=20)) for _ in range(2)]
+        workers = [Worker(app, options=fast_options(lease=2, concurrency=20)) for _ in range(2)]
         stage = Traffic(note, ran, workers)
         async with running_worker(workers[0]), running_worker(workers[1]):
             producing = [asyncio.create_task(producer.produce(over)) for producer in stage.producers]

@@ -36,10 +36,10 @@ class Crew:
         # Whatever a server is sent makes it look at time-outs: what comes by the clock would hide who is woken by what.
         options = WorkerOptions(
             concurrency=1,
-            beat_ms=HOUR_MS,
-            reap_interval_ms=HOUR_MS,
-            promote_interval_ms=HOUR_MS,
-            schedule_interval_ms=HOUR_MS,
+            poll_interval=3600,
+            reap_interval=3600,
+            promote_interval=3600,
+            schedule_interval=3600,
         )
         self.workers = [RawWorker(app, queue, self._handle, options=options) for _ in range(size)]
 
@@ -238,7 +238,7 @@ async def test_one_worker_with_room_is_woken_once_for_many_jobs(app: EchoMQ, que
     async def handler(run: RawContext) -> None:
         done.append(run)
 
-    options = WorkerOptions(concurrency=50, beat_ms=HOUR_MS)
+    options = WorkerOptions(concurrency=50, poll_interval=3600)
     workers = [RawWorker(app, queue, handler, options=options) for _ in range(3)]
     async with serving_all(workers):
         await probe.wait_for_blocked(3)
@@ -256,7 +256,7 @@ async def test_an_idle_queue_costs_one_command_a_beat_and_worker_all_in_all_and_
 ) -> None:
     beat_ms, beats, size = 100, 20, 5
     options = WorkerOptions(
-        beat_ms=beat_ms, reap_interval_ms=beat_ms, promote_interval_ms=beat_ms, schedule_interval_ms=beat_ms
+        poll_interval=2 * beat_ms / 1000, reap_interval=beat_ms / 1000, promote_interval=beat_ms / 1000, schedule_interval=beat_ms / 1000
     )
 
     async def handler(run: RawContext) -> None: ...
@@ -289,7 +289,7 @@ async def test_no_seat_under_a_ceiling_stays_free_while_jobs_wait(app: EchoMQ, q
     async def handler(run: RawContext) -> None:
         await gate.wait()
 
-    options = WorkerOptions(concurrency=4, beat_ms=HOUR_MS)
+    options = WorkerOptions(concurrency=4, poll_interval=3600)
     workers = [RawWorker(app, queue, handler, options=options) for _ in range(2)]
     jobs = app.jobs(queue)
     await jobs.set_concurrency(ceiling)
@@ -348,7 +348,7 @@ async def test_no_delayed_job_is_left_lying_however_many_workers_watch_in_turn(
 
     jobs, dice = app.jobs(queue), random.Random(7)
     workers = [
-        RawWorker(app, queue, handler, options=WorkerOptions(concurrency=1 + number % 3, beat_ms=HOUR_MS))
+        RawWorker(app, queue, handler, options=WorkerOptions(concurrency=1 + number % 3, poll_interval=3600))
         for number in range(5)
     ]
     async with serving_all(workers):
@@ -374,7 +374,7 @@ async def test_the_first_of_many_due_jobs_starts_before_all_are_promoted(
 
     await asyncio.gather(*[jobs.enqueue_at(b"", at_ms=1, lane=f"lane-{number % 10}") for number in range(total)])
     await wait_for_counts(jobs, schedule=total)
-    options = WorkerOptions(concurrency=10, beat_ms=HOUR_MS, promote_interval_ms=HOUR_MS)
+    options = WorkerOptions(concurrency=10, poll_interval=3600, promote_interval=3600)
     async with running_worker(RawWorker(app, queue, handler, options=options)):
         await wait_for_counts(jobs, completed=total, schedule=0)
     assert left_at_first[0] > total / 2
@@ -392,7 +392,7 @@ async def test_jobs_that_a_worker_put_off_itself_start_when_they_are_due(
             raise ValueError("first time")
         second.set()
 
-    options = WorkerOptions(beat_ms=HOUR_MS, promote_interval_ms=HOUR_MS, retry=Backoff.fixed(50))
+    options = WorkerOptions(poll_interval=3600, promote_interval=3600, backoff=Backoff.fixed(50))
     async with running_worker(RawWorker(app, queue, handler, options=options)):
         await probe.wait_for_blocked(1)
         await app.jobs(queue).enqueue(b"")
@@ -419,7 +419,7 @@ async def test_a_job_that_wakes_nobody_is_found_by_the_beat_or_at_once_with_the_
     async def handler(run: RawContext) -> None:
         ran.set()
 
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(beat_ms=HOUR_MS if with_module else 50))
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(poll_interval=3600 if with_module else 0.1))
     async with running_worker(worker):
         await probe.wait_for_blocked(1)
         published = enqueue(jobs.keys, await jobs.mint(), b"")
@@ -456,9 +456,9 @@ async def test_the_wake_up_of_a_worker_that_is_killed_is_made_good_within_two_be
     async def handler(run: RawContext) -> None:
         ran.set()
 
-    async with worker_process(server.url, queue, beat_ms=HOUR_MS, lease_ms=300) as killed:
+    async with worker_process(server.url, queue, poll_interval=3600, lease=0.3) as killed:
         await probe.wait_for_blocked(1)
-        worker = RawWorker(app, queue, handler, options=WorkerOptions(beat_ms=50))
+        worker = RawWorker(app, queue, handler, options=WorkerOptions(poll_interval=0.1))
         async with running_worker(worker):
             await probe.wait_for_blocked(2)
             killed.signal(signal.SIGSTOP)  # it has waited longest, so the token is its
@@ -515,7 +515,7 @@ async def test_stopping_while_parked_is_prompt_and_loses_no_wake_up(
         async with asyncio.timeout(PATIENCE_S):
             await ran.wait()
 
-    options = WorkerOptions(beat_ms=HOUR_MS)
+    options = WorkerOptions(poll_interval=3600)
     rounds = 30
     async with running_worker(RawWorker(app, queue, handler, options=options)):
         for number in range(rounds):
@@ -545,7 +545,7 @@ async def test_no_job_of_a_stream_is_left_lying_while_workers_linger_and_leave(
         for _ in range(burst):
             await jobs.enqueue(b"")
 
-    options = WorkerOptions(concurrency=10, beat_ms=HOUR_MS)
+    options = WorkerOptions(concurrency=10, poll_interval=3600)
     async with serving_all([RawWorker(app, queue, handler, options=options) for _ in range(2)]):
         for number in range(rounds):
             await probe.wait_for_blocked(2)
@@ -568,7 +568,7 @@ async def test_a_stream_costs_a_worker_less_than_a_park_and_an_ask_for_each_job(
 
     async def handler(run: RawContext) -> None: ...
 
-    options = WorkerOptions(concurrency=100, beat_ms=HOUR_MS, batch_window_ms=100)
+    options = WorkerOptions(concurrency=100, poll_interval=3600, batch_window=0.1)
     async with running_worker(RawWorker(app, queue, handler, options=options)):
         await probe.wait_for_blocked(1)
         async with record_commands(server, probe) as sent:
@@ -589,7 +589,7 @@ async def test_a_worker_that_may_not_park_finds_work_by_asking(
         ran.set()
 
     async with EchoMQ(server.url.replace("unix://", "unix://polls:secret@")) as app:
-        worker = RawWorker(app, queue, handler, options=WorkerOptions(beat_ms=20))
+        worker = RawWorker(app, queue, handler, options=WorkerOptions(poll_interval=0.04))
         async with running_worker(worker):
 
             async def has_failed() -> bool:

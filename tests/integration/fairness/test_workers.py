@@ -22,7 +22,7 @@ from tests.support.servers import RealServer, built_module, valkey_server
 
 ROOT = Path(__file__).parents[3]
 PATIENCE_S = 120.0  # only a test that fails waits so long
-OPTIONS = {"lease_ms": 2_000, "reap_interval_ms": 100, "beat_ms": 200, "concurrency": 10, "max_attempts": 100}
+OPTIONS = {"lease": 2, "reap_interval": 0.1, "poll_interval": 0.4, "concurrency": 10, "max_attempts": 100}
 LEAST = 180
 BACKLOGS = {"tenant-0": 1_500, **{f"tenant-{number}": LEAST for number in range(1, 10)}}
 LIMITS = {"one": 1, "three": 3}

@@ -50,7 +50,7 @@ async def test_a_job_that_is_cancelled_when_its_time_is_over_is_dead(app: EchoMQ
         while ctx.cancelled != "cancelled: enough" and not let_go.wait(0.005):
             pass
 
-    worker = Worker(app, queue, options=fast_options(lease_ms=3_600_000, cancel_timeout_ms=3_600_000))
+    worker = Worker(app, queue, options=fast_options(lease=3600, cancel_timeout=3600))
     async with running_worker(worker):
         try:
             handle = await long.enqueue()
@@ -76,7 +76,7 @@ async def test_a_job_that_is_put_off_before_its_cancel_is_heard_does_not_wait_to
         ctx.snooze(3600)
 
     monkeypatch.setattr(CancellationTracker, "poll", look)
-    worker = Worker(app, queue, options=fast_options(lease_ms=3_600_000))
+    worker = Worker(app, queue, options=fast_options(lease=3600))
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await listens.wait()
         with pytest.raises(JobFailedError, match="enough"):

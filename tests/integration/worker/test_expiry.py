@@ -31,7 +31,7 @@ async def test_a_job_expires_while_it_waits_for_a_process(
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 1)
     await expiring(app, queue, "compute", 3_600_000, what="wait")
     job = await expiring(app, queue, "compute", 50, what="quick")
-    async with running_worker(Worker(app, queue, options=fast_options(processes=1, grace_ms=0, lease_ms=3_600_000))):
+    async with running_worker(Worker(app, queue, options=fast_options(cpu_processes=1, shutdown_timeout=0, lease=3600))):
         assert await has_expired(app, queue, job)
 
 
@@ -44,7 +44,7 @@ async def test_of_jobs_that_were_handed_back_those_expire_that_had_not_begun(
     await expiring(app, queue, "compute", 3_600_000, what="wait")
     without_process = await expiring(app, queue, "compute", 3_600_000, what="quick")
     over_the_limit = await expiring(app, queue, "act", 3_600_000, what="quiet")
-    options = fast_options(processes=1, grace_ms=200, lease_ms=3_600_000)
+    options = fast_options(cpu_processes=1, shutdown_timeout=0.2, lease=3600)
     report = await Worker(app, queue, options=options, max_jobs=3).run()
     assert {begun, without_process, over_the_limit} <= set(report.released)
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 3_600_001)

@@ -143,7 +143,7 @@ async def test_jobs_that_reach_all_queues_of_an_idle_worker_at_once_begin_all(ap
         return work
 
     tasks = [task_of(name) for name in queues]
-    worker = Worker(app, queues, options=WorkerOptions(concurrency=20, beat_ms=25))
+    worker = Worker(app, queues, options=WorkerOptions(concurrency=20, poll_interval=0.05))
     async with running_worker(worker):
         for _ in range(5):
             await eventually(lambda: _is(all(each.is_idle for each in worker.health()) and bool(worker.health())))
@@ -175,7 +175,7 @@ async def test_a_queue_that_cannot_be_served_takes_no_slot_from_the_others(
 async def test_a_job_that_waits_for_a_slot_is_handed_back_at_a_stop(app: EchoMQ, queue: str) -> None:
     starts = Starts(app, queue)
     starts.gate.clear()
-    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=1, grace_ms=0))
+    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=1, shutdown_timeout=0))
     async with running_worker(worker) as serves:
         await starts.add("a", 1)
         await starts.started(1)
@@ -300,7 +300,7 @@ async def test_an_idle_worker_of_many_queues_sends_no_more_than_one_of_a_single_
         async with contextlib.AsyncExitStack() as stack:
             probe = await stack.enter_async_context(open_probe(server))
             app = await stack.enter_async_context(EchoMQ(server.url))
-            await stack.enter_async_context(running_worker(Worker(app, queues, options=WorkerOptions(beat_ms=beat_ms))))
+            await stack.enter_async_context(running_worker(Worker(app, queues, options=WorkerOptions(poll_interval=2 * beat_ms / 1000))))
             await probe.wait_for_blocked(len(queues))
             began_s = loop.time()
             async with record_commands(server, probe) as sent:

@@ -97,7 +97,7 @@ async def test_no_answer_of_a_handler_hurts_the_worker(app: EchoMQ, queue: str, 
         return act(run)
 
     jobs = app.jobs(queue)
-    options = fast_options(max_attempts=1, result_ttl_ms=60_000)
+    options = fast_options(max_attempts=1, result_ttl=60)
     worker = RawWorker(app, queue, act_in_loop if kind == "loop" else act, options=options)
     poison = {name: (await jobs.enqueue(name)).job_id for name in (*POISON, b"exit", b"mute", b"large")}
     healthy = [answer.job_id for answer in await jobs.enqueue_many([b""] * 20)]
@@ -126,7 +126,7 @@ async def test_a_failed_job_runs_again_after_its_wait_and_is_dead_after_its_atte
         attempts.append(run.attempt)
         raise ValueError(f"attempt {run.attempt}")
 
-    options = fast_options(max_attempts=3, retry=Backoff.fixed(10))
+    options = fast_options(max_attempts=3, backoff=Backoff.fixed(10))
     worker = RawWorker(app, queue, handler, options=options)
     job = (await jobs.enqueue(b"")).job_id
     async with running_worker(worker):
@@ -187,7 +187,7 @@ async def test_dead_jobs_of_an_age_are_purged_when_asked_to(app: EchoMQ, queue: 
     async def handler(run: RawContext) -> None:
         raise ValueError("boom")
 
-    options = fast_options(max_attempts=1, purge_dead_after_ms=200, purge_interval_ms=20)
+    options = fast_options(max_attempts=1, purge_dead_after=0.2, purge_interval=0.02)
     worker = RawWorker(app, queue, handler, options=options)
     await app.jobs(queue).enqueue_many([b""] * 5)
 

@@ -19,10 +19,10 @@ from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_f
 
 HOUR_MS: Final = 3_600_000
 BY_ASKING_ALONE: Final = {
-    "beat_ms": HOUR_MS,
-    "reap_interval_ms": HOUR_MS,
-    "promote_interval_ms": HOUR_MS,
-    "schedule_interval_ms": HOUR_MS,
+    "poll_interval": 3600,
+    "reap_interval": 3600,
+    "promote_interval": 3600,
+    "schedule_interval": 3600,
 }
 
 
@@ -45,7 +45,7 @@ class Runs:
             await self._done.wait()
 
 
-def worker(app: EchoMQ, queue: str, handler: Runs, **options: int) -> RawWorker:
+def worker(app: EchoMQ, queue: str, handler: Runs, **options: float) -> RawWorker:
     return RawWorker(app, queue, handler, options=WorkerOptions(**{**BY_ASKING_ALONE, **options}))  # type: ignore[arg-type]  # whole numbers
 
 
@@ -102,7 +102,7 @@ async def test_a_worker_without_a_free_slot_fires_too(app: EchoMQ, queue: str) -
     async def handler(_: RawContext) -> None:
         await free.wait()
 
-    busy = RawWorker(app, queue, handler, options=WorkerOptions(concurrency=1, schedule_interval_ms=20))
+    busy = RawWorker(app, queue, handler, options=WorkerOptions(concurrency=1, schedule_interval=0.02))
     await app.jobs(queue).enqueue(b"")
     async with running_worker(busy):
         await wait_for_counts(app.jobs(queue), active=1)
@@ -114,7 +114,7 @@ async def test_a_worker_without_a_free_slot_fires_too(app: EchoMQ, queue: str) -
 async def test_a_paused_queue_gets_its_jobs_all_the_same(app: EchoMQ, queue: str) -> None:
     await app.jobs(queue).pause()
     await app.schedules(queue).register("s", Every(20), b"")
-    async with running_worker(worker(app, queue, Runs(app, queue, 1), schedule_interval_ms=10)):
+    async with running_worker(worker(app, queue, Runs(app, queue, 1), schedule_interval=0.01)):
         await three_wait(app, queue)
 
 
@@ -123,7 +123,7 @@ async def test_a_paused_queue_gets_its_jobs_all_the_same(app: EchoMQ, queue: str
 
 async def test_w35_each_tick_is_fired_exactly_once_however_many_workers_fire_it(app: EchoMQ, queue: str) -> None:
     runs = Runs(app, queue, 120)
-    workers = [worker(app, queue, runs, schedule_interval_ms=1 + at) for at in range(4)]
+    workers = [worker(app, queue, runs, schedule_interval=(1 + at) / 1000) for at in range(4)]
     await app.schedules(queue).register("s", Every(10), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     async with (
         running_worker(workers[0]),
@@ -168,7 +168,7 @@ async def test_w35_no_tick_is_lost_or_doubled_however_workers_are_killed(
     first = (await stored(app, queue, "s")).next_at_ms
     assert first is not None
     async with contextlib.AsyncExitStack() as stack:
-        fleet = [await stack.enter_async_context(worker_process(server.url, queue, lease_ms=500)) for _ in range(2)]
+        fleet = [await stack.enter_async_context(worker_process(server.url, queue, lease=0.5)) for _ in range(2)]
         for number in range(kills):
             before = (await stored(app, queue, "s")).fires
 
@@ -177,7 +177,7 @@ async def test_w35_no_tick_is_lost_or_doubled_however_workers_are_killed(
 
             await eventually(are_more)
             fleet[number].kill()
-            fleet.append(await stack.enter_async_context(worker_process(server.url, queue, lease_ms=500)))
+            fleet.append(await stack.enter_async_context(worker_process(server.url, queue, lease=0.5)))
         await schedules.pause("s")
         told = await stored(app, queue, "s")
         await wait_for_counts(jobs, completed=told.fires, pending=0, active=0, dead=0)
@@ -195,7 +195,7 @@ async def test_case_63_what_is_overdue_for_long_is_fired_by_the_next_worker_that
     assert registered.next_at_ms is not None
     await probe.client.command("ZADD", QueueKeys(queue).schedules, registered.next_at_ms - 30 * HOUR_MS, "s")
     runs = Runs(app, queue, 1)
-    async with running_worker(worker(app, queue, runs, schedule_interval_ms=50)):
+    async with running_worker(worker(app, queue, runs, schedule_interval=0.05)):
         await runs.done()
     told = await stored(app, queue, "s")
     assert (told.fires, told.dropped, told.next_at_ms) == (1, 29, registered.next_at_ms)
@@ -233,7 +233,7 @@ async def test_case_63_the_next_one_does_not_hang_on_the_job_of_the_last(app: Ec
     jobs, schedules = app.jobs(queue), app.schedules(queue)
     await jobs.pause()
     await schedules.register("s", Every(50), b"")
-    async with running_worker(worker(app, queue, Runs(app, queue, 1), schedule_interval_ms=10)):
+    async with running_worker(worker(app, queue, Runs(app, queue, 1), schedule_interval=0.01)):
         await wait_for_counts(jobs, pending=1)
         first = (await stored(app, queue, "s")).last_job_id
         assert first is not None

@@ -28,11 +28,11 @@ from tests.support.workers import (
 
 # Nothing here is about leases that lapse or handlers that do not end, so a slow machine has all the time it needs.
 OPTIONS = {
-    "lease_ms": 300_000,
-    "cancel_timeout_ms": 120_000,
-    "reap_interval_ms": 100,
-    "promote_interval_ms": 50,
-    "beat_ms": 50,
+    "lease": 300,
+    "cancel_timeout": 120,
+    "reap_interval": 0.1,
+    "promote_interval": 0.05,
+    "poll_interval": 0.1,
 }
 
 
@@ -45,7 +45,7 @@ async def test_nothing_but_running_jobs_is_held_at_sigterm_and_all_jobs_end_afte
 ) -> None:
     jobs = app.jobs(queue)
     running = {(await jobs.enqueue(b"first-waits", max_attempts=1)).job_id for _ in range(2)}
-    async with worker_process(server.url, queue, **OPTIONS, grace_ms=200) as stopped:
+    async with worker_process(server.url, queue, **OPTIONS, shutdown_timeout=0.2) as stopped:
         for job in running:
             await stopped.wait_for_line(f"start {job} 1")
         delayed = {(await jobs.enqueue_in(b"ok", delay_ms=3_600_000)).job_id for _ in range(20)}
@@ -90,7 +90,7 @@ async def test_a_keyboard_interrupt_of_a_handler_fails_its_attempt_and_ctrl_c_st
     jobs = app.jobs(queue)
     poison = (await jobs.enqueue(b"interrupt")).job_id
     healthy = (await jobs.enqueue(b"ok")).job_id
-    async with worker_process(server.url, queue, **OPTIONS, max_attempts=1, grace_ms=100) as worker:
+    async with worker_process(server.url, queue, **OPTIONS, max_attempts=1, shutdown_timeout=0.1) as worker:
         await worker.wait_for_line(f"end {healthy}")
         await wait_for_counts(jobs, dead=1, completed=1)
         running = (await jobs.enqueue(b"first-waits")).job_id
@@ -176,7 +176,7 @@ async def test_a_second_stop_hands_back_at_once(app: EchoMQ, queue: str) -> None
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(grace_ms=3_600_000))
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(shutdown_timeout=3600))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
@@ -199,7 +199,7 @@ async def test_a_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, 
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(grace_ms=grace_ms, cancel_timeout_ms=3_600_000))
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(shutdown_timeout=grace_ms / 1000, cancel_timeout=3600))
     try:
         async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await asyncio.to_thread(began.wait, PATIENCE_S)
@@ -229,7 +229,7 @@ async def test_a_second_stop_leaves_cancelled_coroutines_their_time(app: EchoMQ,
             ended.append("in order")
 
     job = (await app.jobs(queue).enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(cancel_timeout_ms=3_600_000))
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(cancel_timeout=3600))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
@@ -272,7 +272,7 @@ async def test_a_function_that_does_not_end_is_handed_back_and_named(app: EchoMQ
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(grace_ms=0, cancel_timeout_ms=50))
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     try:
         async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await asyncio.to_thread(began.wait, PATIENCE_S)
@@ -302,7 +302,7 @@ async def test_a_coroutine_that_fights_its_cancelling_is_handed_back_and_named(a
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(grace_ms=0, cancel_timeout_ms=50))
+    worker = RawWorker(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
@@ -366,7 +366,7 @@ async def test_two_hundred_starts_and_stops_leave_no_task_thread_or_socket(app: 
         app,
         queue,
         handler,
-        options=WorkerOptions(beat_ms=5, reap_interval_ms=5, promote_interval_ms=5, lease_ms=300_000),
+        options=WorkerOptions(poll_interval=0.01, reap_interval=0.005, promote_interval=0.005, lease=300),
     )
     await asyncio.gather(worker.run(), _stop_soon(worker, 0))
     tasks, threads, files = asyncio.all_tasks(), set(threading.enumerate()), _open_files()

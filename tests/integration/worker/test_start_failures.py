@@ -55,7 +55,7 @@ def _disarmed(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def worker(app: EchoMQ, queue: str) -> Worker:
     options = fast_options(
-        concurrency=8, lease_ms=5_000, cancel_timeout_ms=500, max_attempts=2, retry=Backoff.fixed(50)
+        concurrency=8, lease=5, cancel_timeout=0.5, max_attempts=2, backoff=Backoff.fixed(50)
     )
     return Worker(app, queue, options=options)
 

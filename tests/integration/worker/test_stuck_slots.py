@@ -25,7 +25,7 @@ async def test_a_handler_that_was_given_up_keeps_no_burst_from_ending(
                 await let_go.wait()
 
     await stubborn.enqueue()
-    worker = Worker(app, queue, options=fast_options(concurrency=slots, cancel_timeout_ms=20, lease_ms=3_600_000))
+    worker = Worker(app, queue, options=fast_options(concurrency=slots, cancel_timeout=0.02, lease=3600))
     ending = ExitReason(worker)
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         try:

@@ -22,7 +22,7 @@ from tests.support.workers import PATIENCE_S, eventually, fast_options, running_
 @pytest.fixture
 def worker(app: EchoMQ, queue: str) -> Worker:
     samples.register_tasks(app)
-    return Worker(app, queue, options=fast_options(lease_ms=5_000, processes=1, cancel_timeout_ms=500))
+    return Worker(app, queue, options=fast_options(lease=5, cpu_processes=1, cancel_timeout=0.5))
 
 
 async def enqueued(app: EchoMQ, queue: str, task: Task[..., Any], *args: object) -> JobId:
@@ -82,7 +82,7 @@ async def test_workers_that_do_not_know_a_task_count_their_meetings_with_it_toge
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b'{"task": "elsewhere"}')).job_id
     for _ in range(19):
-        async with running_worker(Worker(app, queue, options=fast_options(promote_interval_ms=60_000))):
+        async with running_worker(Worker(app, queue, options=fast_options(promote_interval=60))):
             await wait_for_counts(jobs, schedule=1)
         await jobs.promote_now(job)
     async with running_worker(Worker(app, queue, options=fast_options())):
@@ -217,7 +217,7 @@ async def test_a_job_that_runs_when_its_worker_stops_is_handed_back_and_the_atte
     app: EchoMQ, queue: str, task: Task[..., Any]
 ) -> None:
     samples.register_tasks(app)
-    worker = Worker(app, queue, options=fast_options(grace_ms=0))
+    worker = Worker(app, queue, options=fast_options(shutdown_timeout=0))
     job = await enqueued(app, queue, task, "wait")
     async with running_worker(worker) as running:
         await eventually(lambda: _runs(worker))
@@ -242,7 +242,7 @@ async def test_a_handler_whose_report_is_refused_is_cancelled(app: EchoMQ, queue
         finally:
             cancelled.set()
 
-    worker = Worker(app, queue, options=fast_options(lease_ms=3_600_000, grace_ms=0))
+    worker = Worker(app, queue, options=fast_options(lease=3600, shutdown_timeout=0))
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await report.enqueue()
         await cancelled.wait()

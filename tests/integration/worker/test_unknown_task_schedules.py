@@ -14,7 +14,7 @@ from tests.support.workers import PATIENCE_S, eventually, fast_options, running_
 HOUR_MS = 3_600_000
 
 
-def worker(app: EchoMQ, queue: str, *, enough: int, **options: int) -> tuple[Worker, asyncio.Event]:
+def worker(app: EchoMQ, queue: str, *, enough: int, **options: float) -> tuple[Worker, asyncio.Event]:
     """Return a worker of the one task `known`, and what says that so many jobs of it have run."""
     done, runs = asyncio.Event(), [0]
 

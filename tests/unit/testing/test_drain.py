@@ -454,7 +454,7 @@ class TestBounds:
 
 
 async def test_a_worker_runs_the_same_application_when_it_is_on_a_server_again(test: MemoryApp) -> None:
-    worker = Worker(test.app, "default", options=WorkerOptions(beat_ms=10))
+    worker = Worker(test.app, "default", options=WorkerOptions(poll_interval=0.02))
 
     @test.app.task
     async def task() -> str:

@@ -99,7 +99,7 @@ class Bench:
         self.settle = Acker(
             cast("AsyncJobs", self.queue),
             ledger,
-            WorkerOptions(batch_window_ms=batch_window_ms),
+            WorkerOptions(batch_window=batch_window_ms / 1000),
             clock=self.clock,
             rng=FixedRandom(0.0),
             is_last=lambda: self.is_last,

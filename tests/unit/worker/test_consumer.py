@@ -127,7 +127,7 @@ class Bench:
             cast("EchoMQ", self.queue),
             "q",
             self._handle,
-            options=WorkerOptions(lease_ms=LEASE_MS, cancel_timeout_ms=200, beat_ms=1),
+            options=WorkerOptions(lease=LEASE_MS / 1000, cancel_timeout=0.2, poll_interval=0.002),
             clock=self.clock,
             rng=FixedRandom(0.0),
         )

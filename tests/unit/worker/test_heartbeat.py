@@ -58,7 +58,7 @@ class Bench:
         self.keeper = Heartbeat(
             QueueKeys("q"),
             self.holds,
-            WorkerOptions(lease_ms=LEASE_MS),
+            WorkerOptions(lease=LEASE_MS / 1000),
             clock=self.clock,
             new_connector=lambda: cast("SyncConnector", self.client),
             on_lost=self.lost.append,

@@ -54,13 +54,13 @@ class Queue:
 
 
 class Bench:
-    def __init__(self, **options: int) -> None:
+    def __init__(self, **options: float) -> None:
         self.queue = Queue()
         self.counts = WorkerStats()
         self.rests = False
         self.outage = OutageLogger(FakeClock())
         periods = dict.fromkeys(
-            ["reap_interval_ms", "promote_interval_ms", "schedule_interval_ms", "purge_interval_ms"], 3_600_000
+            ["reap_interval", "promote_interval", "schedule_interval", "purge_interval"], 3600
         )
         self.upkeep = Maintenance(
             cast("AsyncJobs", self.queue),
@@ -107,7 +107,7 @@ async def test_due_jobs_are_promoted_until_no_more_are_due() -> None:
 
 
 async def test_reaping_and_promoting_rest_while_the_worker_is_idle_and_purging_does_not() -> None:
-    bench = Bench(reap_interval_ms=1, promote_interval_ms=1, purge_interval_ms=1, purge_dead_after_ms=60_000)
+    bench = Bench(reap_interval=0.001, promote_interval=0.001, purge_interval=0.001, purge_dead_after=60)
     bench.rests = True
     bench.start()
     await wait_until(lambda: bench.queue.asked.count(("purge", 60_000, 100, None)) == 3)
@@ -134,7 +134,7 @@ async def test_what_repeats_is_looked_at_when_a_worker_begins_and_now_and_then_w
     monkeypatch: pytest.MonkeyPatch, beat_ms: int, every_s: int
 ) -> None:
     time = ManualLoopTime(monkeypatch)
-    bench = Bench(schedule_interval_ms=1_000, beat_ms=beat_ms)
+    bench = Bench(schedule_interval=1, poll_interval=2 * beat_ms / 1000)
     bench.rests = True
     bench.start()
     await time.advance(0)
@@ -149,7 +149,7 @@ async def test_what_repeats_is_looked_at_when_a_worker_begins_and_now_and_then_w
 
 async def test_a_busy_worker_fires_at_the_instant_that_the_last_step_told(monkeypatch: pytest.MonkeyPatch) -> None:
     time = ManualLoopTime(monkeypatch)
-    bench = Bench(schedule_interval_ms=1_000)
+    bench = Bench(schedule_interval=1)
     bench.queue.fires = [
         BatchResult(moved=True, more=False, next_ms=120),
         BatchResult(moved=True, more=False, next_ms=5_000),
@@ -199,7 +199,7 @@ async def test_catching_up_says_whether_anything_was_moved_and_a_failure_is_note
 async def test_purge_walks_on_from_where_it_was_and_only_when_asked_to() -> None:
     bench = Bench()
     assert [chore.name for chore in bench.upkeep.services] == ["reap", "promote", "fire"]
-    bench = Bench(purge_dead_after_ms=60_000, maintenance_batch_size=5)
+    bench = Bench(purge_dead_after=60, maintenance_batch_size=5)
     bench.queue.purges = [Purged(5, make_job_id(8)), Purged(1, None)]
     bench.start()
     await wait_until(lambda: bench.counts.purged == 6)
@@ -265,7 +265,7 @@ async def test_an_error_that_stays_neither_spins_nor_floods_the_log_and_the_othe
         return 0
 
     monkeypatch.setattr("echomq.worker.service.backoff_delay_ms", no_wait)
-    bench = Bench(reap_interval_ms=1)
+    bench = Bench(reap_interval=0.001)
     bench.queue.reap_always = WrongTypeError("WRONGTYPE damaged", operation="reap of q")
     bench.queue.promotes = [PromotedMany(1, more=True)] * 50
     with caplog.at_level(logging.WARNING, "echomq.worker"):

@@ -16,7 +16,7 @@ from echomq.worker.outcome import (
 from tests.support.fakes import FixedRandom
 from tests.unit.worker.helpers import make_active_job, make_job_id
 
-OPTIONS = WorkerOptions(max_attempts=4, result_ttl_ms=60_000, retry=Backoff(jitter=0.0))
+OPTIONS = WorkerOptions(max_attempts=4, result_ttl=60, backoff=Backoff(jitter=0.0))
 
 
 @pytest.mark.parametrize(

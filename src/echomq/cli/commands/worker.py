@@ -116,7 +116,7 @@ def worker(
     grace: Annotated[
         float,
         typer.Option(envvar="ECHOMQ_GRACE", metavar="SECONDS", help="How long running jobs may go on after SIGTERM."),
-    ] = _DEFAULT.grace_ms / 1000,
+    ] = _DEFAULT.shutdown_timeout_ms / 1000,
     lease: Annotated[
         float,
         typer.Option(
@@ -177,11 +177,11 @@ def worker(
                 strict=strict,
                 options=WorkerOptions(
                     concurrency=concurrency,
-                    grace_ms=to_ms("grace", grace),
-                    lease_ms=to_ms("lease", lease),
+                    shutdown_timeout=grace,
+                    lease=lease,
                     max_attempts=max_attempts,
-                    processes=cpu_processes,
-                    purge_dead_after_ms=None if purge_dead is None else to_ms("purge_dead", purge_dead, minimum=1),
+                    cpu_processes=cpu_processes,
+                    purge_dead_after=purge_dead,
                 ),
                 processes=processes,
                 burst=burst,

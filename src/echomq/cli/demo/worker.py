@@ -246,13 +246,13 @@ class KillGate:
 async def serve(orders: DemoWorkerConfig, commands: IO[bytes], reader: DigestHandler, holder: KillGate) -> None:
     """Work until the input ends."""
     options = WorkerOptions(
-        lease_ms=orders.lease_ms,
-        beat_ms=orders.beat_ms,
-        result_ttl_ms=orders.result_ttl_ms,
+        lease=orders.lease_ms / 1000,
+        poll_interval=2 * orders.beat_ms / 1000,
+        result_ttl=orders.result_ttl_ms / 1000,
         # On a machine that stands still for seconds, short leases lapse although nobody was killed. That is no failure.
         max_attempts=10,
-        reap_interval_ms=250,
-        grace_ms=5_000,
+        reap_interval=0.25,
+        shutdown_timeout=5,
     )
     async with EchoMQ(orders.url) as app:
         worker = RawWorker(app, orders.queue, reader.handle, options=options)

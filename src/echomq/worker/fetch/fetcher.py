@@ -91,7 +91,7 @@ class FetchClient:
         self._watcher = secrets.token_hex(8)
         self._left_since_ms: int | None = None
         self._repeats = LogThrottle()
-        self.park_ms = min(2 * options.beat_ms, MAX_PARK_MS)
+        self.park_ms = min(options.poll_interval_ms, MAX_PARK_MS)
         self.worth = b""
 
     # --- asks -------------------------------------------------------------------------------------------------------
@@ -320,7 +320,7 @@ class Fetcher(Service):
         self.ways = Ways(jobs.queue, calls=way, waits=self._idle.is_kept)
         self._failures = 0
         dues, empties, untold = [
-            ExponentialBackoff(rng, immediate_retries=_VAIN_AT_ONCE, max_ms=min(options.beat_ms, _WAIT_MAX_MS))
+            ExponentialBackoff(rng, immediate_retries=_VAIN_AT_ONCE, max_ms=min(options.poll_interval_ms // 2 or 1, _WAIT_MAX_MS))
             for _ in range(3)
         ]
         self._dues = dues

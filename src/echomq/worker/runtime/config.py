@@ -61,7 +61,7 @@ class RuntimeConfig:
     @property
     def kill_timeout(self) -> float:
         """How long after it was told to stop a process may take before it is ended by force."""
-        return self.options.grace_ms / 1000 + self.immediate_kill_timeout
+        return self.options.shutdown_timeout_ms / 1000 + self.immediate_kill_timeout
 
     @property
     def immediate_kill_timeout(self) -> float:

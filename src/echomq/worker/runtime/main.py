@@ -166,7 +166,7 @@ class TimelyWorker(Worker):
         super().stop()
         if self._stops > 1:
             self._deadline.is_hurried = True
-        grace_s = 0.0 if self._deadline.is_hurried else self.options.grace_ms / 1000
+        grace_s = 0.0 if self._deadline.is_hurried else self.options.shutdown_timeout_ms / 1000
         self._deadline.within(grace_s + self._last_s)
 
     def _lifespans(self) -> Sequence[Lifespan]:
@@ -205,7 +205,7 @@ def serve(
     _check_memory(plan)
     options = replace(plan.options, max_process_memory_bytes=plan.max_memory_bytes)
     if plan.burst:
-        options = replace(options, beat_ms=max(1, BURST_BEAT_MS // len(queues)))  # it waits so long for each of them
+        options = replace(options, poll_interval=2 * BURST_BEAT_MS / 1000 / len(queues))
     worker = TimelyWorker(app, queues, deadline, strict_priority=plan.strict, max_jobs=plan.jobs_max, options=options)
     ending = ExitReason(worker)
     deadline.last_words = parting = _Parting(worker, ending, tell)
