@@ -1,0 +1,66 @@
+"""Fixtures shared by the worker integration and fault tests. Each test runs with and without the native module."""
+
+import itertools
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+
+from echomq import EchoMQ
+from echomq.connector.aio import long_poll
+from echomq.worker import consumer
+from echomq.worker.fetch import fetcher
+from tests.support.server_probe import ServerProbe, open_probe
+from tests.support.servers import RealServer, built_module, valkey_server
+from tests.support.workers import PATIENCE_S
+
+__all__ = ["app", "long_shutdown_timeouts", "probe", "queue", "server", "server_arguments", "with_module"]
+
+_queue_numbers = itertools.count()
+
+
+@pytest.fixture(scope="session", params=["scripts", "module"])
+def with_module(request: pytest.FixtureRequest) -> bool:
+    """Whether the test's server has the native module loaded."""
+    if request.param == "module" and built_module() is None:
+        pytest.skip("the native module needs a C compiler")
+    return bool(request.param == "module")
+
+
+@pytest.fixture(scope="session")
+def server_arguments(with_module: bool) -> tuple[str, ...]:
+    """Command-line arguments for tests that start their own server."""
+    return ("--loadmodule", str(built_module())) if with_module else ()
+
+
+@pytest.fixture(scope="session")
+def server(server_arguments: tuple[str, ...]) -> Iterator[RealServer]:
+    with valkey_server(*server_arguments) as started:
+        yield started
+
+
+@pytest.fixture(autouse=True)
+def long_shutdown_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a stopping worker from mistaking a busy machine for an unresponsive server."""
+    monkeypatch.setattr(consumer, "LAST_WORDS_MS", int(PATIENCE_S * 1000))
+    monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(fetcher, "_WAKE_S", PATIENCE_S)
+
+
+@pytest.fixture
+def queue() -> str:
+    """A queue name that no other test uses."""
+    return f"w{next(_queue_numbers)}"
+
+
+@pytest.fixture
+async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
+    async with EchoMQ(server.url) as opened:
+        yield opened
+
+
+@pytest.fixture
+async def probe(server: RealServer) -> AsyncIterator[ServerProbe]:
+    """A probe for the server, ready once the workers of earlier tests have disconnected."""
+    async with open_probe(server) as opened:
+        await opened.wait_for_blocked(0)
+        yield opened
