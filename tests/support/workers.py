@@ -92,13 +92,17 @@ def worker_process(url: str, queue: str, **options: float) -> contextlib.Abstrac
     return _worker_process("program", url, queue, options)
 
 
-def task_worker_process(url: str, queue: str, **options: float) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
+def task_worker_process(
+    url: str, queue: str, **options: float
+) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
     """As `worker_process`, for `task_samples.py`."""
     return _worker_process("task_samples", url, queue, options)
 
 
 @contextlib.asynccontextmanager
-async def _worker_process(program: str, url: str, queue: str, options: dict[str, float]) -> AsyncIterator[WorkerProcess]:
+async def _worker_process(
+    program: str, url: str, queue: str, options: dict[str, float]
+) -> AsyncIterator[WorkerProcess]:
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",

@@ -20,7 +20,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Final, TypeVar
 
-__all__ = ["BlockingCallGuard", "create_lazy_task", "run_in_thread"]
+__all__ = ["BlockingCallGuard", "create_lazy_task", "run_in_thread", "wait_event"]
 
 
 T = TypeVar("T")
@@ -105,3 +105,14 @@ async def _run_next_iteration(steps: Coroutine[Any, Any, _Value]) -> _Value:
         steps.close()  # as for a task that is cancelled before its first step
         raise
     return await steps
+
+
+async def wait_event(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Wait for `event` to be set and return False on timeout. A timeout of None waits indefinitely."""
+    if event.is_set():
+        return True
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    except TimeoutError:
+        return False

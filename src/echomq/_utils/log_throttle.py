@@ -1,61 +1,50 @@
-"""Which of many equal failures in a row deserve a log line: a fault that lasts must be seen, and must not bury the log.
+"""Rate limiting for repeated log messages, so that a persistent fault stays visible without flooding the log."""
 
-Counted, not timed, so that it needs no clock: loops that fail wait longer each time, which bounds how often they ask.
+import logging
 
-How many ticks of schedules got no job since nobody fired them, said once in a while.
-
-A schedule whose period is shorter than a worker can fire loses some at each step, for ever.
-"""
-
-from typing import Final
-
-__all__ = ["LogThrottle", "LostTicks"]
-
-
-_EVERY: Final = 64
+__all__ = ["LogThrottle"]
 
 
 class LogThrottle:
-    """Counts failures in a row. `is_loud` is True for the first of a kind, the 2nd, 4th, 8th … and each 64th.
+    """Lets a repeated message through at exponentially growing intervals.
 
-    Lines left out are for DEBUG. `over` ends the row.
+    The interval doubles from `initial` to `maximum`. By default it is measured in occurrences, so occurrences 1, 2, 4,
+    ..., 64 are logged, and every 64th after that. This suits retry loops, whose backoff already limits the rate. To
+    measure the interval in time instead, pass `now` to `should_log`.
     """
 
-    __slots__ = ("_kind", "_times")
+    __slots__ = ("_count", "_initial", "_interval", "_key", "_last_logged", "_maximum")
 
-    def __init__(self) -> None:
-        self._kind = ""
-        self._times = 0
+    def __init__(self, *, initial: int = 1, maximum: int = 64) -> None:
+        self._initial = initial
+        self._maximum = maximum
+        self._key = ""
+        self._count = 0
+        self._interval = 0
+        self._last_logged = 0
 
-    def should_log(self, kind: str) -> bool:
-        """Count one more failure, and say whether to log it at its level. Another kind begins a row of its own."""
-        if kind != self._kind:
-            self._kind, self._times = kind, 0
-        self._times += 1
-        return self._times & (self._times - 1) == 0 or self._times % _EVERY == 0
+    def should_log(self, key: str = "", *, now: int | None = None) -> bool:
+        """Record an occurrence and return whether to log it.
 
-    def reset(self) -> int:
-        """End the row and return how many failures of the last kind it had."""
-        times, self._kind, self._times = self._times, "", 0
-        return times
+        Args:
+            key: Identifies the message. A change of key resets the throttle.
+            now: The current time, in the same unit as the intervals.
+        """
+        if key != self._key:
+            self.reset()
+            self._key = key
+        self._count += 1
+        position = self._count if now is None else now
+        if 0 <= position - self._last_logged < self._interval:  # negative if the clock was set back
+            return False
+        self._last_logged = position
+        self._interval = min(2 * self._interval or self._initial, self._maximum)
+        return True
 
+    def level(self, cause: BaseException | str, level: int = logging.WARNING) -> int:
+        """Record an occurrence of an error or message and return `level`, or DEBUG if it is throttled."""
+        return level if self.should_log(f"{type(cause).__name__} {cause}") else logging.DEBUG
 
-_QUIET_MS: Final = 60_000
-
-
-class LostTicks:
-    """Counts those of one queue. Each schedule is spoken of at once, and then once a minute at most."""
-
-    __slots__ = ("_by_schedule",)
-
-    def __init__(self) -> None:
-        self._by_schedule: dict[str, tuple[int, int]] = {}  # when it was spoken of last, and how many were lost since
-
-    def to_tell(self, schedule: str, lost: int, now_ms: int) -> int:
-        """Take note of lost ticks. Return how many are to be told now, all that were not told yet, or 0."""
-        told_at_ms, before = self._by_schedule.get(schedule, (now_ms - _QUIET_MS, 0))
-        if 0 <= now_ms - told_at_ms < _QUIET_MS:
-            self._by_schedule[schedule] = told_at_ms, before + lost
-            return 0
-        self._by_schedule[schedule] = now_ms, 0
-        return before + lost
+    def reset(self) -> None:
+        """Start over, typically because the failing operation has succeeded."""
+        self._count = self._interval = 0

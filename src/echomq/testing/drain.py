@@ -335,7 +335,7 @@ class _DrainedQueue:
         self._declared = [declared.to_schedule() for declared in app.periodic_registry.for_queue(queue)]
         strangers = KnownTaskFilter(queue, frozenset(task.name for task in means.registry))
         self._firing = Scheduler(
-            self._schedules, means.counts, maintenance_batch_size=options.maintenance_batch_size, task_filter=strangers
+            self._schedules, means.counts, batch_size=options.maintenance_batch_size, task_filter=strangers
         )
         desk = QueueResources(self.jobs, lambda: app.jobs_sync(queue))
         self.runner = InlineRunner(means, desk, on_end=lambda hold, outcome: drain.note(self, hold, outcome))

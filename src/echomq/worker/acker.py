@@ -129,7 +129,7 @@ class AckRecorder:
                 self._counts.dead += 1
                 self._note_death(ending, *_error_of(ending))
             case Delayed():
-                self._counts.postponed += 1
+                self._counts.deferred += 1
                 assert isinstance(ending.action, DeferAction)
                 delay_ms = ending.action.delay_ms
                 LOG.info("queue %s: %r runs again in %d ms, the attempt is not spent", queue, hold, delay_ms)
@@ -140,7 +140,7 @@ class AckRecorder:
             case Stale() | Gone():
                 self._note_refused(ending, answer)
             case Corrupt():
-                self._counts.broken += 1
+                self._counts.corrupt += 1
                 LOG.error("queue %s: the row of %r is no job's: `remove` clears it away", queue, hold)
             case _:
                 assert_never(answer)

@@ -134,7 +134,7 @@ class QueueConsumer(Served):
         outage = outage or OutageLogger(clock)
         strangers = None if registrar is None else registrar.task_filter
         firing = Scheduler(
-            app.schedules(queue), counts, maintenance_batch_size=options.maintenance_batch_size, task_filter=strangers
+            app.schedules(queue), counts, batch_size=options.maintenance_batch_size, task_filter=strangers
         )
         self._upkeep = Maintenance(
             jobs,
@@ -412,7 +412,9 @@ class QueueConsumer(Served):
             return
         idle = asyncio.ensure_future(self._runner.wait_idle())
         hurry = asyncio.ensure_future(self._at_once.wait())
-        await asyncio.wait({idle, hurry}, timeout=self._options.shutdown_timeout_ms / 1000, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(
+            {idle, hurry}, timeout=self._options.shutdown_timeout_ms / 1000, return_when=asyncio.FIRST_COMPLETED
+        )
         for waiter in (idle, hurry):
             waiter.cancel()
         await asyncio.gather(idle, hurry, return_exceptions=True)

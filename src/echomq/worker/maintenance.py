@@ -1,15 +1,14 @@
-"""Keeps the queue in order: lapsed leases, due jobs, what repeats, old dead ones.
+"""Queue maintenance: recover expired leases, promote due jobs, fire schedules and purge dead jobs.
 
-Each chore is a loop of its own, apart from fetching, so a queue that is never empty cannot starve it (weaknesses W24
-and W25 of the protocol). It moves jobs in bounded slices until none is left, then waits for its time. Every worker does
-this; the server makes each move once.
+Each operation has its own loop, independent of fetching, so a queue that is never empty cannot starve it. Every worker
+runs maintenance. No coordination is needed, because each step is atomic on the server.
 
-While a worker is idle, reaping, promoting and firing rest: each of its asks is told the next instant at which there is
-something to do, and one of the parked workers watches for it, so that nothing is asked in vain and nothing is late.
+An idle worker suspends the periodic runs. Fetch replies report when the next job, lease or schedule is due, and the
+fetcher triggers maintenance at that time.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -25,25 +24,29 @@ from echomq.worker.stats import WorkerStats
 
 __all__ = ["Maintenance"]
 
-_SWEEP_MS: Final = 15_000
-"""How often an idle worker looks whether something repeats that is due for longer than parking tells of.
-
-Not more often than it asks for jobs: a worker of many queues does that for each of them the more seldom.
-"""
+# Fetch replies do not report schedules that are long overdue, so an idle worker checks for them at this interval.
+_SCHEDULE_SWEEP_MS: Final = 15_000
 
 
 class Maintenance:
-    """The chores of one queue. `fire` is the step that fires what repeats, `declaring` declares what is to.
+    """The periodic services of one queue. The caller starts and stops them through `services`.
 
-    `rests` says whether the worker is idle: then it is told of what is due, and only nudges have that done. `begins`
-    says that the worker calls `begin`.
+    Args:
+        jobs: The client for the queue.
+        options: The worker's options.
+        stats: The worker's counters.
+        rng: Source of jitter.
+        is_idle: Returns whether the fetcher is idle and therefore tracks due times itself.
+        fire: Fires one batch of due schedules.
+        outage: Logs connection failures.
+        registrar: Registers the application's schedules at startup.
     """
 
     def __init__(
         self,
         jobs: AsyncJobs,
         options: WorkerOptions,
-        counts: WorkerStats,
+        stats: WorkerStats,
         *,
         rng: RandomSource,
         is_idle: Callable[[], bool],
@@ -52,80 +55,79 @@ class Maintenance:
         registrar: ScheduleRegistrar | None = None,
         marks_started: bool = False,
     ) -> None:
-        self._begins = marks_started
         self._jobs = jobs
         self._options = options
-        self._counts = counts
-        self._purged_up_to: JobId | None = None
-        sweep_ms = max(_SWEEP_MS, options.poll_interval_ms)
-        new_chore = partial(PeriodicService, queue=jobs.queue, counts=counts, rng=rng, outage=outage)
-        self._moving = [
-            new_chore("reap", self._reap, interval_ms=options.reap_interval_ms, is_suspended=is_idle),
-            new_chore("promote", self._promote, interval_ms=options.promote_interval_ms, is_suspended=is_idle),
-            new_chore("fire", fire, interval_ms=options.schedule_interval_ms, is_suspended=is_idle, sweep_ms=sweep_ms),
+        self._stats = stats
+        self._marks_started = marks_started
+        self._batch_size = options.maintenance_batch_size
+        self._purge_cursor: JobId | None = None
+        sweep_ms = max(_SCHEDULE_SWEEP_MS, options.poll_interval_ms)
+        periodic = partial(PeriodicService, queue=jobs.queue, stats=stats, rng=rng, outage=outage)
+        self._due_services = [
+            periodic("reap", self._reap, interval_ms=options.reap_interval_ms, is_suspended=is_idle),
+            periodic("promote", self._promote, interval_ms=options.promote_interval_ms, is_suspended=is_idle),
+            periodic(
+                "scheduler", fire, interval_ms=options.schedule_interval_ms, is_suspended=is_idle, sweep_ms=sweep_ms
+            ),
         ]
-        self.services = list(self._moving)
-        if registrar is not None:  # at once and until it has
-            declare = new_chore(
-                "declare",
+        self.services = list(self._due_services)
+        if registrar is not None:
+            registration = periodic(
+                "schedule registration",
                 registrar.step,
                 interval_ms=options.schedule_interval_ms,
                 is_suspended=lambda: registrar.is_done,
             )
-            declare.trigger()
-            self.services.append(declare)
+            registration.trigger()
+            self.services.append(registration)
         if options.purge_dead_after_ms is not None:
-            self.services.append(new_chore("purge", self._purge, interval_ms=options.purge_interval_ms))
+            purge = partial(self._purge, options.purge_dead_after_ms)
+            self.services.append(periodic("purge", purge, interval_ms=options.purge_interval_ms))
 
     def trigger(self) -> None:
-        """Have lapsed leases taken back, due jobs made ready and what repeats fired now, by the chores."""
-        for chore in self._moving:
-            chore.trigger()
+        """Reap, promote and fire in the background as soon as possible."""
+        for service in self._due_services:
+            service.trigger()
 
     async def catch_up(self) -> bool:
-        """Do one slice each: of lapsed leases, of due jobs, of what repeats. The chores go on with the others.
+        """Reap, promote and fire one batch each, and continue in the background if more is due.
 
-        Says whether any was moved: not so when another worker was quicker, or it failed, which is noted.
+        Returns:
+            Whether anything was moved. False if the calls failed or another worker got there first.
         """
-        return any(await asyncio.gather(*[chore.run_batch_now() for chore in self._moving]))
+        return any(await asyncio.gather(*[service.run_batch_now() for service in self._due_services]))
 
     async def _reap(self) -> BatchResult:
-        options = self._options
-        answer = await self._jobs.reap(
-            limit=options.maintenance_batch_size, max_attempts=options.max_attempts, track_starts=self._begins
+        reaped = await self._jobs.reap(
+            limit=self._batch_size, max_attempts=self._options.max_attempts, track_starts=self._marks_started
         )
-        counts, queue = self._counts, self._jobs.queue
-        if answer.recovered:
-            counts.recovered += len(answer.recovered)
-            LOG.warning("queue %s: the lease of %s lapsed, ready again", queue, _names(answer.recovered))
-        if answer.dead:
-            counts.reaped_dead += len(answer.dead)
-            LOG.error("queue %s: the lease of %s lapsed and no attempt is left: dead", queue, _names(answer.dead))
-        if answer.ghosts:
-            counts.broken += len(answer.ghosts)
-            LOG.warning("queue %s: %s were leased without a job: dropped", queue, _names(answer.ghosts))
-        return BatchResult(moved=bool(answer.recovered or answer.dead or answer.ghosts), more=answer.more)
+        stats, queue = self._stats, self._jobs.queue
+        if reaped.recovered:
+            stats.recovered += len(reaped.recovered)
+            LOG.warning("queue %s: lease expired, requeued: %s", queue, _join_ids(reaped.recovered))
+        if reaped.dead:
+            stats.reaped_dead += len(reaped.dead)
+            LOG.error("queue %s: lease expired on the last attempt, dead-lettered: %s", queue, _join_ids(reaped.dead))
+        if reaped.ghosts:
+            stats.corrupt += len(reaped.ghosts)
+            LOG.warning("queue %s: removed leases that have no job data: %s", queue, _join_ids(reaped.ghosts))
+        return BatchResult(moved=bool(reaped.recovered or reaped.dead or reaped.ghosts), more=reaped.more)
 
     async def _promote(self) -> BatchResult:
-        answer = await self._jobs.promote(limit=self._options.maintenance_batch_size)
-        if answer.count:
-            self._counts.promoted += answer.count
-            LOG.debug("queue %s: ready, since due: %s", self._jobs.queue, pluralize(answer.count, "job"))
-        return BatchResult(moved=answer.count > 0, more=answer.more)
+        promoted = await self._jobs.promote(limit=self._batch_size)
+        if promoted.count:
+            self._stats.promoted += promoted.count
+            LOG.debug("queue %s: promoted %s", self._jobs.queue, pluralize(promoted.count, "due job"))
+        return BatchResult(moved=promoted.count > 0, more=promoted.more)
 
-    async def _purge(self) -> BatchResult:
-        assert self._options.purge_dead_after_ms is not None
-        answer = await self._jobs.purge(
-            age_ms=self._options.purge_dead_after_ms,
-            limit=self._options.maintenance_batch_size,
-            after=self._purged_up_to,
-        )
-        self._purged_up_to = answer.after
-        if answer.count:
-            self._counts.purged += answer.count
-            LOG.info("queue %s: deleted, since dead for long: %s", self._jobs.queue, pluralize(answer.count, "job"))
-        return BatchResult(moved=answer.count > 0, more=answer.after is not None)
+    async def _purge(self, age_ms: int) -> BatchResult:
+        purged = await self._jobs.purge(age_ms=age_ms, limit=self._batch_size, after=self._purge_cursor)
+        self._purge_cursor = purged.after
+        if purged.count:
+            self._stats.purged += purged.count
+            LOG.info("queue %s: purged %s", self._jobs.queue, pluralize(purged.count, "dead job"))
+        return BatchResult(moved=purged.count > 0, more=purged.after is not None)
 
 
-def _names(jobs: tuple[JobId, ...]) -> str:
-    return ", ".join(map(str, jobs))
+def _join_ids(job_ids: Iterable[JobId]) -> str:
+    return ", ".join(map(str, job_ids))

@@ -1,27 +1,15 @@
-"""Fires what repeats: the schedules of the queue, and the repeatables that other speakers have registered.
+"""Registers the application's schedules and enqueues their jobs when they are due.
 
-A schedule whose tick cannot be fired, gets no job or is broken is told in the log and holds no other up. However many
-workers fire at once, each tick of a schedule is fired once: the server compares the instant that the worker saw.
-
-A worker of tasks fires only schedules whose tasks it knows (`strangers`).
-
-Registers the schedules that the code declares, when a worker starts, and tells of those that it declares no more.
-
-What is declared as it stands moves nothing, however many workers start. What the code declares no more goes on, as long
-as a worker knows its task: one that is older than its neighbours, or has another program's code, must not stop what
-others need. It is told in the log, and `echomq schedule list` shows it, until somebody removes it.
-
-The schedules whose tasks a worker does not know: it leaves them to workers that do, and says so once for each.
-
-Fired all the same, a schedule whose task was renamed or deleted would make jobs that nobody can run, for ever.
+Every worker runs a scheduler; there is no leader. A tick is still fired only once, because the server rejects the call
+if the schedule's due time has changed since the worker read it.
 """
 
-import logging
-from collections.abc import AsyncIterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from echomq._utils.log_throttle import LogThrottle, LostTicks
+from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.schedules import AsyncSchedules
 from echomq.errors import ServerError
@@ -43,172 +31,175 @@ from echomq.worker.stats import WorkerStats
 
 __all__ = ["KnownTaskFilter", "ScheduleRegistrar", "Scheduler"]
 
+MAX_SCHEDULES_SCANNED: Final = 2_000
+"""Maximum number of schedules read per queue when checking for ones that the code no longer declares."""
 
-_ROUND_MS = 15_000
-_ROUND_MS_EACH = 10
+_JOB_CREATED: Final = (OccurrenceOutcome.ENQUEUED, OccurrenceOutcome.DEAD)
+_MISSED_TICKS_LOG_INTERVAL_MS: Final = 60_000
+_MIN_RESCAN_INTERVAL_MS: Final = 15_000
+_RESCAN_MS_PER_SCHEDULE: Final = 10
 
 
 class KnownTaskFilter:
-    """Those of one queue. `tasks` are the names of all tasks that the worker knows.
+    """Skips schedules whose task is not registered in this worker.
 
-    They stay due, and so lie before all others that are. `after` is the place behind them from which on to look. Now
-    and then it is None, since a stranger may have been declared anew, with a task that is known; the more there are the
-    more seldom, so that they cost no more than a read in 10 ms.
+    Without this filter, the schedule of a renamed or deleted task would keep creating jobs that no worker can run.
+
+    Skipped schedules stay due and accumulate at the head of the due list, so the scheduler starts reading at `cursor`,
+    just past them. The cursor is reset periodically in case one of them has been changed to a known task.
     """
 
     def __init__(self, queue: str, tasks: frozenset[str]) -> None:
         self._queue = queue
         self._tasks = tasks
-        self._told: set[str] = set()
-        self._began_ms = 0
+        self._skipped: set[str] = set()
+        self._scan_started_ms = 0
         self.cursor: ScheduleCursor | None = None
 
-    def is_known(self, stored: StoredSchedule) -> bool:
-        """Whether the worker fires it: its jobs are for a task that it knows, or for none. Tells the log of others."""
-        task = peek_task_name(stored.payload)
+    def is_known(self, schedule: StoredSchedule) -> bool:
+        """Return whether the schedule has a registered task or a raw payload. Otherwise, log a warning once."""
+        task = peek_task_name(schedule.payload)
         if task is None or task in self._tasks:
             return True
-        if stored.name not in self._told:
-            self._told.add(stored.name)
+        if schedule.name not in self._skipped:
+            self._skipped.add(schedule.name)
             LOG.warning(
-                "queue %s: schedule %s is for the task %s, which this worker does not know: it is left to workers that"
-                " do; if there are none any more, `echomq schedule remove %s %s` ends it",
+                "queue %s: skipping schedule %s because task %s is not registered in this worker; "
+                "if the task no longer exists, run `echomq schedule remove %s %s`",
                 self._queue,
-                stored.name,
+                schedule.name,
                 task,
                 self._queue,
-                stored.name,
+                schedule.name,
             )
         return False
 
-    def advance(self, left: ScheduleCursor | None, now_ms: int) -> None:
-        """Say up to which place a step has left some, at this instant of the server's clock."""
+    def advance(self, cursor: ScheduleCursor | None, now_ms: int) -> None:
+        """Move past the schedules that the last batch skipped. `now_ms` is the server time."""
         if self.cursor is None:
-            self._began_ms = now_ms
-        self.cursor = left or self.cursor
-        if not 0 <= now_ms - self._began_ms < max(_ROUND_MS, _ROUND_MS_EACH * len(self._told)):
+            self._scan_started_ms = now_ms
+        self.cursor = cursor or self.cursor
+        # Scaling the interval keeps the average cost of rescans constant.
+        rescan_ms = max(_MIN_RESCAN_INTERVAL_MS, _RESCAN_MS_PER_SCHEDULE * len(self._skipped))
+        if not 0 <= now_ms - self._scan_started_ms < rescan_ms:
             self.cursor = None
 
 
-_INSERTED: Final = (OccurrenceOutcome.ENQUEUED, OccurrenceOutcome.DEAD)
-
-
 class Scheduler:
-    """The step of the chore that fires. `maintenance_batch_size` bounds it: schedules, and repeatables, 1 to 1000.
+    """Fires a queue's due schedules, and the repeatable jobs registered by other client implementations.
 
-    Without `strangers` it fires all schedules.
+    A schedule that cannot be fired is logged and does not block the others.
+
+    Args:
+        schedules: The schedule client for the queue.
+        stats: The worker's counters.
+        batch_size: Maximum number of schedules, and of repeatable jobs, per step.
+        task_filter: Selects the schedules to fire. None fires all of them.
     """
 
     def __init__(
         self,
         schedules: AsyncSchedules,
-        counts: WorkerStats,
+        stats: WorkerStats,
         *,
-        maintenance_batch_size: int,
+        batch_size: int,
         task_filter: KnownTaskFilter | None = None,
     ) -> None:
-        self._strangers = task_filter
         self._schedules = schedules
-        self._counts = counts
-        self._slice_size = maintenance_batch_size
-        self._repeats = LogThrottle()
-        self._lost = LostTicks()
+        self._queue = schedules.queue
+        self._stats = stats
+        self._batch_size = batch_size
+        self._task_filter = task_filter
+        self._log_throttle = LogThrottle()
+        self._unlogged_misses: Counter[str] = Counter()
+        self._miss_throttles: defaultdict[str, LogThrottle] = defaultdict(
+            lambda: LogThrottle(initial=_MISSED_TICKS_LOG_INTERVAL_MS, maximum=_MISSED_TICKS_LOG_INTERVAL_MS)
+        )
 
     async def step(self) -> BatchResult:
-        """Fire a slice of what is due. Raises what the server or the link does; repeating is safe."""
-        done = await self._fire_due()
-        for one in done.fired:
-            self._note(one, done.now_ms)
-        self._note_odd(done)
-        moved, more = bool(done.fired or done.corrupt), done.more
-        if done.repeats:
-            fired, is_more = await self._fire_repeats(min(done.repeats, self._slice_size))
-            moved, more = moved or fired, more or is_more
-        next_ms = inf if done.next_at_ms is None else max(0, done.next_at_ms - done.now_ms)
+        """Fire one batch. Safe to retry after a server or connection error."""
+        result = await self._fire_schedules()
+        for fired in result.fired:
+            self._record_fired(fired, result.now_ms)
+        self._record_failures(result)
+        moved, more = bool(result.fired or result.corrupt), result.more
+        if result.repeats:
+            repeats = await self._fire_repeatables(min(result.repeats, self._batch_size))
+            moved, more = moved or repeats.moved, more or repeats.more
+        next_ms = inf if result.next_at_ms is None else max(0, result.next_at_ms - result.now_ms)
         return BatchResult(moved=moved, more=more, next_ms=next_ms)
 
-    async def _fire_due(self) -> FireDueResult:
-        strangers = self._strangers
-        if strangers is None:
-            return await self._schedules.fire_due(limit=self._slice_size)
-        done = await self._schedules.fire_due(
-            limit=self._slice_size, after=strangers.cursor, predicate=strangers.is_known
+    async def _fire_schedules(self) -> FireDueResult:
+        task_filter = self._task_filter
+        if task_filter is None:
+            return await self._schedules.fire_due(limit=self._batch_size)
+        result = await self._schedules.fire_due(
+            limit=self._batch_size, after=task_filter.cursor, predicate=task_filter.is_known
         )
-        strangers.advance(done.cursor, done.now_ms)
-        return done
+        task_filter.advance(result.cursor, result.now_ms)
+        return result
 
-    async def _fire_repeats(self, limit: int) -> tuple[bool, bool]:
-        """Fire repeatables of other speakers, and say whether any was, and whether others are due."""
-        done = await self._schedules.fire_repeats(limit=limit)
-        self._counts.fired += len(done.occurrences)
-        for name, job in done.occurrences:
-            LOG.debug("queue %s: repeatable %r: job %s", self._schedules.queue, _text(name), job)
-        if done.corrupt:
-            names = ", ".join(map(_text, done.corrupt))
-            self._warn(f"the repeatables {names} of another program are broken and are not fired")
-        return bool(done.occurrences), done.more
+    async def _fire_repeatables(self, limit: int) -> BatchResult:
+        result = await self._schedules.fire_repeats(limit=limit)
+        self._stats.fired += len(result.occurrences)
+        for name, job_id in result.occurrences:
+            LOG.debug("queue %s: repeatable job %r enqueued %s", self._queue, _decode_name(name), job_id)
+        if result.corrupt:
+            self._warn(f"skipping corrupt repeatable jobs: {', '.join(map(_decode_name, result.corrupt))}")
+        return BatchResult(moved=bool(result.occurrences), more=result.more)
 
-    # --- telling ----------------------------------------------------------------------------------------------------
+    def _record_fired(self, fired: ScheduleFired, now_ms: int) -> None:
+        created = sum(occurrence.outcome in _JOB_CREATED for occurrence in fired.occurrences)
+        self._stats.fired += created
+        self._stats.skipped += fired.dropped + len(fired.occurrences) - created
+        for occurrence in fired.occurrences:
+            self._log_occurrence(fired.name, occurrence)
+        if fired.dropped:
+            # Throttled, because a schedule with a very short period misses ticks on every step.
+            self._unlogged_misses[fired.name] += fired.dropped
+            if self._miss_throttles[fired.name].should_log(now=now_ms):
+                missed = pluralize(self._unlogged_misses.pop(fired.name), "missed tick")
+                LOG.warning("queue %s: schedule %s skipped %s", self._queue, fired.name, missed)
 
-    def _note(self, fired: ScheduleFired, now_ms: int) -> None:
-        inserted = [one for one in fired.occurrences if one.outcome in _INSERTED]
-        self._counts.fired += len(inserted)
-        self._counts.skipped += fired.dropped + len(fired.occurrences) - len(inserted)
-        for one in fired.occurrences:
-            self._note_tick(fired.name, one)
-        if fired.dropped and (lost := self._lost.to_tell(fired.name, fired.dropped, now_ms)):
-            missed = pluralize(lost, "tick")
-            LOG.warning("queue %s: schedule %s: no job for %s that nobody fired", self._queue, fired.name, missed)
+    def _log_occurrence(self, name: str, occurrence: Occurrence) -> None:
+        queue, job_id, tick_ms = self._queue, occurrence.job_id, occurrence.tick_ms
+        match occurrence.outcome:
+            case OccurrenceOutcome.ENQUEUED:
+                LOG.debug("queue %s: schedule %s enqueued %s for tick %d", queue, name, job_id, tick_ms)
+            case OccurrenceOutcome.OVERLAP:
+                LOG.info("queue %s: schedule %s skipped tick %d: its previous job is unfinished", queue, name, tick_ms)
+            case OccurrenceOutcome.DEAD:
+                LOG.error("queue %s: schedule %s has a corrupt lane; dead-lettered %s", queue, name, job_id)
+            case _:
+                LOG.error("queue %s: schedule %s failed to create a job for tick %d", queue, name, tick_ms)
 
-    def _note_tick(self, name: str, one: Occurrence) -> None:
-        if one.outcome is OccurrenceOutcome.ENQUEUED:
-            LOG.debug("queue %s: schedule %s: job %s for its tick at %d", self._queue, name, one.job_id, one.tick_ms)
-        elif one.outcome is OccurrenceOutcome.OVERLAP:
-            LOG.info(
-                "queue %s: schedule %s: its tick at %d gets no job, since that of the last one waits or runs still",
-                self._queue,
-                name,
-                one.tick_ms,
-            )
-        elif one.outcome is OccurrenceOutcome.DEAD:
-            LOG.error("queue %s: schedule %s: job %s is dead, its lane is damaged", self._queue, name, one.job_id)
-        else:
-            LOG.error("queue %s: schedule %s: its tick at %d got no job", self._queue, name, one.tick_ms)
+    def _record_failures(self, result: FireDueResult) -> None:
+        for name in result.corrupt:
+            LOG.error("queue %s: schedule %s is corrupt and was disabled; register it again", self._queue, name)
+        self._stats.corrupt += len(result.corrupt)
+        self._stats.errors += len(result.failed)
+        problems = [f"failed to fire schedule {name}, retrying: {error}" for name, error in result.failed]
+        problems += [f"cannot read schedule {name}: {reason}" for name, reason in result.unreadable]
+        if problems:
+            self._warn("; ".join(problems))
+        elif not result.repeats:
+            self._log_throttle.reset()
 
-    def _note_odd(self, done: FireDueResult) -> None:
-        """Tell what could not be fired. What stays so is told again ever more seldom."""
-        for name in done.corrupt:
-            LOG.error("queue %s: the record of schedule %s is damaged, it is not fired any more", self._queue, name)
-        self._counts.broken += len(done.corrupt)
-        self._counts.errors += len(done.failed)
-        odd = [f"schedule {name} was refused by the server and is tried again: {error}" for name, error in done.failed]
-        odd += [f"schedule {name} cannot be read by this worker: {why}" for name, why in done.unreadable]
-        if odd:
-            self._warn("; ".join(odd))
-        elif not done.repeats:
-            self._repeats.reset()
-
-    def _warn(self, what: str) -> None:
-        level = logging.WARNING if self._repeats.should_log(what) else logging.DEBUG
-        LOG.log(level, "queue %s: %s", self._queue, what)
-
-    @property
-    def _queue(self) -> str:
-        return self._schedules.queue
-
-
-def _text(name: bytes) -> str:
-    return name.decode("utf-8", "backslashreplace")
-
-
-MAX_SCHEDULES_SCANNED: Final = 2000
-"""How many schedules of a queue are looked at for what is declared no more."""
+    def _warn(self, message: str) -> None:
+        LOG.log(self._log_throttle.level(message), "queue %s: %s", self._queue, message)
 
 
 class ScheduleRegistrar:
-    """Declares the schedules of one queue, once. `tasks` and `sources` are the names and modules of all tasks here.
+    """Registers the schedules that the application declares for one queue. Runs once at worker startup.
 
-    `strangers` are the schedules that are for other tasks, which nobody here fires.
+    Schedules that are no longer declared are logged but never removed: during a rolling deployment, a worker with older
+    code must not delete the schedules of newer code.
+
+    Args:
+        schedules: The schedule client for the queue.
+        declared: The schedules declared in code.
+        tasks: The names of all registered tasks.
+        sources: The modules that define those tasks.
     """
 
     def __init__(
@@ -220,81 +211,79 @@ class ScheduleRegistrar:
         sources: frozenset[str],
     ) -> None:
         self._schedules = schedules
-        self._declared = declared
-        self._names = frozenset(one.name for one in declared)
+        self._queue = schedules.queue
+        self._declared = {schedule.name: schedule for schedule in declared}
         self._tasks = tasks
         self._sources = sources
         self.is_done = False
         self.task_filter = KnownTaskFilter(schedules.queue, tasks)
 
     async def step(self) -> BatchResult:
-        """Register what is declared. Raises what the server or the link does, when all were tried; safe to repeat."""
-        before = {one.name: one async for one in self._stored()}
-        answers = await self._register()
-        self.task_filter.cursor = None  # one of them may be declared with a task of ours now
-        for answer in answers:
-            self._tell(answer, before.get(answer.name))
-        for stored in before.values():
-            if self._is_gone(stored) and self.task_filter.is_known(stored):
-                self._tell_gone(stored)
+        """Register all declared schedules. Idempotent."""
+        existing = await self._load_existing()
+        changes = [verdict for verdict in await self._register() if verdict.change is not ScheduleChange.KEPT]
+        self.task_filter.cursor = None  # a skipped schedule may now refer to a known task
+        for verdict in changes:
+            self._log_change(verdict, existing.get(verdict.name))
+        for schedule in existing.values():
+            if self._is_orphaned(schedule) and self.task_filter.is_known(schedule):
+                self._log_orphan(schedule)
         self.is_done = True
-        return BatchResult(moved=any(answer.change is not ScheduleChange.KEPT for answer in answers), more=False)
+        return BatchResult(moved=bool(changes), more=False)
+
+    async def _load_existing(self) -> dict[str, StoredSchedule]:
+        existing = {}
+        async for schedule in self._schedules.list_all():
+            existing[schedule.name] = schedule
+            if len(existing) >= MAX_SCHEDULES_SCANNED:
+                break
+        return existing
 
     async def _register(self) -> list[ScheduleRegistered]:
         try:
-            return await self._schedules.register_many(self._declared)
+            return await self._schedules.register_many(list(self._declared.values()))
         except ServerError:
-            return await self._register_each()
+            return await self._register_individually()
 
-    async def _register_each(self) -> list[ScheduleRegistered]:
-        """One whose record is damaged keeps no other from being declared."""
-        answers: list[ScheduleRegistered] = []
-        refused: ServerError | None = None
-        for one in self._declared:
+    async def _register_individually(self) -> list[ScheduleRegistered]:
+        """Try every schedule before raising, so that one corrupt record does not block the others."""
+        verdicts: list[ScheduleRegistered] = []
+        errors = []
+        for schedule in self._declared.values():
             try:
-                answers += await self._schedules.register_many([one])
+                verdicts += await self._schedules.register_many([schedule])
             except ServerError as error:
-                refused = refused or error
-        if refused is not None:
-            raise refused
-        return answers
+                errors.append(error)
+        if errors:
+            raise errors[0]
+        return verdicts
 
-    async def _stored(self) -> AsyncIterator[StoredSchedule]:
-        left = MAX_SCHEDULES_SCANNED
-        async for stored in self._schedules.list_all():
-            yield stored
-            left -= 1
-            if not left:
-                return
-
-    def _is_gone(self, stored: StoredSchedule) -> bool:
-        """Whether code of ours declared it, and does so no more. That of other programs is not ours to judge."""
-        if stored.source is None or stored.name in self._names:
+    def _is_orphaned(self, schedule: StoredSchedule) -> bool:
+        """Return whether this application used to declare the schedule and no longer does."""
+        if schedule.source is None or schedule.name in self._declared:
             return False
-        return stored.source in self._sources or peek_task_name(stored.payload) in self._tasks
+        return schedule.source in self._sources or peek_task_name(schedule.payload) in self._tasks
 
-    def _tell(self, answer: ScheduleRegistered, before: StoredSchedule | None) -> None:
-        if answer.change is ScheduleChange.KEPT:
-            return
-        source = next(one.source for one in self._declared if one.name == answer.name)
-        other = before.source if before is not None and before.source != source else None
-        LOG.info(
-            "queue %s: schedule %s was %s as %s declares it%s%s",
-            self._schedules.queue,
-            answer.name,
-            answer.change,
-            source,
-            "" if other is None else f", which {other} declared before",
-            ", and is paused" if answer.next_at_ms is None else "",
-        )
+    def _log_change(self, verdict: ScheduleRegistered, previous: StoredSchedule | None) -> None:
+        source = self._declared[verdict.name].source
+        details = f"declared in {source}"
+        if previous is not None and previous.source not in (None, source):
+            details += f", previously in {previous.source}"
+        if verdict.next_at_ms is None:
+            details += ", paused"
+        LOG.info("queue %s: schedule %s %s (%s)", self._queue, verdict.name, verdict.change, details)
 
-    def _tell_gone(self, stored: StoredSchedule) -> None:
+    def _log_orphan(self, schedule: StoredSchedule) -> None:
         LOG.warning(
-            "queue %s: the code declares schedule %s no more (%s did), and it goes on:"
-            " `echomq schedule remove %s %s` ends it",
-            self._schedules.queue,
-            stored.name,
-            stored.source,
-            self._schedules.queue,
-            stored.name,
+            "queue %s: schedule %s is no longer declared in %s but is still active; "
+            "to remove it, run `echomq schedule remove %s %s`",
+            self._queue,
+            schedule.name,
+            schedule.source,
+            self._queue,
+            schedule.name,
         )
+
+
+def _decode_name(name: bytes) -> str:
+    return name.decode("utf-8", "backslashreplace")

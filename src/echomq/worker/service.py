@@ -1,23 +1,4 @@
-"""Start, stop and crash rules that every background loop of a worker shares.
-
-- A service runs from `start` until it is told to `stop` and has put its things in order. Both may be repeated.
-- A service that ends without having been told to, in whatever way, has crashed. It is never started again behind the
-  worker's back: `wait_for_first_crash` hands the reason to the worker, which stops the others and raises it.
-- Errors that a loop expects (the server's, the link's) it handles itself; `is_fatal` says which of them no waiting
-  can mend.
-
-A chore: a loop of its own that does bounded steps, until there is nothing more, then waits for its time.
-
-A chore survives every `Exception` of a step, bugs too: a step is one transition, it has happened as a whole or not at
-all, and nothing that the worker holds depends on it, so the next step starts afresh. A chore that ended, or took the
-worker down, would leave lapsed jobs of the whole queue where they are because of one that it stumbled over. The other
-loops hold jobs in memory, and a bug there takes the worker down: what they hold could not be trusted any more.
-
-Tells once for a whole worker that the server is away: each of its loops, of each queue, would say the same.
-
-The first who notices says so, and who notices after a pause says so again; the pauses grow. When the server answers
-again that is one line too. What concerns certain jobs, an ending or a lease, its own loop tells.
-"""
+"""Base classes and shared error handling for the worker's background loops."""
 
 import asyncio
 import logging
@@ -27,6 +8,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from echomq._utils.aio import wait_event
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
@@ -47,16 +29,22 @@ from echomq.worker.stats import WorkerStats
 
 __all__ = ["BatchResult", "OutageLogger", "PeriodicService", "Service", "is_fatal", "wait_for_first_crash"]
 
+_MAX_RETRY_DELAY_MS: Final = 10_000
+_FATAL_ERRORS: Final = (AuthenticationError, ClosedError, HandshakeError, ProtocolVersionError, UnexpectedHelloError)
+
 
 def is_fatal(error: EchoMQError) -> bool:
-    """Say whether the client has given up for good: it was closed, or the server refused its greeting."""
-    return isinstance(
-        error, AuthenticationError | HandshakeError | ClosedError | UnexpectedHelloError | ProtocolVersionError
-    )
+    """Return whether retrying is pointless because the client is closed or the server rejected the handshake."""
+    return isinstance(error, _FATAL_ERRORS)
 
 
 class Service(ABC):
-    """One background loop. Made, started and stopped in one event loop; used for one run of the worker."""
+    """A background loop that runs as an asyncio task for the duration of one `Worker.run`.
+
+    A service handles transient server and connection errors itself. If it exits for any reason other than `stop`, it
+    has crashed. It is not restarted, because its in-memory state can no longer be trusted: the worker shuts down and
+    raises the error.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -65,124 +53,114 @@ class Service(ABC):
 
     @abstractmethod
     async def _serve(self) -> None:
-        """Do the work until `is_stopping`, then put things in order and return."""
+        """Run until `is_stopping` is true, then clean up and return."""
 
     @property
     def is_stopping(self) -> bool:
-        """Whether it was told to stop."""
+        """Whether `stop` has been called."""
         return self._stopping.is_set()
 
     def start(self) -> None:
-        """Begin, unless it was begun, or told to stop, before."""
+        """Start the service. Does nothing if it has already been started or stopped."""
         if self._task is None and not self.is_stopping:
             self._task = asyncio.get_running_loop().create_task(self._serve(), name=f"echomq {self.name}")
 
     def stop(self) -> None:
-        """Tell it to stop and return at once; `ended` waits for it."""
+        """Request a stop without waiting for it. Idempotent."""
         self._stopping.set()
 
     async def join(self, *, timeout_ms: int) -> bool:
-        """Wait until it has ended; cancel it when it has not in time. Says whether it ended by itself.
+        """Wait for the service to exit, cancelling it after `timeout_ms`.
 
-        What it raised is for `crash`, not raised here.
+        Returns:
+            False if the service was cancelled. Its exceptions are not raised here; see `wait_for_crash`.
         """
         task = self._task
         if task is None:
             return True
-        _, late = await asyncio.wait({task}, timeout=timeout_ms / 1000)
-        if late:
+        _, pending = await asyncio.wait({task}, timeout=timeout_ms / 1000)
+        if pending:
             task.cancel()
             await asyncio.wait({task})
-        return not late and not task.cancelled()
+        return not pending and not task.cancelled()
 
     async def wait_for_crash(self) -> BaseException | None:
-        """Wait until it has ended and return why, unless it was told to stop and did so in order."""
+        """Wait for the service to exit and return the error, or None after a clean stop."""
         task = self._task
         if task is None:
             return None
         await asyncio.wait({task})
         if task.cancelled():
-            return ServiceCrashedError(self.name, "was cancelled by somebody else")
+            return ServiceCrashedError(self.name, "was cancelled by code outside the worker")
         error = task.exception()
         if error is None and not self.is_stopping:
-            return ServiceCrashedError(self.name, "ended by itself, which is a bug of echomq")
+            return ServiceCrashedError(self.name, "exited unexpectedly, which is a bug in echomq")
         return error
 
     async def _sleep(self, wait_ms: float) -> None:
-        """Wait for the time given, or until told to stop."""
-        try:
-            async with asyncio.timeout(wait_ms / 1000):
-                await self._stopping.wait()
-        except TimeoutError:
-            return
+        """Sleep, returning early if the service is stopped."""
+        await wait_event(self._stopping, wait_ms / 1000)
 
 
 async def wait_for_first_crash(services: Iterable[Service]) -> BaseException:
-    """Wait until a service has crashed and return the reason. Waits for ever while all is well."""
-    watchers = {asyncio.ensure_future(service.wait_for_crash()) for service in services}
+    """Wait until one of the services crashes and return its error."""
+    waiters = {asyncio.ensure_future(service.wait_for_crash()) for service in services}
     try:
-        while watchers:
-            done, watchers = await asyncio.wait(watchers, return_when=asyncio.FIRST_COMPLETED)
-            for watcher in done:
-                if (reason := watcher.result()) is not None:
-                    return reason
-        return ServiceCrashedError("last", "ended, like all before it")
+        while waiters:
+            done, waiters = await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+            for waiter in done:
+                if (error := waiter.result()) is not None:
+                    return error
+        return ServiceCrashedError("last", "exited while the worker was running")
     finally:
-        for watcher in watchers:
-            watcher.cancel()
-
-
-_PAUSE_FIRST_MS: Final = 10_000
-_PAUSE_LAST_MS: Final = 600_000
+        for waiter in waiters:
+            waiter.cancel()
 
 
 class OutageLogger:
-    """Whether the server is away, as far as the loops of one worker know. Used in one event loop."""
+    """Logs a server outage once per worker rather than once per queue and service.
 
-    __slots__ = ("_clock", "_next_ms", "_pause_ms", "_since_ms")
+    The warning is repeated at intervals that grow from 10 seconds to 10 minutes.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._since_ms: int | None = None
-        self._next_ms = 0
-        self._pause_ms = 0
+        self._started_ms: int | None = None
+        self._log_throttle = LogThrottle(initial=10_000, maximum=600_000)
 
-    def report(self, what: str, error: EchoMQError) -> bool:
-        """Tell that `what` failed, at most once in a while, if it failed since the server is away. Else say no."""
+    def report(self, operation: str, error: EchoMQError) -> bool:
+        """Log `error` if it means that the server is unreachable. Return False if the caller should log it instead."""
         if not isinstance(error, ConnectTimeoutError | DisconnectedError):
             return False
         now_ms = self._clock.monotonic_ms()
-        if self._since_ms is None:
-            self._since_ms, self._next_ms, self._pause_ms = now_ms, now_ms, _PAUSE_FIRST_MS
-        is_loud = now_ms >= self._next_ms
-        if is_loud:
-            self._next_ms = now_ms + self._pause_ms
-            self._pause_ms = min(2 * self._pause_ms, _PAUSE_LAST_MS)
-        since_s = (now_ms - self._since_ms) // 1000
+        if self._started_ms is None:
+            self._started_ms = now_ms
+        elapsed_s = (now_ms - self._started_ms) // 1000
         LOG.log(
-            logging.WARNING if is_loud else logging.DEBUG,
-            "the server is away%s, and whatever needs it is tried again; %s failed: %s",
-            f" for {since_s} s" if since_s else "",
-            what,
+            logging.WARNING if self._log_throttle.should_log(now=now_ms) else logging.DEBUG,
+            "server unreachable%s, retrying; %s failed: %s",
+            f" for {elapsed_s}s" if elapsed_s else "",
+            operation,
             error,
         )
         return True
 
     def recovered(self) -> None:
-        """Note that the server has answered."""
-        if self._since_ms is not None:
-            away_ms, self._since_ms = self._clock.monotonic_ms() - self._since_ms, None
-            LOG.info("the server answers again, after %d ms", away_ms)
-
-
-_WAIT_MAX_MS: Final = 10_000
+        """Record a successful call, which ends the current outage."""
+        if self._started_ms is not None:
+            LOG.info("server connection restored after %d ms", self._clock.monotonic_ms() - self._started_ms)
+            self._started_ms = None
+            self._log_throttle.reset()
 
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
-    """What one step did: whether it moved a job, and whether there is more to move.
+    """The result of one step of a `PeriodicService`.
 
-    `next_ms` is after how long there will be, as far as the step knows.
+    Attributes:
+        moved: Whether the step changed any job or schedule.
+        more: Whether more work is due now.
+        next_ms: Time until more work is due, if known.
     """
 
     moved: bool
@@ -190,19 +168,23 @@ class BatchResult:
     next_ms: float = inf
 
 
-_NOTHING: Final = BatchResult(moved=False, more=False)
-
-
 class PeriodicService(Service):
-    """Does `step` every `every_ms`, again at once while it says that there is more; not while `rests` says so.
+    """Periodically processes batches of work until none is left.
 
-    A step that says when there will be more is followed by one at that time. With `sweep_ms` one is done while it rests
-    as well, when the last was so long ago, and the first one in any case.
+    Unlike other services, this one survives unexpected exceptions and retries with backoff. Steps are atomic on the
+    server and hold no jobs in memory, so retrying is safe, whereas crashing would let one bad job stop maintenance of
+    the whole queue. Only a fatal connection error ends the service.
 
-    The first turn comes after a random part of the period, so that workers which start together take turns. Failures
-    are counted, logged (a row of equal ones at 1, 2, 4, … and each 64th; those of an absent server by `outage`, for all
-    loops together) and waited out, longer each time, up to 10 s or the period (weakness W30 of the protocol). Only a
-    client that is closed or refused for good ends it.
+    Args:
+        name: The service name, for logging.
+        step: Processes one batch.
+        queue: The queue name, for logging.
+        interval_ms: Time between runs, unless a step reports an earlier `next_ms`.
+        stats: The worker's counters.
+        rng: Source of jitter.
+        outage: Logs connection failures.
+        is_suspended: Periodic runs are skipped while this returns true. `trigger` still works.
+        sweep_ms: If given, run once at startup and at least this often, even while suspended.
     """
 
     def __init__(
@@ -212,128 +194,114 @@ class PeriodicService(Service):
         *,
         queue: str,
         interval_ms: int,
-        counts: WorkerStats,
+        stats: WorkerStats,
         rng: RandomSource,
         outage: OutageLogger,
         is_suspended: Callable[[], bool] = lambda: False,
         sweep_ms: float = inf,
     ) -> None:
         super().__init__(name)
-        self._queue = queue
-        self._outage = outage
-        self._sweep_ms = sweep_ms
-        self._sweep_at_s = -inf if sweep_ms < inf else inf
-        self._next_ms = inf
-        self._rests = is_suspended
-        self._nudged = asyncio.Event()
         self._step = step
-        self._every_ms = interval_ms
-        self._counts = counts
-        self._dice = rng
+        self._queue = queue
+        self._interval_ms = interval_ms
+        self._stats = stats
+        self._rng = rng
+        self._outage = outage
+        self._is_suspended = is_suspended
+        self._sweep_ms = sweep_ms
+        self._next_sweep_s = -inf if sweep_ms < inf else inf
+        self._next_ms = inf
+        self._triggered = asyncio.Event()
         self._failures = 0
-        self._is_told = False
-        self._repeats = LogThrottle()
+        self._has_logged_failure = False
+        self._log_throttle = LogThrottle()
 
     def stop(self) -> None:
-        """Begin no further step."""
+        """Stop after the current batch."""
         super().stop()
-        self._nudged.set()
+        self._triggered.set()
 
     def trigger(self) -> None:
-        """Have the next step done now, resting or not."""
-        self._nudged.set()
+        """Run as soon as possible, even if suspended."""
+        self._triggered.set()
 
     async def run_batch_now(self) -> bool:
-        """Do one step here and now, and have the chore go on when there is more. Says whether it moved anything.
+        """Process one batch in the caller's task and leave any remaining work to the background loop.
 
-        A failure is noted; raises when it is final.
+        Returns:
+            Whether anything was moved. Non-fatal errors are logged and return False.
         """
-        done = await self._slice()
-        if done is None:
+        result = await self._run_batch()
+        if result is None:
             return False
-        if done.more:
+        if result.more:
             self.trigger()
-        return done.moved
+        return result.moved
 
     async def _serve(self) -> None:
-        is_nudged = await self._until_time(self._every_ms * self._dice.fraction())
+        loop = asyncio.get_running_loop()
+        # A random initial delay staggers workers that start at the same time.
+        triggered = await self._wait_for_trigger(self._interval_ms * self._rng.fraction())
         while not self.is_stopping:
-            if is_nudged or not self._rests() or self._now_s() >= self._sweep_at_s:
-                await self._steps()
-            is_nudged = await self._until_time(min(self._every_ms, self._next_ms))
+            if triggered or not self._is_suspended() or loop.time() >= self._next_sweep_s:
+                await self._run_until_done()
+            triggered = await self._wait_for_trigger(min(self._interval_ms, self._next_ms))
             self._next_ms = inf
 
-    async def _steps(self) -> None:
-        """Do steps until there is nothing more, however many of them fail."""
-        more = True
-        while more and not self.is_stopping:
-            done = await self._slice()
-            if done is not None:
-                more = done.more
-                continue
-            last_ms = max(_WAIT_MAX_MS, self._every_ms)
-            await self._sleep(backoff_delay_ms(max(0, self._failures - 1), self._dice, initial_ms=100, max_ms=last_ms))
+    async def _wait_for_trigger(self, timeout_ms: float) -> bool:
+        triggered = await wait_event(self._triggered, timeout_ms / 1000)
+        if triggered:
+            self._triggered.clear()
+        return triggered
 
-    async def _slice(self) -> BatchResult | None:
-        """Do a step, nothing when stopping. None: it failed, which is noted."""
+    async def _run_until_done(self) -> None:
+        max_ms = max(_MAX_RETRY_DELAY_MS, self._interval_ms)
+        while not self.is_stopping:
+            result = await self._run_batch()
+            if result is None:
+                await self._sleep(backoff_delay_ms(self._failures - 1, self._rng, initial_ms=100, max_ms=max_ms))
+            elif not result.more:
+                return
+
+    async def _run_batch(self) -> BatchResult | None:
+        """Run one step and return None if it fails."""
         if self.is_stopping:
-            return _NOTHING
-        self._sweep_at_s = self._now_s() + self._sweep_ms / 1000
+            return BatchResult(moved=False, more=False)
+        self._next_sweep_s = asyncio.get_running_loop().time() + self._sweep_ms / 1000
         try:
-            done = await self._step()
+            result = await self._step()
         except Exception as error:
-            self._note(error)
+            if isinstance(error, EchoMQError) and is_fatal(error):
+                raise
+            self._record_failure(error)
             return None
-        self._succeeded()
-        self._next_ms = done.next_ms
-        return done
-
-    async def _until_time(self, wait_ms: float) -> bool:
-        """Wait for the time given, a nudge or the stop, and say whether it was one of the latter."""
-        try:
-            async with asyncio.timeout(wait_ms / 1000):
-                await self._nudged.wait()
-        except TimeoutError:
-            return False
-        self._nudged.clear()
-        return True
-
-    def _now_s(self) -> float:
-        return asyncio.get_running_loop().time()
-
-    def _succeeded(self) -> None:
         if self._failures:
-            self._outage.recovered()
-            if self._is_told:
-                LOG.info(
-                    "queue %s: %s works again after %s", self._queue, self.name, pluralize(self._failures, "failure")
-                )
-            self._failures, self._is_told = 0, False
-            self._repeats.reset()
+            self._record_recovery()
+        self._next_ms = result.next_ms
+        return result
 
-    def _note(self, error: Exception) -> None:
-        if isinstance(error, EchoMQError) and is_fatal(error):
-            raise error
-        self._counts.errors += 1
+    def _record_failure(self, error: Exception) -> None:
+        self._stats.errors += 1
         self._failures += 1
-        if isinstance(error, EchoMQError) and self._outage.report(f"{self.name} of the queue {self._queue}", error):
-            return
-        self._is_told = True
-        is_loud = self._repeats.should_log(f"{type(error).__name__} {error}")
         if isinstance(error, EchoMQError):
-            LOG.log(
-                logging.WARNING if is_loud else logging.DEBUG,
-                "queue %s: %s failed and is tried again: %s",
-                self._queue,
-                self.name,
-                error,
-            )
+            if self._outage.report(f"{self.name} on queue {self._queue}", error):
+                return
+            LOG.log(self._log_throttle.level(error), "queue %s: %s failed, retrying: %s", self._queue, self.name, error)
         else:
             LOG.log(
-                logging.ERROR if is_loud else logging.DEBUG,
-                "queue %s: %s met a bug and is tried again: please report this: %r",
+                self._log_throttle.level(error, logging.ERROR),
+                "queue %s: unexpected error in %s, retrying; please report this bug: %r",
                 self._queue,
                 self.name,
                 error,
                 exc_info=error,
             )
+        self._has_logged_failure = True
+
+    def _record_recovery(self) -> None:
+        self._outage.recovered()
+        if self._has_logged_failure:
+            LOG.info("queue %s: %s recovered after %s", self._queue, self.name, pluralize(self._failures, "failure"))
+        self._failures = 0
+        self._has_logged_failure = False
+        self._log_throttle.reset()

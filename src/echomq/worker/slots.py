@@ -1,23 +1,17 @@
-"""Who may take the next free slots when one worker serves many queues: pure, so that every case is a row of a table.
+"""Allocation of a worker's concurrency slots to its queues.
 
-All queues share one number of slots. A queue that is known to have more work than it was given is **hungry**. Free
-slots are dealt out among the hungry ones one by one, each to the queue that has had the fewest starts for its weight:
-with weights 6, 3 and 1, of ten starts they get six, three and one, however long their jobs run. What one does not use
-goes to the others. In strict order the first hungry queue gets all.
+A queue is *backlogged* if its last fetch left jobs behind. Free slots are divided among the backlogged queues by
+weighted fair queueing: starting a job advances a queue's *virtual time* by `1 / weight`, and each slot goes to the
+queue that is furthest behind. With weights 6, 3 and 1, ten job starts are split 6:3:1, however long the jobs run. A
+queue earns no credit while it is empty. With strict priority, the first backlogged queue gets every slot.
 
-A queue that comes back after a rest begins where the hungriest stands: it has no claim on what it did not want then.
-
-A queue that is not hungry may ask for one job even when no slot is free, so that somebody waits on the server for what
-arrives there. A job that comes so, without a slot, waits in the worker for the next one and is the first to get it:
-there is one for each queue at most.
-
-What one queue has of a worker's slots: all of them, or its part of those that many queues share.
-
-How many jobs a worker may still begin, for one that is to end after a number of them.
+A queue that is not backlogged may fetch one job even if no slot is free, which keeps its long poll open. That job waits
+inside the worker and gets the next free slot.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from heapq import heapify, heapreplace
 from typing import ClassVar, Final
 
@@ -37,328 +31,292 @@ __all__ = [
     "check_weights",
 ]
 
-
 MAX_QUEUES: Final = 64
 MAX_QUEUE_WEIGHT: Final = 1_000
 
 
 def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
-    """Return the weights of queues by name, in their order.
+    """Validate a mapping from queue name to weight and return a copy in the same order.
 
-    Raises `InvalidNameError` for a queue's name, and `InvalidOptionError` for none, more than 64, or a weight outside 1..1000.
+    Raises:
+        InvalidNameError: A queue name is invalid.
+        InvalidOptionError: A weight or the number of queues is out of range.
     """
     checked = {
         check_queue(queue): check_number(f"the weight of {queue}", weight, minimum=1, maximum=MAX_QUEUE_WEIGHT)
         for queue, weight in weights.items()
     }
     if not 0 < len(checked) <= MAX_QUEUES:
-        raise InvalidOptionError("queues", list(weights)[:5], f"1 to {MAX_QUEUES} queues")
+        raise InvalidOptionError("queues", list(weights)[:5], f"a list of 1 to {MAX_QUEUES} queues")
     return checked
 
 
-class _Queue:
-    """What is known of one queue. `starts` is its number of starts for its weight, in common units of all queues.
-
-    `asked` are slots that are promised to its ask, `spare` its jobs that wait for a slot.
-    """
-
-    __slots__ = ("asked", "is_backlogged", "spare", "starts", "weight")
-
-    def __init__(self, weight: int) -> None:
-        self.weight = weight
-        self.starts = 0.0
-        self.is_backlogged = False
-        self.asked = 0
-        self.spare = 0
+@dataclass(slots=True)
+class _QueueState:
+    weight: int
+    virtual_time: float = 0.0
+    is_backlogged: bool = False
+    reserved: int = 0  # slots set aside for the fetch in flight
+    waiting: int = 0  # claimed jobs that have no slot yet
 
 
 class SlotPool:
-    """The slots of a worker, and what each queue may ask for."""
+    """Tracks the slots shared by several queues and decides how many jobs each may fetch. Does no I/O."""
 
     def __init__(self, weights: Mapping[str, int], *, concurrency: int, strict: bool = False) -> None:
-        self._queues = {queue: _Queue(weight) for queue, weight in check_weights(weights).items()}
+        self._queues = {name: _QueueState(weight) for name, weight in check_weights(weights).items()}
         self._strict = strict
-        self._shares: dict[str, int] | None = None  # of the hungry ones, as long as nothing happens
-        self._asked = 0
-        self._spares = 0
+        self._cached_shares: dict[str, int] | None = None
+        self._reserved = 0
+        self._waiting = 0
         self.concurrency = concurrency
         self.running = 0
-        """How many are taken."""
 
     @property
     def free(self) -> int:
-        """How many are neither taken nor promised to an ask that is on its way."""
-        return self.concurrency - self.running - self._asked
+        """The number of slots that are neither in use nor reserved."""
+        return self.concurrency - self.running - self._reserved
 
     def is_backlogged(self, name: str) -> bool:
-        """Say whether a queue is known to have more work than it was given."""
+        """Return whether the queue's last fetch left jobs behind."""
         return self._queues[name].is_backlogged
 
     def fetch_limit(self, name: str) -> int:
-        """Return for how many jobs a queue may ask now, beside what it has asked for."""
+        """Return how many jobs the queue may fetch now, not counting a fetch in flight."""
         queue = self._queues[name]
-        if queue.spare:
+        if queue.waiting:
             return 0
         if queue.is_backlogged:
             return self.shares()[name]
-        return max(1, self._share_of_one_more(name, queue))
+        return max(1, self._share_if_backlogged(name))
 
     def shares(self) -> dict[str, int]:
-        """Return how many of the free slots each hungry queue may have."""
-        if self._shares is None:
-            hungry = {name: queue for name, queue in self._queues.items() if queue.is_backlogged}
-            self._shares = self._dealt(hungry, {name: queue.starts for name, queue in hungry.items()})
-        return self._shares
-
-    # --- what happens -----------------------------------------------------------------------------------------------
+        """Return each backlogged queue's share of the free slots."""
+        if self._cached_shares is None:
+            times = {name: queue.virtual_time for name, queue in self._queues.items() if queue.is_backlogged}
+            self._cached_shares = self._divide_free_slots(times)
+        return self._cached_shares
 
     def reserve(self, name: str, size: int) -> None:
-        """Note an ask that will be answered at once: what is free of its slots is promised. One that waits is not."""
-        promised = min(size, max(0, self.free))
-        self._promise(self._queues[name], promised)
+        """Reserve up to `size` free slots for a non-blocking fetch."""
+        self._set_reserved(self._queues[name], min(size, max(0, self.free)))
 
     def fetch_finished(self, name: str, *, is_backlogged: bool) -> None:
-        """Note an answer, or that there is none, and whether the queue has more than it gave."""
+        """Release the queue's unused reservation and record whether it has more jobs."""
         queue = self._queues[name]
-        self._promise(queue, 0)
+        self._set_reserved(queue, 0)
         if is_backlogged and not queue.is_backlogged:
-            others = [other.starts for other in self._queues.values() if other.is_backlogged]
-            queue.starts = max(queue.starts, min(others)) if others else queue.starts
+            queue.virtual_time = self._rejoin_time(queue)
         queue.is_backlogged = is_backlogged
 
     def acquire(self, name: str) -> bool:
-        """Take a slot for a job of the queue: one that was promised to its ask, or one that is free.
-
-        False: there is none, since the ask was one that waited. The job waits for the next slot: see `next_waiting`.
-        """
+        """Take a reserved or free slot for a job. If there is none, count the job as waiting and return False."""
         queue = self._queues[name]
-        queue.starts += 1 / queue.weight
-        self._shares = None
-        if queue.asked:
-            self._promise(queue, queue.asked - 1)
+        queue.virtual_time += 1 / queue.weight
+        self._cached_shares = None
+        if queue.reserved:
+            self._set_reserved(queue, queue.reserved - 1)
         elif self.free <= 0:
-            queue.spare += 1
-            self._spares += 1
+            queue.waiting += 1
+            self._waiting += 1
             return False
         self.running += 1
         return True
 
     def release(self) -> None:
-        """Give a slot back."""
+        """Return a slot to the pool."""
         self.running -= 1
-        self._shares = None
+        self._cached_shares = None
 
     def next_waiting(self) -> str | None:
-        """Return the queue whose waiting job takes the slot that is free, and take it; None: there is no such job."""
-        if not self._spares or self.free <= 0:
+        """Assign a free slot to a waiting job and return its queue, or None if there is no such slot or job."""
+        if not self._waiting or self.free <= 0:
             return None
-        waiting = [(name, queue) for name, queue in self._queues.items() if queue.spare]
-        name, queue = waiting[0] if self._strict else min(waiting, key=lambda each: each[1].starts)
-        queue.spare -= 1
-        self._spares -= 1
+        times = {name: queue.virtual_time for name, queue in self._queues.items() if queue.waiting}
+        name = next(iter(times)) if self._strict else min(times, key=times.__getitem__)
+        self.discard_waiting(name)
         self.running += 1
-        self._shares = None
+        self._cached_shares = None
         return name
 
     def discard_waiting(self, name: str) -> None:
-        """Say that a waiting job of a queue will not run here."""
-        self._queues[name].spare -= 1
-        self._spares -= 1
+        """Record that one of the queue's jobs is no longer waiting for a slot."""
+        self._queues[name].waiting -= 1
+        self._waiting -= 1
 
-    def _promise(self, queue: _Queue, slots: int) -> None:
-        self._asked += slots - queue.asked
-        queue.asked = slots
-        self._shares = None
+    def _set_reserved(self, queue: _QueueState, slots: int) -> None:
+        self._reserved += slots - queue.reserved
+        queue.reserved = slots
+        self._cached_shares = None
 
-    # --- dealing ----------------------------------------------------------------------------------------------------
+    def _rejoin_time(self, queue: _QueueState) -> float:
+        """Return the virtual time at which an idle queue resumes, which gives it no credit for the idle period."""
+        others = [other.virtual_time for other in self._queues.values() if other.is_backlogged]
+        return max(queue.virtual_time, min(others, default=0.0))
 
-    def _share_of_one_more(self, name: str, queue: _Queue) -> int:
-        """Return how many of the free slots a queue may have that is not hungry: as one that has just become so."""
-        chosen = {each: other for each, other in self._queues.items() if other.is_backlogged or other is queue}
-        begins = {each: other.starts for each, other in chosen.items()}
-        if len(chosen) > 1:
-            begins[name] = max(queue.starts, min(starts for each, starts in begins.items() if each != name))
-        return self._dealt(chosen, begins)[name]
+    def _share_if_backlogged(self, idle_name: str) -> int:
+        times = {
+            name: queue.virtual_time if queue.is_backlogged else self._rejoin_time(queue)
+            for name, queue in self._queues.items()
+            if queue.is_backlogged or name == idle_name
+        }
+        return self._divide_free_slots(times)[idle_name]
 
-    def _dealt(self, queues: dict[str, _Queue], begins: dict[str, float]) -> dict[str, int]:
-        """Deal the free slots out among these, which begin with so many starts for their weight."""
+    def _divide_free_slots(self, times: dict[str, float]) -> dict[str, int]:
+        """Divide the free slots among the queues in `times`, which maps names to virtual times."""
         free = max(0, self.free)
-        if not free or not queues:
-            return dict.fromkeys(queues, 0)
+        if not free or not times:
+            return dict.fromkeys(times, 0)
         if self._strict:
-            return dict.fromkeys(queues, 0) | {next(iter(queues)): free}
-        return _deal({name: queue.weight for name, queue in queues.items()}, begins, free)
+            return dict.fromkeys(times, 0) | {next(iter(times)): free}
+        return _weighted_shares({name: self._queues[name].weight for name in times}, times, free)
 
 
-def _deal(weights: dict[str, int], begins: dict[str, float], free: int) -> dict[str, int]:
-    """Deal slots out, each to the queue whose starts for its weight are fewest then; at a tie to the first one."""
-    shares = _whole_shares(weights, begins, free) if free > len(weights) else dict.fromkeys(weights, 0)
-    places = enumerate(weights.items())
-    next_starts = [(begins[name] + (shares[name] + 1) / weight, place, name) for place, (name, weight) in places]
-    heapify(next_starts)
-    for _ in range(free - sum(shares.values())):  # no more than there are queues
-        starts, place, name = next_starts[0]
+def _weighted_shares(weights: dict[str, int], times: dict[str, float], free: int) -> dict[str, int]:
+    """Give each slot to the queue with the lowest resulting virtual time. Ties go to the queue listed first."""
+    shares = _water_fill(weights, times, free) if free > len(weights) else dict.fromkeys(weights, 0)
+    heap = [(times[name] + (shares[name] + 1) / weights[name], index, name) for index, name in enumerate(weights)]
+    heapify(heap)
+    for _ in range(free - sum(shares.values())):  # at most as many iterations as there are queues
+        virtual_time, index, name = heap[0]
         shares[name] += 1
-        heapreplace(next_starts, (starts + 1 / weights[name], place, name))
+        heapreplace(heap, (virtual_time + 1 / weights[name], index, name))
     return shares
 
 
-def _whole_shares(weights: dict[str, int], begins: dict[str, float], free: int) -> dict[str, int]:
-    """Return what each gets before the last few: all are filled up to one common level, as water would."""
-    order = sorted(begins, key=begins.__getitem__)
-    total = volume = level = 0.0
-    for place, name in enumerate(order):
-        total += weights[name]
-        volume += weights[name] * begins[name]
-        level = (free + volume) / total
-        if place + 1 == len(order) or level <= begins[order[place + 1]]:
+def _water_fill(weights: dict[str, int], times: dict[str, float], free: int) -> dict[str, int]:
+    """Assign most slots in bulk by raising the lowest virtual times to a common level and rounding down."""
+    order = sorted(times, key=times.__getitem__)
+    total_weight = volume = level = 0.0
+    for index, name in enumerate(order):
+        total_weight += weights[name]
+        volume += weights[name] * times[name]
+        level = (free + volume) / total_weight
+        if index + 1 == len(order) or level <= times[order[index + 1]]:
             break
-    return {name: max(0, int((level - begins[name]) * weight)) for name, weight in weights.items()}
+    return {name: max(0, int((level - times[name]) * weight)) for name, weight in weights.items()}
 
 
 class SlotAllocation(ABC):
-    """Slots, as the shift of one queue sees them."""
+    """One queue's view of the worker's slots."""
 
     notifies_on_release: ClassVar[bool]
-    """Whether the shifts of all queues that may ask for more are told when a slot is given back, this one's too."""
+    """Whether `release` wakes the fetchers. Otherwise the consumer must wake its own."""
 
-    @property
-    @abstractmethod
-    def max_long_poll_size(self) -> int:
-        """For how many jobs an ask may be that the server keeps until there is work."""
+    max_long_poll_size: ClassVar[int]
+    """The maximum number of jobs that a long poll may request."""
 
     @abstractmethod
     def free(self) -> int:
-        """Return for how many jobs the queue may ask now."""
+        """Return how many jobs the queue may fetch now."""
 
     @abstractmethod
     def reserve(self, size: int) -> None:
-        """Note an ask that will be answered at once."""
+        """Reserve slots for a non-blocking fetch."""
 
     @abstractmethod
     def fetch_finished(self, *, is_backlogged: bool) -> None:
-        """Note that the ask was answered, or failed, and whether the queue has more than it gave."""
+        """Release the unused reservation after a fetch has returned or failed."""
 
-    @abstractmethod
     def yield_share(self) -> None:
-        """Note that the queue will not ask for a while, whatever it has: until it does, others may have its slots."""
+        """Let other queues use this queue's share until it fetches again."""
+        self.fetch_finished(is_backlogged=False)
 
     @abstractmethod
     def acquire(self) -> bool:
-        """Take a slot for a job. False: there is none; the job waits, and its shift is told when there is."""
+        """Take a slot for a job. Return False if the job has to wait for one."""
 
     @abstractmethod
     def release(self) -> None:
-        """Give a slot back."""
+        """Free a slot."""
 
     @abstractmethod
     def discard_waiting(self) -> None:
-        """Say that a job that waits for a slot will not run here."""
+        """Record that a job that was waiting for a slot will not run."""
 
 
 class ExclusiveSlots(SlotAllocation):
-    """All slots: nobody else wants any, so that nothing has to be promised."""
-
-    __slots__ = ("_concurrency", "_running")
+    """The slots of a single-queue worker: a counter without the overhead of a `SlotPool`."""
 
     notifies_on_release = False
+    max_long_poll_size = MAX_BATCH_SIZE
 
     def __init__(self, concurrency: int) -> None:
-        self._concurrency = concurrency
-        self._running = 0
-
-    @property
-    def max_long_poll_size(self) -> int:
-        """As many as one ask can be for."""
-        return MAX_BATCH_SIZE
+        self._free = concurrency
 
     def free(self) -> int:
-        """Return how many are not taken."""
-        return self._concurrency - self._running
+        """Return the number of unused slots."""
+        return self._free
 
     def reserve(self, size: int) -> None:
-        """Note nothing."""
+        """Do nothing, since no other queue competes for the slots."""
 
     def fetch_finished(self, *, is_backlogged: bool) -> None:
-        """Note nothing."""
-
-    def yield_share(self) -> None:
-        """Note nothing."""
+        """Do nothing, since there are no reservations."""
 
     def acquire(self) -> bool:
-        """Take a slot. There always is one, since no more is asked for."""
-        self._running += 1
+        """Take a slot. This always succeeds, because a fetch never exceeds the free slots."""
+        self._free -= 1
         return True
 
     def release(self) -> None:
-        """Give a slot back."""
-        self._running -= 1
+        """Free a slot."""
+        self._free += 1
 
     def discard_waiting(self) -> None:
-        """Forget nothing: no job waits."""
+        """Do nothing, since jobs never wait."""
 
 
 class SharedSlots(SlotAllocation):
-    """A part of the slots that many queues share. `on_change` is called when there may be more for others."""
-
-    __slots__ = ("_on_change", "_queue", "_slots")
+    """One queue's share of a `SlotPool`. Calls `on_change` whenever slots may have become available."""
 
     notifies_on_release = True
+    # A long poll reserves no slots, so every job that it returns might have to wait for one.
+    max_long_poll_size = 1
 
-    def __init__(self, slots: SlotPool, queue: str, on_change: Callable[[], None]) -> None:
-        self._slots = slots
+    def __init__(self, pool: SlotPool, queue: str, on_change: Callable[[], None]) -> None:
+        self._pool = pool
         self._queue = queue
         self._on_change = on_change
 
-    @property
-    def max_long_poll_size(self) -> int:
-        """One: slots are promised to nobody for as long as the server keeps an ask, so it may have to wait for one."""
-        return 1
-
     def free(self) -> int:
-        """Return for how many jobs the queue may ask now."""
-        return self._slots.fetch_limit(self._queue)
+        """Return the queue's current fetch limit."""
+        return self._pool.fetch_limit(self._queue)
 
     def reserve(self, size: int) -> None:
-        """Note an ask that will be answered at once."""
-        self._slots.reserve(self._queue, size)
+        """Reserve slots in the pool."""
+        self._pool.reserve(self._queue, size)
 
     def fetch_finished(self, *, is_backlogged: bool) -> None:
-        """Note that the ask was answered, or failed."""
-        self._slots.fetch_finished(self._queue, is_backlogged=is_backlogged)
-        self._on_change()
-
-    def yield_share(self) -> None:
-        """Note that the queue will not ask for a while."""
-        self._slots.fetch_finished(self._queue, is_backlogged=False)
+        """Return the unused reservation to the pool."""
+        self._pool.fetch_finished(self._queue, is_backlogged=is_backlogged)
         self._on_change()
 
     def acquire(self) -> bool:
-        """Take a slot for a job, or have it wait."""
-        return self._slots.acquire(self._queue)
+        """Take a slot from the pool, or count the job as waiting."""
+        return self._pool.acquire(self._queue)
 
     def release(self) -> None:
-        """Give a slot back."""
-        self._slots.release()
+        """Return a slot to the pool."""
+        self._pool.release()
         self._on_change()
 
     def discard_waiting(self) -> None:
-        """Say that a job that waits for a slot will not run here."""
-        self._slots.discard_waiting(self._queue)
+        """Stop counting a job as waiting."""
+        self._pool.discard_waiting(self._queue)
 
 
 class JobLimit:
-    """A number of jobs, shared by all queues. `on_spent` is called once, when the last of them is taken."""
+    """Enforces `max_jobs` across all queues of a worker. Calls `on_reached` once, when the last job is admitted."""
 
-    def __init__(self, jobs: int, on_reached: Callable[[], None]) -> None:
-        self._on_spent = on_reached
-        self.remaining = jobs
-        """How many may still begin."""
+    def __init__(self, max_jobs: int, on_reached: Callable[[], None]) -> None:
+        self._on_reached = on_reached
+        self.remaining = max_jobs
 
-    def take(self, wanted: int) -> int:
-        """Return how many of so many may begin. The others have to be handed back: the worker is about to stop."""
-        taken = min(wanted, self.remaining)
-        self.remaining -= taken
-        if taken and not self.remaining:
-            self._on_spent()
-        return taken
+    def take(self, count: int) -> int:
+        """Return how many of `count` claimed jobs may start. The caller must release the rest."""
+        allowed = min(count, self.remaining)
+        self.remaining -= allowed
+        if allowed and not self.remaining:
+            self._on_reached()
+        return allowed

@@ -1,71 +1,79 @@
-"""What a worker did so far, as plain numbers.
+"""Worker counters, health snapshots and memory usage."""
 
-The signs of life of a worker, for who judges from outside whether it is well, or has nothing left to do.
-
-How much memory this process uses.
-"""
-
-import os
-import resource
-import sys
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Final
+
+import psutil
 
 __all__ = ["ConsumerHealth", "WorkerStats", "rss_bytes"]
 
 
 @dataclass(slots=True, kw_only=True)
 class WorkerStats:
-    """Counters since the worker was made. `Worker.counts` returns a copy. `docs/operating.md` says what each means."""
+    """Cumulative counters of a worker, as returned by `Worker.stats`.
+
+    Attributes:
+        claimed: Attempts claimed from the server.
+        completed: Jobs that completed successfully.
+        retried: Failed attempts that were scheduled for a retry.
+        dead: Attempts that ended with the job being dead-lettered.
+        released: Jobs returned to the queue without counting the attempt, usually during shutdown.
+        deferred: Jobs rescheduled without counting the attempt, such as snoozed jobs and jobs of unknown tasks.
+        stuck: Handlers that kept running after a timeout or cancellation. Each occupies a slot until it exits.
+        stale: Acknowledgements rejected because the job was removed or claimed again.
+        unconfirmed: Acknowledgements whose reply was lost and whose retry was rejected. The first one probably
+            succeeded.
+        lost: Attempts whose result was discarded because the lease was lost.
+        recovered: Jobs requeued after their lease expired.
+        reaped_dead: Jobs dead-lettered because the lease of their last attempt expired.
+        promoted: Scheduled jobs that became pending.
+        purged: Dead jobs deleted because of `purge_dead_after`.
+        fired: Jobs created by schedules.
+        skipped: Schedule ticks that created no job because they were missed or would have overlapped.
+        woken: Idle waits that ended with a wake-up or a job.
+        spurious_wakeups: Wake-ups after which there was no job to claim.
+        corrupt: Corrupt jobs and schedules encountered.
+        errors: Failed server calls, failed maintenance steps and fetches blocked by corrupt lanes.
+    """
 
     claimed: int = 0
     completed: int = 0
-    # Attempts that failed: those that run again, and those that were the last.
     retried: int = 0
     dead: int = 0
-    # Jobs handed back without spending the attempt.
     released: int = 0
-    # Jobs that their handler, or a task that is not known here, put off without spending the attempt.
-    postponed: int = 0
-    # Handlers that did not end when their time was over: each keeps a slot, and its thread, until it does.
-    overdue: int = 0
-    # Endings that the server refused: another attempt decides about the job, or it is gone.
+    deferred: int = 0
+    stuck: int = 0
     stale: int = 0
-    # Endings whose first answer was lost and whose repeat was refused: most likely the first one counted.
     unconfirmed: int = 0
-    # Runs whose lease could not be kept; their result was refused here.
     lost: int = 0
-    # What upkeep did: lapsed jobs made ready, lapsed jobs without an attempt left, due jobs made ready, dead deleted.
     recovered: int = 0
     reaped_dead: int = 0
     promoted: int = 0
     purged: int = 0
-    # Jobs that schedules made, and their ticks that got none: missed for too long, or the last one's job runs still.
     fired: int = 0
     skipped: int = 0
-    # Waits that a wake-up or work ended, and those of them after which there was nothing left to do.
     woken: int = 0
     spurious_wakeups: int = 0
-    # Rows of another type than a job's, met while claiming, settling or reaping.
-    broken: int = 0
-    # Calls that failed (the server's errors and the link's), and asks in vain for lanes that cannot be served.
+    corrupt: int = 0
     errors: int = 0
 
     def copy(self) -> "WorkerStats":
-        """Return a snapshot."""
+        """Return a snapshot of the counters."""
         return replace(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerHealth:
-    """How the service of one queue stands. Instants are in ms of the worker's monotonic clock.
+    """The state of one queue's consumer, used by health checks and burst mode.
 
-    `asked_ms` is when it last asked the server for jobs, 0 for never. `has_room` is whether it may ask for more: one
-    whose slots are all taken does not, and is well. `is_idle` is whether the server had nothing to give when
-    `answered_ms`, the last ask that was answered, was sent, and nothing runs or is still to be told. `crash` is what
-    made a part of it crash, so that it is going down. `stuck` is how many of the worker's `slots` are kept by handlers
-    that were given up and do not end: these do not count as running.
+    Attributes:
+        queue: The queue name.
+        last_fetch_ms: When the latest fetch was sent, on the worker's monotonic clock. 0 before the first fetch.
+        last_successful_fetch_ms: When the latest fetch that received a reply was sent.
+        has_capacity: Whether the consumer can accept more jobs. If it cannot, it is healthy without fetching.
+        is_idle: Whether the last successful fetch found nothing, and no job is running or awaiting acknowledgement.
+        crash: The exception that is shutting the consumer down, or an empty string.
+        stuck: Slots occupied by abandoned handlers that have not exited. These do not count as running.
+        slots: The worker's total number of slots.
     """
 
     queue: str
@@ -78,13 +86,9 @@ class ConsumerHealth:
     slots: int = 1
 
 
-_STATM: Final = Path("/proc/self/statm")
-
-
 def rss_bytes() -> int:
-    """Return the bytes of this process that are in memory now; where the system does not tell, the most so far."""
+    """Return the resident set size of this process, or 0 if it cannot be read."""
     try:
-        return int(_STATM.read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, ValueError, IndexError):
-        most = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return most if sys.platform == "darwin" else most * 1024
+        return psutil.Process().memory_info().rss
+    except (OSError, psutil.Error):  # for example, a job has used up all file descriptors
+        return 0

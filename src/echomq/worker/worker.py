@@ -324,7 +324,9 @@ class Worker(Runnable):
 
     def _new_processes(self) -> ProcessPool:
         options = self._options
-        return ProcessPool(options.cpu_processes or os.cpu_count() or 1, memory_max_bytes=options.max_process_memory_bytes)
+        return ProcessPool(
+            options.cpu_processes or os.cpu_count() or 1, memory_max_bytes=options.max_process_memory_bytes
+        )
 
     def _means(
         self, threads: ThreadPoolExecutor, processes: ProcessPool, given: Mapping[type, object]

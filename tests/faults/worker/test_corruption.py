@@ -85,9 +85,9 @@ async def test_a_job_whose_row_is_broken_while_it_runs_is_named_and_costs_no_oth
             await command(jobs, "SET", jobs.keys.job(broken), "another program was here")
             go_on.set()
             await wait_for_counts(jobs, completed=50)
-            await eventually(lambda: _is(worker.stats.broken == 1))
+            await eventually(lambda: _is(worker.stats.corrupt == 1))
     assert len(runs) == 51
-    assert (worker.stats.completed, worker.stats.broken, worker.stats.lost) == (50, 1, 0)
+    assert (worker.stats.completed, worker.stats.corrupt, worker.stats.lost) == (50, 1, 0)
     (record,) = caplog.records
     assert f"the row of {broken} attempt 1" in record.getMessage()
     assert "`remove`" in record.getMessage()

@@ -307,7 +307,9 @@ async def test_a_queue_that_is_resumed_before_its_only_job_is_due_is_served(
     """Nothing can be served at the resume, so it wakes nobody: the beat or the worker's clock must see to the job."""
     jobs, started = app.jobs(queue), Started()
     await jobs.pause()
-    options = WorkerOptions(poll_interval=2 * beat_ms / 1000, reap_interval=3600, promote_interval=promote_interval_ms / 1000)
+    options = WorkerOptions(
+        poll_interval=2 * beat_ms / 1000, reap_interval=3600, promote_interval=promote_interval_ms / 1000
+    )
     async with running_worker(RawWorker(app, queue, started, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.enqueue_in(b"", delay_ms=500)

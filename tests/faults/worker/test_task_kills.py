@@ -18,7 +18,13 @@ from tests.support.servers import RealServer
 from tests.support.workers import WorkerProcess, repeated, task_worker_process, wait_for_counts
 
 LEASE_MS = 3_000
-OPTIONS = {"lease": LEASE_MS / 1000, "reap_interval": 0.1, "promote_interval": 0.05, "poll_interval": 0.2, "cpu_processes": 2}
+OPTIONS = {
+    "lease": LEASE_MS / 1000,
+    "reap_interval": 0.1,
+    "promote_interval": 0.05,
+    "poll_interval": 0.2,
+    "cpu_processes": 2,
+}
 
 
 async def enqueued(app: EchoMQ, queue: str, task: Task[..., Any], *args: object, times: int = 1) -> list[JobId]:

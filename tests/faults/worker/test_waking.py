@@ -256,7 +256,10 @@ async def test_an_idle_queue_costs_one_command_a_beat_and_worker_all_in_all_and_
 ) -> None:
     beat_ms, beats, size = 100, 20, 5
     options = WorkerOptions(
-        poll_interval=2 * beat_ms / 1000, reap_interval=beat_ms / 1000, promote_interval=beat_ms / 1000, schedule_interval=beat_ms / 1000
+        poll_interval=2 * beat_ms / 1000,
+        reap_interval=beat_ms / 1000,
+        promote_interval=beat_ms / 1000,
+        schedule_interval=beat_ms / 1000,
     )
 
     async def handler(run: RawContext) -> None: ...

@@ -54,7 +54,7 @@ async def test_a_job_that_is_cancelled_when_its_time_is_over_is_dead(app: EchoMQ
     async with running_worker(worker):
         try:
             handle = await long.enqueue()
-            await wait_until(lambda: worker.stats.overdue == 1)
+            await wait_until(lambda: worker.stats.stuck == 1)
             await handle.cancel("enough")
             with pytest.raises(JobFailedError, match="enough"):
                 await handle.result(timeout=PATIENCE_S)
@@ -81,4 +81,4 @@ async def test_a_job_that_is_put_off_before_its_cancel_is_heard_does_not_wait_to
         await listens.wait()
         with pytest.raises(JobFailedError, match="enough"):
             await (await cross.enqueue()).result()
-    assert worker.stats.postponed == 1
+    assert worker.stats.deferred == 1

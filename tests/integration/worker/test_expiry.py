@@ -31,7 +31,9 @@ async def test_a_job_expires_while_it_waits_for_a_process(
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 1)
     await expiring(app, queue, "compute", 3_600_000, what="wait")
     job = await expiring(app, queue, "compute", 50, what="quick")
-    async with running_worker(Worker(app, queue, options=fast_options(cpu_processes=1, shutdown_timeout=0, lease=3600))):
+    async with running_worker(
+        Worker(app, queue, options=fast_options(cpu_processes=1, shutdown_timeout=0, lease=3600))
+    ):
         assert await has_expired(app, queue, job)
 
 

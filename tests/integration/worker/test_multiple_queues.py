@@ -300,7 +300,9 @@ async def test_an_idle_worker_of_many_queues_sends_no_more_than_one_of_a_single_
         async with contextlib.AsyncExitStack() as stack:
             probe = await stack.enter_async_context(open_probe(server))
             app = await stack.enter_async_context(EchoMQ(server.url))
-            await stack.enter_async_context(running_worker(Worker(app, queues, options=WorkerOptions(poll_interval=2 * beat_ms / 1000))))
+            await stack.enter_async_context(
+                running_worker(Worker(app, queues, options=WorkerOptions(poll_interval=2 * beat_ms / 1000)))
+            )
             await probe.wait_for_blocked(len(queues))
             began_s = loop.time()
             async with record_commands(server, probe) as sent:

@@ -199,7 +199,9 @@ async def test_a_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, 
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(shutdown_timeout=grace_ms / 1000, cancel_timeout=3600))
+    worker = RawWorker(
+        app, queue, handler, options=WorkerOptions(shutdown_timeout=grace_ms / 1000, cancel_timeout=3600)
+    )
     try:
         async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await asyncio.to_thread(began.wait, PATIENCE_S)

@@ -54,9 +54,7 @@ def _disarmed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def worker(app: EchoMQ, queue: str) -> Worker:
-    options = fast_options(
-        concurrency=8, lease=5, cancel_timeout=0.5, max_attempts=2, backoff=Backoff.fixed(50)
-    )
+    options = fast_options(concurrency=8, lease=5, cancel_timeout=0.5, max_attempts=2, backoff=Backoff.fixed(50))
     return Worker(app, queue, options=options)
 
 

@@ -361,7 +361,7 @@ async def test_a_broken_row_is_counted_and_logged_with_what_to_do_and_not_tried_
         bench.add(7, what)
         await bench.end()
     assert len(bench.queue.batches) + len(bench.queue.reports) == 1
-    assert (bench.counts.broken, bench.counts.completed, bench.counts.errors) == (1, 0, 0)
+    assert (bench.counts.corrupt, bench.counts.completed, bench.counts.errors) == (1, 0, 0)
     assert bench.told == [(make_job_id(7), Corrupt(make_job_id(7)))]
     (record,) = caplog.records
     assert record.levelno == logging.ERROR

@@ -59,9 +59,7 @@ class Bench:
         self.counts = WorkerStats()
         self.rests = False
         self.outage = OutageLogger(FakeClock())
-        periods = dict.fromkeys(
-            ["reap_interval", "promote_interval", "schedule_interval", "purge_interval"], 3600
-        )
+        periods = dict.fromkeys(["reap_interval", "promote_interval", "schedule_interval", "purge_interval"], 3600)
         self.upkeep = Maintenance(
             cast("AsyncJobs", self.queue),
             WorkerOptions(**{**periods, **options}),  # type: ignore[arg-type]  # whole numbers only
@@ -92,7 +90,7 @@ async def test_recovered_dead_and_ghosts_are_counted_and_named(caplog: pytest.Lo
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         bench.start()
         await wait_until(lambda: bench.counts.recovered == 3)
-    assert (bench.counts.reaped_dead, bench.counts.broken) == (1, 1)
+    assert (bench.counts.reaped_dead, bench.counts.corrupt) == (1, 1)
     assert all(str(make_job_id(n)) in caplog.text for n in range(1, 6))
     assert bench.queue.asked.count(("reap", 9, 7)) == 2
     await bench.end()

@@ -41,7 +41,7 @@ class Bench:
     def __init__(self) -> None:
         self.told = Told()
         self.counts = WorkerStats()
-        self.firing = Scheduler(cast("AsyncSchedules", self.told), self.counts, maintenance_batch_size=7)
+        self.firing = Scheduler(cast("AsyncSchedules", self.told), self.counts, batch_size=7)
 
     async def step(self, due: FireDueResult, repeats: RepeatsFired | None = None) -> BatchResult:
         self.told.due.append(due)
@@ -113,7 +113,7 @@ async def test_a_broken_record_is_told_once_since_it_was_set_aside(caplog: pytes
     bench = Bench()
     done = await bench.step(FireDueResult((), more=False, now_ms=0, next_at_ms=None, corrupt=("a", "b")))
     assert done == BatchResult(moved=True, more=False, next_ms=inf)
-    assert bench.counts.broken == 2
+    assert bench.counts.corrupt == 2
     assert [record.levelname for record in caplog.records] == ["ERROR"] * 2
 
 

@@ -474,7 +474,7 @@ class Executor(BaseExecutor):
         self._on_end(hold, self._told_to_end(attempt))
 
     def _note_overdue(self, hold: ActiveJob, *, is_given_up: bool) -> None:
-        self._means.counts.overdue += hold not in self._overdue
+        self._means.counts.stuck += hold not in self._overdue
         self._overdue[hold] = is_given_up
 
     def _note_ended(self, hold: ActiveJob) -> None:

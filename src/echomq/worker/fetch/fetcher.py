@@ -154,7 +154,7 @@ class FetchClient:
         if (sent.is_woken or waited_ms) and not answer.jobs:
             self._counts.spurious_wakeups += 1
         if answer.corrupt:
-            self._counts.broken += len(answer.corrupt)
+            self._counts.corrupt += len(answer.corrupt)
             LOG.error(
                 "queue %s: the rows or keys of %s are damaged, another program wrote to them: they were moved to dead",
                 self._jobs.queue,
@@ -320,7 +320,12 @@ class Fetcher(Service):
         self.ways = Ways(jobs.queue, calls=way, waits=self._idle.is_kept)
         self._failures = 0
         dues, empties, untold = [
-            ExponentialBackoff(rng, immediate_retries=_VAIN_AT_ONCE, max_ms=min(options.poll_interval_ms // 2 or 1, _WAIT_MAX_MS))
+            ExponentialBackoff(
+                rng,
+                initial_ms=20,
+                immediate_retries=_VAIN_AT_ONCE,
+                max_ms=min(options.poll_interval_ms // 2 or 1, _WAIT_MAX_MS),
+            )
             for _ in range(3)
         ]
         self._dues = dues

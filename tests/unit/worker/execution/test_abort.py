@@ -51,7 +51,7 @@ async def test_a_coroutine_that_takes_too_long_is_cancelled(bench: ExecutorHarne
     assert "longer than the 20 ms" in outcome.error
     assert seen
     assert "longer than the 20 ms" in str(seen[0])
-    assert bench.counts.overdue == 0
+    assert bench.counts.stuck == 0
 
 
 async def test_a_coroutine_that_will_not_end_keeps_its_slot_and_is_counted(bench: ExecutorHarness) -> None:
@@ -68,7 +68,7 @@ async def test_a_coroutine_that_will_not_end_keeps_its_slot_and_is_counted(bench
     bench.begin(grace_ms=20)
     bench.start(payload_for(stubborn))
     await wait_until(lambda: bool(bench.endings))
-    assert bench.counts.overdue == 1
+    assert bench.counts.stuck == 1
     assert isinstance(bench.endings[0][1], Failed)
     assert bench.runner.running, "its slot is taken"
     end.set()
@@ -105,14 +105,14 @@ async def test_a_function_whose_time_is_over_is_told_of_at_once_and_may_still_en
     hold = bench.start(payload_for(long))
     await wait_until(began.is_set)
     tell(bench, hold, "late")
-    await wait_until(lambda: bench.counts.overdue == 1)
+    await wait_until(lambda: bench.counts.stuck == 1)
     assert "still runs, and keeps its slot: the task long took longer than the 20 ms that it may" in caplog.text
     assert bench.endings == []
     let_go.set()
     await wait_until(lambda: bool(bench.endings))
     assert bench.endings[0][1] == Answered(b"1", 1_000), "it may have seen in time that it is to end"
     assert "has ended at last, in time for its result: its slot is free" in caplog.text
-    assert bench.counts.overdue == 1
+    assert bench.counts.stuck == 1
 
 
 @pytest.mark.parametrize("kind", ["coroutine", "thread", "process"])
@@ -158,7 +158,7 @@ async def test_a_hook_is_cancelled_when_the_time_is_over(bench: ExecutorHarness,
     assert isinstance(bench.endings[0][1], Failed if hook == "before" else Answered), "work that is done stays done"
     assert cancelled == [hook]
     assert hold not in bench.runner.running
-    assert bench.counts.overdue == 0
+    assert bench.counts.stuck == 0
 
 
 async def test_a_function_that_goes_on_is_failed_after_a_grace_and_counted_once(
@@ -183,7 +183,7 @@ async def test_a_function_that_goes_on_is_failed_after_a_grace_and_counted_once(
     let_go.set()
     await wait_until(lambda: not bench.runner.running)
     assert "has ended at last, its result is refused: its slot is free" in caplog.text
-    assert bench.counts.overdue == 1
+    assert bench.counts.stuck == 1
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,9 @@ class FetchHarness:
         self.on_claimed: Callable[[], object] = lambda: None
         self.fetcher = Fetcher(
             cast("AsyncJobs", self.queue),
-            WorkerOptions(concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=2 * beat_ms / 1000, lease=5),
+            WorkerOptions(
+                concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=2 * beat_ms / 1000, lease=5
+            ),
             self.counts,
             cast("maintenance.Maintenance", self.maintenance),
             clock=self.clock,

@@ -375,7 +375,7 @@ async def test_broken_rows_are_counted_and_named(caplog: pytest.LogCaptureFixtur
     bench.queue.scripted = [taken(broken=(make_job_id(5), make_job_id(6)), wait_ms=9)]
     with caplog.at_level(logging.ERROR, "echomq.worker"):
         bench.fetcher.start()
-        await wait_until(lambda: bench.counts.broken == 2)
+        await wait_until(lambda: bench.counts.corrupt == 2)
     assert str(make_job_id(5)) in caplog.text
     await bench.stop()
 

@@ -299,5 +299,5 @@ async def test_a_broken_row_that_ends_a_wait_is_counted() -> None:
     bench.fetcher.start()
     await bench.wait_for_long_poll()
     bench.connection.reply(taken(broken=(make_job_id(5),), wait_ms=OFFERED_MS))
-    await wait_until(lambda: bench.counts.broken == 1)
+    await wait_until(lambda: bench.counts.corrupt == 1)
     await bench.stop()
