@@ -59,6 +59,7 @@ BULK: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
 
 
 @pytest.mark.parametrize(("name", "place", "build"), BULK, ids=[f"{name} {place}" for name, place, _ in BULK])
+@pytest.mark.sample(2)
 def test_case_89_a_bulk_verb_changes_a_bounded_slice(
     case: Case, name: str, place: str, build: Callable[[QueueKeys], Call[object]]
 ) -> None:
@@ -111,6 +112,7 @@ BY_ID: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
 
 @lua_only
 @pytest.mark.parametrize(("name", "place", "build"), BY_ID, ids=[f"{name} {place}" for name, place, _ in BY_ID])
+@pytest.mark.sample(3)
 def test_case_91_one_job_costs_the_same_among_ten_and_among_thousands(
     case: Case,
     commands: Callable[[Call[object]], int],

@@ -182,6 +182,7 @@ def test_rule_3_reap_moves_a_job_of_a_damaged_lane_to_dead_and_recovers_the_othe
 
 @of_a_parent
 @pytest.mark.parametrize("policy", [b"fp", b"id"])
+@pytest.mark.sample(5)
 def test_rule_3_reap_moves_a_spent_child_of_a_damaged_parent_to_dead_and_recovers_the_others(
     case: Case, damage: Damage, policy: bytes
 ) -> None:
@@ -199,6 +200,7 @@ def test_rule_3_reap_moves_a_spent_child_of_a_damaged_parent_to_dead_and_recover
 
 @of_a_number
 @pytest.mark.parametrize("field", ["attempts", "unspent", "max_attempts"])
+@pytest.mark.sample(7)
 def test_rule_3_reap_moves_a_job_whose_numbers_are_none_to_dead(case: Case, field: str, value: bytes) -> None:
     seed = case.seed().active(J1, 1, expires=-2).row(J1, **{field: value}).active(J2, 1, expires=-1)
     case.given(seed)
@@ -227,6 +229,7 @@ def test_rule_3_reprocess_many_leaves_a_job_of_a_damaged_lane_in_dead(case: Case
 
 
 @of_a_number
+@pytest.mark.sample(2)
 def test_rule_3_reprocess_many_leaves_a_job_whose_attempts_are_no_number_in_dead(case: Case, value: bytes) -> None:
     seed = case.seed().dead(J1, value).dead(J2, 3)
     case.given(seed)
@@ -234,6 +237,7 @@ def test_rule_3_reprocess_many_leaves_a_job_whose_attempts_are_no_number_in_dead
 
 
 @of_a_lane
+@pytest.mark.sample(3)
 def test_rule_3_repair_leaves_a_job_of_a_damaged_lane_as_it_is(case: Case, damage: Damage) -> None:
     seed = damage.harm(case.seed().row(J1, state=b"active", group=red).row(J2, state=b"active").in_flight(RED, 1))
     case.given(seed)
@@ -321,6 +325,7 @@ def test_rule_1_a_single_child_of_a_damaged_parent_is_refused_by_name(case: Case
 
 
 @of_a_lane
+@pytest.mark.sample(3)
 def test_rule_1_a_child_is_refused_when_the_lane_of_its_parent_is_damaged(case: Case, damage: Damage) -> None:
     seed = (
         case.seed()
@@ -338,6 +343,7 @@ def test_rule_1_a_child_is_refused_when_the_lane_of_its_parent_is_damaged(case: 
 
 
 @of_a_number
+@pytest.mark.sample(3)
 def test_rule_1_every_counter_is_judged_before_the_first_write(case: Case, value: bytes) -> None:
     one = Token(1)
     dying = retry(case.keys, J1, one, delay_ms=0, max_attempts=0, error="e")

@@ -59,6 +59,7 @@ def test_rule_1_a_key_of_another_type_refuses_with_nothing_changed(case: Case, s
 
 
 @each
+@pytest.mark.sample(20)
 def test_rule_1_every_declared_key_is_judged(case: Case, sample: Sample) -> None:
     """A key that a transition declares is one it reads: a foreign value there is told, or left as it is."""
     seed, call = sample.build(case)
@@ -109,6 +110,7 @@ ANSWERS_DIFFER = {"reschedule"}
 
 @pytest.mark.parametrize("body", ["lua", "module"], indirect=True)  # only a server has a memory limit
 @each
+@pytest.mark.sample(30)
 def test_rule_1_a_full_server_refuses_whole_or_serves_whole(case: Case, sample: Sample) -> None:
     """Over its memory limit a server refuses the first write that needs memory: nothing may be half done by then."""
     assert isinstance(case.body, LuaBody)
@@ -177,6 +179,7 @@ def name_of(sample: Sample) -> str:
 
 
 @each
+@pytest.mark.sample(12)
 def test_rule_1_a_garbled_number_refuses_with_nothing_changed_or_does_no_harm(case: Case, sample: Sample) -> None:
     """Another program wrote a text where a number belongs: the call is refused whole, or ends in its ordinary way."""
     seed, call = sample.build(case)
@@ -240,6 +243,7 @@ NUMBERS = frozenset(
 )  # other languages call the scripts; nobody else calls the model
 @pytest.mark.parametrize("garbage", [b"abc", b"-1", b"1.5", b"nan", b"inf", b"1e300", b" "])
 @each
+@pytest.mark.sample(90)
 def test_rule_1_a_number_that_is_none_is_refused_before_the_first_write(
     case: Case, sample: Sample, garbage: bytes
 ) -> None:
@@ -259,6 +263,7 @@ def test_rule_1_a_number_that_is_none_is_refused_before_the_first_write(
 
 
 @each
+@pytest.mark.sample(30)
 def test_rule_1_too_few_or_too_many_keys_and_arguments_are_refused_before_the_first_write(
     case: Case, sample: Sample
 ) -> None:
@@ -282,6 +287,7 @@ def test_rule_1_too_few_or_too_many_keys_and_arguments_are_refused_before_the_fi
 
 
 @each
+@pytest.mark.sample(40)
 def test_the_least_that_is_taken_is_the_published_form_and_never_half_done(case: Case, sample: Sample) -> None:
     """What is left out stands for its default: the call is served, or refused whole."""
     seed, call = sample.build(case)

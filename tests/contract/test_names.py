@@ -73,6 +73,7 @@ def test_there_are_methods_to_be_tested() -> None:
 
 @pytest.mark.parametrize("job", STRANGE_IDS)
 @pytest.mark.parametrize("name", methods_with_a_job())
+@pytest.mark.sample(40)
 def test_a_strange_id_is_refused_by_each_method(name: str, job: str) -> None:
     method: Callable[..., Any] = getattr(jobs_face("q"), name)
     needed = {

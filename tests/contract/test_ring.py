@@ -148,6 +148,7 @@ def test_w43_nothing_is_looked_for_on_the_ring_but_what_leaves_it_from_anywhere(
 
 @lua_only
 @pytest.mark.parametrize("name", [name for name in O1 if "stale" not in name])
+@pytest.mark.sample(8)
 def test_w43_a_move_costs_the_same_commands_beside_three_lanes_and_beside_three_hundred(case: Case, name: str) -> None:
     assert isinstance(case.body, LuaBody)
     costs = []

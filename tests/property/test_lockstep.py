@@ -4,20 +4,15 @@ Under the profile ``soak`` (``make soak``) the programs are longer and many more
 are fewer.
 """
 
-import hypothesis
 import pytest
-from hypothesis.stateful import run_state_machine_as_test
 
 from echomq.protocol.keys import QueueKeys
 from tests.property.lockstep import LockStep
+from tests.property.profiles import run_machine
 from tests.support.lua_body import LuaBody
 from tests.support.model_body import ModelBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
-
-_PROGRAMS = {"ci": 250, "ports": 50}
-_STEPS = 60
-_SOAK_ROUNDS = 10  # each begins with an empty memory of what was tried: one long run would need gigabytes for it
 
 
 @pytest.mark.parametrize(("body", "server"), [(LuaBody, "real_server"), (ModuleBody, "module_server")])
@@ -31,12 +26,8 @@ def test_a_server_and_the_model_agree_on_random_programs(
         def __init__(self) -> None:
             super().__init__((ModelBody(), served), keys)
 
-    settings, rounds = hypothesis.settings(), _SOAK_ROUNDS
-    if (programs := _PROGRAMS.get(hypothesis.settings.get_current_profile_name())) is not None:
-        settings, rounds = hypothesis.settings(settings, max_examples=programs, stateful_step_count=_STEPS), 1
     try:
-        for _ in range(rounds):
-            run_state_machine_as_test(Programs, settings=settings)
+        run_machine(Programs, default=15, extended=250, steps=60, soak=True)
     finally:
         served.flush()
         served.close()

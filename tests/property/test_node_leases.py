@@ -2,18 +2,17 @@
 
 from dataclasses import dataclass
 
-import hypothesis
 import hypothesis.strategies as st
 import pytest
-from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY
 from echomq.protocol.records import NodeLeased, NodeReturned
 from echomq.protocol.transitions.nodes import lease_node, return_node
+from tests.property.profiles import run_machine
 from tests.support.body import Body
 from tests.support.state import HOUR, Entry
 
-_PROGRAMS, _STEPS = 60, 40
 _EARLY = 1_800_000_000_000
 _FREE = 3  # numbers that lapse at once; the others are held for longer than a program lasts
 
@@ -94,5 +93,4 @@ def test_w01_no_two_holders_may_mint_for_one_instant_of_a_number(body: Body) -> 
         def __init__(self) -> None:
             super().__init__(body)
 
-    settings = hypothesis.settings(max_examples=_PROGRAMS, stateful_step_count=_STEPS)
-    run_state_machine_as_test(Programs, settings=settings)
+    run_machine(Programs, default=8, extended=60, steps=40)

@@ -2,21 +2,19 @@
 
 from typing import TypeVar
 
-import hypothesis
 import pytest
-from hypothesis.stateful import run_state_machine_as_test
 
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.keys import QueueKeys
 from tests.contract.test_every_transition import NEEDS_MEMORY
 from tests.property.lockstep import LockStep
+from tests.property.profiles import run_machine
 from tests.support.lua_body import LuaBody
 from tests.support.model_body import ModelBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
 Answer = TypeVar("Answer")
-_PROGRAMS, _STEPS = 60, 60
 
 
 class FullLua(LuaBody):
@@ -51,9 +49,8 @@ def test_a_full_server_and_the_model_agree_on_random_programs(
         def __init__(self) -> None:
             super().__init__((ModelBody(), served), keys)
 
-    settings = hypothesis.settings(max_examples=_PROGRAMS, stateful_step_count=_STEPS)
     try:
-        run_state_machine_as_test(Programs, settings=settings)
+        run_machine(Programs, default=4, extended=60, steps=60)
     finally:
         served.flush()
         served.close()

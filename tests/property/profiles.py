@@ -1,0 +1,32 @@
+"""Sizes state machine runs for the active Hypothesis profile."""
+
+from collections.abc import Callable
+
+import hypothesis
+from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
+
+__all__ = ["run_machine"]
+
+_SOAK_ROUNDS = 10  # Separate runs, because Hypothesis would need gigabytes to track a single long one.
+
+
+def run_machine(
+    machine: Callable[[], RuleBasedStateMachine], *, default: int, extended: int, steps: int, soak: bool = False
+) -> None:
+    """Run a state machine as a test.
+
+    Args:
+        machine: Creates the state machine.
+        default: Number of examples under the `default` profile.
+        extended: Number of examples under the other profiles.
+        steps: Maximum number of steps per example.
+        soak: Under the `soak` profile, run several rounds with that profile's own settings instead.
+    """
+    profile = hypothesis.settings.get_current_profile_name()
+    if soak and profile == "soak":
+        for _ in range(_SOAK_ROUNDS):
+            run_state_machine_as_test(machine, settings=hypothesis.settings())
+    else:
+        examples = default if profile == "default" else extended
+        settings = hypothesis.settings(max_examples=examples, stateful_step_count=steps)
+        run_state_machine_as_test(machine, settings=settings)
