@@ -1,16 +1,13 @@
-"""Compares our clients with valkey-py at the same EVALSHA.
-
-Rounds of the two clients alternate, and the ratio is the median of those of the pairs, so a machine that gets slower
-for a while slows both.
-
-- asyncio: 512 tasks, each awaiting one enqueue after the other. Client and server share one core, so the ratio is one
-  of work done, whatever else the other cores do.
-- blocking: one thread, one enqueue after the other. The server has a core of its own: waiting for it is the point.
-
-valkey-py sends the very same script with the same keys and arguments, by `evalsha`, as it comes: with its own parser,
-or with its C parser where `libvalkey` is installed as well; the first line says which. Run:
+"""Compare echomq's connectors with valkey-py, sending the same EVALSHA.
 
     python bench/connector.py [--json] [--rounds N] [--calls N]
+
+The clients alternate, and the result is the median ratio per round, so a temporary slowdown affects both.
+
+- async: 512 tasks enqueue sequentially. Client and server share one core, so the ratio reflects total CPU work.
+- sync: one thread enqueues sequentially. The server has its own core, so the ratio reflects latency.
+
+valkey-py uses its C parser if `libvalkey` is installed. The first line of output names the parser.
 """
 
 import argparse
@@ -48,16 +45,16 @@ SHA1 = load_script(ENQUEUE).sha1.decode()
 
 
 @dataclass(frozen=True)
-class Figure:
-    """Medians of both rates, in calls a second, and the median of the ratios of the pairs."""
+class Comparison:
+    """Median calls per second for both clients, and the median ratio per round."""
 
     ours: float
     theirs: float
     ratio: float
 
     @classmethod
-    def of(cls, ours: list[float], theirs: list[float]) -> "Figure":
-        """Sum up the pairs of one comparison."""
+    def of(cls, ours: list[float], theirs: list[float]) -> "Comparison":
+        """Summarize paired measurements."""
         ratios = [a / b for a, b in zip(ours, theirs, strict=True)]
         return cls(statistics.median(ours), statistics.median(theirs), statistics.median(ratios))
 
@@ -68,21 +65,21 @@ def main() -> None:
     _pin_client()
     with valkey_server() as server:
         _pin_server(server, _cores()[0])
-        figures = {"async": asyncio.run(_compare_async(server, options.rounds, options.calls))}
+        results = {"async": asyncio.run(_compare_async(server, options.rounds, options.calls))}
         _pin_server(server, _cores()[-1])
-        figures["blocking"] = _compare_blocking(server, options.rounds * 8, options.calls // 32)
+        results["sync"] = _compare_sync(server, options.rounds * 8, options.calls // 32)
         _pin_server(server, _cores()[0])
         with_uvloop = _with_uvloop(server, options.rounds, options.calls)
     print(f"valkey-py {valkey.__version__} with {'libvalkey' if find_spec('libvalkey') else 'its own parser'}")
-    for name, figure in figures.items():
-        print(f"{name:9} ours {figure.ours:9,.0f}/s   valkey-py {figure.theirs:9,.0f}/s   ratio {figure.ratio:.2f}")
+    for name, result in results.items():
+        print(f"{name:9} ours {result.ours:9,.0f}/s   valkey-py {result.theirs:9,.0f}/s   ratio {result.ratio:.2f}")
     if with_uvloop is not None:
         print(f"async, uvloop: ours {with_uvloop:9,.0f}/s")
     if options.json:
-        print(json.dumps({f"ratio_{name}": round(figure.ratio, 3) for name, figure in figures.items()}))
+        print(json.dumps({f"ratio_{name}": round(result.ratio, 3) for name, result in results.items()}))
 
 
-async def _compare_async(server: RealServer, rounds: int, calls: int) -> Figure:
+async def _compare_async(server: RealServer, rounds: int, calls: int) -> Comparison:
     ids = _ids()
     async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:
         theirs = valkey.asyncio.Valkey(unix_socket_path=server.unix_path)
@@ -102,29 +99,29 @@ async def _compare_async(server: RealServer, rounds: int, calls: int) -> Figure:
             theirs_rates.append(await _rate(their_call, calls // 4))
             await client.command("FLUSHDB")
         await theirs.aclose(close_connection_pool=True)
-    return Figure.of(ours_rates, theirs_rates)
+    return Comparison.of(ours_rates, theirs_rates)
 
 
 async def _rate(call: Callable[[], Awaitable[object]], calls: int) -> float:
-    each = calls // TASKS
+    per_task = calls // TASKS
 
-    async def many() -> None:
-        for _ in range(each):
+    async def call_repeatedly() -> None:
+        for _ in range(per_task):
             await call()
 
-    begin = time.perf_counter()
-    await asyncio.gather(*(many() for _ in range(TASKS)))
-    return each * TASKS / (time.perf_counter() - begin)
+    start = time.perf_counter()
+    await asyncio.gather(*(call_repeatedly() for _ in range(TASKS)))
+    return per_task * TASKS / (time.perf_counter() - start)
 
 
-def _compare_blocking(server: RealServer, rounds: int, calls: int) -> Figure:
+def _compare_sync(server: RealServer, rounds: int, calls: int) -> Comparison:
     ids = _ids()
     theirs = valkey.Valkey(unix_socket_path=server.unix_path)
     ours_rates, theirs_rates = [], []
     with SyncConnector.connect(ConnectionOptions(url=server.url)) as client:
         theirs.script_load(load_script(ENQUEUE).text)
         for _ in range(rounds):
-            begin = time.perf_counter()
+            start = time.perf_counter()
             for _ in range(calls):
                 client.run(enqueue(KEYS, next(ids), PAYLOAD))
             between = time.perf_counter()
@@ -132,20 +129,20 @@ def _compare_blocking(server: RealServer, rounds: int, calls: int) -> Figure:
                 job = next(ids)
                 theirs.evalsha(SHA1, 2, *cast("tuple[str, ...]", (KEYS.job(job), KEYS.pending, job, PAYLOAD)))
             end = time.perf_counter()
-            ours_rates.append(calls / (between - begin))
+            ours_rates.append(calls / (between - start))
             theirs_rates.append(calls / (end - between))
             client.command("FLUSHDB")
     theirs.close()  # type: ignore[no-untyped-call]  # it has no annotations
-    return Figure.of(ours_rates, theirs_rates)
+    return Comparison.of(ours_rates, theirs_rates)
 
 
 def _with_uvloop(server: RealServer, rounds: int, calls: int) -> float | None:
     try:
-        import uvloop  # noqa: PLC0415 - a further line where it is installed
+        import uvloop  # noqa: PLC0415 - optional dependency
     except ImportError:
         return None
 
-    async def alone() -> float:
+    async def measure() -> float:
         ids = _ids()
         async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:
 
@@ -155,7 +152,7 @@ def _with_uvloop(server: RealServer, rounds: int, calls: int) -> float | None:
             return statistics.median([await _rate(call, calls) for _ in range(rounds)])
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(alone())
+        return runner.run(measure())
 
 
 def _ids() -> Iterator[JobId]:

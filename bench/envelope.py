@@ -1,8 +1,8 @@
-"""What does it cost to write and to read the payload of a task? Prints microseconds, and ratios to plain `json`.
+"""Measure task payload encoding and decoding, relative to the standard `json` module.
 
-Writing is from the call's arguments to the envelope's bytes, with the check that they will arrive; reading is from the
-bytes to the arguments that the function is called with, checked by its hints. Plain `json` checks nothing. `--json`
-prints {"write_us": x, "read_us": y, "ratio_write": r, "ratio_read": s} as the last line; below 1 means cheaper.
+    python bench/envelope.py [--json]
+
+Encoding includes the round-trip check and decoding includes type validation; `json` does neither.
 """
 
 import json
@@ -10,65 +10,48 @@ import statistics
 import sys
 import time
 import timeit
-from collections.abc import Callable, Sequence
-from typing import TypeVar
+from collections.abc import Callable
 
-from echomq.tasks import Context, JobHandle, Message, TaskDecorator, TaskRegistry
+from echomq import Context, EchoMQ
 
-R = TypeVar("R")
 ROUNDS = 9
 CALLS = 20_000
 
 
-class _Nobody:
-    """A sender for tasks that are never sent."""
-
-    async def send(self, message: Message[R]) -> JobHandle[R]:
-        raise NotImplementedError
-
-    async def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        raise NotImplementedError
-
-    def send_sync(self, message: Message[R]) -> JobHandle[R]:
-        raise NotImplementedError
-
-    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        raise NotImplementedError
-
-
 def main() -> None:
     """Time all four in turn and print the medians."""
-    registry = TaskRegistry()
+    app = EchoMQ()
+    registry = app.registry
 
-    @TaskDecorator(registry, _Nobody())
+    @app.task
     async def welcome(ctx: Context, user_id: int, subject: str, urgency: float = 0.0) -> None: ...
 
     payload = welcome.message(42, "welcome aboard", 0.5).payload()
-    plain = json.loads(payload)
+    document = json.loads(payload)
     injected = {"ctx": Context()}
-    what: dict[str, Callable[[], object]] = {
+    operations: dict[str, Callable[[], object]] = {
         "write": lambda: welcome.message(42, "welcome aboard", 0.5).payload(),
         "read": lambda: registry.decode(payload).to_call_args(injected),
-        "dumps": lambda: json.dumps(plain).encode(),
+        "dumps": lambda: json.dumps(document).encode(),
         "loads": lambda: json.loads(payload),
     }
-    times: dict[str, list[float]] = {name: [] for name in what}
+    times: dict[str, list[float]] = {name: [] for name in operations}
     for _ in range(ROUNDS):
-        for name, call in what.items():
+        for name, call in operations.items():
             times[name].append(timeit.timeit(call, number=CALLS, timer=time.process_time) / CALLS * 1e6)
-    us = {name: statistics.median(found) for name, found in times.items()}
+    us = {name: statistics.median(samples) for name, samples in times.items()}
     print(
         f"CPU time: write {us['write']:.2f} us, read {us['read']:.2f} us (median of {ROUNDS} rounds of {CALLS} calls)"
     )
     print(f"plain json, unchecked: dumps {us['dumps']:.2f} us, loads {us['loads']:.2f} us")
     if "--json" in sys.argv:
-        figures = {
+        results = {
             "write_us": us["write"],
             "read_us": us["read"],
             "ratio_write": us["write"] / us["dumps"],
             "ratio_read": us["read"] / us["loads"],
         }
-        print(json.dumps({name: round(value, 3) for name, value in figures.items()}))
+        print(json.dumps({name: round(value, 3) for name, value in results.items()}))
 
 
 if __name__ == "__main__":

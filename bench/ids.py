@@ -1,6 +1,6 @@
-"""What does an id cost? Prints microseconds per mint, and the ratio to `uuid.uuid4` in the same run.
+"""Measure the time to mint a job id, relative to `uuid.uuid4`.
 
-`--json` prints {"mint_us": x, "ratio_uuid4": y} as the last line; y below 1 means cheaper than a random UUID.
+python bench/ids.py [--json]
 """
 
 import json

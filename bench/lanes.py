@@ -1,26 +1,17 @@
-"""Asks whether lanes cost the server more when there are many of them.
-
-Private servers with no lane, 10, 1,000 and 100,000 lanes, and the same number of waiting jobs in each. The same calls
-go to all of them in turn, pipelined, round after round, and what the server itself counts for its scripts (`INFO
-commandstats`) is divided by the jobs. The ratio is that of 100,000 lanes to 10 within a round, and its median over the
-rounds counts, so a machine that gets slower for a while slows both sides. Lanes are picked by lot, as tenants come.
-
-- enqueue: into a lane that has jobs, and into an empty one, which enters the ring.
-- claim: `take` of one job, and of a hundred jobs.
-- complete: one by one, and a hundred in one call.
-- at a limit of 1: each claim takes its lane off the ring, each completion puts it back.
-- pause and resume: an operator's words. A pause looks for its lane on the ring, so it alone grows with the lanes.
-
-A batch of a hundred has ten jobs of each of ten lanes, but where there are more lanes each job has another. So what is
-done once for each lane is shared by ten jobs or by none, and what the number of lanes does to a batch is seen in the
-ratio to 1,000 lanes.
-
-Run:
+"""Measure how server time per job depends on the number of lanes.
 
     python bench/lanes.py [--json] [--rounds N] [--calls N] [--jobs N]
 
-`--json` prints one JSON object, the last line: for each of the three the ratio of most lanes to fewest, the larger one
-of its kinds of single calls. The table has the batches too.
+Four servers hold the same number of pending jobs in 0, 10, 1,000 and 100,000 lanes. Each round sends the same pipelined
+calls to every server, choosing lanes randomly, and reads the script time from `INFO commandstats`.
+
+- enqueue: into a non-empty lane, and into an empty lane that must join the ring.
+- claim and complete: single jobs, and batches of 100.
+- limit 1: every claim removes its lane from the ring and every completion adds it back.
+- pause and resume: pausing searches the ring, so it is the only cost that grows with the number of lanes.
+
+With 10 lanes, ten jobs of a batch share the per-lane work, so compare batches against 1,000 lanes instead.
+`--json` prints the worst single-job ratio of 100,000 lanes to 10 for enqueue, claim and complete.
 """
 
 import argparse
@@ -50,7 +41,7 @@ from echomq.protocol.transitions.lanes import gdrain, glimit, gpause, gresume
 from tests.support.servers import RealServer, valkey_server
 
 SIZES = (10, 1_000, 100_000)
-SCENES = (0, *SIZES)
+LANE_COUNTS = (0, *SIZES)
 KEYS = QueueKeys("bench")
 PAYLOAD = b"x" * 100
 LEASE_MS = 3_600_000
@@ -60,64 +51,64 @@ REPORTED = {
     "claim": ("claim", "claim, limit 1"),
     "complete": ("complete", "complete, limit 1"),
 }
-NEW_AT_ONCE = 10  # empty lanes that are filled at once: few, so that ten lanes stay about ten
+NEW_LANES = 10  # kept small so that the 10-lane case stays close to 10 lanes
 
 A = TypeVar("A")
 Costs = dict[str, float]
 
 
-class Scene:
-    """One server with its lanes, and a client."""
+class Scenario:
+    """A server with a fixed number of lanes."""
 
     def __init__(self, server: RealServer, client: SyncConnector, lanes: int) -> None:
         self._server = server
         self._client = client
         self._names = [f"tenant-{number}" for number in range(lanes)]
-        self._places: list[str | None] = [*self._names] or [None]
-        self._dice = random.Random(lanes)
+        self._lanes: list[str | None] = [*self._names] or [None]
+        self._rng = random.Random(lanes)
         self._ids = _ids()
         self._costs: Costs = {}
 
     def fill(self, jobs: int) -> None:
-        """Give every lane the same number of jobs, each lane's spread over the whole time of filling."""
-        names = self._places * (jobs // len(self._places))
-        for at in range(0, len(names), 1000):
-            new = [NewJob(next(self._ids), PAYLOAD, lane=lane) for lane in names[at : at + 1000]]
-            self._ask([enqueue_many(KEYS, new)])
+        """Enqueue the same number of jobs in every lane, interleaved."""
+        names = self._lanes * (jobs // len(self._lanes))
+        for offset in range(0, len(names), 1000):
+            new = [NewJob(next(self._ids), PAYLOAD, lane=lane) for lane in names[offset : offset + 1000]]
+            self._run([enqueue_many(KEYS, new)])
 
     def round(self, calls: int) -> Costs:
-        """Do everything once, and leave as many jobs as there were. Returns µs of the server for each job, by name."""
+        """Run each operation, keeping the backlog constant. Return server microseconds per job."""
         self._costs = {}
-        self._measure("enqueue", [self._new(self._dice.choice(self._places)) for _ in range(2 * calls)])
+        self._measure("enqueue", [self._enqueue_call(self._rng.choice(self._lanes)) for _ in range(2 * calls)])
         single = _jobs(self._measure("claim", [take(KEYS, lease_ms=LEASE_MS, size=1) for _ in range(calls)]))
         many = _jobs(self._measure("claim 100", [take(KEYS, lease_ms=LEASE_MS, size=BATCH)] * (calls // BATCH), calls))
         assert (len(single), len(many)) == (calls, calls)
-        self._dice.shuffle(single)  # jobs do not end in the order in which they began
+        self._rng.shuffle(single)  # jobs finish out of order
         self._measure("complete", [complete(KEYS, claimed.job_id, claimed.token) for claimed in single])
         items = [Completion(claimed.job_id, claimed.token) for claimed in many]
-        batches = [complete_many(KEYS, items[at : at + BATCH]) for at in range(0, calls, BATCH)]
+        batches = [complete_many(KEYS, items[offset : offset + BATCH]) for offset in range(0, calls, BATCH)]
         self._measure("complete 100", batches, calls)
         if self._names:
             self._lane_round(calls)
         return self._costs
 
     def _lane_round(self, calls: int) -> None:
-        new = [f"new-{number}" for number in range(NEW_AT_ONCE)]
-        for _ in range(calls // NEW_AT_ONCE):
-            self._measure("enqueue, empty lane", [self._new(lane) for lane in new])
-            self._ask([gdrain(KEYS, lane) for lane in reversed(new)])
-        self._costs["enqueue, empty lane"] /= calls // NEW_AT_ONCE
-        parked = self._dice.sample(self._names, min(SIZES))
-        self._measure("pause", [gpause(KEYS, lane) for lane in parked])
-        self._measure("resume", [gresume(KEYS, lane) for lane in parked])
+        new = [f"new-{number}" for number in range(NEW_LANES)]
+        for _ in range(calls // NEW_LANES):
+            self._measure("enqueue, empty lane", [self._enqueue_call(lane) for lane in new])
+            self._run([gdrain(KEYS, lane) for lane in reversed(new)])
+        self._costs["enqueue, empty lane"] /= calls // NEW_LANES
+        paused = self._rng.sample(self._names, min(SIZES))
+        self._measure("pause", [gpause(KEYS, lane) for lane in paused])
+        self._measure("resume", [gresume(KEYS, lane) for lane in paused])
 
     def limit_all(self) -> None:
         """Let each lane have one job in flight."""
-        for at in range(0, len(self._names), 1000):
-            self._ask([glimit(KEYS, lane, 1) for lane in self._names[at : at + 1000]])
+        for offset in range(0, len(self._names), 1000):
+            self._run([glimit(KEYS, lane, 1) for lane in self._names[offset : offset + 1000]])
 
     def limited_round(self, calls: int) -> Costs:
-        """Claim and complete at a limit of 1, as few at once as ten lanes allow. Without a lane there is no limit."""
+        """Claim and complete with a lane limit of 1, in groups small enough for 10 lanes."""
         if not self._names:
             return {}
         self._costs = {}
@@ -128,24 +119,24 @@ class Scene:
             self._measure("complete, limit 1", [complete(KEYS, claimed.job_id, claimed.token) for claimed in jobs])
         return {name: cost / (calls // step) for name, cost in self._costs.items()}
 
-    def _new(self, lane: str | None) -> Call[object]:
+    def _enqueue_call(self, lane: str | None) -> Call[object]:
         job = next(self._ids)
         return enqueue(KEYS, job, PAYLOAD) if lane is None else genqueue(KEYS, job, PAYLOAD, lane=lane)
 
     def _measure(self, name: str, calls: Sequence[Call[A]], jobs: int | None = None) -> list[A]:
         before = self._script_us()
-        answers = self._ask(calls)
+        verdicts = self._run(calls)
         cost = (self._script_us() - before) / (jobs or len(calls))
         self._costs[name] = self._costs.get(name, 0.0) + cost
-        return answers
+        return verdicts
 
-    def _ask(self, calls: Sequence[Call[A]]) -> list[A]:
-        answers: list[A] = []
-        for answer in self._client.run_all(calls):
-            if isinstance(answer, EchoMQError):
-                raise answer
-            answers.append(answer)
-        return answers
+    def _run(self, calls: Sequence[Call[A]]) -> list[A]:
+        verdicts: list[A] = []
+        for verdict in self._client.run_all(calls):
+            if isinstance(verdict, EchoMQError):
+                raise verdict
+            verdicts.append(verdict)
+        return verdicts
 
     def _script_us(self) -> int:
         text = self._server.execute("INFO", "commandstats").decode()
@@ -157,21 +148,21 @@ def main() -> None:
     """Print the medians, and the ratios of most lanes to fewest."""
     options = _options()
     with ExitStack() as stack:
-        scenes: dict[int, Scene] = {}
-        for lanes in SCENES:
+        scenarios: dict[int, Scenario] = {}
+        for lanes in LANE_COUNTS:
             server = stack.enter_context(valkey_server())
             client = stack.enter_context(SyncConnector.connect(ConnectionOptions(url=server.url)))
-            scenes[lanes] = Scene(server, client, lanes)
-            scenes[lanes].fill(options.jobs)
-        rows = _rounds(options.rounds, lambda lanes: scenes[lanes].round(options.calls))
-        for scene in scenes.values():
-            scene.limit_all()
-        rows |= _rounds(options.rounds, lambda lanes: scenes[lanes].limited_round(options.calls // 4))
+            scenarios[lanes] = Scenario(server, client, lanes)
+            scenarios[lanes].fill(options.jobs)
+        rows = _rounds(options.rounds, lambda lanes: scenarios[lanes].round(options.calls))
+        for scenario in scenarios.values():
+            scenario.limit_all()
+        rows |= _rounds(options.rounds, lambda lanes: scenarios[lanes].limited_round(options.calls // 4))
     few, some, many = SIZES
     heading = "".join(f"{lanes:>9,}" for lanes in SIZES)
-    print(f"{'µs of the server for each job':30}  no lane{heading} lanes  {many:,} to {few:,}  to {some:,}")
+    print(f"{'server µs per job':30}  no lane{heading} lanes  {many:,} to {few:,}  to {some:,}")
     for name, costs in sorted(rows.items()):
-        medians = "".join(f"{_median(costs[lanes]):>9}" for lanes in SCENES)
+        medians = "".join(f"{_median(costs[lanes]):>9}" for lanes in LANE_COUNTS)
         print(f"{name:30}{medians}       {_ratio(costs, few):8.2f}{_ratio(costs, some):10.2f}")
     if options.json:
         ratios = {name: max(_ratio(rows[row], few) for row in counted) for name, counted in REPORTED.items()}
@@ -179,29 +170,29 @@ def main() -> None:
 
 
 def _rounds(rounds: int, measured: Callable[[int], Costs]) -> dict[str, dict[int, list[float]]]:
-    """Return the costs of each round by name and size. Another size begins each round; the first round warms up."""
+    """Return the costs per round by operation and lane count, rotating the order and discarding a warm-up round."""
     rows: dict[str, dict[int, list[float]]] = {}
     for number in range(rounds + 1):
-        order = SCENES[number % len(SCENES) :] + SCENES[: number % len(SCENES)]
+        order = LANE_COUNTS[number % len(LANE_COUNTS) :] + LANE_COUNTS[: number % len(LANE_COUNTS)]
         for lanes in order:
             costs = measured(lanes)
             if number:
                 for name, cost in costs.items():
-                    rows.setdefault(name, {size: [] for size in SCENES})[lanes].append(cost)
+                    rows.setdefault(name, {size: [] for size in LANE_COUNTS})[lanes].append(cost)
     return rows
 
 
 def _ratio(costs: dict[int, list[float]], base: int) -> float:
-    """Return the median over the rounds of what most lanes cost, as a multiple of what `base` lanes cost."""
-    return statistics.median(most / less for most, less in zip(costs[max(SIZES)], costs[base], strict=True))
+    """Return the median cost with the most lanes, relative to the cost with `base` lanes."""
+    return statistics.median(cost / baseline for cost, baseline in zip(costs[max(SIZES)], costs[base], strict=True))
 
 
 def _median(costs: list[float]) -> str:
     return f"{statistics.median(costs):.1f}" if costs else "-"
 
 
-def _jobs(answers: Sequence[object]) -> list[Claimed]:
-    return [claimed for answer in answers if isinstance(answer, Taken) for claimed in answer.jobs]
+def _jobs(verdicts: Sequence[object]) -> list[Claimed]:
+    return [claimed for verdict in verdicts if isinstance(verdict, Taken) for claimed in verdict.jobs]
 
 
 def _ids() -> Iterator[JobId]:

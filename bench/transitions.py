@@ -1,23 +1,18 @@
-"""Asks what a transition costs the server by the module's command, and what by its script.
+"""Compare the server time of each transition as a native command and as a Lua script.
 
     python bench/transitions.py [--json] [--rounds N] [--jobs N] [--module PATH]
 
-For one server after another (flat; 100 lanes; flat, with an append-only file; flat, with a replica) jobs live through
-all transitions that the module has, one by one and a hundred in a call. Both carriers have a queue of their own on the
-one server and take turns, a pipeline of 400 jobs each, so that a busy machine disturbs both alike. A shorter one goes
-ahead of it, which is not measured: it has the caches to fill that the other carrier has emptied.
+Jobs pass through every native transition, individually and in batches of 100, in four configurations: no lanes, 100
+lanes, an append-only file and a replica. Lua and the module alternate on the same server in pipelines of 400 jobs, each
+preceded by a warm-up pipeline.
 
-- script, module: microseconds of server time a job from INFO commandstats, that is within the call.
-- all told: the processor time of the server's thread for a job, with reading, answering, and whatever it does for the
-  append-only file and the replica, which a call's own time does not show.
+- script, module: microseconds per job inside the command, from `INFO commandstats`.
+- total: CPU time of the server's main thread, including networking, persistence and replication.
 
-The server's clock runs on while something else has the processor. So the half of the pipelines counts in which the
-server waited least for it, as the kernel tells, and of these the lower quartile: what other programs do to the caches
-only makes them longer.
+To reduce noise, the result is the lower quartile of the half of the samples with the least scheduler delay.
 
-`--json` prints one JSON object, the last line: for enqueue, claim and complete, flat and one by one, the module's time
-as a part of the script's; and for each carrier the microseconds of a life in batches of 100: enqueue_many, take,
-complete_many.
+`--json` prints the module-to-Lua ratio for enqueue, claim and complete, and the microseconds per job for a batched
+enqueue_many, take and complete_many.
 """
 
 import argparse
@@ -53,8 +48,8 @@ LANES = 100
 FIRST = Token(1)
 PAYLOAD = b"x" * 100
 NOT_MEASURED = ""
-CARRIERS = ("lua", "module")
-SINGLY = ("enqueue", "claim", "complete")
+MODES = ("lua", "module")
+SINGLE_JOB = ("enqueue", "claim", "complete")
 CYCLE = ("enqueue_many", "take", "complete_many")
 
 T = TypeVar("T")
@@ -62,7 +57,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One transition of many jobs, or NOT_MEASURED: what prepares the next one, calls or `commands`."""
+    """One transition applied to many jobs. A step named NOT_MEASURED only prepares the next one."""
 
     name: str
     size: int
@@ -71,25 +66,22 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Slice:
-    """One pipeline: microseconds a job within the calls and all told, and how long the server waited meanwhile."""
+class Sample:
+    """Microseconds per job for one pipeline: inside commands, in total, and waiting for the CPU."""
 
     call_us: float
-    told_us: float
+    total_us: float
     waited_us: float
 
 
-Costs = dict[tuple[str, int], dict[str, list[Slice]]]
+Costs = dict[tuple[str, int], dict[str, list[Sample]]]
 
 
-# ---- the lives ------------------------------------------------------------------------------------------------------
-
-
-def singly(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator[Step]:
-    """Yield the steps of a life in which each call is for one job."""
+def individually(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator[Step]:
+    """Yield the steps of a job life cycle with one job per call."""
     if lanes:
-        admissions = [genqueue(keys, job, PAYLOAD, lane=f"lane-{n % lanes}") for n, job in enumerate(jobs)]
-        yield Step("genqueue", 1, admissions)
+        enqueues = [genqueue(keys, job, PAYLOAD, lane=f"lane-{n % lanes}") for n, job in enumerate(jobs)]
+        yield Step("genqueue", 1, enqueues)
         yield Step("gclaim", 1, [gclaim(keys, lease_ms=LEASE_MS) for _ in jobs[::2]])
         yield Step("gwclaim", 1, [gwclaim(keys, lease_ms=LEASE_MS) for _ in jobs[::2]])
     else:
@@ -102,107 +94,104 @@ def singly(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator[Step]
     back, failed = rest[::2], rest[1::2]
     yield Step("release", 1, [release(keys, job, FIRST) for job in back])
     yield Step("retry", 1, [retry(keys, job, FIRST, delay_ms=1000, max_attempts=9, error="no") for job in failed])
-    yield due(keys, failed)
+    yield make_due(keys, failed)
     yield Step("promote", 1, [promote(keys, limit=1) for _ in failed])
     yield Step("take", 1, [take(keys, lease_ms=LEASE_MS, size=1) for _ in rest])
-    yield lapsed(keys, rest)
+    yield expire_leases(keys, rest)
     yield Step("reap", 1, [reap(keys, limit=1) for _ in rest])
 
 
 def in_batches(keys: QueueKeys, jobs: Sequence[JobId], lanes: int) -> Iterator[Step]:
-    """Yield the steps of a life in which each call is for a hundred jobs."""
-    news = [NewJob(job, PAYLOAD, lane=f"lane-{n % lanes}" if lanes else None) for n, job in enumerate(jobs)]
-    yield Step("enqueue_many", BATCH, [enqueue_many(keys, batch) for batch in cut(news)])
-    yield Step("take", BATCH, [take(keys, lease_ms=LEASE_MS, size=BATCH) for _ in cut(jobs)])
+    """Yield the steps of a job life cycle with 100 jobs per call."""
+    new_jobs = [NewJob(job, PAYLOAD, lane=f"lane-{n % lanes}" if lanes else None) for n, job in enumerate(jobs)]
+    yield Step("enqueue_many", BATCH, [enqueue_many(keys, batch) for batch in batched(new_jobs)])
+    yield Step("take", BATCH, [take(keys, lease_ms=LEASE_MS, size=BATCH) for _ in batched(jobs)])
     holders = [(job, FIRST) for job in jobs]
-    yield Step("extend_many", BATCH, [extend_many(keys, batch, lease_ms=LEASE_MS) for batch in cut(holders)])
+    yield Step("extend_many", BATCH, [extend_many(keys, batch, lease_ms=LEASE_MS) for batch in batched(holders)])
     middle = len(jobs) // 2
     done, rest = [Completion(job, FIRST) for job in jobs[:middle]], jobs[middle:]
-    yield Step("complete_many", BATCH, [complete_many(keys, batch) for batch in cut(done)])
-    yield lapsed(keys, rest)
-    yield Step("reap", BATCH, [reap(keys, limit=BATCH) for _ in cut(rest)])
+    yield Step("complete_many", BATCH, [complete_many(keys, batch) for batch in batched(done)])
+    yield expire_leases(keys, rest)
+    yield Step("reap", BATCH, [reap(keys, limit=BATCH) for _ in batched(rest)])
     if lanes:
         size = len(rest) // lanes
         yield Step("gbclaim", size, [gbclaim(keys, lease_ms=LEASE_MS, size=size) for _ in range(lanes)])
     else:
-        yield Step("claim_many", BATCH, [claim_many(keys, lease_ms=LEASE_MS, size=BATCH) for _ in cut(rest)])
+        yield Step("claim_many", BATCH, [claim_many(keys, lease_ms=LEASE_MS, size=BATCH) for _ in batched(rest)])
     retries = [retry(keys, job, Token(2), delay_ms=1000, max_attempts=9, error="no") for job in rest]
     yield Step(NOT_MEASURED, 1, retries)
-    yield due(keys, rest)
-    yield Step("promote", BATCH, [promote(keys, limit=BATCH) for _ in cut(rest)])
+    yield make_due(keys, rest)
+    yield Step("promote", BATCH, [promote(keys, limit=BATCH) for _ in batched(rest)])
 
 
-def cut(items: Sequence[T]) -> list[Sequence[T]]:
-    """Return them in batches."""
-    return [items[at : at + BATCH] for at in range(0, len(items), BATCH)]
+def batched(items: Sequence[T]) -> list[Sequence[T]]:
+    """Split items into batches."""
+    return [items[offset : offset + BATCH] for offset in range(0, len(items), BATCH)]
 
 
-def due(keys: QueueKeys, jobs: Sequence[JobId]) -> Step:
-    """Let the instant of scheduled jobs come."""
+def make_due(keys: QueueKeys, jobs: Sequence[JobId]) -> Step:
+    """Make scheduled jobs due."""
     return Step(NOT_MEASURED, 1, (), [["ZADD", keys.schedule, "XX", "1", job] for job in jobs])
 
 
-def lapsed(keys: QueueKeys, jobs: Sequence[JobId]) -> Step:
-    """Let the leases of jobs lapse."""
+def expire_leases(keys: QueueKeys, jobs: Sequence[JobId]) -> Step:
+    """Expire the leases of active jobs."""
     return Step(NOT_MEASURED, 1, (), [["ZADD", keys.active, "XX", "1", job] for job in jobs])
 
 
-# ---- measuring ------------------------------------------------------------------------------------------------------
-
-
-def packed(call: Call[object], carrier: str) -> list[CommandPart]:
+def encode(call: Call[object], mode: str) -> list[CommandPart]:
     """Return the command of a call."""
-    if carrier == "module":
+    if mode == "module":
         return [f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args]
     return ["EVALSHA", load_script(call.transition).sha1, len(call.keys), *call.keys, *call.args]
 
 
-class Stage:
-    """One server, and what the two carriers cost there."""
+class Runner:
+    """Measures Lua and the module on one server."""
 
-    def __init__(self, server: RealServer, wire: RawConnection) -> None:
-        self._wire = wire
+    def __init__(self, server: RealServer, connection: RawConnection) -> None:
+        self._connection = connection
         self._clock = Path(f"/proc/{server.pid}/task/{server.pid}/schedstat")
         self.costs: Costs = {}
 
-    def live(self, lives: dict[str, list[Step]]) -> None:
-        """Let jobs live with each carrier, pipeline by pipeline in turn. The steps of the carriers are the same."""
-        self._wire.execute("FLUSHALL")
-        for steps in zip(*lives.values(), strict=True):
+    def run_steps(self, cycles: dict[str, list[Step]]) -> None:
+        """Run the same steps in both dispatch modes, alternating between pipelines."""
+        self._connection.execute("FLUSHALL")
+        for steps in zip(*cycles.values(), strict=True):
             commands = {
-                carrier: [packed(call, carrier) for call in step.calls] or list(step.commands)
-                for carrier, step in zip(lives, steps, strict=True)
+                mode: [encode(call, mode) for call in step.calls] or list(step.commands)
+                for mode, step in zip(cycles, steps, strict=True)
             }
             name, size = steps[0].name, steps[0].size
             self._load(steps[0])
             warm_up, width = WARM_UP // size, (WARM_UP + PIPELINE) // size
-            for turn, at in enumerate(range(0, len(commands[CARRIERS[0]]), width)):
-                for carrier in CARRIERS if turn % 2 else CARRIERS[::-1]:
-                    self._run(NOT_MEASURED, size, carrier, commands[carrier][at : at + warm_up])
-                    self._run(name, size, carrier, commands[carrier][at + warm_up : at + width])
-        assert self._wire.execute("EXISTS", *[QueueKeys(name).active for name in CARRIERS]) == 0, (
+            for turn, offset in enumerate(range(0, len(commands[MODES[0]]), width)):
+                for mode in MODES if turn % 2 else MODES[::-1]:
+                    self._run(NOT_MEASURED, size, mode, commands[mode][offset : offset + warm_up])
+                    self._run(name, size, mode, commands[mode][offset + warm_up : offset + width])
+        assert self._connection.execute("EXISTS", *[QueueKeys(name).active for name in MODES]) == 0, (
             "jobs were left behind"
         )
 
     def _load(self, step: Step) -> None:
         if step.calls:
-            self._wire.execute("SCRIPT", "LOAD", load_script(step.calls[0].transition).text)
+            self._connection.execute("SCRIPT", "LOAD", load_script(step.calls[0].transition).text)
 
-    def _run(self, name: str, size: int, carrier: str, commands: Sequence[Sequence[CommandPart]]) -> None:
+    def _run(self, name: str, size: int, mode: str, commands: Sequence[Sequence[CommandPart]]) -> None:
         if not commands:
             return
-        self._wire.execute("CONFIG", "RESETSTAT")
+        self._connection.execute("CONFIG", "RESETSTAT")
         ran_us, waited_us = self._spent_us()
-        for reply in self._wire.pipeline(commands):
+        for reply in self._connection.pipeline(commands):
             if isinstance(reply, ErrorReply):
                 raise reply
-        self._wire.execute("PING")  # what the server does between two turns of its loop is over when it answers
+        self._connection.execute("PING")  # wait for the work that the server does between event loop iterations
         ran_till_us, waited_till_us = self._spent_us()
         if name != NOT_MEASURED:
-            call_us = self._call_us(name if carrier == "module" else None)
+            call_us = self._call_us(name if mode == "module" else None)
             jobs = len(commands) * size
-            found = Slice(call_us / jobs, (ran_till_us - ran_us) / jobs, (waited_till_us - waited_us) / jobs)
-            self.costs.setdefault((name, size), {}).setdefault(carrier, []).append(found)
+            found = Sample(call_us / jobs, (ran_till_us - ran_us) / jobs, (waited_till_us - waited_us) / jobs)
+            self.costs.setdefault((name, size), {}).setdefault(mode, []).append(found)
 
     def _spent_us(self) -> tuple[float, float]:
         """Return how long the server's thread has run, and how long it has waited to run."""
@@ -212,83 +201,82 @@ class Stage:
         return int(ran_ns) / 1000, int(waited_ns) / 1000
 
     def _call_us(self, name: str | None) -> int:
-        stats = cast("bytes", self._wire.execute("INFO", "commandstats")).decode()
+        stats = cast("bytes", self._connection.execute("INFO", "commandstats")).decode()
         command = "evalsha" if name is None else rf"emq\.{name}"
         found = re.search(rf"cmdstat_{command}:calls=\d+,usec=(\d+)", stats, re.IGNORECASE)
         assert found is not None, stats
         return int(found[1])
 
 
-def quiet(slices: Sequence[Slice], cost: Callable[[Slice], float]) -> float:
-    """Return what a job costs where little disturbs the server."""
-    undisturbed = sorted(slices, key=lambda found: found.waited_us)[: (len(slices) + 1) // 2]
+def low_noise(samples: Sequence[Sample], cost: Callable[[Sample], float]) -> float:
+    """Return the lower quartile of the samples with the least scheduler delay."""
+    undisturbed = sorted(samples, key=lambda found: found.waited_us)[: (len(samples) + 1) // 2]
     return sorted(map(cost, undisturbed))[len(undisturbed) // 4]
 
 
-def call_us(slices: Sequence[Slice]) -> float:
-    """Return what a job costs within the calls."""
-    return quiet(slices, lambda found: found.call_us)
+def call_us(samples: Sequence[Sample]) -> float:
+    """Return the time per job inside commands."""
+    return low_noise(samples, lambda found: found.call_us)
 
 
-def told_us(slices: Sequence[Slice]) -> float:
-    """Return what a job costs all told."""
-    return quiet(slices, lambda found: found.told_us)
-
-
-# ---- the servers ----------------------------------------------------------------------------------------------------
+def total_us(samples: Sequence[Sample]) -> float:
+    """Return the total server CPU time per job."""
+    return low_noise(samples, lambda found: found.total_us)
 
 
 def measure(options: argparse.Namespace, *, lanes: int = 0, persistent: bool = False, replica: bool = False) -> Costs:
-    """Return what the steps of both lives cost on such a server."""
+    """Measure both life cycles on a server with the given configuration."""
     numbers = range(1 << 40, (1 << 40) + options.jobs)
     jobs = [JobId.from_snowflake(number) for number in numbers]
-    lives: Sequence[Callable[[QueueKeys, Sequence[JobId], int], Iterator[Step]]] = (singly, in_batches)
+    cycles: Sequence[Callable[[QueueKeys, Sequence[JobId], int], Iterator[Step]]] = (individually, in_batches)
     with ExitStack() as stack:
         load = ("--loadmodule", options.module, "--repl-diskless-sync-delay", "0")
         server = stack.enter_context(valkey_server(*load, tcp=replica, persistent=persistent))
-        wire = stack.enter_context(RawConnection(server.unix_path))
+        connection = stack.enter_context(RawConnection(server.unix_path))
         if replica:
             stack.enter_context(valkey_server("--replicaof", f"127.0.0.1 {server.port}"))
-            assert wire.execute("SET", "joined", "1") == b"OK"
-            assert wire.execute("WAIT", 1, 20_000) == 1, "the replica has not come"
-        stage = Stage(server, wire)
-        for life in lives:
-            steps = {carrier: list(life(QueueKeys(carrier), jobs, lanes)) for carrier in CARRIERS}
+            assert connection.execute("SET", "joined", "1") == b"OK"
+            assert connection.execute("WAIT", 1, 20_000) == 1, "the replica did not connect"
+        runner = Runner(server, connection)
+        for build_steps in cycles:
+            steps = {mode: list(build_steps(QueueKeys(mode), jobs, lanes)) for mode in MODES}
             for _ in range(options.rounds):
-                stage.live(steps)
-    return stage.costs
+                runner.run_steps(steps)
+    return runner.costs
 
 
 def show(title: str, costs: Costs) -> None:
     """Print the table of one server."""
     print(f"{title:30} {'script':>9}{'module':>9}{'ratio':>8}   all told{'script':>9}{'module':>9}")
-    for (name, size), by in costs.items():
-        lua, module = (call_us(by[carrier]) for carrier in CARRIERS)
-        told = "".join(f"{told_us(by[carrier]):9.2f}" for carrier in CARRIERS)
-        print(f"{name:16}{f'{size} a call':14} {lua:9.2f}{module:9.2f}{module / lua:8.2f}           {told}")
+    for (name, size), by_mode in costs.items():
+        lua, module = (call_us(by_mode[mode]) for mode in MODES)
+        summary = "".join(f"{total_us(by_mode[mode]):9.2f}" for mode in MODES)
+        print(f"{name:16}{f'{size} a call':14} {lua:9.2f}{module:9.2f}{module / lua:8.2f}           {summary}")
     print()
 
 
 def main() -> None:
-    """Print the tables, and what is asked of the module."""
+    """Print one table per server configuration."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="print the ratios as one JSON object at the end")
     parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--jobs", type=int, default=4_800, help="jobs of each life, a multiple of 2,400")
-    parser.add_argument("--module", default=built_module(), help="the .so to measure; else it is built from this tree")
+    parser.add_argument("--jobs", type=int, default=4_800, help="jobs per life cycle, a multiple of 2,400")
+    parser.add_argument(
+        "--module", default=built_module(), help="the module to measure (default: built from this tree)"
+    )
     options = parser.parse_args()
     if options.module is None:
-        parser.exit(message="there is no C compiler, so there is no module to measure\n")
+        parser.exit(message="building the native module requires a C compiler\n")
     flat = measure(options)
     show("µs a job: flat", flat)
     show(f"µs a job: {LANES} lanes", measure(options, lanes=LANES))
     show("µs a job: append-only file", measure(options, persistent=True))
     show("µs a job: one replica", measure(options, replica=True))
     if options.json:
-        told = {name: call_us(flat[name, 1]["module"]) / call_us(flat[name, 1]["lua"]) for name in SINGLY}
-        cycle = {c: sum(call_us(flat[name, BATCH][c]) for name in CYCLE) for c in CARRIERS}
-        told |= {"cycle_module_us": cycle["module"], "cycle_lua_us": cycle["lua"]}
-        print(json.dumps({name: round(value, 3) for name, value in told.items()}))
+        summary = {name: call_us(flat[name, 1]["module"]) / call_us(flat[name, 1]["lua"]) for name in SINGLE_JOB}
+        cycle = {c: sum(call_us(flat[name, BATCH][c]) for name in CYCLE) for c in MODES}
+        summary |= {"cycle_module_us": cycle["module"], "cycle_lua_us": cycle["lua"]}
+        print(json.dumps({name: round(value, 3) for name, value in summary.items()}))
 
 
 if __name__ == "__main__":

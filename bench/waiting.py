@@ -1,14 +1,11 @@
-"""Asks what an enqueue costs that wakes one of many callers which wait for the same queue.
+"""Measure how the cost of an enqueue grows with the number of idle workers on the queue.
 
-One private server with the module, on a unix socket, and so many connections that wait: in `EMQ.TAKE … BLOCK`, or
-parked on the list (`BLPOP`). Jobs are enqueued one at a time, always when all wait; the time runs from the command to
-the answer of a PING after it, since the server goes through those who wait before it reads on. Told is what this
-takes longer than with nobody waiting. One waits for each worker process, whatever its concurrency. The environment
-variable ECHOMQ_TEST_SERVER names another server than the one of the tests.
+    python bench/waiting.py [--json] [--samples N] [--max-waiters N]
 
-    python bench/waiting.py [--json] [--samples N] [--most N]
-
-`--json` prints the figures, and the load of the machine then, as one JSON object, the last line.
+Connections wait in `EMQ.TAKE ... BLOCK` or in `BLPOP`; a worker process uses one per queue. Each sample times an
+enqueue
+and a following PING, because the server serves blocked clients before it reads the next command. The output is the
+extra time compared with no waiters. Set ECHOMQ_TEST_SERVER to use another server binary.
 """
 
 import argparse
@@ -33,60 +30,61 @@ KEYS = QueueKeys("bench")
 
 
 def main() -> None:
-    """Print a line for each number."""
+    """Print one line per waiter count."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--json", action="store_true", help="print the figures as one JSON object at the end")
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
     parser.add_argument("--samples", type=int, default=200)
-    parser.add_argument("--most", type=int, default=NUMBERS[-1], help="how many wait at most")
+    parser.add_argument("--max-waiters", type=int, default=NUMBERS[-1])
     options = parser.parse_args()
     module = built_module()
     if module is None:
-        raise SystemExit("no C compiler, so there is no module")
-    figures: dict[str, float] = {}
+        raise SystemExit("building the native module requires a C compiler")
+    results: dict[str, float] = {}
     with valkey_server("--loadmodule", module) as server:
-        nobody_us = _enqueue_us(server, 0, options.samples, on_list=False)
-        print(f"us longer than the {nobody_us:.0f} us of an enqueue for which nobody waits; medians")
-        print(f"{'who wait':>10} {'BLOCK':>10} {'on the list':>12}")
-        for number in [number for number in NUMBERS if number <= options.most]:
+        baseline_us = _enqueue_us(server, 0, options.samples, use_blpop=False)
+        print(f"Median extra microseconds over an enqueue with no waiters ({baseline_us:.0f} us)")
+        print(f"{'waiters':>10} {'BLOCK':>10} {'BLPOP':>12}")
+        for number in [number for number in NUMBERS if number <= options.max_waiters]:
             block, parked = (
-                _enqueue_us(server, number, options.samples, on_list=on_list) - nobody_us for on_list in (False, True)
+                _enqueue_us(server, number, options.samples, use_blpop=use_blpop) - baseline_us
+                for use_blpop in (False, True)
             )
             print(f"{number:10} {block:10.0f} {parked:12.0f}")
-            figures |= {f"block_{number}_us": round(block, 1), f"list_{number}_us": round(parked, 1)}
-    figures["load"] = os.getloadavg()[0]
+            results |= {f"block_{number}_us": round(block, 1), f"list_{number}_us": round(parked, 1)}
+    results["load"] = os.getloadavg()[0]
     if options.json:
-        print(json.dumps(figures))
+        print(json.dumps(results))
 
 
-def _enqueue_us(server: RealServer, number: int, samples: int, *, on_list: bool) -> float:
-    """Return the median of an enqueue and a PING while so many wait."""
-    with ExitStack() as stack, RawConnection(server.unix_path) as wire:
+def _enqueue_us(server: RealServer, number: int, samples: int, *, use_blpop: bool) -> float:
+    """Return the median time of an enqueue and a PING with `number` waiters."""
+    with ExitStack() as stack, RawConnection(server.unix_path) as connection:
         waiters = [stack.enter_context(closing(BlockingTaker(server.unix_path))) for _ in range(number)]
         for count, waiter in enumerate(waiters, 1):
-            _wait(waiter, on_list=on_list)
-            wait_for_blocked(wire, count)
+            _wait(waiter, use_blpop=use_blpop)
+            wait_for_blocked(connection, count)
         spent_us = []
         for sample in range(samples):
             job = make_job_id(sample)
-            began_s = time.perf_counter()
-            wire.pipeline([("EMQ.ENQUEUE", KEYS.job(job), KEYS.pending, KEYS.wake, job, b"x" * 100)])
-            wire.execute("PING")
-            spent_us.append((time.perf_counter() - began_s) * 1e6)
+            start_s = time.perf_counter()
+            connection.pipeline([("EMQ.ENQUEUE", KEYS.job(job), KEYS.pending, KEYS.wake, job, b"x" * 100)])
+            connection.execute("PING")
+            spent_us.append((time.perf_counter() - start_s) * 1e6)
             if waiters:
                 woken = waiters[sample % number]
                 woken.wire.receive()
-                if on_list:
+                if use_blpop:
                     woken.wire.execute(*take_command(KEYS, 60_000, 1))
-                _wait(woken, on_list=on_list)
-                wait_for_blocked(wire, number)
-        wire.execute("FLUSHALL")
-    with RawConnection(server.unix_path) as wire:
-        wait_for_blocked(wire, 0)
+                _wait(woken, use_blpop=use_blpop)
+                wait_for_blocked(connection, number)
+        connection.execute("FLUSHALL")
+    with RawConnection(server.unix_path) as connection:
+        wait_for_blocked(connection, 0)
     return statistics.median(spent_us)
 
 
-def _wait(waiter: BlockingTaker, *, on_list: bool) -> None:
-    if on_list:
+def _wait(waiter: BlockingTaker, *, use_blpop: bool) -> None:
+    if use_blpop:
         waiter.wire.send([("BLPOP", KEYS.wake, 600)])
     else:
         waiter.send(KEYS, TakeRequest(park_ms=3_600_000, block_ms=3_600_000))

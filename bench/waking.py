@@ -1,15 +1,13 @@
-"""Asks how soon a job starts that arrives at an idle worker, and what idle workers cost.
+"""Measure the wake-up latency of idle workers, their polling cost, and throughput under streaming load.
 
-One private server on a unix socket for each carrier: without the module (lua), and with it. A producer with a
-connection of its own enqueues one job at a time, always when the worker waits; the time runs from the call to the first
-line of the handler. Then idle workers are left alone for some beats, and the server tells (MONITOR) how many commands
-they sent, all connections and the lease threads included. Then a stream: producers and one worker share one loop, each
-producer enqueues the next job as soon as the last one is enqueued (1 and 20 producers), or run (the chain: its producer
-waits for the handler of each).
+    python bench/waking.py [--json] [--samples N] [--polls N] [--workers N] [--stream N] [--slots N] [--mode NAME]
 
-    python bench/waking.py [--json] [--samples N] [--beats N] [--workers N] [--stream N] [--slots N] [--carrier NAME]
+Each measurement runs with Lua and with the native module:
 
-`--json` prints the figures of each carrier, and the load of the machine then, as one JSON object, the last line.
+- latency: the time from an enqueue call to the start of the handler, with the worker idle.
+- idle: commands per worker per poll interval on all of its connections, counted with MONITOR.
+- stream: 1 or 20 producers enqueue continuously in the worker's event loop.
+- chain: the same, but each producer waits for its job to run before enqueueing the next.
 """
 
 import argparse
@@ -34,7 +32,7 @@ from tests.support.servers import RealServer, built_module, valkey_server
 # Name, producers, and whether each waits for its job to run before it enqueues the next.
 STREAMS = [("stream", 1, False), ("stream 20", 20, False), ("chain", 1, True), ("chain 20", 20, True)]
 
-CARRIERS = ("lua", "module")
+MODES = ("lua", "module")
 
 WARM_UP = 100
 BEAT_MS = 100
@@ -43,46 +41,46 @@ BEAT_MS = 100
 def main() -> None:
     """Print the percentiles and the cost."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--json", action="store_true", help="print the figures as one JSON object at the end")
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
     parser.add_argument("--samples", type=int, default=2_000)
-    parser.add_argument("--beats", type=int, default=30)
+    parser.add_argument("--polls", type=int, default=15)
     parser.add_argument("--workers", type=int, default=5)
-    parser.add_argument("--stream", type=int, default=20_000, help="jobs of a stream; 0: none")
-    parser.add_argument("--slots", type=int, default=100, help="slots of the worker of a stream")
-    parser.add_argument("--carrier", action="append", choices=CARRIERS, help="only this one; may be repeated")
+    parser.add_argument("--stream", type=int, default=20_000, help="jobs per stream, or 0 to skip")
+    parser.add_argument("--slots", type=int, default=100, help="worker concurrency for streams")
+    parser.add_argument("--mode", action="append", choices=MODES, help="dispatch mode to measure; repeatable")
     options = parser.parse_args()
-    figures = {carrier: _figures(carrier, options) for carrier in options.carrier or CARRIERS}
+    results = {mode: _measure(mode, options) for mode in options.mode or MODES}
     if options.json:
-        print(json.dumps(figures))
+        print(json.dumps(results))
 
 
-def _figures(carrier: str, options: argparse.Namespace) -> dict[str, float]:
-    """Return the figures of one carrier, and print them."""
-    figures: dict[str, float] = {}
-    with valkey_server(*_arguments(carrier)) as server:
-        print(f"{carrier}, load of the machine {os.getloadavg()[0]:.2f}")
+def _measure(mode: str, options: argparse.Namespace) -> dict[str, float]:
+    """Measure one dispatch mode and print the results."""
+    results: dict[str, float] = {}
+    with valkey_server(*_arguments(mode)) as server:
+        print(f"{mode}, load of the machine {os.getloadavg()[0]:.2f}")
         for kind, lane in (("flat", None), ("lane", "a")):
             waits_ms = asyncio.run(_waits_ms(server, lane, options.samples))
-            figures[f"{kind}_p50_ms"], figures[f"{kind}_p99_ms"] = _percentiles(waits_ms)
-            print(f"  {kind:9} p50 {figures[f'{kind}_p50_ms']:6.3f} ms   p99 {figures[f'{kind}_p99_ms']:6.3f} ms")
-        cost = asyncio.run(_idle_cost(server, options.workers, options.beats))
-        figures["idle_commands_per_beat_and_worker"] = round(cost, 3)
-        print(f"  idle      {cost:.2f} commands per beat and worker, {options.workers} workers")
+            results[f"{kind}_p50_ms"], results[f"{kind}_p99_ms"] = _percentiles(waits_ms)
+            print(f"  {kind:9} p50 {results[f'{kind}_p50_ms']:6.3f} ms   p99 {results[f'{kind}_p99_ms']:6.3f} ms")
+        cost = asyncio.run(_idle_cost(server, options.workers, options.polls))
+        results["idle_commands_per_poll"] = round(cost, 3)
+        print(f"  idle      {cost:.2f} commands per worker per poll interval, {options.workers} workers")
         for kind, producers, waits in STREAMS if options.stream else ():
             total = options.stream // 4 if waits else options.stream
             stream = asyncio.run(_stream(server, producers, waits=waits, slots=options.slots, total=total))
             print(f"  {kind:9} {stream}")
-            figures |= stream.figures(kind.replace(" ", "_"))
-    figures["load"] = os.getloadavg()[0]
-    return figures
+            results |= stream.results(kind.replace(" ", "_"))
+    results["load"] = os.getloadavg()[0]
+    return results
 
 
-def _arguments(carrier: str) -> tuple[str, ...]:
-    if carrier == "lua":
+def _arguments(mode: str) -> tuple[str, ...]:
+    if mode == "lua":
         return ()
     module = built_module()
     if module is None:
-        raise SystemExit("no C compiler, so there is no module: use --carrier lua")
+        raise SystemExit("building the native module requires a C compiler; use --mode lua")
     return ("--loadmodule", module)
 
 
@@ -120,7 +118,7 @@ async def _until_parked(server: RealServer, workers: int) -> None:
 
 @dataclass(frozen=True)
 class Stream:
-    """What one stream cost, each figure for one job but the rate."""
+    """The throughput of a stream and its cost per job."""
 
     rate: float
     commands: float
@@ -131,23 +129,23 @@ class Stream:
 
     def __str__(self) -> str:
         return (
-            f"{self.rate:6,.0f} jobs/s   {self.commands:5.2f} commands, {self.client_us:4.0f} us here, "
-            f"{self.server_us:4.0f} us there for a job   started after p50 {self.p50_ms:6.3f} p99 {self.p99_ms:6.3f} ms"
+            f"{self.rate:6,.0f} jobs/s   per job: {self.commands:5.2f} commands, client {self.client_us:4.0f} us, "
+            f"server {self.server_us:4.0f} us   latency p50 {self.p50_ms:6.3f} p99 {self.p99_ms:6.3f} ms"
         )
 
-    def figures(self, kind: str) -> dict[str, float]:
-        """Return all of it, each under the name of its kind."""
+    def results(self, kind: str) -> dict[str, float]:
+        """Return the fields with `kind` as a name prefix."""
         return {f"{kind}_{name}": round(value, 3) for name, value in asdict(self).items()}
 
 
 async def _stream(server: RealServer, producers: int, *, waits: bool, slots: int, total: int) -> Stream:
-    """Return what it costs to enqueue `total` jobs and to run them, by one process over two clients of one loop."""
+    """Enqueue and run `total` jobs in one event loop."""
     counted = total // 10
     async with _serving_stream(server, producers, waits=waits, slots=slots) as produce:
-        before, began_s = _costs(server), time.perf_counter()
+        before, start_s = _costs(server), time.perf_counter()
         waits_ms = await produce(total)
-        seconds, after = time.perf_counter() - began_s, _costs(server)
-        async with _heard(server) as commands:
+        seconds, after = time.perf_counter() - start_s, _costs(server)
+        async with _monitor(server) as commands:
             await produce(counted)
     client_s, server_s = (late - early for early, late in zip(before, after, strict=True))
     p50_ms, p99_ms = _percentiles(waits_ms)
@@ -159,7 +157,7 @@ async def _stream(server: RealServer, producers: int, *, waits: bool, slots: int
 async def _serving_stream(
     server: RealServer, producers: int, *, waits: bool, slots: int
 ) -> AsyncIterator[Callable[[int], Awaitable[list[float]]]]:
-    """Give what enqueues so many jobs, and returns how long each waited for its handler when all have run."""
+    """Start a worker and yield a function that enqueues jobs and returns their latencies."""
     queue, loop = f"bench.stream.{producers}.{waits}", asyncio.get_running_loop()
     called_s: dict[bytes, float] = {}
     ran: dict[bytes, asyncio.Future[None]] = {}
@@ -178,7 +176,7 @@ async def _serving_stream(
         jobs = producer.jobs(queue)
 
         async def produce_from(names: Iterator[int]) -> None:
-            for number in names:  # all producers draw from one
+            for number in names:  # the producers share this iterator
                 name = b"%100d" % number
                 called_s[name] = time.perf_counter()
                 if waits:
@@ -203,14 +201,14 @@ async def _serving_stream(
 
 
 def _costs(server: RealServer) -> tuple[float, float]:
-    """Return the seconds of processor that we and the server used."""
+    """Return the CPU seconds used by this process and by the server."""
     text = server.execute("INFO", "cpu").decode()
     rows = dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
     return time.process_time(), float(rows["used_cpu_sys"]) + float(rows["used_cpu_user"])
 
 
-async def _idle_cost(server: RealServer, workers: int, beats: int) -> float:
-    """Return how many commands an idle worker sends in a beat."""
+async def _idle_cost(server: RealServer, workers: int, polls: int) -> float:
+    """Return the number of commands that an idle worker sends per poll interval."""
 
     async def handler(run: RawContext) -> None: ...
 
@@ -221,17 +219,17 @@ async def _idle_cost(server: RealServer, workers: int, beats: int) -> float:
                 _serving(RawWorker(app, "bench.idle", handler, options=WorkerOptions(poll_interval=2 * BEAT_MS / 1000)))
             )
         await _until_parked(server, workers)
-        began_s = time.perf_counter()
-        async with _heard(server) as commands:
-            await asyncio.sleep(beats * BEAT_MS / 1000)
-        return len(commands) / ((time.perf_counter() - began_s) * 1000 / BEAT_MS) / workers
+        start_s = time.perf_counter()
+        async with _monitor(server) as commands:
+            await asyncio.sleep(polls * BEAT_MS / 1000)
+        return len(commands) / ((time.perf_counter() - start_s) * 1000 / BEAT_MS) / workers
 
 
 @contextlib.asynccontextmanager
-async def _heard(server: RealServer) -> AsyncIterator[list[bytes]]:
-    """Give the commands that clients send while the block runs, at its end; what scripts call does not count.
+async def _monitor(server: RealServer) -> AsyncIterator[list[bytes]]:
+    """Yield a list that is filled on exit with the commands that clients sent.
 
-    The server's own counts are no use here: it counts a command twice that waited and was served.
+    `INFO commandstats` is unsuitable because it counts a blocked command twice.
     """
     commands: list[bytes] = []
     reader, writer = await asyncio.open_unix_connection(server.unix_path)

@@ -1,16 +1,13 @@
-"""Asks how fast one worker process is, beside other job queues on the same server in the same run.
-
-One private server with the module. echomq with the module, echomq by scripts alone, and each peer take turns: jobs of
-64 bytes are enqueued in bulk by the fastest way that there is, one worker process drains them with handlers that do
-nothing, some are enqueued one by one, and lone jobs find an idle worker. Each has the settings that serve it best:
-peers/*.py. Rounds alternate, medians count. The server's processor time is that of a job's whole life, enqueued in bulk
-and drained. A bare list of the server takes its turns too: it is no queue, and tells what this machine gives. Run:
+"""Compare one echomq worker process with other job queues on the same server.
 
     python bench/worker.py [--json] [--rounds N] [--jobs N] [--memory] [--peers DIRECTORY | --no-peers]
 
-Peers are installed from requirements-peers.txt, and BullMQ by npm, into that directory at the first run; one that
-cannot be is reported as missing. `--memory` also compares the memory of a worker after 10 thousand jobs and after a
-million. `--json` prints the figures as one JSON object, the last line.
+For each queue, this measures bulk enqueue, draining no-op jobs, sequential enqueue and idle latency, and reports the
+median of alternating rounds. Every queue is tuned (see peers/), except `echomq defaults`, which runs a sync task with
+default options and no native module. `bare list` is a baseline without any queue logic.
+
+The first run installs the queues of requirements-peers.txt and BullMQ. `--memory` also compares the worker's memory
+after 10,000 and 1,000,000 jobs.
 """
 
 import argparse
@@ -29,17 +26,17 @@ from peers.contenders import BARE, Contender, own, peers
 from tests.support.servers import RealServer, built_module, valkey_server
 
 TIMEOUT_S = 300
-PEER_JOBS = 10  # a peer gets a tenth of the jobs, since it takes ten times as long
+PEER_JOBS_DIVISOR = 10  # other queues get fewer jobs to keep the run short
 SINGLE_JOBS = 5_000
-LONE_JOBS = 200
+LATENCY_JOBS = 200
 
-Figures = dict[str, float]
+Results = dict[str, float]
 
 
 def main() -> None:
     """Run the rounds and print the medians."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--json", action="store_true", help="print the figures as one JSON object at the end")
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--jobs", type=int, default=100_000)
     parser.add_argument("--memory", action="store_true", help="drain a million jobs, and compare the memory")
@@ -48,46 +45,47 @@ def main() -> None:
     options = parser.parse_args()
     module = built_module()
     if module is None:
-        sys.exit("there is no C compiler here: the module cannot be built")
-    contenders = [BARE, own("module"), own("lua"), *([] if options.no_peers else peers(options.peers))]
+        sys.exit("building the native module requires a C compiler")
+    contenders = [BARE, *map(own, ("module", "lua", "defaults")), *([] if options.no_peers else peers(options.peers))]
     with valkey_server("--loadmodule", module) as server:
-        figures = _race(server, contenders, options.rounds, options.jobs)
+        results = _run_rounds(server, contenders, options.rounds, options.jobs)
         memory = _memory(server) if options.memory else {}
     missing = {contender.name: contender.missing for contender in contenders if contender.missing is not None}
-    for name, row in figures.items():
+    for name, row in results.items():
         print(f"{name:14} " + "   ".join(f"{key} {value:,.{_digits(value)}f}" for key, value in row.items()))
-    for name, why in missing.items():
-        print(f"{name:14} missing: {why}")
+    for name, reason in missing.items():
+        print(f"{name:14} missing: {reason}")
     for name, mib in memory.items():
         print(f"{name:14} {mib:.1f}")
     if options.json:
-        theirs = {contender.name: figures[contender.name] for contender in contenders if contender.is_peer}
-        print(json.dumps(_summary(figures, theirs, missing, memory)))
+        theirs = {contender.name: results[contender.name] for contender in contenders if contender.is_peer}
+        print(json.dumps(_summary(results, theirs, missing, memory)))
 
 
-def _race(server: RealServer, contenders: Iterable[Contender], rounds: int, jobs: int) -> dict[str, Figures]:
-    """Return the medians of each that is there, by name."""
-    rows: dict[str, list[Figures]] = {}
+def _run_rounds(server: RealServer, contenders: Iterable[Contender], rounds: int, jobs: int) -> dict[str, Results]:
+    """Return the median results of each available queue by name."""
+    rows: dict[str, list[Results]] = {}
     for number in range(rounds):
         for contender in contenders:
             if contender.missing is None:
-                total = jobs // PEER_JOBS if contender.is_peer else jobs
+                total = jobs // PEER_JOBS_DIVISOR if contender.is_peer else jobs
                 rows.setdefault(contender.name, []).append(_measure(server, contender, total))
                 print(f"round {number + 1}, {contender.name}: {rows[contender.name][-1]}", file=sys.stderr)
     return {
-        name: {key: statistics.median(row[key] for row in of_one) for key in of_one[0]} for name, of_one in rows.items()
+        name: {key: statistics.median(row[key] for row in samples) for key in samples[0]}
+        for name, samples in rows.items()
     }
 
 
-def _measure(server: RealServer, contender: Contender, jobs: int) -> Figures:
-    """Return what one contender does in one round."""
+def _measure(server: RealServer, contender: Contender, jobs: int) -> Results:
+    """Measure one queue for one round."""
     server.execute("FLUSHALL")
     before = _server_s(server)
-    bulk = _play(server, contender, "bulk", jobs)
-    work = _play(server, contender, "work", jobs)
+    bulk = _run_role(server, contender, "bulk", jobs)
+    work = _run_role(server, contender, "work", jobs)
     server_us = (_server_s(server) - before) * 1e6 / jobs
     server.execute("FLUSHALL")
-    single = _play(server, contender, "single", SINGLE_JOBS)
+    single = _run_role(server, contender, "single", SINGLE_JOBS)
     server.execute("FLUSHALL")
     ms = sorted(_idle(server, contender))
     return {
@@ -101,56 +99,57 @@ def _measure(server: RealServer, contender: Contender, jobs: int) -> Figures:
     }
 
 
-def _play(server: RealServer, contender: Contender, role: str, jobs: int) -> dict[str, object]:
-    return _told(contender, role, contender.start(role, server.url, jobs))
+def _run_role(server: RealServer, contender: Contender, role: str, jobs: int) -> dict[str, object]:
+    return _read_result(contender, role, contender.start(role, server.url, jobs))
 
 
 def _idle(server: RealServer, contender: Contender) -> list[float]:
-    worker = contender.start("idle", server.url, LONE_JOBS)
+    worker = contender.start("idle", server.url, LATENCY_JOBS)
     assert worker.stdout is not None
     while (line := worker.stdout.readline()) and line.strip() != "ready":
         pass
-    _play(server, contender, "send", LONE_JOBS)
-    ms = _told(contender, "idle", worker)["ms"]
+    _run_role(server, contender, "send", LATENCY_JOBS)
+    ms = _read_result(contender, "idle", worker)["ms"]
     assert isinstance(ms, list)
     return ms
 
 
-def _told(contender: Contender, role: str, program: "subprocess.Popen[str]") -> dict[str, object]:
-    """Return what a program said last."""
-    out, complaint = program.communicate(timeout=TIMEOUT_S)
+def _read_result(contender: Contender, role: str, process: "subprocess.Popen[str]") -> dict[str, object]:
+    """Wait for a benchmark script and parse its last line."""
+    out, stderr = process.communicate(timeout=TIMEOUT_S)
     lines = out.strip().splitlines()
-    if program.returncode or not lines:
-        sys.exit(f"{contender.name} failed as {role}:\n{complaint[-2000:]}")
+    if process.returncode or not lines:
+        sys.exit(f"{contender.name} failed as {role}:\n{stderr[-2000:]}")
     result: dict[str, object] = json.loads(lines[-1])
     return result
 
 
-def _memory(server: RealServer) -> Figures:
-    """Return the MiB of a worker after few and after many jobs, each a process of its own."""
-    found: Figures = {}
+def _memory(server: RealServer) -> Results:
+    """Return a worker's memory in MiB after a short and a long run."""
+    found: Results = {}
     for count in (10_000, 1_000_000):
         server.execute("FLUSHALL")
-        _play(server, own("module"), "bulk", count)
-        found[f"mib_after_{count}"] = _number(_play(server, own("module"), "work", count), "mib")
+        _run_role(server, own("module"), "bulk", count)
+        found[f"mib_after_{count}"] = _number(_run_role(server, own("module"), "work", count), "mib")
     return found
 
 
 def _summary(
-    figures: dict[str, Figures], others: dict[str, Figures], missing: dict[str, str], memory: Figures
+    results: dict[str, Results], others: dict[str, Results], missing: dict[str, str], memory: Results
 ) -> dict[str, object]:
-    """Return the figures as the last line says them: rates a second, ratios to the fastest peer."""
-    module, lua = figures["echomq module"], figures["echomq lua"]
+    """Build the JSON summary: rates per second and ratios to the fastest other queue."""
+    module, lua = results["echomq module"], results["echomq lua"]
     python = [row for name, row in others.items() if name != "bullmq"]
     summary: dict[str, object] = {
         "drain_module": module["drain"],
         "drain_lua": lua["drain"],
+        "drain_defaults": results["echomq defaults"]["drain"],
         **{key: module[key] for key in ("bulk", "single", "idle_p50_ms", "idle_p99_ms", "server_cpu_us")},
         "server_cpu_lua_us": lua["server_cpu_us"],
         "worker_cpu_us": module["worker_cpu_us"],
         **memory,
-        "bare_list": figures[BARE.name],
-        "peers": {**others, **{name: {"missing": why} for name, why in missing.items()}},
+        "bare_list": results[BARE.name],
+        "peers": {**others, **{name: {"missing": reason} for name, reason in missing.items()}},
         "ratio_python": _ratio(module, python, "drain"),
         "ratio_python_lua": _ratio(lua, python, "drain"),
         "ratio_bulk": _ratio(module, others.values(), "bulk"),
@@ -161,8 +160,8 @@ def _summary(
     return rounded
 
 
-def _ratio(ours: Figures, theirs: Iterable[Figures], key: str) -> float | None:
-    """Return how many times the fastest of them we are; None when there is nobody."""
+def _ratio(ours: Results, theirs: Iterable[Results], key: str) -> float | None:
+    """Return the ratio to the fastest other queue, or None if there is none."""
     fastest = max((row[key] for row in theirs), default=None)
     return None if fastest is None else ours[key] / fastest
 

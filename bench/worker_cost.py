@@ -1,14 +1,10 @@
-"""Asks what the worker costs beside the bare calls.
-
-One private server. The baseline claims batches of the same size and completes them, with nothing between. Then a
-worker runs handlers that do nothing, or wait for a millisecond, over as many jobs, and tasks that do nothing: without
-arguments, with two of them and a `Context`, and with a time limit. Rounds alternate, medians count. Where a machine is
-shared, the processor time for a job, here and on the server, says more than the rate. Run:
+"""Measure the worker's overhead relative to a bare claim-and-complete loop.
 
     python bench/worker_cost.py [--json] [--rounds N] [--jobs N]
 
-`--json` prints the ratio to the bare calls, the scripts and the processor times of a job of each kind as one JSON
-object, the last line.
+Covers raw handlers (async, sync, and sleeping for 1 ms) and no-op tasks (without arguments, with arguments and a
+`Context`, and with a timeout). Reports the median of alternating rounds. On a shared machine, CPU time per job is more
+reliable than throughput.
 """
 
 import argparse
@@ -35,17 +31,17 @@ SLOTS = 100
 def main() -> None:
     """Print jobs per second, scripts and processor time per job, and the ratio to the bare calls."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--json", action="store_true", help="print the figures as one JSON object at the end")
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--jobs", type=int, default=20_000)
     options = parser.parse_args()
     with valkey_server() as server:
-        figures = asyncio.run(_compare(server, options.rounds, options.jobs))
-    baseline = figures["bare"].rate
-    for name, cost in figures.items():
+        results = asyncio.run(_compare(server, options.rounds, options.jobs))
+    baseline = results["bare"].rate
+    for name, cost in results.items():
         print(
-            f"{name:10} {cost.rate:9,.0f} jobs/s   {cost.scripts:6.3f} scripts, {cost.client_us:5.1f} us here, "
-            f"{cost.server_us:4.0f} us there for a job   ratio {cost.rate / baseline:.2f}"
+            f"{name:10} {cost.rate:9,.0f} jobs/s   per job: {cost.scripts:6.3f} scripts, "
+            f"client {cost.client_us:5.1f} us, server {cost.server_us:4.0f} us   ratio {cost.rate / baseline:.2f}"
         )
     if options.json:
         rows = {
@@ -55,13 +51,13 @@ def main() -> None:
                 "client_us": round(cost.client_us, 1),
                 "server_us": round(cost.server_us, 1),
             }
-            for name, cost in figures.items()
+            for name, cost in results.items()
         }
         print(json.dumps(rows))
 
 
 class Cost(NamedTuple):
-    """Jobs a second, and what one job costs."""
+    """Jobs per second and the cost per job."""
 
     rate: float
     scripts: float
@@ -71,7 +67,7 @@ class Cost(NamedTuple):
 
 async def _compare(server: RealServer, rounds: int, total: int) -> dict[str, Cost]:
     """Return the medians, by kind."""
-    figures: dict[str, list[Cost]] = {}
+    results: dict[str, list[Cost]] = {}
     async with EchoMQ(server.url) as app:
         for task in TASKS.registry:
             app.registry.add(task)
@@ -80,26 +76,26 @@ async def _compare(server: RealServer, rounds: int, total: int) -> dict[str, Cos
                 jobs = app.jobs(f"bench.{number}.{name.replace(' ', '-')}")
                 count = total if slots > 1 and name != "1 ms" else total // 4
                 await jobs.enqueue_many([PAYLOADS.get(name, b"x" * 100)] * count)
-                before = _spent(server)
+                before = _counters(server)
                 if name in PAYLOADS:
                     await _work_tasks(app, jobs.queue, slots, count)
                 else:
                     await (_bare(jobs, slots) if handler is None else _work(app, jobs.queue, handler, slots, count))
-                seconds, scripts, here_s, there_s = (b - a for a, b in zip(before, _spent(server), strict=True))
-                cost = Cost(count / seconds, scripts / count, here_s * 1e6 / count, there_s * 1e6 / count)
-                figures.setdefault(name, []).append(cost)
+                seconds, scripts, client_s, server_s = (b - a for a, b in zip(before, _counters(server), strict=True))
+                cost = Cost(count / seconds, scripts / count, client_s * 1e6 / count, server_s * 1e6 / count)
+                results.setdefault(name, []).append(cost)
     return {
-        name: Cost(*(statistics.median(column) for column in zip(*rows, strict=True))) for name, rows in figures.items()
+        name: Cost(*(statistics.median(column) for column in zip(*rows, strict=True))) for name, rows in results.items()
     }
 
 
 async def _bare(jobs: AsyncJobs, slots: int) -> None:
     while True:
-        answer = await jobs.claim_many(lease_ms=30_000, size=slots)
-        assert isinstance(answer, ClaimedMany)
-        if not answer.jobs:
+        verdict = await jobs.claim_many(lease_ms=30_000, size=slots)
+        assert isinstance(verdict, ClaimedMany)
+        if not verdict.jobs:
             return
-        await jobs.complete_many([Completion(claimed.job_id, claimed.token) for claimed in answer.jobs])
+        await jobs.complete_many([Completion(claimed.job_id, claimed.token) for claimed in verdict.jobs])
 
 
 async def _work(
@@ -137,12 +133,12 @@ async def _run_until(worker: RawWorker | Worker, done: asyncio.Event, count: int
     assert worker.stats.completed == count
 
 
-TASKS = EchoMQ()  # connects nowhere: it only holds these
+TASKS = EchoMQ()  # only registers tasks and never connects
 ONE_DONE: list[Callable[[], None]] = []
 
 
 @TASKS.task(result_ttl=None)
-async def _nothing() -> None:
+async def _noop() -> None:
     ONE_DONE[0]()
 
 
@@ -152,14 +148,14 @@ async def _arguments(ctx: Context, user_id: int, subject: str) -> None:
 
 
 @TASKS.task(result_ttl=None, timeout=30)
-async def _limited() -> None:
+async def _with_timeout() -> None:
     ONE_DONE[0]()
 
 
 PAYLOADS = {
-    "task": _nothing.message().payload(),
+    "task": _noop.message().payload(),
     "task args": _arguments.message(42, "hello").payload(),
-    "task limit": _limited.message().payload(),
+    "task limit": _with_timeout.message().payload(),
 }
 
 
@@ -185,13 +181,13 @@ def _function(one_done: Callable[[], None]) -> RawHandler:
     return handler
 
 
-def _spent(server: RealServer) -> tuple[float, float, float, float]:
-    """Return the time, the scripts called so far, and the processor seconds that we and the server have used."""
+def _counters(server: RealServer) -> tuple[float, float, float, float]:
+    """Return the wall time, the script call count, and the client's and server's CPU seconds."""
     text = server.execute("INFO", "commandstats", "cpu").decode()
     rows = dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
     scripts = int(rows.get("cmdstat_evalsha", "calls=0").split(",")[0].removeprefix("calls="))
-    there_s = float(rows["used_cpu_sys"]) + float(rows["used_cpu_user"])
-    return time.perf_counter(), scripts, time.process_time(), there_s
+    server_s = float(rows["used_cpu_sys"]) + float(rows["used_cpu_user"])
+    return time.perf_counter(), scripts, time.process_time(), server_s
 
 
 KINDS: "dict[str, tuple[Callable[[Callable[[], None]], RawHandler] | None, int]]" = {

@@ -6,7 +6,7 @@ import uvloop
 from arq import Worker, create_pool
 from arq.connections import RedisSettings
 
-from peers.aio import Tally, arguments, send_bulk, send_each, together, work
+from peers.aio import Tally, arguments, concurrently, send_bulk, send_each, work
 
 SLOTS = 100
 POLL_S = 0.001
@@ -17,12 +17,12 @@ logging.disable(logging.CRITICAL)
 
 
 async def handle(_: dict[str, object], payload: str) -> None:
-    """Count."""
-    tally.ran(payload)
+    """Record the call."""
+    tally.record(payload)
 
 
 async def main() -> None:
-    """Play the role."""
+    """Run the requested role."""
     settings = RedisSettings(unix_socket_path=url.removeprefix("unix://"))
     if role in ("work", "idle"):
 
@@ -44,7 +44,7 @@ async def main() -> None:
         await pool.enqueue_job("handle", payload)
 
     if role == "bulk":
-        await send_bulk(count, together(send), send)
+        await send_bulk(count, concurrently(send), send)
     await send_each(role, count, send)
 
 

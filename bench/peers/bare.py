@@ -1,50 +1,45 @@
-"""No job queue: a list of the server and one socket, which is the least that a job can cost on this machine.
-
-    python -m peers.bare ROLE ADDRESS COUNT
-
-What a worker popped is lost with it. Beside its figures those of the others tell the queue apart from the machine.
-"""
+"""Baseline: a raw list on one socket, with no acknowledgements. Shows the limits of the machine."""
 
 import socket
 import time
 
 import hiredis
 
-from peers.tally import PAYLOAD, Tally, arguments, ready, say, send_all
+from peers.tally import PAYLOAD, Tally, arguments, exit_with, ready, send_all
 
-AT_ONCE = 1000
+BATCH_SIZE = 1000
 
 role, url, count = arguments()
-link = socket.socket(socket.AF_UNIX)
-link.connect(url.removeprefix("unix://"))
+connection = socket.socket(socket.AF_UNIX)
+connection.connect(url.removeprefix("unix://"))
 reader = hiredis.Reader()
 tally = Tally(count, stamps=role == "idle")
-tally.done = tally.tell
+tally.done = tally.report
 
 
-def ask(*words: str | int) -> object:
-    """Return the answer to one command."""
-    link.sendall(hiredis.pack_command(words))
-    while (answer := reader.gets()) is False:
-        reader.feed(link.recv(65536))
-    return answer
+def execute(*parts: str | int) -> object:
+    """Send a command and return its reply."""
+    connection.sendall(hiredis.pack_command(parts))
+    while (reply := reader.gets()) is False:
+        reader.feed(connection.recv(65536))
+    return reply
 
 
 if role == "idle":
     ready()
     while True:
-        popped = ask("BLPOP", "bare", 0)
+        popped = execute("BLPOP", "bare", 0)
         assert isinstance(popped, list)
-        tally.ran(popped[1])
+        tally.record(popped[1])
 if role == "work":
     while True:
-        taken = ask("LPOP", "bare", AT_ONCE)
+        taken = execute("LPOP", "bare", BATCH_SIZE)
         assert isinstance(taken, list)
         for payload in taken:
-            tally.ran(payload)
+            tally.record(payload)
 if role == "bulk":
-    begun = time.perf_counter()
-    for start in range(0, count, AT_ONCE):
-        ask("RPUSH", "bare", *[PAYLOAD] * min(AT_ONCE, count - start))
-    say({"seconds": time.perf_counter() - begun})
-send_all(role, count, lambda payload: ask("RPUSH", "bare", payload))
+    started = time.perf_counter()
+    for start in range(0, count, BATCH_SIZE):
+        execute("RPUSH", "bare", *[PAYLOAD] * min(BATCH_SIZE, count - start))
+    exit_with({"seconds": time.perf_counter() - started})
+send_all(role, count, lambda payload: execute("RPUSH", "bare", payload))

@@ -3,19 +3,19 @@
 const { Queue, Worker } = require("bullmq");
 
 const SLOTS = 100;
-const AT_ONCE = 1000;
+const BATCH_SIZE = 1000;
 const PAUSE_MS = 10;
 const PAYLOAD = "x".repeat(64);
 const [role, url, given] = process.argv.slice(2);
 const count = Number(given);
 const connection = { path: url.replace("unix://", ""), maxRetriesPerRequest: null };
 const options = { removeOnComplete: true, removeOnFail: true };
-const seconds = (begun) => Number(process.hrtime.bigint() - begun) / 1e9;
+const seconds = (started) => Number(process.hrtime.bigint() - started) / 1e9;
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 const stamp = () => process.hrtime.bigint().toString().padStart(64, "0");
 
-function say(result) {
+function exit_with(result) {
   process.stdout.write(JSON.stringify(result) + "\n", () => process.exit(0));
 }
 
@@ -43,16 +43,16 @@ async function work() {
   }
   await done;
   await pause(300);
-  say(role === "idle" ? { seconds: took, ms: ms.slice(1) } : { seconds: took });
+  exit_with(role === "idle" ? { seconds: took, ms: ms.slice(1) } : { seconds: took });
 }
 
 async function send() {
   const queue = new Queue("bench", { connection });
   await queue.add("job", stamp(), options);
-  const begun = process.hrtime.bigint();
+  const started = process.hrtime.bigint();
   if (role === "bulk") {
-    for (let start = 1; start < count; start += AT_ONCE) {
-      const size = Math.min(AT_ONCE, count - start);
+    for (let start = 1; start < count; start += BATCH_SIZE) {
+      const size = Math.min(BATCH_SIZE, count - start);
       await queue.addBulk(Array.from({ length: size }, () => ({ name: "job", data: PAYLOAD, opts: options })));
     }
   } else {
@@ -61,7 +61,7 @@ async function send() {
       await queue.add("job", role === "send" ? stamp() : PAYLOAD, options);
     }
   }
-  say({ seconds: seconds(begun) });
+  exit_with({ seconds: seconds(started) });
 }
 
 role === "work" || role === "idle" ? work() : send();

@@ -1,4 +1,4 @@
-"""Which job queues are compared, and how each is started. Installs the peers, each into an environment of its own."""
+"""Install and start the compared job queues, each in its own environment."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ _NODE_PACKAGES = ("bullmq", "ioredis")
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """One that is compared: how its program is started, or why it cannot be."""
+    """A job queue's benchmark command, or the reason it is unavailable."""
 
     name: str
     command: tuple[str, ...] = ()
@@ -26,7 +26,7 @@ class Contender:
     is_peer: bool = False
 
     def start(self, role: str, url: str, count: int) -> "subprocess.Popen[str]":
-        """Start its program in a role of `peers`."""
+        """Start the benchmark script in the given role."""
         return subprocess.Popen(
             [*self.command, role, url, str(count), *self.extra],
             cwd=_BENCH,
@@ -40,46 +40,46 @@ class Contender:
 BARE = Contender("bare list", (sys.executable, "-m", "peers.bare"))
 
 
-def own(body: str) -> Contender:
-    """Return echomq, with the module or by scripts alone."""
-    return Contender(f"echomq {body}", (sys.executable, "-m", "peers.own"), (body,))
+def own(mode: str) -> Contender:
+    """Return echomq in one of the modes of `peers.own`."""
+    return Contender(f"echomq {mode}", (sys.executable, "-m", "peers.own"), (mode,))
 
 
-def peers(place: Path) -> Iterator[Contender]:
-    """Yield the peers, installed below `place` when they are not there yet."""
+def peers(directory: Path) -> Iterator[Contender]:
+    """Yield the other queues, installing them under `directory` if needed."""
     lines = (_BENCH / "requirements-peers.txt").read_text().splitlines()
     for line in lines:
         if line and not line.startswith("#"):
             packages = line.split()
-            yield _python_peer(packages[0].partition("[")[0], packages, place)
-    yield _node_peer("bullmq", place / "node")
+            yield _python_peer(packages[0].partition("[")[0], packages, directory)
+    yield _node_peer("bullmq", directory / "node")
 
 
-def _python_peer(name: str, packages: list[str], place: Path) -> Contender:
-    python = place / name / "bin" / "python"
+def _python_peer(name: str, packages: list[str], directory: Path) -> Contender:
+    python = directory / name / "bin" / "python"
     if not python.exists():
-        _run(sys.executable, "-m", "venv", str(place / name))
+        _run(sys.executable, "-m", "venv", str(directory / name))
         failure = _run(str(python), "-m", "pip", "install", "--quiet", *packages)
         if failure:
-            shutil.rmtree(place / name)
+            shutil.rmtree(directory / name)
             return Contender(name, missing=failure)
     return Contender(name, (str(python), "-m", f"peers.{name}"), is_peer=True)
 
 
-def _node_peer(name: str, place: Path) -> Contender:
+def _node_peer(name: str, directory: Path) -> Contender:
     node = shutil.which("node")
     if node is None or shutil.which("npm") is None:
-        return Contender(name, missing="there is no Node here")
-    if not (place / "node_modules" / name).exists():
-        place.mkdir(parents=True, exist_ok=True)
-        failure = _run("npm", "install", "--silent", "--prefix", str(place), *_NODE_PACKAGES)
+        return Contender(name, missing="Node.js is not installed")
+    if not (directory / "node_modules" / name).exists():
+        directory.mkdir(parents=True, exist_ok=True)
+        failure = _run("npm", "install", "--silent", "--prefix", str(directory), *_NODE_PACKAGES)
         if failure:
             return Contender(name, missing=failure)
-    environ = {"NODE_PATH": str(place / "node_modules")}
+    environ = {"NODE_PATH": str(directory / "node_modules")}
     return Contender(name, (node, f"peers/{name}.js"), environ=environ, is_peer=True)
 
 
 def _run(*command: str) -> str:
-    """Run a command and return the end of what it complained about, empty when it went well."""
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    return "" if done.returncode == 0 else (done.stderr.strip() or done.stdout.strip() or "it failed")[-300:]
+    """Run a command. Return the end of its error output, or an empty string on success."""
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    return "" if result.returncode == 0 else (result.stderr.strip() or result.stdout.strip() or "it failed")[-300:]

@@ -1,4 +1,4 @@
-"""dramatiq: threads, and a thread that fetches. No middleware, as many jobs fetched ahead as pays."""
+"""Dramatiq with worker threads, a large prefetch and no middleware."""
 
 import os
 import threading
@@ -21,8 +21,8 @@ tally = Tally(count, stamps=role == "idle")
 
 @dramatiq.actor
 def handle(payload: str) -> None:
-    """Count."""
-    tally.ran(payload)
+    """Record the call."""
+    tally.record(payload)
 
 
 if role in ("bulk", "single", "send"):
@@ -35,4 +35,4 @@ if role == "idle":
     time.sleep(1.0)
     ready()
 done.wait()
-tally.tell()
+tally.report()

@@ -15,8 +15,8 @@ tally = Tally(count, stamps=role == "idle")
 
 @queue.task()
 def handle(payload: str) -> None:
-    """Count."""
-    tally.ran(payload)
+    """Record the call."""
+    tally.record(payload)
 
 
 if role in ("bulk", "single", "send"):
@@ -28,4 +28,4 @@ consumer.start()
 if role == "idle":
     ready()
 done.wait()
-tally.tell()
+tally.report()

@@ -1,12 +1,10 @@
-"""echomq: a task and its worker, with all that they always have.
+"""echomq with type validation, a timeout and a job context.
 
-    python -m peers.own ROLE ADDRESS COUNT [module | lua] [raw]
+    python -m peers.own ROLE ADDRESS COUNT [module | lua | defaults] [raw]
 
-Arguments are checked where they are enqueued and before the run, the task has a timeout, and it is given its context,
-so leases, fences, cancellation, checkpoints and logs are there. One after the other, jobs are sent by the blocking
-face. `lua` goes by scripts alone on the same server: a connection that speaks RESP2 uses no command of the module.
-`raw` uses no tasks: bytes, and a handler for them. `work` says besides how much memory the process takes at its end,
-in MiB, and how much processor time it took for a job, in us.
+`module` and `lua` run an async task with a concurrency of 1,000. `defaults` runs a sync task with default options and
+without the native module. The module is disabled by connecting with RESP2. `raw` uses byte payloads instead of tasks.
+The `work` role also reports memory in MiB and CPU microseconds per job.
 """
 
 import asyncio
@@ -33,27 +31,37 @@ QUEUE = "bench"
 role, url, count = arguments()
 is_raw = "raw" in sys.argv[4:]
 tally = Tally(count, stamps=role == "idle")
-app = EchoMQ(connection=ConnectionOptions(url=url, resp=2 if "lua" in sys.argv[4:] else 3))
+use_defaults = "defaults" in sys.argv[4:]
+app = EchoMQ(connection=ConnectionOptions(url=url, resp=2 if use_defaults or "lua" in sys.argv[4:] else 3))
 
 
 @app.task(queue=QUEUE, max_attempts=5, timeout=30)
 async def handle(payload: str, ctx: Context) -> None:
-    """Count."""
-    tally.ran(payload)
+    """Record the call."""
+    tally.record(payload)
+
+
+@app.task(queue=QUEUE)
+def handle_sync(payload: str) -> None:
+    """Record the call."""
+    tally.record(payload)
+
+
+task = handle_sync if use_defaults else handle
 
 
 async def handle_raw(run: RawContext) -> None:
-    """Count."""
-    tally.ran(run.payload or b"")
+    """Record the call."""
+    tally.record(run.payload or b"")
 
 
 async def main() -> None:
-    """Play the role."""
+    """Run the requested role."""
     async with app:
         if role in ("work", "idle"):
             await work(role, count, _serve, tally)
         if role == "single":
-            await asyncio.to_thread(send_all, role, count, _send_blocking)
+            await asyncio.to_thread(send_all, role, count, _send_sync)
         send, send_many = _raw_senders() if is_raw else _senders()
         if role == "bulk":
             await send_bulk(count, send_many, send)
@@ -62,9 +70,9 @@ async def main() -> None:
 
 def _senders() -> tuple[Send, SendMany]:
     async def send_many(payloads: list[str]) -> object:
-        return await handle.enqueue_many([(payload,) for payload in payloads])
+        return await task.enqueue_many([(payload,) for payload in payloads])
 
-    return handle.enqueue, send_many
+    return task.enqueue, send_many
 
 
 def _raw_senders() -> tuple[Send, SendMany]:
@@ -79,18 +87,18 @@ def _raw_senders() -> tuple[Send, SendMany]:
     return send, send_many
 
 
-def _send_blocking(payload: str) -> object:
-    return app.jobs_sync(QUEUE).enqueue(payload.encode()) if is_raw else handle.enqueue_sync(payload)
+def _send_sync(payload: str) -> object:
+    return app.jobs_sync(QUEUE).enqueue(payload.encode()) if is_raw else task.enqueue_sync(payload)
 
 
 async def _serve(_: Tally) -> None:
-    options = WorkerOptions(concurrency=SLOTS)
+    options = WorkerOptions() if use_defaults else WorkerOptions(concurrency=SLOTS)
     worker = RawWorker(app, QUEUE, handle_raw, options=options) if is_raw else Worker(app, QUEUE, options=options)
-    begun, ended = time.process_time(), tally.done
+    started, on_done = time.process_time(), tally.done
 
     def done() -> None:
-        tally.more = {"us": (time.process_time() - begun) * 1e6 / count, "mib": _resident_mib()}
-        ended()
+        tally.more = {"us": (time.process_time() - started) * 1e6 / count, "mib": _resident_mib()}
+        on_done()
 
     tally.done = done
     await worker.run()

@@ -6,7 +6,7 @@ from saq import Job, Worker
 from saq.queue.redis import RedisQueue
 from saq.types import Context
 
-from peers.aio import Tally, arguments, send_bulk, send_each, together, work
+from peers.aio import Tally, arguments, concurrently, send_bulk, send_each, work
 
 SLOTS = 100
 
@@ -15,12 +15,12 @@ tally = Tally(count, stamps=role == "idle")
 
 
 async def handle(_: Context, *, payload: str) -> None:
-    """Count."""
-    tally.ran(payload)
+    """Record the call."""
+    tally.record(payload)
 
 
 async def main() -> None:
-    """Play the role."""
+    """Run the requested role."""
     pool = BlockingConnectionPool.from_url(url, max_connections=SLOTS + 20)
     queue = RedisQueue(Redis(connection_pool=pool), max_concurrent_ops=50)
     await queue.connect()
@@ -36,7 +36,7 @@ async def main() -> None:
         await queue.enqueue(Job("handle", kwargs={"payload": payload}, ttl=-1, timeout=0))
 
     if role == "bulk":
-        await send_bulk(count, together(send), send)
+        await send_bulk(count, concurrently(send), send)
     await send_each(role, count, send)
 
 

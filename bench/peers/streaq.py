@@ -14,12 +14,12 @@ tally = Tally(count, stamps=role == "idle")
 
 @worker.task(timeout=None, ttl=0, silent=True)
 async def handle(payload: str) -> None:
-    """Count."""
-    tally.ran(payload)
+    """Record the call."""
+    tally.record(payload)
 
 
 async def main() -> None:
-    """Play the role."""
+    """Run the requested role."""
     if role in ("work", "idle"):
 
         async def serve(_: Tally) -> None:

@@ -1,4 +1,4 @@
-"""What the handlers of all peers do: count, and measure how long a job was under way."""
+"""Job counting and latency measurement shared by the benchmark scripts."""
 
 import json
 import os
@@ -11,7 +11,7 @@ PAYLOAD = "x" * 64
 
 
 def stamp() -> str:
-    """Return a payload that says when it was made, by the clock that all processes of a machine share."""
+    """Return a payload containing the current time on the system-wide monotonic clock."""
     return str(time.monotonic_ns()).rjust(64, "0")
 
 
@@ -27,8 +27,8 @@ class Tally:
         self.seconds = 0.0
         self.more: dict[str, object] = {}
 
-    def ran(self, payload: str | bytes) -> None:
-        """Note one call."""
+    def record(self, payload: str | bytes) -> None:
+        """Record one handler call."""
         if self._stamps:
             self._ms.append((time.monotonic_ns() - int(payload)) / 1e6)
         if self._first is None:
@@ -38,23 +38,23 @@ class Tally:
             self.seconds = time.perf_counter() - self._first
             self.done()
 
-    def tell(self) -> None:
-        """Print what came out, when the last acknowledgements have had time to arrive, and end this process.
+    def report(self) -> None:
+        """Wait for the last acknowledgements, print the result and exit.
 
-        The first job waited for the sender's connection, so what it took does not count.
+        The first latency sample is dropped because it includes connection setup.
         """
         time.sleep(0.3)
-        say({"seconds": self.seconds, **({"ms": self._ms[1:]} if self._stamps else {}), **self.more})
+        exit_with({"seconds": self.seconds, **({"ms": self._ms[1:]} if self._stamps else {}), **self.more})
 
 
-def say(result: dict[str, object]) -> None:
-    """Print the result and end this process: some workers cannot be stopped from inside."""
+def exit_with(result: dict[str, object]) -> None:
+    """Print the result and exit immediately, because some workers have no API to stop them."""
     print(json.dumps(result), flush=True)
     os._exit(0)
 
 
 def ready() -> None:
-    """Tell the driver that jobs may be sent now."""
+    """Signal that the worker is ready for jobs."""
     print("ready", flush=True)
 
 
@@ -65,11 +65,11 @@ def arguments() -> tuple[str, str, int]:
 
 
 def send_all(role: str, count: int, send: Callable[[str], object]) -> None:
-    """Play `single` and `send` with a blocking client."""
-    send(stamp())  # the connection is made, and what is looked up once was looked up
-    begun = time.perf_counter()
+    """Run the `single` or `send` role with a synchronous client."""
+    send(stamp())  # warm up the connection
+    started = time.perf_counter()
     for _ in range(count):
         if role == "send":
             time.sleep(PAUSE_S)
         send(stamp() if role == "send" else PAYLOAD)
-    say({"seconds": time.perf_counter() - begun})
+    exit_with({"seconds": time.perf_counter() - started})

@@ -4,7 +4,7 @@ import uvloop
 from taskiq.api import run_receiver_task
 from taskiq_redis import RedisStreamBroker
 
-from peers.aio import Tally, arguments, send_bulk, send_each, together, work
+from peers.aio import Tally, arguments, concurrently, send_bulk, send_each, work
 
 SLOTS = 100
 
@@ -15,12 +15,12 @@ tally = Tally(count, stamps=role == "idle")
 
 @broker.task
 async def handle(payload: str) -> None:
-    """Count."""
-    tally.ran(payload)
+    """Record the call."""
+    tally.record(payload)
 
 
 async def main() -> None:
-    """Play the role."""
+    """Run the requested role."""
     if role in ("work", "idle"):
         broker.is_worker_process = True
 
@@ -32,7 +32,7 @@ async def main() -> None:
         await work(role, count, serve, tally)
     await broker.startup()
     if role == "bulk":
-        await send_bulk(count, together(handle.kiq), handle.kiq)
+        await send_bulk(count, concurrently(handle.kiq), handle.kiq)
     await send_each(role, count, handle.kiq)
 
 
