@@ -112,17 +112,14 @@ def check_max_attempts(max_attempts: int) -> int:
     return check_number("max_attempts", max_attempts, minimum=1, maximum=MAX_ATTEMPTS_LIMIT)
 
 
-def check_concurrency_limit(bound: str, of: str, most: int | None) -> bytes | int:
-    """Return how many jobs `of` a lane or queue may be in flight, 1 to `MAX_CONCURRENCY_LIMIT`, as it travels; None: no bound.
-
-    Raises `InvalidOptionError`, whose sentence says how to stop everything, which 0 may have been meant to do.
-    """
-    if most is None:
+def check_concurrency_limit(scope: str, limit: int | None) -> bytes | int:
+    """Validate and encode the concurrency limit of a lane or queue (the `scope`). None means no limit."""
+    if limit is None:
         return b""
-    if not _is_whole(most, 1, MAX_CONCURRENCY_LIMIT):
-        allowed = f"a whole number from 1 to {MAX_CONCURRENCY_LIMIT}, or None for no {bound}; to stop a {of}, pause it"
-        raise InvalidOptionError(f"the {bound} of a {of}", most, allowed)
-    return most
+    if not _is_whole(limit, 1, MAX_CONCURRENCY_LIMIT):
+        expected = f"None or an integer from 1 to {MAX_CONCURRENCY_LIMIT} (to stop a {scope}, pause it)"
+        raise InvalidOptionError(f"{scope} concurrency limit", limit, expected)
+    return limit
 
 
 def check_weight(weight: int | None) -> bytes | int:

@@ -1,4 +1,7 @@
-"""The moves of a job: for each one a typed handle (`<name>.py`) and its Lua body beside it (`<name>.lua`).
+"""Typed handles for the protocol's transitions, grouped by family.
 
-A handle does no I/O. It turns typed arguments into a `Call` and the reply of the server into an answer.
+A handle validates its arguments and returns a `Call`, which decodes the server's reply into a verdict. It does no I/O,
+so a `ValidationError` means that nothing was sent. Each module's scripts are in the matching directory of `../lua/`.
+
+Unless stated otherwise, batch sizes and limits range from 1 to 1000, and times are milliseconds on the server clock.
 """

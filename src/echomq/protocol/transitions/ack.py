@@ -1,12 +1,6 @@
-"""complete: the holder of a job reports that it is done (protocol 4.6).
+"""Transitions that acknowledge an attempt: complete, retry, release and delay.
 
-complete_many: many completions in one step, each judged on its own (ours, docs/wire.md).
-
-retry: the holder of a job reports that the attempt failed (protocol 4.7).
-
-release: the holder hands a job back, and the attempt is not spent (ours, docs/wire.md).
-
-delay: the holder postpones a job, which keeps its attempts (protocol 4.8).
+Each checks the fencing token. `Stale` means that the caller no longer holds the job and should discard its outcome.
 """
 
 from collections.abc import Callable, Sequence
@@ -47,7 +41,6 @@ __all__ = [
     "MAX_ERROR_BYTES",
     "RELEASE",
     "RETRY",
-    "_encode_result",
     "bury",
     "complete",
     "complete_many",
@@ -70,13 +63,16 @@ COMPLETE = Transition(
 def complete(
     keys: QueueKeys, job_id: JobId, token: Token, *, result: bytes | None = None, result_ttl_ms: int | None = None
 ) -> Call[Completed | Gone | Stale]:
-    """End a job: its row, its lease and everything that hangs on it are deleted, and a flow parent is told.
+    """Complete a job, deleting it and notifying its watchers and flow parent.
 
-    With a `result_ttl_ms` above 0 the result is kept that long for `get_result`; an empty result is kept as empty. A
-    flow parent is given the result, or the job's id when there is none or it is empty.
+    Safe to retry: the second call returns `Gone`.
 
-    On `Stale`, drop the result: another attempt decides. On `Gone`, the job was completed or removed. Safe to repeat:
-    the state is the same, and the second answer is `Gone`, which then means that the first call arrived.
+    Args:
+        keys: The queue's keys.
+        job_id: The job to complete.
+        token: The fencing token from the claim.
+        result: The job's result. If it is None or empty, a flow parent receives the job id instead.
+        result_ttl_ms: How long to store the result for `get_result`. None or 0 does not store it.
     """
     args: tuple[Arg, ...] = (job_id, check_token(token), keys.base)
     if result is not None or result_ttl_ms is not None:
@@ -85,7 +81,6 @@ def complete(
 
 
 def _encode_result(result: bytes | None, result_ttl_ms: int | None) -> tuple[Arg, Arg]:
-    """Return the TTL and the result as they travel, empty for None. Raises `ValidationError`."""
     return (
         b"" if result_ttl_ms is None else check_number("result_ttl_ms", result_ttl_ms),
         b"" if result is None else check_bytes("result", result),
@@ -113,10 +108,10 @@ COMPLETE_MANY = Transition(
     section="ours",
 )
 
-_NOTHING: Final[tuple[Arg, Arg]] = (b"", b"")
+_NO_RESULT: Final[tuple[Arg, Arg]] = (b"", b"")
 
-_Answer = Completed | Gone | Stale | Corrupt
-_ANSWERS: dict[object, Callable[[JobId], _Answer]] = {
+_CompleteVerdict = Completed | Gone | Stale | Corrupt
+_COMPLETE_VERDICTS: dict[object, Callable[[JobId], _CompleteVerdict]] = {
     b"completed": Completed,
     b"gone": Gone,
     b"stale": Stale,
@@ -125,63 +120,65 @@ _ANSWERS: dict[object, Callable[[JobId], _Answer]] = {
 
 
 def complete_many(keys: QueueKeys, items: Sequence[Completion]) -> Call[tuple[Completed | Gone | Stale | Corrupt, ...]]:
-    """End 1 to 1000 jobs. The answers stand in the order of the items, each as that of `complete`.
+    """Complete several jobs and return one verdict per item, in order.
 
-    `Corrupt` means that another program damaged the job's row, or a key of its group or flow parent: nothing changed for
-    it, `complete` says which key, and `remove` clears the job away. Safe to repeat: what was completed answers `Gone`
-    then.
+    A `Corrupt` job is left unchanged; calling `complete` on it raises an error that names the key. Safe to retry.
     """
     check_batch("completions", items)
-    jobs: list[JobId] = []
+    job_ids: list[JobId] = []
     args: list[Arg] = []
     for item in items:
         token, result, ttl_ms = item.token, item.result, item.result_ttl_ms
-        job = item.job_id if type(item.job_id) is JobId else JobId.parse(item.job_id)
-        if type(token) is not int or not 0 < token <= MAX_SAFE_INTEGER:  # as `check_token`, which says what is wrong
+        job_id = item.job_id if type(item.job_id) is JobId else JobId.parse(item.job_id)
+        if type(token) is not int or not 0 < token <= MAX_SAFE_INTEGER:  # inlined check_token, for speed
             token = check_token(token)
-        jobs.append(job)
-        kept = _NOTHING if result is None and ttl_ms is None else _encode_result(result, ttl_ms)
-        args += (job, token, *kept)
+        job_ids.append(job_id)
+        result_args = _NO_RESULT if result is None and ttl_ms is None else _encode_result(result, ttl_ms)
+        args += (job_id, token, *result_args)
     return Call(
         COMPLETE_MANY,
         (keys.active, keys.base),
         args,
-        partial(_decode_complete_many, keys.queue, tuple(jobs)),
+        partial(_decode_complete_many, keys.queue, tuple(job_ids)),
         keys.queue,
     )
 
 
-def _decode_complete_many(queue: str, jobs: tuple[JobId, ...], reply: Reply) -> tuple[_Answer, ...]:
-    if isinstance(reply, list) and len(reply) == len(jobs):
-        with suppress(KeyError, TypeError):  # an answer that it does not know, one that cannot be
-            return tuple([_ANSWERS[word](job) for job, word in zip(jobs, reply, strict=True)])
+def _decode_complete_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_CompleteVerdict, ...]:
+    if isinstance(reply, list) and len(reply) == len(job_ids):
+        with suppress(KeyError, TypeError):  # unknown or unhashable status
+            return tuple([_COMPLETE_VERDICTS[status](job_id) for job_id, status in zip(job_ids, reply, strict=True)])
     raise reply_error(COMPLETE_MANY, queue, reply)
 
 
 RETRY = Transition(
     name="retry",
     keys=("active", "schedule", "dead", "job"),
-    # `error` is a function of Lua, so the bound name is another.
+    # Named `reason` because `error` is a Lua builtin.
     args=("id", "token", "delay_ms", "max_attempts", "reason", "base"),
     idempotent=True,
     section="4.7",
 )
 
 MAX_ERROR_BYTES: Final = 16 * 1024
-"""The longest error text that is kept, in bytes of UTF-8. The rest is cut off."""
+"""Error messages are truncated to this many bytes of UTF-8."""
 
 
 def retry(
     keys: QueueKeys, job_id: JobId, token: Token, *, delay_ms: int, max_attempts: int, error: str
 ) -> Call[Scheduled | Dead | Stale]:
-    """Report a failed attempt: the job waits `delay_ms` for the next one, or dies when it has none left.
+    """Schedule a retry after a failed attempt, or dead-letter the job if it has no attempts left.
 
-    The cap is the row's own `max_attempts` when it has one, else the argument; 0 lets the job die at once in either
-    case. Attempts handed back by `release` do not count. The error is kept as text, cut to 16 KiB of UTF-8; what is no
-    text is refused with `InvalidOptionError`.
+    A missing job is reported as `Stale`. Safe to retry: the second call returns `Stale`, or delays the job again if it
+    has become ready in the meantime.
 
-    On `Stale`, do nothing: the job is gone or another attempt decides. Safe to repeat: the state is the same, and the
-    second answer is `Stale`, unless the job came back and waits ready by then, when this attempt ends it once more.
+    Args:
+        keys: The queue's keys.
+        job_id: The job that failed.
+        token: The fencing token from the claim.
+        delay_ms: Time until the next attempt.
+        max_attempts: The attempt limit, unless the job has its own. 0 always dead-letters the job.
+        error: The error message, truncated to 16 KiB.
     """
     args = (
         job_id,
@@ -191,20 +188,19 @@ def retry(
         truncate_utf8("error", error, MAX_ERROR_BYTES),
         keys.base,
     )
-    return Call(RETRY, _keys(keys, job_id), args, partial(_decode_retry, job_id), job_id)
+    return Call(RETRY, _retry_keys(keys, job_id), args, partial(_decode_retry, job_id), job_id)
 
 
 def bury(keys: QueueKeys, job_id: JobId, token: Token, *, error: str) -> Call[Dead | Gone | Stale]:
-    """Report a failed attempt that no other one may follow: the job is dead, whatever attempts it has left.
+    """Dead-letter a job even if it has attempts left.
 
-    It is `retry` with a cap of 0. On `Stale`, do nothing: another attempt decides, or this one was ended already. On
-    `Gone`, the job was completed or removed. Safe to repeat: the second answer is `Stale`.
+    Safe to retry: the second call returns `Stale`.
     """
     args = (job_id, check_token(token), 0, 0, truncate_utf8("error", error, MAX_ERROR_BYTES), keys.base)
-    return Call(RETRY, _keys(keys, job_id), args, partial(_burial, job_id), job_id)
+    return Call(RETRY, _retry_keys(keys, job_id), args, partial(_decode_bury, job_id), job_id)
 
 
-def _keys(keys: QueueKeys, job_id: JobId) -> tuple[bytes, ...]:
+def _retry_keys(keys: QueueKeys, job_id: JobId) -> tuple[bytes, ...]:
     return keys.active, keys.schedule, keys.dead, keys.job(job_id)
 
 
@@ -220,7 +216,7 @@ def _decode_retry(job_id: JobId, reply: Reply) -> Scheduled | Dead | Stale:
             raise reply_error(RETRY, job_id, reply)
 
 
-def _burial(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
+def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
     match reply:
         case b"dead":
             return Dead(job_id)
@@ -243,11 +239,10 @@ RELEASE = Transition(
 def release(
     keys: QueueKeys, job_id: JobId, token: Token, *, not_started: bool = False
 ) -> Call[Released | Stale | Gone]:
-    """Hand a leased job back: it is ready at once, in its own place, and the attempt does not count against its cap.
+    """Make an active job ready again without counting the attempt.
 
-    `not_started` says that nothing of the work was begun, which `revisit` tells later attempts.
-    On `Stale`, do nothing: the lease lapsed or another attempt decides. On `Gone`, the job was removed while it ran.
-    Safe to repeat: the second answer is `Stale`, which then means that the first call arrived.
+    Set `not_started` if the handler never ran; `get_attempt_info` reports this to later attempts. Safe to retry: the
+    second call returns `Stale`.
     """
     return Call(
         RELEASE,
@@ -290,13 +285,18 @@ def delay(
     uncounted: bool = False,
     unknown_deferrals: int | None = None,
 ) -> Call[Delayed | Gone | Stale]:
-    """Postpone the job that is held, by `delay_ms` from now or until `at_ms`, Unix ms: exactly one of the two.
+    """End an attempt and schedule the job to run again later.
 
-    The lease ends and the job waits in schedule. With `uncounted` this attempt does not count against its cap. `unknown_deferrals`
-    says that the caller does not know the job's task, and how often in a row that was so, this time included: `revisit`
-    tells the next attempt. On `Stale`, do nothing: another attempt decides. On `Gone`, the job was removed while it
-    ran. Safe to repeat: the second answer is `Stale`, unless the job came back and waits ready by then, when it is
-    postponed once more.
+    Safe to retry: the second call returns `Stale`, or delays the job again if it has become ready in the meantime.
+
+    Args:
+        keys: The queue's keys.
+        job_id: The job to delay.
+        token: The fencing token from the claim.
+        delay_ms: Time until the job is due. Pass either this or `at_ms`.
+        at_ms: Unix time at which the job is due.
+        uncounted: Exclude this attempt from the attempt limit.
+        unknown_deferrals: Consecutive deferrals because the task is unknown, including this one.
     """
     mode, value = check_due(delay_ms=delay_ms, at_ms=at_ms)
     args: tuple[Arg, ...] = (job_id, check_token(token), mode, value)
@@ -304,7 +304,7 @@ def delay(
         args = (
             *args,
             b"1" if uncounted else b"",
-            check_number("unknown", unknown_deferrals, minimum=1, maximum=MAX_ATTEMPTS_LIMIT),
+            check_number("unknown_deferrals", unknown_deferrals, minimum=1, maximum=MAX_ATTEMPTS_LIMIT),
         )
     elif uncounted:
         args = (*args, b"1")

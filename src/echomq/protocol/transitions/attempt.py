@@ -1,16 +1,6 @@
-"""extend: move a leased job's lease forward, if the caller still holds it (protocol 4.12).
+"""Transitions used during an attempt: lease renewal, checkpoints, progress and logs.
 
-extend_many: move the leases of many jobs forward, to one common deadline (protocol 4.12).
-
-begin: the last attempt of a job begins, and counts from here on (ours, docs/wire.md).
-
-revisit: what earlier attempts of jobs left for this one (ours, docs/wire.md).
-
-save_checkpoint: keep how far an attempt has come, for the next one (ours, docs/wire.md).
-
-update_progress: write a job's progress and tell whoever listens (protocol 4.13, 5.1).
-
-add_log: append a line to a job's log, and tell whoever listens (protocol 4.13).
+After `Stale` or `Gone`, the caller no longer holds the job and should stop it without acknowledging.
 """
 
 from collections.abc import Sequence
@@ -60,11 +50,7 @@ EXTEND = Transition(
 
 
 def extend(keys: QueueKeys, job_id: JobId, token: Token, *, lease_ms: int) -> Call[Extended | Gone | Stale]:
-    """Ask to keep the job that is held: its lease ends `lease_ms` from now, on the server's clock.
-
-    On `Stale`, stop at the next safe point and report nothing: the lease lapsed or another attempt runs. On `Gone`, the
-    job was removed while it ran. Safe to repeat.
-    """
+    """Renew a lease so that it expires `lease_ms` from now. Safe to retry."""
     args = (job_id, check_token(token), check_lease(lease_ms))
     return Call(EXTEND, (keys.active, keys.job(job_id)), args, partial(_decode_extend, job_id), job_id)
 
@@ -92,15 +78,11 @@ EXTEND_MANY = Transition(
 
 
 def extend_many(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> Call[NotExtended]:
-    """Ask to keep 1 to 1000 jobs: their leases end `lease_ms` from now, on the server's clock.
-
-    The answer names those that were not extended: stale, gone, not leased, or with a broken row. Stop these at the next
-    safe point and report nothing. Safe to repeat.
-    """
+    """Renew several leases and return the ids that could not be renewed. Safe to retry."""
     check_batch("jobs", jobs)
     args: list[Arg] = [keys.base, check_lease(lease_ms)]
-    for job, token in jobs:
-        args += (JobId.parse(job), check_token(token))
+    for job_id, token in jobs:
+        args += (JobId.parse(job_id), check_token(token))
     return Call(EXTEND_MANY, (keys.active,), args, partial(_decode_extend_many, keys.queue), keys.queue)
 
 
@@ -120,16 +102,16 @@ BEGIN = Transition(
 
 
 def mark_started(keys: QueueKeys, job_id: JobId, token: Token) -> Call[Updated | Gone | Stale]:
-    """Say that an attempt begins of which `revisit` told `lapsed`: should its lease lapse too, the job is dead.
+    """Record that a job's last attempt has started, so that a lease expiry now dead-letters it.
 
-    Until then a lapse spends no attempt, since what ended the worker was another job. On `Stale` and `Gone`, do not
-    begin: the job is not the caller's any more. Safe to repeat.
+    Call this just before running a job whose `AttemptInfo.expired_attempt` is set. Until then, a lease expiry is blamed
+    on another job and is not counted. Safe to retry.
     """
     args = (job_id, check_token(token))
-    return Call(BEGIN, (keys.active, keys.job(job_id)), args, partial(_decode_begin, job_id), job_id)
+    return Call(BEGIN, (keys.active, keys.job(job_id)), args, partial(_decode_mark_started, job_id), job_id)
 
 
-def _decode_begin(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
+def _decode_mark_started(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
     match reply:
         case [b"begun"]:
             return Updated(job_id)
@@ -143,39 +125,45 @@ def _decode_begin(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
 
 REVISIT = Transition(name="revisit", keys=("base",), args=(), more_args=("id",), idempotent=True, section="ours")
 
-_Answer = AttemptInfo | Gone | Corrupt
+_AttemptInfoVerdict = AttemptInfo | Gone | Corrupt
 
 
-def get_attempt_info(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[tuple[AttemptInfo | Gone | Corrupt, ...]]:
-    """Read of 1 to 1000 jobs what earlier attempts left: see `AttemptInfo`.
+def get_attempt_info(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[AttemptInfo | Gone | Corrupt, ...]]:
+    """Read the state that earlier attempts left behind. A first attempt (token 1) has none.
 
-    For whoever has claimed them: on a first attempt there is nothing to read, so ask for those with a token above 1.
-    The answers stand in the order of the jobs and may be fewer, at least one: behind 4 MiB of checkpoints the reply
-    ends; ask again for the rest. `Gone`: there is no such job. `Corrupt`: another program replaced its row. Changes
-    nothing, so it is safe to repeat.
+    Verdicts are in input order. The reply stops after 4 MiB of checkpoints, with at least one verdict; request the
+    remaining jobs again. Read-only.
     """
-    check_batch("jobs", jobs)
-    asked = tuple([JobId.parse(job) for job in jobs])
-    return Call(REVISIT, (keys.base,), asked, partial(_decode_revisit, keys.queue, asked), keys.queue)
+    check_batch("jobs", job_ids)
+    parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
+    return Call(
+        REVISIT, (keys.base,), parsed_ids, partial(_decode_get_attempt_info, keys.queue, parsed_ids), keys.queue
+    )
 
 
-def _decode_revisit(queue: str, jobs: tuple[JobId, ...], reply: Reply) -> tuple[_Answer, ...]:
+def _decode_get_attempt_info(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_AttemptInfoVerdict, ...]:
     with suppress(MalformedReplyError):
-        return decode_per_job(jobs, reply, _one)
+        return decode_per_job(job_ids, reply, _decode_attempt_entry)
     raise reply_error(REVISIT, queue, reply)
 
 
-def _one(job_id: JobId, said: Reply) -> _Answer:
-    match said:
+def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
+    match entry:
         case b"gone":
             return Gone(job_id)
         case b"broken":
             return Corrupt(job_id)
         case [unspent, checkpoint, cancel, unknown, lapsed, unbegun]:
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
-            kept = None if checkpoint is None else decode_bytes(checkpoint)
+            checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
-                job_id, decode_int(unspent), kept, reason, decode_int(unknown), decode_int(lapsed), decode_int(unbegun)
+                job_id,
+                decode_int(unspent),
+                checkpoint_data,
+                reason,
+                decode_int(unknown),
+                decode_int(lapsed),
+                decode_int(unbegun),
             )
         case _:
             raise MalformedReplyError
@@ -191,11 +179,9 @@ SAVE_CHECKPOINT = Transition(
 
 
 def save_checkpoint(keys: QueueKeys, job_id: JobId, token: Token, checkpoint: bytes) -> Call[Updated | Gone | Stale]:
-    """Keep up to 64 KiB in the job's row in place of what was kept before; a later attempt gets it by `revisit`.
+    """Replace the job's checkpoint (at most 64 KiB), which later attempts read with `get_attempt_info`.
 
-    It stays over retries, hand-backs, lapses and death, and goes with the row. On `Stale`, stop: this attempt was
-    ended, or another one runs. On `Gone`, the job was completed or removed. Raises `PayloadTooLargeError`. A server that has
-    reached its memory limit refuses it. Safe to repeat.
+    The checkpoint lasts until the job is deleted. Fails if the server is at `maxmemory`. Safe to retry.
     """
     args = (job_id, check_token(token), check_checkpoint(checkpoint))
     return Call(
@@ -232,11 +218,9 @@ UPDATE_PROGRESS = Transition(
 def update_progress(
     keys: QueueKeys, job_id: JobId, progress: bytes, *, token: Token | None = None
 ) -> Call[Updated | Gone | Stale]:
-    """Write a job's progress, text as UTF-8 of at most 4 KiB, and publish it on the queue's channel as an event.
+    """Store a job's progress (at most 4 KiB) and publish it as an event.
 
-    The event is sent at most once: a server that does not let this user publish writes the progress all the same.
-    Whoever runs the job gives the token, and on `Stale` stops: another attempt runs. Without one, whoever asks may. On
-    `Gone`, there is no such job. Safe to repeat, though listeners hear it again.
+    Workers should pass `token`; without it the write is not fenced. Safe to retry, but the event is published again.
     """
     args: tuple[Arg, ...] = (check_progress(progress), job_id, keys.base)
     if token is not None:
@@ -269,11 +253,10 @@ ADD_LOG = Transition(
 def add_log(
     keys: QueueKeys, job_id: JobId, line: bytes, *, keep: int | None = 1000, token: Token | None = None
 ) -> Call[Logged | Gone | Stale]:
-    """Append a line to a job's log, of which the last `keep` lines are kept; None keeps all, without a bound.
+    """Append a line to a job's log and publish it as an event.
 
-    Whoever runs the job gives the token, and on `Stale` stops: another attempt runs. Without one, whoever asks may. On
-    `Gone`, there is no such job. The log is deleted with the job. The line is published on the queue's events channel,
-    one of more than 4096 bytes as an event without it. Not safe to repeat: the line would stand there twice.
+    The log keeps the last `keep` lines, or all of them if None. Workers should pass `token`; without it the write is
+    not fenced. Not safe to retry: the line would be appended twice.
     """
     args: tuple[Arg, ...] = (
         check_bytes("line", line),

@@ -1,16 +1,7 @@
-"""claim: lease the oldest ready job of the flat set (protocol 4.4, three-key edition).
+"""Transitions that lease jobs. Workers use `take`; see docs/protocol/claiming.md.
 
-claim_many: lease the oldest ready jobs of the flat set on one common deadline (ours, docs/wire.md).
-
-gclaim: lease the oldest job of the lane whose turn it is (protocol 4.16.2).
-
-gwclaim: lease as many jobs of the lane whose turn it is as its weight says (protocol 4.16.3).
-
-gbclaim: lease all jobs of the lane whose turn it is, up to a cap (protocol 4.16.4).
-
-take: lease jobs for a worker's free slots, lanes and flat set in turn (ours, docs/wire.md).
-
-wake: a worker that parks no more passes on the wake-up it may have got (ours, docs/wire.md).
+The caller must acknowledge each job or renew its lease within `lease_ms`. If the reply to a claim is lost, its jobs
+stay leased until they are reaped.
 """
 
 from contextlib import suppress
@@ -66,11 +57,10 @@ CLAIM = Transition(
 
 
 def claim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty]:
-    """Take the oldest ready job for `lease_ms`, counted by the server. Ask `is_paused` first: this does not.
+    """Lease the oldest job in the flat set.
 
-    On `Claimed`, run the job and settle it with the token before the lease ends, or extend it. `Empty` means that
-    nothing is ready. Raises `WrongTypeError` when the oldest row is no hash: nothing was taken, and `remove` clears it away.
-    Not safe to repeat: when the answer was lost, a job may be leased to nobody; it comes back when its lease ends.
+    This ignores a queue pause, so call `is_paused` first. If the oldest row is corrupt, the call raises
+    `WrongTypeError` and claims nothing. Not safe to retry.
     """
     return Call(
         CLAIM,
@@ -83,8 +73,8 @@ def claim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty]:
 
 def _decode_claim(queue: str, reply: Reply) -> Claimed | Empty:
     match reply:
-        case [bytes(job), (bytes() | None) as payload, int(token)]:
-            return Claimed(JobId.from_server(job), payload, Token(token))
+        case [bytes(job_id), (bytes() | None) as payload, int(token)]:
+            return Claimed(JobId.from_server(job_id), payload, Token(token))
         case []:
             return Empty()
         case _:
@@ -101,13 +91,7 @@ CLAIM_MANY = Transition(
 
 
 def claim_many(keys: QueueKeys, *, lease_ms: int, size: int) -> Call[ClaimedMany | Paused]:
-    """Take up to `size` of the oldest ready jobs, 1 to 1000, for `lease_ms` counted by the server.
-
-    On `ClaimedMany`, run each job and settle it with its token before the lease ends, or extend it; there may be none,
-    and `left` says how many more are ready. `broken` are ids whose row is no hash: they lie in dead. On `Paused`,
-    nothing was touched: ask again later. Not safe to repeat: when the answer was lost, jobs may be leased to nobody;
-    they come back when their lease ends.
-    """
+    """Lease up to `size` of the oldest jobs in the flat set. Not safe to retry."""
     return Call(
         CLAIM_MANY,
         (keys.pending, keys.active, keys.meta, keys.dead, keys.base),
@@ -120,8 +104,8 @@ def claim_many(keys: QueueKeys, *, lease_ms: int, size: int) -> Call[ClaimedMany
 def _decode_claim_many(queue: str, reply: Reply) -> ClaimedMany | Paused:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"claimed" | b"empty", int(left), broken, list(jobs)]:
-                return ClaimedMany(tuple([_claimed(job) for job in jobs]), left, decode_job_ids(broken))
+            case [b"claimed" | b"empty", int(remaining), corrupt, list(jobs)]:
+                return ClaimedMany(tuple([_decode_flat_claim(job) for job in jobs]), remaining, decode_job_ids(corrupt))
             case [b"paused"]:
                 return Paused()
             case _:
@@ -129,10 +113,10 @@ def _decode_claim_many(queue: str, reply: Reply) -> ClaimedMany | Paused:
     raise reply_error(CLAIM_MANY, queue, reply)
 
 
-def _claimed(reply: Reply) -> Claimed:
+def _decode_flat_claim(reply: Reply) -> Claimed:
     match reply:
-        case [job, (bytes() | None) as payload, token]:
-            return Claimed(decode_job_id(job), payload, Token(decode_int(token)))
+        case [job_id, (bytes() | None) as payload, token]:
+            return Claimed(decode_job_id(job_id), payload, Token(decode_int(token)))
         case _:
             raise MalformedReplyError
 
@@ -148,12 +132,7 @@ GCLAIM = Transition(
 
 
 def gclaim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty | Paused]:
-    """Take the oldest job of the next lane for `lease_ms`, counted by the server. The flat set is not looked at.
-
-    On `Claimed`, run the job and settle it with the token before the lease ends, or extend it. `Empty` means that no
-    lane can be served; on `Paused`, nothing was touched: ask again later. Not safe to repeat: when the answer was lost,
-    a job may be leased to nobody; it comes back when its lease ends.
-    """
+    """Lease the oldest job of the next lane, ignoring the flat set. Not safe to retry."""
     return Call(
         GCLAIM,
         (keys.ring, keys.active, keys.meta),
@@ -187,13 +166,7 @@ GWCLAIM = Transition(
 
 
 def gwclaim(keys: QueueKeys, *, lease_ms: int) -> Call[tuple[Claimed, ...] | Paused]:
-    """Take the oldest jobs of the next lane, as many as its weight (1 without one) and its limit allow.
-
-    All have one lease of `lease_ms`, counted by the server: run each job and settle it with its token before the lease
-    ends, or extend it. An empty tuple means that no lane can be served; on `Paused`, nothing was touched: ask again
-    later. The flat set is not looked at. Not safe to repeat: when the answer was lost, jobs may be leased to nobody;
-    they come back when their lease ends.
-    """
+    """Lease as many jobs from the next lane as its weight and limit allow. Not safe to retry."""
     return Call(
         GWCLAIM,
         (keys.ring, keys.active, keys.meta),
@@ -222,17 +195,11 @@ GBCLAIM = Transition(
 
 
 def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Claimed, ...] | Paused]:
-    """Take the oldest jobs of the next lane, up to `size` of them, 1 to 1000, and as many as its limit allows.
-
-    All have one lease of `lease_ms`, counted by the server: run each job and settle it with its token before the lease
-    ends, or extend it. An empty tuple means that no lane can be served; on `Paused`, nothing was touched: ask again
-    later. The flat set is not looked at. Not safe to repeat: when the answer was lost, jobs may be leased to nobody;
-    they come back when their lease ends.
-    """
+    """Lease up to `size` jobs from the next lane, within its limit. Not safe to retry."""
     return Call(
         GBCLAIM,
         (keys.ring, keys.active, keys.meta),
-        (keys.base, check_lease(lease_ms), check_number("cap", size, minimum=1, maximum=MAX_BATCH_SIZE)),
+        (keys.base, check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
         partial(_decode_gbclaim, keys.queue),
         keys.queue,
     )
@@ -255,10 +222,10 @@ TAKE = Transition(
 )
 
 TAKE_BLOCKING = replace(TAKE, args=(*TAKE.args, "block", "block_ms"), optional_args=0, blocking=True)
-"""EMQ.TAKE … BLOCK, which is the module's alone."""
+"""`EMQ.TAKE ... BLOCK`. It has no script, because scripts cannot block."""
 
 MAX_PARK_MS: Final = 3_600_000
-"""The longest that a worker may offer to park: an hour, in ms."""
+"""The longest a worker may park: one hour."""
 
 
 def take(
@@ -270,21 +237,22 @@ def take(
     watcher: str | None = None,
     park_ms: int = 1000,
 ) -> Call[Taken | Paused]:
-    """Take up to `size` jobs, 1 to 1000, for `lease_ms` counted by the server: lanes and flat set in turn.
+    """Lease jobs from the lanes and the flat set by weighted round-robin.
 
-    `wakeups` is the text of the token that woke the caller, ``b"beat"`` if it was parked and nobody woke it, else empty:
-    what the token is worth beyond the jobs of the answer is handed on to another parked worker. `watcher` names the
-    caller: the one that is told a shorter `wait_ms` than it offered looks after what is due then, and every other may
-    park for `park_ms`, 1 to 3600000. Without a name nobody is told to.
+    Not safe to retry.
 
-    On `Taken`, run each job and settle it with its token before the lease ends, or extend it; there may be none.
-    `more` says to take again as soon as there is room; `due`, to promote and reap; else the caller may park for
-    `wait_ms`. A caller that does not park after all says so with `wake`. `broken` are ids that lie in dead. On
-    `Paused`, nothing was touched: ask again later. Not safe to repeat: when the answer was lost, jobs may be leased to
-    nobody; they come back when their lease ends.
+    Args:
+        keys: The queue's keys.
+        lease_ms: Lease duration.
+        size: Maximum number of jobs.
+        wakeups: The wake-up token the caller received, `b"beat"` if its wait timed out, or empty. Unused wake-ups are
+            forwarded to other workers.
+        watcher: A unique name for the caller. Among named callers, only one gets a shorter `wait_ms` to cover the next
+            due time. Call `wake` to give up that role.
+        park_ms: The longest the caller is willing to wait when there are no jobs.
     """
-    args = _args(lease_ms, size, wakeups, watcher, park_ms)
-    return Call(TAKE, _lists(keys), args, partial(_decode_take, keys.queue), keys.queue)
+    args = _take_args(lease_ms, size, wakeups, watcher, park_ms)
+    return Call(TAKE, _take_keys(keys), args, partial(_decode_take, keys.queue), keys.queue)
 
 
 def take_blocking(
@@ -297,70 +265,67 @@ def take_blocking(
     park_ms: int = 1000,
     block_ms: int,
 ) -> Call[LongPollResult]:
-    """Take as `take` does, and where that finds nothing wait on the server for `block_ms`, 1 to 3600000, at most.
+    """Like `take`, but block on the server for up to `block_ms` if there are no jobs.
 
-    It is answered as soon as there is something for it, when the wait is over, at the instant that it should watch for,
-    and at once when it begins to watch for one: so the caller always knows it. Tokens that come meanwhile are taken off
-    and used up by the server. Only a server with the module can do it, over a connection of its own. Not safe to
-    repeat, as `take`: jobs may be leased to nobody when the answer was lost.
+    Also returns when the caller becomes the watcher, and at the time it watches for. The server consumes wake-up tokens
+    on the caller's behalf. Requires the native module and a dedicated connection. Not safe to retry.
     """
     wait = (b"BLOCK", check_number("block_ms", block_ms, minimum=1, maximum=MAX_PARK_MS))
-    args = (*_args(lease_ms, size, wakeups, watcher, park_ms), *wait)
-    return Call(TAKE_BLOCKING, _lists(keys), args, partial(_awaited, keys.queue), keys.queue)
+    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), *wait)
+    return Call(TAKE_BLOCKING, _take_keys(keys), args, partial(_decode_take_blocking, keys.queue), keys.queue)
 
 
-def _lists(keys: QueueKeys) -> tuple[bytes, ...]:
+def _take_keys(keys: QueueKeys) -> tuple[bytes, ...]:
     return (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
 
 
-def _args(lease_ms: int, size: int, wakeups: bytes, watcher: str | None, park_ms: int) -> tuple[Arg, ...]:
+def _take_args(lease_ms: int, size: int, wakeups: bytes, watcher: str | None, park_ms: int) -> tuple[Arg, ...]:
     return (
         check_lease(lease_ms),
         check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE),
-        _check_worth(wakeups),
+        _check_wakeups(wakeups),
         check_watcher(watcher),
         check_number("park_ms", park_ms, minimum=1, maximum=MAX_PARK_MS),
     )
 
 
-def _check_worth(wakeups: bytes) -> bytes:
+def _check_wakeups(wakeups: bytes) -> bytes:
     if not isinstance(wakeups, bytes):
-        raise InvalidOptionError("worth", wakeups, "the bytes of a token, b'beat', or empty")
+        raise InvalidOptionError("wakeups", wakeups, "a wake-up token, b'beat' or b''")
     return wakeups
 
 
 def _decode_take(queue: str, reply: Reply) -> Taken | Paused:
     with suppress(MalformedReplyError):
-        return _taken(reply)
+        return _decode_take_fields(reply)
     raise reply_error(TAKE, queue, reply)
 
 
-def _awaited(queue: str, reply: Reply) -> LongPollResult:
+def _decode_take_blocking(queue: str, reply: Reply) -> LongPollResult:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"empty", 0, 0, 0, [], [], int(ms)]:
-                return LongPollResult(
-                    None, ms
-                )  # else what found nothing names a time to wait, or says that something is due
-            case [*told, int(ms)]:
-                return LongPollResult(_taken(told), max(0, ms), can_block=ms >= 0)
+            case [b"empty", 0, 0, 0, [], [], int(waited_ms)]:
+                # A timeout: a take that ran and found nothing would have set `due` or `wait_ms`.
+                return LongPollResult(None, waited_ms)
+            case [*fields, int(waited_ms)]:
+                return LongPollResult(_decode_take_fields(fields), max(0, waited_ms), can_block=waited_ms >= 0)
             case ErrorReply(code="UNBLOCKED"):
-                return LongPollResult(None, 0)  # by an operator, or by a failover
+                return LongPollResult(None, 0)  # CLIENT UNBLOCK or a failover
             case _:
                 pass
     raise reply_error(TAKE_BLOCKING, queue, reply)
 
 
-def _taken(reply: Reply) -> Taken | Paused:
+def _decode_take_fields(reply: Reply) -> Taken | Paused:
     match reply:
-        case [b"taken" | b"empty" | b"full" as word, 0 | 1 as more, 0 | 1 as due, wait, broken, list(jobs)]:
+        case [b"taken" | b"empty" | b"full" as status, 0 | 1 as more, 0 | 1 as due, wait, corrupt, list(jobs)]:
             return Taken(
                 decode_claims(jobs),
                 more=more == 1,
-                full=word == b"full",
+                full=status == b"full",
                 due=due == 1,
                 wait_ms=decode_int(wait),
-                corrupt=decode_job_ids(broken),
+                corrupt=decode_job_ids(corrupt),
             )
         case [b"paused"]:
             return Paused()
@@ -379,16 +344,14 @@ WAKE = Transition(
 
 
 def wake(keys: QueueKeys, *, wakeups: int, watcher: str | None = None) -> Call[bool]:
-    """Say that this caller parks no more, and wake another parked one for it, worth 1 to 1000 wake-ups.
+    """Pass wake-ups and the watcher role on to another worker when the caller stops waiting.
 
-    True: one was left. False: nothing can be served, or one lies there already. If the caller watched for what is due
-    under the name `watcher`, somebody else does from now on. For whoever stops while a wake-up may be on its way to it.
-    Safe to repeat: at most one wake-up is left.
+    The verdict is True if a token was pushed, and False if one is already queued or there is no work. Safe to retry.
     """
     return Call(
         WAKE,
         (keys.wake, keys.ring, keys.pending, keys.base),
-        (check_number("worth", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_watcher(watcher)),
+        (check_number("wakeups", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_watcher(watcher)),
         partial(_decode_wake, keys.queue),
         keys.queue,
     )

@@ -1,10 +1,7 @@
-"""enqueue: admit one job that is ready to run (protocol 4.1).
+"""Transitions that create jobs.
 
-enqueue_many: admit many jobs that are ready to run, all in one step (ours, docs/wire.md).
-
-genqueue: admit one job that is ready to run into a lane (protocol 4.16.1).
-
-schedule: admit one job that becomes ready at an instant (protocol 4.2).
+Enqueuing an existing id changes nothing and returns `Duplicate`. Once a job has completed, its id can be enqueued
+again. `max_attempts` sets the job's own attempt limit; None leaves it to the worker.
 """
 
 from collections.abc import Sequence
@@ -44,12 +41,7 @@ ENQUEUE = Transition(
 def enqueue(
     keys: QueueKeys, job_id: JobId, payload: bytes, *, max_attempts: int | None = None
 ) -> Call[Enqueued | Duplicate]:
-    """Admit a job: gate its kind, refuse a duplicate, write its row, insert it into pending. All four or none.
-
-    A parked worker is woken. `Duplicate` is a success for whoever repeats a call: a job of this id exists, and nothing
-    changed. `max_attempts` is a cap of the job's own (our field); None leaves it to the worker. Safe to repeat until
-    the job has completed: its row is the memory.
-    """
+    """Add a job to the flat set and wake a worker. Safe to retry until the job completes."""
     args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload))
     if max_attempts is not None:
         args = (*args, check_max_attempts(max_attempts))
@@ -75,54 +67,57 @@ ENQUEUE_MANY = Transition(
 
 
 def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued | Duplicate, ...]]:
-    """Admit 1 to 1000 jobs. The answers stand in the order of the jobs; all that are new are admitted, or none is.
+    """Add several jobs atomically and return one verdict per job, in order.
 
-    `Duplicate` is a success for whoever repeats a call: a job of this id exists, or stands earlier in the batch, and
-    nothing changed for it. Parked workers are woken, as many as can be of use. Raises `InvalidIdError` or `InvalidNameError`
-    before anything is sent; `IdNamespaceError` or `WrongTypeError` for the whole batch, naming the job or the key at fault. Safe
-    to repeat until a job has completed: its row is the memory.
+    An id that appears twice is a `Duplicate` the second time. An invalid id or corrupt key rejects the whole batch.
+    Safe to retry until one of the jobs completes.
     """
     check_batch("jobs", jobs)
-    ids = tuple([JobId.parse(new.job_id) for new in jobs])
+    ids = tuple([JobId.parse(new_job.job_id) for new_job in jobs])
     args: list[Arg] = []
-    for job, new in zip(ids, jobs, strict=True):
-        cap = b"" if new.max_attempts is None else check_max_attempts(new.max_attempts)
-        group = b"" if new.lane is None else check_lane(new.lane)
-        args += (job, check_bytes("payload", new.payload), cap, group)
+    for job_id, new_job in zip(ids, jobs, strict=True):
+        attempt_limit = b"" if new_job.max_attempts is None else check_max_attempts(new_job.max_attempts)
+        group = b"" if new_job.lane is None else check_lane(new_job.lane)
+        args += (job_id, check_bytes("payload", new_job.payload), attempt_limit, group)
     return Call(
         ENQUEUE_MANY, (keys.pending, keys.base), args, partial(_decode_enqueue_many, keys.queue, ids), keys.queue
     )
 
 
 def enqueue_uniform(
-    keys: QueueKeys, jobs: Sequence[JobId], payloads: Sequence[bytes], *, max_attempts: int | None, lane: str | None
+    keys: QueueKeys, job_ids: Sequence[JobId], payloads: Sequence[bytes], *, max_attempts: int | None, lane: str | None
 ) -> Call[tuple[Enqueued | Duplicate, ...]]:
-    """As `enqueue_many` of jobs that have cap and lane in common, for as many ids as payloads."""
-    check_batch("jobs", jobs)
+    """Faster `enqueue_many` for jobs that share a lane and attempt limit. Safe to retry until one completes."""
+    check_batch("jobs", job_ids)
     if {*map(type, payloads)} != {bytes}:
         for payload in payloads:
             check_bytes("payload", payload)
-    args = [b""] * (len(ENQUEUE_MANY.more_args) * len(jobs))
-    args[0::4] = jobs
+    args = [b""] * (len(ENQUEUE_MANY.more_args) * len(job_ids))
+    args[0::4] = job_ids
     args[1::4] = payloads
     if max_attempts is not None:
-        args[2::4] = [b"%d" % check_max_attempts(max_attempts)] * len(jobs)
+        args[2::4] = [b"%d" % check_max_attempts(max_attempts)] * len(job_ids)
     if lane is not None:
-        args[3::4] = [check_lane(lane)] * len(jobs)
+        args[3::4] = [check_lane(lane)] * len(job_ids)
     return Call(
         ENQUEUE_MANY,
         (keys.pending, keys.base),
         args,
-        partial(_decode_enqueue_many, keys.queue, tuple(jobs)),
+        partial(_decode_enqueue_many, keys.queue, tuple(job_ids)),
         keys.queue,
     )
 
 
-def _decode_enqueue_many(queue: str, jobs: tuple[JobId, ...], reply: Reply) -> tuple[Enqueued | Duplicate, ...]:
-    if reply == [1] * len(jobs):
-        return tuple([Enqueued(job) for job in jobs])
-    if isinstance(reply, list) and len(reply) == len(jobs) and all(word in (0, 1) for word in reply):
-        return tuple([Enqueued(job) if word == 1 else Duplicate(job) for job, word in zip(jobs, reply, strict=True)])
+def _decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[Enqueued | Duplicate, ...]:
+    if reply == [1] * len(job_ids):
+        return tuple([Enqueued(job_id) for job_id in job_ids])
+    if isinstance(reply, list) and len(reply) == len(job_ids) and all(status in (0, 1) for status in reply):
+        return tuple(
+            [
+                Enqueued(job_id) if status == 1 else Duplicate(job_id)
+                for job_id, status in zip(job_ids, reply, strict=True)
+            ]
+        )
     raise reply_error(ENQUEUE_MANY, queue, reply)
 
 
@@ -140,11 +135,7 @@ GENQUEUE = Transition(
 def genqueue(
     keys: QueueKeys, job_id: JobId, payload: bytes, *, lane: str, max_attempts: int | None = None
 ) -> Call[Enqueued | Duplicate]:
-    """Admit a job into a lane: as `enqueue`, and a parked worker is woken if the lane can be served.
-
-    `Duplicate` is a success for whoever repeats a call: a job of this id exists, in whatever lane, and nothing changed.
-    Raises `InvalidNameError` for a name that is none, before anything is sent. Safe to repeat until the job has completed.
-    """
+    """Add a job to a lane, and wake a worker if the lane is serviceable. Safe to retry until the job completes."""
     args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), check_lane(lane))
     if max_attempts is not None:
         args = (*args, check_max_attempts(max_attempts))
@@ -196,13 +187,8 @@ def enqueue_at(
     lane: str | None = None,
     max_attempts: int | None = None,
 ) -> Call[Scheduled | Duplicate]:
-    """Admit a job for the instant `at_ms`, Unix ms of the server's clock. An instant in the past is due at once.
-
-    Then it is ready in its lane, or in the flat set without one. A parked worker is woken if no job is due earlier.
-    `Duplicate` is a success for whoever repeats a call: a job of this id exists, and nothing changed. `max_attempts`
-    is a cap of the job's own (our field); None leaves it to the worker. Safe to repeat until the job has completed.
-    """
-    return _admit(keys, job_id, payload, check_due(delay_ms=None, at_ms=at_ms), lane, max_attempts)
+    """Add a job that becomes ready at the Unix time `at_ms`. Safe to retry until the job completes."""
+    return _schedule(keys, job_id, payload, check_due(delay_ms=None, at_ms=at_ms), lane, max_attempts)
 
 
 def enqueue_in(
@@ -214,19 +200,19 @@ def enqueue_in(
     lane: str | None = None,
     max_attempts: int | None = None,
 ) -> Call[Scheduled | Duplicate]:
-    """Admit a job that becomes ready `delay_ms` from now, counted by the server. Else as `enqueue_at`."""
-    return _admit(keys, job_id, payload, check_due(delay_ms=delay_ms, at_ms=None), lane, max_attempts)
+    """Add a job that becomes ready after `delay_ms`. Safe to retry until the job completes."""
+    return _schedule(keys, job_id, payload, check_due(delay_ms=delay_ms, at_ms=None), lane, max_attempts)
 
 
-def _admit(
+def _schedule(
     keys: QueueKeys, job_id: JobId, payload: bytes, due: tuple[bytes, int], lane: str | None, max_attempts: int | None
 ) -> Call[Scheduled | Duplicate]:
     args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), *due)
-    cap: Arg = b"" if max_attempts is None else check_max_attempts(max_attempts)
+    attempt_limit: Arg = b"" if max_attempts is None else check_max_attempts(max_attempts)
     if lane is not None:
-        args = (*args, cap, check_lane(lane))
+        args = (*args, attempt_limit, check_lane(lane))
     elif max_attempts is not None:
-        args = (*args, cap)
+        args = (*args, attempt_limit)
     return Call(SCHEDULE, (keys.job(job_id), keys.schedule, keys.wake), args, partial(_decode_schedule, job_id), job_id)
 
 

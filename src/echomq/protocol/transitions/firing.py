@@ -1,11 +1,4 @@
-"""due_schedules: which schedules are due, with what decides about their ticks (ours, docs/wire.md).
-
-fire_schedule: insert what is due of a schedule, and let it go on, in one step (ours, docs/wire.md).
-
-run_schedule: insert an occurrence of a schedule now, whatever its ticks are (ours, docs/wire.md).
-
-fire_repeats: insert what is due of the repeatables of other speakers (ours, docs/wire.md; protocol 4.18.5).
-"""
+"""Transitions that turn due schedules into jobs. See docs/protocol/schedules.md."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -51,6 +44,8 @@ __all__ = [
     "run_schedule",
 ]
 
+_TRIGGER_FIELD_COUNT = 6
+
 
 DUE_SCHEDULES = Transition(
     name="due_schedules",
@@ -63,15 +58,13 @@ DUE_SCHEDULES = Transition(
 
 
 def due_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor | None = None) -> Call[DueSchedules]:
-    """Read up to `limit` schedules that are due, 1 to 1000, the longest due first, with all that their ticks hang on.
+    """List the schedules that are due, most overdue first.
 
-    With `after` they are those strictly after this place, for a caller that leaves the ones before it to others.
-
-    It also counts the repeatables of other speakers that are due: `fire_repeats` fires them. What is broken is set
-    aside, named here once, and told by `list_schedules`; declare it again, or remove it. Safe to repeat.
+    Use `after` to skip schedules that the caller leaves to other workers. Corrupt schedules are disabled and reported
+    once. Safe to retry.
     """
-    place = () if after is None else (after.score, after.name)
-    args = (check_limit(limit), *place)
+    cursor = () if after is None else (after.score, after.name)
+    args = (check_limit(limit), *cursor)
     return Call(
         DUE_SCHEDULES, (keys.schedules, keys.repeat), args, partial(_decode_due_schedules, keys.queue), keys.queue
     )
@@ -80,14 +73,14 @@ def due_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor | 
 def _decode_due_schedules(queue: str, reply: Reply) -> DueSchedules:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"due", now, next_at, list(due), list(broken), int(repeats)]:
-                read = [_due(told) for told in due]
+            case [b"due", now, next_at, list(due), list(corrupt), int(repeats)]:
+                decoded = [_decode_due_entry(entry) for entry in due]
                 return DueSchedules(
                     decode_int(now),
-                    tuple([one for one in read if isinstance(one, DueSchedule)]),
+                    tuple([item for item in decoded if isinstance(item, DueSchedule)]),
                     decode_next_run(next_at),
-                    tuple([_name(name) for name in broken]),
-                    tuple([one for one in read if not isinstance(one, DueSchedule)]),
+                    tuple([_decode_name(name) for name in corrupt]),
+                    tuple([item for item in decoded if not isinstance(item, DueSchedule)]),
                     repeats,
                 )
             case _:
@@ -95,29 +88,31 @@ def _decode_due_schedules(queue: str, reply: Reply) -> DueSchedules:
     raise reply_error(DUE_SCHEDULES, queue, reply)
 
 
-def _due(told: Reply) -> DueSchedule | tuple[str, str]:
-    match told:
-        case [name, score, *timing, word, grace, most] if len(timing) == _TIMING_FIELDS:
+def _decode_due_entry(entry: Reply) -> DueSchedule | tuple[str, str]:
+    match entry:
+        case [name, score, *trigger_fields, mode, grace, max_catch_up] if len(trigger_fields) == _TRIGGER_FIELD_COUNT:
             due_at = decode_next_run(score)
             if due_at is None:
                 raise MalformedReplyError
             try:
-                missed = MisfirePolicy(MisfireMode(decode_bytes(word).decode()), decode_int(grace), decode_int(most))
-                return DueSchedule(
-                    _name(name), due_at, decode_trigger(*[decode_bytes(part) for part in timing]), missed
+                misfire = MisfirePolicy(
+                    MisfireMode(decode_bytes(mode).decode()), decode_int(grace), decode_int(max_catch_up)
                 )
-            except ValidationError as error:  # a text or a zone that is of a newer edition, or of another machine
-                return _name(name), str(error)
+                return DueSchedule(
+                    _decode_name(name),
+                    due_at,
+                    decode_trigger(*[decode_bytes(part) for part in trigger_fields]),
+                    misfire,
+                )
+            except ValidationError as error:  # a cron syntax or time zone that this host does not support
+                return _decode_name(name), str(error)
             except ValueError:
                 raise MalformedReplyError from None
         case _:
             raise MalformedReplyError
 
 
-_TIMING_FIELDS = 6
-
-
-def _name(name: Reply) -> str:
+def _decode_name(name: Reply) -> str:
     return decode_bytes(name).decode("utf-8", "replace")
 
 
@@ -134,16 +129,20 @@ FIRE_SCHEDULE = Transition(
 def fire_schedule(
     keys: QueueKeys, name: str, *, due_ms: int, jobs: Sequence[JobId], plan: FiringPlan | None = None
 ) -> Call[ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone]:
-    """Insert the occurrences of a schedule whose next run is still `due_ms`, at most 1000, and move it on.
+    """Enqueue a schedule's due occurrences and advance it, atomically.
 
-    `jobs` are new ids, one for each tick to be fired. Of a period the script knows the ticks: with too few ids those
-    that are left stay due. A cron text needs its `plan`, with as many ids as ticks. `ScheduleMoved` means that another
-    worker was quicker, or that the schedule was changed: ask `due_schedules` again. Whatever becomes of an occurrence,
-    the schedule goes on. Raises `InvalidNameError`, and `InvalidOptionError` for ids that do not fit the plan. Safe to repeat.
+    Safe to retry: the second call returns `ScheduleMoved`.
+
+    Args:
+        keys: The queue's keys.
+        name: The schedule's name.
+        due_ms: The next run as reported by `due_schedules`. If it has changed, nothing is fired.
+        jobs: A new job id for each tick. An interval schedule that gets too few ids stays due.
+        plan: The ticks to fire. Required for cron schedules; the script computes interval ticks itself.
     """
     if len(jobs) > MAX_BATCH_SIZE or (plan is not None and len(jobs) != len(plan.ticks)):
-        allowed = f"at most {MAX_BATCH_SIZE}" if plan is None else f"one for each of the {len(plan.ticks)} ticks"
-        raise InvalidOptionError("the number of jobs", len(jobs), allowed)
+        expected = f"at most {MAX_BATCH_SIZE}" if plan is None else f"{len(plan.ticks)} (one per tick)"
+        raise InvalidOptionError("the number of jobs", len(jobs), expected)
     args: list[Arg] = [check_schedule(name), check_number("due_ms", due_ms)]
     if plan is None:
         args += (b"", b"")
@@ -151,8 +150,8 @@ def fire_schedule(
     else:
         args += (check_number("next_ms", plan.next_ms), check_number("dropped", plan.dropped))
         ticks = plan.ticks
-    for job, tick in zip(jobs, ticks, strict=True):
-        args += (JobId.parse(job), tick)
+    for job_id, tick in zip(jobs, ticks, strict=True):
+        args += (JobId.parse(job_id), tick)
     subject = f"{name} of {keys.queue}"
     return Call(
         FIRE_SCHEDULE,
@@ -168,10 +167,10 @@ def _decode_fire_schedule(
 ) -> ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone:
     with suppress(MalformedReplyError, ValueError):
         match reply:
-            case [b"fired", next_at, dropped, list(told)]:
+            case [b"fired", next_at, dropped, list(entries)]:
                 return ScheduleFired(
                     name,
-                    tuple([_occurrence_fire_schedule(one) for one in told]),
+                    tuple([_decode_occurrence(item) for item in entries]),
                     decode_int(dropped),
                     decode_int(next_at),
                 )
@@ -186,10 +185,12 @@ def _decode_fire_schedule(
     raise reply_error(FIRE_SCHEDULE, subject, reply)
 
 
-def _occurrence_fire_schedule(told: Reply) -> Occurrence:
-    match told:
-        case [job, tick, fate]:
-            return Occurrence(decode_job_id(job), decode_int(tick), OccurrenceOutcome(decode_bytes(fate).decode()))
+def _decode_occurrence(entry: Reply) -> Occurrence:
+    match entry:
+        case [job_id, tick, outcome]:
+            return Occurrence(
+                decode_job_id(job_id), decode_int(tick), OccurrenceOutcome(decode_bytes(outcome).decode())
+            )
         case _:
             raise MalformedReplyError
 
@@ -207,10 +208,9 @@ RUN_SCHEDULE = Transition(
 def run_schedule(
     keys: QueueKeys, name: str, job_id: JobId, *, tick_ms: int | None = None
 ) -> Call[Occurrence | Duplicate | ScheduleGone]:
-    """Insert a job as the schedule declares it, now. Its ticks go on as they are; a paused one stays paused.
+    """Enqueue one occurrence now, even if the schedule is paused. Its next run does not change.
 
-    The occurrence's tick is the server's now, or `tick_ms`. `Duplicate`: a job of this id exists, and nothing changed.
-    Raises `InvalidNameError`. Safe to repeat until the job has completed.
+    `tick_ms` is the time the occurrence represents, by default now. Safe to retry until the job completes.
     """
     tick = () if tick_ms is None else (check_number("tick_ms", tick_ms),)
     subject = f"{name} of {keys.queue}"
@@ -247,17 +247,16 @@ FIRE_REPEATS = Transition(
 )
 
 
-def fire_repeats(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[RepeatsFired]:
-    """Fire as many repeatables that are due as there are new ids, 1 to 1000, in one step each that keeps the phase.
+def fire_repeats(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[RepeatsFired]:
+    """Enqueue due repeatable jobs that other clients registered, using one new id for each.
 
-    Periods that nobody fired have one occurrence together. Safe to repeat until a job has completed: an id that is a
-    job's already is passed over.
+    Missed runs collapse into one occurrence. Safe to retry: ids that are already in use are skipped.
     """
-    check_batch("jobs", jobs)
+    check_batch("jobs", job_ids)
     return Call(
         FIRE_REPEATS,
         (keys.repeat, keys.pending, keys.base),
-        [JobId.parse(job) for job in jobs],
+        [JobId.parse(job_id) for job_id in job_ids],
         partial(_decode_fire_repeats, keys.queue),
         keys.queue,
     )
@@ -266,20 +265,20 @@ def fire_repeats(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[RepeatsFired]:
 def _decode_fire_repeats(queue: str, reply: Reply) -> RepeatsFired:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"fired", (0 | 1) as more, list(told), list(broken)]:
+            case [b"fired", (0 | 1) as more, list(entries), list(corrupt)]:
                 return RepeatsFired(
-                    tuple([_occurrence_fire_repeats(one) for one in told]),
+                    tuple([_decode_repeat(item) for item in entries]),
                     more == 1,
-                    tuple([decode_bytes(name) for name in broken]),
+                    tuple([decode_bytes(name) for name in corrupt]),
                 )
             case _:
                 pass
     raise reply_error(FIRE_REPEATS, queue, reply)
 
 
-def _occurrence_fire_repeats(told: Reply) -> tuple[bytes, JobId]:
-    match told:
-        case [name, job]:
-            return decode_bytes(name), decode_job_id(job)
+def _decode_repeat(entry: Reply) -> tuple[bytes, JobId]:
+    match entry:
+        case [name, job_id]:
+            return decode_bytes(name), decode_job_id(job_id)
         case _:
             raise MalformedReplyError

@@ -1,17 +1,4 @@
-"""cancel: take a job back: one that waits is deleted, one that runs is told to stop (ours, docs/wire.md).
-
-remove: delete a job from wherever it is (protocol 4.14).
-
-reprocess: make a dead job ready again (protocol 4.15).
-
-reprocess_many: make a slice of the dead jobs ready again (ours, docs/wire.md).
-
-reschedule: let a scheduled job wait for another instant (ours, docs/wire.md).
-
-promote_now: make one scheduled job ready at once (ours, docs/wire.md).
-
-update_data: replace a job's payload (protocol 4.13).
-"""
+"""Transitions that manage existing jobs: cancel, remove, reprocess, reschedule and update."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -71,10 +58,10 @@ CANCEL = Transition(
 )
 
 MAX_REASON_BYTES: Final = 4096
-"""The longest reason that is kept, in bytes of UTF-8. The rest is cut off."""
+"""Cancellation reasons are truncated to this many bytes of UTF-8."""
 
-_Answer = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
-_ANSWERS: Final[dict[bytes, Callable[[JobId], _Answer]]] = {
+_CancelVerdict = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
+_CANCEL_VERDICTS: Final[dict[bytes, Callable[[JobId], _CancelVerdict]]] = {
     b"cancelled": Cancelled,
     b"asked": CancelRequested,
     b"dead": AlreadyDead,
@@ -86,26 +73,22 @@ _ANSWERS: Final[dict[bytes, Callable[[JobId], _Answer]]] = {
 def cancel(
     keys: QueueKeys, job_id: JobId, *, reason: str = ""
 ) -> Call[Cancelled | CancelRequested | AlreadyDead | Gone | Locked]:
-    """Take a job back, whatever attempts it has left. The reason is text, cut to 4 KiB of UTF-8.
+    """Delete a waiting job, or ask the worker to stop an active one.
 
-    `Cancelled`: it waited, and is deleted with all it has. `CancelRequested`: it is leased; the row says so, to whoever
-    asks by `revisit`, and the queue's channel `cancels` tells its worker, which ends it. The event is sent at most
-    once: on a server that does not let this user publish, the row says it all the same. `AlreadyDead`: it is dead already.
-    `Gone`: it was completed or removed. `Locked`: a worker of another speaker holds it; try again later. In the last
-    three cases nothing changed. A flow parent is told of a cancelled child as of a dead one.
+    For an active job, the request is stored in the row and published on the `cancels` channel. A flow parent treats a
+    cancelled child as failed. A corrupt job raises an error; use `remove` instead.
 
-    A damaged job is refused with an error; `remove` clears it away. Safe to repeat: the second answer is `Gone`, or
-    `CancelRequested` once more, which tells the worker again.
+    Safe to retry: the second call returns `Gone`, or publishes the request again.
     """
     sets = (keys.pending, keys.active, keys.schedule, keys.dead)
     args = (job_id, truncate_utf8("reason", reason, MAX_REASON_BYTES))
     return Call(CANCEL, (keys.job(job_id), *sets, keys.base), args, partial(_decode_cancel, job_id), job_id)
 
 
-def _decode_cancel(job_id: JobId, reply: Reply) -> _Answer:
+def _decode_cancel(job_id: JobId, reply: Reply) -> _CancelVerdict:
     match reply:
-        case [bytes() as word] if word in _ANSWERS:
-            return _ANSWERS[word](job_id)
+        case [bytes() as status] if status in _CANCEL_VERDICTS:
+            return _CANCEL_VERDICTS[status](job_id)
         case _:
             raise reply_error(CANCEL, job_id, reply)
 
@@ -120,12 +103,10 @@ REMOVE = Transition(
 
 
 def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Call[Removed | Gone | Locked]:
-    """Delete a job wherever it is, with its log and its kept result; `dedup_id` is freed if it names this job.
+    """Delete a job in any state, even a corrupt one, along with its log and stored result.
 
-    A job that runs is deleted as well: its holder is told `Gone` when it settles. On `Locked`, a worker of another
-    speaker holds it: nothing changed, try again later. On `Gone`, there is no such job. A row that another program
-    replaced is cleared away. A flow parent is not told. Raises `InvalidNameError` for a dedup id outside its characters.
-    Safe to repeat: the second answer is `Gone`.
+    A worker that is running it gets `Gone` when it acknowledges. A flow parent is not notified. `dedup_id` is released
+    if it refers to this job. Safe to retry: the second call returns `Gone`.
     """
     dedup_key = keys.base + b"de:" if dedup_id is None else keys.dedup(dedup_id)
     return Call(
@@ -160,10 +141,10 @@ REPROCESS = Transition(
 
 
 def reprocess(keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False) -> Call[Reprocessed | NotDead | Gone]:
-    """Make a dead job ready again, in its own place.
+    """Make a dead job ready again.
 
-    With `reset_attempts` its cap counts anew; without it the first failure kills it again, unless its cap was raised. On
-    `NotDead`, nothing changed. On `Gone`, there is no such job. Safe to repeat: the second answer is `NotDead`.
+    Without `reset_attempts`, a job that had used all its attempts gets only one more. Safe to retry: the second call
+    returns `NotDead`.
     """
     args = (job_id, b"1") if reset_attempts else (job_id,)
     return Call(
@@ -192,7 +173,7 @@ REPROCESS_MANY = Transition(
     section="ours",
 )
 
-_WORD: Final = re.compile(r"[a-z]+")
+_REASON_PATTERN: Final = re.compile(r"[a-z]+")
 
 
 def reprocess_many(
@@ -203,22 +184,28 @@ def reprocess_many(
     reset_attempts: bool = False,
     skip_reasons: Sequence[str] = (),
 ) -> Call[ReprocessedMany]:
-    """Look at up to `limit` dead jobs, 1 to 1000, oldest first, and make each ready again as `reprocess` does.
+    """Reprocess one batch of dead jobs, oldest first.
 
-    Call again with the `after` of the answer until that is None. Jobs with a broken row stay, and so do those whose
-    last error begins with a word of `skip_reasons` and a colon: `cancelled` or `expired`. Safe to repeat.
+    Skips corrupt jobs and jobs whose error starts with `<reason>:` for one of `skip_reasons`. Pass the verdict's
+    `after` to the next call until it is None. Safe to retry.
     """
     args = (check_limit(limit), b"" if after is None else JobId.parse(after), b"1" if reset_attempts else b"")
-    words = (_words(skip_reasons),) if skip_reasons else ()
+    skip_args = (_encode_skip_reasons(skip_reasons),) if skip_reasons else ()
     return Call(
-        REPROCESS_MANY, (keys.dead, keys.base), (*args, *words), partial(_decode_reprocess_many, keys.queue), keys.queue
+        REPROCESS_MANY,
+        (keys.dead, keys.base),
+        (*args, *skip_args),
+        partial(_decode_reprocess_many, keys.queue),
+        keys.queue,
     )
 
 
-def _words(spared: Sequence[str]) -> bytes:
-    if isinstance(spared, str) or not all(isinstance(word, str) and _WORD.fullmatch(word) for word in spared):
-        raise InvalidOptionError("spared", spared, "a sequence of words, such as cancelled and expired")
-    return " ".join(spared).encode()
+def _encode_skip_reasons(reasons: Sequence[str]) -> bytes:
+    if isinstance(reasons, str) or not all(
+        isinstance(word, str) and _REASON_PATTERN.fullmatch(word) for word in reasons
+    ):
+        raise InvalidOptionError("skip_reasons", reasons, "a sequence of lowercase words, such as ['cancelled']")
+    return " ".join(reasons).encode()
 
 
 def _decode_reprocess_many(queue: str, reply: Reply) -> ReprocessedMany:
@@ -236,7 +223,7 @@ RESCHEDULE = Transition(
     keys=("job", "schedule", "wake"),
     optional_keys=1,
     args=("id", "mode", "value"),
-    # A delay counts from the instant at which the call arrives, so the second call moves the job once more.
+    # A delay is relative to when the call arrives, so a retry would move the job again.
     idempotent=False,
     section="ours",
 )
@@ -245,10 +232,9 @@ RESCHEDULE = Transition(
 def reschedule(
     keys: QueueKeys, job_id: JobId, *, delay_ms: int | None = None, at_ms: int | None = None
 ) -> Call[Rescheduled | NotScheduled | Gone]:
-    """Let a scheduled job wait until `delay_ms` from now, or until `at_ms`, Unix ms: exactly one of the two.
+    """Change the due time of a scheduled job. Pass exactly one of `delay_ms` and `at_ms`.
 
-    `NotScheduled` means that it stands elsewhere: nothing changed. With `at_ms` it is safe to repeat while the job is
-    still scheduled; with `delay_ms` the second call counts from its own instant, so the transition says it is not.
+    Not safe to retry with `delay_ms`, which would restart the delay.
     """
     args = (job_id, *check_due(delay_ms=delay_ms, at_ms=at_ms))
     return Call(
@@ -280,10 +266,7 @@ PROMOTE_NOW = Transition(
 
 
 def promote_now(keys: QueueKeys, job_id: JobId) -> Call[Promoted | NotScheduled | Gone]:
-    """Make a scheduled job ready at once, in its own place, whenever it would be due.
-
-    `NotScheduled` means that it stands elsewhere: nothing changed. Safe to repeat: the second answer is `NotScheduled`.
-    """
+    """Make a scheduled job ready immediately. Safe to retry: the second call returns `NotScheduled`."""
     return Call(
         PROMOTE_NOW,
         (keys.job(job_id), keys.schedule, keys.base),
@@ -318,10 +301,9 @@ UPDATE_DATA = Transition(
 def update_data(
     keys: QueueKeys, job_id: JobId, payload: bytes, *, token: Token | None = None
 ) -> Call[Updated | Gone | Stale]:
-    """Replace a job's payload; the next attempt gets it.
+    """Replace the payload that the job's next attempt receives.
 
-    Whoever runs the job gives the token, and on `Stale` stops: another attempt runs. Without one, whoever asks may. On
-    `Gone`, there is no such job. Safe to repeat.
+    Workers should pass `token`; without it the write is not fenced. Safe to retry.
     """
     args: tuple[Arg, ...] = (check_bytes("payload", payload),)
     if token is not None:

@@ -1,21 +1,4 @@
-"""lanes: one page of the lanes, or one lane, with their numbers and settings (ours, docs/wire.md).
-
-depth: how many jobs wait in a lane (protocol 4.16.12).
-
-waiting: how many jobs wait in a slice of the lanes (ours, docs/wire.md).
-
-gpause: park a lane: it is not served until it is resumed (protocol 4.16.6).
-
-gresume: a parked lane is served again (protocol 4.16.7).
-
-glimit: set the largest number of a lane's jobs in flight, or take the limit away (protocol 4.16.8).
-
-gweight: set the share of a lane in a turn of the rota, or take it away (protocol 4.16.5).
-
-greassign: move one waiting job to another lane (protocol 4.16.9).
-
-gdrain: delete a slice of the jobs that wait in a lane, oldest first (protocol 4.16.10).
-"""
+"""Transitions that inspect and configure lanes. The `g` prefix stands for "group", a lane's name on the wire."""
 
 from contextlib import suppress
 from functools import partial
@@ -72,16 +55,16 @@ LANES = Transition(
     section="ours",
 )
 
-_BYTES: Final = "latin-1"
-"""A cursor can hold a name that another speaker gave, of whatever bytes: each is one character of the text."""
+_CURSOR_ENCODING: Final = "latin-1"
+"""A cursor can contain another client's lane name with arbitrary bytes, which Latin-1 round-trips."""
 
 
 def lanes(keys: QueueKeys, *, cursor: str | None = None, limit: int = 100) -> Call[LanePage]:
-    """Read up to `limit` lanes, 1 to 1000, after the place of `cursor`, the one of the page before.
+    """List one page of lanes.
 
-    Those with jobs waiting or in flight come first, in byte order, and none of them is missed or told twice unless it
-    came or went meanwhile. Those follow that have settings only, or jobs of other speakers: a lane that changes
-    meanwhile may be told twice. A page can be empty though more follow: `cursor` is None at the end. Safe to repeat.
+    Lanes with waiting or active jobs come first, in byte order. Lanes that only have settings or were filled by other
+    clients follow, and may repeat if they change between pages. A page can be empty; continue until its `cursor` is
+    None. Read-only.
     """
     return Call(
         LANES, (keys.base,), (_check_cursor(cursor), check_limit(limit)), partial(_decode_lanes, keys.queue), keys.queue
@@ -89,13 +72,9 @@ def lanes(keys: QueueKeys, *, cursor: str | None = None, limit: int = 100) -> Ca
 
 
 def get_lane(keys: QueueKeys, lane: str) -> Call[LaneInfo]:
-    """Read one lane: what waits in it, what runs, and its settings. It costs the same however many lanes there are.
-
-    Of a lane that nothing is known of, since it has neither jobs nor settings, it is told that it has none: zeros, and
-    what holds without a setting. Raises `InvalidNameError` before anything is sent. Safe to repeat.
-    """
+    """Read one lane's counts and settings. An unknown lane has zero counts and default settings. Read-only."""
     group = check_lane(lane)
-    return Call(LANES, (keys.base,), (b"", b"", group), partial(_answer_one, keys.queue, lane), keys.queue)
+    return Call(LANES, (keys.base,), (b"", b"", group), partial(_decode_get_lane, keys.queue, lane), keys.queue)
 
 
 def _check_cursor(cursor: str | None) -> bytes:
@@ -103,51 +82,53 @@ def _check_cursor(cursor: str | None) -> bytes:
         return b""
     try:
         if isinstance(cursor, str) and cursor:
-            return cursor.encode(_BYTES)
+            return cursor.encode(_CURSOR_ENCODING)
     except UnicodeEncodeError:
         pass
-    raise InvalidOptionError("cursor", cursor, "None, or the cursor of the page before")
+    raise InvalidOptionError("cursor", cursor, "None or the cursor of the previous page")
 
 
 def _decode_lanes(queue: str, reply: Reply) -> LanePage:
     with suppress(MalformedReplyError):
         match reply:
             case [b"lanes", bytes(cursor), list(page)]:
-                return LanePage(tuple([_info(told) for told in page]), cursor.decode(_BYTES) or None)
+                return LanePage(
+                    tuple([_decode_lane_info(entry) for entry in page]), cursor.decode(_CURSOR_ENCODING) or None
+                )
             case _:
                 pass
     raise reply_error(LANES, queue, reply)
 
 
-def _answer_one(queue: str, name: str, reply: Reply) -> LaneInfo:
+def _decode_get_lane(queue: str, name: str, reply: Reply) -> LaneInfo:
     with suppress(MalformedReplyError):
         match reply:
             case [b"lanes", b"", []]:
                 return LaneInfo(lane=name, depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None)
-            case [b"lanes", b"", [told]]:
-                return _info(told)
+            case [b"lanes", b"", [entry]]:
+                return _decode_lane_info(entry)
             case _:
                 pass
     raise reply_error(LANES, queue, reply)
 
 
-def _info(reply: Reply) -> LaneInfo:
+def _decode_lane_info(reply: Reply) -> LaneInfo:
     match reply:
-        case [name, depth, in_flight, limit, weight, (0 | 1) as parked, oldest]:
+        case [name, depth, in_flight, limit, weight, (0 | 1) as paused, oldest]:
             return LaneInfo(
                 lane=decode_lane(name),
                 depth=decode_int(depth),
                 in_flight=decode_int(in_flight),
-                limit=_setting(limit),
-                weight=max(_setting(weight) or 1, 1),
-                paused=parked == 1,
+                limit=_decode_setting(limit),
+                weight=max(_decode_setting(weight) or 1, 1),
+                paused=paused == 1,
                 oldest=decode_id_cursor(oldest),
             )
         case _:
             raise MalformedReplyError
 
 
-def _setting(reply: Reply) -> int | None:
+def _decode_setting(reply: Reply) -> int | None:
     return None if reply == b"" else decode_int(reply)
 
 
@@ -155,10 +136,7 @@ DEPTH = Transition(name="depth", keys=("lane",), args=(), idempotent=True, secti
 
 
 def depth(keys: QueueKeys, lane: str) -> Call[int]:
-    """Count the jobs that wait in the lane; those in flight are not among them. 0 for a lane that nobody knows.
-
-    Raises `InvalidNameError` before anything is sent. Safe to repeat, and cheap: nothing is walked.
-    """
+    """Count the jobs waiting in a lane. Read-only."""
     return Call(DEPTH, (keys.lane(lane),), (), partial(_decode_depth, keys.queue), keys.queue)
 
 
@@ -174,11 +152,10 @@ WAITING = Transition(name="waiting", keys=("base",), args=("after", "limit"), id
 
 
 def waiting(keys: QueueKeys, *, after: bytes | None = None, limit: int = MAX_BATCH_SIZE) -> Call[WaitingJobs]:
-    """Count the jobs that wait in up to `limit` lanes, 1 to 1000, after the one that `after` names.
+    """Count the jobs waiting in one batch of lanes.
 
-    Live lanes only, in byte order: a lane of another speaker counts from when a claim has met it. Call again with the
-    `after` of the answer until that is None, and add up. The server is asked once for each lane of the slice. Safe to
-    repeat.
+    Pass the verdict's `after` to the next call until it is None, and sum the counts. A lane filled by another client is
+    included once a claim has visited it. Read-only.
     """
     return Call(
         WAITING,
@@ -193,7 +170,7 @@ def _check_after(after: bytes | None) -> bytes:
     if after is None:
         return b""
     if not isinstance(after, bytes) or not after:
-        raise InvalidOptionError("after", after, "None, or that of the answer before")
+        raise InvalidOptionError("after", after, "None or the `after` value of the previous batch")
     return after
 
 
@@ -211,10 +188,9 @@ GPAUSE = Transition(name="gpause", keys=("paused", "ring"), args=("group",), ide
 
 
 def gpause(keys: QueueKeys, lane: str) -> Call[LaneUpdated]:
-    """Park the lane: its jobs wait, new ones join them, and those that run go on. Other lanes are served as before.
+    """Pause a lane, which may be empty. Active jobs keep running and new jobs can be enqueued.
 
-    A lane can be parked before it has any job. Takes time in proportion to the lanes that have work. Raises
-    `InvalidNameError` before anything is sent. Safe to repeat.
+    Takes time linear in the number of serviceable lanes. Safe to retry.
     """
     return Call(
         GPAUSE, (keys.paused, keys.ring), (check_lane(lane),), partial(_decode_gpause, keys.queue, lane), keys.queue
@@ -237,11 +213,7 @@ GRESUME = Transition(
 
 
 def gresume(keys: QueueKeys, lane: str) -> Call[LaneUpdated]:
-    """Serve the lane again, within its limit, and wake parked workers for it. One that is not parked stays as it is.
-
-    Raises `InvalidNameError` before anything is sent; `WrongTypeError` when another program damaged a key of the lane, which then
-    stays parked. Safe to repeat.
-    """
+    """Resume a paused lane and wake workers for its jobs. Safe to retry."""
     return Call(
         GRESUME,
         (keys.paused, keys.ring, keys.group_limit, keys.group_active, keys.wake),
@@ -267,16 +239,14 @@ GLIMIT = Transition(
 
 
 def glimit(keys: QueueKeys, lane: str, limit: int | None) -> Call[LaneUpdated]:
-    """Let at most `limit` jobs of the lane run at a time, 1 to `MAX_CONCURRENCY_LIMIT`; None takes the limit away.
+    """Set the maximum number of active jobs in a lane, or remove the limit with None.
 
-    Jobs that run already, more than a lowered limit allows, end in their own time; a raised one wakes parked workers.
-    Raises `InvalidNameError` or `InvalidOptionError` before anything is sent; `WrongTypeError` when another program damaged a key of
-    the lane, and nothing changed. Safe to repeat.
+    Jobs that are already active keep running. Safe to retry.
     """
     return Call(
         GLIMIT,
         (keys.group_limit, keys.group_active, keys.ring, keys.paused, keys.wake),
-        (keys.base, check_lane(lane), check_concurrency_limit("limit", "lane", limit)),
+        (keys.base, check_lane(lane), check_concurrency_limit("lane", limit)),
         partial(_decode_glimit, keys.queue, lane),
         keys.queue,
     )
@@ -292,11 +262,7 @@ GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight")
 
 
 def gweight(keys: QueueKeys, lane: str, weight: int | None) -> Call[LaneUpdated]:
-    """Let the lane serve up to `weight` jobs in a turn, 1 to 1000; None takes the weight away, which stands for 1.
-
-    It holds from the lane's next turn on. Raises `InvalidNameError` or `InvalidOptionError` before anything is sent. Safe to
-    repeat.
-    """
+    """Set how many jobs a lane serves per turn, from 1 to 1000. None restores the default of 1. Safe to retry."""
     return Call(
         GWEIGHT,
         (keys.group_weight,),
@@ -322,11 +288,9 @@ GREASSIGN = Transition(
 
 
 def greassign(keys: QueueKeys, job_id: JobId, lane: str) -> Call[Reassigned | AlreadyInLane | NotInLane | Gone]:
-    """Move a job that waits in a lane to the lane `lane`, where it stands in mint order.
+    """Move a job that is waiting in one lane to another, where it is ordered by id.
 
-    On `AlreadyInLane`, it is a job of that lane, wherever it is. On `NotInLane`, it runs, is scheduled or dead, and
-    keeps its lane. On `Gone`, there is no such job; a job without a lane answers `Gone` too. None of the three changed
-    anything. Raises `InvalidNameError` before anything is sent. Safe to repeat: the second answer is `AlreadyInLane`.
+    A job without a lane is reported as `Gone`. Safe to retry: the second call returns `AlreadyInLane`.
     """
     return Call(
         GREASSIGN,
@@ -370,10 +334,9 @@ GDRAIN = Transition(
 
 
 def gdrain(keys: QueueKeys, lane: str, *, limit: int = 1000) -> Call[Drained]:
-    """Delete up to `limit` waiting jobs of the lane, 1 to 1000. Its running, scheduled and dead jobs stay.
+    """Delete one batch of a lane's waiting jobs, without notifying flow parents.
 
-    Flow parents are not told. When the answer says `more`, call again. Raises `InvalidNameError` before anything is sent;
-    `WrongTypeError` when another program damaged a key of the lane. Safe to repeat: it deletes what waits by then.
+    Safe to retry, but each call deletes another batch.
     """
     return Call(
         GDRAIN,

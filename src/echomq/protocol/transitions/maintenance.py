@@ -1,12 +1,6 @@
-"""promote: make due jobs ready (protocol 4.9).
+"""Maintenance transitions: promote due jobs, reap expired leases, purge dead jobs and repair a queue.
 
-reap: take back jobs whose lease lapsed (protocol 4.10).
-
-greap_group: take back the jobs of one lane whose lease lapsed (protocol 4.16.11).
-
-purge: delete a slice of the jobs that died long ago (ours, docs/wire.md).
-
-repair: find jobs that stand in no set, and put them back (ours, docs/wire.md).
+Each call processes one batch.
 """
 
 from contextlib import suppress
@@ -34,11 +28,7 @@ PROMOTE = Transition(
 
 
 def promote(keys: QueueKeys, *, limit: int = 100) -> Call[PromotedMany]:
-    """Make up to `limit` jobs ready, 1 to 1000, whose instant has come on the server's clock, soonest first.
-
-    Each goes to its own place, or to dead when that place is damaged. When the answer says `more`, call again. Safe to
-    repeat: it takes what is due by then.
-    """
+    """Make due jobs ready, earliest first. Corrupt jobs are dead-lettered. Safe to retry."""
     return Call(
         PROMOTE,
         (keys.schedule, keys.pending),
@@ -59,7 +49,7 @@ def _decode_promote(queue: str, limit: int, reply: Reply) -> PromotedMany:
 REAP = Transition(
     name="reap",
     keys=("active", "pending"),
-    # `naming` is empty or `ids`; this handle always asks for the ids.
+    # `naming` selects the reply format. The handle always requests ids.
     args=("base", "limit", "max_attempts", "naming", "begins"),
     optional_args=4,
     idempotent=True,
@@ -70,16 +60,19 @@ REAP = Transition(
 def reap(
     keys: QueueKeys, *, limit: int = 100, max_attempts: int | None = None, track_starts: bool = False
 ) -> Call[Reaped]:
-    """Take back up to `limit` jobs, 1 to 1000, whose lease has lapsed on the server's clock.
+    """Make jobs with expired leases ready again. Jobs that are corrupt or out of attempts are dead-lettered.
 
-    A job with attempts left is ready again, in its own place; one without any is dead, and so is one that another
-    program damaged. The cap is the row's own `max_attempts`, else the one given; None gives rows without one as many
-    attempts as they need. `track_starts` says that whoever runs the queue's jobs calls `begin` where `revisit` asks for it:
-    then the last attempt of a job is not spent by a lapse before that. When the answer says `more`, call again. Safe to
-    repeat: it takes what has lapsed by then.
+    Safe to retry.
+
+    Args:
+        keys: The queue's keys.
+        limit: Maximum number of jobs.
+        max_attempts: The attempt limit for jobs without their own. None is unlimited.
+        track_starts: Whether the queue's workers call `mark_started`. If so, a job's last attempt only counts once it
+            has started.
     """
-    cap = b"" if max_attempts is None else check_number("max_attempts", max_attempts, minimum=1)
-    args: tuple[Arg, ...] = (keys.base, check_limit(limit), cap, b"ids")
+    attempt_limit = b"" if max_attempts is None else check_number("max_attempts", max_attempts, minimum=1)
+    args: tuple[Arg, ...] = (keys.base, check_limit(limit), attempt_limit, b"ids")
     if track_starts:
         args = (*args, b"1")
     return Call(REAP, (keys.active, keys.pending), args, partial(_decode_reap, keys.queue, limit), keys.queue)
@@ -106,11 +99,9 @@ GREAP_GROUP = Transition(
 
 
 def greap_group(keys: QueueKeys, lane: str, *, limit: int = 100, max_attempts: int | None = None) -> Call[int]:
-    """Take back the lapsed jobs of the lane among the first `limit` lapsed ones of the queue, 1 to 1000.
+    """Reap one lane's jobs among the queue's first `limit` expired leases, and return how many were reaped.
 
-    Returns how many were taken back: each is ready again or, with no attempt left, dead, as by `reap`, whose
-    `max_attempts` it is as well. The lapsed jobs of other lanes stay, so a further call may look at the same ones:
-    `reap` takes back all. Raises `InvalidNameError` or `InvalidOptionError` before anything is sent. Safe to repeat.
+    Expired leases of other lanes stay in place and can hide this lane's; `reap` handles all lanes. Safe to retry.
     """
     args: tuple[Arg, ...] = (check_lane(lane), check_limit(limit))
     if max_attempts is not None:
@@ -136,10 +127,10 @@ PURGE = Transition(
 
 
 def purge(keys: QueueKeys, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Call[Purged]:
-    """Look at up to `limit` dead jobs, 1 to 1000, oldest first, and delete those that died `age_ms` ago or earlier.
+    """Delete jobs that have been dead for at least `age_ms`.
 
-    A job of another speaker has no instant of death; that of its minting counts. Call again with the `after` of the
-    answer until that is None. Safe to repeat.
+    Jobs dead-lettered by other clients have no timestamp, so their id's is used. Pass the verdict's `after` to the next
+    call until it is None. Safe to retry.
     """
     args = (check_number("age_ms", age_ms), check_limit(limit), b"" if after is None else JobId.parse(after))
     return Call(PURGE, (keys.dead, keys.base), args, partial(_decode_purge, keys.queue), keys.queue)
@@ -165,11 +156,10 @@ REPAIR = Transition(
 
 
 def repair(keys: QueueKeys, *, cursor: str | None = None, budget: int = 1000) -> Call[Repaired]:
-    """Look at about `budget` keys of the server, 1 to 1000, and put jobs that stand in no set back where they belong.
+    """Scan about `budget` keys for jobs that are in no set, and put them back.
 
-    An operator's verb, after another program wrote to the queue: it walks the whole keyspace of the server. Call again
-    with the `cursor` of the answer until that is None. A flow parent that waits for its children is left alone. Safe to
-    repeat.
+    Only needed after another application has modified the queue. A full pass scans the server's whole keyspace: pass
+    the verdict's `cursor` to the next call until it is None. Safe to retry.
     """
     args = (check_cursor(cursor), check_number("budget", budget, minimum=1, maximum=MAX_BATCH_SIZE))
     return Call(REPAIR, (keys.base,), args, partial(_decode_repair, keys.queue), keys.queue)
@@ -178,8 +168,8 @@ def repair(keys: QueueKeys, *, cursor: str | None = None, budget: int = 1000) ->
 def _decode_repair(queue: str, reply: Reply) -> Repaired:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"repaired", bytes(cursor), jobs] if cursor.isdigit():
-                return Repaired(decode_job_ids(jobs), None if cursor == b"0" else cursor.decode())
+            case [b"repaired", bytes(cursor), job_ids] if cursor.isdigit():
+                return Repaired(decode_job_ids(job_ids), None if cursor == b"0" else cursor.decode())
             case _:
                 pass
     raise reply_error(REPAIR, queue, reply)

@@ -1,7 +1,4 @@
-"""lease_node: lease a node number for minting, or renew it (ours, docs/wire.md).
-
-return_node: give a leased node number back before its lease ends (ours, docs/wire.md).
-"""
+"""Transitions that lease node ids, which keep job ids unique across processes. See docs/protocol/ids.md."""
 
 from contextlib import suppress
 
@@ -25,34 +22,38 @@ LEASE_NODE = Transition(
     section="ours",
 )
 
-_OWNER_BYTES_MAX = 128
+_MAX_OWNER_BYTES = 128
 
 
 def lease_node(
     owner: bytes, *, node: int | None, mark_ms: int, lease_ms: int, preferred: int = 0
 ) -> Call[NodeLeased | NoNodeAvailable]:
-    """Ask for a node number, or renew the one that is held; ids may then be minted up to `mark_ms`, Unix ms.
+    """Lease a node id, or renew the current one.
 
-    On `NodeLeased`, mint for instants after `after_ms` and up to `mark_ms` only; it may be another number than the one
-    held, when that one was lost: the first never leased from `preferred` upwards, around. On `NoNodeAvailable`, mint nothing and
-    ask again after `retry_after_ms`. `owner` is unique to one start of one process. The lease ends `lease_ms` from now
-    on the server's clock. Repeating a renewal is safe; repeating a first request leases a second number until its lease
-    ends.
+    If the current node id was lost, the verdict carries a different one. Not safe to retry, except for renewals: a
+    repeated first request occupies a second node id until its lease expires.
+
+    Args:
+        owner: A name unique to this run of the process, 1 to 128 bytes.
+        node: The node id to renew, or None.
+        mark_ms: The requested high-water mark: the latest Unix time the caller wants to mint ids for.
+        lease_ms: Lease duration.
+        preferred: Where to start searching for an unused node id.
     """
     args = (
         check_owner(owner),
         b"" if node is None else check_number("node", node, maximum=MAX_NODE_ID),
         check_number("mark_ms", mark_ms, maximum=MAX_ID_TIMESTAMP_MS),
         check_lease(lease_ms),
-        check_number("wish", preferred, maximum=MAX_NODE_ID),
+        check_number("preferred", preferred, maximum=MAX_NODE_ID),
     )
     return Call(LEASE_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_lease_node, "a node number")
 
 
 def check_owner(owner: bytes) -> bytes:
-    """Return the owner's name, 1 to 128 bytes, or raise `ValidationError`."""
-    if not 1 <= len(check_bytes("owner", owner)) <= _OWNER_BYTES_MAX:
-        raise InvalidOptionError("owner", owner, f"1 to {_OWNER_BYTES_MAX} bytes")
+    """Validate the name of a node id's owner."""
+    if not 1 <= len(check_bytes("owner", owner)) <= _MAX_OWNER_BYTES:
+        raise InvalidOptionError("owner", owner, f"1 to {_MAX_OWNER_BYTES} bytes")
     return owner
 
 
@@ -78,11 +79,7 @@ RETURN_NODE = Transition(
 
 
 def return_node(owner: bytes, node: int, *, last_ms: int) -> Call[NodeReturned | NodeNotHeld]:
-    """Give a node number back. `last_ms` is the last instant, Unix ms, that an id of it was minted for.
-
-    Mint nothing with it afterwards. On `NodeNotHeld` nothing changed: the lease had ended and another took the number.
-    Safe to repeat.
-    """
+    """Release a node id. `last_ms` is the latest Unix time minted with it. Safe to retry."""
     args = (check_owner(owner), check_number("node", node, maximum=MAX_NODE_ID), check_number("last_ms", last_ms))
     return Call(RETURN_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_return_node, "a node number")
 

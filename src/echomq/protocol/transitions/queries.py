@@ -1,17 +1,4 @@
-"""browse: one page of a set, in its order or against it (ours, docs/wire.md; protocol 4.11).
-
-counts: how many jobs are in each set, and how many ended in each way (protocol 4.18.6).
-
-get_job: read a job's row (protocol 4.18.7).
-
-get_state: where a job is (protocol 4.18.7).
-
-glance: what a list tells of its jobs (ours, docs/wire.md).
-
-logs: a slice of a job's log (ours, docs/wire.md).
-
-metrics: how often something happened (protocol 4.18.8).
-"""
+"""Read-only transitions for inspecting jobs and queues."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -74,7 +61,7 @@ BROWSE = Transition(
     section="ours",
 )
 
-_UNTIMED: Final = (SetName.PENDING, SetName.DEAD)
+_SETS_ORDERED_BY_ID: Final = (SetName.PENDING, SetName.DEAD)
 
 
 def browse(
@@ -86,23 +73,25 @@ def browse(
     newest_first: bool | None = None,
     after: BrowsedJob | None = None,
 ) -> Call[Page]:
-    """Read up to `limit` members of a set, 1 to 1000, strictly after the place of `after`.
+    """List one page of a set of jobs.
 
-    With `lane`, which goes with pending alone, the jobs that wait in that lane; without it, those that wait in none.
-    Ask for the next page with the `after` of the page before, and the same order. None for `newest_first` means newest
-    first in pending and dead, soonest first in active and schedule. A member that came or went between two pages is
-    seen or not; no other is seen twice or missed. Raises `InvalidOptionError`, and `InvalidNameError` for what cannot be a lane's
-    name, before anything is sent. Safe to repeat.
+    Jobs that stay in place between pages are listed exactly once. Read-only.
+
+    Args:
+        keys: The queue's keys.
+        name: The set to list.
+        lane: List this lane instead of the flat set. Only valid with `pending`.
+        limit: Maximum page size.
+        newest_first: Use descending order. Defaults to True for `pending` and `dead`, and to False otherwise.
+        after: The previous page's `after`. Use the same order for every page.
     """
     if name not in SET_NAMES:
         raise InvalidOptionError("name", name, f"one of {', '.join(SET_NAMES)}")
     name = SetName(name)
     if lane is not None and name is not SetName.PENDING:
-        raise InvalidOptionError(
-            "lane", lane, "a lane with pending only: jobs wait in lanes, and are elsewhere in one set"
-        )
-    backwards = name in _UNTIMED if newest_first is None else newest_first
-    place = _place(after)
+        raise InvalidOptionError("lane", lane, "None unless browsing pending jobs")
+    backwards = name in _SETS_ORDERED_BY_ID if newest_first is None else newest_first
+    cursor = _encode_browse_cursor(after)
     set_keys = {
         SetName.PENDING: keys.pending if lane is None else keys.lane(lane),
         SetName.ACTIVE: keys.active,
@@ -112,41 +101,45 @@ def browse(
     return Call(
         BROWSE,
         (set_keys[name],),
-        (check_limit(limit), b"1" if backwards else b"", *place),
+        (check_limit(limit), b"1" if backwards else b"", *cursor),
         partial(_decode_browse, keys.queue, name, limit),
         keys.queue,
     )
 
 
-def _place(after: BrowsedJob | None) -> tuple[Arg, Arg]:
+def _encode_browse_cursor(after: BrowsedJob | None) -> tuple[Arg, Arg]:
     if after is None:
         return b"", b""
     if not isinstance(after, BrowsedJob):
-        raise InvalidOptionError("after", after, "None, or the `after` of the page before")
-    job = JobId.parse(after.job_id)
+        raise InvalidOptionError("after", after, "None or the `after` value of the previous page")
+    job_id = JobId.parse(after.job_id)
     if after.score is not None:
-        return after.score, job
-    return (0 if after.at_ms is None else check_number("at_ms", after.at_ms)), job
+        return after.score, job_id
+    return (0 if after.at_ms is None else check_number("at_ms", after.at_ms)), job_id
 
 
 def _decode_browse(queue: str, name: SetName, limit: int, reply: Reply) -> Page:
     with suppress(MalformedReplyError):
         if isinstance(reply, list):
-            jobs = tuple([_browsed(name, member) for member in reply])
+            jobs = tuple([_decode_member(name, member) for member in reply])
             return Page(name, jobs, jobs[-1] if len(jobs) >= limit else None)
     raise reply_error(BROWSE, queue, reply)
 
 
-def _browsed(name: SetName, member: Reply) -> BrowsedJob:
+def _decode_member(name: SetName, member: Reply) -> BrowsedJob:
     match member:
-        case [job, score]:
-            return BrowsedJob(decode_job_id(job), None if name in _UNTIMED else _instant(score), decode_bytes(score))
+        case [job_id, score]:
+            return BrowsedJob(
+                decode_job_id(job_id),
+                None if name in _SETS_ORDERED_BY_ID else _decode_score(score),
+                decode_bytes(score),
+            )
         case _:
             raise MalformedReplyError
 
 
-def _instant(score: Reply) -> int | None:
-    # The instants of this edition are whole; another speaker can have written any number.
+def _decode_score(score: Reply) -> int | None:
+    # Other clients may write fractional or infinite scores.
     try:
         return int(float(decode_bytes(score)))
     except OverflowError:
@@ -169,11 +162,7 @@ _METRICS: Final = (CountName.COMPLETED, CountName.FAILED)
 
 
 def counts(keys: QueueKeys, names: Sequence[CountName | str] = COUNT_NAMES) -> Call[Counts]:
-    """Count the jobs of sets, and how many jobs completed or died in all, at one instant.
-
-    `pending` counts the flat set only, not the lanes. `scheduled`, the state, stands for `schedule`, the set. Raises
-    `InvalidOptionError` for a name that cannot be counted. Safe to repeat, and cheap: nothing is walked.
-    """
+    """Read set sizes and lifetime counters atomically. `pending` does not include lanes. Read-only."""
     if isinstance(names, str):
         raise InvalidOptionError("names", names, "a sequence of names")
     wanted = dict.fromkeys(check_count_name(name) for name in names)
@@ -195,12 +184,12 @@ def counts(keys: QueueKeys, names: Sequence[CountName | str] = COUNT_NAMES) -> C
 
 
 def check_count_name(name: CountName | str) -> CountName:
-    """Return what the name stands for, or raise `InvalidOptionError`."""
+    """Convert a string to a `CountName`, or raise `InvalidOptionError`."""
     try:
         return CountName(name)
     except ValueError:
         allowed = ", ".join(known.value for known in COUNT_NAMES)
-        raise InvalidOptionError("the name to count", name, f"one of {allowed}") from None
+        raise InvalidOptionError("count name", name, f"one of {allowed}") from None
 
 
 def _decode_counts(queue: str, names: tuple[CountName, ...], reply: Reply) -> Counts:
@@ -211,7 +200,7 @@ def _decode_counts(queue: str, names: tuple[CountName, ...], reply: Reply) -> Co
 
 GET_JOB = Transition(name="get_job", keys=("job",), args=(), idempotent=True, section="4.18.7")
 
-_OWN_FIELDS: Final = frozenset(
+_KNOWN_FIELDS: Final = frozenset(
     (
         b"state",
         b"attempts",
@@ -232,54 +221,52 @@ _OWN_FIELDS: Final = frozenset(
 
 
 def get_job(keys: QueueKeys, job_id: JobId) -> Call[StoredJob | Absent]:
-    """Read everything that is stored about a job.
+    """Read a job's row. A missing or partial row is `Absent`.
 
-    `Absent` means that there is no job: it was completed or removed, or its row is one that a late speaker left behind.
-    The row's state can lag behind the sets; `get_state` asks these. Raises `WrongTypeError` when the row is no hash. Safe to
-    repeat.
+    The row's state can disagree with the set that holds the job; `get_state` checks the sets. Read-only.
     """
     return Call(GET_JOB, (keys.job(job_id),), (), partial(_decode_get_job, job_id), job_id)
 
 
 def _decode_get_job(job_id: JobId, reply: Reply) -> StoredJob | Absent:
     with suppress(MalformedReplyError):
-        fields = _fields(reply)
-        return _stored(job_id, fields) if b"attempts" in fields else Absent(job_id)
+        fields = _decode_fields(reply)
+        return _build_stored_job(job_id, fields) if b"attempts" in fields else Absent(job_id)
     raise reply_error(GET_JOB, job_id, reply)
 
 
-def _fields(reply: Reply) -> dict[bytes, bytes]:
+def _decode_fields(reply: Reply) -> dict[bytes, bytes]:
     if not isinstance(reply, list) or len(reply) % 2:
         raise MalformedReplyError
     return {decode_bytes(name): decode_bytes(value) for name, value in zip(reply[::2], reply[1::2], strict=True)}
 
 
-def _stored(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
+def _build_stored_job(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
     return StoredJob(
         job_id=job_id,
         state=decode_state(fields.get(b"state", b"")),
         attempts=decode_int(fields[b"attempts"]),
         payload=fields.get(b"payload"),
-        lane=_words(fields.get(b"group")),
-        last_error=_words(fields.get(b"last_error")),
+        lane=_optional_str(fields.get(b"group")),
+        last_error=_optional_str(fields.get(b"last_error")),
         progress=fields.get(b"progress"),
-        max_attempts=_count(fields.get(b"max_attempts")),
-        uncounted=_count(fields.get(b"unspent")) or 0,
-        died_at_ms=_count(fields.get(b"died_at")),
-        schedule=_words(fields.get(b"schedule")),
-        tick_ms=_count(fields.get(b"tick")),
+        max_attempts=_optional_int(fields.get(b"max_attempts")),
+        uncounted=_optional_int(fields.get(b"unspent")) or 0,
+        died_at_ms=_optional_int(fields.get(b"died_at")),
+        schedule=_optional_str(fields.get(b"schedule")),
+        tick_ms=_optional_int(fields.get(b"tick")),
         checkpoint=fields.get(b"checkpoint"),
-        cancel_reason=_words(fields.get(b"cancel")),
-        watchers=tuple((_words(fields.get(b"watchers")) or "").split()),
-        extra={name: value for name, value in fields.items() if name not in _OWN_FIELDS},
+        cancel_reason=_optional_str(fields.get(b"cancel")),
+        watchers=tuple((_optional_str(fields.get(b"watchers")) or "").split()),
+        extra={name: value for name, value in fields.items() if name not in _KNOWN_FIELDS},
     )
 
 
-def _words(value: bytes | None) -> str | None:
+def _optional_str(value: bytes | None) -> str | None:
     return None if value is None else value.decode("utf-8", "replace")
 
 
-def _count(value: bytes | None) -> int | None:
+def _optional_int(value: bytes | None) -> int | None:
     return None if value is None else decode_int(value)
 
 
@@ -296,11 +283,10 @@ _STATES: Final = {state.encode(): state for state in JobState}
 
 
 def get_state(keys: QueueKeys, job_id: JobId) -> Call[JobState]:
-    """Ask where a job is: the sets decide, lanes included, not the row.
+    """Determine a job's state from the set or lane that holds it.
 
-    `UNKNOWN` means that the job has a row and stands in no set: `repair` finds such jobs. `ABSENT` means that it was
-    completed or removed, or never admitted. Raises `WrongTypeError` when no set has it and the row is no hash. Safe to
-    repeat.
+    `UNKNOWN` means that the row exists but is in no set, which `repair` fixes. `ABSENT` means that the job was
+    completed, removed or never enqueued. Read-only.
     """
     return Call(
         GET_STATE,
@@ -326,33 +312,33 @@ GLANCE = Transition(
     section="ours",
 )
 
-_Answer = JobSummary | Gone | Corrupt
+_SummaryVerdict = JobSummary | Gone | Corrupt
 
 
 def get_summaries(
-    keys: QueueKeys, jobs: Sequence[JobId], *, error_bytes: int, payload_bytes: int
+    keys: QueueKeys, job_ids: Sequence[JobId], *, error_bytes: int, payload_bytes: int
 ) -> Call[tuple[JobSummary | Gone | Corrupt, ...]]:
-    """Read of 1 to 1000 jobs what a list tells of them: see `JobSummary`.
+    """Read the fields shown in job listings.
 
-    Of an error the first `error_bytes` are told, and a payload only if it has at most `payload_bytes`; with 0 none is
-    read. The answers stand in the order of the jobs and may be fewer, at least one: behind 4 MiB of errors and payloads
-    the reply ends; ask again for the rest. `Gone`: there is no such job. `Corrupt`: another program replaced its row.
-    Changes nothing, so it is safe to repeat.
+    Errors are truncated to `error_bytes`, and payloads longer than `payload_bytes` are omitted. Verdicts are in input
+    order. The reply stops after 4 MiB, with at least one verdict; request the remaining jobs again. Read-only.
     """
-    check_batch("jobs", jobs)
-    asked = tuple([JobId.parse(job) for job in jobs])
+    check_batch("jobs", job_ids)
+    parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
     bounds = (check_number("error_bytes", error_bytes), check_number("payload_bytes", payload_bytes))
-    return Call(GLANCE, (keys.base,), (*bounds, *asked), partial(_decode_glance, keys.queue, asked), keys.queue)
+    return Call(
+        GLANCE, (keys.base,), (*bounds, *parsed_ids), partial(_decode_get_summaries, keys.queue, parsed_ids), keys.queue
+    )
 
 
-def _decode_glance(queue: str, jobs: tuple[JobId, ...], reply: Reply) -> tuple[_Answer, ...]:
+def _decode_get_summaries(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_SummaryVerdict, ...]:
     with suppress(MalformedReplyError):
-        return decode_per_job(jobs, reply, _one)
+        return decode_per_job(job_ids, reply, _decode_summary)
     raise reply_error(GLANCE, queue, reply)
 
 
-def _one(job_id: JobId, said: Reply) -> _Answer:
-    match said:
+def _decode_summary(job_id: JobId, entry: Reply) -> _SummaryVerdict:
+    match entry:
         case b"gone":
             return Gone(job_id)
         case b"broken":
@@ -380,10 +366,7 @@ LOGS = Transition(
 
 
 def logs(keys: QueueKeys, job_id: JobId, *, start: int = 0, count: int = 1000) -> Call[Logs | Gone]:
-    """Read up to `count` lines of a job's log, 1 to 1000, from line `start` on; 0 is the oldest that is kept.
-
-    On `Gone`, there is no such job, and its log is deleted. Safe to repeat.
-    """
+    """Read up to `count` lines of a job's log. Line 0 is the oldest one still stored. Read-only."""
     args = (check_number("start", start), check_number("count", count, minimum=1, maximum=MAX_BATCH_SIZE))
     return Call(LOGS, (keys.job(job_id), keys.job_logs(job_id)), args, partial(_decode_logs, job_id), job_id)
 
@@ -402,16 +385,13 @@ METRICS = Transition(name="metrics", keys=("metrics", "data"), args=(), idempote
 
 
 def metrics(keys: QueueKeys, name: CountName) -> Call[Metrics]:
-    """Ask how many jobs completed, or died, since the queue began. Safe to repeat.
-
-    Raises `InvalidOptionError` for a name that is no metric. The series is reserved by the protocol; nothing writes it.
-    """
+    """Read the lifetime count of completed or failed jobs. Read-only."""
     pairs: dict[CountName, tuple[bytes, bytes]] = {
         CountName.COMPLETED: (keys.metrics_completed, keys.metrics_completed_data),
         CountName.FAILED: (keys.metrics_failed, keys.metrics_failed_data),
     }
     if name not in pairs:
-        raise InvalidOptionError("name", name, f"{' or '.join(pairs)}")
+        raise InvalidOptionError("name", name, " or ".join(pairs))
     return Call(METRICS, pairs[name], (), partial(_decode_metrics, keys.queue), keys.queue)
 
 

@@ -1,15 +1,4 @@
-"""pause: claimers take nothing from this queue until resume (protocol 4.18.2).
-
-resume: claimers may take jobs from this queue again (protocol 4.18.2).
-
-is_paused: the pause gate before each published claim (protocol 0).
-
-set_concurrency: set the ceiling of the queue's jobs in flight, or take it away (ours, docs/wire.md).
-
-drain: delete a slice of the waiting jobs, oldest first (protocol 4.18.3).
-
-obliterate: delete a slice of a paused queue, until nothing is left (protocol 4.18.4).
-"""
+"""Transitions that control a whole queue: pause, resume, limit, drain and obliterate."""
 
 from functools import partial
 
@@ -48,10 +37,7 @@ PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, secti
 
 
 def pause(keys: QueueKeys) -> Call[Paused]:
-    """Pause the queue: nothing is claimed until `resume`. What runs goes on, and jobs can be admitted.
-
-    A claimer that asked `is_paused` just before may still take one job; `claim_many` does not. Safe to repeat.
-    """
+    """Pause the queue. Active jobs keep running and new jobs can be enqueued. Safe to retry."""
     return Call(PAUSE, (keys.meta,), (), partial(_decode_pause, keys.queue), keys.queue)
 
 
@@ -65,7 +51,7 @@ RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys
 
 
 def resume(keys: QueueKeys) -> Call[Resumed]:
-    """End the pause of the queue and wake parked workers. One that is not paused stays as it is. Safe to repeat."""
+    """Resume the queue and wake workers for its jobs. Safe to retry."""
     return Call(RESUME, (keys.meta, keys.base), (), partial(_decode_resume, keys.queue), keys.queue)
 
 
@@ -79,10 +65,7 @@ IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=Tru
 
 
 def is_paused(keys: QueueKeys) -> Call[bool]:
-    """Ask whether the queue is paused; if so, claim nothing. A pause may come in the very next moment.
-
-    `claim_many` looks by itself, in the same step. Safe to repeat.
-    """
+    """Check whether the queue is paused. Only `claim` needs this; the other claims check atomically. Read-only."""
     return Call(IS_PAUSED, (keys.meta,), (), partial(_decode_is_paused, keys.queue), keys.queue)
 
 
@@ -104,29 +87,28 @@ SET_CONCURRENCY = Transition(
 
 
 def set_concurrency(keys: QueueKeys, limit: int | None) -> Call[ConcurrencyUpdated]:
-    """Let at most `limit` jobs of the queue run at a time, 1 to `MAX_CONCURRENCY_LIMIT`; None takes the ceiling away.
+    """Set the maximum number of active jobs in the queue, or remove the limit with None.
 
-    `take` and `claim_many` honour it. Jobs that run already, more than a lowered ceiling allows, end in their own time;
-    a raised one wakes parked workers. Safe to repeat.
+    `take` and `claim_many` enforce it. Jobs that are already active keep running. Safe to retry.
     """
     return Call(
         SET_CONCURRENCY,
         (keys.meta, keys.base),
-        (check_concurrency_limit("ceiling", "queue", limit),),
+        (check_concurrency_limit("queue", limit),),
         partial(_decode_set_concurrency, keys.queue, limit),
         keys.queue,
     )
 
 
-def _decode_set_concurrency(queue: str, most: int | None, reply: Reply) -> ConcurrencyUpdated:
+def _decode_set_concurrency(queue: str, limit: int | None, reply: Reply) -> ConcurrencyUpdated:
     if reply == 1:
-        return ConcurrencyUpdated(most)
+        return ConcurrencyUpdated(limit)
     raise reply_error(SET_CONCURRENCY, queue, reply)
 
 
 DRAIN = Transition(
     name="drain",
-    # The third key is left out when scheduled jobs stay.
+    # Omitting `schedule` keeps the scheduled jobs.
     keys=("base", "pending", "schedule"),
     args=("limit",),
     optional_args=1,
@@ -137,10 +119,9 @@ DRAIN = Transition(
 
 
 def drain(keys: QueueKeys, *, schedule: bool = False, limit: int = 1000) -> Call[Drained]:
-    """Delete up to `limit` ready jobs of the flat set, 1 to 1000, and with `schedule` those that wait for an instant.
+    """Delete one batch of jobs from the flat set and, if `schedule` is true, from the scheduled jobs.
 
-    Running and dead jobs and the lanes stay. Flow parents are not told. When the answer says `more`, call again. Safe
-    to repeat: it deletes what waits by then.
+    Flow parents are not notified. Safe to retry, but each call deletes another batch.
     """
     base_keys = (keys.base, keys.pending)
     return Call(
@@ -173,14 +154,15 @@ OBLITERATE = Transition(
 def obliterate(
     keys: QueueKeys, *, force: bool = False, budget: int = 1000, cursor: str | None = None
 ) -> Call[Obliterated | MoreToObliterate | NotPaused | HasActiveJobs]:
-    """Delete up to `budget` jobs of a paused queue, 1 to 1000, and what else it has among about as many keys.
+    """Delete one batch of a paused queue's keys.
 
-    Stop its producers first. What one adds meanwhile is deleted whole, or stays whole when it comes last; only
-    a grouped job of another speaker can be left without a turn on the ring.
+    Stop the producers first, or jobs they add may survive. Safe to retry; a fully deleted queue returns `NotPaused`.
 
-    On `MoreToObliterate`, call again with its `cursor`, until `Obliterated`. On `NotPaused`, pause the queue first. On
-    `HasActiveJobs`, wait for them to end, or use `force`, after which their holders are told `Gone`. Both changed nothing.
-    Safe to repeat; `NotPaused` is then also what a queue says that is deleted already.
+    Args:
+        keys: The queue's keys.
+        force: Also delete active jobs. Their workers get `Gone` when they acknowledge.
+        budget: Approximate number of jobs and keys to process.
+        cursor: The cursor of the previous `MoreToObliterate` verdict.
     """
     args: tuple[Arg, ...] = (
         b"force" if force else b"",

@@ -1,7 +1,4 @@
-"""get_result: how a job ended, or that it has not (ours, docs/wire.md).
-
-watch_many: how jobs ended; and of those that have not, a listener is told when they do (ours, docs/wire.md).
-"""
+"""Transitions that read job results and subscribe to them. See docs/protocol/events.md."""
 
 import re
 from collections.abc import Sequence
@@ -26,12 +23,10 @@ GET_RESULT = Transition(name="get_result", keys=("job", "result"), args=(), idem
 
 
 def get_result(keys: QueueKeys, job_id: JobId) -> Call[Finished | Failed | Waiting | Gone]:
-    """Ask how a job ended.
+    """Read a job's result, error or current state.
 
-    `Finished` holds a kept result; it vanishes when its TTL ends. `Failed` is a dead job with its last error. `Waiting`
-    means that it has not ended: ask again later. `Gone` means that it completed without a kept result, was removed, or
-    was never admitted: it makes no sense to wait on. A row comes before a kept result, so an id that was admitted again
-    is waiting. Safe to repeat.
+    `Gone` means that the job was removed, was never enqueued, or has no stored result. An id that was enqueued again is
+    `Waiting` even if an earlier result is still stored. Read-only.
     """
     return Call(
         GET_RESULT, (keys.job(job_id), keys.job_result(job_id)), (), partial(_decode_get_result, job_id), job_id
@@ -48,56 +43,59 @@ WATCH_MANY = Transition(
     name="watch_many", keys=("base",), args=("listener",), more_args=("id",), idempotent=True, section="ours"
 )
 
-_Answer = Finished | Failed | Waiting | Gone | Corrupt
-_LISTENER: Final = re.compile(r"[!-~]{1,64}")
+_WatchVerdict = Finished | Failed | Waiting | Gone | Corrupt
+_LISTENER_PATTERN: Final = re.compile(r"[!-~]{1,64}")
 
 
 def watch_many(
-    keys: QueueKeys, listener: str, jobs: Sequence[JobId]
+    keys: QueueKeys, listener: str, job_ids: Sequence[JobId]
 ) -> Call[tuple[Finished | Failed | Waiting | Gone | Corrupt, ...]]:
-    """Ask how 1 to 1000 jobs ended, as `get_result` does, and have a listener told of those that have not.
+    """Read several results as `get_result` does, and register a listener on the unfinished jobs.
 
-    On `Waiting`, a message will come to the channel `QueueKeys.done` of the listener when the job ends, once, which
-    `decode_notification` reads. Subscribe before. It is lost with the link, and where another speaker, or a user without the
-    right to that channel, ends the job; and a row remembers the last 8 listeners only: so ask again from time to time.
-    The answers stand in the order of the jobs and may be fewer, at least one: behind 4 MiB of results the reply ends;
-    ask again for the rest. `Corrupt`: another program replaced the job's row, or its kept result.
+    Verdicts are in input order. The reply stops after 4 MiB, with at least one verdict; request the remaining jobs
+    again. Notifications can be lost, so repeat the call periodically. Safe to retry.
 
-    A listener's name is 1 to 64 printable ASCII characters without a space, else `InvalidOptionError`. Let it be of this
-    process alone. Safe to repeat: a listener is remembered once.
+    Args:
+        keys: The queue's keys.
+        listener: A name unique to this process: 1 to 64 printable ASCII characters without spaces. Subscribe to
+            `keys.done(listener)` first, and pass its messages to `decode_notification`.
+        job_ids: The jobs to watch. Each keeps its 8 most recent listeners.
     """
-    check_batch("jobs", jobs)
-    asked = tuple([JobId.parse(job) for job in jobs])
-    answer = partial(_decode_watch_many, keys.queue, asked)
-    return Call(WATCH_MANY, (keys.base,), (_named(listener), *asked), answer, keys.queue)
+    check_batch("jobs", job_ids)
+    parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
+    decode = partial(_decode_watch_many, keys.queue, parsed_ids)
+    return Call(WATCH_MANY, (keys.base,), (_encode_listener(listener), *parsed_ids), decode, keys.queue)
 
 
 def watch_job(keys: QueueKeys, listener: str, job_id: JobId) -> Call[Finished | Failed | Waiting | Gone | Corrupt]:
-    """Ask how one job ended, and have a listener told if it has not. Else as `watch_many`."""
-    return Call(WATCH_MANY, (keys.base,), (_named(listener), job_id), partial(_only_answer, job_id), job_id)
+    """Like `watch_many`, for a single job. Safe to retry."""
+    return Call(
+        WATCH_MANY, (keys.base,), (_encode_listener(listener), job_id), partial(_decode_watch_job, job_id), job_id
+    )
 
 
 def decode_notification(message: bytes) -> Finished | Failed | Gone | JobId | None:
-    """Return the ending that a message to a listener tells; None for what is no such message.
+    """Decode a message from a listener's channel.
 
-    `Gone`: the job was removed. An id: the job ended, and its result or error is too long for a message: ask for it
-    with `get_result`.
+    Returns:
+        The job's final state; only its id if the result or error was too large to include (call `get_result`); or None
+        if the message is not a valid notification.
     """
-    head, separator, rest = message.partition(b"\n")
+    head, separator, body = message.partition(b"\n")
     try:
-        told = msgspec.json.decode(head, type=_NotificationHeader)
-        job = JobId.parse(told.job)
+        header = msgspec.json.decode(head, type=_NotificationHeader)
+        job_id = JobId.parse(header.job)
     except (msgspec.DecodeError, EchoMQError):
         return None
-    match told.event:
+    match header.event:
         case "removed":
-            return Gone(job)
+            return Gone(job_id)
         case "completed" | "dead" if not separator:
-            return job
+            return job_id
         case "completed":
-            return Finished(job, rest, told.attempts, told.completed_at)
+            return Finished(job_id, body, header.attempts, header.completed_at)
         case "dead":
-            return Failed(job, rest.decode("utf-8", "replace"), told.attempts)
+            return Failed(job_id, body.decode("utf-8", "replace"), header.attempts)
         case _:
             return None
 
@@ -109,35 +107,32 @@ class _NotificationHeader(msgspec.Struct, frozen=True):
     completed_at: int = 0
 
 
-def _named(name: str) -> bytes:
-    """Return a listener's name as it travels. Raises `InvalidOptionError`."""
-    if not isinstance(name, str) or _LISTENER.fullmatch(name) is None:
+def _encode_listener(name: str) -> bytes:
+    if not isinstance(name, str) or _LISTENER_PATTERN.fullmatch(name) is None:
         raise InvalidOptionError("listener", name, "1 to 64 printable ASCII characters without spaces")
     return name.encode()
 
 
-def _decode_watch_many(queue: str, jobs: tuple[JobId, ...], reply: Reply) -> tuple[_Answer, ...]:
+def _decode_watch_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_WatchVerdict, ...]:
     with suppress(MalformedReplyError):
-        return decode_per_job(jobs, reply, _one)
+        return decode_per_job(job_ids, reply, _decode_watch_entry)
     raise reply_error(WATCH_MANY, queue, reply)
 
 
-def _only_answer(job_id: JobId, reply: Reply) -> _Answer:
+def _decode_watch_job(job_id: JobId, reply: Reply) -> _WatchVerdict:
     with suppress(MalformedReplyError):
-        return decode_per_job((job_id,), reply, _one)[0]
+        return decode_per_job((job_id,), reply, _decode_watch_entry)[0]
     raise reply_error(WATCH_MANY, job_id, reply)
 
 
-def _one(job_id: JobId, said: Reply) -> _Answer:
-    match said:
+def _decode_watch_entry(job_id: JobId, entry: Reply) -> _WatchVerdict:
+    match entry:
         case [b"broken"]:
             return Corrupt(job_id)
         case [b"completed" | b"dead" | b"waiting", bytes(), bytes()] | [b"completed", bytes(), bytes(), bytes()]:
             try:
-                return decode_result(job_id, said)
-            except (
-                MalformedReplyError
-            ):  # another program has written no number there, which is no matter of the other jobs
+                return decode_result(job_id, entry)
+            except MalformedReplyError:  # a corrupt counter must not fail the other jobs in the batch
                 return Corrupt(job_id)
         case _:
-            return decode_result(job_id, said)
+            return decode_result(job_id, entry)

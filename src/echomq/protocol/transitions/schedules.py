@@ -1,12 +1,7 @@
-"""register_schedule: declare a schedule, as often as one likes (ours, docs/wire.md).
+"""Transitions that manage schedules. See docs/protocol/schedules.md.
 
-remove_schedule: delete a schedule (ours, docs/wire.md).
-
-pause_schedule: let a schedule have no next run until it is resumed (ours, docs/wire.md).
-
-resume_schedule: let a paused schedule go on with its first tick after now (ours, docs/wire.md).
-
-list_schedules: one page of the schedules with their records, or one of them (ours, docs/wire.md).
+Cron ticks are computed on the client from `after_ms`, the caller's estimate of the server time. If that gives the wrong
+tick, the verdict is `StaleReferenceTime`; call again with its `now_ms`.
 """
 
 import re
@@ -51,7 +46,7 @@ __all__ = [
 
 
 SOURCE_PATTERN: Final = re.compile(r"[!-~]{1,128}")
-"""What may be said about which code declares a schedule."""
+"""Valid values of `NewSchedule.source`."""
 
 REGISTER_SCHEDULE = Transition(
     name="register_schedule",
@@ -81,37 +76,36 @@ REGISTER_SCHEDULE = Transition(
 
 
 def register_schedule(
-    keys: QueueKeys, new: NewSchedule, *, after_ms: int | None = None
+    keys: QueueKeys, schedule: NewSchedule, *, after_ms: int | None = None
 ) -> Call[ScheduleRegistered | StaleReferenceTime]:
-    """Declare a schedule: create it, or make it what is declared.
+    """Create or update a schedule.
 
-    One that is there with the same timing keeps its next run, its pause and its counts. `after_ms` is what you take for
-    the server's now, needed for a cron text alone: on `StaleReferenceTime` call again with the instant that it tells. Raises
-    `InvalidNameError` for the name or the lane. Safe to repeat.
+    An existing schedule keeps its paused state and statistics, and also its next run if the trigger is unchanged.
+    `after_ms` is only used for cron triggers. Safe to retry.
     """
-    subject = f"{new.name} of {keys.queue}"
+    subject = f"{schedule.name} of {keys.queue}"
     return Call(
         REGISTER_SCHEDULE,
-        (keys.schedule_record(new.name), keys.schedules, keys.wake),
+        (keys.schedule_record(schedule.name), keys.schedules, keys.wake),
         (
-            check_schedule(new.name),
-            *_timing(new.trigger),
-            check_bytes("payload", new.payload),
-            b"" if new.lane is None else check_lane(new.lane),
-            b"" if new.max_attempts is None else check_max_attempts(new.max_attempts),
-            new.misfire.mode.encode(),
-            new.misfire.grace_ms,
-            new.misfire.max_catch_up,
-            b"allow" if new.overlaps else b"skip",
-            _source(new.source),
-            *_instants(new.trigger, after_ms),
+            check_schedule(schedule.name),
+            *_encode_trigger(schedule.trigger),
+            check_bytes("payload", schedule.payload),
+            b"" if schedule.lane is None else check_lane(schedule.lane),
+            b"" if schedule.max_attempts is None else check_max_attempts(schedule.max_attempts),
+            schedule.misfire.mode.encode(),
+            schedule.misfire.grace_ms,
+            schedule.misfire.max_catch_up,
+            b"allow" if schedule.overlaps else b"skip",
+            _encode_source(schedule.source),
+            *_encode_next_tick(schedule.trigger, after_ms),
         ),
-        partial(_decode_register_schedule, new.name, subject),
+        partial(_decode_register_schedule, schedule.name, subject),
         subject,
     )
 
 
-def _source(source: str | None) -> bytes:
+def _encode_source(source: str | None) -> bytes:
     if source is None:
         return b""
     if not isinstance(source, str) or SOURCE_PATTERN.fullmatch(source) is None:
@@ -119,18 +113,18 @@ def _source(source: str | None) -> bytes:
     return source.encode()
 
 
-def _timing(trigger: Trigger) -> tuple[Arg, ...]:
+def _encode_trigger(trigger: Trigger) -> tuple[Arg, ...]:
     match trigger:
         case Every(period_ms, phase_ms):
             return period_ms, b"" if phase_ms is None else phase_ms, b"", b"", b"", b""
-        case Cron(words, zone, skipped, repeated):
-            return b"", b"", words.encode(), zone.encode(), skipped.encode(), repeated.encode()
+        case Cron(expression, timezone, dst_gap, dst_fold):
+            return b"", b"", expression.encode(), timezone.encode(), dst_gap.encode(), dst_fold.encode()
         case _:
             assert_never(trigger)
 
 
-def _instants(trigger: Trigger, after_ms: int | None) -> tuple[Arg, Arg]:
-    if isinstance(trigger, Every):
+def _encode_next_tick(trigger: Trigger | None, after_ms: int | None) -> tuple[Arg, Arg]:
+    if not isinstance(trigger, Cron):
         return b"", b""
     after = check_number("after_ms", 0 if after_ms is None else after_ms, maximum=MAX_TIMESTAMP_MS)
     return after, next(trigger.runs_after(after))
@@ -141,8 +135,8 @@ def _decode_register_schedule(name: str, subject: str, reply: Reply) -> Schedule
         match reply:
             case [b"now", now]:
                 return StaleReferenceTime(name, decode_int(now))
-            case [bytes(word), next_at]:
-                return ScheduleRegistered(name, ScheduleChange(decode_bytes(word).decode()), decode_next_run(next_at))
+            case [bytes(change), next_at]:
+                return ScheduleRegistered(name, ScheduleChange(decode_bytes(change).decode()), decode_next_run(next_at))
             case _:
                 pass
     raise reply_error(REGISTER_SCHEDULE, subject, reply)
@@ -154,10 +148,9 @@ REMOVE_SCHEDULE = Transition(
 
 
 def remove_schedule(keys: QueueKeys, name: str) -> Call[ScheduleRemoved | ScheduleGone]:
-    """Delete a schedule with all that is stored of it; jobs that it has inserted stay.
+    """Delete a schedule, but not the jobs it has enqueued.
 
-    Workers that declare their schedules when they start bring it back: pause it instead. Raises `InvalidNameError`. Safe to
-    repeat.
+    A schedule declared in code returns when a worker starts, so pause it instead. Safe to retry.
     """
     subject = f"{name} of {keys.queue}"
     return Call(
@@ -185,10 +178,7 @@ PAUSE_SCHEDULE = Transition(
 
 
 def pause_schedule(keys: QueueKeys, name: str) -> Call[SchedulePaused | ScheduleGone]:
-    """Pause a schedule. It stays so when it is declared again, and ticks that come meanwhile are not made up for.
-
-    Raises `InvalidNameError`. Safe to repeat.
-    """
+    """Pause a schedule. Ticks during the pause are not caught up. Safe to retry."""
     subject = f"{name} of {keys.queue}"
     return Call(
         PAUSE_SCHEDULE,
@@ -221,20 +211,12 @@ RESUME_SCHEDULE = Transition(
 def resume_schedule(
     keys: QueueKeys, name: str, *, trigger: Trigger | None = None, after_ms: int = 0
 ) -> Call[ScheduleResumed | StaleReferenceTime | ScheduleGone]:
-    """End a schedule's pause; a period keeps its phase. One that is not paused is answered likewise, and stays.
-
-    For a cron text the ticks have to be known: give its `trigger`, and what you take for the server's now as `after_ms`.
-    On `StaleReferenceTime` call again with the instant that it tells. Raises `InvalidNameError`. Safe to repeat.
-    """
-    instants: tuple[Arg, Arg] = (b"", b"")
-    if isinstance(trigger, Cron):
-        after = check_number("after_ms", after_ms, maximum=MAX_TIMESTAMP_MS)
-        instants = (after, next(trigger.runs_after(after)))
+    """Resume a schedule from its next tick. Cron schedules need `trigger` and `after_ms`. Safe to retry."""
     subject = f"{name} of {keys.queue}"
     return Call(
         RESUME_SCHEDULE,
         (keys.schedule_record(name), keys.schedules, keys.wake),
-        (check_schedule(name), *instants),
+        (check_schedule(name), *_encode_next_tick(trigger, after_ms)),
         partial(_decode_resume_schedule, name, subject),
         subject,
     )
@@ -267,55 +249,54 @@ LIST_SCHEDULES = Transition(
 
 
 def list_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor | None = None) -> Call[SchedulePage]:
-    """Read up to `limit` schedules, 1 to 1000, the soonest first, strictly after the place of `after`.
+    """List one page of schedules, soonest first, with paused and corrupt ones last.
 
-    Those that are paused or broken come last. A page can be short; ask for the next with the `after` of the page
-    before, until that is None. One that moves on between two pages may be told twice, and none that stays is missed.
-    Safe to repeat.
+    A page can be short; continue until its `after` is None. A schedule that fires between pages may appear twice.
+    Read-only.
     """
     if after is not None and not isinstance(after, ScheduleCursor):
-        raise InvalidOptionError("after", after, "None, or the `after` of the page before")
-    place = (b"", b"") if after is None else (after.score, after.name)
+        raise InvalidOptionError("after", after, "None or the `after` value of the previous page")
+    cursor = (b"", b"") if after is None else (after.score, after.name)
     return Call(
         LIST_SCHEDULES,
         (keys.schedules,),
-        (check_limit(limit), *place),
+        (check_limit(limit), *cursor),
         partial(_decode_list_schedules, keys.queue),
         keys.queue,
     )
 
 
 def get_schedule(keys: QueueKeys, name: str) -> Call[StoredSchedule | ScheduleGone]:
-    """Read one schedule. Raises `InvalidNameError` before anything is sent. Safe to repeat."""
+    """Read one schedule. Read-only."""
     args, subject = (1, b"", b"", check_schedule(name)), f"{name} of {keys.queue}"
-    return Call(LIST_SCHEDULES, (keys.schedules,), args, partial(_answer_one, name, subject), subject)
+    return Call(LIST_SCHEDULES, (keys.schedules,), args, partial(_decode_get_schedule, name, subject), subject)
 
 
 def _decode_list_schedules(queue: str, reply: Reply) -> SchedulePage:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"schedules", now, (0 | 1) as more, list(told)]:
-                after = _place(told[-1]) if more and told else None
-                return SchedulePage(tuple([decode_schedule(one) for one in told]), decode_int(now), after)
+            case [b"schedules", now, (0 | 1) as more, list(entries)]:
+                after = _decode_cursor(entries[-1]) if more and entries else None
+                return SchedulePage(tuple([decode_schedule(entry) for entry in entries]), decode_int(now), after)
             case _:
                 pass
     raise reply_error(LIST_SCHEDULES, queue, reply)
 
 
-def _answer_one(name: str, subject: str, reply: Reply) -> StoredSchedule | ScheduleGone:
+def _decode_get_schedule(name: str, subject: str, reply: Reply) -> StoredSchedule | ScheduleGone:
     with suppress(MalformedReplyError):
         match reply:
             case [b"schedules", _, 0, []]:
                 return ScheduleGone(name)
-            case [b"schedules", _, 0, [told]]:
-                return decode_schedule(told)
+            case [b"schedules", _, 0, [entry]]:
+                return decode_schedule(entry)
             case _:
                 pass
     raise reply_error(LIST_SCHEDULES, subject, reply)
 
 
-def _place(told: Reply) -> ScheduleCursor:
-    match told:
+def _decode_cursor(entry: Reply) -> ScheduleCursor:
+    match entry:
         case [name, score, _]:
             return ScheduleCursor(decode_bytes(score), decode_bytes(name))
         case _:
