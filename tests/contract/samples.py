@@ -107,8 +107,8 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "drain",
         "remove",
         "repair",
-        "revisit",
-        "glance",
+        "get_attempt_info",
+        "get_summaries",
         "watch_many",
         "gclaim",
         "gwclaim",
@@ -241,10 +241,10 @@ SAMPLES: Final = (
         "save_checkpoint",
         lambda c: (_child(c, checkpoint=b"a"), save_checkpoint(c.keys, J1, _ONE, b"b")),
     ),
-    Sample("begin", lambda c: (_child(c, 3, lapsed=b"2"), mark_started(c.keys, J1, Token(3)))),
+    Sample("mark_started", lambda c: (_child(c, 3, lapsed=b"2"), mark_started(c.keys, J1, Token(3)))),
     Sample("save_checkpoint late", lambda c: (c.seed().pending(J1, 1), save_checkpoint(c.keys, J1, _ONE, b"b"))),
     Sample(
-        "revisit",
+        "get_attempt_info",
         lambda c: (
             _child(c, 3, unspent=b"1", checkpoint=b"a", cancel=b"r").pending(J2),
             get_attempt_info(c.keys, [J1, J2, J3]),
@@ -317,7 +317,9 @@ SAMPLES: Final = (
     Sample("counts", lambda c: (c.seed().pending(J1).completed(1).failed(1), counts(c.keys))),
     Sample("get_job", lambda c: (c.seed().pending(J1), get_job(c.keys, J1))),
     Sample("get_state", lambda c: (c.seed().pending(J1, group=RED.encode()), get_state(c.keys, J1))),
-    Sample("glance", lambda c: (_dead_child(c), get_summaries(c.keys, [J1, J2], error_bytes=9, payload_bytes=9))),
+    Sample(
+        "get_summaries", lambda c: (_dead_child(c), get_summaries(c.keys, [J1, J2], error_bytes=9, payload_bytes=9))
+    ),
     Sample("get_result", lambda c: (c.seed().dead(J1, 1, last_error=b"e"), get_result(c.keys, J1))),
     Sample("metrics", lambda c: (c.seed().failed(1), metrics(c.keys, CountName.FAILED))),
     Sample("pause", lambda c: (c.seed(), pause(c.keys))),

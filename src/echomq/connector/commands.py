@@ -25,7 +25,7 @@ def command_call(parts: tuple[CommandArg, ...]) -> Call[Reply]:
     """
     words = [part if isinstance(part, bytes | int) else part.encode() for part in parts]
     name = _text(words[0]) if words else "an empty command"
-    transition = Transition(name=name, keys=(), args=(), idempotent=False, section="none")
+    transition = Transition(name=name, keys=(), args=(), idempotent=False)
     subject = _text(words[1]) if len(words) > 1 and name.upper() not in _SENSITIVE_COMMANDS else "the server"
 
     def decode(reply: Reply) -> Reply:

@@ -91,7 +91,6 @@ class Transition:
     optional_args: int = 0
     optional_keys: int = 0
     idempotent: bool
-    section: str
     blocking: bool = False
 
     @property

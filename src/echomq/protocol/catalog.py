@@ -6,10 +6,10 @@ from echomq.protocol.call import Transition
 from echomq.protocol.transitions.ack import COMPLETE, COMPLETE_MANY, DELAY, RELEASE, RETRY
 from echomq.protocol.transitions.attempt import (
     ADD_LOG,
-    BEGIN,
     EXTEND,
     EXTEND_MANY,
-    REVISIT,
+    GET_ATTEMPT_INFO,
+    MARK_STARTED,
     SAVE_CHECKPOINT,
     UPDATE_PROGRESS,
 )
@@ -28,7 +28,7 @@ from echomq.protocol.transitions.jobs import (
 from echomq.protocol.transitions.lanes import DEPTH, GDRAIN, GLIMIT, GPAUSE, GREASSIGN, GRESUME, GWEIGHT, LANES, WAITING
 from echomq.protocol.transitions.maintenance import GREAP_GROUP, PROMOTE, PURGE, REAP, REPAIR
 from echomq.protocol.transitions.nodes import LEASE_NODE, RETURN_NODE
-from echomq.protocol.transitions.queries import BROWSE, COUNTS, GET_JOB, GET_STATE, GLANCE, LOGS, METRICS
+from echomq.protocol.transitions.queries import BROWSE, COUNTS, GET_JOB, GET_STATE, GET_SUMMARIES, LOGS, METRICS
 from echomq.protocol.transitions.queues import DRAIN, IS_PAUSED, OBLITERATE, PAUSE, RESUME, SET_CONCURRENCY
 from echomq.protocol.transitions.results import GET_RESULT, WATCH_MANY
 from echomq.protocol.transitions.schedules import (
@@ -43,7 +43,7 @@ __all__ = ["TRANSITIONS"]
 
 TRANSITIONS: Final[tuple[Transition, ...]] = (
     ADD_LOG,
-    BEGIN,
+    MARK_STARTED,
     BROWSE,
     CANCEL,
     CLAIM,
@@ -68,7 +68,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     GET_JOB,
     GET_RESULT,
     GET_STATE,
-    GLANCE,
+    GET_SUMMARIES,
     GLIMIT,
     GPAUSE,
     GREAP_GROUP,
@@ -101,7 +101,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     RESUME_SCHEDULE,
     RETRY,
     RETURN_NODE,
-    REVISIT,
+    GET_ATTEMPT_INFO,
     RUN_SCHEDULE,
     SAVE_CHECKPOINT,
     SCHEDULE,

@@ -35,7 +35,7 @@ class Told:
         match call.transition.name:
             case "watch_many":
                 reply = [[b"gone"] for _ in jobs[: self.most]]
-            case "revisit" | "glance":
+            case "get_attempt_info" | "get_summaries":
                 reply = [b"gone" for _ in jobs[: self.most]]
             case "complete_many":
                 reply = [b"completed" for _ in jobs]
@@ -61,14 +61,14 @@ def jobs_of(told: Told) -> SyncJobs:
     ("most", "asked"), [(1_000, [1_000, 1_000, 500]), (900, [1_000, 1_000, 700]), (999, [1_000, 1_000, 502])]
 )
 def test_what_an_answer_leaves_out_is_asked_next(most: int, asked: list[int]) -> None:
-    for ask in ("watch_many", "revisit", "glance"):
+    for ask in ("watch_many", "get_attempt_info", "get_summaries"):
         told = Told(most=most)
         jobs = jobs_of(told)
         answers: Sequence[object]
         match ask:
-            case "revisit":
+            case "get_attempt_info":
                 answers = jobs.get_attempt_info(IDS)
-            case "glance":
+            case "get_summaries":
                 answers = jobs.get_summaries(IDS)
             case _:
                 answers = jobs.watch_many(IDS, listener="me")

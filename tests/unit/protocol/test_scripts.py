@@ -238,6 +238,6 @@ def test_a_transition_takes_its_names_less_the_optional_ones_and_whole_groups(tr
 
 
 def test_a_missing_body_is_named() -> None:
-    odd = Transition(name="no_such_thing", keys=(), args=(), idempotent=True, section="ours")
+    odd = Transition(name="no_such_thing", keys=(), args=(), idempotent=True)
     with pytest.raises(LookupError, match=r"echomq/transitions/no_such_thing\.lua is missing"):
         load_script(odd)

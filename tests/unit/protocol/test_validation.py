@@ -79,7 +79,7 @@ TOKENS: dict[str, Make] = {
     "update_data": lambda token: update_data(KEYS, J, b"", token=Token(token)),
     "bury": lambda token: bury(KEYS, J, Token(token), error=""),
     "save_checkpoint": lambda token: save_checkpoint(KEYS, J, Token(token), b""),
-    "begin": lambda token: mark_started(KEYS, J, Token(token)),
+    "mark_started": lambda token: mark_started(KEYS, J, Token(token)),
     "update_progress": lambda token: update_progress(KEYS, J, b"", token=Token(token)),
 }
 
@@ -369,8 +369,8 @@ IDS: dict[str, Callable[[object], Call[object]]] = {
     "enqueue_many": lambda job: enqueue_many(KEYS, [NewJob(cast("JobId", job), b"")]),
     "extend_many": lambda job: extend_many(KEYS, [(cast("JobId", job), T)], lease_ms=1),
     "purge": lambda job: purge(KEYS, age_ms=0, after=cast("JobId", job)),
-    "revisit": lambda job: get_attempt_info(KEYS, [cast("JobId", job)]),
-    "glance": lambda job: get_summaries(KEYS, [cast("JobId", job)], error_bytes=0, payload_bytes=0),
+    "get_attempt_info": lambda job: get_attempt_info(KEYS, [cast("JobId", job)]),
+    "get_summaries": lambda job: get_summaries(KEYS, [cast("JobId", job)], error_bytes=0, payload_bytes=0),
     "watch_many": lambda job: watch_many(KEYS, "me", [cast("JobId", job)]),
     "reprocess_many": lambda job: reprocess_many(KEYS, after=cast("JobId", job)),
     "browse": lambda job: browse(KEYS, SetName.DEAD, after=BrowsedJob(cast("JobId", job), None)),

@@ -56,7 +56,6 @@ COMPLETE = Transition(
     args=("id", "token", "base", "result_ttl_ms", "result"),
     optional_args=2,
     idempotent=True,
-    section="4.6",
 )
 
 
@@ -105,7 +104,6 @@ COMPLETE_MANY = Transition(
     args=(),
     more_args=("id", "token", "result_ttl_ms", "result"),
     idempotent=True,
-    section="ours",
 )
 
 _NO_RESULT: Final[tuple[Arg, Arg]] = (b"", b"")
@@ -157,7 +155,6 @@ RETRY = Transition(
     # Named `reason` because `error` is a Lua builtin.
     args=("id", "token", "delay_ms", "max_attempts", "reason", "base"),
     idempotent=True,
-    section="4.7",
 )
 
 MAX_ERROR_BYTES: Final = 16 * 1024
@@ -232,7 +229,6 @@ RELEASE = Transition(
     args=("id", "token", "unbegun"),
     optional_args=1,
     idempotent=True,
-    section="ours",
 )
 
 
@@ -271,7 +267,6 @@ DELAY = Transition(
     args=("id", "token", "mode", "value", "unspent", "unknown"),
     optional_args=2,
     idempotent=True,
-    section="4.8",
 )
 
 

@@ -24,10 +24,10 @@ from echomq.protocol.validation import (
 
 __all__ = [
     "ADD_LOG",
-    "BEGIN",
     "EXTEND",
     "EXTEND_MANY",
-    "REVISIT",
+    "GET_ATTEMPT_INFO",
+    "MARK_STARTED",
     "SAVE_CHECKPOINT",
     "UPDATE_PROGRESS",
     "add_log",
@@ -45,7 +45,6 @@ EXTEND = Transition(
     keys=("active", "job"),
     args=("id", "token", "lease_ms"),
     idempotent=True,
-    section="4.12",
 )
 
 
@@ -73,7 +72,6 @@ EXTEND_MANY = Transition(
     args=("base", "lease_ms"),
     more_args=("id", "token"),
     idempotent=True,
-    section="4.12",
 )
 
 
@@ -92,12 +90,11 @@ def _decode_extend_many(queue: str, reply: Reply) -> NotExtended:
     raise reply_error(EXTEND_MANY, queue, reply)
 
 
-BEGIN = Transition(
-    name="begin",
+MARK_STARTED = Transition(
+    name="mark_started",
     keys=("active", "job"),
     args=("id", "token"),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -108,7 +105,7 @@ def mark_started(keys: QueueKeys, job_id: JobId, token: Token) -> Call[Updated |
     on another job and is not counted. Safe to retry.
     """
     args = (job_id, check_token(token))
-    return Call(BEGIN, (keys.active, keys.job(job_id)), args, partial(_decode_mark_started, job_id), job_id)
+    return Call(MARK_STARTED, (keys.active, keys.job(job_id)), args, partial(_decode_mark_started, job_id), job_id)
 
 
 def _decode_mark_started(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
@@ -120,10 +117,10 @@ def _decode_mark_started(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
         case [b"stale"]:
             return Stale(job_id)
         case _:
-            raise reply_error(BEGIN, job_id, reply)
+            raise reply_error(MARK_STARTED, job_id, reply)
 
 
-REVISIT = Transition(name="revisit", keys=("base",), args=(), more_args=("id",), idempotent=True, section="ours")
+GET_ATTEMPT_INFO = Transition(name="get_attempt_info", keys=("base",), args=(), more_args=("id",), idempotent=True)
 
 _AttemptInfoVerdict = AttemptInfo | Gone | Corrupt
 
@@ -137,14 +134,18 @@ def get_attempt_info(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[tuple[At
     check_batch("jobs", job_ids)
     parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
     return Call(
-        REVISIT, (keys.base,), parsed_ids, partial(_decode_get_attempt_info, keys.queue, parsed_ids), keys.queue
+        GET_ATTEMPT_INFO,
+        (keys.base,),
+        parsed_ids,
+        partial(_decode_get_attempt_info, keys.queue, parsed_ids),
+        keys.queue,
     )
 
 
 def _decode_get_attempt_info(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_AttemptInfoVerdict, ...]:
     with suppress(MalformedReplyError):
         return decode_per_job(job_ids, reply, _decode_attempt_entry)
-    raise reply_error(REVISIT, queue, reply)
+    raise reply_error(GET_ATTEMPT_INFO, queue, reply)
 
 
 def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
@@ -174,7 +175,6 @@ SAVE_CHECKPOINT = Transition(
     keys=("active", "job", "base"),
     args=("id", "token", "checkpoint"),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -211,7 +211,6 @@ UPDATE_PROGRESS = Transition(
     args=("progress", "id", "base", "token"),
     optional_args=1,
     idempotent=True,
-    section="4.13",
 )
 
 
@@ -246,7 +245,6 @@ ADD_LOG = Transition(
     args=("line", "keep", "token"),
     optional_args=1,
     idempotent=False,
-    section="4.13",
 )
 
 

@@ -52,7 +52,6 @@ CLAIM = Transition(
     keys=("pending", "active", "base"),
     args=("lease_ms",),
     idempotent=False,
-    section="4.4",
 )
 
 
@@ -86,7 +85,6 @@ CLAIM_MANY = Transition(
     keys=("pending", "active", "meta", "dead", "base"),
     args=("lease_ms", "size"),
     idempotent=False,
-    section="ours",
 )
 
 
@@ -127,7 +125,6 @@ GCLAIM = Transition(
     args=("base", "lease_ms"),
     optional_keys=1,
     idempotent=False,
-    section="4.16.2",
 )
 
 
@@ -161,7 +158,6 @@ GWCLAIM = Transition(
     args=("base", "lease_ms"),
     optional_keys=1,
     idempotent=False,
-    section="4.16.3",
 )
 
 
@@ -190,7 +186,6 @@ GBCLAIM = Transition(
     optional_args=1,
     optional_keys=1,
     idempotent=False,
-    section="4.16.4",
 )
 
 
@@ -218,7 +213,6 @@ TAKE = Transition(
     args=("lease_ms", "size", "worth", "watcher", "park_ms"),
     optional_args=3,
     idempotent=False,
-    section="ours",
 )
 
 TAKE_BLOCKING = replace(TAKE, args=(*TAKE.args, "block", "block_ms"), optional_args=0, blocking=True)
@@ -339,7 +333,6 @@ WAKE = Transition(
     args=("worth", "watcher"),
     optional_args=1,
     idempotent=True,
-    section="ours",
 )
 
 

@@ -34,7 +34,6 @@ ENQUEUE = Transition(
     optional_args=1,
     optional_keys=1,
     idempotent=True,
-    section="4.1",
 )
 
 
@@ -62,7 +61,6 @@ ENQUEUE_MANY = Transition(
     args=(),
     more_args=("id", "payload", "max_attempts", "group"),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -128,7 +126,6 @@ GENQUEUE = Transition(
     optional_args=1,
     optional_keys=1,
     idempotent=True,
-    section="4.16.1",
 )
 
 
@@ -174,7 +171,6 @@ SCHEDULE = Transition(
     optional_args=2,
     optional_keys=1,
     idempotent=True,
-    section="4.2",
 )
 
 

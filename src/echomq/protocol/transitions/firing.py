@@ -53,7 +53,6 @@ DUE_SCHEDULES = Transition(
     args=("limit", "after_score", "after_name"),
     optional_args=2,
     idempotent=True,
-    section="ours",
 )
 
 
@@ -122,7 +121,6 @@ FIRE_SCHEDULE = Transition(
     args=("name", "due_ms", "next_ms", "dropped"),
     more_args=("id", "tick"),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -201,7 +199,6 @@ RUN_SCHEDULE = Transition(
     args=("name", "id", "tick"),
     optional_args=1,
     idempotent=True,
-    section="ours",
 )
 
 
@@ -243,7 +240,6 @@ FIRE_REPEATS = Transition(
     args=(),
     more_args=("id",),
     idempotent=True,
-    section="ours",
 )
 
 

@@ -54,7 +54,6 @@ CANCEL = Transition(
     keys=("job", "pending", "active", "schedule", "dead", "base"),
     args=("id", "reason"),
     idempotent=True,
-    section="ours",
 )
 
 MAX_REASON_BYTES: Final = 4096
@@ -98,7 +97,6 @@ REMOVE = Transition(
     keys=("job", "pending", "active", "schedule", "dead", "dedup"),
     args=("id", "did"),
     idempotent=True,
-    section="4.14",
 )
 
 
@@ -136,7 +134,6 @@ REPROCESS = Transition(
     args=("id", "fresh"),
     optional_args=1,
     idempotent=True,
-    section="4.15",
 )
 
 
@@ -170,7 +167,6 @@ REPROCESS_MANY = Transition(
     args=("limit", "after", "fresh", "spared"),
     optional_args=1,
     idempotent=True,
-    section="ours",
 )
 
 _REASON_PATTERN: Final = re.compile(r"[a-z]+")
@@ -225,7 +221,6 @@ RESCHEDULE = Transition(
     args=("id", "mode", "value"),
     # A delay is relative to when the call arrives, so a retry would move the job again.
     idempotent=False,
-    section="ours",
 )
 
 
@@ -261,7 +256,6 @@ PROMOTE_NOW = Transition(
     keys=("job", "schedule", "base"),
     args=("id",),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -294,7 +288,6 @@ UPDATE_DATA = Transition(
     args=("payload", "token"),
     optional_args=1,
     idempotent=True,
-    section="4.13",
 )
 
 

@@ -52,7 +52,6 @@ LANES = Transition(
     args=("cursor", "limit", "group"),
     optional_args=1,
     idempotent=True,
-    section="ours",
 )
 
 _CURSOR_ENCODING: Final = "latin-1"
@@ -132,7 +131,7 @@ def _decode_setting(reply: Reply) -> int | None:
     return None if reply == b"" else decode_int(reply)
 
 
-DEPTH = Transition(name="depth", keys=("lane",), args=(), idempotent=True, section="4.16.12")
+DEPTH = Transition(name="depth", keys=("lane",), args=(), idempotent=True)
 
 
 def depth(keys: QueueKeys, lane: str) -> Call[int]:
@@ -148,7 +147,7 @@ def _decode_depth(queue: str, reply: Reply) -> int:
             raise reply_error(DEPTH, queue, reply)
 
 
-WAITING = Transition(name="waiting", keys=("base",), args=("after", "limit"), idempotent=True, section="ours")
+WAITING = Transition(name="waiting", keys=("base",), args=("after", "limit"), idempotent=True)
 
 
 def waiting(keys: QueueKeys, *, after: bytes | None = None, limit: int = MAX_BATCH_SIZE) -> Call[WaitingJobs]:
@@ -184,7 +183,7 @@ def _decode_waiting(queue: str, reply: Reply) -> WaitingJobs:
     raise reply_error(WAITING, queue, reply)
 
 
-GPAUSE = Transition(name="gpause", keys=("paused", "ring"), args=("group",), idempotent=True, section="4.16.6")
+GPAUSE = Transition(name="gpause", keys=("paused", "ring"), args=("group",), idempotent=True)
 
 
 def gpause(keys: QueueKeys, lane: str) -> Call[LaneUpdated]:
@@ -208,7 +207,6 @@ GRESUME = Transition(
     keys=("paused", "ring", "glimit", "gactive", "wake"),
     args=("base", "group"),
     idempotent=True,
-    section="4.16.7",
 )
 
 
@@ -234,7 +232,6 @@ GLIMIT = Transition(
     keys=("glimit", "gactive", "ring", "paused", "wake"),
     args=("base", "group", "most"),
     idempotent=True,
-    section="4.16.8",
 )
 
 
@@ -258,7 +255,7 @@ def _decode_glimit(queue: str, lane: str, reply: Reply) -> LaneUpdated:
     raise reply_error(GLIMIT, queue, reply)
 
 
-GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), idempotent=True, section="4.16.5")
+GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), idempotent=True)
 
 
 def gweight(keys: QueueKeys, lane: str, weight: int | None) -> Call[LaneUpdated]:
@@ -283,7 +280,6 @@ GREASSIGN = Transition(
     keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake"),
     args=("id", "destination", "base"),
     idempotent=True,
-    section="4.16.9",
 )
 
 
@@ -329,7 +325,6 @@ GDRAIN = Transition(
     args=("group", "limit"),
     optional_args=1,
     idempotent=True,
-    section="4.16.10",
 )
 
 

@@ -23,7 +23,6 @@ PROMOTE = Transition(
     args=("base", "limit"),
     optional_args=1,
     idempotent=True,
-    section="4.9",
 )
 
 
@@ -53,7 +52,6 @@ REAP = Transition(
     args=("base", "limit", "max_attempts", "naming", "begins"),
     optional_args=4,
     idempotent=True,
-    section="4.10",
 )
 
 
@@ -94,7 +92,6 @@ GREAP_GROUP = Transition(
     args=("group", "limit", "max_attempts"),
     optional_args=2,
     idempotent=True,
-    section="4.16.11",
 )
 
 
@@ -122,7 +119,6 @@ PURGE = Transition(
     keys=("dead", "base"),
     args=("age_ms", "limit", "after"),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -151,7 +147,6 @@ REPAIR = Transition(
     keys=("base",),
     args=("cursor", "budget"),
     idempotent=True,
-    section="ours",
 )
 
 

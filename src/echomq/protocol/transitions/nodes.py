@@ -19,7 +19,6 @@ LEASE_NODE = Transition(
     args=("owner", "node", "mark_ms", "lease_ms", "wish"),
     optional_args=1,
     idempotent=False,
-    section="ours",
 )
 
 _MAX_OWNER_BYTES = 128
@@ -47,7 +46,7 @@ def lease_node(
         check_lease(lease_ms),
         check_number("preferred", preferred, maximum=MAX_NODE_ID),
     )
-    return Call(LEASE_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_lease_node, "a node number")
+    return Call(LEASE_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_lease_node, "a node id")
 
 
 def check_owner(owner: bytes) -> bytes:
@@ -66,7 +65,7 @@ def _decode_lease_node(reply: Reply) -> NodeLeased | NoNodeAvailable:
                 return NoNodeAvailable(decode_int(wait))
             case _:
                 pass
-    raise reply_error(LEASE_NODE, "a node number", reply)
+    raise reply_error(LEASE_NODE, "a node id", reply)
 
 
 RETURN_NODE = Transition(
@@ -74,14 +73,13 @@ RETURN_NODE = Transition(
     keys=("nodes", "owners"),
     args=("owner", "node", "last_ms"),
     idempotent=True,
-    section="ours",
 )
 
 
 def return_node(owner: bytes, node: int, *, last_ms: int) -> Call[NodeReturned | NodeNotHeld]:
     """Release a node id. `last_ms` is the latest Unix time minted with it. Safe to retry."""
     args = (check_owner(owner), check_number("node", node, maximum=MAX_NODE_ID), check_number("last_ms", last_ms))
-    return Call(RETURN_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_return_node, "a node number")
+    return Call(RETURN_NODE, (NODES_KEY, NODE_OWNERS_KEY), args, _decode_return_node, "a node id")
 
 
 def _decode_return_node(reply: Reply) -> NodeReturned | NodeNotHeld:
@@ -91,4 +89,4 @@ def _decode_return_node(reply: Reply) -> NodeReturned | NodeNotHeld:
         case [b"not_held"]:
             return NodeNotHeld()
         case _:
-            raise reply_error(RETURN_NODE, "a node number", reply)
+            raise reply_error(RETURN_NODE, "a node id", reply)

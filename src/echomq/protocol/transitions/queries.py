@@ -39,7 +39,7 @@ __all__ = [
     "COUNTS",
     "GET_JOB",
     "GET_STATE",
-    "GLANCE",
+    "GET_SUMMARIES",
     "LOGS",
     "METRICS",
     "browse",
@@ -58,7 +58,6 @@ BROWSE = Transition(
     keys=("set",),
     args=("limit", "newest_first", "after_score", "after_id"),
     idempotent=True,
-    section="ours",
 )
 
 _SETS_ORDERED_BY_ID: Final = (SetName.PENDING, SetName.DEAD)
@@ -155,7 +154,6 @@ COUNTS = Transition(
     more_keys="set",
     more_args=("metric",),
     idempotent=True,
-    section="4.18.6",
 )
 
 _METRICS: Final = (CountName.COMPLETED, CountName.FAILED)
@@ -198,7 +196,7 @@ def _decode_counts(queue: str, names: tuple[CountName, ...], reply: Reply) -> Co
     raise reply_error(COUNTS, queue, reply)
 
 
-GET_JOB = Transition(name="get_job", keys=("job",), args=(), idempotent=True, section="4.18.7")
+GET_JOB = Transition(name="get_job", keys=("job",), args=(), idempotent=True)
 
 _KNOWN_FIELDS: Final = frozenset(
     (
@@ -275,7 +273,6 @@ GET_STATE = Transition(
     keys=("pending", "active", "schedule", "dead", "job"),
     args=("id",),
     idempotent=True,
-    section="4.18.7",
 )
 
 
@@ -303,13 +300,12 @@ def _decode_get_state(job_id: JobId, reply: Reply) -> JobState:
     raise reply_error(GET_STATE, job_id, reply)
 
 
-GLANCE = Transition(
-    name="glance",
+GET_SUMMARIES = Transition(
+    name="get_summaries",
     keys=("base",),
     args=("error_bytes", "payload_bytes"),
     more_args=("id",),
     idempotent=True,
-    section="ours",
 )
 
 _SummaryVerdict = JobSummary | Gone | Corrupt
@@ -327,14 +323,18 @@ def get_summaries(
     parsed_ids = tuple([JobId.parse(job_id) for job_id in job_ids])
     bounds = (check_number("error_bytes", error_bytes), check_number("payload_bytes", payload_bytes))
     return Call(
-        GLANCE, (keys.base,), (*bounds, *parsed_ids), partial(_decode_get_summaries, keys.queue, parsed_ids), keys.queue
+        GET_SUMMARIES,
+        (keys.base,),
+        (*bounds, *parsed_ids),
+        partial(_decode_get_summaries, keys.queue, parsed_ids),
+        keys.queue,
     )
 
 
 def _decode_get_summaries(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[_SummaryVerdict, ...]:
     with suppress(MalformedReplyError):
         return decode_per_job(job_ids, reply, _decode_summary)
-    raise reply_error(GLANCE, queue, reply)
+    raise reply_error(GET_SUMMARIES, queue, reply)
 
 
 def _decode_summary(job_id: JobId, entry: Reply) -> _SummaryVerdict:
@@ -361,7 +361,6 @@ LOGS = Transition(
     keys=("job", "logs"),
     args=("start", "count"),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -381,7 +380,7 @@ def _decode_logs(job_id: JobId, reply: Reply) -> Logs | Gone:
             raise reply_error(LOGS, job_id, reply)
 
 
-METRICS = Transition(name="metrics", keys=("metrics", "data"), args=(), idempotent=True, section="4.18.8")
+METRICS = Transition(name="metrics", keys=("metrics", "data"), args=(), idempotent=True)
 
 
 def metrics(keys: QueueKeys, name: CountName) -> Call[Metrics]:

@@ -33,7 +33,7 @@ __all__ = [
 ]
 
 
-PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, section="4.18.2")
+PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True)
 
 
 def pause(keys: QueueKeys) -> Call[Paused]:
@@ -47,7 +47,7 @@ def _decode_pause(queue: str, reply: Reply) -> Paused:
     raise reply_error(PAUSE, queue, reply)
 
 
-RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys=1, idempotent=True, section="4.18.2")
+RESUME = Transition(name="resume", keys=("meta", "base"), args=(), optional_keys=1, idempotent=True)
 
 
 def resume(keys: QueueKeys) -> Call[Resumed]:
@@ -61,7 +61,7 @@ def _decode_resume(queue: str, reply: Reply) -> Resumed:
     raise reply_error(RESUME, queue, reply)
 
 
-IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True, section="0")
+IS_PAUSED = Transition(name="is_paused", keys=("meta",), args=(), idempotent=True)
 
 
 def is_paused(keys: QueueKeys) -> Call[bool]:
@@ -82,7 +82,6 @@ SET_CONCURRENCY = Transition(
     keys=("meta", "base"),
     args=("most",),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -114,7 +113,6 @@ DRAIN = Transition(
     optional_args=1,
     optional_keys=1,
     idempotent=True,
-    section="4.18.3",
 )
 
 
@@ -147,7 +145,6 @@ OBLITERATE = Transition(
     args=("force", "budget", "cursor"),
     optional_args=2,
     idempotent=True,
-    section="4.18.4",
 )
 
 

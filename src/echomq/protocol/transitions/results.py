@@ -19,7 +19,7 @@ from echomq.protocol.validation import check_batch
 __all__ = ["GET_RESULT", "WATCH_MANY", "decode_notification", "get_result", "watch_job", "watch_many"]
 
 
-GET_RESULT = Transition(name="get_result", keys=("job", "result"), args=(), idempotent=True, section="ours")
+GET_RESULT = Transition(name="get_result", keys=("job", "result"), args=(), idempotent=True)
 
 
 def get_result(keys: QueueKeys, job_id: JobId) -> Call[Finished | Failed | Waiting | Gone]:
@@ -39,9 +39,7 @@ def _decode_get_result(job_id: JobId, reply: Reply) -> Finished | Failed | Waiti
     raise reply_error(GET_RESULT, job_id, reply)
 
 
-WATCH_MANY = Transition(
-    name="watch_many", keys=("base",), args=("listener",), more_args=("id",), idempotent=True, section="ours"
-)
+WATCH_MANY = Transition(name="watch_many", keys=("base",), args=("listener",), more_args=("id",), idempotent=True)
 
 _WatchVerdict = Finished | Failed | Waiting | Gone | Corrupt
 _LISTENER_PATTERN: Final = re.compile(r"[!-~]{1,64}")

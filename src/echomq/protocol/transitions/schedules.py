@@ -71,7 +71,6 @@ REGISTER_SCHEDULE = Transition(
         "next_ms",
     ),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -142,9 +141,7 @@ def _decode_register_schedule(name: str, subject: str, reply: Reply) -> Schedule
     raise reply_error(REGISTER_SCHEDULE, subject, reply)
 
 
-REMOVE_SCHEDULE = Transition(
-    name="remove_schedule", keys=("record", "schedules"), args=("name",), idempotent=True, section="ours"
-)
+REMOVE_SCHEDULE = Transition(name="remove_schedule", keys=("record", "schedules"), args=("name",), idempotent=True)
 
 
 def remove_schedule(keys: QueueKeys, name: str) -> Call[ScheduleRemoved | ScheduleGone]:
@@ -172,9 +169,7 @@ def _decode_remove_schedule(name: str, subject: str, reply: Reply) -> ScheduleRe
             raise reply_error(REMOVE_SCHEDULE, subject, reply)
 
 
-PAUSE_SCHEDULE = Transition(
-    name="pause_schedule", keys=("record", "schedules"), args=("name",), idempotent=True, section="ours"
-)
+PAUSE_SCHEDULE = Transition(name="pause_schedule", keys=("record", "schedules"), args=("name",), idempotent=True)
 
 
 def pause_schedule(keys: QueueKeys, name: str) -> Call[SchedulePaused | ScheduleGone]:
@@ -204,7 +199,6 @@ RESUME_SCHEDULE = Transition(
     keys=("record", "schedules", "wake"),
     args=("name", "after_ms", "next_ms"),
     idempotent=True,
-    section="ours",
 )
 
 
@@ -244,7 +238,6 @@ LIST_SCHEDULES = Transition(
     args=("limit", "after_score", "after_name", "name"),
     optional_args=1,
     idempotent=True,
-    section="ours",
 )
 
 

@@ -39,7 +39,6 @@ class RawModelClient:
             more_keys="key" if more_keys else None,
             more_args=tuple(f"more_{at}" for at in range(width)),
             idempotent=False,
-            section="test",
         )
         call = Call(transition, (*keys.values(), *more_keys), (*args.values(), *more_args), lambda reply: reply, name)
         reply = self._model.run(call)

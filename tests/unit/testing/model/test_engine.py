@@ -13,9 +13,7 @@ from echomq.testing.model.lib.script import CallArgs
 from echomq.testing.model.store.keyspace import Keyspace
 from tests.unit.testing.model.raw_client import RawModelClient
 
-TRANSITION = Transition(
-    name="probe", keys=("job",), args=("id", "cap"), more_args=("a", "b"), idempotent=True, section="test"
-)
+TRANSITION = Transition(name="probe", keys=("job",), args=("id", "cap"), more_args=("a", "b"), idempotent=True)
 
 
 def test_a_call_is_answered_by_its_own_decoder(q: RawModelClient) -> None:

@@ -1,108 +1,112 @@
--- complete_many: many holders' completions in one step, each judged on its own (ours, docs/wire.md).
+-- complete_many: Complete up to 1000 jobs, each as in `complete`.
 --
--- keys   active   leased jobs by lease end (zset)
---        base     the queue's base, itself no key
--- args   id, token, result_ttl_ms, result; repeated, at most 1000 times
--- reply  for each, in order: "completed"   "gone"   "stale"   "broken" the row, its lane or its parent is damaged
+-- Keys:
+--   active           active jobs by lease deadline (zset)
+--   base             the queue's key prefix
+-- Args:
+--   {id}             job id
+--   {token}          fencing token from the claim
+--   {result_ttl_ms}  how long to store the result; empty or 0 stores none
+--   {result}         the job's result
+-- Reply:
+--   `[status, ...]`: per job, "completed", "gone", "stale" or "broken" (a corrupt row, lane or flow parent)
 --
--- Each answer and effect is that of complete. Everything is read and judged first, so an error has changed nothing, and
--- what is damaged stops its own job only; a counter that is damaged is not raised. An id that comes twice is gone the
--- second time. Deleting is gathered: 140 jobs have 980 keys.
---@use is_broken
---@use whole
+-- A corrupt job does not affect the others. A repeated id is "gone" the second time.
+--@use is_wrong_type
+--@use parse_int
 --@use now_ms
---@use look_counter
---@use look_lane
---@use look_parent
---@use look_ceiling
---@use fly
---@use leave_ready
---@use in_chunks
+--@use load_counter
+--@use load_lane
+--@use load_parent
+--@use load_concurrency
+--@use adjust_in_flight
+--@use remove_from_ready
+--@use call_in_chunks
 --@use child_completed
---@use tell_watchers
---@use close_lanes
+--@use notify_watchers
+--@use flush_lanes
 
 local call, pcall = redis.call, redis.pcall
 local base, count = base_key, (#ARGV - more_args_at + 1) / more_args_width
 if count > 1000 then
   return redis.error_reply('ERR complete_many takes at most 1000 jobs')
 end
-local metrics_key, rows = base .. 'metrics:completed', base .. 'job:'
-local _, uncounted = look_counter(metrics_key, 'count')
+local metrics_key, row_prefix = base .. 'metrics:completed', base .. 'job:'
+local _, metric_err = load_counter(metrics_key, 'count')
 call('ZCARD', base .. 'pending')
-look_ceiling(base, active_key)
+load_concurrency(base, active_key)
 
-local answers, seen, ends, leases, doomed, special = {}, {}, {}, {}, {}, {}
+local replies, seen, ids, leases, to_delete, follow_ups = {}, {}, {}, {}, {}, {}
 local completed = 0
-for place = 1, count do
-  ends[place] = ARGV[more_args_at + (place - 1) * 4]
+for i = 1, count do
+  ids[i] = ARGV[more_args_at + (i - 1) * 4]
 end
 local scores = {}
 for first = 1, count, 500 do
-  local slice = call('ZMSCORE', active_key, unpack(ends, first, math.min(first + 499, count)))
-  for place = 1, #slice do
-    scores[first + place - 1] = slice[place]
+  local batch = call('ZMSCORE', active_key, unpack(ids, first, math.min(first + 499, count)))
+  for i = 1, #batch do
+    scores[first + i - 1] = batch[i]
   end
 end
 
-local read, groups, named = {}, {}, {}
-for place = 1, count do
-  local row = pcall('HMGET', rows .. ends[place], 'attempts', 'group', 'parent', 'parent_queue', 'watchers')
+local rows, groups, seen_groups = {}, {}, {}
+for i = 1, count do
+  local row = pcall('HMGET', row_prefix .. ids[i], 'attempts', 'group', 'parent', 'parent_queue', 'watchers')
   local group = row[2]
-  read[place] = row
-  if group and not named[group] then
-    named[group], groups[#groups + 1] = true, group
+  rows[i] = row
+  if group and not seen_groups[group] then
+    seen_groups[group], groups[#groups + 1] = true, group
   end
 end
-look_ahead(base, groups)
+prefetch_lanes(base, groups)
 
-for place = 1, count do
-  local at = more_args_at + (place - 1) * 4
-  local id, token, ttl = ARGV[at], ARGV[at + 1], ARGV[at + 2]
-  local keep_ms = 0
+for i = 1, count do
+  local pos = more_args_at + (i - 1) * 4
+  local id, token, ttl = ARGV[pos], ARGV[pos + 1], ARGV[pos + 2]
+  local ttl_ms = 0
   if ttl ~= '' then
-    keep_ms = whole('result_ttl_ms', ttl, 0)
+    ttl_ms = parse_int('result_ttl_ms', ttl, 0)
   end
-  local key = rows .. id
-  local row = read[place]
-  local attempts, group, leased = row[1], row[2], scores[place]
+  local key = row_prefix .. id
+  local row = rows[i]
+  local attempts, group, leased = row[1], row[2], scores[i]
   local lane
-  if row.err and is_broken(row) then
-    answers[place] = 'broken'
+  if row.err and is_wrong_type(row) then
+    replies[i] = 'broken'
   elseif not attempts or seen[id] then
-    answers[place] = 'gone'
+    replies[i] = 'gone'
   elseif attempts ~= token or token == '0' then
-    answers[place] = 'stale'
+    replies[i] = 'stale'
   else
-    local trouble, parent
+    local corruption, parent
     if group then
-      lane, trouble = look_lane(base, group)
+      lane, corruption = load_lane(base, group)
     end
-    if trouble then
-      answers[place] = 'broken'
+    if corruption then
+      replies[i] = 'broken'
     elseif not leased and not call('ZSCORE', lane and lane.key or base .. 'pending', id) then
-      answers[place] = 'stale'
+      replies[i] = 'stale'
     else
       if row[3] then
-        parent, trouble = look_parent(base, row[3], row[4])
+        parent, corruption = load_parent(base, row[3], row[4])
       end
-      if trouble then
-        answers[place] = 'broken'
+      if corruption then
+        replies[i] = 'broken'
       else
-        answers[place], seen[id] = 'completed', true
+        replies[i], seen[id] = 'completed', true
         completed = completed + 1
-        local used = #doomed
-        doomed[used + 1], doomed[used + 2], doomed[used + 3] = key, key .. ':logs', key .. ':lock'
-        doomed[used + 4], doomed[used + 5] = key .. ':dependencies', key .. ':processed'
-        doomed[used + 6], doomed[used + 7] = key .. ':failed', key .. ':unsuccessful'
+        local used = #to_delete
+        to_delete[used + 1], to_delete[used + 2], to_delete[used + 3] = key, key .. ':logs', key .. ':lock'
+        to_delete[used + 4], to_delete[used + 5] = key .. ':dependencies', key .. ':processed'
+        to_delete[used + 6], to_delete[used + 7] = key .. ':failed', key .. ':unsuccessful'
         if leased then
           leases[#leases + 1] = id
         end
-        -- Most jobs are leased, of no group and of no parent, and watched by nobody: deleting is all that these need.
-        if group or row[3] or keep_ms > 0 or not leased or row[5] then
-          special[#special + 1] = {
+        -- Most jobs only need to be deleted. Collect the ones that need more.
+        if group or row[3] or ttl_ms > 0 or not leased or row[5] then
+          follow_ups[#follow_ups + 1] = {
             id = id, attempts = attempts, group = group or nil, lane = lane or nil, leased = leased,
-            parent = parent, keep_ms = keep_ms, result = ARGV[at + 3], watchers = row[5],
+            parent = parent, ttl_ms = ttl_ms, result = ARGV[pos + 3], watchers = row[5],
           }
         end
       end
@@ -110,40 +114,40 @@ for place = 1, count do
   end
 end
 if completed == 0 then
-  return answers
+  return replies
 end
 
--- ZREM comes first: it is allowed on a full server, and whatever follows a script's first write is as well. A batch of
--- late completions has no lease to take away, and DEL is allowed there too.
-in_chunks('ZREM', active_key, leases)
-for first = 1, #doomed, 980 do
-  call('DEL', unpack(doomed, first, math.min(first + 979, #doomed)))
+-- The first write is ZREM, or DEL if every completion is late. Both are allowed at maxmemory.
+-- Each DEL covers 140 jobs with 7 keys each.
+call_in_chunks('ZREM', active_key, leases)
+for first = 1, #to_delete, 980 do
+  call('DEL', unpack(to_delete, first, math.min(first + 979, #to_delete)))
 end
 local now = now_ms()
-for _, job in ipairs(special) do
+for _, job in ipairs(follow_ups) do
   if not job.leased then
-    leave_ready(base, job.id, job.group, job.lane)
+    remove_from_ready(base, job.id, job.group, job.lane)
   elseif job.group then
-    fly(base, job.lane, -1)
+    adjust_in_flight(job.lane, -1)
   end
 end
-for _, job in ipairs(special) do
+for _, job in ipairs(follow_ups) do
   if job.parent then
     child_completed(base, job.parent, job.id, job.result ~= '' and job.result or job.id)
   end
-  if job.keep_ms > 0 then
-    local result_key = rows .. job.id .. ':result'
+  if job.ttl_ms > 0 then
+    local result_key = row_prefix .. job.id .. ':result'
     call('DEL', result_key)
     call('HSET', result_key, 'result', job.result, 'attempts', job.attempts, 'completed_at', now)
-    call('PEXPIRE', result_key, job.keep_ms)
+    call('PEXPIRE', result_key, job.ttl_ms)
   end
   if job.watchers then
-    tell_watchers(base, job.watchers, 'completed', job.id, job.attempts, now, job.result)
+    notify_watchers(base, job.watchers, 'completed', job.id, job.attempts, now, job.result)
   end
 end
-if not uncounted then
+if not metric_err then
   call('HINCRBY', metrics_key, 'count', completed)
 end
-tally.ended = #leases
-close_lanes(base)
-return answers
+changes.ended = #leases
+flush_lanes(base)
+return replies

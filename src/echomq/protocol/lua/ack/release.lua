@@ -1,28 +1,34 @@
--- release: the holder hands a job back, and the attempt is not spent (ours, docs/wire.md).
+-- release: Return an active job to its ready set without counting the attempt.
 --
--- keys   active   leased jobs by lease end (zset)
---        job      row of the job (hash)
---        base     the queue's base, itself no key
--- args   id, token (of the claim)
---        unbegun   1: nothing of the work was begun; empty or left out: it may have been
--- reply  ["released"]   ["stale"] the caller does not hold the job   ["gone"]   WRONGTYPE the row is no hash
+-- Keys:
+--   active     active jobs by lease deadline (zset)
+--   job        job row (hash)
+--   base       the queue's key prefix
+-- Args:
+--   id         job id
+--   token      fencing token from the claim
+--   [unbegun]  1 if the handler never started
+-- Reply:
+--   `["released"]`: the job is ready
+--   `["stale"]`: wrong token, or the job is not active
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: a key has the wrong type
 --
--- The token stays as it is, since it is the fence; `unspent` counts what the cap must not. Only a leased job is handed
--- back: one that lapsed is ready already.
---@use is_broken
---@use broken_row
---@use need
---@use counted
---@use miscounted
---@use look_place
---@use look_ceiling
---@use fly
+-- `attempts` is the fencing token and cannot decrease, so `unspent` is incremented instead.
+--@use is_wrong_type
+--@use corrupt_row_error
+--@use or_raise
+--@use parse_counter
+--@use bad_counter_message
+--@use load_destination
+--@use load_concurrency
+--@use adjust_in_flight
 --@use make_ready
---@use close_lanes
+--@use flush_lanes
 
 local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'unspent', 'unbegun')
-if row.err and is_broken(row) then
-  return broken_row(id)
+if row.err and is_wrong_type(row) then
+  return corrupt_row_error(id)
 end
 local attempts, group = row[1], row[2]
 if not attempts then
@@ -31,25 +37,25 @@ end
 if attempts ~= token or token == '0' then
   return { 'stale' }
 end
-local handed_back = counted(row[3] or '0')
-if not handed_back then
-  return redis.error_reply(miscounted(job_key, 'unspent'))
+local uncounted = parse_counter(row[3] or '0')
+if not uncounted then
+  return redis.error_reply(bad_counter_message(job_key, 'unspent'))
 end
-local lane = look_place(base_key, group)
-need(nil, look_ceiling(base_key, active_key))
+local lane = load_destination(base_key, group)
+or_raise(nil, load_concurrency(base_key, active_key))
 
--- ZREM is the last look and the first write at once; it is allowed on a full server.
+-- ZREM is both the last check and the first write, and is allowed at maxmemory.
 if redis.call('ZREM', active_key, id) == 0 then
   return { 'stale' }
 end
-tally.ended = 1
+changes.ended = 1
 if group then
-  fly(base_key, lane, -1)
+  adjust_in_flight(lane, -1)
 end
-redis.call('HSET', job_key, 'unspent', handed_back + 1)
+redis.call('HSET', job_key, 'unspent', uncounted + 1)
 if unbegun == '1' then
-  redis.call('HSET', job_key, 'unbegun', string.format('%.0f', (counted(row[4] or '0') or 0) + 1))
+  redis.call('HSET', job_key, 'unbegun', string.format('%.0f', (parse_counter(row[4] or '0') or 0) + 1))
 end
 make_ready(base_key, id, job_key, group, lane)
-close_lanes(base_key)
+flush_lanes(base_key)
 return { 'released' }

@@ -1,43 +1,47 @@
--- add_log: append a line to a job's log (protocol 4.13), and tell whoever listens (ours).
+-- add_log: Append a line to a job's log and publish a `log` event.
 --
--- keys   job    row of the job (hash)
---        logs   the lines, oldest first (list)
--- args   line
---        keep    how many lines to keep at most; empty: all
---        token   of the claim; empty or left out: whoever asks may (ours)
--- reply  how many lines are kept   -1 gone   EMQSTALE the token is not the current one
---        WRONGTYPE a key of another type
+-- Keys:
+--   job      job row (hash)
+--   logs     log lines, oldest first (list)
+-- Args:
+--   line     the line to append
+--   keep     maximum lines to keep, or empty for all
+--   [token]  fencing token; empty skips the check
+-- Reply:
+--   `count`: number of lines now stored
+--   `-1`: the job does not exist
+--   `EMQSTALE`: the caller does not hold the job
+--   `WRONGTYPE`: the row is not a hash
 --
--- With a token a worker that lost its lease cannot write into the log of the next attempt (W37). The event has the line,
--- unless it is longer than 4096 bytes. It is made first; one that this user may not publish is lost.
---@use stale
+-- The event omits lines longer than 4096 bytes. A failed publish is ignored.
+--@use stale_error
 --@use read_row
---@use token_refused
---@use whole
---@use as_utf8
+--@use is_stale_token
+--@use parse_int
+--@use to_utf8
 
-local row, broken = read_row(job_key, 'attempts')
-if broken then
-  return broken
+local row, row_err = read_row(job_key, 'attempts')
+if row_err then
+  return row_err
 end
 local attempts = row[1]
 if not attempts then
   return -1
 end
-if token_refused(attempts, token) then
-  return stale()
+if is_stale_token(attempts, token) then
+  return stale_error()
 end
-local most
+local max_count
 if keep ~= '' then
-  most = whole('keep', keep, 1)
+  max_count = parse_int('keep', keep, 1)
 end
 local base, id = string.match(job_key, '^(.*)job:(.*)$')
-local event = { event = 'log', job = as_utf8(id), line = #line <= 4096 and as_utf8(line) or nil }
+local event = { event = 'log', job = to_utf8(id), line = #line <= 4096 and to_utf8(line) or nil }
 local message = cjson.encode(event)
 local lines = redis.call('RPUSH', logs_key, line)
-if most and most < lines then
-  redis.call('LTRIM', logs_key, -most, -1)
-  lines = most
+if max_count and max_count < lines then
+  redis.call('LTRIM', logs_key, -max_count, -1)
+  lines = max_count
 end
 redis.pcall('PUBLISH', base .. 'events', message)
 return lines

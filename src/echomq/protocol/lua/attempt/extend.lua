@@ -1,33 +1,39 @@
--- extend: move a leased job's lease forward, if the caller still holds it (protocol 4.12).
+-- extend: Renew the lease of an active job.
 --
--- keys   active   leased jobs by lease end (zset)
---        job      row of the job (hash)
--- args   id, token (of the claim)
---        lease_ms   from now
--- reply  1 extended   -1 gone   EMQSTALE the caller does not hold the job   WRONGTYPE the row is no hash
+-- Keys:
+--   active    active jobs by lease deadline (zset)
+--   job       job row (hash)
+-- Args:
+--   id        job id
+--   token     fencing token from the claim
+--   lease_ms  lease duration from now
+-- Reply:
+--   `1`: renewed
+--   `-1`: the job does not exist
+--   `EMQSTALE`: the caller does not hold the job
+--   `WRONGTYPE`: the row is not a hash
 --
--- It never creates a lease: a job that was reaped or scheduled would stand in two places (W5). It asks for the token,
--- not for the time: an overdue lease that nobody took is still the holder's.
---@use is_broken
---@use stale
---@use broken_row
---@use whole
+-- An expired lease can be renewed until it is reaped. A lease is never created, as that would put the job in two sets.
+--@use is_wrong_type
+--@use stale_error
+--@use corrupt_row_error
+--@use parse_int
 --@use now_ms
 
-local lease = whole('lease_ms', lease_ms, 1)
+local lease = parse_int('lease_ms', lease_ms, 1)
 local row = redis.pcall('HMGET', job_key, 'attempts')
-if row.err and is_broken(row) then
-  return broken_row(id)
+if row.err and is_wrong_type(row) then
+  return corrupt_row_error(id)
 end
 if not row[1] then
   return -1
 end
 if row[1] ~= token or token == '0' then
-  return stale()
+  return stale_error()
 end
--- ZREM tells whether the job is leased, and as first write it lets ZADD pass on a full server: no lease is lost there.
+-- ZREM checks that the job is active. As the first write, it also lets ZADD succeed at maxmemory.
 if redis.call('ZREM', active_key, id) == 0 then
-  return stale()
+  return stale_error()
 end
 redis.call('ZADD', active_key, now_ms() + lease, id)
 return 1

@@ -1,38 +1,41 @@
--- extend_many: move the leases of many jobs forward, to one common deadline (protocol 4.12).
+-- extend_many: Renew up to 1000 leases with a shared deadline, each as in `extend`.
 --
--- keys   active   leased jobs by lease end (zset)
--- args   base, lease_ms, then
---        id, token; repeated, at most 1000 times
--- reply  the ids whose lease was not extended: stale, gone, not leased, or with a row that is no hash
---
--- It never creates a lease (W5).
---@use is_broken
---@use whole
+-- Keys:
+--   active    active jobs by lease deadline (zset)
+-- Args:
+--   base      the queue's key prefix
+--   lease_ms  lease duration from now
+--   {id}      job id
+--   {token}   fencing token from the claim
+-- Reply:
+--   `[id, ...]`: jobs that were not renewed because they are stale, missing, not active or corrupt
+--@use is_wrong_type
+--@use parse_int
 --@use now_ms
---@use in_chunks
+--@use call_in_chunks
 
 local call, pcall = redis.call, redis.pcall
-local lease = whole('lease_ms', lease_ms, 1)
+local lease = parse_int('lease_ms', lease_ms, 1)
 local count = (#ARGV - more_args_at + 1) / more_args_width
 if count > 1000 then
   return redis.error_reply('ERR extend_many takes at most 1000 jobs')
 end
-local deadline, rows = now_ms() + lease, base .. 'job:'
-local refused, leases = {}, {}
-for at = more_args_at, #ARGV, 2 do
-  local id, token = ARGV[at], ARGV[at + 1]
-  local row = pcall('HMGET', rows .. id, 'attempts')
-  local broken = row.err and is_broken(row)
-  if not broken and row[1] == token and token ~= '0' and call('ZSCORE', active_key, id) then
+local deadline, row_prefix = now_ms() + lease, base .. 'job:'
+local rejected, leases = {}, {}
+for pos = more_args_at, #ARGV, 2 do
+  local id, token = ARGV[pos], ARGV[pos + 1]
+  local row = pcall('HMGET', row_prefix .. id, 'attempts')
+  local corrupt = row.err and is_wrong_type(row)
+  if not corrupt and row[1] == token and token ~= '0' and call('ZSCORE', active_key, id) then
     local used = #leases
     leases[used + 1], leases[used + 2] = deadline, id
   else
-    refused[#refused + 1] = id
+    rejected[#rejected + 1] = id
   end
 end
 if #leases > 0 then
-  -- ZREM opens the block of writes: on a full server ZADD alone would be refused and every lease lost.
+  -- Without a ZREM first, ZADD would be rejected at maxmemory and every lease would expire.
   call('ZREM', active_key, leases[2])
-  in_chunks('ZADD', active_key, leases)
+  call_in_chunks('ZADD', active_key, leases)
 end
-return refused
+return rejected

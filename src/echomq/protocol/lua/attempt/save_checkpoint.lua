@@ -1,23 +1,28 @@
--- save_checkpoint: keep how far an attempt has come, for the next one (ours, docs/wire.md).
+-- save_checkpoint: Store a checkpoint for the job's next attempt.
 --
--- keys   active   leased jobs by lease end (zset)
---        job      row of the job (hash)
---        base     the queue's base, itself no key
--- args   id
---        token        of the claim
---        checkpoint   bytes, at most 65536
--- reply  ["saved"]   ["stale"] the caller does not hold the job   ["gone"]   WRONGTYPE the row is no hash
+-- Keys:
+--   active      active jobs by lease deadline (zset)
+--   job         job row (hash)
+--   base        the queue's key prefix
+-- Args:
+--   id          job id
+--   token       fencing token from the claim
+--   checkpoint  at most 65536 bytes
+-- Reply:
+--   `["saved"]`: stored
+--   `["stale"]`: the caller does not hold the job
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: the row is not a hash
 --
--- The job is the caller's as for complete: leased, or ready again after a lapse and claimed by nobody since. So what an
--- attempt that was given up leaves running is told that it has nothing to say any more.
+-- Fenced like `complete`, so a handler that outlives its attempt cannot overwrite the checkpoint.
 --@use read_row
 
 if #checkpoint > 65536 then
   return redis.error_reply('ERR the checkpoint has ' .. #checkpoint .. ' bytes and the limit is 65536')
 end
-local row, broken = read_row(job_key, 'attempts', 'group')
-if broken then
-  return broken
+local row, row_err = read_row(job_key, 'attempts', 'group')
+if row_err then
+  return row_err
 end
 local attempts, group = row[1], row[2]
 if not attempts then

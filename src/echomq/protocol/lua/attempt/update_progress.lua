@@ -1,34 +1,39 @@
--- update_progress: write a job's progress and tell whoever listens (protocol 4.13, 5.1).
+-- update_progress: Store a job's progress and publish a `progress` event.
 --
--- keys   job   row of the job (hash)
--- args   progress   text, at most 4096 bytes
---        id
---        base       the queue's base
---        token      of the claim; empty or left out: whoever asks may (ours)
--- reply  1 written   -1 gone   EMQSTALE the token is not the current one   WRONGTYPE the row is no hash
+-- Keys:
+--   job       job row (hash)
+-- Args:
+--   progress  at most 4096 bytes
+--   id        job id
+--   base      the queue's key prefix
+--   [token]   fencing token; empty skips the check
+-- Reply:
+--   `1`: updated
+--   `-1`: the job does not exist
+--   `EMQSTALE`: the caller does not hold the job
+--   `WRONGTYPE`: the row is not a hash
 --
--- With a token a worker that lost its lease cannot overwrite the progress of the next attempt (W37). The event is made
--- first; one that this user may not publish is lost, since the progress is written by then.
---@use stale
+-- A failed publish is ignored, because the progress is already stored.
+--@use stale_error
 --@use read_row
---@use token_refused
---@use as_utf8
+--@use is_stale_token
+--@use to_utf8
 
 if #progress > 4096 then
   return redis.error_reply('ERR the progress has ' .. #progress .. ' bytes and the limit is 4096')
 end
-local row, broken = read_row(job_key, 'attempts')
-if broken then
-  return broken
+local row, row_err = read_row(job_key, 'attempts')
+if row_err then
+  return row_err
 end
 local attempts = row[1]
 if not attempts then
   return -1
 end
-if token_refused(attempts, token) then
-  return stale()
+if is_stale_token(attempts, token) then
+  return stale_error()
 end
-local event = cjson.encode({ event = 'progress', job = as_utf8(id), progress = as_utf8(progress) })
+local event = cjson.encode({ event = 'progress', job = to_utf8(id), progress = to_utf8(progress) })
 redis.call('HSET', job_key, 'progress', progress)
 redis.pcall('PUBLISH', base .. 'events', event)
 return 1

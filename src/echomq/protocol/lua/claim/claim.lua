@@ -1,46 +1,50 @@
--- claim: lease the oldest ready job of the flat set (protocol 4.4, three-key edition).
+-- claim: Lease the oldest job in the flat set.
 --
--- keys   pending   ready jobs of the flat set (zset)
---        active    leased jobs by lease end (zset)
---        base      the queue's base, itself no key
--- args   lease_ms
--- reply  [] nothing is ready   [id, payload or null, token]   WRONGTYPE the oldest row is no hash, nothing consumed
+-- Keys:
+--   pending   ready jobs without a lane (zset)
+--   active    active jobs by lease deadline (zset)
+--   base      the queue's key prefix
+-- Args:
+--   lease_ms  lease duration from now
+-- Reply:
+--   `[id, payload, token]`: the claimed job (payload may be null)
+--   `[]`: no job is ready
+--   `WRONGTYPE`: the row is not a hash
 --
--- The head is looked at before anything is taken (W2). Ids without a job are passed over and dropped, so that "empty"
--- means empty (W26); they are never written to (W4). A job with a group goes home to its lane, where its limit and its
--- count hold (W8). Windows grow, since all of these are rare and one head is the rule.
---@use is_broken
---@use whole
+-- Does not check whether the queue is paused. Examines up to 1000 ids, dropping ghosts and moving jobs that belong to a
+-- lane there. Both are rare, so it reads one id first and then widens the window.
+--@use is_wrong_type
+--@use parse_int
 --@use now_ms
---@use broken_row
---@use counted
---@use miscounted
---@use in_chunks
+--@use corrupt_row_error
+--@use parse_counter
+--@use bad_counter_message
+--@use call_in_chunks
 
-local lease = whole('lease_ms', lease_ms, 1)
-local rows = base_key .. 'job:'
-local walked, misplaced, served = {}, {}, nil
+local lease = parse_int('lease_ms', lease_ms, 1)
+local row_prefix = base_key .. 'job:'
+local consumed, misplaced, served = {}, {}, nil
 local from, width = 0, 1
 
 while from < 1000 and not served do
   local heads = redis.call('ZRANGE', pending_key, from, from + width - 1)
-  for place = 1, #heads do
-    local id = heads[place]
-    local job_key = rows .. id
+  for i = 1, #heads do
+    local id = heads[i]
+    local job_key = row_prefix .. id
     local row = redis.pcall('HMGET', job_key, 'attempts', 'payload', 'group')
-    if row.err and is_broken(row) then
-      return broken_row(id)
+    if row.err and is_wrong_type(row) then
+      return corrupt_row_error(id)
     end
     local attempts, group = row[1], row[3]
-    walked[#walked + 1] = id
+    consumed[#consumed + 1] = id
     if attempts and group then
       misplaced[#misplaced + 1] = { id = id, key = job_key, group = group }
     elseif attempts then
-      local made = counted(attempts)
-      if not made then
-        return redis.error_reply(miscounted(job_key, 'attempts'))
+      local attempt_count = parse_counter(attempts)
+      if not attempt_count then
+        return redis.error_reply(bad_counter_message(job_key, 'attempts'))
       end
-      served = { id, row[2], made + 1 }
+      served = { id, row[2], attempt_count + 1 }
       break
     end
   end
@@ -51,32 +55,32 @@ while from < 1000 and not served do
 end
 redis.call('ZCARD', active_key)
 
--- ZREM comes first: it is allowed on a full server, and whatever follows a script's first write is as well.
-local function lease_it()
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+local function lease_served()
   if not served then
     return {}
   end
-  redis.call('HSET', rows .. served[1], 'attempts', served[3], 'state', 'active')
+  redis.call('HSET', row_prefix .. served[1], 'attempts', served[3], 'state', 'active')
   redis.call('ZADD', active_key, now_ms() + lease, served[1])
   return served
 end
 
 if #misplaced == 0 then
-  in_chunks('ZREM', pending_key, walked)
-  return lease_it()
+  call_in_chunks('ZREM', pending_key, consumed)
+  return lease_served()
 end
 
---@use need
---@use look_lane
+--@use or_raise
+--@use load_lane
 --@use make_ready
---@use close_lanes
-for place = 1, #misplaced do
-  misplaced[place].lane = need(look_lane(base_key, misplaced[place].group))
+--@use flush_lanes
+for i = 1, #misplaced do
+  misplaced[i].lane = or_raise(load_lane(base_key, misplaced[i].group))
 end
-in_chunks('ZREM', pending_key, walked)
-for place = 1, #misplaced do
-  local job = misplaced[place]
+call_in_chunks('ZREM', pending_key, consumed)
+for i = 1, #misplaced do
+  local job = misplaced[i]
   make_ready(base_key, job.id, job.key, job.group, job.lane)
 end
-close_lanes(base_key)
-return lease_it()
+flush_lanes(base_key)
+return lease_served()

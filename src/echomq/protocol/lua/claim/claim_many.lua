@@ -1,49 +1,53 @@
--- claim_many: lease the oldest ready jobs of the flat set on one common deadline (ours, docs/wire.md).
+-- claim_many: Lease the oldest jobs in the flat set with a shared deadline.
 --
--- keys   pending   ready jobs of the flat set (zset)
---        active    leased jobs by lease end (zset)
---        meta      settings of the queue (hash)
---        dead      where ids with a broken row go (zset)
---        base      the queue's base, itself no key
--- args   lease_ms
---        size      how many at most, 1 to 1000
--- reply  ["paused"]   ["claimed" or "empty", left, [broken ids], [[id, payload or null, token]...]]
+-- Keys:
+--   pending   ready jobs without a lane (zset)
+--   active    active jobs by lease deadline (zset)
+--   meta      queue settings (hash)
+--   dead      dead jobs (zset)
+--   base      the queue's key prefix
+-- Args:
+--   lease_ms  lease duration from now
+--   size      maximum jobs, 1 to 1000
+-- Reply:
+--   `["claimed", remaining, [corrupt ids], [[id, payload, token], ...]]`: `remaining` is the new size of the flat set
+--   `["empty", remaining, [corrupt ids], []]`: no job was claimed
+--   `["paused"]`: the queue is paused
 --
--- The pause flag and the ceiling are read in the same step (W33). One broken row stops nobody: its id goes to dead and
--- is named (W2). Ids without a job are dropped (W4), jobs with a group go home (W8). A hundred heads more than asked
--- for are looked at, so that these do not make it seem empty (W26).
---@use whole
+-- Honors the queue's concurrency limit. Examines up to size + 100 ids, dropping ghosts, moving jobs that belong to a
+-- lane there, and dead-lettering corrupt jobs.
+--@use parse_int
 --@use now_ms
---@use bounded
---@use counted
---@use in_chunks
---@use judge_head
+--@use parse_limit
+--@use parse_counter
+--@use call_in_chunks
+--@use load_candidate
 --@use lease_jobs
 
-local lease = whole('lease_ms', lease_ms, 1)
-local most = bounded('size', size, 1)
+local lease = parse_int('lease_ms', lease_ms, 1)
+local max_count = parse_limit('size', size, 1)
 local call, base = redis.call, base_key
 local settings = call('HMGET', meta_key, 'paused', 'concurrency')
 if settings[1] then
   return { 'paused' }
 end
 local running = call('ZCARD', active_key)
-local ceiling, room = settings[2] and counted(settings[2]), most
-if ceiling and ceiling >= 1 then
-  room = math.min(most, ceiling - running)
+local concurrency, capacity = settings[2] and parse_counter(settings[2]), max_count
+if concurrency and concurrency >= 1 then
+  capacity = math.min(max_count, concurrency - running)
 end
 
-local served, walked, odd = {}, {}, {}
-local heads_most = room > 0 and most + 100 or 0
-while #served < room and #walked < heads_most do
-  local from = #walked
-  local width = math.min(from == 0 and room or 100, heads_most - from)
+local served, consumed, invalid = {}, {}, {}
+local max_reads = capacity > 0 and max_count + 100 or 0
+while #served < capacity and #consumed < max_reads do
+  local from = #consumed
+  local width = math.min(from == 0 and capacity or 100, max_reads - from)
   local heads = call('ZRANGE', pending_key, from, from + width - 1)
-  for place = 1, #heads do
-    local id = heads[place]
-    walked[from + place] = id
-    served[#served + 1] = judge_head(base, id, false, nil, odd)
-    if #served == room then
+  for i = 1, #heads do
+    local id = heads[i]
+    consumed[from + i] = id
+    served[#served + 1] = load_candidate(base, id, false, nil, invalid)
+    if #served == capacity then
       break
     end
   end
@@ -52,27 +56,27 @@ while #served < room and #walked < heads_most do
   end
 end
 
--- ZREM comes first: it is allowed on a full server, and whatever follows a script's first write is as well.
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 local function write_served()
-  in_chunks('ZREM', pending_key, walked)
+  call_in_chunks('ZREM', pending_key, consumed)
   if #served > 0 then
     lease_jobs(base, active_key, served, now_ms() + lease)
   end
 end
 
-local function answer(broken)
-  return { #served > 0 and 'claimed' or 'empty', call('ZCARD', pending_key), broken, served }
+local function build_reply(corrupt)
+  return { #served > 0 and 'claimed' or 'empty', call('ZCARD', pending_key), corrupt, served }
 end
 
-if #odd == 0 then
+if #invalid == 0 then
   write_served()
-  return answer({})
+  return build_reply({})
 end
 
---@use sort_out
---@use close_lanes
-local broken, _, send_off = sort_out(base, odd)
+--@use plan_cleanup
+--@use flush_lanes
+local corrupt, _, apply_cleanup = plan_cleanup(base, invalid)
 write_served()
-send_off()
-close_lanes(base)
-return answer(broken)
+apply_cleanup()
+flush_lanes(base)
+return build_reply(corrupt)

@@ -1,22 +1,25 @@
--- gbclaim: lease all jobs of the lane whose turn it is, up to a cap (protocol 4.16.4).
+-- gbclaim: Lease a batch of jobs from the next lane, with a shared deadline.
 --
--- keys   ring     the rota (list)
---        active   leased jobs by lease end (zset)
---        meta     settings of the queue (hash); left out: the pause gate is the caller's
--- args   base, lease_ms
---        cap   how many at most, 1 to 1000; empty or left out: 100
--- reply  [] no lane can be served   [[id, payload or null, token, group]...]   ["paused"]
---
--- As gclaim, on one deadline.
---@use whole
---@use bounded
---@use one_turn
+-- Keys:
+--   ring      serviceable lanes in turn order (list)
+--   active    active jobs by lease deadline (zset)
+--   [meta]    queue settings; omit to skip the pause check (hash)
+-- Args:
+--   base      the queue's key prefix
+--   lease_ms  lease duration from now
+--   [cap]     maximum jobs, 1 to 1000 (default 100)
+-- Reply:
+--   `[[id, payload, token, group], ...]`: the claimed jobs, or empty if no lane is serviceable
+--   `["paused"]`: the queue is paused
+--@use parse_int
+--@use parse_limit
+--@use claim_turn
 
-local lease = whole('lease_ms', lease_ms, 1)
-local most = bounded('cap', cap, 100)
+local lease = parse_int('lease_ms', lease_ms, 1)
+local max_count = parse_limit('cap', cap, 100)
 if meta_key and redis.call('HEXISTS', meta_key, 'paused') == 1 then
   return { 'paused' }
 end
-return one_turn(base, ring_key, active_key, lease, function()
-  return most
+return claim_turn(base, ring_key, active_key, lease, function()
+  return max_count
 end)

@@ -1,173 +1,178 @@
--- take: lease jobs for a worker's free slots, lanes and flat set in turn (ours, docs/wire.md: the numbers are its).
+-- take: Lease jobs from the lanes and the flat set by weighted round-robin.
 --
--- keys   ring      the rota (list)
---        pending   ready jobs of the flat set (zset)
---        active    leased jobs by lease end (zset)
---        meta      settings of the queue (hash)
---        wake      wake-ups for parked workers (list)
---        dead      where ids with a broken row go (zset)
---        base      the queue's base, itself no key
--- args   lease_ms
---        size      how many at most, 1 to 1000
---        worth     the token that woke the caller, `beat`: nobody did; or empty
---        watcher   a name for the caller, or empty
---        park_ms   how long it offers to park
--- reply  ["paused"]
---        ["taken", "empty" or "full", more, due, wait_ms, [broken ids], [[id, payload or null, token, group or ""]...]]
+-- Keys:
+--   ring       serviceable lanes in turn order (list)
+--   pending    ready jobs without a lane (zset)
+--   active     active jobs by lease deadline (zset)
+--   meta       queue settings (hash)
+--   wake       wake-up tokens (list)
+--   dead       dead jobs (zset)
+--   base       the queue's key prefix
+-- Args:
+--   lease_ms   lease duration from now
+--   size       maximum jobs, 1 to 1000
+--   [worth]    the wake-up token the caller received, `beat` after a timeout, or empty
+--   [watcher]  unique name of the calling worker, or empty
+--   [park_ms]  longest the caller is willing to park, 1 to 3600000 (default 1000)
+-- Reply:
+--   `[status, more, due, wait_ms, [corrupt ids], [[id, payload, token, group], ...]]`: group is empty for the flat set
+--   `["paused"]`: the queue is paused
+--   `WRONGTYPE`: a key has the wrong type
 --
--- Everything is read and planned first; one block of writes follows. The ordinary case of a queue without lanes comes
--- first and makes no function that it has no use for: making one costs as much as a small command.
---@use whole
---@use bounded
---@use counted
+-- The status is "taken", "empty" or "full" (the concurrency limit is reached). If `more` is 1, more jobs can be
+-- claimed. If `due` is 1, run maintenance. Otherwise the caller may park for `wait_ms`.
+--@use parse_int
+--@use parse_limit
+--@use parse_counter
 --@use now_ms
---@use serve_heads
---@use leave_set
+--@use serve_oldest
+--@use remove_consumed
 --@use lease_jobs
---@use look_parking
---@use hand_on
+--@use plan_parking
+--@use forward_wakeups
 
 local call, base = redis.call, base_key
-local lease = whole('lease_ms', lease_ms, 1)
-local most = bounded('size', size, 1)
-local offered = park_ms and park_ms ~= '' and whole('park_ms', park_ms, 1, 3600000) or 1000
-local named = watcher and watcher ~= '' and watcher or nil
-if named and (#named > 64 or string.find(named, '[^\33-\126]')) then
+local lease = parse_int('lease_ms', lease_ms, 1)
+local max_count = parse_limit('size', size, 1)
+local max_park_ms = park_ms and park_ms ~= '' and parse_int('park_ms', park_ms, 1, 3600000) or 1000
+local watcher_name = watcher and watcher ~= '' and watcher or nil
+if watcher_name and (#watcher_name > 64 or string.find(watcher_name, '[^\33-\126]')) then
   return redis.error_reply('ERR watcher must be 1 to 64 printable ASCII characters without spaces')
 end
 
--- 1. Room.
+-- Work out how many jobs may be claimed. docs/protocol/claiming.md describes the full algorithm.
 local settings = call('HMGET', meta_key, 'paused', 'concurrency')
 if settings[1] then
   return { 'paused' }
 end
-local now, running, lying = now_ms(), call('ZCARD', active_key), redis.pcall('LLEN', wake_key)
-if type(lying) == 'table' then
-  local damage = 'WRONGTYPE the key ' .. wake_key .. ' holds a value of another type'
-  return redis.error_reply(string.sub(lying.err, 1, 9) == 'WRONGTYPE' and damage or lying.err)
+local now, running, wake_length = now_ms(), call('ZCARD', active_key), redis.pcall('LLEN', wake_key)
+if type(wake_length) == 'table' then
+  local key_err = 'WRONGTYPE the key ' .. wake_key .. ' holds a value of another type'
+  return redis.error_reply(string.sub(wake_length.err, 1, 9) == 'WRONGTYPE' and key_err or wake_length.err)
 end
-local ceiling, seats, room = settings[2] and counted(settings[2]), nil, most
-if ceiling and ceiling >= 1 then
-  seats = ceiling - running
-  room = math.min(most, seats)
+local concurrency, free_slots, capacity = settings[2] and parse_counter(settings[2]), nil, max_count
+if concurrency and concurrency >= 1 then
+  free_slots = concurrency - running
+  capacity = math.min(max_count, free_slots)
 end
-local is_full = room <= 0
+local is_full = capacity <= 0
 
--- 6. to 8. What the caller is told, and what is left for others: `left`, as far as it is known, is handed on.
+-- finish updates the wake-up tokens and the watcher, and builds the reply. `left` is the known backlog.
 local due, wait_ms, watch_until, watch = 0, 0, nil, nil
-local function answer(jobs, more, left, broken)
-  if not more and (lying > 0 or watch) then
-    -- It is the first write of a take that finds nothing: a full server allows DEL, and then the SET as well.
+local function finish(jobs, more, left, corrupt)
+  if not more and (wake_length > 0 or watch) then
+    -- If nothing was claimed this is the first write. DEL is allowed at maxmemory, which lets the SET succeed too.
     call('DEL', wake_key)
   elseif more and worth and worth ~= '' then
-    hand_on(wake_key, lying, worth, #jobs, left)
+    forward_wakeups(wake_key, wake_length, worth, #jobs, left)
   end
   if watch then
     call('SET', base .. 'watch', watch, 'PXAT', watch_until + 1000)
   end
-  return { is_full and 'full' or #jobs > 0 and 'taken' or 'empty', more and 1 or 0, due, wait_ms, broken, jobs }
+  return { is_full and 'full' or #jobs > 0 and 'taken' or 'empty', more and 1 or 0, due, wait_ms, corrupt, jobs }
 end
 
--- The flat set alone: nothing stands on the ring, and no two jobs in a row ask for manners.
-local rota_key, owing_key = base .. 'rota', base .. 'fresh_next'
-local is_flat = not is_full and call('EXISTS', ring_key, rota_key, owing_key) == 0
+-- Fast path: no lanes and no retries to interleave. It returns before the fragments below are created, because creating
+-- a Lua function costs as much as a small command.
+local rota_key, fresh_next_key = base .. 'rota', base .. 'fresh_next'
+local is_flat = not is_full and call('EXISTS', ring_key, rota_key, fresh_next_key) == 0
 local length = not is_full and not is_flat and call('LLEN', ring_key) or 0
 local depth = not is_full and call('ZCARD', pending_key) or 0
-local jobs, odd = {}, {}
-local plan = { jobs = jobs, odd = odd, reads = room + 100, manners = true }
+local jobs, invalid = {}, {}
+local plan = { jobs = jobs, invalid = invalid, reads = capacity + 100, interleave = true }
 local flat = {
-  key = pending_key, group = false, name = '', weight = 1, depth = depth, size = depth, served = 0, owes = false,
-  owed = false, met = false, old = 1, ids = {}, width = math.min(room, 500),
+  key = pending_key, group = false, name = '', weight = 1, depth = depth, size = depth, served = 0, fresh_next = false,
+  was_fresh_next = false, visited = false, oldest = 1, ids = {}, width = math.min(capacity, 500),
 }
-local is_plain = is_full
+local is_fast_path = is_full
 if is_flat then
-  flat.served = serve_heads(base, flat, room, plan)
-  is_plain = #odd == 0 and not flat.held and not flat.owes
+  flat.served = serve_oldest(base, flat, capacity, plan)
+  is_fast_path = #invalid == 0 and not flat.deferred and not flat.fresh_next
 end
-if is_plain then
-  local more = flat.depth > 0 and not (seats and #jobs >= seats)
-  if #jobs < most and not more then
+if is_fast_path then
+  local more = flat.depth > 0 and not (free_slots and #jobs >= free_slots)
+  if #jobs < max_count and not more then
     local deadline = #jobs > 0 and now + lease or nil
-    due, wait_ms, watch_until, watch = look_parking(base, active_key, deadline, named, now, offered)
+    due, wait_ms, watch_until, watch = plan_parking(base, active_key, deadline, watcher_name, now, max_park_ms)
   end
-  -- ZREM comes first: it is allowed on a full server, and whatever follows a script's first write is as well.
-  leave_set(flat)
+  -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+  remove_consumed(flat)
   if #jobs > 0 then
     lease_jobs(base, active_key, jobs, now + lease)
   end
-  return answer(jobs, more, flat.depth, {})
+  return finish(jobs, more, flat.depth, {})
 end
 
--- 2. to 4. The turns: where the rota stands is told by the ring, and by three fields as far as that does not say it.
---@use need
---@use probe
---@use serviceable
+-- General path: restore the rotation from the ring and the `rota` hash, and plan the turns.
+--@use or_raise
+--@use try_read
+--@use is_serviceable
 --@use walk_ring
---@use go_round
---@use turn_ring
---@use keep_rota
---@use close_lanes
-local told = {}
-if call('EXISTS', rota_key, owing_key) > 0 then
-  told = need(probe('HMGET', rota_key, 'flat', 'turn', 'left'))
-  flat.owed = need(probe('SISMEMBER', owing_key, '')) == 1
-  flat.owes = flat.owed
+--@use plan_rotation
+--@use rotate_ring
+--@use save_rotation
+--@use flush_lanes
+local stored = {}
+if call('EXISTS', rota_key, fresh_next_key) > 0 then
+  stored = or_raise(try_read('HMGET', rota_key, 'flat', 'turn', 'left'))
+  flat.was_fresh_next = or_raise(try_read('SISMEMBER', fresh_next_key, '')) == 1
+  flat.fresh_next = flat.was_fresh_next
 end
-local flat_at, left_of_turn = told[1] and counted(told[1]), told[3] and counted(told[3])
-local goes_on = told[2] and left_of_turn and left_of_turn >= 1
-local rota = {
+local flat_at, left_of_turn = stored[1] and parse_counter(stored[1]), stored[3] and parse_counter(stored[3])
+local resumes_turn = stored[2] and left_of_turn and left_of_turn >= 1
+local rotation = {
   base = base,
-  walk = walk_ring(base, ring_key, math.min(length, room + 100), math.min(room, 16)),
+  walk = walk_ring(base, ring_key, math.min(length, capacity + 100), math.min(capacity, 16)),
   length = length,
   flat = flat,
   flat_at = flat_at and flat_at >= 0 and math.min(flat_at, length) or length,
-  turn = goes_on and told[2] or nil,
-  left = goes_on and math.min(left_of_turn, 1000) or nil,
-  room = room - flat.served,
+  turn = resumes_turn and stored[2] or nil,
+  left = resumes_turn and math.min(left_of_turn, 1000) or nil,
+  capacity = capacity - flat.served,
 }
-go_round(rota, plan)
-local met, passed, tail = rota.met, rota.walk.passed, rota.tail
+plan_rotation(rotation, plan)
+local visited, passed, tail = rotation.visited, rotation.walk.passed, rotation.tail
 local ring_left = length - passed + #tail
-local broken, homes, send_off = {}, 0, nil
-if #odd > 0 then
---@use sort_out
-  broken, homes, send_off = sort_out(base, odd)
+local corrupt, moved, apply_cleanup = {}, 0, nil
+if #invalid > 0 then
+--@use plan_cleanup
+  corrupt, moved, apply_cleanup = plan_cleanup(base, invalid)
 end
-local function is_more()
-  return flat.depth + ring_left > rota.damaged and not (seats and #jobs >= seats)
+local function has_more()
+  return flat.depth + ring_left > rotation.corrupt and not (free_slots and #jobs >= free_slots)
 end
-if #jobs < most and not is_more() then
+if #jobs < max_count and not has_more() then
   local deadline = #jobs > 0 and now + lease or nil
-  due, wait_ms, watch_until, watch = look_parking(base, active_key, deadline, named, now, offered)
+  due, wait_ms, watch_until, watch = plan_parking(base, active_key, deadline, watcher_name, now, max_park_ms)
 end
 
--- 5. Writing. The first one is allowed on a full server: a ZREM, or else LPOP or DEL.
-met[#met + 1] = flat
-for place = 1, #met do
-  leave_set(met[place])
+-- Write. The first command is ZREM, LPOP or DEL, all of which are allowed at maxmemory.
+visited[#visited + 1] = flat
+for i = 1, #visited do
+  remove_consumed(visited[i])
 end
-turn_ring(ring_key, length, passed, tail)
-keep_rota(base, rota, told)
+rotate_ring(ring_key, length, passed, tail)
+save_rotation(base, rotation, stored)
 if #jobs > 0 then
   lease_jobs(base, active_key, jobs, now + lease)
 end
-if send_off then
-  send_off()
+if apply_cleanup then
+  apply_cleanup()
 end
-close_lanes(base)
+flush_lanes(base)
 
--- What goes home may have been served to nobody yet: then there is more than was planned.
-if homes > 0 then
-  ring_left, flat.depth, lying = call('LLEN', ring_key), call('ZCARD', pending_key), call('LLEN', wake_key)
+-- Moving misplaced jobs may have made more jobs claimable than the plan assumed.
+if moved > 0 then
+  ring_left, flat.depth, wake_length = call('LLEN', ring_key), call('ZCARD', pending_key), call('LLEN', wake_key)
 end
-if is_more() then
+if has_more() then
   due, wait_ms, watch = 0, 0, nil
 end
 local left = flat.depth + ring_left
-for place = 1, #met - 1 do
-  local lane = met[place]
-  if lane.served > 0 and serviceable(lane) then
-    left = left - 1 + math.min(lane.depth, lane.limit and lane.limit - math.max(lane.act, 0) or lane.depth)
+for i = 1, #visited - 1 do
+  local lane = visited[i]
+  if lane.served > 0 and is_serviceable(lane) then
+    left = left - 1 + math.min(lane.depth, lane.limit and lane.limit - math.max(lane.in_flight, 0) or lane.depth)
   end
 end
-return answer(jobs, is_more(), left, broken)
+return finish(jobs, has_more(), left, corrupt)

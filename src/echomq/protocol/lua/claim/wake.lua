@@ -1,41 +1,44 @@
--- wake: a worker that parks no more passes on the wake-up it may have got (ours, docs/wire.md).
+-- wake: Pass a wake-up on to another worker when the caller stops waiting for jobs.
 --
--- keys   wake      wake-ups for parked workers (list)
---        ring      the rota (list)
---        pending   ready jobs of the flat set (zset)
---        base      the queue's base, itself no key
--- args   worth     how many wake-ups, 1 to 1000
---        watcher   its name, or empty
--- reply  1 a wake-up was passed on   0
+-- Keys:
+--   wake       wake-up tokens (list)
+--   ring       serviceable lanes in turn order (list)
+--   pending    ready jobs without a lane (zset)
+--   base       the queue's key prefix
+-- Args:
+--   worth      number of wake-ups, 1 to 1000
+--   [watcher]  unique name of the calling worker, or empty
+-- Reply:
+--   `1`: a token was pushed
+--   `0`: a token is already queued, or there is nothing to do
 --
--- Nothing is passed on when nothing can be served, or a token lies there already. Its promise to look after what is
--- due is taken back; then one is woken to look after it, if anything is scheduled, leased or repeats. DEL comes first:
--- it is allowed on a full server, and whatever follows a script's first write is as well.
---@use whole
---@use need
---@use probe
+-- If the caller is the watcher, it gives up that role, and another worker is woken to take over if anything can become
+-- due. DEL comes first so that this works at maxmemory.
+--@use parse_int
+--@use or_raise
+--@use try_read
 
 local call = redis.call
-local share = math.min(whole('worth', worth, 1), 1000)
+local wakeups = math.min(parse_int('worth', worth, 1), 1000)
 local watch_key = base_key .. 'watch'
-local watching = watcher and watcher ~= '' and need(probe('GET', watch_key))
-local idle = need(probe('LLEN', wake_key)) == 0
-local is_servable = need(probe('LLEN', ring_key)) > 0 or need(probe('ZCARD', pending_key)) > 0
+local watching = watcher and watcher ~= '' and or_raise(try_read('GET', watch_key))
+local idle = or_raise(try_read('LLEN', wake_key)) == 0
+local has_work = or_raise(try_read('LLEN', ring_key)) > 0 or or_raise(try_read('ZCARD', pending_key)) > 0
 
-local gives_up = watching and string.match(watching, '^(%S+) ') == watcher
-if gives_up and idle and not is_servable then
-  local instants = need(probe('ZCARD', base_key .. 'schedule')) + need(probe('ZCARD', base_key .. 'active'))
-  local repeats = (probe('ZCARD', base_key .. 'schedules') or 0) + (probe('ZCARD', base_key .. 'repeat') or 0)
-  is_servable = instants + repeats > 0
-  share = 1
+local is_watcher = watching and string.match(watching, '^(%S+) ') == watcher
+if is_watcher and idle and not has_work then
+  local timers = or_raise(try_read('ZCARD', base_key .. 'schedule')) + or_raise(try_read('ZCARD', base_key .. 'active'))
+  local repeats = (try_read('ZCARD', base_key .. 'schedules') or 0) + (try_read('ZCARD', base_key .. 'repeat') or 0)
+  has_work = timers + repeats > 0
+  wakeups = 1
 end
 
-if gives_up then
+if is_watcher then
   call('DEL', watch_key)
 end
-if not (idle and is_servable) then
+if not (idle and has_work) then
   return 0
 end
 call('DEL', wake_key)
-call('LPUSH', wake_key, string.format('%.0f', share))
+call('LPUSH', wake_key, string.format('%.0f', wakeups))
 return 1

@@ -1,32 +1,41 @@
--- genqueue: admit one job that is ready to run into a lane (protocol 4.16.1).
+-- genqueue: Add a job to a lane.
 --
--- keys   job       row of the job (hash)
---        lane      ready jobs of the group (zset)
---        ring      the rota (list)
---        paused    parked groups (set)
---        glimit    limits of groups (hash)
---        gactive   jobs in flight of groups (hash)
---        wake      wake-ups for parked workers (list)
---        lanes     live lanes (zset); left out: not kept, and only a lane that enters the ring wakes somebody (ours)
--- args   id, payload, group
---        max_attempts   cap of the job's own; empty or left out: none (ours)
--- reply  1 enqueued   0 duplicate   EMQKIND the id is no job's   WRONGTYPE the row, or a key of the lane, is of another
---        type
---@use base_of
---@use need
---@use look_lane
---@use put_in_lane
---@use admit
---@use close_lanes
+-- Keys:
+--   job             job row (hash)
+--   lane            ready jobs of the lane (zset)
+--   ring            serviceable lanes in turn order (list)
+--   paused          paused lanes (set)
+--   glimit          concurrency limit per lane (hash)
+--   gactive         active job count per lane (hash)
+--   wake            wake-up tokens (list)
+--   [lanes]         registry of lanes with jobs (zset)
+-- Args:
+--   id              job id
+--   payload         opaque bytes
+--   group           lane name
+--   [max_attempts]  the job's own attempt limit, or empty
+-- Reply:
+--   `1`: enqueued
+--   `0`: a job with this id exists
+--   `EMQKIND`: an id does not start with JOB
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- Without the `lanes` key, the lane is not registered and a worker is only woken if the lane enters the ring.
+--@use queue_base
+--@use or_raise
+--@use load_lane
+--@use add_to_lane
+--@use create_job
+--@use flush_lanes
 
-local answer, fields, cap = may_admit(job_key, id, max_attempts)
-if answer then
-  return answer
+local reply, fields, attempt_limit = check_new_job(job_key, id, max_attempts)
+if reply then
+  return reply
 end
-local base = base_of(job_key, id)
-local lane = need(look_lane(base, group))
+local base = queue_base(job_key, id)
+local lane = or_raise(load_lane(base, group))
 
-put_in_lane(lane, id)
-admit(job_key, fields, 'pending', payload, cap, group)
-close_lanes(base, not lanes_key)
+add_to_lane(lane, id)
+create_job(job_key, fields, 'pending', payload, attempt_limit, group)
+flush_lanes(base, not lanes_key)
 return 1

@@ -1,29 +1,35 @@
--- schedule: admit one job that becomes ready at an instant (protocol 4.2).
+-- schedule: Add a job that becomes ready later.
 --
--- keys   job        row of the job (hash)
---        schedule   jobs that wait for an instant (zset)
---        wake       wake-ups for parked workers (list); left out: none is left (ours)
--- args   id, payload
---        mode           in: value is ms from now   at: value is Unix ms
---        value
---        max_attempts   cap of the job's own; empty or left out: none (ours)
---        group          whose lane it goes to when it is due; empty or left out: the flat set (ours)
--- reply  1 scheduled   0 duplicate   EMQKIND the id is no job's   WRONGTYPE the row is no hash
+-- Keys:
+--   job             job row (hash)
+--   schedule        scheduled jobs by due time (zset)
+--   [wake]          wake-up tokens (list)
+-- Args:
+--   id              job id
+--   payload         opaque bytes
+--   mode            `in` for a delay, `at` for a timestamp
+--   value           delay in ms, or Unix time in ms
+--   [max_attempts]  the job's own attempt limit, or empty
+--   [group]         lane name, or empty for the flat set
+-- Reply:
+--   `1`: scheduled
+--   `0`: a job with this id exists
+--   `EMQKIND`: an id does not start with JOB
+--   `WRONGTYPE`: the row is not a hash
 --
--- The server's clock decides when a delay ends. An instant in the past is due at once. Parked workers wait no longer
--- than until the first instant that they know of, so a new first one wakes one of them.
---@use due_at
---@use wake_watcher
---@use admit
+-- A time in the past is due immediately. If the job is now the earliest, one worker is woken to shorten its wait.
+--@use due_time
+--@use wake_if_earliest
+--@use create_job
 
-local due = due_at(mode, value)
-local answer, fields, cap = may_admit(job_key, id, max_attempts)
-if answer then
-  return answer
+local due = due_time(mode, value)
+local reply, fields, attempt_limit = check_new_job(job_key, id, max_attempts)
+if reply then
+  return reply
 end
-local lying = wake_key and redis.call('LLEN', wake_key)
+local wake_length = wake_key and redis.call('LLEN', wake_key)
 
 redis.call('ZADD', schedule_key, due, id)
-admit(job_key, fields, 'scheduled', payload, cap, group ~= '' and group or nil)
-wake_watcher(schedule_key, wake_key, lying, id)
+create_job(job_key, fields, 'scheduled', payload, attempt_limit, group ~= '' and group or nil)
+wake_if_earliest(schedule_key, wake_key, wake_length, id)
 return 1

@@ -1,55 +1,60 @@
--- due_schedules: which schedules are due, with what decides about their ticks (ours, docs/wire.md).
+-- due_schedules: List the schedules that are due, most overdue first.
 --
--- keys   schedules   names of schedules by their next run (zset)
---        repeat      names of other speakers' repeatables by their next run (zset)
--- args   limit   how many at most, 1 to 1000
---        after_score   only those strictly after this place; empty or left out: from the longest due on
---        after_name
--- reply  ["due", now, next, [[name, score, every_ms, phase_ms, cron, zone, skipped, repeated, missed, grace_ms, most]...],
---        [broken names], repeats] next is the first score that is not among them, empty without one; all these numbers
---        are decimal text. repeats: how many repeatables are due; 1 when their key is of another type
+-- Keys:
+--   schedules      schedule names by next run (zset)
+--   repeat         repeatable job names by next run (zset)
+-- Args:
+--   limit          maximum entries, 1 to 1000
+--   [after_score]  score to continue after, or empty
+--   [after_name]   name to continue after, or empty
+-- Reply:
+--   `["due", now, next, [schedule, ...], [corrupt names], repeats]`: times are strings
 --
--- A name without a record is dropped in the step that reads it, so that none which is registered again is swept away
--- (W35). A broken record is set aside, or it would be told for ever.
---@use bounded
+-- Each schedule is `[name, score, every_ms, phase_ms, cron, zone, skipped, repeated, missed, grace_ms, most]`, with
+-- empty strings for missing fields. `next` is the first score not returned, or empty. `repeats` is the number of due
+-- repeatable jobs, or 1 if their key has the wrong type.
+--
+-- Names without a record are dropped atomically, so a concurrent registration is never lost. Corrupt records get the
+-- score `inf` so that they are reported only once.
+--@use parse_limit
 --@use now_ms
---@use instant
---@use look_schedule
---@use in_chunks
---@use members_before
+--@use format_int
+--@use load_schedule
+--@use call_in_chunks
+--@use count_before
 
-local TOLD = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'missed', 'grace_ms', 'most' }
+local REPLY_FIELDS = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'missed', 'grace_ms', 'most' }
 local call = redis.call
-local most = bounded('limit', limit, 100)
+local max_count = parse_limit('limit', limit, 100)
 local now = now_ms()
-local is_after = after_score and after_score ~= ''
-local from = is_after and members_before(schedules_key, after_score, after_name, true) or 0
-local found = call('ZRANGE', schedules_key, '-inf', now, 'BYSCORE', 'LIMIT', from, most, 'WITHSCORES')
+local has_cursor = after_score and after_score ~= ''
+local from = has_cursor and count_before(schedules_key, after_score, after_name, true) or 0
+local found = call('ZRANGE', schedules_key, '-inf', now, 'BYSCORE', 'LIMIT', from, max_count, 'WITHSCORES')
 local count = #found / 2
 local after = call('ZRANGE', schedules_key, from + count, from + count, 'WITHSCORES')[2]
 
-local due, broken, leaving = {}, {}, {}
-for place = 1, count do
-  local name = found[2 * place - 1]
-  local record, trouble = look_schedule(schedules_key .. ':' .. name)
+local due, corrupt, to_remove = {}, {}, {}
+for i = 1, count do
+  local name = found[2 * i - 1]
+  local record, corruption = load_schedule(schedules_key .. ':' .. name)
   if record then
-    local told = { name, found[2 * place] }
-    for _, field in ipairs(TOLD) do
-      told[#told + 1] = record[field] or ''
+    local entry = { name, found[2 * i] }
+    for _, field in ipairs(REPLY_FIELDS) do
+      entry[#entry + 1] = record[field] or ''
     end
-    due[#due + 1] = told
+    due[#due + 1] = entry
   else
-    leaving[#leaving + 1] = name
-    broken[#broken + 1] = trouble and name or nil
+    to_remove[#to_remove + 1] = name
+    corrupt[#corrupt + 1] = corruption and name or nil
   end
 end
 
--- ZREM comes first: it is allowed on a full server, and whatever follows a script's first write is as well.
-if #leaving > 0 then
-  in_chunks('ZREM', schedules_key, leaving)
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+if #to_remove > 0 then
+  call_in_chunks('ZREM', schedules_key, to_remove)
 end
-for _, name in ipairs(broken) do
+for _, name in ipairs(corrupt) do
   call('ZADD', schedules_key, 'inf', name)
 end
 local repeats = redis.pcall('ZCOUNT', repeat_key, '-inf', now)
-return { 'due', instant(now), after and after ~= 'inf' and after or '', due, broken, tonumber(repeats) or 1 }
+return { 'due', format_int(now), after and after ~= 'inf' and after or '', due, corrupt, tonumber(repeats) or 1 }

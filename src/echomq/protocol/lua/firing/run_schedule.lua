@@ -1,39 +1,46 @@
--- run_schedule: insert an occurrence of a schedule now, whatever its ticks are (ours, docs/wire.md).
+-- run_schedule: Enqueue one occurrence of a schedule now.
 --
--- keys   record    record of the schedule (hash)
---        job       row of the occurrence (hash)
---        pending   ready jobs of the flat set (zset)
---        base      the queue's base, itself no key
--- args   name
---        id     of the occurrence
---        tick   the instant that it stands for; empty or left out: now
--- reply  ["enqueued", tick as decimal text]   ["duplicate"]   ["gone"]   EMQKIND the id is no job's
---        WRONGTYPE the row is no hash, or a key of the lane is of another type
+-- Keys:
+--   record   schedule record (hash)
+--   job      job row (hash)
+--   pending  ready jobs without a lane (zset)
+--   base     the queue's key prefix
+-- Args:
+--   name     schedule name
+--   id       job id
+--   [tick]   time the occurrence represents (default now)
+-- Reply:
+--   `["enqueued", tick]`: the tick is a string
+--   `["duplicate"]`: a job with this id exists
+--   `["gone"]`: the schedule does not exist
+--   `EMQKIND`: an id does not start with JOB
+--   `WRONGTYPE`: a key has the wrong type
 --
--- The next run stays as it is, and so does a pause.
---@use need
---@use whole
+-- Ignores `paused` and `overlap`, and does not change the next run.
+--@use or_raise
+--@use parse_int
 --@use now_ms
---@use instant
---@use look_schedule
---@use look_place
---@use admit
---@use put_occurrences
---@use close_lanes
+--@use format_int
+--@use load_schedule
+--@use load_destination
+--@use create_job
+--@use enqueue_occurrences
+--@use flush_lanes
 
 local now = now_ms()
-local at = tick and tick ~= '' and whole('tick', tick, 0) or now
-local record = need(look_schedule(record_key))
-local answer, fields = may_admit(job_key, id)
-if type(answer) == 'table' then
-  return answer
+local tick_ms = tick and tick ~= '' and parse_int('tick', tick, 0) or now
+local record = or_raise(load_schedule(record_key))
+local reply, fields = check_new_job(job_key, id)
+if type(reply) == 'table' then
+  return reply
 elseif not record then
   return { 'gone' }
-elseif answer then
+elseif reply then
   return { 'duplicate' }
 end
-local lane = look_place(base_key, record.group)
+local lane = load_destination(base_key, record.group)
 
-put_occurrences(base_key, name, record, lane, nil, { { id = id, key = job_key, fields = fields, tick = at } }, now)
-close_lanes(base_key)
-return { 'enqueued', instant(at) }
+enqueue_occurrences(base_key, name, record, lane, nil,
+  { { id = id, key = job_key, fields = fields, tick = tick_ms } }, now)
+flush_lanes(base_key)
+return { 'enqueued', format_int(tick_ms) }

@@ -1,19 +1,25 @@
--- promote_now: make one scheduled job ready at once (ours, docs/wire.md).
+-- promote_now: Make a scheduled job ready immediately.
 --
--- keys   job        row of the job (hash)
---        schedule   jobs that wait for an instant (zset)
---        base       the queue's base, itself no key
--- args   id
--- reply  ["promoted"]   ["gone"]   ["not_scheduled"]   WRONGTYPE the row is no hash
---@use is_broken
---@use broken_row
---@use look_place
+-- Keys:
+--   job       job row (hash)
+--   schedule  scheduled jobs by due time (zset)
+--   base      the queue's key prefix
+-- Args:
+--   id        job id
+-- Reply:
+--   `["promoted"]`: the job is ready
+--   `["not_scheduled"]`: the job is in another state
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: a key has the wrong type
+--@use is_wrong_type
+--@use corrupt_row_error
+--@use load_destination
 --@use make_ready
---@use close_lanes
+--@use flush_lanes
 
 local row = redis.pcall('HMGET', job_key, 'attempts', 'group')
-if row.err and is_broken(row) then
-  return broken_row(id)
+if row.err and is_wrong_type(row) then
+  return corrupt_row_error(id)
 end
 if not row[1] then
   return { 'gone' }
@@ -22,9 +28,9 @@ if not redis.call('ZSCORE', schedule_key, id) then
   return { 'not_scheduled' }
 end
 local group = row[2] or nil
-local lane = look_place(base_key, group)
--- ZREM comes first: it is allowed on a full server, and whatever follows a script's first write is as well.
+local lane = load_destination(base_key, group)
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedule_key, id)
 make_ready(base_key, id, job_key, group, lane)
-close_lanes(base_key)
+flush_lanes(base_key)
 return { 'promoted' }

@@ -1,38 +1,41 @@
--- remove: delete a job from wherever it is (protocol 4.14, remedied as in docs/wire.md).
+-- remove: Delete a job in any state, along with its stored result.
 --
--- keys   job        row of the job (hash)
---        pending    ready jobs of the flat set (zset)
---        active     leased jobs by lease end (zset)
---        schedule   jobs that wait for an instant (zset)
---        dead       jobs without attempts left (zset)
---        dedup      where a producer parked the id (string)
--- args   id
---        did   dedup id, or empty
--- reply  1 removed   -1 gone   EMQLOCK a worker holds the job
+-- Keys:
+--   job       job row (hash)
+--   pending   ready jobs without a lane (zset)
+--   active    active jobs by lease deadline (zset)
+--   schedule  scheduled jobs by due time (zset)
+--   dead      dead jobs (zset)
+--   dedup     deduplication key, deleted if it holds this job id (string)
+-- Args:
+--   id        job id
+--   did       deduplication id, or empty
+-- Reply:
+--   `1`: removed
+--   `-1`: there is no row and no stored result
+--   `EMQLOCK`: another client has locked the job
 --
--- A grouped job leaves its lane or its place in flight too (W7). A field lock without a TTL is the mark of a crashed
--- worker or of an old server, so it counts only while the lease runs (W36). A broken row and a skeleton are cleared
--- away, and of a group that is damaged what is sound.
---@use is_broken
---@use base_of
---@use look_lane
---@use fly
---@use leave_ready
---@use lock_holds
+-- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid.
+--@use is_wrong_type
+--@use queue_base
+--@use load_lane
+--@use adjust_in_flight
+--@use remove_from_ready
+--@use is_locked
 --@use now_ms
 --@use delete_job
---@use tell_watchers
---@use look_ceiling
---@use close_lanes
+--@use notify_watchers
+--@use load_concurrency
+--@use flush_lanes
 
 local call, pcall = redis.call, redis.pcall
 local result_key = job_key .. ':result'
 local row = pcall('HMGET', job_key, 'group', 'lock', 'watchers', 'attempts')
-local broken = row.err and is_broken(row)
+local corrupt = row.err and is_wrong_type(row)
 local leased_until = call('ZSCORE', active_key, id)
-local parked
+local owns_dedup
 if did ~= '' then
-  parked = call('GET', dedup_key) == id
+  owns_dedup = call('GET', dedup_key) == id
 end
 local present = call('EXISTS', job_key, result_key) > 0
 
@@ -40,44 +43,44 @@ local function leased()
   return leased_until and tonumber(leased_until) > now_ms()
 end
 
-if call('EXISTS', job_key) == 1 and lock_holds(job_key, not broken and row[2], leased) then
+if call('EXISTS', job_key) == 1 and is_locked(job_key, not corrupt and row[2], leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)
 end
-local base = base_of(job_key, id)
-local group = not broken and row[1] or nil
+local base = queue_base(job_key, id)
+local group = not corrupt and row[1] or nil
 local lane
 if group then
-  lane = look_lane(base, group)
+  lane = load_lane(base, group)
 end
-look_ceiling(base, active_key)
+load_concurrency(base, active_key)
 call('ZCARD', pending_key)
 call('ZCARD', schedule_key)
 call('ZCARD', dead_key)
 
--- An id without a job leaves the sets as well; ZREM comes first, which a full server allows.
+-- This also removes ghosts. ZREM comes first because it is allowed at maxmemory.
 call('ZREM', active_key, id)
 call('ZREM', pending_key, id)
 call('ZREM', schedule_key, id)
 call('ZREM', dead_key, id)
 if leased_until then
-  tally.ended = 1
+  changes.ended = 1
 end
 if lane then
-  leave_ready(base, id, group, lane)
+  remove_from_ready(base, id, group, lane)
   if leased_until then
-    fly(base, lane, -1)
+    adjust_in_flight(lane, -1)
   end
 end
-close_lanes(base)
+flush_lanes(base)
 if not present then
   return -1
 end
-if parked then
+if owns_dedup then
   call('DEL', dedup_key)
 end
 delete_job(job_key)
 call('DEL', result_key)
-if not broken and row[4] and row[3] then
-  tell_watchers(base, row[3], 'removed', id)
+if not corrupt and row[4] and row[3] then
+  notify_watchers(base, row[3], 'removed', id)
 end
 return 1

@@ -1,53 +1,54 @@
--- reprocess_many: make a slice of the dead jobs ready again (ours, docs/wire.md).
+-- reprocess_many: Make one batch of dead jobs ready again, oldest first.
 --
--- keys   dead   jobs without attempts left (zset)
---        base   the queue's base, itself no key
--- args   limit   how many ids to look at, 1 to 1000
---        after   the last id looked at by the call before; empty: from the start
---        fresh   1: their caps count anew; empty: they have the attempts they have left
---        spared   words, separated by spaces: a job whose last error begins with one of them and a colon stays (optional)
--- reply  ["reprocessed", count, next]; next empty: the end was reached
+-- Keys:
+--   dead      dead jobs (zset)
+--   base      the queue's key prefix
+-- Args:
+--   limit     maximum ids to examine, 1 to 1000
+--   after     id from the previous reply, or empty
+--   fresh     1 to reset the attempt count, or empty
+--   [spared]  space-separated error prefixes to skip, such as `cancelled expired`
+-- Reply:
+--   `["reprocessed", count, next]`: pass `next` as `after` until it is empty
 --
--- Ids without a job are dropped. A broken row stays where it is, for somebody to look at, and so does a job whose lane or
--- attempts are damaged; going on from an id, and not from the start, is what passes it by.
---
--- `spared` is judged here and not by the caller, so that a job that is cancelled meanwhile does not run.
---@use is_broken
---@use bounded
---@use counted
---@use death_word
---@use look_lane
+-- Ghosts are dropped and corrupt jobs stay dead. Prefixes are checked on the server, so a job that is cancelled
+-- concurrently cannot be revived by mistake.
+--@use is_wrong_type
+--@use parse_limit
+--@use parse_counter
+--@use error_prefix
+--@use load_lane
 --@use revive
---@use after_id
---@use in_chunks
---@use close_lanes
+--@use range_after
+--@use call_in_chunks
+--@use flush_lanes
 
-local most = bounded('limit', limit, 100)
-local rows = base_key .. 'job:'
-local ids = redis.call('ZRANGE', dead_key, after_id(after), '+', 'BYLEX', 'LIMIT', 0, most)
-local leaving, jobs, is_spared = {}, {}, {}
-for word in string.gmatch(spared or '', '%S+') do
-  is_spared[word] = true
+local max_count = parse_limit('limit', limit, 100)
+local row_prefix = base_key .. 'job:'
+local ids = redis.call('ZRANGE', dead_key, range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
+local to_remove, jobs, skip = {}, {}, {}
+for prefix in string.gmatch(spared or '', '%S+') do
+  skip[prefix] = true
 end
 redis.call('ZCARD', base_key .. 'pending')
-for place = 1, #ids do
-  local id = ids[place]
-  local row = redis.pcall('HMGET', rows .. id, 'attempts', 'group', 'last_error')
-  local broken = row.err and is_broken(row)
+for i = 1, #ids do
+  local id = ids[i]
+  local row = redis.pcall('HMGET', row_prefix .. id, 'attempts', 'group', 'last_error')
+  local corrupt = row.err and is_wrong_type(row)
   local attempts, group = row[1], row[2] or nil
-  if attempts and counted(attempts) and not is_spared[death_word(row[3])] then
-    local lane = group and look_lane(base_key, group)
-    if not (lane and lane.trouble) then
-      leaving[#leaving + 1] = id
+  if attempts and parse_counter(attempts) and not skip[error_prefix(row[3])] then
+    local lane = group and load_lane(base_key, group)
+    if not (lane and lane.corruption) then
+      to_remove[#to_remove + 1] = id
       jobs[#jobs + 1] = { id = id, attempts = attempts, group = group, lane = lane }
     end
-  elseif not broken and not attempts then
-    leaving[#leaving + 1] = id
+  elseif not corrupt and not attempts then
+    to_remove[#to_remove + 1] = id
   end
 end
-in_chunks('ZREM', dead_key, leaving)
+call_in_chunks('ZREM', dead_key, to_remove)
 for _, job in ipairs(jobs) do
-  revive(base_key, job.id, rows .. job.id, job.attempts, job.group, job.lane, fresh)
+  revive(base_key, job.id, row_prefix .. job.id, job.attempts, job.group, job.lane, fresh)
 end
-close_lanes(base_key)
-return { 'reprocessed', #jobs, #ids == most and ids[most] or '' }
+flush_lanes(base_key)
+return { 'reprocessed', #jobs, #ids == max_count and ids[max_count] or '' }

@@ -1,32 +1,38 @@
--- reschedule: let a scheduled job wait for another instant (ours, docs/wire.md).
+-- reschedule: Change the due time of a scheduled job.
 --
--- keys   job        row of the job (hash)
---        schedule   jobs that wait for an instant (zset)
---        wake       wake-ups for parked workers (list); left out: nobody is woken
--- args   id
---        mode    in: value is ms from now   at: value is Unix ms
---        value
--- reply  ["scheduled", due ms as decimal text]   ["gone"]   ["not_scheduled"]   WRONGTYPE the row is no hash
---@use is_broken
---@use broken_row
---@use due_at
---@use wake_watcher
+-- Keys:
+--   job       job row (hash)
+--   schedule  scheduled jobs by due time (zset)
+--   [wake]    wake-up tokens (list)
+-- Args:
+--   id        job id
+--   mode      `in` for a delay, `at` for a timestamp
+--   value     delay in ms, or Unix time in ms
+-- Reply:
+--   `["scheduled", due_ms]`: the new due time, as a string
+--   `["not_scheduled"]`: the job is in another state
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: the row is not a hash
+--@use is_wrong_type
+--@use corrupt_row_error
+--@use due_time
+--@use wake_if_earliest
 
 local row = redis.pcall('HMGET', job_key, 'attempts')
-if row.err and is_broken(row) then
-  return broken_row(id)
+if row.err and is_wrong_type(row) then
+  return corrupt_row_error(id)
 end
 if not row[1] then
   return { 'gone' }
 end
-local due = due_at(mode, value)
+local due = due_time(mode, value)
 if not redis.call('ZSCORE', schedule_key, id) then
   return { 'not_scheduled' }
 end
-local lying = wake_key and redis.call('LLEN', wake_key)
+local wake_length = wake_key and redis.call('LLEN', wake_key)
 
--- ZREM as the first write lets ZADD pass on a full server.
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedule_key, id)
 redis.call('ZADD', schedule_key, due, id)
-wake_watcher(schedule_key, wake_key, lying, id)
+wake_if_earliest(schedule_key, wake_key, wake_length, id)
 return { 'scheduled', string.format('%.0f', due) }

@@ -1,25 +1,29 @@
--- update_data: replace a job's payload (protocol 4.13).
+-- update_data: Replace a job's payload.
 --
--- keys   job   row of the job (hash)
--- args   payload
---        token   of the claim; empty or left out: whoever asks may (ours)
--- reply  1 written   -1 gone   EMQSTALE the token is not the current one   WRONGTYPE the row is no hash
---
--- With a token a worker that lost its lease cannot overwrite what the next attempt reads (W37).
---@use stale
+-- Keys:
+--   job      job row (hash)
+-- Args:
+--   payload  opaque bytes
+--   [token]  fencing token; empty skips the check
+-- Reply:
+--   `1`: updated
+--   `-1`: the job does not exist
+--   `EMQSTALE`: the caller does not hold the job
+--   `WRONGTYPE`: the row is not a hash
+--@use stale_error
 --@use read_row
---@use token_refused
+--@use is_stale_token
 
-local row, broken = read_row(job_key, 'attempts')
-if broken then
-  return broken
+local row, row_err = read_row(job_key, 'attempts')
+if row_err then
+  return row_err
 end
 local attempts = row[1]
 if not attempts then
   return -1
 end
-if token_refused(attempts, token) then
-  return stale()
+if is_stale_token(attempts, token) then
+  return stale_error()
 end
 redis.call('HSET', job_key, 'payload', payload)
 return 1

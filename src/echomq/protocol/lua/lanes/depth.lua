@@ -1,7 +1,8 @@
--- depth: how many jobs wait in a lane (protocol 4.16.12).
+-- depth: Count the jobs waiting in a lane.
 --
--- keys   lane   ready jobs of the group (zset)
--- args   none
--- reply  the number
+-- Keys:
+--   lane  ready jobs of the lane (zset)
+-- Reply:
+--   `count`: size of the lane
 
 return redis.call('ZCARD', lane_key)

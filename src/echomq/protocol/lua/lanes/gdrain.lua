@@ -1,28 +1,32 @@
--- gdrain: delete a slice of the jobs that wait in a lane, oldest first (protocol 4.16.10, bounded as in docs/wire.md).
+-- gdrain: Delete one batch of a lane's waiting jobs, oldest first.
 --
--- keys   base   the queue's base, itself no key
---        lane   ready jobs of the group (zset)
---        ring   the rota (list)
--- args   group
---        limit   how many at most, 1 to 1000; empty or left out: 1000
--- reply  how many were deleted; equal to limit: call again   WRONGTYPE a key of the lane is of another type
+-- Keys:
+--   base     the queue's key prefix
+--   lane     ready jobs of the lane (zset)
+--   ring     serviceable lanes in turn order (list)
+-- Args:
+--   group    lane name
+--   [limit]  maximum jobs, 1 to 1000 (default 1000)
+-- Reply:
+--   `count`: jobs deleted; call again if it equals the limit
+--   `WRONGTYPE`: a key has the wrong type
 --
--- What is in flight, the lane's settings and other lanes are untouched (W44).
---@use bounded
---@use need
---@use look_lane
---@use in_chunks
+-- Active jobs and the lane's settings are not affected.
+--@use parse_limit
+--@use or_raise
+--@use load_lane
+--@use call_in_chunks
 --@use delete_job
---@use close_lanes
+--@use flush_lanes
 
-local most = bounded('limit', limit, 1000)
-local lane = need(look_lane(base_key, group))
-local rows = base_key .. 'job:'
-local ids = redis.call('ZRANGE', lane_key, 0, most - 1)
-in_chunks('ZREM', lane_key, ids)
+local max_count = parse_limit('limit', limit, 1000)
+local lane = or_raise(load_lane(base_key, group))
+local row_prefix = base_key .. 'job:'
+local ids = redis.call('ZRANGE', lane_key, 0, max_count - 1)
+call_in_chunks('ZREM', lane_key, ids)
 lane.depth = lane.depth - #ids
-for place = 1, #ids do
-  delete_job(rows .. ids[place])
+for i = 1, #ids do
+  delete_job(row_prefix .. ids[i])
 end
-close_lanes(base_key)
+flush_lanes(base_key)
 return #ids

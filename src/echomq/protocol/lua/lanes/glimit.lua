@@ -1,30 +1,34 @@
--- glimit: set the largest number of a group's jobs in flight, or take the limit away (protocol 4.16.8).
+-- glimit: Set or remove a lane's concurrency limit.
 --
--- keys   glimit    limits of groups (hash)
---        gactive   jobs in flight of groups (hash)
---        ring      the rota (list)
---        paused    parked groups (set)
---        wake      wake-ups for parked workers (list)
--- args   base, group
---        most   1 to 999999999999999; empty: there is none (ours)
--- reply  1   WRONGTYPE a key of the lane is of another type
+-- Keys:
+--   glimit   concurrency limit per lane (hash)
+--   gactive  active job count per lane (hash)
+--   ring     serviceable lanes in turn order (list)
+--   paused   paused lanes (set)
+--   wake     wake-up tokens (list)
+-- Args:
+--   base     the queue's key prefix
+--   group    lane name
+--   most     maximum active jobs, 1 to 999999999999999, or empty for no limit
+-- Reply:
+--   `1`: updated
+--   `WRONGTYPE`: a key has the wrong type
 --
--- Jobs in flight above a lowered limit end in their own time. HDEL comes first, so that a full server can be set right
--- as well. Linear in the ring only when the lane leaves it.
---@use whole
---@use need
---@use look_lane
---@use close_lanes
+-- Jobs that are already active keep running. HDEL comes first so that this works at maxmemory.
+--@use parse_int
+--@use or_raise
+--@use load_lane
+--@use flush_lanes
 
 local limit
 if most ~= '' then
-  limit = whole('most', most, 1, 999999999999999)
+  limit = parse_int('most', most, 1, 999999999999999)
 end
-local lane = need(look_lane(base, group))
+local lane = or_raise(load_lane(base, group))
 redis.call('HDEL', glimit_key, group)
 if limit then
   redis.call('HSET', glimit_key, group, string.format('%.0f', limit))
 end
 lane.limit = limit
-close_lanes(base)
+flush_lanes(base)
 return 1

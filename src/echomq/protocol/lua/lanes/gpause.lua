@@ -1,12 +1,14 @@
--- gpause: park a group: its lane is not served until it is resumed (protocol 4.16.6).
+-- gpause: Pause a lane.
 --
--- keys   paused   parked groups (set)
---        ring     the rota (list)
--- args   group
--- reply  1
+-- Keys:
+--   paused  paused lanes (set)
+--   ring    serviceable lanes in turn order (list)
+-- Args:
+--   group   lane name
+-- Reply:
+--   `1`: paused
 --
--- What waits and what runs stays. Linear in the ring. LREM comes first: it is allowed on a full server, and whatever
--- follows a script's first write is as well.
+-- Active jobs keep running. Takes time linear in the ring length. LREM comes first so that this works at maxmemory.
 
 redis.call('SISMEMBER', paused_key, group)
 redis.call('LREM', ring_key, 0, group)

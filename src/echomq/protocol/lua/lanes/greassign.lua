@@ -1,28 +1,34 @@
--- greassign: move one waiting job to another lane (protocol 4.16.9).
+-- greassign: Move a waiting job to another lane.
 --
--- keys   job       row of the job (hash)
---        lane      ready jobs of the destination (zset)
---        ring      the rota (list)
---        paused    parked groups (set)
---        glimit    limits of groups (hash)
---        gactive   jobs in flight of groups (hash)
---        wake      wake-ups for parked workers (list)
--- args   id
---        destination   the other group
---        base          the queue's base
--- reply  1 moved   0 it is of that group   -1 gone, or of no group   -2 it does not wait in its lane
---        WRONGTYPE the row, or a key of a lane, is of another type
---@use is_broken
---@use broken_row
---@use need
---@use look_lane
---@use put_in_lane
---@use take_from_lane
---@use close_lanes
+-- Keys:
+--   job          job row (hash)
+--   lane         ready jobs of the destination lane (zset)
+--   ring         serviceable lanes in turn order (list)
+--   paused       paused lanes (set)
+--   glimit       concurrency limit per lane (hash)
+--   gactive      active job count per lane (hash)
+--   wake         wake-up tokens (list)
+-- Args:
+--   id           job id
+--   destination  name of the destination lane
+--   base         the queue's key prefix
+-- Reply:
+--   `1`: moved
+--   `0`: the job is already in that lane
+--   `-1`: the job does not exist or has no lane
+--   `-2`: the job is not waiting in its lane
+--   `WRONGTYPE`: a key has the wrong type
+--@use is_wrong_type
+--@use corrupt_row_error
+--@use or_raise
+--@use load_lane
+--@use add_to_lane
+--@use remove_from_lane
+--@use flush_lanes
 
 local row = redis.pcall('HMGET', job_key, 'attempts', 'group')
-if row.err and is_broken(row) then
-  return broken_row(id)
+if row.err and is_wrong_type(row) then
+  return corrupt_row_error(id)
 end
 if not row[1] or not row[2] then
   return -1
@@ -30,12 +36,12 @@ end
 if row[2] == destination then
   return 0
 end
-local from, to = need(look_lane(base, row[2])), need(look_lane(base, destination))
--- ZREM is the last look and the first write at once; it is allowed on a full server.
-if not take_from_lane(from, id) then
+local from, to = or_raise(load_lane(base, row[2])), or_raise(load_lane(base, destination))
+-- ZREM is both the last check and the first write, and is allowed at maxmemory.
+if not remove_from_lane(from, id) then
   return -2
 end
 redis.call('HSET', job_key, 'group', destination)
-put_in_lane(to, id)
-close_lanes(base)
+add_to_lane(to, id)
+flush_lanes(base)
 return 1

@@ -1,22 +1,25 @@
--- gresume: a parked group is served again (protocol 4.16.7).
+-- gresume: Resume a paused lane.
 --
--- keys   paused    parked groups (set)
---        ring      the rota (list)
---        glimit    limits of groups (hash)
---        gactive   jobs in flight of groups (hash)
---        wake      wake-ups for parked workers (list)
--- args   base, group
--- reply  1   WRONGTYPE a key of the lane is of another type
---
--- A group that was not parked stays as it is.
---@use need
---@use look_lane
---@use close_lanes
+-- Keys:
+--   paused   paused lanes (set)
+--   ring     serviceable lanes in turn order (list)
+--   glimit   concurrency limit per lane (hash)
+--   gactive  active job count per lane (hash)
+--   wake     wake-up tokens (list)
+-- Args:
+--   base     the queue's key prefix
+--   group    lane name
+-- Reply:
+--   `1`: the lane is not paused
+--   `WRONGTYPE`: a key has the wrong type
+--@use or_raise
+--@use load_lane
+--@use flush_lanes
 
-local lane = need(look_lane(base, group))
-if lane.parked then
+local lane = or_raise(load_lane(base, group))
+if lane.paused then
   redis.call('SREM', paused_key, group)
-  lane.parked = false
-  close_lanes(base)
+  lane.paused = false
+  flush_lanes(base)
 end
 return 1

@@ -1,14 +1,17 @@
--- gweight: set the share of a group in a turn of the rota, or take it away (protocol 4.16.5).
+-- gweight: Set or remove a lane's weight.
 --
--- keys   gweight   weights of groups (hash)
--- args   group
---        weight   1 to 1000; empty: it has none, which stands for 1 (ours)
--- reply  1
+-- Keys:
+--   gweight  weight per lane (hash)
+-- Args:
+--   group    lane name
+--   weight   jobs per turn, 1 to 1000, or empty for the default of 1
+-- Reply:
+--   `1`: updated
 --
--- HDEL comes first, so that a full server can be set right as well.
---@use whole
+-- HDEL comes first so that this works at maxmemory.
+--@use parse_int
 
-local share = weight ~= '' and whole('weight', weight, 1, 1000)
+local share = weight ~= '' and parse_int('weight', weight, 1, 1000)
 redis.call('HDEL', gweight_key, group)
 if share then
   redis.call('HSET', gweight_key, group, share)

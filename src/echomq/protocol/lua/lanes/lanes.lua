@@ -1,106 +1,108 @@
--- lanes: one page of the lanes, or one lane, with their numbers and settings (ours, docs/wire.md).
+-- lanes: List lanes with their counts and settings.
 --
--- keys   base   the queue's base, itself no key
--- args   cursor   empty, or the cursor of the page before
---        limit    how many at most, 1 to 1000
---        group    empty or left out: a page; else this one alone, whatever the two say, if anything is known of it
--- reply  ["lanes", next cursor, [[group, depth, in flight, limit or "", weight or "", parked 1 or 0, oldest id or ""]...]]
---        an empty cursor ends
+-- Keys:
+--   base     the queue's key prefix
+-- Args:
+--   cursor   cursor from the previous reply, or empty
+--   limit    maximum entries, 1 to 1000
+--   [group]  return only this lane and ignore the cursor
+-- Reply:
+--   `["lanes", cursor, [[group, depth, in_flight, limit, weight, paused, oldest id], ...]]`: an empty cursor is the end
 --
--- The live lanes come first, in byte order, so a place among them is a name. What stands only in a key of lanes that
--- has no order follows key by key, each group with the first that has it. A cursor is the key and the place in it: a
--- name, a cursor of the server with how many of its slice are told, or an index of the ring. At most 1000 entries are
--- looked at, so a page can be empty. What is damaged is told as nothing.
---@use bounded
---@use counted
---@use probe
+-- Unset values are empty strings and corrupt keys read as missing. Registered lanes come first, in byte order. Lanes
+-- found only in `paused`, `gactive`, `glimit`, `gweight` or `ring` follow, and may be missed or repeated if those keys
+-- change. At most 1000 entries are examined, so a page can be empty before the end.
+--@use parse_limit
+--@use parse_counter
+--@use try_read
 
 local call = redis.call
 local base = base_key
-local most = bounded('limit', limit, 100)
-local is_one = group ~= nil and group ~= ''
-local KEYS_OF = { 'lanes', 'paused', 'gactive', 'glimit', 'gweight', 'ring' }
+local max_count = parse_limit('limit', limit, 100)
+local single_lane = group ~= nil and group ~= ''
+local SOURCES = { 'lanes', 'paused', 'gactive', 'glimit', 'gweight', 'ring' }
 local HASHES = { gactive = true, glimit = true, gweight = true }
 
-local at, place = 1, ''
-if cursor ~= '' and not is_one then
+-- A cursor is a source key and a position in it: a lane name, a SCAN cursor with an offset, or a ring index.
+local source, position = 1, ''
+if cursor ~= '' and not single_lane then
   local name, rest = string.match(cursor, '^(%l+) (.*)$')
-  at = nil
-  for index, key in ipairs(KEYS_OF) do
+  source = nil
+  for index, key in ipairs(SOURCES) do
     if name == key then
-      at, place = index, rest
+      source, position = index, rest
     end
   end
-  local form = name == 'lanes' and '^.' or name == 'ring' and '^%d+$' or '^%d+ %d+$'
-  if not at or (place ~= '' and not string.find(place, form)) or (name ~= 'lanes' and #place > 30) then
+  local pattern = name == 'lanes' and '^.' or name == 'ring' and '^%d+$' or '^%d+ %d+$'
+  if not source or (position ~= '' and not string.find(position, pattern)) or (name ~= 'lanes' and #position > 30) then
     return redis.error_reply('ERR the cursor must be empty, or the one of the page before')
   end
 end
 
--- Each reads up to `count` groups from a place on, and says the next one; nil: the key is at its end.
-local function of_live(_, from, count)
-  local groups = probe('ZRANGE', base .. 'lanes', from == '' and '-' or '(' .. from, '+', 'BYLEX', 'LIMIT', 0, count)
+-- Each reader returns up to `count` groups and the next position, or nil at the end of its key.
+local function read_registry(_, from, count)
+  local groups = try_read('ZRANGE', base .. 'lanes', from == '' and '-' or '(' .. from, '+', 'BYLEX', 'LIMIT', 0, count)
   return groups or {}, groups and #groups == count and groups[count] or nil
 end
 
-local function of_ring(_, from, count)
+local function read_ring(_, from, count)
   local first = tonumber(from) or 0
-  local groups = probe('LRANGE', base .. 'ring', first, first + count - 1)
+  local groups = try_read('LRANGE', base .. 'ring', first, first + count - 1)
   return groups or {}, groups and #groups == count and string.format('%.0f', first + count) or nil
 end
 
--- A server gives more than it is asked for, and the same slice again neither for another count nor while it rehashes. So
--- less is asked for until a slice fits, and one that cannot is the next page's. It is cut only where it is all of a small
--- key, whose order stays, or more than a whole page.
-local function of_key(key, from, count)
-  local scan, told = string.match(from, '^(%d+) (%d+)$')
-  scan, told = scan or '0', tonumber(told or '0')
-  local asked = told > 0 and 1 or count
-  local slice, width, held
-  for _ = 1, 10 do -- from 1000 down to 1
+-- SCAN can return more than COUNT, and its batches are not repeatable across COUNT values or rehashing. So halve COUNT
+-- until the batch fits, or leave it for the next page. Only split a batch if it is an entire small key, whose order is
+-- stable, or larger than a page.
+local function scan_key(key, from, count)
+  local scan, offset = string.match(from, '^(%d+) (%d+)$')
+  scan, offset = scan or '0', tonumber(offset or '0')
+  local scan_count = offset > 0 and 1 or count
+  local batch, width, returned
+  for _ = 1, 10 do -- halves 1000 down to 1
     if HASHES[key] then
-      slice, width = probe('HSCAN', base .. key, scan, 'COUNT', asked), 2
+      batch, width = try_read('HSCAN', base .. key, scan, 'COUNT', scan_count), 2
     else
-      slice, width = probe('SSCAN', base .. key, scan, 'COUNT', asked), 1
+      batch, width = try_read('SSCAN', base .. key, scan, 'COUNT', scan_count), 1
     end
-    if not slice then
+    if not batch then
       return {}, nil
     end
-    held, asked = #slice[2] / width, math.floor(asked / 2)
-    if held <= count or asked == 0 then
+    returned, scan_count = #batch[2] / width, math.floor(scan_count / 2)
+    if returned <= count or scan_count == 0 then
       break
     end
   end
-  if held > count and count < most and (scan ~= '0' or slice[1] ~= '0') then
+  if returned > count and count < max_count and (scan ~= '0' or batch[1] ~= '0') then
     return {}, from, true
   end
   local groups = {}
-  for entry = told + 1, math.min(told + count, held) do
-    groups[#groups + 1] = slice[2][(entry - 1) * width + 1]
+  for entry = offset + 1, math.min(offset + count, returned) do
+    groups[#groups + 1] = batch[2][(entry - 1) * width + 1]
   end
-  if told + count < held then
-    return groups, string.format('%s %.0f', scan, told + count)
+  if offset + count < returned then
+    return groups, string.format('%s %.0f', scan, offset + count)
   end
-  return groups, slice[1] ~= '0' and slice[1] .. ' 0' or nil
+  return groups, batch[1] ~= '0' and batch[1] .. ' 0' or nil
 end
 
-local READERS = { lanes = of_live, ring = of_ring }
+local READERS = { lanes = read_registry, ring = read_ring }
 
--- What the keys say of each of these groups, in the order of the groups; nothing for a key that is damaged.
-local function columns_of(groups)
+-- Look up the groups in each source key. A corrupt key yields an empty column.
+local function read_columns(groups)
   return {
-    lanes = probe('ZMSCORE', base .. 'lanes', unpack(groups)) or {},
-    paused = probe('SMISMEMBER', base .. 'paused', unpack(groups)) or {},
-    gactive = probe('HMGET', base .. 'gactive', unpack(groups)) or {},
-    glimit = probe('HMGET', base .. 'glimit', unpack(groups)) or {},
-    gweight = probe('HMGET', base .. 'gweight', unpack(groups)) or {},
+    lanes = try_read('ZMSCORE', base .. 'lanes', unpack(groups)) or {},
+    paused = try_read('SMISMEMBER', base .. 'paused', unpack(groups)) or {},
+    gactive = try_read('HMGET', base .. 'gactive', unpack(groups)) or {},
+    glimit = try_read('HMGET', base .. 'glimit', unpack(groups)) or {},
+    gweight = try_read('HMGET', base .. 'gweight', unpack(groups)) or {},
   }
 end
 
--- Whether one of the first `count` keys has the group.
-local function stands_in(count, columns, index)
+-- Check whether the group appears in any of the first `count` source keys.
+local function appears_in(count, columns, index)
   for earlier = 1, count do
-    local has = columns[KEYS_OF[earlier]][index]
+    local has = columns[SOURCES[earlier]][index]
     if has and has ~= 0 then
       return true
     end
@@ -108,54 +110,54 @@ local function stands_in(count, columns, index)
   return false
 end
 
-local function number_of(text)
-  return text and counted(text) or ''
+local function parse_setting(text)
+  return text and parse_counter(text) or ''
 end
 
-local function row_of(group, columns, index)
+local function describe_lane(group, columns, index)
   local lane_key = base .. 'g:' .. group .. ':pending'
-  local oldest = probe('ZRANGE', lane_key, 0, 0)
+  local oldest = try_read('ZRANGE', lane_key, 0, 0)
   return {
     group,
-    probe('ZCARD', lane_key) or 0,
-    counted(columns.gactive[index] or '0') or 0,
-    number_of(columns.glimit[index]),
-    number_of(columns.gweight[index]),
+    try_read('ZCARD', lane_key) or 0,
+    parse_counter(columns.gactive[index] or '0') or 0,
+    parse_setting(columns.glimit[index]),
+    parse_setting(columns.gweight[index]),
     columns.paused[index] or 0,
     oldest and oldest[1] or '',
   }
 end
 
-if is_one then
-  local columns = columns_of({ group })
-  local row = row_of(group, columns, 1)
-  local is_known = row[2] > 0 or stands_in(#KEYS_OF - 1, columns, 1)
+if single_lane then
+  local columns = read_columns({ group })
+  local row = describe_lane(group, columns, 1)
+  local is_known = row[2] > 0 or appears_in(#SOURCES - 1, columns, 1)
   return { 'lanes', '', is_known and { row } or {} }
 end
 
 local page, known = {}, {}
-local function tell(groups)
-  local columns = #groups > 0 and columns_of(groups)
+local function add_to_page(groups)
+  local columns = #groups > 0 and read_columns(groups)
   for index, name in ipairs(groups) do
-    if not known[name] and not stands_in(at - 1, columns, index) then
+    if not known[name] and not appears_in(source - 1, columns, index) then
       known[name] = true
-      page[#page + 1] = row_of(name, columns, index)
+      page[#page + 1] = describe_lane(name, columns, index)
     end
   end
 end
 
 local budget = 1000
-while at <= #KEYS_OF and #page < most and budget > 0 do
-  local key = KEYS_OF[at]
-  local groups, after, is_full = (READERS[key] or of_key)(key, place, math.min(most - #page, budget))
+while source <= #SOURCES and #page < max_count and budget > 0 do
+  local key = SOURCES[source]
+  local groups, after, is_full = (READERS[key] or scan_key)(key, position, math.min(max_count - #page, budget))
   budget = is_full and 0 or budget - #groups - 1
-  tell(groups)
-  place = after or ''
+  add_to_page(groups)
+  position = after or ''
   if not after then
-    at = at + 1
+    source = source + 1
   end
 end
-if at > #KEYS_OF then
+if source > #SOURCES then
   return { 'lanes', '', page }
 end
-return { 'lanes', KEYS_OF[at] .. ' ' .. place, page }
+return { 'lanes', SOURCES[source] .. ' ' .. position, page }

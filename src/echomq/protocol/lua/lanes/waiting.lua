@@ -1,19 +1,22 @@
--- waiting: how many jobs wait in a slice of the lanes (ours, docs/wire.md).
+-- waiting: Count the jobs waiting in one batch of registered lanes.
 --
--- keys   base   the queue's base, itself no key
--- args   after   the last name that the call before looked at; empty: from the start
---        limit   how many lanes to look at, 1 to 1000
--- reply  ["waiting", jobs, next]; next empty: the walk ended
+-- Keys:
+--   base   the queue's key prefix
+-- Args:
+--   after  lane name from the previous reply, or empty
+--   limit  maximum lanes to examine, 1 to 1000
+-- Reply:
+--   `["waiting", count, next]`: pass `next` as `after` until it is empty
 --
--- The live lanes in byte order. What is of another type is told as nothing.
---@use bounded
---@use probe
+-- Corrupt keys count as empty.
+--@use parse_limit
+--@use try_read
 
-local most = bounded('limit', limit, 1000)
+local max_count = parse_limit('limit', limit, 1000)
 local from = after == '' and '-' or '(' .. after
-local groups = probe('ZRANGE', base_key .. 'lanes', from, '+', 'BYLEX', 'LIMIT', 0, most) or {}
+local groups = try_read('ZRANGE', base_key .. 'lanes', from, '+', 'BYLEX', 'LIMIT', 0, max_count) or {}
 local jobs = 0
-for place = 1, #groups do
-  jobs = jobs + (probe('ZCARD', base_key .. 'g:' .. groups[place] .. ':pending') or 0)
+for i = 1, #groups do
+  jobs = jobs + (try_read('ZCARD', base_key .. 'g:' .. groups[i] .. ':pending') or 0)
 end
-return { 'waiting', jobs, #groups == most and groups[most] or '' }
+return { 'waiting', jobs, #groups == max_count and groups[max_count] or '' }

@@ -1,57 +1,59 @@
--- promote: make due jobs ready (protocol 4.9, remedied as in docs/wire.md).
+-- promote: Move due jobs from `schedule` to their ready sets.
 --
--- keys   schedule   jobs that wait for an instant (zset)
---        pending    ready jobs of the flat set (zset)
--- args   base
---        limit   how many at most, 1 to 1000; empty or left out: 100
--- reply  how many ids left schedule; equal to limit: call again
+-- Keys:
+--   schedule  scheduled jobs by due time (zset)
+--   pending   ready jobs without a lane (zset)
+-- Args:
+--   base      the queue's key prefix
+--   [limit]   maximum jobs, 1 to 1000 (default 100)
+-- Reply:
+--   `count`: ids removed from `schedule`; call again if it equals the limit
 --
--- Each job goes to its own place. Ids without a job are dropped and not written to (W4). Ids with a broken row go to
--- dead, and so does a job whose lane is damaged. Everything is looked at before anything is written.
---@use is_broken
---@use bounded
+-- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered.
+--@use is_wrong_type
+--@use parse_limit
 --@use now_ms
---@use look_lane
---@use fill_lane
---@use set_aside
---@use in_chunks
---@use tally
---@use close_lanes
+--@use load_lane
+--@use add_many_to_lane
+--@use mark_corrupt
+--@use call_in_chunks
+--@use changes
+--@use flush_lanes
 
 local call, pcall = redis.call, redis.pcall
-local most = bounded('limit', limit, 100)
-local rows = base .. 'job:'
+local max_count = parse_limit('limit', limit, 100)
+local row_prefix = base .. 'job:'
 local now = now_ms()
-local due = call('ZRANGE', schedule_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, most)
+local due = call('ZRANGE', schedule_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
 if #due == 0 then
   return 0
 end
 
-local read, groups, named = {}, {}, {}
-for place = 1, #due do
-  local row = pcall('HMGET', rows .. due[place], 'attempts', 'group')
+local rows, groups, seen_groups = {}, {}, {}
+for i = 1, #due do
+  local row = pcall('HMGET', row_prefix .. due[i], 'attempts', 'group')
   local group = row[1] and row[2]
-  read[place] = row
-  if group and not named[group] then
-    named[group], groups[#groups + 1] = true, group
+  rows[i] = row
+  if group and not seen_groups[group] then
+    seen_groups[group], groups[#groups + 1] = true, group
   end
 end
-look_ahead(base, groups)
+prefetch_lanes(base, groups)
 
-local ready, flat, broken, damaged = {}, {}, {}, {}
-for place = 1, #due do
-  local id, row = due[place], read[place]
-  local job_key = rows .. id
-  if row.err and is_broken(row) then
-    broken[#broken + 1] = id
+local ready, flat, corrupt, to_mark = {}, {}, {}, {}
+for i = 1, #due do
+  local id, row = due[i], rows[i]
+  local job_key = row_prefix .. id
+  if row.err and is_wrong_type(row) then
+    corrupt[#corrupt + 1] = id
   elseif row[1] and row[2] then
-    local lane, trouble = look_lane(base, row[2])
-    if trouble then
-      broken[#broken + 1], damaged[#damaged + 1] = id, { key = job_key, trouble = trouble }
+    local lane, corruption = load_lane(base, row[2])
+    if corruption then
+      corrupt[#corrupt + 1], to_mark[#to_mark + 1] = id, { key = job_key, corruption = corruption }
     else
       ready[#ready + 1] = job_key
-      lane.joining = lane.joining or {}
-      lane.joining[#lane.joining + 1] = id
+      lane.new_ids = lane.new_ids or {}
+      lane.new_ids[#lane.new_ids + 1] = id
     end
   elseif row[1] then
     ready[#ready + 1] = job_key
@@ -62,27 +64,27 @@ end
 if #flat > 0 then
   call('ZCARD', pending_key)
 end
-if #broken > 0 then
+if #corrupt > 0 then
   call('ZCARD', base .. 'dead')
 end
 
--- ZREM comes first: it is allowed on a full server, and whatever follows a script's first write is as well.
-in_chunks('ZREM', schedule_key, due)
-in_chunks('ZADD', pending_key, flat)
-tally.flat = #flat / 2
-for _, lane in ipairs(looked) do
-  if lane.joining then
-    fill_lane(lane, lane.joining)
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+call_in_chunks('ZREM', schedule_key, due)
+call_in_chunks('ZADD', pending_key, flat)
+changes.flat = #flat / 2
+for _, lane in ipairs(loaded_lanes) do
+  if lane.new_ids then
+    add_many_to_lane(lane, lane.new_ids)
   end
 end
-for place = 1, #ready do
-  call('HSET', ready[place], 'state', 'pending')
+for i = 1, #ready do
+  call('HSET', ready[i], 'state', 'pending')
 end
-for _, id in ipairs(broken) do
+for _, id in ipairs(corrupt) do
   call('ZADD', base .. 'dead', 0, id)
 end
-for _, job in ipairs(damaged) do
-  set_aside(job.key, job.trouble, now)
+for _, job in ipairs(to_mark) do
+  mark_corrupt(job.key, job.corruption, now)
 end
-close_lanes(base)
+flush_lanes(base)
 return #due

@@ -1,25 +1,29 @@
--- reap: take back jobs whose lease lapsed (protocol 4.10, remedied as in docs/wire.md).
+-- reap: Recover jobs whose leases have expired.
 --
--- keys   active    leased jobs by lease end (zset)
---        pending   ready jobs of the flat set (zset)
--- args   base
---        limit          how many at most, 1 to 1000; empty or left out: 100 (ours)
---        max_attempts   cap of attempts spent for rows without one; empty or left out: none (ours)
---        naming         ids: name the jobs in the reply; empty or left out: count them (ours)
---        begins         1: whoever runs the jobs tells by `begin` that a last attempt begins; empty or left out: not (ours)
--- reply  how many left active. With ids: ["reaped", count, [recovered], [dead], [ghosts]]
+-- Keys:
+--   active          active jobs by lease deadline (zset)
+--   pending         ready jobs without a lane (zset)
+-- Args:
+--   base            the queue's key prefix
+--   [limit]         maximum jobs, 1 to 1000 (default 100)
+--   [max_attempts]  attempt limit for jobs that have none; empty is unlimited
+--   [naming]        `ids` to list the affected jobs
+--   [begins]        1 if the queue's workers call `mark_started`
+-- Reply:
+--   `count`: ids removed from `active`
+--   `["reaped", count, [recovered ids], [dead ids], [ghost ids]]`: if `naming` is `ids`
 --
--- Each job goes to its own place, or to dead when it has no attempt left (W20).
---@use bounded
---@use whole
---@use take_back
+-- Each job returns to its ready set, or is dead-lettered if it has no attempts left.
+--@use parse_limit
+--@use parse_int
+--@use reap_expired
 
-local most = bounded('limit', limit, 100)
-local cap_of_all
+local max_count = parse_limit('limit', limit, 100)
+local default_limit
 if max_attempts and max_attempts ~= '' then
-  cap_of_all = whole('max_attempts', max_attempts, 0)
+  default_limit = parse_int('max_attempts', max_attempts, 0)
 end
-local count, recovered, dead, ghosts = take_back(base, active_key, most, cap_of_all, begins == '1')
+local count, recovered, dead, ghosts = reap_expired(base, active_key, max_count, default_limit, begins == '1')
 if naming == 'ids' then
   return { 'reaped', count, recovered, dead, ghosts }
 end

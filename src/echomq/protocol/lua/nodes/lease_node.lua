@@ -1,31 +1,34 @@
--- lease_node: lease a node number for minting, or renew it (ours, docs/wire.md).
+-- lease_node: Lease or renew a node id for minting job ids.
 --
--- keys   nodes    node number -> end of its lease, Unix ms of the server (zset)
---        owners   node number -> owner, a space, mark in Unix ms (hash)
--- args   owner      whoever mints: unique for one start of one process
---        node       the number held, or empty
---        mark_ms    up to which instant the caller wants to mint
---        lease_ms   how long the lease lasts from now
---        wish       where to look first for a number never leased; left out: 0
--- reply  ["leased", node, after, mark]   ["exhausted", ms until the first lease ends], all numbers as decimal text
+-- Keys:
+--   nodes     node ids by lease expiry (zset)
+--   owners    owner and high-water mark per node id (hash)
+-- Args:
+--   owner     unique name of the calling process
+--   node      node id to renew, or empty
+--   mark_ms   requested high-water mark, in Unix ms
+--   lease_ms  lease duration from now
+--   [wish]    first node id to try (default 0)
+-- Reply:
+--   `["leased", node, after, mark]`: the caller may mint timestamps in (after, mark]
+--   `["exhausted", wait_ms]`: all node ids are leased, and the first lease expires in wait_ms
 --
--- Ids of one number may be minted for instants after `after` and up to `mark`. The marks of successive holders never
--- overlap, so the same id cannot be minted twice, whatever any clock says (W1).
---@use whole
+-- Numbers are strings. The ranges of successive holders never overlap, so ids are unique regardless of clock skew.
+--@use parse_int
 --@use now_ms
 
--- The last instant that an id can hold is the bound of every mark.
-local wanted = whole('mark_ms', mark_ms, 0, 3903090455551)
-local lease = whole('lease_ms', lease_ms, 1)
+-- The upper bound is the largest timestamp an id can hold.
+local wanted = parse_int('mark_ms', mark_ms, 0, 3903090455551)
+local lease = parse_int('lease_ms', lease_ms, 1)
 if node ~= '' then
-  node = string.format('%d', whole('node', node, 0, 1023))
+  node = string.format('%d', parse_int('node', node, 0, 1023))
 end
 
-local function text(number)
+local function decimal(number)
   return string.format('%.0f', number)
 end
 
-local function held(number)
+local function read_owner(number)
   local entry = redis.call('HGET', owners_key, number)
   if not entry then
     return nil, nil
@@ -34,48 +37,48 @@ local function held(number)
   return name, tonumber(mark)
 end
 
--- The first number from the wish upwards, around, that was never leased: 128 scores at a time.
-local from = wish and wish ~= '' and whole('wish', wish, 0, 1023) or 0
+-- Find the first node id that was never leased, starting at `wish` and wrapping around. Checks 128 at a time.
+local from = wish and wish ~= '' and parse_int('wish', wish, 0, 1023) or 0
 local function never_leased()
-  for step = 0, 1023, 128 do
+  for offset = 0, 1023, 128 do
     local numbers = {}
-    for place = step, step + 127 do
-      numbers[#numbers + 1] = (from + place) % 1024
+    for i = offset, offset + 127 do
+      numbers[#numbers + 1] = (from + i) % 1024
     end
-    for place, score in ipairs(redis.call('ZMSCORE', nodes_key, unpack(numbers))) do
+    for i, score in ipairs(redis.call('ZMSCORE', nodes_key, unpack(numbers))) do
       if not score then
-        return text(numbers[place])
+        return decimal(numbers[i])
       end
     end
   end
   return nil
 end
 
-local function lease_it(number, after, mark)
+local function grant(number, after, mark)
   redis.call('ZADD', nodes_key, now_ms() + lease, number)
-  redis.call('HSET', owners_key, number, owner .. ' ' .. text(mark))
-  return { 'leased', number, text(after), text(mark) }
+  redis.call('HSET', owners_key, number, owner .. ' ' .. decimal(mark))
+  return { 'leased', number, decimal(after), decimal(mark) }
 end
 
 redis.call('HLEN', owners_key)
 if node ~= '' and redis.call('ZSCORE', nodes_key, node) then
-  local name, mark = held(node)
+  local name, mark = read_owner(node)
   if name == owner then
-    return lease_it(node, mark, math.max(wanted, mark))
+    return grant(node, mark, math.max(wanted, mark))
   end
 end
 
 local free = never_leased()
 if free then
-  return lease_it(free, 0, wanted)
+  return grant(free, 0, wanted)
 end
 
 local first = redis.call('ZRANGE', nodes_key, 0, 0, 'WITHSCORES')
-local ends, now = tonumber(first[2]), now_ms()
-if ends > now then
-  return { 'exhausted', text(ends - now) }
+local expiry, now = tonumber(first[2]), now_ms()
+if expiry > now then
+  return { 'exhausted', decimal(expiry - now) }
 end
--- Without a readable mark the end of the lease stands for it: the holder minted by the clock, and that is later.
-local _, mark = held(first[1])
-mark = mark or ends
-return lease_it(first[1], mark, math.max(wanted, mark + lease))
+-- If the mark is unreadable, use the lease expiry, which is later than any id minted under that lease.
+local _, mark = read_owner(first[1])
+mark = mark or expiry
+return grant(first[1], mark, math.max(wanted, mark + lease))

@@ -1,18 +1,22 @@
--- return_node: give a leased node number back before its lease ends (ours, docs/wire.md).
+-- return_node: Release a node id before its lease expires.
 --
--- keys   nodes    node number -> end of its lease, Unix ms of the server (zset)
---        owners   node number -> owner, a space, mark in Unix ms (hash)
--- args   owner, node
---        last_ms   the last instant that an id of this number was minted for
--- reply  ["returned"]   ["not_held"] nothing changed
+-- Keys:
+--   nodes    node ids by lease expiry (zset)
+--   owners   owner and high-water mark per node id (hash)
+-- Args:
+--   owner    unique name of the calling process
+--   node     node id to release
+--   last_ms  latest timestamp the caller minted
+-- Reply:
+--   `["returned"]`: released
+--   `["not_held"]`: the caller is not the owner
 --
--- The mark falls to the last instant used, so the next holder may mint for everything after it. It never rises: a
--- caller has no right to instants above its mark.
---@use whole
+-- The high-water mark is lowered to last_ms so that the next holder can mint from there. It is never raised.
+--@use parse_int
 --@use now_ms
 
-local last = whole('last_ms', last_ms, 0)
-node = string.format('%d', whole('node', node, 0, 1023))
+local last = parse_int('last_ms', last_ms, 0)
+node = string.format('%d', parse_int('node', node, 0, 1023))
 local entry = redis.call('HGET', owners_key, node)
 if not entry or not redis.call('ZSCORE', nodes_key, node) then
   return { 'not_held' }

@@ -1,38 +1,41 @@
--- browse: one page of a set, in its order or against it (ours, docs/wire.md; pending newest first is protocol 4.11).
+-- browse: Read one page of a sorted set of jobs.
 --
--- keys   set    pending, active, schedule, dead or a lane (zset)
--- args   limit          how many at most, 1 to 1000
---        newest_first   1: against the set's order; empty: in it
---        after_score    score of the last member of the page before, as it was told; empty for the first page
---        after_id
--- reply  [[id, score as decimal text]...] strictly after the place given
+-- Keys:
+--   set           pending, active, schedule, dead or a lane (zset)
+-- Args:
+--   limit         maximum entries, 1 to 1000
+--   newest_first  1 for descending order, or empty
+--   after_score   last score of the previous page, verbatim, or empty
+--   after_id      last id of the previous page, or empty
+-- Reply:
+--   `[[id, score], ...]`: members strictly after the cursor, with scores as strings
 --
--- A place is a score and an id, so it holds when the member itself is gone by now.
---@use bounded
---@use members_before
+-- The cursor stays valid if its member is removed.
+--@use parse_limit
+--@use count_before
 
-local most = bounded('limit', limit, 100)
+local max_count = parse_limit('limit', limit, 100)
 local backwards = newest_first == '1'
 
-local from, upto
+local from, stop
 if backwards then
   local count = redis.call('ZCARD', set_key)
   if after_score ~= '' then
-    count = members_before(set_key, after_score, after_id, false)
+    count = count_before(set_key, after_score, after_id, false)
   end
-  from, upto = math.max(count - most, 0), count - 1
+  from, stop = math.max(count - max_count, 0), count - 1
 else
-  from = after_score ~= '' and members_before(set_key, after_score, after_id, true) or 0
-  upto = from + most - 1
+  from = after_score ~= '' and count_before(set_key, after_score, after_id, true) or 0
+  stop = from + max_count - 1
 end
-if upto < 0 then
+if stop < 0 then
   return {}
 end
 
-local flat = redis.call('ZRANGE', set_key, from, upto, 'WITHSCORES')
+local flat = redis.call('ZRANGE', set_key, from, stop, 'WITHSCORES')
 local page, pages = {}, #flat / 2
-for place = 1, pages do
-  local target = backwards and pages + 1 - place or place
-  page[target] = { flat[2 * place - 1], flat[2 * place] }
+for i = 1, pages do
+  local target = backwards and pages + 1 - i or i
+  page[target] = { flat[2 * i - 1], flat[2 * i] }
 end
 return page

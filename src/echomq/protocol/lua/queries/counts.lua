@@ -1,19 +1,22 @@
--- counts: how many jobs are in each set, and how many ended in each way (protocol 4.18.6).
+-- counts: Read set sizes and lifetime counters.
 --
--- keys   base   the queue's base, itself no key; then
---        set    a sorted set of the queue; repeated
--- args   metric   completed or failed; repeated
--- reply  the sizes of the sets, then the counts, in the order asked for
+-- Keys:
+--   base      the queue's key prefix
+--   {set}     a sorted set to count (zset)
+-- Args:
+--   {metric}  `completed` or `failed`
+-- Reply:
+--   `[count, ...]`: the set sizes followed by the counters, in request order
 --
--- Sizes are read, not counted: the cost does not grow with the sets. A counter that is no whole number counts as 0.
---@use counted
+-- A corrupt counter is reported as 0.
+--@use parse_counter
 
-local answer = {}
-for at = more_keys_at, #KEYS do
-  answer[#answer + 1] = redis.call('ZCARD', KEYS[at])
+local reply = {}
+for pos = more_keys_at, #KEYS do
+  reply[#reply + 1] = redis.call('ZCARD', KEYS[pos])
 end
-for at = more_args_at, #ARGV, more_args_width do
-  local count = redis.call('HGET', base_key .. 'metrics:' .. ARGV[at], 'count')
-  answer[#answer + 1] = count and counted(count) or 0
+for pos = more_args_at, #ARGV, more_args_width do
+  local count = redis.call('HGET', base_key .. 'metrics:' .. ARGV[pos], 'count')
+  reply[#reply + 1] = count and parse_counter(count) or 0
 end
-return answer
+return reply

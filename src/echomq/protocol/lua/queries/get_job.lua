@@ -1,15 +1,15 @@
--- get_job: read a job's row (protocol 4.18.7).
+-- get_job: Read all fields of a job.
 --
--- keys   job   row of the job (hash)
--- args   none
--- reply  every field and value; empty: absent   WRONGTYPE the row is no hash
---
--- A row has some ten fields, so reading all of it is bounded.
---@use is_broken
---@use broken_row
+-- Keys:
+--   job  job row (hash)
+-- Reply:
+--   `[field, value, ...]`: empty if the job does not exist
+--   `WRONGTYPE`: the row is not a hash
+--@use is_wrong_type
+--@use corrupt_row_error
 
 local fields = redis.pcall('HGETALL', job_key)
-if fields.err and is_broken(fields) then
-  return broken_row(string.match(job_key, '.*job:(.*)$'))
+if fields.err and is_wrong_type(fields) then
+  return corrupt_row_error(string.match(job_key, '.*job:(.*)$'))
 end
 return fields

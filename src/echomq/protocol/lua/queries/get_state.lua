@@ -1,18 +1,21 @@
--- get_state: where a job is (protocol 4.18.7, lanes included as in docs/wire.md).
+-- get_state: Find out which state a job is in.
 --
--- keys   pending    ready jobs of the flat set (zset)
---        active     leased jobs by lease end (zset)
---        schedule   jobs that wait for an instant (zset)
---        dead       jobs without attempts left (zset)
---        job        row of the job (hash)
--- args   id
--- reply  pending   active   scheduled   dead   awaiting_children   unknown (in no place)   absent
---        WRONGTYPE no set has the id, and the row is no hash
+-- Keys:
+--   pending   ready jobs without a lane (zset)
+--   active    active jobs by lease deadline (zset)
+--   schedule  scheduled jobs by due time (zset)
+--   dead      dead jobs (zset)
+--   job       job row (hash)
+-- Args:
+--   id        job id
+-- Reply:
+--   `state`: "pending", "active", "scheduled", "dead", "awaiting_children", "unknown" (in no set) or "absent"
+--   `WRONGTYPE`: the row is not a hash
 --
--- The sets decide, and the row only where no set has the id. A job that waits in its lane is pending (D11).
---@use is_broken
---@use broken_row
---@use base_of
+-- Set membership takes precedence over the row's `state` field. A job waiting in a lane is pending.
+--@use is_wrong_type
+--@use corrupt_row_error
+--@use queue_base
 
 if redis.call('ZSCORE', pending_key, id) then
   return 'pending'
@@ -27,13 +30,13 @@ if redis.call('ZSCORE', dead_key, id) then
   return 'dead'
 end
 local row = redis.pcall('HMGET', job_key, 'state', 'group')
-if row.err and is_broken(row) then
-  return broken_row(id)
+if row.err and is_wrong_type(row) then
+  return corrupt_row_error(id)
 end
 if not row[1] then
   return 'absent'
 end
-if row[2] and redis.call('ZSCORE', base_of(job_key, id) .. 'g:' .. row[2] .. ':pending', id) then
+if row[2] and redis.call('ZSCORE', queue_base(job_key, id) .. 'g:' .. row[2] .. ':pending', id) then
   return 'pending'
 end
 return row[1] == 'awaiting_children' and 'awaiting_children' or 'unknown'

@@ -1,22 +1,25 @@
--- logs: a slice of a job's log (ours, docs/wire.md).
+-- logs: Read a range of a job's log.
 --
--- keys   job    row of the job (hash)
---        logs   the lines, oldest first (list)
--- args   start   first line, 0 is the oldest
---        count   how many at most, 1 to 1000
--- reply  ["logs", lines in all, [lines]]   ["gone"]   WRONGTYPE a key of another type
---
--- One step: the job and its lines are of one instant (W38).
---@use bounded
+-- Keys:
+--   job    job row (hash)
+--   logs   log lines, oldest first (list)
+-- Args:
+--   start  index of the first line, starting at 0
+--   count  maximum lines, 1 to 1000
+-- Reply:
+--   `["logs", total, [line, ...]]`: `total` is the length of the log
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: a key has the wrong type
+--@use parse_limit
 --@use read_row
 
-local first = whole('start', start, 0)
-local most = bounded('count', count, 1000)
-local row, broken = read_row(job_key, 'attempts')
-if broken then
-  return broken
+local first = parse_int('start', start, 0)
+local max_count = parse_limit('count', count, 1000)
+local row, row_err = read_row(job_key, 'attempts')
+if row_err then
+  return row_err
 end
 if not row[1] then
   return { 'gone' }
 end
-return { 'logs', redis.call('LLEN', logs_key), redis.call('LRANGE', logs_key, first, first + most - 1) }
+return { 'logs', redis.call('LLEN', logs_key), redis.call('LRANGE', logs_key, first, first + max_count - 1) }

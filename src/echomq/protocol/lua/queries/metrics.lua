@@ -1,12 +1,11 @@
--- metrics: how often something happened (protocol 4.18.8).
+-- metrics: Read a lifetime counter.
 --
--- keys   metrics   counter (hash)
---        data      reserved series (list)
--- args   none
--- reply  [count, length of the series]
---
--- A counter that is no whole number counts as 0.
---@use counted
+-- Keys:
+--   metrics  `metrics:completed` or `metrics:failed` (hash)
+--   data     the counter's reserved time series (list)
+-- Reply:
+--   `[count, series length]`: a corrupt counter is reported as 0
+--@use parse_counter
 
 local count = redis.call('HGET', metrics_key, 'count')
-return { count and counted(count) or 0, redis.call('LLEN', data_key) }
+return { count and parse_counter(count) or 0, redis.call('LLEN', data_key) }

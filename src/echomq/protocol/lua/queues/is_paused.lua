@@ -1,9 +1,10 @@
--- is_paused: the pause gate, which a claimer reads before each published claim (protocol 0).
+-- is_paused: Check whether the queue is paused.
 --
--- keys   meta    settings of the queue (hash)
--- args   none
--- reply  the field `paused`, any text: paused   null: not paused
+-- Keys:
+--   meta  queue settings (hash)
+-- Reply:
+--   `value`: any string if paused, otherwise null
 --
--- claim_many needs no gate: it looks by itself (W33).
+-- Call this before `claim`. `claim_many` and `take` check the flag themselves.
 
 return redis.call('HGET', meta_key, 'paused')

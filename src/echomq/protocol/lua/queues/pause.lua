@@ -1,12 +1,13 @@
--- pause: claimers take nothing from this queue until resume (protocol 4.18.2).
+-- pause: Pause the queue.
 --
--- keys   meta   settings of the queue (hash)
--- args   none
--- reply  1
+-- Keys:
+--   meta  queue settings (hash)
+-- Reply:
+--   `1`: paused
 --
--- Nothing is moved: what runs goes on, and what waits stays.
+-- Active jobs keep running.
 
--- The HDEL lets the HSET pass on a full server, where pausing is what helps.
+-- HDEL first, so that HSET succeeds at maxmemory.
 redis.call('HDEL', meta_key, 'paused')
 redis.call('HSET', meta_key, 'paused', '1')
 return 1

@@ -1,15 +1,15 @@
--- resume: claimers may take jobs from this queue again (protocol 4.18.2).
+-- resume: Resume a paused queue.
 --
--- keys   meta   settings of the queue (hash)
---        base   the queue's base, itself no key; left out: nobody is woken (ours)
--- args   none
--- reply  1
+-- Keys:
+--   meta    queue settings (hash)
+--   [base]  the queue's key prefix
+-- Reply:
+--   `1`: the queue is not paused
 --
--- Nothing is moved, and a queue that was not paused stays as it is. Workers that parked meanwhile are woken, as many as
--- jobs are known to be servable and the ceiling allows.
---@use counted
---@use look_servable
---@use leave_tokens
+-- If `base` is given, parked workers are woken for the jobs that can now be claimed.
+--@use parse_counter
+--@use estimate_claimable
+--@use push_wakeups
 
 if not base_key then
   redis.call('HDEL', meta_key, 'paused')
@@ -19,8 +19,8 @@ local settings = redis.call('HMGET', meta_key, 'paused', 'concurrency')
 if not settings[1] then
   return 1
 end
-local most = settings[2] and counted(settings[2])
-local waiting = look_servable(base_key, most and most >= 1 and most or nil)
+local max_count = settings[2] and parse_counter(settings[2])
+local waiting = estimate_claimable(base_key, max_count and max_count >= 1 and max_count or nil)
 redis.call('HDEL', meta_key, 'paused')
-leave_tokens(base_key, 0, waiting)
+push_wakeups(base_key, 0, waiting)
 return 1

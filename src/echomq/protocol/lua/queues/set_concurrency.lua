@@ -1,28 +1,30 @@
--- set_concurrency: set the ceiling of the queue's jobs in flight, or take it away (ours, docs/wire.md).
+-- set_concurrency: Set or remove the queue's concurrency limit.
 --
--- keys   meta   settings of the queue (hash)
---        base   the queue's base, itself no key
--- args   most   1 to 999999999999999; empty: there is none
--- reply  1
+-- Keys:
+--   meta  queue settings (hash)
+--   base  the queue's key prefix
+-- Args:
+--   most  maximum active jobs, 1 to 999999999999999, or empty for no limit
+-- Reply:
+--   `1`: updated
 --
--- Jobs in flight above a lowered ceiling end in their own time. Workers that parked before a raised one are woken, as
--- many as jobs are known to be servable and seats are free; in a paused queue that is for resume to do. HDEL comes
--- first, so that a full server can be set right as well.
---@use whole
---@use look_servable
---@use leave_tokens
+-- Jobs that are already active keep running. Unless the queue is paused, parked workers are woken for the free slots.
+-- HDEL comes first so that this works at maxmemory.
+--@use parse_int
+--@use estimate_claimable
+--@use push_wakeups
 
-local ceiling
+local concurrency
 if most ~= '' then
-  ceiling = whole('most', most, 1, 999999999999999)
+  concurrency = parse_int('most', most, 1, 999999999999999)
 end
 local waiting = 0
 if redis.call('HEXISTS', meta_key, 'paused') == 0 then
-  waiting = look_servable(base_key, ceiling)
+  waiting = estimate_claimable(base_key, concurrency)
 end
 redis.call('HDEL', meta_key, 'concurrency')
-if ceiling then
-  redis.call('HSET', meta_key, 'concurrency', string.format('%.0f', ceiling))
+if concurrency then
+  redis.call('HSET', meta_key, 'concurrency', string.format('%.0f', concurrency))
 end
-leave_tokens(base_key, 0, waiting)
+push_wakeups(base_key, 0, waiting)
 return 1

@@ -1,17 +1,21 @@
--- get_result: how a job ended, or that it has not (ours, docs/wire.md).
+-- get_result: Read a job's result, error or current state.
 --
--- keys   job      row of the job (hash)
---        result   kept result (hash with a TTL)
--- args   none
--- reply  ["completed", result, attempts, completed_at]   ["waiting", state, attempts]
---        ["dead", last_error or empty, attempts]   ["gone"]   WRONGTYPE the row is no hash
+-- Keys:
+--   job     job row (hash)
+--   result  stored result (hash)
+-- Reply:
+--   `["completed", result, attempts, completed_at]`: a result is stored
+--   `["dead", error, attempts]`: the job is dead
+--   `["waiting", state, attempts]`: the job has not finished
+--   `["gone"]`: there is no job and no stored result
+--   `WRONGTYPE`: the row is not a hash
 --
--- A row comes first: an id that was admitted again after its completion is a job that has not ended yet.
+-- The row takes precedence over a stored result, because an id can be enqueued again after it completes.
 --@use read_row
 
-local row, broken = read_row(job_key, 'attempts', 'state', 'last_error')
-if broken then
-  return broken
+local row, row_err = read_row(job_key, 'attempts', 'state', 'last_error')
+if row_err then
+  return row_err
 end
 if row[1] then
   if row[2] == 'dead' then
@@ -19,8 +23,8 @@ if row[1] then
   end
   return { 'waiting', row[2] or '', row[1] }
 end
-local kept = redis.call('HMGET', result_key, 'result', 'attempts', 'completed_at')
-if kept[1] then
-  return { 'completed', kept[1], kept[2], kept[3] }
+local stored = redis.call('HMGET', result_key, 'result', 'attempts', 'completed_at')
+if stored[1] then
+  return { 'completed', stored[1], stored[2], stored[3] }
 end
 return { 'gone' }

@@ -1,25 +1,28 @@
--- watch_many: how jobs ended; and of those that have not, a listener is told when they do (ours, docs/wire.md).
+-- watch_many: Read the results of up to 1000 jobs, and register a listener on the unfinished ones.
 --
--- keys   base   the queue's base, itself no key
--- args   listener   1 to 64 printable characters without a blank, then
---        id; repeated, at most 1000 times
--- reply  for each of the first ids what get_result says, or ["broken"] the row, or the kept result, is no hash
+-- Keys:
+--   base      the queue's key prefix
+-- Args:
+--   listener  1 to 64 printable ASCII characters without spaces
+--   {id}      job id
+-- Reply:
+--   `[entry, ...]`: per job, the reply of `get_result`, or `["broken"]` if the row or result is corrupt
 --
--- The listener's name stands in the row's `watchers`, where the last 8 are kept. The reply ends behind 4 MiB of results
--- and errors, and covers one id at least.
---@use is_broken
+-- A job keeps its 8 most recent listeners. The reply stops after 4 MiB of results and errors, with at least one entry;
+-- request the rest again.
+--@use is_wrong_type
 
 local call, pcall = redis.call, redis.pcall
 if #listener < 1 or #listener > 64 or string.find(listener, '[^!-~]') then
   return redis.error_reply('ERR the listener must be 1 to 64 printable characters without a blank')
 end
-local rows, answers, weight = base_key .. 'job:', {}, 0
+local row_prefix, replies, total_bytes = base_key .. 'job:', {}, 0
 local count = #ARGV - more_args_at + 1
 if count > 1000 then
   return redis.error_reply('ERR watch_many takes at most 1000 jobs')
 end
 
-local function join(watchers)
+local function add_listener(watchers)
   local names = {}
   for name in string.gmatch(watchers, '[^ ]+') do
     if name == listener then
@@ -31,41 +34,41 @@ local function join(watchers)
   return table.concat(names, ' ', math.max(#names - 7, 1))
 end
 
-local function told(row_key)
+local function watch(row_key)
   local row = pcall('HMGET', row_key, 'attempts', 'state', 'last_error', 'watchers')
-  if row.err and is_broken(row) then
+  if row.err and is_wrong_type(row) then
     return { 'broken' }
   end
   if row[1] and row[2] == 'dead' then
     return { 'dead', row[3] or '', row[1] }
   end
   if row[1] then
-    local watchers = join(row[4] or '')
+    local watchers = add_listener(row[4] or '')
     if watchers then
-      -- HDEL comes first: it is allowed on a full server, and whatever follows a script's first write is as well.
+      -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
       call('HDEL', row_key, 'watchers')
       call('HSET', row_key, 'watchers', watchers)
     end
     return { 'waiting', row[2] or '', row[1] }
   end
-  local kept = pcall('HMGET', row_key .. ':result', 'result', 'attempts', 'completed_at')
-  if kept.err and is_broken(kept) then
+  local stored = pcall('HMGET', row_key .. ':result', 'result', 'attempts', 'completed_at')
+  if stored.err and is_wrong_type(stored) then
     return { 'broken' }
   end
-  if kept[1] then
-    return { 'completed', kept[1], kept[2] or '', kept[3] or '' }
+  if stored[1] then
+    return { 'completed', stored[1], stored[2] or '', stored[3] or '' }
   end
   return { 'gone' }
 end
 
-for place = 1, count do
-  local answer = told(rows .. ARGV[more_args_at + place - 1])
-  answers[place] = answer
-  if answer[3] and answer[1] ~= 'waiting' then
-    weight = weight + #answer[2]
-    if weight > 4194304 then
+for i = 1, count do
+  local reply = watch(row_prefix .. ARGV[more_args_at + i - 1])
+  replies[i] = reply
+  if reply[3] and reply[1] ~= 'waiting' then
+    total_bytes = total_bytes + #reply[2]
+    if total_bytes > 4194304 then
       break
     end
   end
 end
-return answers
+return replies

@@ -1,28 +1,31 @@
--- list_schedules: one page of the schedules with their records, or one of them (ours, docs/wire.md).
+-- list_schedules: List schedules with their records, soonest first.
 --
--- keys   schedules   names of schedules by their next run (zset)
--- args   limit         how many at most, 1 to 1000
---        after_score   score of the last one of the page before, as it was told; empty for the first page
---        after_name
---        name          empty or left out: a page; else this one alone, whatever the others say
--- reply  ["schedules", now as decimal text, more: 1 or 0, [[name, score as decimal text, [field, value...]]...]]
+-- Keys:
+--   schedules    schedule names by next run (zset)
+-- Args:
+--   limit        maximum entries, 1 to 1000
+--   after_score  last score of the previous page, verbatim, or empty
+--   after_name   last name of the previous page, or empty
+--   [name]       return only this schedule and ignore the cursor
+-- Reply:
+--   `["schedules", now, more, [[name, score, [field, value, ...]], ...]]`: call again if `more` is 1
 --
--- A page ends early when a megabyte of templates is told. A record that is none, or no hash, has no fields.
---@use bounded
+-- A page stops early at 1 MiB of templates. A record that is missing or not a hash has no fields.
+--@use parse_limit
 --@use now_ms
---@use instant
---@use probe
+--@use format_int
+--@use try_read
 --@use schedule_fields
---@use members_before
+--@use count_before
 
 local call = redis.call
-local most = bounded('limit', limit, 100)
+local max_count = parse_limit('limit', limit, 100)
 
--- Returns the fields that are there, and the length of the template.
-local function record_of(which)
-  local row, fields, length = probe('HMGET', schedules_key .. ':' .. which, unpack(schedule_fields)), {}, 0
-  for place = 1, #schedule_fields do
-    local field, text = schedule_fields[place], row and row[place]
+-- Return the record's fields and the length of its template.
+local function read_record(schedule_name)
+  local row, fields, length = try_read('HMGET', schedules_key .. ':' .. schedule_name, unpack(schedule_fields)), {}, 0
+  for i = 1, #schedule_fields do
+    local field, text = schedule_fields[i], row and row[i]
     if text then
       fields[#fields + 1], fields[#fields + 2] = field, text
       length = field == 'template' and #text or length
@@ -32,20 +35,20 @@ local function record_of(which)
 end
 
 if name and name ~= '' then
-  local score, fields = call('ZSCORE', schedules_key, name), record_of(name)
+  local score, fields = call('ZSCORE', schedules_key, name), read_record(name)
   local is_known = #fields > 0 or call('EXISTS', schedules_key .. ':' .. name) == 1
-  return { 'schedules', instant(now_ms()), 0, is_known and { { name, score or 'inf', fields } } or {} }
+  return { 'schedules', format_int(now_ms()), 0, is_known and { { name, score or 'inf', fields } } or {} }
 end
 
-local from = after_score ~= '' and members_before(schedules_key, after_score, after_name, true) or 0
-local found = call('ZRANGE', schedules_key, from, from + most - 1, 'WITHSCORES')
+local from = after_score ~= '' and count_before(schedules_key, after_score, after_name, true) or 0
+local found = call('ZRANGE', schedules_key, from, from + max_count - 1, 'WITHSCORES')
 local page, bytes, count = {}, 0, #found / 2
-for place = 1, count do
-  local fields, length = record_of(found[2 * place - 1])
-  if place > 1 and bytes + length > 1048576 then
+for i = 1, count do
+  local fields, length = read_record(found[2 * i - 1])
+  if i > 1 and bytes + length > 1048576 then
     break
   end
-  page[place], bytes = { found[2 * place - 1], found[2 * place], fields }, bytes + length
+  page[i], bytes = { found[2 * i - 1], found[2 * i], fields }, bytes + length
 end
 local more = from + #page < call('ZCARD', schedules_key)
-return { 'schedules', instant(now_ms()), more and 1 or 0, page }
+return { 'schedules', format_int(now_ms()), more and 1 or 0, page }

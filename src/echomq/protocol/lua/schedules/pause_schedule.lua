@@ -1,15 +1,19 @@
--- pause_schedule: let a schedule have no next run until it is resumed (ours, docs/wire.md).
+-- pause_schedule: Pause a schedule.
 --
--- keys   record      record of the schedule (hash)
---        schedules   names of schedules by their next run (zset)
--- args   name
--- reply  ["paused"]   ["gone"]
+-- Keys:
+--   record     schedule record (hash)
+--   schedules  schedule names by next run (zset)
+-- Args:
+--   name       schedule name
+-- Reply:
+--   `["paused"]`: the schedule has no next run
+--   `["gone"]`: the schedule does not exist
 
 if redis.call('HLEN', record_key) == 0 then
   return { 'gone' }
 end
 
--- ZREM as the first write lets the others pass on a full server.
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedules_key, name)
 redis.call('ZADD', schedules_key, 'inf', name)
 redis.call('HSET', record_key, 'paused', '1')

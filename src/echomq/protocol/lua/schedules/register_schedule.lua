@@ -1,39 +1,44 @@
--- register_schedule: declare a schedule, as often as one likes (ours, docs/wire.md).
+-- register_schedule: Create or update a schedule.
 --
--- keys   record      record of the schedule (hash)
---        schedules   names of schedules by their next run (zset)
---        wake        wake-ups for parked workers (list)
--- args   name
---        every_ms       the period; empty for a cron text
---        phase_ms       an instant that ticks lie whole periods from; empty: the one it has, or a period from now
---        cron           the text; empty for a period, as are those up to repeated
---        zone, skipped, repeated
---        template       payload of each occurrence
---        group          of each occurrence; empty: the flat set
---        max_attempts   of each occurrence; empty: none
---        missed         skip, once or all
---        grace_ms
---        most
---        overlap        allow or skip
---        source         which code declares it; empty: none does, somebody has registered it
---        after_ms       what the caller took for now; empty for a period
---        next_ms        the first tick of the cron text after after_ms; empty for a period
--- reply  ["created", "kept", "updated" or "retimed", next as decimal text; empty while paused]
---        ["now", now as decimal text] the two instants do not hold: compute them again after this one
+-- Keys:
+--   record        schedule record (hash)
+--   schedules     schedule names by next run (zset)
+--   wake          wake-up tokens (list)
+-- Args:
+--   name          schedule name
+--   every_ms      interval, or empty for cron
+--   phase_ms      time of any one tick, or empty to keep the phase or start one interval from now
+--   cron          cron expression, or empty for an interval
+--   zone          IANA time zone (cron only, otherwise empty)
+--   skipped       DST gap policy (cron only, otherwise empty)
+--   repeated      DST fold policy (cron only, otherwise empty)
+--   template      payload of each occurrence
+--   group         lane name, or empty for the flat set
+--   max_attempts  the job's own attempt limit, or empty
+--   missed        misfire mode, one of `skip`, `once` and `all`
+--   grace_ms      maximum lateness in mode `skip`
+--   most          maximum ticks to catch up in mode `all`
+--   overlap       `allow` or `skip`
+--   source        the application that declares the schedule, or empty
+--   after_ms      the caller's estimate of the server time (cron only, otherwise empty)
+--   next_ms       first tick after after_ms (cron only, otherwise empty)
+-- Reply:
+--   `[change, next]`: change is "created", "kept", "updated" or "retimed"; `next` is empty while paused
+--   `["now", now]`: recompute after_ms and next_ms from this server time
 --
--- What is declared anew unchanged keeps its next run, so that workers that start move nothing.
---@use counted
+-- An unchanged trigger keeps its next run, so restarting workers does not shift schedules.
+--@use parse_counter
 --@use now_ms
---@use whole
+--@use parse_int
 --@use first_tick
---@use holds_now
---@use instant
---@use wake_watcher
+--@use verify_next_tick
+--@use format_int
+--@use wake_if_earliest
 
 local DECLARED = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'template', 'group', 'max_attempts',
   'missed', 'grace_ms', 'most', 'overlap', 'source' }
-local every = every_ms ~= '' and whole('every_ms', every_ms, 1, 1e12) or nil
-local phase = phase_ms ~= '' and whole('phase_ms', phase_ms, 0, 99999999999999) or nil
+local every = every_ms ~= '' and parse_int('every_ms', every_ms, 1, 1e12) or nil
+local phase = phase_ms ~= '' and parse_int('phase_ms', phase_ms, 0, 99999999999999) or nil
 if (every == nil) == (cron == '') then
   return redis.error_reply('ERR register_schedule takes every_ms or cron, and not both')
 elseif (every and zone .. skipped .. repeated ~= '') or (not every and (phase or zone == '')) then
@@ -42,36 +47,36 @@ elseif (missed ~= 'skip' and missed ~= 'once' and missed ~= 'all') or (overlap ~
   return redis.error_reply('ERR missed must be skip, once or all, and overlap allow or skip')
 end
 local given = {
-  every_ms = every and instant(every) or '',
-  phase_ms = phase and instant(phase) or '',
+  every_ms = every and format_int(every) or '',
+  phase_ms = phase and format_int(phase) or '',
   cron = cron,
   zone = zone,
   skipped = skipped,
   repeated = repeated,
   template = template,
   group = group,
-  max_attempts = max_attempts ~= '' and instant(whole('max_attempts', max_attempts, 1, 999999999999999)) or '',
+  max_attempts = max_attempts ~= '' and format_int(parse_int('max_attempts', max_attempts, 1, 999999999999999)) or '',
   missed = missed,
-  grace_ms = instant(whole('grace_ms', grace_ms, 0, 1e12)),
-  most = instant(whole('most', most, 1, 1000)),
+  grace_ms = format_int(parse_int('grace_ms', grace_ms, 0, 1e12)),
+  most = format_int(parse_int('most', most, 1, 1000)),
   overlap = overlap,
   source = source,
 }
 local now = now_ms()
-local tick = holds_now(after_ms, next_ms, now)
+local tick = verify_next_tick(after_ms, next_ms, now)
 local row = redis.call('HMGET', record_key, 'paused', unpack(DECLARED))
 local score = redis.call('ZSCORE', schedules_key, name)
-local lying = redis.call('LLEN', wake_key)
+local wake_length = redis.call('LLEN', wake_key)
 
-local is_paused, is_there, is_updated = row[1], row[1] or false, false
+local is_paused, exists, is_updated = row[1], row[1] or false, false
 local stored = {}
-for place, field in ipairs(DECLARED) do
-  local text = row[place + 1]
+for i, field in ipairs(DECLARED) do
+  local text = row[i + 1]
   stored[field] = text or ''
-  is_there = is_there or text
+  exists = exists or text
   is_updated = is_updated or (field == 'template' and not text)
 end
-local keeps_phase = every and given.every_ms == stored.every_ms and counted(stored.phase_ms)
+local keeps_phase = every and given.every_ms == stored.every_ms and parse_counter(stored.phase_ms)
 if keeps_phase and not phase then
   given.phase_ms = stored.phase_ms
 end
@@ -79,40 +84,40 @@ for _, field in ipairs(DECLARED) do
   is_updated = is_updated or given[field] ~= stored[field]
 end
 
--- Whether the next run is to be computed, and what it is.
-local stands = score and tonumber(score)
-local anew = not (is_there and stands)
-for place = 1, 6 do
-  anew = anew or given[DECLARED[place]] ~= stored[DECLARED[place]]
+-- Decide whether to recompute the next run.
+local current = score and tonumber(score)
+local recompute = not (exists and current)
+for i = 1, 6 do
+  recompute = recompute or given[DECLARED[i]] ~= stored[DECLARED[i]]
 end
 if is_paused then
   tick = 'inf'
-  anew = anew or stands ~= math.huge
+  recompute = recompute or current ~= math.huge
 elseif every then
-  anew = anew or stands - now > every
-  local from = counted(given.phase_ms)
+  recompute = recompute or current - now > every
+  local from = parse_counter(given.phase_ms)
   tick = from and first_tick(from, every, now) or now + every
 else
-  local is_known = anew or stands > now
-  if is_known and not tick then
-    return { 'now', instant(now) }
+  local needs_tick = recompute or current > now
+  if needs_tick and not tick then
+    return { 'now', format_int(now) }
   end
-  anew = anew or (is_known and stands ~= tick)
+  recompute = recompute or (needs_tick and current ~= tick)
 end
 if every and given.phase_ms == '' then
-  given.phase_ms = instant(is_paused and now + every or tick)
+  given.phase_ms = format_int(is_paused and now + every or tick)
 end
-local next_run = not is_paused and instant(anew and tick or stands) or ''
-if not anew and not is_updated then
+local next_run = not is_paused and format_int(recompute and tick or current) or ''
+if not recompute and not is_updated then
   if source ~= '' then
-    redis.call('HSET', record_key, 'declared_at', instant(now))
+    redis.call('HSET', record_key, 'declared_at', format_int(now))
   end
   return { 'kept', next_run }
 end
 
 local fields, absent = {}, {}
 for _, field in ipairs(DECLARED) do
-  -- An empty template is one.
+  -- An empty template is a valid payload.
   if given[field] ~= '' or field == 'template' then
     fields[#fields + 1], fields[#fields + 2] = field, given[field]
   elseif stored[field] ~= '' then
@@ -120,7 +125,7 @@ for _, field in ipairs(DECLARED) do
   end
 end
 if source ~= '' then
-  fields[#fields + 1], fields[#fields + 2] = 'declared_at', instant(now)
+  fields[#fields + 1], fields[#fields + 2] = 'declared_at', format_int(now)
 else
   absent[#absent + 1] = 'declared_at'
 end
@@ -128,10 +133,10 @@ redis.call('HSET', record_key, unpack(fields))
 if #absent > 0 then
   redis.call('HDEL', record_key, unpack(absent))
 end
-if anew then
+if recompute then
   redis.call('ZADD', schedules_key, is_paused and 'inf' or next_run, name)
   if not is_paused then
-    wake_watcher(schedules_key, wake_key, lying, name)
+    wake_if_earliest(schedules_key, wake_key, wake_length, name)
   end
 end
-return { not is_there and 'created' or anew and 'retimed' or 'updated', next_run }
+return { not exists and 'created' or recompute and 'retimed' or 'updated', next_run }

@@ -1,12 +1,16 @@
--- remove_schedule: delete a schedule (ours, docs/wire.md).
+-- remove_schedule: Delete a schedule, even if its record is corrupt.
 --
--- keys   record      record of the schedule (hash)
---        schedules   names of schedules by their next run (zset)
--- args   name
--- reply  ["removed"]   ["gone"]
+-- Keys:
+--   record     schedule record (hash)
+--   schedules  schedule names by next run (zset)
+-- Args:
+--   name       schedule name
+-- Reply:
+--   `["removed"]`: removed
+--   `["gone"]`: the schedule does not exist
 --
--- The record goes whatever it holds. Jobs that were inserted stay.
+-- Jobs that it already enqueued are not affected.
 
-local stood = redis.call('ZREM', schedules_key, name)
-local was_there = redis.call('DEL', record_key)
-return { stood + was_there > 0 and 'removed' or 'gone' }
+local unlisted = redis.call('ZREM', schedules_key, name)
+local deleted = redis.call('DEL', record_key)
+return { unlisted + deleted > 0 and 'removed' or 'gone' }

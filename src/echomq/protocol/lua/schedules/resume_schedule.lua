@@ -1,27 +1,32 @@
--- resume_schedule: let a paused schedule go on with its first tick after now (ours, docs/wire.md).
+-- resume_schedule: Resume a paused schedule from its next tick.
 --
--- keys   record      record of the schedule (hash)
---        schedules   names of schedules by their next run (zset)
---        wake        wake-ups for parked workers (list)
--- args   name
---        after_ms   what the caller took for now; empty for a period
---        next_ms    the first tick of the cron text after after_ms; empty for a period
--- reply  ["resumed", next as decimal text]   ["gone"]   ["now", now as decimal text] the two instants do not hold
+-- Keys:
+--   record     schedule record (hash)
+--   schedules  schedule names by next run (zset)
+--   wake       wake-up tokens (list)
+-- Args:
+--   name       schedule name
+--   after_ms   the caller's estimate of the server time (cron only, otherwise empty)
+--   next_ms    first tick after after_ms (cron only, otherwise empty)
+-- Reply:
+--   `["resumed", next]`: the next run, as a string
+--   `["now", now]`: recompute after_ms and next_ms from this server time
+--   `["gone"]`: the schedule does not exist
 --
--- One that is not paused and has a next run stays as it is.
---@use need
+-- A schedule that is not paused keeps its next run.
+--@use or_raise
 --@use now_ms
---@use look_schedule
+--@use load_schedule
 --@use first_tick
---@use holds_now
---@use instant
---@use wake_watcher
+--@use verify_next_tick
+--@use format_int
+--@use wake_if_earliest
 
 local now = now_ms()
-local tick = holds_now(after_ms, next_ms, now)
-local record = need(look_schedule(record_key))
+local tick = verify_next_tick(after_ms, next_ms, now)
+local record = or_raise(load_schedule(record_key))
 local score = redis.call('ZSCORE', schedules_key, name)
-local lying = redis.call('LLEN', wake_key)
+local wake_length = redis.call('LLEN', wake_key)
 if not record then
   return { 'gone' }
 end
@@ -31,12 +36,12 @@ end
 if record.every then
   tick = first_tick(record.phase, record.every, now)
 elseif not tick then
-  return { 'now', instant(now) }
+  return { 'now', format_int(now) }
 end
 
--- ZREM as the first write lets the others pass on a full server.
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 redis.call('ZREM', schedules_key, name)
 redis.call('HDEL', record_key, 'paused')
-redis.call('ZADD', schedules_key, instant(tick), name)
-wake_watcher(schedules_key, wake_key, lying, name)
-return { 'resumed', instant(tick) }
+redis.call('ZADD', schedules_key, format_int(tick), name)
+wake_if_earliest(schedules_key, wake_key, wake_length, name)
+return { 'resumed', format_int(tick) }

@@ -29,7 +29,7 @@ def save_checkpoint(space: Keyspace, given: CallArgs) -> Reply:
     return [b"saved"]
 
 
-def begin(space: Keyspace, given: CallArgs) -> Reply:
+def mark_started(space: Keyspace, given: CallArgs) -> Reply:
     """Let the last attempt of a job count: [begun], [stale] or [gone]."""
     job = load_job(Script(space, given.names), given.args["id"])
     if job is None:
@@ -40,7 +40,7 @@ def begin(space: Keyspace, given: CallArgs) -> Reply:
     return [b"begun"]
 
 
-def revisit(space: Keyspace, given: CallArgs) -> Reply:
+def get_attempt_info(space: Keyspace, given: CallArgs) -> Reply:
     """Return of each of the first ids what its attempts left."""
     return describe_jobs(space, given, lambda job: (_left_by_others(job), len(job.row.get(b"checkpoint") or b"")))
 
@@ -58,4 +58,8 @@ def _put_off(job: Job) -> bytes:
     return times if goes_on and times.isdigit() and token.isdigit() else b"0"
 
 
-BODIES: Final[Bodies] = {"save_checkpoint": save_checkpoint, "begin": begin, "revisit": revisit}
+BODIES: Final[Bodies] = {
+    "save_checkpoint": save_checkpoint,
+    "mark_started": mark_started,
+    "get_attempt_info": get_attempt_info,
+}

@@ -73,7 +73,7 @@ def get_result(space: Keyspace, given: CallArgs) -> Reply:
     return [b"gone"]
 
 
-def glance(space: Keyspace, given: CallArgs) -> Reply:
+def get_summaries(space: Keyspace, given: CallArgs) -> Reply:
     """Return of each of the first ids what a list tells."""
     error_bytes, payload_bytes = given.number("error_bytes"), given.number("payload_bytes")
 
@@ -105,5 +105,5 @@ BODIES: Final[Bodies] = {
     "get_state": get_state,
     "metrics": metrics,
     "get_result": get_result,
-    "glance": glance,
+    "get_summaries": get_summaries,
 }

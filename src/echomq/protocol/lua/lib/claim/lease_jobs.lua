@@ -1,14 +1,12 @@
--- lease_jobs(base, active_key, jobs, deadline): write that these jobs run, on one deadline, with the tokens they have.
---
--- `jobs` come from `judge_head`, and have left their ready set.
---@use in_chunks
+-- Mark jobs active with a shared deadline. They come from load_candidate and have already left their ready sets.
+--@use call_in_chunks
 local function lease_jobs(base, active_key, jobs, deadline)
-  local call, rows, leases = redis.call, base .. 'job:', {}
-  for place = 1, #jobs do
-    local job = jobs[place]
+  local call, row_prefix, leases = redis.call, base .. 'job:', {}
+  for i = 1, #jobs do
+    local job = jobs[i]
     local id = job[1]
-    call('HSET', rows .. id, 'attempts', job[3], 'state', 'active')
-    leases[2 * place - 1], leases[2 * place] = deadline, id
+    call('HSET', row_prefix .. id, 'attempts', job[3], 'state', 'active')
+    leases[2 * i - 1], leases[2 * i] = deadline, id
   end
-  in_chunks('ZADD', active_key, leases)
+  call_in_chunks('ZADD', active_key, leases)
 end

@@ -1,40 +1,40 @@
--- serve_lane(base, lane, most, plan): up to `most` jobs, in the order of docs/wire.md (take, 4). Only plans.
+-- serve_lane extends serve_oldest with retry interleaving: after a retry, a fresh job is served next.
 --
--- Arguments and answer are those of `serve_heads`, which does it as long as no two jobs in a row are not fresh.
--- Manners are two fingers on one set. `old` is at the oldest waiting job. When the place is a fresh job's and the
--- oldest is none, `run` is at the first fresh one: among the next 50 it is looked for one by one, since fresh jobs may
--- lie between retries; and farther behind by halving, since behind old failures lies what was never tried. It moves on
--- over fresh jobs only. When `old` comes to where the run began it goes on behind it. The two jobs that can have been
--- read without being served are kept: `held`, the oldest, and `ended_by`, the first behind the run that is not fresh.
---@use is_broken
---@use counted
---@use judge_head
---@use serve_heads
+-- It keeps two cursors into the sorted set. `oldest` advances in id order. `run` advances over a run of consecutive
+-- fresh jobs further back. The run is found by checking the next 50 ids, since fresh jobs and retries can be mixed, and
+-- then by binary search, since retries tend to be older. When `oldest` reaches `run_start`, it skips the run.
+--
+-- Two jobs can be read without being served, and are cached: `deferred`, the oldest retry, and `ended_by`, the retry
+-- that ended the run.
+--@use is_wrong_type
+--@use parse_counter
+--@use load_candidate
+--@use serve_oldest
 
--- A number that is none counts as 0 here, and what is no job at all as fresh: the run clears it away.
+-- Corrupt counters count as 0. Ghosts and corrupt rows count as fresh, so that the run cleans them up.
 local function is_fresh_id(base, id)
   local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'unspent')
   if row.err then
-    return is_broken(row)
+    return is_wrong_type(row)
   end
-  return (counted(row[1] or '0') or 0) <= (counted(row[2] or '0') or 0)
+  return (parse_counter(row[1] or '0') or 0) <= (parse_counter(row[2] or '0') or 0)
 end
 
-local function is_fresh_at(base, lane, place)
-  return is_fresh_id(base, redis.call('ZRANGE', lane.key, place - 1, place - 1)[1])
+local function is_fresh_at(base, lane, i)
+  return is_fresh_id(base, redis.call('ZRANGE', lane.key, i - 1, i - 1)[1])
 end
 
-local function begin_run_at(lane, place)
-  lane.run_began, lane.run, lane.running = place, place, true
+local function start_run_at(lane, i)
+  lane.run_start, lane.run, lane.in_run = i, i, true
 end
 
-local function begin_run(base, lane)
-  local low, high = lane.old, lane.size
+local function find_run(base, lane)
+  local low, high = lane.oldest, lane.size
   lane.searched = true
   local near = redis.call('ZRANGE', lane.key, low, low + 49)
-  for at = 1, #near do
-    if is_fresh_id(base, near[at]) then
-      return begin_run_at(lane, low + at)
+  for pos = 1, #near do
+    if is_fresh_id(base, near[pos]) then
+      return start_run_at(lane, low + pos)
     end
   end
   if low + #near == high or not is_fresh_at(base, lane, high) then
@@ -48,23 +48,23 @@ local function begin_run(base, lane)
       low = middle
     end
   end
-  begin_run_at(lane, high)
+  start_run_at(lane, high)
 end
 
-local function next_of_run(base, lane, plan)
+local function next_in_run(base, lane, plan)
   if not lane.searched then
-    begin_run(base, lane)
+    find_run(base, lane)
   end
-  while lane.running and plan.reads > 0 do
+  while lane.in_run and plan.reads > 0 do
     if lane.run > lane.size then
-      lane.running = false
+      lane.in_run = false
       return nil
     end
     local id = id_at(lane, lane.run)
-    local job, fresh = judge_head(base, id, lane.group, lane.name, plan.odd)
+    local job, fresh = load_candidate(base, id, lane.group, lane.name, plan.invalid)
     plan.reads = plan.reads - 1
     if job and not fresh then
-      lane.ended_by, lane.running = job, false
+      lane.ended_by, lane.in_run = job, false
       return nil
     end
     lane.run, lane.depth = lane.run + 1, lane.depth - 1
@@ -75,36 +75,36 @@ local function next_of_run(base, lane, plan)
   return nil
 end
 
-local function serve_held(lane)
-  local job = lane.held
-  lane.held, lane.old, lane.depth = nil, lane.old + 1, lane.depth - 1
+local function serve_deferred(lane)
+  local job = lane.deferred
+  lane.deferred, lane.oldest, lane.depth = nil, lane.oldest + 1, lane.depth - 1
   return job
 end
 
-local function go_behind_run(lane)
-  lane.old, lane.held = lane.run, lane.ended_by
-  lane.run_began, lane.running = nil, false
+local function skip_run(lane)
+  lane.oldest, lane.deferred = lane.run, lane.ended_by
+  lane.run_start, lane.in_run = nil, false
 end
 
-local function serve_lane(base, lane, most, plan)
+local function serve_lane(base, lane, max_count, plan)
   local served = 0
-  while served < most and lane.depth > 0 and plan.reads > 0 do
+  while served < max_count and lane.depth > 0 and plan.reads > 0 do
     local job
-    if lane.held and not lane.owes then
-      job, lane.owes = serve_held(lane), true
-    elseif lane.held then
-      job = next_of_run(base, lane, plan)
+    if lane.deferred and not lane.fresh_next then
+      job, lane.fresh_next = serve_deferred(lane), true
+    elseif lane.deferred then
+      job = next_in_run(base, lane, plan)
       if job then
-        lane.owes = false
-      elseif lane.running then
+        lane.fresh_next = false
+      elseif lane.in_run then
         return served
       else
-        job = serve_held(lane)
+        job = serve_deferred(lane)
       end
-    elseif lane.run_began and lane.old == lane.run_began then
-      go_behind_run(lane)
+    elseif lane.run_start and lane.oldest == lane.run_start then
+      skip_run(lane)
     else
-      served = served + serve_heads(base, lane, most - served, plan)
+      served = served + serve_oldest(base, lane, max_count - served, plan)
     end
     if job then
       served = served + 1

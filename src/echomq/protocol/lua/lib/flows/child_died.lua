@@ -1,13 +1,11 @@
--- child_died(base, parent, id, policy, reason, now): tell a flow parent that a child is dead, once (protocol 4.7,
--- 4.17).
+-- child_died records a child's failure on its flow parent, which comes from load_parent.
 --
--- `parent` comes from look_parent, `policy` is the child's. The failure of a parent goes up one hop in the script that
--- kills it, and only when that script does: a second announcement, or one for a living parent, cannot happen (W10,
--- W15).
---@use own_queue
---@use leave_ready
---@use child_settled
---@use tell_watchers
+-- The child's `policy` is 'id' (ignore the failure) or 'fp' (fail the parent). Only the script that fails a parent
+-- notifies the grandparent, so that notification is sent once and never for a parent that is still alive.
+--@use queue_name
+--@use remove_from_ready
+--@use resolve_dependency
+--@use notify_watchers
 local function failure_entry(queue, parent, child, policy, reason)
   return table.concat({ '', 'fail', queue, parent, child, policy, reason }, '\0')
 end
@@ -20,32 +18,32 @@ local function child_died(base, parent, id, policy, reason, now)
   end
   if policy == 'id' then
     if redis.call('HSETNX', parent.key .. ':unsuccessful', id, reason) == 1 then
-      child_settled(base, parent)
+      resolve_dependency(base, parent)
     end
     return
   end
   if redis.call('HSETNX', parent.key .. ':failed', id, reason) == 0 then
     return
   end
-  -- Read at this moment, since a batch may have moved the parent itself.
+  -- Read the parent now, because the same batch may have moved it.
   local row = redis.call('HMGET', parent.key, 'state', 'watchers', 'attempts', 'last_error')
   local state = row[1]
   if state ~= 'awaiting_children' and state ~= 'pending' then
     return
   end
-  -- Other speakers release a parent with a group into the flat set, so that one is left as well (W8).
+  -- Other clients release a parent into the flat set even if it has a lane, so remove it from both.
   redis.call('ZREM', base .. 'pending', parent.id)
   if parent.group then
-    leave_ready(base, parent.id, parent.group, parent.lane)
+    remove_from_ready(base, parent.id, parent.group, parent.lane)
   end
   redis.call('HSET', parent.key, 'state', 'dead', 'died_at', now)
   redis.call('ZADD', base .. 'dead', 0, parent.id)
   if row[2] then
     redis.call('HDEL', parent.key, 'watchers')
-    tell_watchers(base, row[2], 'dead', parent.id, row[3], nil, row[4] or '')
+    notify_watchers(base, row[2], 'dead', parent.id, row[3], nil, row[4] or '')
   end
   if parent.parent then
-    local queue = parent.queue_of_parent or own_queue(base)
+    local queue = parent.parent_queue or queue_name(base)
     redis.call('RPUSH', outbox_key, failure_entry(queue, parent.parent, parent.id, parent.policy, reason))
   end
 end

@@ -1,15 +1,12 @@
--- make_ready(base, id, job_key, group, lane): put a job into its own ready set (docs/wire.md, rule 7; W8).
---
--- `group` and `lane` are nil for an ungrouped job. The row must be a job's: its state is written (W4). close_lanes does
--- the rest.
---@use put_in_lane
---@use tally
+-- Add a job to its lane, or to the flat set if `group` is nil. The row must exist. Requires flush_lanes.
+--@use add_to_lane
+--@use changes
 local function make_ready(base, id, job_key, group, lane)
   if group then
-    put_in_lane(lane, id)
+    add_to_lane(lane, id)
   else
     redis.call('ZADD', base .. 'pending', 0, id)
-    tally.flat = tally.flat + 1
+    changes.flat = changes.flat + 1
   end
   redis.call('HSET', job_key, 'state', 'pending')
 end

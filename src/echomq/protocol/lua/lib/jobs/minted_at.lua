@@ -1,8 +1,7 @@
--- minted_at(id): the instant an id was minted for, in Unix ms; 0 for an id of another form (protocol 1.2, 1.4).
+-- Return an id's timestamp in Unix ms, or 0 if it is malformed: the server accepts any id that starts with JOB.
 --
--- The server admits `JOB` followed by anything, so a strange id must not break a sweep. The number has 63 bits and a
--- Lua number 53: it is kept in two parts, the low 22 bits and the ms above them, and each stays exact.
-local EPOCH_MS, MS_MAX = 1704067200000, 2199023255551
+-- Ids have 63 bits and Lua numbers only 53, so the timestamp and the low 22 bits are accumulated separately.
+local EPOCH_MS, MAX_MS = 1704067200000, 2199023255551
 
 local function minted_at(id)
   if #id ~= 14 then
@@ -26,7 +25,7 @@ local function minted_at(id)
     low = low - carry * 4194304
     ms = ms * 62 + carry
   end
-  if ms > MS_MAX then
+  if ms > MAX_MS then
     return 0
   end
   return ms + EPOCH_MS

@@ -1,12 +1,10 @@
--- read_row(job_key, ...): some fields of a row, or nil and the reply for a row of another type (docs/wire.md, rule 3).
---
--- For bodies that are not given the id: it is what follows the last `job:` of the row's key.
---@use is_broken
---@use broken_row
+-- Read fields of a row. Returns nil and an error reply if the row is not a hash.
+--@use is_wrong_type
+--@use corrupt_row_error
 local function read_row(job_key, ...)
   local row = redis.pcall('HMGET', job_key, ...)
-  if row.err and is_broken(row) then
-    return nil, broken_row(string.match(job_key, '.*job:(.*)$'))
+  if row.err and is_wrong_type(row) then
+    return nil, corrupt_row_error(string.match(job_key, '.*job:(.*)$'))
   end
   return row
 end

@@ -1,7 +1,6 @@
--- revive(base, id, job_key, attempts, group, lane, fresh): make a job ready that has just left dead.
+-- Make a job ready after removing it from `dead`, and clear its error and any cancellation request.
 --
--- With `fresh` all attempts so far count as unspent, so that the cap counts anew; `attempts` itself is the fencing
--- token and never goes down. Whoever revives a job wants it to run, whatever was asked of its holder before.
+-- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
 --@use make_ready
 local function revive(base, id, job_key, attempts, group, lane, fresh)
   if fresh == '1' then

@@ -1,4 +1,4 @@
--- first_tick(phase, every, now): the first instant later than now that lies whole periods from the phase.
+-- Return the first time after `now` that is a multiple of `every` away from `phase`.
 local function first_tick(phase, every, now)
   return now - (now - phase) % every + every
 end

@@ -1,0 +1,32 @@
+-- get_attempt_info: Read the state that earlier attempts left behind, for up to 1000 jobs.
+--
+-- Keys:
+--   base  the queue's key prefix
+-- Args:
+--   {id}  job id
+-- Reply:
+--   `[entry, ...]`: per job, `[unspent, checkpoint, cancel, unknown, lapsed, unbegun]`, "gone" or "broken"
+--
+-- `checkpoint` and `cancel` may be null; missing counters are "0". `unknown` is also "0" unless the previous attempt
+-- was deferred for an unknown task. If `lapsed` is not "0", call `mark_started` before running the job.
+--
+-- The reply stops after 4 MiB of checkpoints, with at least one entry; request the rest again.
+--@use parse_counter
+--@use map_rows
+
+local function count(text)
+  return text and parse_counter(text) and text or '0'
+end
+
+local function unknown_deferrals(attempts, unknown)
+  local times, token = string.match(unknown or '', '^(%d+) (%d+)$')
+  local last = times and parse_counter(times) and parse_counter(token)
+  return last and parse_counter(attempts) == last + 1 and times or '0'
+end
+
+local fields = { 'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'lapsed', 'unbegun' }
+
+return map_rows('get_attempt_info', base_key, more_args_at, fields, function(row)
+  return { count(row[2]), row[3], row[4], unknown_deferrals(row[1], row[5]), count(row[6]), count(row[7]) },
+    #(row[3] or '')
+end)

@@ -1,0 +1,71 @@
+-- claim_turn gives the next serviceable lane one turn and returns the claimed jobs. Used by gclaim, gwclaim and
+-- gbclaim.
+--
+-- `share_of(lane)` is the maximum number of jobs. Stale ring entries are dropped and corrupt lanes move to the tail.
+-- Reads at most 100 ring entries and 1000 rows.
+--@use now_ms
+--@use adjust_in_flight
+--@use is_serviceable
+--@use walk_ring
+--@use serve_oldest
+--@use remove_consumed
+--@use rotate_ring
+--@use lease_jobs
+--@use flush_lanes
+local function plan_turn(base, walk, plan, share_of)
+  local tail, visited = {}, {}
+  while #plan.jobs == 0 and plan.reads > 0 do
+    local lane = next_lane(walk)
+    if not lane then
+      break
+    elseif not lane.visited then
+      visited[#visited + 1] = lane
+      lane.visited = true
+      if lane.corruption then
+        tail[#tail + 1] = lane.group
+      elseif is_serviceable(lane) then
+        local free_slots = lane.limit and lane.limit - lane.in_flight or 1000
+        local share = math.min(share_of(lane), free_slots, 1000)
+        lane.width = share
+        local served = serve_oldest(base, lane, share, plan)
+        if served > 0 then
+          adjust_in_flight(lane, served)
+        end
+        lane.on_ring = is_serviceable(lane)
+        if lane.on_ring and served > 0 then
+          tail[#tail + 1] = lane.group
+        elseif lane.on_ring then
+          -- The read budget ran out before a job was found. The next call continues with this lane.
+          walk.passed = walk.passed - 1
+        end
+      end
+    end
+  end
+  return tail, visited
+end
+
+local function claim_turn(base, ring_key, active_key, lease, share_of)
+  local length = redis.call('LLEN', ring_key)
+  redis.call('ZCARD', active_key)
+  local plan = { jobs = {}, invalid = {}, reads = 1000, interleave = false }
+  local walk = walk_ring(base, ring_key, math.min(length, 100), 1)
+  local tail, visited = plan_turn(base, walk, plan, share_of)
+  local apply_cleanup
+  if #plan.invalid > 0 then
+--@use plan_cleanup
+    apply_cleanup = select(3, plan_cleanup(base, plan.invalid))
+  end
+
+  for i = 1, #visited do
+    remove_consumed(visited[i])
+  end
+  rotate_ring(ring_key, length, walk.passed, tail)
+  if #plan.jobs > 0 then
+    lease_jobs(base, active_key, plan.jobs, now_ms() + lease)
+  end
+  if apply_cleanup then
+    apply_cleanup()
+  end
+  flush_lanes(base)
+  return plan.jobs
+end

@@ -1,0 +1,33 @@
+-- Persist the rotation state that the ring does not capture: the `rota` hash and the `fresh_next` set.
+--
+-- `stored` holds the previous `rota` fields; only changes are written. A non-empty flat set keeps its position even
+-- when the ring empties, so a new lane queues behind it. A queue that never used lanes has no `rota` hash.
+--@use call_in_chunks
+local function save_rotation(base, rotation, stored)
+  local to_add, to_remove = {}, {}
+  for i = 1, #rotation.visited do
+    local lane = rotation.visited[i]
+    local fresh_next = lane.fresh_next and lane.depth > 0
+    if fresh_next ~= lane.was_fresh_next and not lane.corruption then
+      local list = fresh_next and to_add or to_remove
+      list[#list + 1] = lane.name
+    end
+  end
+  call_in_chunks('SADD', base .. 'fresh_next', to_add)
+  call_in_chunks('SREM', base .. 'fresh_next', to_remove)
+
+  local has_position = rotation.flat.depth > 0 and (rotation.length > 0 or stored[1])
+  local fields = { 'flat', 'turn', 'left' }
+  local values = {
+    has_position and string.format('%.0f', rotation.ahead),
+    rotation.unfinished,
+    rotation.unfinished and string.format('%.0f', rotation.share),
+  }
+  for i = 1, 3 do
+    if values[i] and values[i] ~= stored[i] then
+      redis.call('HSET', base .. 'rota', fields[i], values[i])
+    elseif stored[i] and not values[i] then
+      redis.call('HDEL', base .. 'rota', fields[i])
+    end
+  end
+end

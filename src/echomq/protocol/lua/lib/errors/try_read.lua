@@ -1,0 +1,11 @@
+-- Run a read command. Returns nil and an error message on WRONGTYPE, and re-raises any other error.
+local function try_read(command, key, ...)
+  local reply = redis.pcall(command, key, ...)
+  if type(reply) == 'table' and reply.err then
+    if string.sub(reply.err, 1, 9) ~= 'WRONGTYPE' then
+      error(reply)
+    end
+    return nil, 'WRONGTYPE the key ' .. key .. ' holds a value of another type'
+  end
+  return reply
+end

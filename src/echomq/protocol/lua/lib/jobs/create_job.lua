@@ -1,0 +1,41 @@
+-- The two halves of enqueuing a job: check_new_job validates, create_job writes the row.
+--
+-- check_new_job returns nil, the field count of any partial row, and the parsed max_attempts if the id is free.
+-- Otherwise it returns the reply: 0 (duplicate), EMQKIND or WRONGTYPE. A single HLEN checks both existence and type.
+--
+-- Callers add the id to its sorted set between the two. If that fails (wrong type, out of memory), nothing is written.
+--@use is_wrong_type
+--@use parse_int
+--@use corrupt_row_error
+local function check_new_job(job_key, id, max_attempts)
+  if string.sub(id, 1, 3) ~= 'JOB' then
+    return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
+  end
+  local fields = redis.pcall('HLEN', job_key)
+  if fields ~= 0 then
+    if type(fields) == 'table' and is_wrong_type(fields) then
+      return corrupt_row_error(id)
+    end
+    if redis.call('HEXISTS', job_key, 'attempts') == 1 then
+      return 0
+    end
+  end
+  local has_limit = max_attempts and max_attempts ~= ''
+  return nil, fields, has_limit and parse_int('max_attempts', max_attempts, 1, 999999999999999) or nil
+end
+
+local function create_job(job_key, fields, state, payload, attempt_limit, group)
+  if fields > 0 then
+    redis.call('DEL', job_key)
+  end
+  if not attempt_limit and not group then
+    redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload)
+  elseif not attempt_limit then
+    redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, 'group', group)
+  elseif not group then
+    redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, 'max_attempts', attempt_limit)
+  else
+    redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, 'group', group, 'max_attempts',
+      attempt_limit)
+  end
+end

@@ -1,0 +1,93 @@
+-- Write the buffered lane changes. Call this once, after the script's other writes.
+--
+-- For each loaded lane, in load order, this updates the in-flight count, the ring and the `lanes` registry. It then
+-- pushes wake-up tokens. With `base_only`, it follows the base protocol: no registry, and only tokens of value 1.
+--
+-- LREM searches from the tail, where the most recently served lane is. Corrupt keys are left untouched.
+--@use load_lane
+--@use try_read
+--@use claimable_count
+--@use call_in_chunks
+--@use changes
+--@use push_wakeups
+local function flush_lanes(base, base_only)
+  if #loaded_lanes == 0 and changes.flat == 0 and not changes.capacity then
+    return
+  end
+  local ring_key, wakeups, single_lane = base .. 'ring', changes.flat, #loaded_lanes == 1
+  -- Allocated on demand: most scripts need at most one of these lists.
+  local counts, idle, entering, to_register, to_unregister
+  for i = 1, #loaded_lanes do
+    local lane = loaded_lanes[i]
+    local group, depth, in_flight = lane.group, lane.depth, lane.in_flight
+    if lane.dirty and single_lane then
+      if in_flight > 0 then
+        redis.call('HSET', base .. 'gactive', group, in_flight)
+      else
+        redis.call('HDEL', base .. 'gactive', group)
+      end
+    elseif lane.dirty and in_flight > 0 then
+      counts = counts or {}
+      counts[#counts + 1], counts[#counts + 2] = group, in_flight
+    elseif lane.dirty then
+      idle = idle or {}
+      idle[#idle + 1] = group
+    end
+    if lane.corruption then
+      if lane.left and depth == 0 and not lane.ring_corrupt then
+        redis.call('LREM', ring_key, -1, group)
+      end
+    else
+      local claimable = claimable_count(lane)
+      wakeups = wakeups + math.max(claimable - lane.was_claimable, 0)
+      if claimable > 0 and not lane.on_ring then
+        entering = entering or {}
+        entering[#entering + 1] = group
+      elseif claimable == 0 and lane.on_ring then
+        redis.call('LREM', ring_key, -1, group)
+      end
+    end
+    local has_jobs = depth > 0 or (in_flight or 0) > 0
+    if has_jobs ~= lane.registered and in_flight and not lane.set_corrupt and not registry_err then
+      if has_jobs then
+        to_register = to_register or {}
+        to_register[#to_register + 1], to_register[#to_register + 2] = 0, group
+      else
+        to_unregister = to_unregister or {}
+        to_unregister[#to_unregister + 1] = group
+      end
+    end
+  end
+  if idle then
+    call_in_chunks('HDEL', base .. 'gactive', idle)
+  end
+  if counts then
+    call_in_chunks('HSET', base .. 'gactive', counts)
+  end
+  if entering then
+    call_in_chunks('RPUSH', ring_key, entering)
+  end
+  local entered = entering and #entering or 0
+  if base_only then
+    push_wakeups(base, entered, entered)
+    return
+  end
+  if to_register then
+    call_in_chunks('ZADD', base .. 'lanes', to_register)
+  end
+  if to_unregister then
+    call_in_chunks('ZREM', base .. 'lanes', to_unregister)
+    if (try_read('SCARD', base .. 'fresh_next') or 0) > 0 then
+      call_in_chunks('SREM', base .. 'fresh_next', to_unregister)
+    end
+  end
+  -- Wake workers for slots freed under the queue's concurrency limit, if any jobs are waiting.
+  local free_slots = changes.capacity and math.min(changes.ended, changes.capacity + changes.ended) or 0
+  if free_slots > wakeups
+    and ((try_read('ZCARD', base .. 'pending') or 0) > 0 or (try_read('LLEN', ring_key) or 0) > 0) then
+    wakeups = free_slots
+  end
+  if entered > 0 or wakeups > 0 then
+    push_wakeups(base, entered, wakeups)
+  end
+end

@@ -1,0 +1,32 @@
+-- Decide how long an idle worker may park. Call this before the writes.
+--
+-- `deadline` is that of the leases about to be written, or nil. Returns `due` and `wait_ms`. One parked worker, the
+-- watcher, wakes early for the next due time; if that is the caller, this also returns the time and the `watch` value.
+--
+-- Schedules overdue by more than a minute are ignored, so one that cannot be fired does not make every worker spin. So
+-- are schedule keys of the wrong type.
+local function plan_parking(base, active_key, deadline, watcher, now, max_park_ms)
+  local call = redis.call
+  local due = tonumber(call('ZRANGE', base .. 'schedule', 0, 0, 'WITHSCORES')[2] or 'inf')
+  local expiry = tonumber(call('ZRANGE', active_key, 0, 0, 'WITHSCORES')[2] or 'inf')
+  for _, name in ipairs({ 'schedules', 'repeat' }) do
+    local found = redis.pcall('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
+    due = math.min(due, tonumber(found[2] or 'inf'))
+  end
+  local watching = watcher and call('GET', base .. 'watch')
+  local next_ms = math.ceil(math.min(due, expiry, deadline or due))
+  if next_ms <= now then
+    return 1, 0
+  elseif next_ms - now > max_park_ms then
+    return 0, max_park_ms
+  elseif not watcher then
+    return 0, next_ms - now
+  end
+  -- A malformed or expired value means there is no watcher.
+  local name, until_text = string.match(watching or '', '^(%S+) (%d+)$')
+  local until_ms = tonumber(until_text)
+  if name and name ~= watcher and until_ms > now and until_ms <= next_ms then
+    return 0, max_park_ms
+  end
+  return 0, next_ms - now, next_ms, string.format('%s %.0f', watcher, next_ms)
+end

@@ -1,0 +1,40 @@
+-- Enqueue a schedule's occurrences and update its statistics. Requires flush_lanes.
+--
+-- `jobs` are validated and in tick order; each has id, key, tick and fields (from check_new_job). `lane` is nil for the
+-- flat set. If the lane is corrupt, the jobs are dead-lettered with `corruption` as their error.
+--@use create_job
+--@use add_many_to_lane
+--@use call_in_chunks
+--@use format_int
+--@use mark_corrupt
+--@use changes
+local function enqueue_occurrences(base, name, record, lane, corruption, jobs, now)
+  if #jobs == 0 then
+    return
+  end
+  local ids, scored = {}, {}
+  for i = 1, #jobs do
+    ids[i] = jobs[i].id
+    scored[2 * i - 1], scored[2 * i] = 0, jobs[i].id
+  end
+  if corruption then
+    call_in_chunks('ZADD', base .. 'dead', scored)
+  elseif lane then
+    add_many_to_lane(lane, ids)
+  else
+    call_in_chunks('ZADD', base .. 'pending', scored)
+    changes.flat = changes.flat + #jobs
+  end
+  local group = record.group
+  for i = 1, #jobs do
+    local job = jobs[i]
+    create_job(job.key, job.fields, 'pending', record.template, record.max_attempts, group)
+    redis.call('HSET', job.key, 'schedule', name, 'tick', format_int(job.tick))
+    if corruption then
+      mark_corrupt(job.key, corruption, now)
+    end
+  end
+  local last = jobs[#jobs]
+  redis.call('HSET', record.key, 'fires', format_int(record.fires + #jobs), 'last_id', last.id, 'last_tick',
+    format_int(last.tick), 'last_at', format_int(now))
+end

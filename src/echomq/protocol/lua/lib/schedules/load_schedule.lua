@@ -1,0 +1,53 @@
+-- load_schedule reads and validates a schedule record. Returns nil if missing, or nil and an error message if corrupt.
+--
+-- The result has the stored fields, the `key`, and the parsed numbers every, phase, cap, grace, max, fires and dropped.
+-- It runs in loops, so it avoids creating closures.
+--@use parse_counter
+--@use bad_counter_message
+--@use try_read
+--@use schedule_fields
+local function parse_field(record, field, minimum, maximum, required)
+  local text = record[field]
+  if not text then
+    record.corruption = record.corruption or (required and bad_counter_message(record.key, field)) or nil
+    return nil
+  end
+  local value = parse_counter(text)
+  if not value or value < minimum or value > maximum then
+    record.corruption = record.corruption or bad_counter_message(record.key, field)
+  end
+  return value
+end
+
+local function load_schedule(record_key)
+  local row, corruption = try_read('HMGET', record_key, unpack(schedule_fields))
+  if not row then
+    return nil, corruption
+  end
+  local record, exists = { key = record_key }, false
+  for i = 1, #schedule_fields do
+    local text = row[i]
+    if text then
+      record[schedule_fields[i]], exists = text, true
+    end
+  end
+  if not exists then
+    return nil
+  end
+  record.every = parse_field(record, 'every_ms', 1, 1e12)
+  record.phase = parse_field(record, 'phase_ms', 0, 99999999999999, record.every_ms)
+  record.cap = parse_field(record, 'max_attempts', 1, 999999999999999)
+  record.grace = parse_field(record, 'grace_ms', 0, 1e12, true)
+  record.max = parse_field(record, 'most', 1, 1000, true)
+  local missed, overlap = record.missed, record.overlap
+  if (missed ~= 'skip' and missed ~= 'once' and missed ~= 'all') or (overlap ~= 'allow' and overlap ~= 'skip') then
+    record.corruption = record.corruption or 'ERR a field of ' .. record_key .. ' is none of its words'
+  elseif not record.template or not (record.every_ms or (record.cron and record.zone)) then
+    record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has no template, or no timing'
+  end
+  if record.corruption then
+    return nil, record.corruption
+  end
+  record.fires, record.dropped = parse_counter(record.fires or '') or 0, parse_counter(record.dropped or '') or 0
+  return record
+end

@@ -1,0 +1,18 @@
+-- Count the members of a sorted set before the cursor (score, member). The member need not exist any more.
+--
+-- Thousands of members can share a score, so this uses binary search within that score.
+--@use byte_less
+local function count_before(set_key, score, member, inclusive)
+  local low = redis.call('ZCOUNT', set_key, '-inf', '(' .. score)
+  local high = redis.call('ZCOUNT', set_key, '-inf', score)
+  while low < high do
+    local middle = math.floor((low + high) / 2)
+    local found = redis.call('ZRANGE', set_key, middle, middle)[1]
+    if byte_less(found, member) or (inclusive and found == member) then
+      low = middle + 1
+    else
+      high = middle
+    end
+  end
+  return low
+end

@@ -1,0 +1,11 @@
+-- Parse an integer argument, raising ERR if it is out of range. Only call this before the first write.
+--
+-- The default maximum is 2^53 - 1, above which Lua numbers are inexact. NaN fails every comparison.
+local function parse_int(name, text, minimum, maximum)
+  local number = tonumber(text)
+  maximum = maximum or 9007199254740991
+  if number and number >= minimum and number <= maximum and number == math.floor(number) then
+    return number
+  end
+  error({ err = string.format('ERR %s must be a whole number from %d to %.0f', name, minimum, maximum) })
+end
