@@ -18,6 +18,7 @@ from typing import Any, Self, TypeVar, Unpack, cast
 from echomq._utils.aio import BlockingCallGuard, run_in_thread
 from echomq._utils.clock import Clock
 from echomq._utils.locks import ForkSafeLock
+from echomq._utils.validation import Duration, check_number
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
 from echomq.client._async.producer import AsyncProducer
@@ -52,7 +53,6 @@ from echomq.protocol.limits import MAX_PAYLOAD_BYTES
 from echomq.protocol.records import ScheduleRegistered
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
 from echomq.protocol.transitions.claim import TAKE
-from echomq.protocol.validation import check_number
 from echomq.tasks import (
     Message,
     Middleware,
@@ -63,7 +63,6 @@ from echomq.tasks import (
     TaskRegistry,
     TriggerOptions,
 )
-from echomq.tasks.durations import Duration
 from echomq.tasks.middleware import check_middleware
 from echomq.tasks.periodic import build_schedule, build_trigger
 

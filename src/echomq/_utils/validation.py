@@ -1,9 +1,60 @@
-"""The one check of numbers that timings and policies share."""
+"""Validation of integers, durations and timestamps passed by the user."""
+
+import math
+from datetime import UTC, datetime, timedelta
+from typing import Final
 
 from echomq.errors import InvalidOptionError
 
+__all__ = ["MAX_SAFE_INTEGER", "Duration", "check_number", "to_ms", "to_unix_ms"]
 
-def check_number(name: str, value: int, least: int, most: int) -> None:
-    """Raise `InvalidOptionError` unless the value is a whole number within its range."""
-    if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= most:
-        raise InvalidOptionError(name, value, f"a whole number from {least} to {most}")
+Duration = float | timedelta
+"""A number of seconds, or a timedelta."""
+
+MAX_SAFE_INTEGER: Final = 2**53 - 1
+"""The largest integer that survives the server, where scores and Lua numbers are doubles."""
+
+_MILLISECOND: Final = timedelta(milliseconds=1)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def check_number(name: str, value: int, *, minimum: int = 0, maximum: int = MAX_SAFE_INTEGER) -> int:
+    """Return `value` if it is an integer within the inclusive range, or raise `InvalidOptionError`."""
+    if not isinstance(value, int) or isinstance(value, bool) or not minimum <= value <= maximum:
+        raise InvalidOptionError(name, value, f"an integer from {minimum} to {maximum}")
+    return value
+
+
+def to_ms(name: str, value: Duration, *, minimum: int = 0) -> int:
+    """Convert a duration to the nearest millisecond. A positive duration never rounds down to zero.
+
+    Args:
+        name: The option name to use in error messages.
+        value: Seconds or a timedelta.
+        minimum: The shortest valid duration, in milliseconds.
+
+    Raises:
+        InvalidOptionError: The value is not a duration, or is out of range.
+    """
+    ms = _exact_ms(value)
+    if not math.isfinite(ms) or not minimum <= ms <= MAX_SAFE_INTEGER:
+        raise InvalidOptionError(name, value, f"a number of seconds or a timedelta, at least {minimum / 1000:g}s")
+    return max(round(ms), 1 if ms > 0 else 0)
+
+
+def to_unix_ms(name: str, value: datetime) -> int:
+    """Convert an aware datetime to Unix milliseconds, or raise `InvalidOptionError`. Times before 1970 become 0."""
+    if not isinstance(value, datetime) or value.utcoffset() is None:
+        raise InvalidOptionError(name, value, "a timezone-aware datetime, such as `datetime.now(UTC)`")
+    return max((value - _EPOCH) // _MILLISECOND, 0)
+
+
+def _exact_ms(value: object) -> float:
+    if isinstance(value, timedelta):
+        return value / _MILLISECOND
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        try:
+            return float(value) * 1000
+        except OverflowError:
+            return math.inf
+    return math.nan

@@ -4,6 +4,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.errors import InvalidOptionError, InvalidPayloadError, InvalidTokenError, PayloadTooLargeError
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Token
@@ -25,16 +26,12 @@ __all__ = [
     "check_lease",
     "check_limit",
     "check_max_attempts",
-    "check_number",
     "check_progress",
     "check_token",
     "check_watcher",
     "check_weight",
     "truncate_utf8",
 ]
-
-MAX_SAFE_INTEGER = 2**53 - 1
-"""The largest instant or duration, in ms: the scripts' numbers are doubles, exact up to here."""
 
 MAX_TIMESTAMP_MS = 10**14
 """The latest instant that ticks of a cron text are asked for, in ms: the year 5138, well within every calendar."""
@@ -91,13 +88,6 @@ def check_checkpoint(value: bytes) -> bytes:
     """Return the checkpoint, or raise `InvalidPayloadError`, or `PayloadTooLargeError` over `MAX_CHECKPOINT_BYTES`."""
     if len(check_bytes("checkpoint", value)) > MAX_CHECKPOINT_BYTES:
         raise PayloadTooLargeError("checkpoint", len(value), MAX_CHECKPOINT_BYTES)
-    return value
-
-
-def check_number(name: str, value: int, *, minimum: int = 0, maximum: int = MAX_SAFE_INTEGER) -> int:
-    """Return a whole number within its range, or raise `InvalidOptionError`."""
-    if not _is_whole(value, minimum, maximum):
-        raise InvalidOptionError(name, value, f"a whole number from {minimum} to {maximum}")
     return value
 
 

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import NoReturn, Protocol, TypeVar
 
+from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
-from echomq.tasks.durations import Duration, to_ms
 from echomq.tasks.retry import Fail, Retry, Snooze
 
 __all__ = ["Context", "ContextBackend", "Depends"]

@@ -17,10 +17,9 @@ from types import FunctionType
 from typing import Any, Final, TypedDict
 
 from echomq._utils.text import did_you_mean
+from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownOptionError, UnknownTaskError
 from echomq.protocol.keys import check_lane, check_queue
-from echomq.protocol.validation import check_number
-from echomq.tasks.durations import Duration, to_ms
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
 from echomq.tasks.serialization.arguments import ArgumentCodec
 from echomq.tasks.serialization.codecs import Encoding

@@ -10,11 +10,11 @@ from typing import Any, Generic, Protocol, TypeVar, assert_never, cast
 
 import msgspec
 
+from echomq._utils.validation import Duration, to_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Failed, Finished, Gone, Locked, Removed
 from echomq.tasks.definition import TaskDefinition
-from echomq.tasks.durations import Duration, to_ms
 from echomq.tasks.status import JobEvent, JobStatus
 
 __all__ = ["CancelResult", "HandleBackend", "JobHandle", "unwrap_result"]

@@ -11,12 +11,12 @@ from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar
 import msgspec
 
 from echomq._utils.text import did_you_mean
+from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionError, UnknownOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_lane
-from echomq.protocol.validation import MAX_SAFE_INTEGER, check_max_attempts
+from echomq.protocol.validation import check_max_attempts
 from echomq.tasks.definition import TaskDefinition
-from echomq.tasks.durations import Duration, to_ms, to_unix_ms
 from echomq.tasks.handle import JobHandle
 
 __all__ = [

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
 
 from echomq._utils.text import did_you_mean
+from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, UnknownOptionError
 from echomq.protocol.keys import check_schedule
 from echomq.protocol.records import NewSchedule
@@ -26,7 +27,6 @@ from echomq.protocol.timing import (
 )
 from echomq.tasks.decorator import TaskDecorator
 from echomq.tasks.definition import TaskOptions
-from echomq.tasks.durations import Duration, to_ms
 from echomq.tasks.message import Message
 from echomq.tasks.task import Task
 

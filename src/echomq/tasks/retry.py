@@ -17,8 +17,9 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 from echomq._utils.clock import RandomSource
+from echomq._utils.validation import check_number
 from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
-from echomq.protocol.validation import check_max_attempts, check_number
+from echomq.protocol.validation import check_max_attempts
 
 __all__ = [
     "Again",

@@ -13,13 +13,13 @@ from collections.abc import Coroutine, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
 from echomq.client.connections import AsyncConnectionManager, ServerAddress, SyncConnectionManager, allow_test_server
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import DrainInLoopError, DrainLimitError, InvalidOptionError, InvalidTaskError, NotUnderTestError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
-from echomq.tasks.durations import Duration, to_ms
 from echomq.testing.assertions import AssertEnqueued, EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport

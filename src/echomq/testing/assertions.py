@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, Type
 from msgspec import UNSET
 from msgspec.structs import asdict
 
+from echomq._utils.validation import to_ms, to_unix_ms
 from echomq.app import EchoMQ
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import BrowsedJob, StoredJob
 from echomq.protocol.states import SetName
 from echomq.tasks import EnqueueOptions, Task, TaskRequest
-from echomq.tasks.durations import to_ms, to_unix_ms
 from echomq.tasks.message import OPTION_NAMES, ResolvedOptions, resolve_options
 
 __all__ = ["AssertEnqueued", "EnqueuedJob", "JobMatcher", "list_enqueued"]

@@ -5,8 +5,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from echomq._utils.clock import RandomSource
+from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
-from echomq.tasks.durations import Duration, to_ms, to_unix_ms
 
 __all__ = ["NO_JITTER", "ManualClock"]
 

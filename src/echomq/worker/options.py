@@ -3,10 +3,10 @@
 from dataclasses import dataclass, field
 from typing import Final
 
+from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.validation import MAX_LEASE_MS, check_number
-from echomq.tasks.durations import Duration, to_ms
+from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks.retry import Backoff
 
 __all__ = ["WorkerOptions"]

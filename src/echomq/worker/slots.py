@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from heapq import heapify, heapreplace
 from typing import ClassVar, Final
 
+from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
 from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.validation import check_number
 
 __all__ = [
     "MAX_QUEUES",

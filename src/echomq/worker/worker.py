@@ -41,10 +41,10 @@ from typing import Any, Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.text import pluralize
+from echomq._utils.validation import check_number
 from echomq.app import EchoMQ, Lifespan
 from echomq.errors import AlreadyRunningError, InvalidOptionError
 from echomq.protocol.keys import check_queue
-from echomq.protocol.validation import check_number
 from echomq.tasks.periodic import source_module
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.consumer import ConsumerSet, ExecutorFactory, QueueConsumer, Served

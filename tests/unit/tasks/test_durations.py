@@ -3,8 +3,8 @@ from typing import Any
 
 import pytest
 
+from echomq._utils.validation import to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
-from echomq.tasks.durations import to_ms, to_unix_ms
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ from typing import Annotated, NoReturn
 
 import typer
 
+from echomq._utils.validation import to_ms
 from echomq.cli.exit_codes import exit_code_of, terminable
 from echomq.cli.options import end_with, examples
 from echomq.errors import ValidationError
-from echomq.tasks.durations import to_ms
 from echomq.worker import WorkerOptions
 from echomq.worker.runtime import start
 from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size

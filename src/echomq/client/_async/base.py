@@ -15,13 +15,13 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Protocol, TypeVar
 
+from echomq._utils.validation import check_number
 from echomq.client.node_lease import LeaseRequest, NodeIdLease
 from echomq.errors import DisconnectedError, EchoMQError, NodeLeaseExpiredError, OutcomeUnknownError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE, select_batch_error
-from echomq.protocol.validation import check_number
 
 __all__ = ["AsyncCallExecutor", "AsyncQueueBase", "Minting", "Part"]
 

@@ -56,8 +56,8 @@ class MisfirePolicy:
         if self.mode not in list(MisfireMode):
             raise InvalidOptionError("missed", self.mode, f"one of {', '.join(MisfireMode)}")
         object.__setattr__(self, "mode", MisfireMode(self.mode))
-        check_number("grace_ms", self.grace_ms, 0, MAX_GRACE_MS)
-        check_number("most", self.max_catch_up, 1, MAX_CATCH_UP)
+        check_number("grace_ms", self.grace_ms, minimum=0, maximum=MAX_GRACE_MS)
+        check_number("most", self.max_catch_up, minimum=1, maximum=MAX_CATCH_UP)
 
     @classmethod
     def skip(cls, *, grace_ms: int = 60_000) -> Self:

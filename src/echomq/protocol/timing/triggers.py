@@ -59,9 +59,9 @@ class Every:
     phase_ms: int | None = None
 
     def __post_init__(self) -> None:
-        check_number("period_ms", self.period_ms, 1, MAX_PERIOD_MS)
+        check_number("period_ms", self.period_ms, minimum=1, maximum=MAX_PERIOD_MS)
         if self.phase_ms is not None:
-            check_number("phase_ms", self.phase_ms, 0, MAX_PHASE_MS)
+            check_number("phase_ms", self.phase_ms, minimum=0, maximum=MAX_PHASE_MS)
 
     @classmethod
     def from_timedelta(cls, period: timedelta, *, phase_ms: int | None = None) -> Self:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -25,11 +26,9 @@ from echomq.protocol.records import (
 )
 from echomq.protocol.validation import (
     MAX_ATTEMPTS_LIMIT,
-    MAX_SAFE_INTEGER,
     check_batch,
     check_bytes,
     check_due,
-    check_number,
     check_token,
     truncate_utf8,
 )

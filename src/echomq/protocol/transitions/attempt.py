@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_int, decode_job_ids, decode_per_job
 from echomq.protocol.ids import JobId
@@ -17,7 +18,6 @@ from echomq.protocol.validation import (
     check_bytes,
     check_checkpoint,
     check_lease,
-    check_number,
     check_progress,
     check_token,
 )

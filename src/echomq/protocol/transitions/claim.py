@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.decoding import (
@@ -24,7 +25,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Claimed, ClaimedMany, Empty, LongPollResult, Paused, Taken, Token
-from echomq.protocol.validation import check_lease, check_number, check_watcher
+from echomq.protocol.validation import check_lease, check_watcher
 
 __all__ = [
     "CLAIM",

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.decoding import (
@@ -31,7 +32,7 @@ from echomq.protocol.records import (
     ScheduleMoved,
 )
 from echomq.protocol.timing import FiringPlan, MisfireMode, MisfirePolicy
-from echomq.protocol.validation import check_batch, check_limit, check_number
+from echomq.protocol.validation import check_batch, check_limit
 
 __all__ = [
     "DUE_SCHEDULES",

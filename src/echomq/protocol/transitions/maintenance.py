@@ -6,13 +6,14 @@ Each call processes one batch.
 from contextlib import suppress
 from functools import partial
 
+from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.decoding import MalformedReplyError, decode_id_cursor, decode_job_ids
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import PromotedMany, Purged, Reaped, Repaired
-from echomq.protocol.validation import check_cursor, check_limit, check_number
+from echomq.protocol.validation import check_cursor, check_limit
 
 __all__ = ["GREAP_GROUP", "PROMOTE", "PURGE", "REAP", "REPAIR", "greap_group", "promote", "purge", "reap", "repair"]
 

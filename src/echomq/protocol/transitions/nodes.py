@@ -2,13 +2,14 @@
 
 from contextlib import suppress
 
+from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Call, Reply, Transition, reply_error
 from echomq.protocol.decoding import MalformedReplyError, decode_int
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, MAX_NODE_ID
 from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY
 from echomq.protocol.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
-from echomq.protocol.validation import check_bytes, check_lease, check_number
+from echomq.protocol.validation import check_bytes, check_lease
 
 __all__ = ["LEASE_NODE", "RETURN_NODE", "check_owner", "lease_node", "return_node"]
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.decoding import (
@@ -32,7 +33,7 @@ from echomq.protocol.records import (
     StoredJob,
 )
 from echomq.protocol.states import COUNT_NAMES, SET_NAMES, CountName, JobState, SetName
-from echomq.protocol.validation import check_batch, check_limit, check_number
+from echomq.protocol.validation import check_batch, check_limit
 
 __all__ = [
     "BROWSE",

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE
@@ -15,7 +16,7 @@ from echomq.protocol.records import (
     Paused,
     Resumed,
 )
-from echomq.protocol.validation import check_concurrency_limit, check_cursor, check_limit, check_number
+from echomq.protocol.validation import check_concurrency_limit, check_cursor, check_limit
 
 __all__ = [
     "DRAIN",

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, assert_never
 
+from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_int, decode_next_run, decode_schedule
@@ -27,7 +28,7 @@ from echomq.protocol.records import (
     StoredSchedule,
 )
 from echomq.protocol.timing import Cron, Every, Trigger
-from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_bytes, check_limit, check_max_attempts, check_number
+from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_bytes, check_limit, check_max_attempts
 
 __all__ = [
     "LIST_SCHEDULES",

@@ -12,9 +12,9 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Raw
 
+from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.errors import DecodeError, TaskMismatchError
 from echomq.protocol.ids import JobId
-from echomq.protocol.validation import MAX_SAFE_INTEGER
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode
 
 __all__ = ["MAX_VERSION", "Envelope", "EnvelopeWriter", "check_task", "decode_envelope", "peek_task_name"]

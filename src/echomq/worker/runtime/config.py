@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
-from echomq.protocol.validation import check_number
 from echomq.worker import WorkerOptions
 from echomq.worker.runtime.log_config import LogFormat
 from echomq.worker.slots import check_weights
