@@ -1,20 +1,14 @@
-"""Every exception of echomq.
+"""Exceptions raised by echomq.
 
-An answer that a caller must handle (duplicate, stale, empty, …) is a value, see `records`. An exception means that a
-promise was broken, and its class says by whom:
+The base class of an exception tells you whether the operation took effect:
 
-- `ValidationError`: by the caller, before anything was sent. Nothing happened.
-- `ServerError`: the server refused a whole transition. Nothing was written.
-- `ConnectionFailedError`: the link could not be made or kept. Nothing of this call was sent.
-- `OutcomeUnknownError`: the link was lost, or stayed silent, after the call was sent. It may or may not have happened.
-- `ProtocolError`: the peer broke RESP, or sent a reply that the protocol does not know.
+- `ValidationError`: an argument is invalid. Nothing was sent.
+- `ConnectionFailedError`: the server is unreachable. Nothing was sent.
+- `ServerError`: the server rejected the operation.
+- `OutcomeUnknownError`: the request was sent but no reply arrived. It may have taken effect.
+- `ProtocolError`: the reply was malformed or unexpected.
 
-Each message is one sentence for a person: what happened to which job or key, and what to do next. The facts of the
-message are attributes too. `docs/errors.md` is the table of them.
-
-What the last error of a dead job says of its end, where that was no failure: it expired, or somebody cancelled it.
-
-A worker writes these as ``expired: …`` and ``cancelled: …``, and any speaker may read them.
+Expected outcomes, such as a duplicate job or an empty queue, are return values (see `echomq.protocol`).
 """
 
 from collections.abc import Sequence
@@ -31,10 +25,7 @@ __all__ = [
     "ConnectionFailedError",
     "DeadReason",
     "DecodeError",
-    "DemoFailedError",
     "DisconnectedError",
-    "DrainInLoopError",
-    "DrainLimitError",
     "EchoMQError",
     "EmbeddedServerError",
     "EmbeddedUnavailableError",
@@ -51,7 +42,6 @@ __all__ = [
     "InvalidTokenError",
     "JobFailedError",
     "LifespanError",
-    "NoFilesError",
     "NoPermissionError",
     "NodeIdsExhaustedError",
     "NodeLeaseExpiredError",
@@ -67,7 +57,6 @@ __all__ = [
     "ReentrantCallError",
     "ReplyTimeoutError",
     "RequiresResp3Error",
-    "RequiresServerError",
     "ResultNotFoundError",
     "ResultTimeoutError",
     "ServerError",
@@ -85,43 +74,19 @@ __all__ = [
 ]
 
 
-CANCELLED: Final = "cancelled"
-EXPIRED: Final = "expired"
-
-_WORDS: Final = {CANCELLED: "was cancelled", EXPIRED: "expired and never began"}
-
-
-class DeadReason(NamedTuple):
-    """How a job ended, `CANCELLED` or `EXPIRED`, and why."""
-
-    kind: str
-    detail: str
-
-    @property
-    def summary(self) -> str:
-        """How it ended, in words that follow its name."""
-        return _WORDS[self.kind]
-
-
-def parse_dead_reason(error: str) -> DeadReason | None:
-    """Return what an error tells. None: the job failed."""
-    kind, _, why = error.partition(":")
-    return DeadReason(kind.strip(), why.strip() or "no reason is given") if kind.strip() in _WORDS else None
-
-
 class EchoMQError(Exception):
-    """The root of every exception that echomq raises on purpose."""
+    """Base class for all echomq errors."""
 
 
-# --- the caller's side: nothing was sent ---------------------------------------------------------------------------
+# Invalid input
 
 
 class ValidationError(EchoMQError, ValueError):
-    """An argument that cannot be sent. Nothing was sent and nothing changed; correct the argument and call again."""
+    """Base class for invalid input. Nothing was sent to the server."""
 
 
 class InvalidIdError(ValidationError):
-    """A value that is not a branded id of the kind asked for (protocol 1.4)."""
+    """The value is not a branded id, or belongs to the wrong namespace."""
 
     def __init__(self, value: object, reason: str) -> None:
         super().__init__(f"{value!r:.200} is not a valid id: {reason}")
@@ -130,43 +95,45 @@ class InvalidIdError(ValidationError):
 
 
 class InvalidNameError(ValidationError):
-    """A queue name, group name or dedup id outside its character set (protocol 2.1)."""
+    """A queue, lane or schedule name, or a deduplication id, has invalid characters or length."""
 
     def __init__(self, kind: str, value: object, expected: str) -> None:
         if isinstance(value, str):
-            sentence = f"{value!r:.200} is not a valid {kind}: allowed is {expected}"
+            message = f"{value!r:.200} is not a valid {kind}: expected {expected}"
         else:
-            remedy = f": str({value!r:.200})" if isinstance(value, int) else ""  # ids of accounts are often numbers
-            sentence = f"a {kind.removesuffix(' name')} must be a str, not {type(value).__name__}{remedy}"
-        super().__init__(sentence)
+            message = f"{kind} must be a str, not {type(value).__name__}"
+            if isinstance(value, int):  # A common mistake: using a numeric account id as a lane.
+                message += f". Use str({value!r:.200})."
+        super().__init__(message)
         self.kind = kind
         self.value = value
         self.expected = expected
 
 
 class InvalidTokenError(ValidationError):
-    """A token that no claim can have given: tokens are whole numbers from 1 on."""
+    """The fencing token is not a positive integer."""
 
     def __init__(self, value: object) -> None:
-        super().__init__(f"{value!r:.200} is not a token: use the `token` of the claim, a whole number from 1 on")
+        super().__init__(f"token must be the positive integer returned by the claim, got {value!r:.200}")
         self.value = value
 
 
 class InvalidPayloadError(ValidationError):
-    """A payload, result, progress or log line that is not bytes."""
+    """A payload, result, progress value or log line is not `bytes`."""
 
     def __init__(self, kind: str, value: object) -> None:
-        super().__init__(f"the {kind} must be bytes, not {type(value).__name__}: encode it first")
+        super().__init__(f"{kind} must be bytes, not {type(value).__name__}. Encode it first.")
         self.kind = kind
 
 
 class PayloadTooLargeError(ValidationError):
-    """A payload over the limit. Store the data elsewhere and enqueue a reference, or raise the limit."""
+    """A payload, result or progress value exceeds its size limit."""
 
     def __init__(self, kind: str, size_bytes: int, limit_bytes: int) -> None:
+        alternative = "" if kind == "progress" else ", or raise `max_payload_bytes`"
         super().__init__(
-            f"the {kind} has {size_bytes} bytes and the limit is {limit_bytes}: store the data elsewhere and send a"
-            f" reference to it{'' if kind == 'progress' else ', or raise `max_payload_bytes`'}"
+            f"{kind} is {size_bytes} bytes, but the limit is {limit_bytes}. Store the data elsewhere and pass a"
+            f" reference to it{alternative}."
         )
         self.kind = kind
         self.size_bytes = size_bytes
@@ -174,28 +141,33 @@ class PayloadTooLargeError(ValidationError):
 
 
 class InvalidOptionError(ValidationError):
-    """A setting or a plain argument outside its range."""
+    """An option or argument has an invalid value.
 
-    def __init__(self, name: str, value: object, expected: str) -> None:
-        # A name in words is the beginning of a sentence; any other is the argument's own, as it stands in the call.
-        wrong = f"{name} cannot be {value!r:.200}" if " " in name else f"{name}={value!r:.200} is not possible"
-        super().__init__(f"{wrong}: allowed is {expected}")
+    Attributes:
+        name: The name of the option.
+        value: The rejected value.
+        expected: A description of the valid values.
+    """
+
+    def __init__(self, name: str, value: object, expected: str, *, hint: str = "") -> None:
+        message = f"{name} must be {expected}, got {value!r:.200}"
+        super().__init__(f"{message}. {hint}" if hint else message)
         self.name = name
         self.value = value
         self.expected = expected
 
 
 class UnknownOptionError(InvalidOptionError):
-    """An option that does not exist. `of` is what was called with it, and `names` are those that there are.
+    """The option does not exist.
 
-    `hint` goes into the sentence behind the name: what may have been meant.
+    Attributes:
+        owner: What the option was passed to, such as "task" or "schedule".
+        valid_names: The options that are accepted there.
     """
 
     def __init__(self, owner: str, name: str, value: object, valid_names: tuple[str, ...], *, hint: str = "") -> None:
-        rest = " Its" if hint.endswith("?") else "; its"
-        ValidationError.__init__(
-            self, f"{owner} has no option `{name:.100}`{hint}{rest} options are {', '.join(valid_names)}"
-        )
+        sentences = (f"Unknown {owner} option `{name:.100}`.", hint, f"Valid options: {', '.join(valid_names)}")
+        ValidationError.__init__(self, " ".join(filter(None, sentences)))
         self.owner = owner
         self.name = name
         self.value = value
@@ -203,214 +175,237 @@ class UnknownOptionError(InvalidOptionError):
         self.valid_names = valid_names
 
 
+class NotUnderTestError(ValidationError):
+    """A test used an application other than the one under test, which would have reached a real server.
+
+    Attributes:
+        task: The task passed to a test helper, or None if the application tried to connect.
+    """
+
+    def __init__(self, task: str | None = None) -> None:
+        subject = "This EchoMQ instance is not" if task is None else f"Task {task} does not belong to"
+        super().__init__(
+            f"{subject} the application under test. Override the `echomq_application` fixture to return your"
+            " application, or use `memory_app(app)`. Each additional application needs its own `memory_app` or"
+            " `server_app`."
+        )
+        self.task = task
+
+
+# Id generation
+
+
 class NodeLeaseExpiredError(EchoMQError):
-    """A minter whose node lease ended was asked for an id. Lease the node again (`AsyncJobs.mint` does it)."""
+    """The minter's node id lease has expired, so new ids could collide with those of another process."""
 
     def __init__(self) -> None:
         super().__init__(
-            "this minter holds no node number at the moment, so the id it would mint could collide: lease the node"
-            " again first, as `AsyncJobs.mint` does by itself"
+            "Cannot mint an id without a valid node id lease. Use `app.jobs(queue).mint()`, which renews the lease"
+            " automatically."
         )
 
 
 class ClockOutOfRangeError(EchoMQError):
-    """This machine's clock stands after 2093, the last instant that an id can hold. Nothing was minted."""
+    """The system clock is later than the last timestamp that fits in an id (September 2093)."""
 
     def __init__(self, unix_ms: int) -> None:
         super().__init__(
-            f"this machine's clock says {unix_ms} ms since 1970, and ids end at {3903090455551} (September 2093): set"
-            " the clock right and mint again"
+            f"The system clock reads {unix_ms} ms since the epoch, but ids only support times up to 3903090455551"
+            " (September 2093). Correct the clock."
         )
         self.unix_ms = unix_ms
 
 
 class NodeIdsExhaustedError(EchoMQError):
-    """All 1024 node numbers of the deployment are leased. Wait for a lease to end, or give nodes by hand."""
+    """All 1024 node ids are leased.
+
+    Attributes:
+        retry_after_ms: Time until the next lease can expire.
+    """
 
     def __init__(self, retry_after_ms: int) -> None:
         super().__init__(
-            f"all 1024 node numbers of this deployment are leased; the next one may lapse in {retry_after_ms} ms:"
-            " try again then, mint in fewer processes, or pass ids of your own"
+            f"All 1024 node ids are leased. Retry in {retry_after_ms} ms, enqueue from fewer processes, or pass your"
+            " own job ids."
         )
         self.retry_after_ms = retry_after_ms
 
 
-# --- the server's side: the transition was refused as a whole ------------------------------------------------------
+# Error replies
 
 
 class ServerError(EchoMQError):
-    """The server answered with an error.
+    """The server replied with an error.
 
-    A transition judges everything before its first write, so a refusal of its own changes nothing: the subclasses but
-    `NoPermissionError`, and texts that name a bad argument, number or key. What a server itself forbids in the middle of a
-    script leaves the part before it.
+    Transitions validate before they write, so a rejected argument or key changes nothing. If the server aborts a script
+    partway through, as it can with `NoPermissionError`, the earlier writes are not rolled back.
 
-    `word` is the first word of the reply (for example ``WRONGTYPE``), `reply` the whole text, `about` the transition
-    and the job or key it was for.
+    Attributes:
+        reply: The full error reply.
+        code: The first word of the reply, such as `WRONGTYPE`.
+        operation: The transition and the job or key it was applied to.
     """
 
-    advice = (
-        "read the server's message; unless it names what was refused, look at the job (`get_state`) and repeat then"
-    )
+    advice = "Unless the reply names an invalid argument or key, check the job with `get_state` before retrying."
 
     def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
-        super().__init__(f"{operation} was refused by the server ({reply}): {advice or self.advice}")
+        super().__init__(f"{operation} was rejected by the server ({reply}). {advice or self.advice}")
         self.reply = reply
         self.code = reply.split(" ", 1)[0]
         self.operation = operation
 
 
 class IdNamespaceError(ServerError):
-    """The script refused an id that does not begin with ``JOB`` (protocol 4.0, ``EMQKIND``)."""
+    """The job id does not start with `JOB` (error code `EMQKIND`)."""
 
-    advice = "only ids of the kind JOB can be jobs; mint one, nothing was written"
+    advice = "Job ids must start with JOB; nothing was written."
 
 
 class WrongTypeError(ServerError):
-    """A key of the queue holds a value of another type; another program wrote to it."""
+    """One of the queue's keys holds the wrong data type, usually because another application wrote to it."""
 
-    advice = "another program wrote to a key of this queue; look at it and remove it (`remove` removes a job's row)"
+    advice = "Another application may have overwritten this key. Inspect and delete it (for a job, use `remove`)."
 
 
 class OutOfMemoryError(ServerError):
-    """The server has reached its memory limit and refuses writes that need more."""
+    """The server has reached `maxmemory` and rejects writes that need more memory."""
 
-    advice = "raise maxmemory or let workers empty the queue, then repeat the call; nothing was written"
+    advice = "Raise maxmemory or let workers empty the queue, then retry; nothing was written."
 
 
 class ReadOnlyError(ServerError):
-    """The node that answered is a replica."""
+    """The server is a read-only replica."""
 
-    advice = "connect to the primary; nothing was written"
+    advice = "Connect to the primary; nothing was written."
 
 
 class ServerLoadingError(ServerError):
-    """The server is still loading its data after a start."""
+    """The server is still loading its dataset after a restart."""
 
-    advice = "wait until it has loaded and repeat the call; nothing was written"
+    advice = "Retry when the server has finished loading; nothing was written."
 
 
 class NoPermissionError(ServerError):
-    """The user of this connection may not run the command, or touch the key or the channel.
+    """The ACL user lacks permission for a command, key or channel.
 
-    With `NOPERM` the call itself was refused and nothing was written. With `ACL failure in script` a command inside it
-    was, and what came before is written.
+    After `NOPERM`, nothing was written. After `ACL failure in script`, the script's earlier writes remain.
     """
 
     advice = (
-        "give the user every right that `echomq doctor` misses (`echomq docs wire` lists all); after an"
-        " `ACL failure in script` look at the job (`get_state`), since a part may have been written"
+        "Grant the ACL permissions that `echomq doctor` reports as missing. After an `ACL failure in script`, check the"
+        " job with `get_state`, because the operation may be partially applied."
     )
 
 
-# --- the link -------------------------------------------------------------------------------------------------------
+# Connections
 
 
 class ConnectionFailedError(EchoMQError):
-    """The link could not be made or kept, and nothing of this call was sent: repeating it is safe."""
+    """Base class for connection errors. The request was not sent, so it is safe to retry."""
 
 
 class ConnectTimeoutError(ConnectionFailedError):
-    """No connection within `connect_timeout_ms`."""
+    """The connection was not established within `connect_timeout`."""
 
 
 class DisconnectedError(ConnectionFailedError):
-    """There is no link now, and none came within the time allowed."""
+    """The client is disconnected and could not reconnect in time."""
 
 
 class OverloadedError(ConnectionFailedError):
-    """`max_in_flight` calls are waiting for replies already. Await some of them first."""
-
-
-class ReentrantCallError(EchoMQError, RuntimeError):
-    """A signal handler, or a `__del__`, called while it interrupted another call of its thread. Nothing was sent."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "nothing was sent: a signal handler or a `__del__` made this call while it interrupted another one of its"
-            " thread, which can only go on afterwards; set a flag there, and make the call when the other has returned"
-        )
+    """`max_in_flight` requests are already waiting for a reply."""
 
 
 class ClosedError(ConnectionFailedError):
-    """The client was closed. Open a new one."""
+    """The client has been closed."""
 
 
 class RequiresResp3Error(ConnectionFailedError):
-    """Subscribing needs RESP3 and this server speaks RESP2 only."""
+    """Pub/sub requires RESP3, but the connection uses RESP2."""
 
 
 class AuthenticationError(ConnectionFailedError):
-    """The server refused the user name or password (``NOAUTH``, ``WRONGPASS``). Not retried."""
+    """The server rejected the username or password. The client does not retry."""
 
 
 class HandshakeError(ConnectionFailedError):
-    """The server refused a step of the greeting (``select``, ``setname``). Not retried."""
+    """The server rejected a handshake step, such as selecting the database. The client does not retry."""
 
     def __init__(self, step: str, reply: str) -> None:
-        super().__init__(f"the server refused {step} while connecting ({reply}): correct that setting")
+        super().__init__(f"The server rejected {step} during the handshake ({reply}). Check the connection settings.")
         self.step = step
         self.reply = reply
 
 
 class UnexpectedHelloError(ConnectionFailedError):
-    """The server's greeting is not that of a Valkey or Redis server. Not retried."""
+    """The handshake reply did not come from a Valkey or Redis server. The client does not retry."""
 
     def __init__(self, reply: object) -> None:
-        if isinstance(reply, bytes) and reply[:2] == b"\x15\x03":  # an alert of TLS
-            why = "which is TLS: the address of a port with TLS begins with valkeys://"
+        if isinstance(reply, bytes) and reply[:2] == b"\x15\x03":  # TLS alert record
+            advice = "The port expects TLS; use a valkeys:// URL."
         else:
-            why = "so it is not a Valkey or Redis server: check the address"
-        super().__init__(f"the peer greeted with {reply!r:.200}, {why}")
+            advice = "This is not a Valkey or Redis server; check the address."
+        super().__init__(f"Unexpected handshake reply {reply!r:.200}. {advice}")
         self.reply = reply
 
 
 class ProtocolVersionError(ConnectionFailedError):
-    """The deployment's protocol version is not one that this client accepts (protocol 3.2). Not retried."""
+    """The protocol version stored on the server is not supported. The client does not retry."""
 
     def __init__(self, found: bytes, accepted: tuple[str, ...]) -> None:
         super().__init__(
-            f"the deployment says {found.decode('utf-8', 'replace')!r} in {{emq}}:version and this client accepts"
-            f" {', '.join(accepted)}: use a matching echomq, or set `accepted_versions` if you know they agree"
+            f"{{emq}}:version is {found.decode('utf-8', 'replace')!r}, but this client accepts {', '.join(accepted)}."
+            " Install a matching echomq release, or set `accepted_versions` if the versions are compatible."
         )
         self.found = found
         self.accepted = accepted
 
 
-class OutcomeUnknownError(EchoMQError):
-    """The link was lost after the call was sent and before its reply came: it may or may not have happened.
+class ReentrantCallError(EchoMQError, RuntimeError):
+    """A signal handler or `__del__` method called echomq while another call was in progress on the same thread."""
 
-    `repeatable` says whether sending the same call again is safe (each transition states it). If it is not, look at
-    the job first (`get_state`).
+    def __init__(self) -> None:
+        super().__init__(
+            "A signal handler or `__del__` method called echomq during another call on the same thread; nothing was"
+            " sent. Set a flag there instead, and make the call after the interrupted one returns."
+        )
+
+
+class OutcomeUnknownError(EchoMQError):
+    """The request was sent but no reply arrived, so it may or may not have taken effect.
+
+    Attributes:
+        operation: The transition and the job or key it was applied to.
+        idempotent: Whether it is safe to send the same request again. If not, check the job's state first.
+        reason: What happened to the connection.
     """
 
     def __init__(self, operation: str, *, idempotent: bool, reason: str) -> None:
-        todo = "repeating the same call is safe" if idempotent else "look at the job's state before you repeat it"
-        super().__init__(
-            f"{operation} was sent, but {reason} before the answer came, so it may or may not have happened: {todo}"
-        )
+        advice = "It is safe to retry." if idempotent else "Check the job's state before retrying."
+        super().__init__(f"{operation} was sent and may or may not have taken effect: {reason}. {advice}")
         self.operation = operation
         self.idempotent = idempotent
         self.reason = reason
 
 
 class ReplyTimeoutError(OutcomeUnknownError):
-    """No reply within `reply_timeout_ms`. The link is dropped, since replies could no longer be told apart."""
+    """No reply arrived within `reply_timeout`. The connection is closed so that a late reply cannot be mismatched."""
 
 
 class PartialEnqueueError(EchoMQError):
-    """Of the jobs of a call for many, some are in the queue, or may be. `failure` is what befell the others.
+    """A bulk enqueue failed after some jobs were, or may have been, enqueued.
 
-    `answers` has one for each item, in order: what the call would have returned for it, or None for a job that may be
-    in the queue or not. `rest` are the items without an answer, each with its id: enqueue them by the same method. That
-    is as safe as to repeat one job with its id: a job that is there already is not enqueued again.
+    Attributes:
+        results: One entry per item, in order: its normal return value, or None if its outcome is unknown.
+        remaining: The items without a result. Pass them to the same method to retry. They keep their job ids, so jobs
+            that are already in the queue are not duplicated.
+        cause: The error that interrupted the operation.
     """
 
     def __init__(self, results: Sequence[Any], remaining: Sequence[Any], cause: EchoMQError) -> None:
-        landed, total = len(results) - len(remaining), len(results)
         super().__init__(
-            f"a part of the call failed, and {landed} of {total} jobs are known to be in the queue: enqueue the `remaining`"
-            f" of this error, which is safe. What failed: {cause}"
+            f"Only {len(results) - len(remaining)} of {len(results)} jobs are confirmed as enqueued. It is safe to"
+            f" retry with this error's `remaining` items. Cause: {cause}"
         )
         self.results = list(results)
         self.remaining = list(remaining)
@@ -418,48 +413,52 @@ class PartialEnqueueError(EchoMQError):
 
 
 class ProtocolError(EchoMQError):
-    """The peer broke the protocol. The connection is dead; a new one is made by itself."""
+    """The server sent malformed data. The client closes the connection and reconnects."""
 
 
 class UnexpectedReplyError(ProtocolError):
-    """A reply that this transition cannot have."""
+    """The reply is valid RESP, but not a valid reply to this transition."""
 
     def __init__(self, operation: str, reply: object) -> None:
         super().__init__(
-            f"{operation} was answered with {reply!r:.200}, which is no reply of it: are all"
-            " speakers of this queue up to date?"
+            f"{operation} received an unexpected reply: {reply!r:.200}. Check that all clients of this queue use"
+            " compatible versions."
         )
         self.operation = operation
         self.reply = reply
 
 
-# --- tasks ----------------------------------------------------------------------------------------------------------
+# Tasks
 
 
 class InvalidTaskError(ValidationError):
-    """A function that cannot be a task as it is declared.
+    """The function cannot be used as a task.
 
-    Raised where it is declared, or where it is first used when a hint names what is defined later only. `parameter` is
-    the parameter at fault, None when it is another part of the declaration.
+    Raised by the decorator, or on first use if a type annotation contains a forward reference.
+
+    Attributes:
+        parameter: The offending parameter, if the problem concerns one.
     """
 
     def __init__(self, task: str, reason: str, *, parameter: str | None = None) -> None:
-        about = "" if parameter is None else f"its parameter {parameter!r} "
-        super().__init__(f"the task {task:.200} cannot be used: {about}{reason}")
+        subject = "" if parameter is None else f"parameter {parameter!r} "
+        super().__init__(f"Invalid task {task:.200}: {subject}{reason}")
         self.task = task
         self.reason = reason
         self.parameter = parameter
 
 
 class InvalidArgumentsError(ValidationError):
-    """Arguments that a task does not take. `parameter` is the one at fault, where it is one.
+    """The arguments do not match the task's signature or cannot be serialized. No job was enqueued.
 
-    `index` is the item's place, from 0 on, in a call for many: none of them was sent.
+    Attributes:
+        parameter: The offending parameter, if known.
+        index: The zero-based position of the offending item in `enqueue_many`.
     """
 
     def __init__(self, task: str, reason: str, *, parameter: str | None = None, index: int | None = None) -> None:
-        where = "" if index is None else f" of item {index}"
-        super().__init__(f"the task {task} does not take the arguments{where}: {reason} (nothing was sent)")
+        position = "" if index is None else f" in item {index}"
+        super().__init__(f"Invalid arguments for task {task}{position}: {reason}")
         self.task = task
         self.reason = reason
         self.parameter = parameter
@@ -467,35 +466,29 @@ class InvalidArgumentsError(ValidationError):
 
 
 class InvalidResultError(EchoMQError):
-    """A value that a task returned or yielded, and that does not fit its hint, or cannot be encoded.
+    """A task returned or yielded a value that cannot be serialized or does not match its annotation.
 
-    The job is dead at once: its work was done, and to run it again would do it twice. Correct the task.
+    The job is dead-lettered without a retry, because its side effects have already happened.
     """
 
     def __init__(self, task: str, reason: str) -> None:
-        super().__init__(f"the task {task} {reason}")
+        super().__init__(f"Task {task} {reason}")
         self.task = task
         self.reason = reason
 
 
-class TaskProcessExitedError(EchoMQError):
-    """The process that ran a `cpu=True` task has ended before the task did. `reason` says how."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"the process of its own that ran the task is gone: {reason}")
-        self.reason = reason
-
-
 class DecodeError(EchoMQError):
-    """Bytes of the queue that do not fit: old or foreign code wrote them. Repeating cannot help.
+    """A stored payload or result does not match the task. A job with such a payload is dead-lettered immediately.
 
-    A payload that is unfit sends its job to dead at once. `task` is None when the payload does not even say which.
-    `what` is ``payload`` or ``result``, `parameter` the parameter at fault, where it is one.
+    Attributes:
+        task: The task name, or None if the payload does not contain one.
+        kind: Either "payload" or "result".
+        parameter: The offending parameter, if known.
     """
 
     def __init__(self, task: str | None, reason: str, *, kind: str = "payload", parameter: str | None = None) -> None:
-        whose = "names no task that can be run" if task is None else f"does not fit the task {task:.200}"
-        super().__init__(f"the {kind} {whose}: {reason}")
+        subject = kind if task is None else f"{kind} of task {task:.200}"
+        super().__init__(f"Cannot decode {subject}: {reason}")
         self.task = task
         self.reason = reason
         self.kind = kind
@@ -503,29 +496,62 @@ class DecodeError(EchoMQError):
 
 
 class UnknownTaskError(EchoMQError):
-    """A payload for a task that this program does not have, or has in an older version: another worker may have it.
+    """The payload names a task, or a task version, that is not registered in this process.
 
-    `version` is the payload's version when only that is unknown, else None.
+    Attributes:
+        version: The payload's version if it is newer than the registered task, otherwise None.
     """
 
     def __init__(self, task: str, reason: str, *, version: int | None = None) -> None:
-        super().__init__(f"the task {task:.200} {reason}")
+        super().__init__(f"Task {task:.200} {reason}")
         self.task = task
         self.reason = reason
         self.version = version
 
 
-class JobFailedError(EchoMQError):
-    """The job whose result was asked for is dead: all its attempts failed, or it was failed or cancelled for good.
+# Results
 
-    `error` is the text that its last attempt left: type, message and traceback. `attempts` is how many it had.
+# Part of the wire format: workers store "cancelled: ..." or "expired: ..." as the error of a dead job.
+CANCELLED: Final = "cancelled"
+EXPIRED: Final = "expired"
+
+_DEAD_SUMMARIES: Final = {CANCELLED: "was cancelled", EXPIRED: "expired before it started"}
+
+
+class DeadReason(NamedTuple):
+    """Why a job is dead although it did not fail. `kind` is `CANCELLED` or `EXPIRED`."""
+
+    kind: str
+    detail: str
+
+    @property
+    def summary(self) -> str:
+        """A phrase for messages, such as "was cancelled"."""
+        return _DEAD_SUMMARIES[self.kind]
+
+
+def parse_dead_reason(error: str) -> DeadReason | None:
+    """Parse the stored error of a cancelled or expired job. Return None for an ordinary failure."""
+    prefix, _, detail = error.partition(":")
+    kind = prefix.strip()
+    return DeadReason(kind, detail.strip() or "no reason given") if kind in _DEAD_SUMMARIES else None
+
+
+class JobFailedError(EchoMQError):
+    """The job is dead: it failed permanently, expired, or was cancelled while running.
+
+    Attributes:
+        error: The stored error of the last attempt, including the traceback.
+        attempts: The number of attempts made.
     """
 
     def __init__(self, job_id: str, task: str, error: str, attempts: int) -> None:
-        death = parse_dead_reason(error)
-        died = f"is dead after {attempts} attempt{'' if attempts == 1 else 's'}" if death is None else death.summary
-        said = (error.strip() or "it left no error") if death is None else death.detail
-        super().__init__(f"the job {job_id} of the task {task} {died}: {said:.2000}")
+        if reason := parse_dead_reason(error):
+            summary, detail = reason.summary, reason.detail
+        else:
+            summary = f"failed after {attempts} attempt{'' if attempts == 1 else 's'}"
+            detail = error.strip() or "no error recorded"
+        super().__init__(f"Job {job_id} ({task}) {summary}: {detail:.2000}")
         self.job_id = job_id
         self.task = task
         self.error = error
@@ -533,25 +559,24 @@ class JobFailedError(EchoMQError):
 
 
 class TaskMismatchError(ValidationError):
-    """The job that a handle was made for, from an id, is another task's. `task` is the handle's, `found` the job's."""
+    """The id passed to `Task.handle` belongs to a job of a different task."""
 
     def __init__(self, job_id: str, task: str, actual_task: str) -> None:
-        super().__init__(
-            f"the job {job_id} is of the task {actual_task:.200}, and not of {task}: have that make its handle"
-        )
+        super().__init__(f"Job {job_id} belongs to task {actual_task:.200}, not {task}. Call `handle()` on that task.")
         self.job_id = job_id
         self.task = task
         self.actual_task = actual_task
 
 
 class ResultTimeoutError(EchoMQError, TimeoutError):
-    """The time given for a result is up, and the job has not ended. Nothing happened to it: ask again later.
+    """The job did not finish within the timeout. The job itself is not affected.
 
-    `reason` says what it waits for.
+    Attributes:
+        reason: A description of what the job is waiting for.
     """
 
     def __init__(self, job_id: str, task: str, timeout_ms: int, reason: str) -> None:
-        super().__init__(f"the job {job_id} of the task {task} has not ended within {timeout_ms / 1000:g} s: {reason}")
+        super().__init__(f"Job {job_id} ({task}) did not finish within {timeout_ms / 1000:g}s: {reason}")
         self.job_id = job_id
         self.task = task
         self.timeout_ms = timeout_ms
@@ -559,133 +584,75 @@ class ResultTimeoutError(EchoMQError, TimeoutError):
 
 
 class ResultNotFoundError(EchoMQError):
-    """There is no result to be had: the job was removed, or its result was kept no longer, or it never was there."""
+    """The job was removed, its result has expired, or it never existed."""
 
     def __init__(self, job_id: str, task: str, reason: str | None = None) -> None:
-        why = reason or (
-            "it was removed, or done so long ago that its result is not kept any more (`result_ttl`), or it never was"
-            " there"
-        )
-        super().__init__(f"there is no result of the job {job_id} of the task {task}: {why}")
+        reason = reason or "it was removed, its result has expired (see `result_ttl`), or it never existed"
+        super().__init__(f"No result for job {job_id} ({task}): {reason}")
         self.job_id = job_id
         self.task = task
 
 
-# --- the worker -----------------------------------------------------------------------------------------------------
+# Workers
 
 
 class AlreadyRunningError(EchoMQError, RuntimeError):
-    """`Worker.run` was called while it runs. Nothing changed; make a second worker to run twice as many jobs."""
+    """`Worker.run` was called on a worker that is already running."""
 
     def __init__(self, queue: str) -> None:
-        super().__init__(f"the worker of {queue} runs already: make a second one to run twice as many jobs")
+        super().__init__(f"The worker for {queue} is already running. Create a second worker to run more jobs.")
         self.queue = queue
 
 
 class ServiceCrashedError(EchoMQError, RuntimeError):
-    """A loop of the worker ended though nobody told it to, so the worker went down. Start it again.
-
-    `name` is the loop, `how` in which way it ended.
-    """
+    """One of the worker's background services stopped unexpectedly, so the worker shut down."""
 
     def __init__(self, name: str, reason: str) -> None:
-        super().__init__(f"the worker's {name} loop {reason}, so the worker went down: start it again")
+        super().__init__(f"The worker stopped because its {name} service {reason}. Restart the worker.")
         self.name = name
         self.reason = reason
 
 
+class TaskProcessExitedError(EchoMQError):
+    """The subprocess running a `cpu=True` task exited before the task finished."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"The task's subprocess exited unexpectedly: {reason}")
+        self.reason = reason
+
+
 class InvalidAppError(ValidationError):
-    """There is no application of this name that a worker could serve. `place` is what was given, ``module:name``."""
+    """The `module:attribute` target passed to `echomq worker` is not a usable application."""
 
     def __init__(self, target: str, reason: str) -> None:
-        super().__init__(f"{target!r:.200} cannot be served: {reason}")
+        super().__init__(f"Cannot load application {target!r:.200}: {reason}")
         self.target = target
         self.reason = reason
 
 
 class LifespanError(EchoMQError):
-    """A lifespan of the application that `echomq worker` runs has raised an error: the `__cause__` of this one.
+    """A lifespan function failed under `echomq worker`. The original exception is the `__cause__`.
 
-    `lifespan` is its name, `place` the line of it, ``file:number``.
+    Attributes:
+        lifespan: The name of the function.
+        location: Where it failed, as `file:line`.
     """
 
     def __init__(self, lifespan: str, location: str, error: Exception) -> None:
         super().__init__(
-            f"the application's lifespan {lifespan} failed at {location}, so the worker ended:"
+            f"The worker stopped because lifespan {lifespan} failed at {location}:"
             f" {type(error).__name__}: {str(error)[:500]}"
         )
         self.lifespan = lifespan
         self.location = location
 
 
-# --- the embedded server --------------------------------------------------------------------------------------------
+# Embedded server
 
 
 class EmbeddedUnavailableError(EchoMQError):
-    """The embedded server cannot run here: its package is missing or has no build for this platform."""
+    """The embedded server is not installed, or is not available for this platform."""
 
 
 class EmbeddedServerError(EchoMQError):
-    """The embedded server did not start. The message holds the end of its log."""
-
-
-# --- the demo -------------------------------------------------------------------------------------------------------
-
-
-class NoFilesError(ValidationError):
-    """The directory for the demo is none, or has no file that can be read. Name another."""
-
-    def __init__(self, directory: str, reason: str) -> None:
-        super().__init__(f"{directory} {reason}: name a directory with files in it")
-        self.directory = directory
-        self.reason = reason
-
-
-class DemoFailedError(EchoMQError):
-    """The demo could not be played to its end: a worker did not start or ended by itself."""
-
-
-# --- testing --------------------------------------------------------------------------------------------------------
-
-
-class RequiresServerError(EchoMQError):
-    """Something was asked of an application in memory that only a server can do. `what` says what."""
-
-    def __init__(self, feature: str) -> None:
-        self.feature = feature
-        super().__init__(f"an application in memory has no {feature}: its jobs are run by `drain`")
-
-
-class NotUnderTestError(ValidationError):
-    """Another application than the one that a test has replaced was used: it would have reached its real server.
-
-    `task` is the task of it that was asked about, None where it was to send something. Nothing was sent.
-    """
-
-    def __init__(self, task: str | None = None) -> None:
-        self.task = task
-        what = "this EchoMQ is not" if task is None else f"the task {task} belongs to another EchoMQ than"
-        super().__init__(
-            f"{what} the one that the test has replaced, and nothing was sent: override the fixture"
-            " `echomq_application` so that it returns your application (without pytest: `memory_app(app)`); a second"
-            " application of the same test needs a `memory_app` or `server_app` of its own"
-        )
-
-
-class DrainLimitError(EchoMQError):
-    """A drain has run as many jobs as it may, and more are ready. `ran` is how many it has run."""
-
-    def __init__(self, attempts: int) -> None:
-        self.attempts = attempts
-        super().__init__(
-            f"{attempts} jobs were run and more are ready: a task may enqueue itself, or retry without a wait, or a schedule"
-            " is due that often in the time that passes (`clock.advance(…)` and then `drain` give it one run for all);"
-            " give a higher `limit` if that many are meant"
-        )
-
-
-class DrainInLoopError(EchoMQError, RuntimeError):
-    """`drain_sync` was called where an event loop runs."""
-
-    def __init__(self, method: str) -> None:
-        super().__init__(f"an event loop runs here: use `await {method}(...)` instead of `{method}_sync`")
+    """The embedded server failed to start or stop. The message includes the end of its log where available."""

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from echomq.cli.demo.errors import DemoFailedError, NoFilesError
 from echomq.cli.demo.report import DemoReport
 from echomq.cli.demo.scenario import DemoOptions, run_demo
 from echomq.cli.demo.worker import digest_file
-from echomq.errors import DemoFailedError, NoFilesError
 from tests.e2e.helpers import RecordingDisplay, SampleTree
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer

@@ -17,12 +17,13 @@ from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
 from echomq.client.connections import AsyncConnectionManager, ServerAddress, SyncConnectionManager, allow_test_server
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import DrainInLoopError, DrainLimitError, InvalidOptionError, InvalidTaskError, NotUnderTestError
+from echomq.errors import InvalidOptionError, InvalidTaskError, NotUnderTestError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
 from echomq.testing.assertions import AssertEnqueued, EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport
+from echomq.testing.errors import DrainInLoopError, DrainLimitError
 from echomq.testing.fakes import MemoryAsyncConnector, MemoryServer, MemorySyncConnector
 from echomq.worker.options import WorkerOptions
 

@@ -30,12 +30,13 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq.app import EchoMQ
-from echomq.errors import DrainLimitError, EchoMQError
+from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Claimed, Paused
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks import ControlFlow, Task
 from echomq.tasks.serialization.envelope import peek_task_name
+from echomq.testing.errors import DrainLimitError
 from echomq.worker.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.worker.execution.executor import Executor

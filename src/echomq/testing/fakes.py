@@ -23,9 +23,10 @@ from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage
 from echomq.connector.sync.connector import SyncConnector
 from echomq.connector.sync.pubsub import SyncPubSub
-from echomq.errors import ClosedError, EchoMQError, RequiresServerError
+from echomq.errors import ClosedError, EchoMQError
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.testing.clock import ManualClock
+from echomq.testing.errors import RequiresServerError
 from echomq.testing.model.engine import Model
 from echomq.testing.model.store.keyspace import Keyspace
 

@@ -11,10 +11,11 @@ from typing import Annotated
 import pytest
 
 from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
-from echomq.errors import DecodeError, DrainInLoopError, DrainLimitError
+from echomq.errors import DecodeError
 from echomq.protocol.records import CancelRequested, Claimed, Removed
 from echomq.tasks import JobStage, Middleware
 from echomq.testing import AttemptOutcome, ManualClock, MemoryApp, memory_app
+from echomq.testing.errors import DrainInLoopError, DrainLimitError
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 PAIR = WorkerOptions(concurrency=2)

@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError
-from echomq.errors import InvalidOptionError, RequiresServerError
+from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Cancelled, Duplicate, Enqueued, Logs
 from echomq.tasks import JobStage
 from echomq.testing import ManualClock, MemoryApp, memory_app
+from echomq.testing.errors import RequiresServerError
 from echomq.testing.model.engine import Model
 
 NOWHERE = "unix:///nowhere/at/all.sock"

@@ -19,9 +19,9 @@ from typing import Final
 
 import msgspec
 
+from echomq.cli.demo.errors import DemoFailedError
 from echomq.cli.demo.worker import DemoWorkerConfig, JournalEntry, JournalReader
 from echomq.client._sync.jobs import SyncJobs
-from echomq.errors import DemoFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import BrowsedJob, StoredJob
 from echomq.protocol.states import JobState, SetName

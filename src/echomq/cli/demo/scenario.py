@@ -26,6 +26,7 @@ from typing import Final
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
 from echomq.cli.demo.display import DemoProgress, Display, ThroughputMeter, describe_files
+from echomq.cli.demo.errors import DemoFailedError
 from echomq.cli.demo.processes import WORKER_COMMAND, DemoProcess, KillRecord, ProcessManager
 from echomq.cli.demo.report import (
     MAX_REPORTED_PROBLEMS,
@@ -44,7 +45,7 @@ from echomq.cli.demo.workload import DEFAULT_MAX_FILES, FileEnqueuer, FileSet, d
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.embedded.locks import FileLock
-from echomq.errors import DemoFailedError, EmbeddedServerError
+from echomq.errors import EmbeddedServerError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Counts, Finished, HasActiveJobs, MoreToObliterate, NotPaused, Obliterated
 from echomq.protocol.states import CountName

@@ -23,9 +23,10 @@ from pathlib import Path
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq.cli.demo.errors import NoFilesError
 from echomq.cli.demo.worker import encode_job
 from echomq.client._sync.jobs import SyncJobs
-from echomq.errors import InvalidOptionError, NoFilesError
+from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import NewJob
 

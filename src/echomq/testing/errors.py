@@ -1,0 +1,36 @@
+"""Exceptions raised by the test helpers."""
+
+from echomq.errors import EchoMQError
+
+__all__ = ["DrainInLoopError", "DrainLimitError", "RequiresServerError"]
+
+
+class RequiresServerError(EchoMQError):
+    """The operation needs a real server, but the application is running in memory."""
+
+    def __init__(self, feature: str) -> None:
+        super().__init__(f"An in-memory application does not support {feature}. Run its jobs with `drain()`.")
+        self.feature = feature
+
+
+class DrainLimitError(EchoMQError):
+    """A drain reached its `limit` while jobs were still ready.
+
+    Attributes:
+        attempts: The number of attempts that were run.
+    """
+
+    def __init__(self, attempts: int) -> None:
+        super().__init__(
+            f"Jobs are still ready after {attempts} attempts. Check for a task that enqueues itself or retries without"
+            " a delay. To skip over a frequent schedule, call `clock.advance()` and then `drain()`. If this many"
+            " attempts are expected, raise `limit`."
+        )
+        self.attempts = attempts
+
+
+class DrainInLoopError(EchoMQError, RuntimeError):
+    """`drain_sync` or `run_for_sync` was called from a running event loop."""
+
+    def __init__(self, method: str) -> None:
+        super().__init__(f"Cannot call `{method}_sync` from a running event loop. Use `await {method}(...)` instead.")
