@@ -36,7 +36,7 @@ app = EchoMQ(connection=ConnectionOptions(url=url, resp=2 if use_defaults or "lu
 
 
 @app.task(queue=QUEUE, max_attempts=5, timeout=30)
-async def handle(payload: str, ctx: Context) -> None:
+async def handle(ctx: Context, payload: str) -> None:
     """Record the call."""
     tally.record(payload)
 

@@ -152,8 +152,8 @@ class EchoMQ:
         expression: str,
         *,
         tz: str = "UTC",
-        skipped: DstGapPolicy = DstGapPolicy.CRON,
-        repeated: DstFoldPolicy = DstFoldPolicy.CRON,
+        dst_gap: DstGapPolicy = DstGapPolicy.CRON,
+        dst_fold: DstFoldPolicy = DstFoldPolicy.CRON,
         **options: Unpack[ScheduleOptions],
     ) -> ScheduleDecorator:
         """Have a task run at the times that a cron text names on the clock of `tz`: put it above ``@app.task``.
@@ -162,10 +162,10 @@ class EchoMQ:
             @app.task(queue="mail")
             async def nightly() -> None: ...
 
-        Workers register the schedule when they start. See `Cron` for the text, for `skipped` and for `repeated`, and
+        Workers register the schedule when they start. See `Cron` for the text, for `dst_gap` and for `dst_fold`, and
         `ScheduleOptions` for the options. Raises `InvalidOptionError`.
         """
-        timing = build_trigger(cron=expression, tz=tz, skipped=skipped, repeated=repeated)
+        timing = build_trigger(cron=expression, tz=tz, dst_gap=dst_gap, dst_fold=dst_fold)
         return ScheduleDecorator(self._periodic_registry, self._task, timing, options)
 
     def every(
@@ -185,7 +185,7 @@ class EchoMQ:
         name: str,
         message: Message[Any],
         *,
-        missed: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
+        misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
         **timing: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
@@ -197,7 +197,7 @@ class EchoMQ:
         It belongs to the task's queue: ``app.schedules("mail")`` looks after it by its name. Raises `InvalidNameError` and
         `InvalidOptionError`, and what `AsyncSchedules.register` raises.
         """
-        new = build_schedule(name, message, build_trigger(**timing), missed=missed, overlaps=overlaps)
+        new = build_schedule(name, message, build_trigger(**timing), misfire=misfire, overlaps=overlaps)
         answers = await self.schedules(message.definition.queue).register_many([new])
         return answers[0]
 
@@ -206,12 +206,12 @@ class EchoMQ:
         name: str,
         message: Message[Any],
         *,
-        missed: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
+        misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
         **timing: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
         """As `schedule`, for plain code."""
-        new = build_schedule(name, message, build_trigger(**timing), missed=missed, overlaps=overlaps)
+        new = build_schedule(name, message, build_trigger(**timing), misfire=misfire, overlaps=overlaps)
         return self.schedules_sync(message.definition.queue).register_many([new])[0]
 
     @property

@@ -1,63 +1,46 @@
-"""Numbers of things, for a person.
-
-What somebody may have meant who wrote a name that does not exist.
-"""
+"""Helpers for error messages and command output."""
 
 from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Final
 
-__all__ = ["did_you_mean", "pluralize"]
+__all__ = ["closest_name", "did_you_mean", "pluralize"]
 
-
-def pluralize(count: int, what: str) -> str:
-    """Return a number of things, and only of things whose plural ends in s: ``1 job``, ``2 jobs``."""
-    return f"{count:,} {what}{'' if count == 1 else 's'}"
-
-
-_ELSEWHERE: Final = {
-    "retries": "max_attempts",
-    "max_retries": "max_attempts",
-    "retry": "max_attempts",
-    "attempts": "max_attempts",
-    "tries": "max_attempts",
-    "time_limit": "timeout",
-    "timeout_ms": "timeout",
-    "retry_delay": "backoff",
-    "retry_backoff": "backoff",
-    "autoretry_for": "retry_on",
-    "throws": "never_retry",
-    "serializer": "encoding",
-    "queue_name": "queue",
-    "countdown": "delay",
-    "delay_ms": "delay",
-    "defer_by": "delay",
-    "eta": "at",
-    "run_at": "at",
-    "defer_until": "at",
-    "ttl": "expires_in",
-    "expires": "expires_in",
-    "max_age": "expires_in",
-    "keep_result": "result_ttl",
-    "result_expires": "result_ttl",
-    "ignore_result": "result_ttl",
-    "process": "cpu",
-    "version": "v",
-    "id": "job",
-    "job_id": "job",
-    "task_id": "job",
-    "group": "lane",
-    "tenant": "lane",
-    "priority": "lane",
-    "metadata": "headers",
+# What other task queues call our options.
+_SYNONYMS: Final = {
+    "at": ("eta", "run_at", "defer_until"),
+    "backoff": ("retry_delay", "retry_backoff"),
+    "cpu": ("process",),
+    "delay": ("countdown", "delay_ms", "defer_by"),
+    "encoding": ("serializer",),
+    "expires_in": ("ttl", "expires", "max_age"),
+    "headers": ("metadata",),
+    "job_id": ("id", "job", "task_id"),
+    "lane": ("group", "tenant", "priority"),
+    "max_attempts": ("retries", "max_retries", "retry", "attempts", "tries"),
+    "never_retry": ("throws",),
+    "queue": ("queue_name",),
+    "result_ttl": ("keep_result", "result_expires", "ignore_result"),
+    "retry_on": ("autoretry_for",),
+    "timeout": ("time_limit", "timeout_ms"),
+    "version": ("v",),
 }
-"""What other programs call it, and what it is called here."""
 
 
-def did_you_mean(name: str, names: Iterable[str]) -> str:
-    """Return a question for the end of a sentence, as ``: do you mean `delay`?``, or nothing when there is no guess."""
-    known = list(names)
-    near = _ELSEWHERE.get(name)
-    if near not in known:
-        near = next(iter(get_close_matches(name, known, n=1)), None)
-    return "" if near is None else f": do you mean `{near}`?"
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with a regular noun: "1 job", "2,000 jobs"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def closest_name(name: str, valid_names: Iterable[str]) -> str | None:
+    """Return the valid name that `name` is a synonym or a likely misspelling of."""
+    candidates = list(valid_names)
+    synonyms = [candidate for candidate in candidates if name in _SYNONYMS.get(candidate, ())]
+    matches = synonyms or get_close_matches(name, candidates, n=1)
+    return matches[0] if matches else None
+
+
+def did_you_mean(name: str, valid_names: Iterable[str]) -> str:
+    """Return a suggestion such as "Did you mean `delay`?", or an empty string if nothing is close."""
+    match = closest_name(name, valid_names)
+    return "" if match is None else f"Did you mean `{match}`?"

@@ -131,9 +131,10 @@ def decode_next_run(reply: Reply) -> int | None:
 def decode_state(reply: Reply) -> JobState:
     """Return the state that a row says. A word that no speaker writes is `JobState.UNKNOWN`."""
     try:
-        return JobState(decode_bytes(reply).decode("utf-8", "replace"))
+        state = JobState(decode_bytes(reply).decode("utf-8", "replace"))
     except ValueError:
         return JobState.UNKNOWN
+    return JobState.UNKNOWN if state is JobState.COMPLETED else state
 
 
 def decode_per_job(jobs: Sequence[JobId], reply: Reply, one: Callable[[JobId, Reply], A]) -> tuple[A, ...]:

@@ -21,6 +21,12 @@ class JobState(StrEnum):
     AWAITING_CHILDREN = "awaiting_children"
     UNKNOWN = "unknown"
     ABSENT = "absent"
+    COMPLETED = "completed"  # Never stored or sent: `JobHandle.status` infers it from a stored result.
+
+    @property
+    def is_terminal(self) -> bool:
+        """Whether the job is completed, dead or absent, and so will not run again on its own."""
+        return self in (JobState.COMPLETED, JobState.DEAD, JobState.ABSENT)
 
 
 class _Named(StrEnum):

@@ -1,6 +1,7 @@
-"""Tasks: functions with a name, whose jobs are enqueued with checked arguments. Nothing here does I/O.
+"""Task definitions, serialization and retry policies.
 
-`docs/wire.md`, "The envelope", says what a job's payload is.
+This package does no I/O. Tasks and job handles reach the server through `TaskBackend` and `HandleBackend`, which
+`echomq.client` implements.
 """
 
 from echomq.tasks.context import Context, Depends
@@ -11,12 +12,11 @@ from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions, TaskB
 from echomq.tasks.middleware import Middleware
 from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
 from echomq.tasks.registry import TaskRegistry, TaskRequest
-from echomq.tasks.retry import Again, Backoff, ControlFlow, Fail, GiveUp, Retry, RetryPolicy, Snooze, decide_retry
-from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStage, JobStatus
-from echomq.tasks.task import PositionalTask, Task, TaskFunction
+from echomq.tasks.retry import Backoff, ControlFlow, Fail, Retry, RetryPolicy, Snooze, decide_retry
+from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStatus
+from echomq.tasks.task import Task, TaskFunction
 
 __all__ = [
-    "Again",
     "Backoff",
     "CancelResult",
     "Context",
@@ -24,20 +24,17 @@ __all__ = [
     "Depends",
     "EnqueueOptions",
     "Fail",
-    "GiveUp",
     "HandleBackend",
     "JobChanged",
     "JobEvent",
     "JobHandle",
     "JobLogged",
     "JobProgressed",
-    "JobStage",
     "JobStatus",
     "Message",
     "Middleware",
     "PeriodicRegistry",
     "PeriodicTask",
-    "PositionalTask",
     "ResolvedOptions",
     "Retry",
     "RetryPolicy",

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import NoReturn, Protocol, TypeVar
 
-from echomq._utils.validation import Duration, to_ms
+from echomq._utils.validation import Duration
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.retry import Fail, Retry, Snooze
@@ -220,12 +220,11 @@ class Context:
 
     def snooze(self, delay: Duration) -> NoReturn:
         """Leave the handler: the job runs again after `delay`, and this attempt is not spent."""
-        raise Snooze(to_ms("delay", delay))
+        raise Snooze(delay)
 
     def retry(self, delay: Duration | None = None, *, reason: str | None = None) -> NoReturn:
         """Leave the handler: this attempt has failed, and the job runs again after `delay`, or the task's back-off."""
-        delay_ms = None if delay is None else to_ms("delay", delay)
-        raise Retry(delay_ms) if reason is None else Retry(delay_ms, reason)
+        raise Retry(delay, reason)
 
     def fail(self, reason: str) -> NoReturn:
         """Leave the handler: the job goes to dead now, whatever attempts are left."""

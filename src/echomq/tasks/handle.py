@@ -1,9 +1,4 @@
-"""What a caller holds of a job that was enqueued: its result, its status, its end.
-
-Who asks the server is not decided here: a `HandleBackend` does the I/O, for asyncio and for plain code.
-
-What a job's end means to whoever waits for its result: a value, or an exception that says what happened.
-"""
+"""`JobHandle`: wait for, inspect or cancel an enqueued job."""
 
 from collections.abc import AsyncGenerator
 from typing import Any, Generic, Protocol, TypeVar, assert_never, cast
@@ -19,19 +14,22 @@ from echomq.tasks.status import JobEvent, JobStatus
 
 __all__ = ["CancelResult", "HandleBackend", "JobHandle", "unwrap_result"]
 
-
 R = TypeVar("R")
 
 CancelResult = Cancelled | CancelRequested | AlreadyDead | Gone | Locked
-"""What became of a wish that a job be cancelled."""
+"""The return type of `JobHandle.cancel`."""
 
 
 class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, repr_omit_defaults=True):
-    """A job of a task. Two handles are equal when they are of the same job of the same queue.
+    """A reference to an enqueued job, returned by `Task.enqueue` and `Task.handle`.
 
-    `is_new` is False when a job of the id was there already, or may have been: when the handle was remade from an id.
-    Every method asks the server, and raises what a call can raise (`ConnectionFailedError`, `OutcomeUnknownError`, `ServerError`); and
-    `TaskMismatchError` where it is found that the job is another task's. Of a job that is done that is not known any more.
+    Handles are equal if they refer to the same job in the same queue. Methods that contact the server can raise
+    `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. They raise `TaskMismatchError` if the job belongs
+    to a different task, which can only be detected until the job completes.
+
+    Attributes:
+        job_id: The id of the job.
+        is_new: True if the call that returned this handle created the job.
     """
 
     job_id: JobId
@@ -39,57 +37,68 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     is_new: bool = True
     backend: "HandleBackend | None" = None
 
-    async def result(self, timeout: Duration | None = None) -> R:  # noqa: ASYNC109 - what its end says needs the server
-        """Wait for the job's end, and return what the task has returned. `timeout` is in seconds; None: for ever.
+    async def result(self, timeout: Duration | None = None) -> R:  # noqa: ASYNC109 - the error reports the job's status
+        """Wait for the job to finish and return its result.
 
-        Raises `JobFailedError` when the job is dead; `ResultTimeoutError`, a `TimeoutError`, when the time is up, which says what
-        the job waits for; `ResultNotFoundError` when there is no such job, since it was removed or its result was kept no
-        longer; and `DecodeError` for a result that is not of the task's type. A task that keeps no results gives None once
-        its job is not there any more: it was done, or somebody removed it. Nothing happens to the job. A link that is
-        lost meanwhile is made again, and the job asked about anew. Safe to repeat, as long as the result is kept.
+        Reconnects automatically. A timeout does not cancel the job.
+
+        Args:
+            timeout: Maximum wait, in seconds or as a timedelta. None waits indefinitely.
+
+        Returns:
+            The task's return value. If the task does not store results, None once the job no longer exists.
+
+        Raises:
+            JobFailedError: The job is dead.
+            ResultTimeoutError: The job did not finish in time.
+            ResultNotFoundError: The job was removed or its result expired.
+            DecodeError: The stored result does not match the task's return type.
         """
-        return await self._by().result(self, _timeout_ms(timeout))
+        return await self._require_backend().result(self, _timeout_ms(timeout))
 
     def result_sync(self, timeout: Duration | None = None) -> R:
-        """As `result`, for plain code: it blocks the thread, and needs no event loop.
+        """Synchronous version of `result`.
 
-        It cannot break a call off: a silent server keeps it beyond `timeout` for one time-out of the connection (5 s),
-        at worst for two. `docs/tasks.md` has the bounds.
+        A request in progress cannot be interrupted, so an unresponsive server can extend the wait by up to twice the
+        connection's timeout (5 seconds by default).
         """
-        return self._by().result_sync(self, _timeout_ms(timeout))
+        return self._require_backend().result_sync(self, _timeout_ms(timeout))
 
     async def status(self) -> JobStatus:
-        """Return where the job stands now. Its `str` is a sentence."""
-        return await self._by().status(self)
+        """Return the job's current state, progress and position in the queue."""
+        return await self._require_backend().status(self)
 
     def status_sync(self) -> JobStatus:
-        """As `status`, for plain code."""
-        return self._by().status_sync(self)
+        """Synchronous version of `status`."""
+        return self._require_backend().status_sync(self)
 
     async def cancel(self, reason: str = "") -> CancelResult:
-        """Take the job back: one that waits is removed, `Cancelled`; who runs one is told, `CancelRequested`.
+        """Cancel the job. Idempotent.
 
-        That ends the handler, and the job is dead then, as ``cancelled: <reason>``. `AlreadyDead` is a job that is dead
-        already and `Gone` one that is not there; `Locked` one that another speaker holds. Safe to repeat.
+        Args:
+            reason: If the job is running, it is dead-lettered with the error `cancelled: <reason>`.
+
+        Returns:
+            `Cancelled` if a waiting job was removed, `CancelRequested` if its worker was asked to stop it,
+            `AlreadyDead`, `Gone` if the job does not exist, or `Locked` if another client implementation has locked it.
         """
-        return await self._by().cancel(self, reason)
+        return await self._require_backend().cancel(self, reason)
 
     def cancel_sync(self, reason: str = "") -> CancelResult:
-        """As `cancel`, for plain code."""
-        return self._by().cancel_sync(self, reason)
+        """Synchronous version of `cancel`."""
+        return self._require_backend().cancel_sync(self, reason)
 
     def events(self) -> AsyncGenerator[JobEvent, None]:
-        """Follow the job live until it ends: its changes of stage, its progress and its log, from now on.
+        """Stream the job's state changes, progress and log lines until it finishes.
 
-        The first event says where it stands, the last how it ended: then the loop over them ends. What is told while
-        the link is lost is not heard, nor is progress where the server tells nothing (RESP2, or a user without the
-        right to the queue's channel); the last event comes in any case. Use ``async with aclosing(...)`` where the loop
-        may be left early.
+        The first event is the current status and the last is the final status. Progress and log events use pub/sub, so
+        they are missed while disconnected, over RESP2, or without ACL access to the queue's channels. Use
+        `contextlib.aclosing` if you might stop iterating early.
         """
-        return self._by().events(self)
+        return self._require_backend().events(self)
 
     def decode(self, result: bytes) -> R:
-        """Return the value that a stored result holds. Raises `DecodeError` when it does not fit the task."""
+        """Deserialize a stored result. Raises `DecodeError` if it does not match the task's return type."""
         value: R = self.definition.schema.results.decode(result)
         return value
 
@@ -102,70 +111,63 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         return hash(self.job_id)
 
     def __repr__(self) -> str:
-        return f"Handle({self.definition.name}, {self.job_id}, queue={self.definition.queue!r})"
+        return f"JobHandle({self.definition.name}, {self.job_id}, queue={self.definition.queue!r})"
 
-    def _by(self) -> "HandleBackend":
-        assert self.backend is not None, "this handle was made by hand: `Task.handle` makes one that can ask"
+    def _require_backend(self) -> "HandleBackend":
+        assert self.backend is not None, "This handle is not bound to an application. Create it with `Task.handle`."
         return self.backend
 
 
 class HandleBackend(Protocol):
-    """Who asks about jobs, for their handles: see there."""
+    """Performs the I/O for a `JobHandle`."""
 
     async def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """Wait for a job's end."""
+        """Wait for the job's result."""
         ...
 
     def result_sync(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """As `result`, for plain code."""
+        """Synchronous version of `result`."""
         ...
 
     async def status(self, handle: JobHandle[Any]) -> JobStatus:
-        """Return where a job stands."""
+        """Return the job's status."""
         ...
 
     def status_sync(self, handle: JobHandle[Any]) -> JobStatus:
-        """As `status`, for plain code."""
+        """Synchronous version of `status`."""
         ...
 
     async def cancel(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """Take a job back."""
+        """Cancel the job."""
         ...
 
     def cancel_sync(self, handle: JobHandle[Any], reason: str) -> CancelResult:
-        """As `cancel`, for plain code."""
+        """Synchronous version of `cancel`."""
         ...
 
     def events(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
-        """Follow a job."""
+        """Stream the job's events."""
         ...
+
+
+def unwrap_result(handle: JobHandle[R], state: Finished | Failed | Gone | Removed) -> R:
+    """Convert a job's terminal state to the return value or exception that `JobHandle.result` documents."""
+    definition = handle.definition
+    stores_results = definition.result_ttl_ms is not None
+    match state:
+        case Finished(result=result):
+            return handle.decode(result) if result or stores_results else cast("R", None)
+        case Failed(error=error, attempts=attempts):
+            raise JobFailedError(str(state.job_id), definition.name, error, attempts)
+        case Gone():
+            if stores_results:
+                raise ResultNotFoundError(str(state.job_id), definition.name)
+            return cast("R", None)  # Without a stored result, a completed job looks the same as a removed one.
+        case Removed():
+            raise ResultNotFoundError(str(state.job_id), definition.name, "it was removed or cancelled while waiting")
+        case _:
+            assert_never(state)
 
 
 def _timeout_ms(timeout: Duration | None) -> int | None:
     return None if timeout is None else to_ms("timeout", timeout)
-
-
-def unwrap_result(handle: JobHandle[R], end: Finished | Failed | Gone | Removed) -> R:
-    """Return the value that a task has returned.
-
-    Raises `JobFailedError` for a job that is dead, `ResultNotFoundError` for one that was removed or is there no more, and `DecodeError`
-    for a stored result that is not of the task's type. A task that keeps no results gives None instead when its job is
-    there no more: it was done, or somebody removed it.
-    """
-    match end:
-        case Finished(result=result):
-            if not result and handle.definition.result_ttl_ms is None:
-                return cast("R", None)  # whatever its hint says: `JobHandle.result` describes it
-            return handle.decode(result)
-        case Failed(error=error, attempts=attempts):
-            raise JobFailedError(str(end.job_id), handle.definition.name, error, attempts)
-        case Gone():
-            if handle.definition.result_ttl_ms is None:
-                return cast("R", None)  # whatever its hint says: `JobHandle.result` describes it
-            raise ResultNotFoundError(str(end.job_id), handle.definition.name)
-        case Removed():
-            raise ResultNotFoundError(
-                str(end.job_id), handle.definition.name, "it was removed, or cancelled, while it waited"
-            )
-        case _:
-            assert_never(end)

@@ -1,65 +1,47 @@
-"""A job of a task before it is sent: its arguments, encoded and checked, and how it is to be sent.
-
-Who sends it is not decided here: a `TaskBackend` does the I/O, for asyncio and for plain code.
-"""
+"""Enqueue options, and the serialized form of a job that has not been sent yet."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar
 
 import msgspec
 
-from echomq._utils.text import did_you_mean
+from echomq._utils.text import closest_name, did_you_mean
 from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionError, UnknownOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_lane
 from echomq.protocol.validation import check_max_attempts
-from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.definition import TaskDefinition, TaskOptions
 from echomq.tasks.handle import JobHandle
 
-__all__ = [
-    "OPTION_NAMES",
-    "EnqueueOptions",
-    "Message",
-    "ResolvedOptions",
-    "TaskBackend",
-    "resolve_options",
-    "unknown_name",
-]
+__all__ = ["EnqueueOptions", "Message", "ResolvedOptions", "TaskBackend", "resolve_options", "unexpected_keyword_error"]
 
 R = TypeVar("R")
 
 
 class EnqueueOptions(TypedDict, total=False):
-    """What can be said about one job where it is enqueued. Durations are seconds or a timedelta."""
+    """The keyword arguments of `Task.options`, which documents them."""
 
-    # The lane that it waits in; None: in none.
     lane: str | None
-    # When it is due, after a while or at an instant; at once without either, or with None.
     delay: Duration | None
     at: datetime | None
-    # Its id: enqueuing the same one again is safe. Without one, a new id.
-    job: JobId | str
-    # As for the task, for this job alone. `expires_in` counts from when the job is due.
+    job_id: JobId | str
     max_attempts: int
     timeout: Duration
     expires_in: Duration | None
-    # Texts for whoever looks at payloads: traces, tenants, middleware.
     headers: Mapping[str, str]
 
 
-OPTION_NAMES: Final = frozenset(EnqueueOptions.__annotations__)
-_OPTIONS: Final = tuple(EnqueueOptions.__annotations__)
-_OF_THE_TASK: Final = ("queue", "backoff", "retry_on", "never_retry", "decide", "result_ttl", "encoding", "cpu", "v")
+_OPTION_NAMES: Final = tuple(EnqueueOptions.__annotations__)
+# A stray `name=` is far more likely to be a wrong function argument than an attempt to rename the task.
+_TASK_ONLY_OPTIONS: Final = frozenset(TaskOptions.__annotations__) - {*_OPTION_NAMES, "name"}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResolvedOptions:
-    """How a job is sent, checked. At most one of `delay_ms` and `at_ms` is given, `at_ms` in Unix ms.
+class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Validated enqueue options, in milliseconds.
 
-    `timeout_ms` is the call's own; None leaves the task's.
+    At most one of `delay_ms` and `at_ms` (Unix time) is set. `timeout_ms` is set only if it overrides the task's.
     """
 
     lane: str | None = None
@@ -73,141 +55,154 @@ class ResolvedOptions:
 
     @property
     def is_simple(self) -> bool:
-        """Whether the job goes at once and under a new id, and its payload says the arguments and no more."""
-        is_at_once = self.delay_ms is None and self.at_ms is None and self.job_id is None
-        return is_at_once and self.expires_in_ms is None and self.timeout_ms is None and not self.headers
+        """Whether the job is due immediately, gets a new id, and needs no optional envelope fields."""
+        return (
+            self.delay_ms is None
+            and self.at_ms is None
+            and self.job_id is None
+            and self.expires_in_ms is None
+            and self.timeout_ms is None
+            and not self.headers
+        )
 
 
 class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
-    """A job to be sent: `arguments` are encoded, and sure to fit the task."""
+    """A validated and serialized call to a task. Create one with `Task.message`.
+
+    Attributes:
+        definition: The task to run.
+        arguments: The serialized arguments.
+        options: The options to enqueue the job with.
+    """
 
     definition: TaskDefinition
     arguments: bytes
     options: ResolvedOptions
 
     def expires_at(self, now_ms: int) -> int | None:
-        """Return the instant from which on the job does not begin, None: it always may. `now_ms` is the server's."""
-        how = self.options
-        if how.expires_in_ms is None:
+        """Return the job's expiry time in Unix milliseconds, given the server time, or None if it does not expire."""
+        options = self.options
+        if options.expires_in_ms is None:
             return None
-        due_ms = now_ms + (how.delay_ms or 0) if how.at_ms is None else max(how.at_ms, now_ms)
-        return min(due_ms + how.expires_in_ms, MAX_SAFE_INTEGER)
+        due_ms = now_ms + (options.delay_ms or 0) if options.at_ms is None else max(options.at_ms, now_ms)
+        return min(due_ms + options.expires_in_ms, MAX_SAFE_INTEGER)
 
     def payload(self, *, expires_at: int | None = None) -> bytes:
-        """Return the job's payload. `expires_at` is what the method of that name returned."""
-        how = self.options
+        """Return the job's payload, with an optional expiry time computed by `expires_at()`."""
+        options = self.options
         writer = self.definition.writer
-        if expires_at is None and how.timeout_ms is None and not how.headers:
+        if expires_at is None and options.timeout_ms is None and not options.headers:
             return writer.write(self.arguments)
         return writer.write_with_options(
-            self.arguments, expires_at=expires_at, timeout_ms=how.timeout_ms, headers=how.headers
+            self.arguments, expires_at=expires_at, timeout_ms=options.timeout_ms, headers=options.headers
         )
 
 
 class TaskBackend(Protocol):
-    """Who sends messages. All of them raise what `AsyncJobs.enqueue` raises."""
+    """Performs the I/O for a `Task`."""
 
-    async def send(self, message: Message[R]) -> JobHandle[R]:
+    async def send(self, message: Message[R], /) -> JobHandle[R]:
         """Enqueue one job."""
         ...
 
-    async def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        """Enqueue jobs of one queue, a few hundred in a round trip, and answer for each, in order."""
+    async def send_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
+        """Enqueue jobs on one queue and return their handles in order."""
         ...
 
     async def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
     ) -> list[JobHandle[Any]]:
-        """Enqueue jobs of one task that differ in their arguments only. `how` is plain: see `ResolvedOptions.is_plain`."""
+        """Enqueue jobs that differ only in their arguments. Requires `options.is_simple`."""
         ...
 
-    def send_sync(self, message: Message[R]) -> JobHandle[R]:
-        """As `send`, for plain code."""
+    def send_sync(self, message: Message[R], /) -> JobHandle[R]:
+        """Synchronous version of `send`."""
         ...
 
-    def send_many_sync(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        """As `send_many`, for plain code."""
+    def send_many_sync(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
+        """Synchronous version of `send_many`."""
         ...
 
     def enqueue_uniform_sync(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
     ) -> list[JobHandle[Any]]:
-        """As `enqueue_uniform`, for plain code."""
+        """Synchronous version of `enqueue_uniform`."""
         ...
 
-    def handle(self, definition: TaskDefinition, job: JobId) -> JobHandle[Any]:
-        """Return the handle of a job that was enqueued before, perhaps elsewhere. Sends nothing."""
+    def handle(self, definition: TaskDefinition, job_id: JobId, /) -> JobHandle[Any]:
+        """Return a handle for an existing job, without contacting the server."""
         ...
 
 
-def resolve_options(before: ResolvedOptions, options: Mapping[str, Any]) -> ResolvedOptions:
-    """Return how a job is sent: as `before`, but for what the options say.
-
-    Raises `InvalidOptionError`, `InvalidNameError` and `InvalidIdError` for an option that cannot be meant.
-    """
+def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> ResolvedOptions:
+    """Apply enqueue options on top of `base`. Raises `ValidationError` for an unknown or invalid option."""
     changes: dict[str, Any] = {}
     if "delay" in options or "at" in options:
-        delay, at = options.get("delay"), options.get("at")
-        if delay is not None and at is not None:
-            raise InvalidOptionError("delay and at", (delay, at), "one of the two")
-        changes = {"delay_ms": None, "at_ms": None}  # each replaces whatever was said before
+        if options.get("delay") is not None and options.get("at") is not None:
+            raise InvalidOptionError("at", options["at"], "omitted when `delay` is set")
+        changes = {"delay_ms": None, "at_ms": None}  # Either option replaces the previous due time.
     for name, value in options.items():
-        changes.update(_checked(name, value))
-    return replace(before, **changes)
+        field, resolved = _resolve_option(name, value)
+        changes[field] = resolved
+    return msgspec.structs.replace(base, **changes)
 
 
-def _checked(name: str, value: Any) -> dict[str, Any]:
+def unexpected_keyword_error(task: str, name: str, parameters: tuple[str, ...]) -> InvalidArgumentsError:
+    """Build the error for a keyword argument that the function does not accept, usually a misplaced option."""
+    match = closest_name(name, (*parameters, *_OPTION_NAMES))
+    if name in _TASK_ONLY_OPTIONS:
+        hint = _task_option_hint(name)
+    elif match in parameters:
+        hint = f"Did you mean `{match}`?"
+    elif match is not None:
+        hint = f"To set a job option, use `task.options({match}=...).enqueue(...)`."
+    else:
+        hint = f"Valid parameters: {', '.join(parameters) or 'none'}"
+    return InvalidArgumentsError(task, f"got an unexpected keyword argument {name!r}. {hint}", parameter=name)
+
+
+def _resolve_option(name: str, value: Any) -> tuple[str, object]:
+    """Return the `ResolvedOptions` field and the validated value for one option."""
     match name:
         case "lane":
-            return {"lane": None if value is None else check_lane(value).decode()}
+            return "lane", None if value is None else check_lane(value).decode()
         case "delay":
-            return {} if value is None else {"delay_ms": to_ms(name, value)}
+            return "delay_ms", None if value is None else to_ms(name, value)
         case "at":
-            return {} if value is None else {"at_ms": to_unix_ms(name, value)}
-        case "job":
-            return {"job": _id_of(value)}
+            return "at_ms", None if value is None else to_unix_ms(name, value)
+        case "job_id":
+            return "job_id", _parse_job_id(value)
         case "max_attempts":
-            return {"max_attempts": check_max_attempts(value)}
+            return "max_attempts", check_max_attempts(value)
         case "timeout":
-            return {"timeout_ms": to_ms(name, value, minimum=1)}
+            return "timeout_ms", to_ms(name, value, minimum=1)
         case "expires_in":
-            return {"expires_in_ms": None if value is None else to_ms(name, value, minimum=1)}
+            return "expires_in_ms", None if value is None else to_ms(name, value, minimum=1)
         case "headers":
-            return {"headers": _headers(value)}
-    raise UnknownOptionError("enqueueing", name, value, _OPTIONS, hint=_hint(name, ()))
+            return "headers", _check_headers(value)
+    hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
+    raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=hint)
 
 
-def unknown_name(definition: TaskDefinition, name: str, parameters: tuple[str, ...]) -> InvalidArgumentsError:
-    """Return the error of a call by a name that is neither a parameter of the task nor an option."""
-    hint = _hint(name, parameters)
-    reason = (
-        f"got an unexpected keyword argument {name!r}{hint}{' It' if hint.endswith('?') else '; it'} is no parameter"
-        f" ({', '.join(parameters) or 'there is none'}) and no option of enqueueing ({', '.join(_OPTIONS)})"
-    )
-    return InvalidArgumentsError(definition.name, reason, parameter=name)
+def _task_option_hint(name: str) -> str:
+    return f"Set it on the task instead: `@app.task({name}=...)`."
 
 
-def _hint(name: str, parameters: tuple[str, ...]) -> str:
-    if name in _OF_THE_TASK:
-        return f", which is the task's own, for all its jobs: `@app.task({name}=…)`"
-    return did_you_mean(name, (*parameters, *_OPTIONS))
-
-
-def _id_of(value: JobId | str) -> JobId:
+def _parse_job_id(value: JobId | str) -> JobId:
     try:
         return JobId.parse(value)
     except InvalidIdError as error:
-        source = "`app.jobs(queue).mint()`, in plain code `app.blocking_jobs(queue).mint()`"
-        raise InvalidIdError(value, f"{error.reason}; it is no name of your own but comes from {source}") from None
+        hint = "Create job ids with `app.jobs(queue).mint()` or `app.jobs_sync(queue).mint()`."
+        raise InvalidIdError(value, f"{error.reason}. {hint}") from None
 
 
-def _headers(value: object) -> dict[str, str]:
-    if not isinstance(value, Mapping) or not all(_is_text(each) for pair in value.items() for each in pair):
-        raise InvalidOptionError("headers", value, "texts by name")
+def _check_headers(value: object) -> dict[str, str]:
+    if not isinstance(value, Mapping) or not all(_is_utf8(text) for pair in value.items() for text in pair):
+        raise InvalidOptionError("headers", value, "a mapping of strings to strings")
     return dict(value)
 
 
-def _is_text(value: object) -> bool:
+def _is_utf8(value: object) -> bool:
     if not isinstance(value, str):
         return False
     try:

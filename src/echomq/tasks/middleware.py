@@ -1,4 +1,4 @@
-"""What an application does around every run of its tasks: tracing, logging, checks."""
+"""Hooks that run around every task, for tracing, logging and similar concerns."""
 
 import inspect
 from collections.abc import Awaitable
@@ -12,60 +12,64 @@ __all__ = ["Middleware", "check_middleware"]
 
 
 class Middleware:
-    """Hooks around each run of a task. Override those that you need, as plain functions or as coroutine functions.
+    """Base class for hooks that run around each attempt. Override only the hooks you need.
 
+    Hooks can be sync or async. They always run on the worker's event loop, so sync hooks must not block. An exception
+    from `around` or `before`, including `Snooze`, `Retry` or `Fail`, is treated as if the task had raised it. The
+    middleware added first is outermost.
+
+    Example:
+        ```python
         class Timing(Middleware):
             @contextmanager
             def around(self, ctx):
-                began = time.perf_counter()
-
-    Yield:
-                TIMES[ctx.task].observe(time.perf_counter() - began)
-
-    All run in the worker's event loop, whatever the task is, so a plain one must not block. What `around` and `before`
-    raise, or a decision such as ``ctx.snooze(60)``, counts as the task's own. Hooks of what was added first are
-    outermost.
+                start = time.perf_counter()
+                yield
+                DURATIONS[ctx.task].observe(time.perf_counter() - start)
+        ```
     """
 
     def around(self, ctx: Context) -> AbstractContextManager[Any] | AbstractAsyncContextManager[Any]:
-        """Return a context manager, plain or asynchronous, that is entered before the run and left after it."""
+        """Return a sync or async context manager that wraps the attempt."""
         raise NotImplementedError
 
     def before(self, ctx: Context) -> Awaitable[None] | None:
-        """Do something before the function is called. What it raises ends the run."""
+        """Run before the task. If this raises, the task is not called."""
         raise NotImplementedError
 
     def after(self, ctx: Context, value: object, error: BaseException | None) -> Awaitable[None] | None:
-        """Do something after a run: it returned `value`, or raised `error`. What this raises is logged, no more."""
+        """Run after the task has returned `value` or raised `error`. Exceptions raised here are only logged."""
         raise NotImplementedError
 
 
 def check_middleware(middleware: object) -> Middleware:
-    """Return middleware whose hooks can be called. Raises `InvalidOptionError`."""
+    """Return `middleware` if its hooks have valid signatures, or raise `InvalidOptionError`."""
     if not isinstance(middleware, Middleware):
-        raise InvalidOptionError("middleware", middleware, "an object of a class derived from `Middleware`")
+        raise InvalidOptionError("middleware", middleware, "an instance of a `Middleware` subclass")
     _check_hook(middleware, "around", "ctx")
     _check_hook(middleware, "before", "ctx")
     _check_hook(middleware, "after", "ctx", "value", "error")
     return middleware
 
 
-def _check_hook(middleware: Middleware, name: str, *takes: str) -> None:
-    own = getattr(type(middleware), name)
-    if own is getattr(Middleware, name):
+def _check_hook(middleware: Middleware, name: str, *parameters: str) -> None:
+    if getattr(type(middleware), name) is getattr(Middleware, name):
         return
     hook = getattr(middleware, name)
-    shown = f"{type(middleware).__name__}.{name}"
+    label = f"{type(middleware).__name__}.{name}"
     if inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
-        under = "one that yields under `@contextmanager` or `@asynccontextmanager`"
-        raise InvalidOptionError(shown, "a generator function", under if name == "around" else "no `yield`")
+        expected = (
+            "decorated with `@contextmanager` or `@asynccontextmanager`"
+            if name == "around"
+            else "a method with no `yield`"
+        )
+        raise InvalidOptionError(label, "a generator function", expected)
     if name == "around" and inspect.iscoroutinefunction(hook):
-        raise InvalidOptionError(shown, "a coroutine function", "a function that returns a context manager")
+        raise InvalidOptionError(label, "a coroutine function", "a function that returns a context manager")
     try:
-        inspect.signature(hook).bind(*takes)
+        inspect.signature(hook).bind(*parameters)
     except TypeError:
-        raise InvalidOptionError(
-            shown, str(inspect.signature(hook)), f"a method that takes {', '.join(takes)}"
-        ) from None
-    except ValueError:  # it tells no signature
+        expected = f"a method that takes {', '.join(parameters)}"
+        raise InvalidOptionError(label, str(inspect.signature(hook)), expected) from None
+    except ValueError:  # Some built-in callables have no signature.
         pass

@@ -1,10 +1,6 @@
-"""What an application declares to run by itself: tasks, each with a timing.
+"""Periodic tasks declared with `@app.cron` and `@app.every`.
 
-    @app.cron("30 2 * * *", tz="Europe/Berlin")
-    @app.task(queue="mail")
-    async def nightly() -> None: ...
-
-Nothing here talks to a server: a worker registers what is declared when it starts (`docs/schedules.md`).
+This module only records the declarations. Workers register them on the server at startup.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,15 +12,8 @@ from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, UnknownOptionError
 from echomq.protocol.keys import check_schedule
 from echomq.protocol.records import NewSchedule
-from echomq.protocol.timing import (
-    DEFAULT_MISFIRE_POLICY,
-    Cron,
-    DstFoldPolicy,
-    DstGapPolicy,
-    Every,
-    MisfirePolicy,
-    Trigger,
-)
+from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.tasks.decorator import TaskDecorator
 from echomq.tasks.definition import TaskOptions
 from echomq.tasks.message import Message
@@ -43,46 +32,54 @@ __all__ = [
 
 T = TypeVar("T", bound=Task[..., Any] | Callable[..., Any])
 
-_SOURCE_MAX: Final = 128
+_MAX_SOURCE_LENGTH: Final = 128
+_INTERVAL_ONLY_OPTIONS: Final = frozenset({"offset"})
+_CRON_ONLY_OPTIONS: Final = frozenset({"tz", "dst_gap", "dst_fold"})
 
 
 class TriggerOptions(TypedDict, total=False):
-    """When a schedule is due: `every` or `cron`, and what goes with it. Durations are seconds or a timedelta."""
+    """When a schedule fires. Set exactly one of `every` and `cron`. Durations are seconds or a timedelta.
 
-    # A period. Its ticks begin a period after the schedule is registered first; with `offset` they lie whole periods
-    # from so long after a full hour of UTC.
+    Attributes:
+        every: The interval. By default, the first tick is one interval after the schedule is first registered.
+        offset: Align ticks to the Unix epoch plus this offset: `every=3600, offset=1800` fires at half past, in UTC.
+        cron: A five-field cron expression.
+        tz: The IANA time zone of the cron expression. Defaults to UTC.
+        dst_gap: What to do when a daylight saving change skips the time.
+        dst_fold: What to do when a daylight saving change repeats the time.
+    """
+
     every: Duration | None
     offset: Duration | None
-    # A cron text, whose clock it reads, and what becomes of times that this leaves out or shows twice: see `Cron`.
     cron: str | None
     tz: str
-    skipped: DstGapPolicy
-    repeated: DstFoldPolicy
-
-
-_OF_EVERY: Final = frozenset({"offset"})
-_OF_CRON: Final = frozenset({"tz", "skipped", "repeated"})
+    dst_gap: DstGapPolicy
+    dst_fold: DstFoldPolicy
 
 
 class ScheduleOptions(TypedDict, total=False):
-    """What can be said about a schedule where it is declared, besides when it is due."""
+    """Options shared by `@app.cron` and `@app.every`.
 
-    # Its name; without one, the task's. Each schedule of a queue has its own.
+    Attributes:
+        name: The schedule's name, unique within its queue. Defaults to the task name.
+        args: Positional arguments for the task.
+        kwargs: Keyword arguments for the task.
+        lane: The lane for its jobs. Defaults to the task's lane.
+        misfire: What to do about ticks missed while no worker was running. Defaults to `MisfirePolicy.once()`.
+        overlaps: If False, skip a tick while the previous job is waiting or running. Defaults to True.
+    """
+
     name: str
-    # The arguments of its jobs, by position and by name.
     args: Sequence[object]
     kwargs: Mapping[str, object]
-    # The lane of its jobs, if it is not the task's.
     lane: str | None
-    # What becomes of ticks that nobody fired in time: see `MisfirePolicy`.
-    missed: MisfirePolicy
-    # Without it a tick gets no job while that of the last one waits or runs.
+    misfire: MisfirePolicy
     overlaps: bool
 
 
 @dataclass(frozen=True, slots=True)
 class PeriodicTask:
-    """A schedule that the code declares for a task."""
+    """A task and one of its declared schedules."""
 
     task: Task[..., Any]
     trigger: Trigger
@@ -90,194 +87,198 @@ class PeriodicTask:
 
     @property
     def name(self) -> str:
-        """The schedule's name."""
+        """The name of the schedule."""
         return self.options.get("name", self.task.name)
 
     @property
     def queue(self) -> str:
-        """The queue that it belongs to: its task's."""
+        """The task's queue."""
         return self.task.definition.queue
 
     @property
     def source(self) -> str:
-        """The module that declares it, as it is stored beside the schedule."""
+        """The module that declares the schedule."""
         return source_module(self.task)
 
     def to_schedule(self) -> NewSchedule:
-        """Return the schedule to register.
+        """Return the record to register on the server.
 
-        Raises `InvalidArgumentsError` when the arguments do not fit the task, and `InvalidTaskError` as long as a hint of it
-        cannot be read.
+        Raises:
+            InvalidArgumentsError: The arguments do not match the task.
+            InvalidTaskError: The task's annotations cannot be resolved.
         """
         options, task = self.options, self.task
         if "lane" in options:
             task = task.options(lane=options["lane"])
-        message = task.message(*options.get("args", ()), **options.get("kwargs", {}))
         return build_schedule(
             self.name,
-            message,
+            task.message(*options.get("args", ()), **options.get("kwargs", {})),
             self.trigger,
-            missed=options.get("missed", DEFAULT_MISFIRE_POLICY),
+            misfire=options.get("misfire", DEFAULT_MISFIRE_POLICY),
             overlaps=options.get("overlaps", True),
             source=self.source,
         )
 
 
 class PeriodicRegistry:
-    """The schedules that an application's code declares, by queue and name."""
+    """The periodic tasks of an application, keyed by queue and schedule name."""
 
-    __slots__ = ("_declared",)
+    __slots__ = ("_entries",)
 
     def __init__(self) -> None:
-        self._declared: dict[tuple[str, str], PeriodicTask] = {}
+        self._entries: dict[tuple[str, str], PeriodicTask] = {}
 
     def __iter__(self) -> Iterator[PeriodicTask]:
-        return iter(self._declared.values())
+        return iter(self._entries.values())
 
     def __len__(self) -> int:
-        return len(self._declared)
+        return len(self._entries)
 
-    def add(self, declared: PeriodicTask) -> None:
-        """Add a schedule. Raises what cannot be meant: a name that another one has, arguments that do not fit.
-
-        A hint that cannot be read yet is passed over: `check` reads it.
-        """
-        check_schedule(declared.name)
-        other = self._declared.get((declared.queue, declared.name))
-        if other is not None:
+    def add(self, periodic: PeriodicTask) -> None:
+        """Add a periodic task. Raises `ValidationError` if its name or arguments are invalid."""
+        check_schedule(periodic.name)
+        existing = self._entries.get((periodic.queue, periodic.name))
+        if existing is not None:
             raise InvalidTaskError(
-                declared.task.name,
-                f"the queue {declared.queue} has a schedule of the name {declared.name} already, of the task"
-                f" {other.task.name}: give one of them another with `name=`",
+                periodic.task.name,
+                f"queue {periodic.queue} already has a schedule named {periodic.name}, for task {existing.task.name}."
+                " Rename one of them with `name=`.",
             )
-        declared.task.definition.schema.check()
+        periodic.task.definition.schema.check()
         try:
-            declared.to_schedule()
+            periodic.to_schedule()
         except InvalidArgumentsError as error:
-            reason = f"{error.reason}; a schedule gives them by `args=` and `kwargs=`"
+            reason = f"{error.reason} (pass a schedule's arguments with `args=` and `kwargs=`)"
             raise InvalidArgumentsError(error.task, reason, parameter=error.parameter) from error
         except InvalidTaskError:
-            pass  # a hint names what its module defines further down: `check` reads it again
-        self._declared[declared.queue, declared.name] = declared
+            pass  # A forward reference; check() tries again later.
+        self._entries[periodic.queue, periodic.name] = periodic
 
     def check(self) -> None:
-        """Raise what `PeriodicTask.new` raises even now, when all modules are imported."""
-        for declared in self:
-            declared.to_schedule()
+        """Validate the arguments of every schedule. Call this once all modules are imported."""
+        for periodic in self:
+            periodic.to_schedule()
 
     def for_queue(self, queue: str) -> list[PeriodicTask]:
-        """Return the schedules of a queue."""
-        return [declared for declared in self if declared.queue == queue]
+        """Return the periodic tasks of one queue."""
+        return [periodic for periodic in self if periodic.queue == queue]
 
 
 class ScheduleDecorator:
-    """Declares a schedule for the task below it, or for a function, which becomes a task without options."""
+    """The decorator returned by `app.cron(...)` and `app.every(...)`."""
 
-    __slots__ = ("_options", "_tasks", "_timetable", "_timing")
+    __slots__ = ("_options", "_registry", "_task_decorator", "_trigger")
 
     def __init__(
-        self, timetable: PeriodicRegistry, tasks: TaskDecorator, timing: Trigger, options: Mapping[str, object]
+        self, registry: PeriodicRegistry, task_decorator: TaskDecorator, trigger: Trigger, options: Mapping[str, object]
     ) -> None:
-        unknown = [name for name in options if name not in ScheduleOptions.__annotations__]
-        if unknown:
-            names = tuple(ScheduleOptions.__annotations__)
-            hint = did_you_mean(unknown[0], names)
-            if unknown[0] in TaskOptions.__annotations__:
-                hint = ", which is a task's own: give it to the `@app.task` below"
-            raise UnknownOptionError("a schedule", unknown[0], options[unknown[0]], names, hint=hint)
-        _check_arguments(options)
-        self._timetable = timetable
-        self._tasks = tasks
-        self._timing = timing
+        _check_schedule_options(options)
+        self._registry = registry
+        self._task_decorator = task_decorator
+        self._trigger = trigger
         self._options = cast("ScheduleOptions", options)
 
-    def __call__(self, task: T, /) -> T:
+    def __call__(self, target: T, /) -> T:
         """Declare the schedule and return the task.
 
-        A function becomes a task with all that a task has, but a type checker sees the function only: put the decorator
-        above ``@app.task`` to enqueue it besides.
+        An undecorated function becomes a task with default options, but type checkers still see a function. Add
+        `@app.task` below this decorator if you also want to call `enqueue`.
 
-        Raises `InvalidArgumentsError` when the task takes arguments that the schedule does not give, and `InvalidTaskError` for a
-        function that cannot be a task, or a name that another schedule of the queue has.
+        Raises:
+            InvalidArgumentsError: The schedule's arguments do not match the task.
+            InvalidTaskError: The function cannot be a task, or the schedule name is taken.
         """
-        made = task if isinstance(task, Task) else self._tasks(cast("Callable[..., object]", task))
-        self._timetable.add(PeriodicTask(made, self._timing, self._options))
-        return cast("T", made)
+        task = target if isinstance(target, Task) else self._task_decorator(cast("Callable[..., object]", target))
+        self._registry.add(PeriodicTask(task, self._trigger, self._options))
+        return cast("T", task)
 
 
-def _check_arguments(options: Mapping[str, object]) -> None:
-    args, kwargs = options.get("args", ()), options.get("kwargs", {})
-    if not isinstance(args, Sequence) or isinstance(args, str | bytes):
-        raise InvalidOptionError("args", args, "a tuple or list of arguments")
-    if not isinstance(kwargs, Mapping) or not all(isinstance(name, str) for name in kwargs):
-        raise InvalidOptionError("kwargs", kwargs, "arguments by name")
-
-
-def build_trigger(**timing: Unpack[TriggerOptions]) -> Trigger:
-    """Return the timing of a period or of a cron text. Raises `InvalidOptionError` for both, for neither, and a bad one."""
-    unknown = [name for name in timing if name not in TriggerOptions.__annotations__]
-    if unknown:
-        names = tuple(TriggerOptions.__annotations__)
-        raise UnknownOptionError("a schedule's timing", unknown[0], None, names, hint=did_you_mean(unknown[0], names))
-    every, cron = timing.get("every"), timing.get("cron")
-    if (every is None) == (cron is None):
-        raise InvalidOptionError("every and cron", (every, cron), "one of the two")
-    foreign = (_OF_CRON if cron is None else _OF_EVERY) & timing.keys()
-    if foreign:
-        kind = "a cron text, not for a period" if cron is None else "a period, not for a cron text"
-        raise InvalidOptionError(min(foreign), cast("Mapping[str, object]", timing)[min(foreign)], f"for {kind}")
-    if cron is not None:
-        skipped, repeated = timing.get("skipped", DstGapPolicy.CRON), timing.get("repeated", DstFoldPolicy.CRON)
-        try:
-            return Cron(cron, timing.get("tz", "UTC"), skipped, repeated)
-        except InvalidOptionError as error:
-            if error.name == "zone":  # here it has another name
-                raise InvalidOptionError("tz", error.value, error.expected) from None
-            raise
-    assert every is not None
-    offset = timing.get("offset")
-    return Every(to_ms("every", every, minimum=1), None if offset is None else to_ms("offset", offset))
+def build_trigger(**options: Unpack[TriggerOptions]) -> Trigger:
+    """Return the `Every` or `Cron` trigger that the options describe, or raise `InvalidOptionError`."""
+    _check_trigger_options(options)
+    every, cron, offset = options.get("every"), options.get("cron"), options.get("offset")
+    if every is not None:
+        return Every(to_ms("every", every, minimum=1), None if offset is None else to_ms("offset", offset))
+    assert cron is not None
+    dst_gap, dst_fold = options.get("dst_gap", DstGapPolicy.CRON), options.get("dst_fold", DstFoldPolicy.CRON)
+    try:
+        return Cron(cron, options.get("tz", "UTC"), dst_gap, dst_fold)
+    except InvalidOptionError as error:
+        if error.name == "timezone":  # Report it under the name that the user wrote.
+            raise InvalidOptionError("tz", error.value, error.expected) from None
+        raise
 
 
 def build_schedule(
     name: str,
     message: Message[Any],
-    timing: Trigger,
+    trigger: Trigger,
     *,
-    missed: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
+    misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
     overlaps: bool = True,
     source: str | None = None,
 ) -> NewSchedule:
-    """Return the schedule whose jobs are as a message says.
+    """Return a schedule that enqueues `message` on every tick.
 
-    Raises `InvalidOptionError` for what is no message, and for what one job can have and a schedule cannot: an id, a delay,
-    an instant, and an `expires_in` of its own; what comes too late is a matter of `missed`.
+    Raises:
+        InvalidOptionError: `message` is not a `Message`, or it sets `job_id`, `delay`, `at` or `expires_in`, which only
+            make sense for a single job.
     """
     _check_message(message)
-    how = message.options
-    own_ttl = None if how.expires_in_ms == message.definition.expires_in_ms else how.expires_in_ms
-    for option, value in (("job", how.job_id), ("delay", how.delay_ms), ("at", how.at_ms), ("expires_in", own_ttl)):
-        if value is not None:
-            raise InvalidOptionError(option, value, "for one job, not for those of a schedule")
     return NewSchedule(
         name=name,
-        trigger=timing,
+        trigger=trigger,
         payload=message.payload(),
-        lane=how.lane,
-        max_attempts=how.max_attempts,
-        misfire=missed,
+        lane=message.options.lane,
+        max_attempts=message.options.max_attempts,
+        misfire=misfire,
         overlaps=overlaps,
         source=source,
     )
 
 
+def source_module(task: Task[..., Any]) -> str:
+    """Return the name of the task's module, reduced to the printable ASCII that a schedule can store."""
+    module = str(getattr(task.definition.function, "__module__", None) or "unknown")
+    return "".join(char if "!" <= char <= "~" else "?" for char in module)[:_MAX_SOURCE_LENGTH]
+
+
+def _check_schedule_options(options: Mapping[str, object]) -> None:
+    valid_names = tuple(ScheduleOptions.__annotations__)
+    for name, value in options.items():
+        if name not in valid_names:
+            is_task_option = name in TaskOptions.__annotations__
+            hint = "Pass it to `@app.task` instead." if is_task_option else did_you_mean(name, valid_names)
+            raise UnknownOptionError("schedule", name, value, valid_names, hint=hint)
+    args, kwargs = options.get("args", ()), options.get("kwargs", {})
+    if not isinstance(args, Sequence) or isinstance(args, str | bytes):
+        raise InvalidOptionError("args", args, "a tuple or list")
+    if not isinstance(kwargs, Mapping) or not all(isinstance(name, str) for name in kwargs):
+        raise InvalidOptionError("kwargs", kwargs, "a mapping with string keys")
+
+
+def _check_trigger_options(options: Mapping[str, object]) -> None:
+    valid_names = tuple(TriggerOptions.__annotations__)
+    for name, value in options.items():
+        if name not in valid_names:
+            raise UnknownOptionError("trigger", name, value, valid_names, hint=did_you_mean(name, valid_names))
+    every, cron = options.get("every"), options.get("cron")
+    if (every is None) == (cron is None):
+        raise InvalidOptionError("exactly one of every and cron", (every, cron), "set")
+    kind, unsupported = ("every", _CRON_ONLY_OPTIONS) if cron is None else ("cron", _INTERVAL_ONLY_OPTIONS)
+    for name, value in options.items():
+        if name in unsupported:
+            raise InvalidOptionError(name, value, f"omitted when `{kind}` is set")
+
+
 def _check_message(message: object) -> None:
     if not isinstance(message, Message):
-        name = getattr(message, "__name__", "task")  # mostly it is the task itself
-        raise InvalidOptionError("message", message, f"what `{name}.message(…)` returns for the arguments of its jobs")
-
-
-def source_module(task: Task[..., Any]) -> str:
-    """Return the module of a task's function as it is stored beside a schedule."""
-    module = str(getattr(task.definition.function, "__module__", None) or "unknown")
-    return "".join(char if "!" <= char <= "~" else "?" for char in module)[:_SOURCE_MAX]
+        task_name = getattr(message, "__name__", "task")  # The usual mistake is to pass the task itself.
+        raise InvalidOptionError("message", message, f"the result of `{task_name}.message(...)`")
+    options = message.options
+    # A task's default expiry is ignored, not rejected: the misfire policy handles late ticks.
+    expiry = None if options.expires_in_ms == message.definition.expires_in_ms else options.expires_in_ms
+    single_job = {"job_id": options.job_id, "delay": options.delay_ms, "at": options.at_ms, "expires_in": expiry}
+    for name, value in single_job.items():
+        if value is not None:
+            raise InvalidOptionError(name, value, "unset for a schedule")

@@ -1,7 +1,4 @@
-"""The tasks of one program by name, and what a payload asks for among them.
-
-What a payload asks for: a task and its arguments, checked, and what the caller said about this one job.
-"""
+"""Look up an application's tasks by name, and decode job payloads into calls."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -19,7 +16,7 @@ __all__ = ["TaskRegistry", "TaskRequest"]
 
 
 class TaskRequest(msgspec.Struct, frozen=True):
-    """A job that can be run: `definition.function` with what `call` returns."""
+    """A decoded payload: the task to run, its validated arguments and the per-job options."""
 
     definition: TaskDefinition
     envelope: Envelope
@@ -28,34 +25,31 @@ class TaskRequest(msgspec.Struct, frozen=True):
 
     @property
     def injected(self) -> tuple[InjectedParameter, ...]:
-        """What the function wants besides its arguments."""
+        """The parameters that the worker must supply."""
         return self.codec.injected
 
     @property
     def timeout_ms(self) -> int | None:
-        """How long the attempt may take: the caller's limit, or the task's; None: without end."""
-        own = self.envelope.timeout_ms
-        return self.definition.timeout_ms if own is None else own
+        """The job's timeout, falling back to the task's. None means no limit."""
+        override = self.envelope.timeout_ms
+        return self.definition.timeout_ms if override is None else override
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The caller's headers."""
+        """The headers that the job was enqueued with."""
         return self.envelope.headers or {}
 
     def is_expired(self, server_ms: int) -> bool:
-        """Say whether it may not begin any more at this instant of the server's clock."""
+        """Return whether the job has expired at the given server time."""
         return self.envelope.expires_at is not None and server_ms >= self.envelope.expires_at
 
     def to_call_args(self, injected: Mapping[str, object]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return arguments by position and by name to call the function with.
-
-        `injected` has a value for each of `self.injected`, by its name.
-        """
+        """Return `(args, kwargs)` for the function, given the value of each injected parameter by name."""
         return self.codec.to_call_args(self.arguments, injected)
 
 
 class TaskRegistry:
-    """Tasks by name. Fill it before a worker reads from it."""
+    """The tasks of an application. Register all tasks before starting a worker."""
 
     __slots__ = ("_tasks",)
 
@@ -68,49 +62,52 @@ class TaskRegistry:
     def __len__(self) -> int:
         return len(self._tasks)
 
+    @property
+    def queues(self) -> frozenset[str]:
+        """The queues used by the registered tasks."""
+        return frozenset(task.definition.queue for task in self)
+
     def add(self, task: Task[..., Any]) -> None:
-        """Add a task. Raises `InvalidTaskError` when another one has its name."""
-        other = self._tasks.get(task.name)
-        if other is not None:
-            raise InvalidTaskError(task.name, _twice(other, task))
+        """Register a task. Raises `InvalidTaskError` if the name is taken."""
+        existing = self._tasks.get(task.name)
+        if existing is not None:
+            raise InvalidTaskError(task.name, _describe_duplicate(existing, task))
         self._tasks[task.name] = task
 
     def get(self, name: str) -> Task[..., Any]:
-        """Return a task by its name. Raises `UnknownTaskError`."""
+        """Return the task with this name, or raise `UnknownTaskError`."""
         task = self._tasks.get(name)
         if task is None:
-            raise UnknownTaskError(name, "is not known here: its module is not imported, or another program has it")
+            raise UnknownTaskError(name, "is not registered; check that its module is imported")
         return task
 
-    @property
-    def queues(self) -> frozenset[str]:
-        """The queues that its tasks' jobs wait in."""
-        return frozenset(task.definition.queue for task in self)
-
     def check(self) -> None:
-        """Raise `InvalidTaskError` for a task whose hints cannot be read even now, when all modules are imported."""
+        """Resolve all forward references, or raise `InvalidTaskError`. Call this once all modules are imported."""
         for task in self:
             task.definition.schema.arguments(task.definition.encoding)
 
     def decode(self, payload: bytes | None) -> TaskRequest:
-        """Return what a payload asks for, checked to its last argument.
+        """Decode and validate a payload, upgrading it if it has an older version.
 
-        Raises `DecodeError` for bytes that fit no task, which repeating cannot help; `UnknownTaskError` for a task, or a version
-        of it, that another worker may have; and `InvalidTaskError` for a task that cannot be used at all.
+        Raises:
+            DecodeError: The payload is invalid. Retrying cannot help.
+            UnknownTaskError: The task or version is not registered here. Another worker may have it.
+            InvalidTaskError: The task's annotations cannot be resolved.
         """
         envelope, encoding = decode_envelope(payload)
         definition = self.get(envelope.task).definition
-        coder = definition.schema.arguments(encoding)
+        codec = definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
         if envelope.v != definition.version:
-            plain = {} if envelope.v > definition.version else coder.decode_untyped(arguments)
-            arguments = coder.encode_untyped(definition.upgrades.apply(plain, envelope.v))
-        return TaskRequest(definition, envelope, coder, coder.decode(arguments))
+            # The arguments of a newer version may not decode here, but that must not dead-letter the job.
+            untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
+            arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
+        return TaskRequest(definition, envelope, codec, codec.decode(arguments))
 
 
-def _twice(one: Task[..., Any], other: Task[..., Any]) -> str:
-    places = one.definition.location, other.definition.location
-    if places[0] == places[1]:
-        modules = f"{one.__module__} and {other.__module__}"
-        return f"it is declared twice at {places[0]}, whose module was imported twice, as {modules}: import it once"
-    return f"it is declared at {places[0]} and at {places[1]}: give one of them another name with `name=`"
+def _describe_duplicate(existing: Task[..., Any], new: Task[..., Any]) -> str:
+    first, second = existing.definition.location, new.definition.location
+    if first == second:
+        modules = f"{existing.__module__} and {new.__module__}"
+        return f"the module at {first} was imported twice, as {modules}. Import it under one name."
+    return f"defined at both {first} and {second}. Rename one of them with `name=`."

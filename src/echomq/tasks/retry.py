@@ -1,33 +1,20 @@
-"""When and whether a failed attempt runs again: pure, so that every case is a row of a table.
-
-Who may say something, the first that does wins: the handler by a signal, the payload or the returned value by being
-unfit, `never_retry`, `decide`, `retry_on`, and at last the back-off. The cap on attempts is not judged here: the server
-counts them, and `Again` on the last attempt is dead all the same.
-
-When a failed job runs again, as a pure function of the attempt and the dice.
-
-What a handler may raise to decide about its own job, instead of failing or returning.
-
-`Context.snooze`, `Context.retry` and `Context.fail` raise them. They are no `Exception`, as `asyncio.CancelledError` is
-none, so that an ``except Exception`` of the handler, or of a library that it calls, does not swallow a decision.
-"""
+"""Retry backoff, and the rules that decide whether a failed job runs again."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, Self
 
 from echomq._utils.clock import RandomSource
-from echomq._utils.validation import check_number
+from echomq._utils.validation import Duration, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
 from echomq.protocol.validation import check_max_attempts
 
 __all__ = [
-    "Again",
     "Backoff",
     "ControlFlow",
     "Fail",
-    "GiveUp",
     "Retry",
+    "RetryDecision",
     "RetryPolicy",
     "RetryStrategy",
     "Snooze",
@@ -35,105 +22,163 @@ __all__ = [
     "find_control_flow",
 ]
 
-
-_EXPONENT_MAX = 64
+_MAX_EXPONENT: Final = 64
+_MAX_GROUP_DEPTH: Final = 10
+_MAX_GROUP_MEMBERS: Final = 1_000
+_MAX_TYPES_LISTED: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backoff:
-    """The wait after a failed attempt: `first_ms` times `factor` for each attempt before, up to `last_ms`.
+    """Exponential backoff between attempts.
 
-    `jitter` is the share of the wait that is drawn by lot, 0.0 (none) to 1.0 (full jitter: anything from 0 to the
-    wait), so that jobs that failed together do not all come back together. Waits grow because a retried job returns to
-    its mint place, ahead of younger jobs: a set of old failing jobs would otherwise stand in the way of fresh ones
-    (weakness W32 of the protocol). Raises `InvalidOptionError` for a value outside its range.
+    A retried job keeps its original position in the queue, so growing delays stop old, failing jobs from starving
+    newer ones.
+
+    Attributes:
+        initial: The delay after the first attempt, in seconds or as a timedelta.
+        maximum: The longest delay, in seconds or as a timedelta.
+        factor: The multiplier applied after each attempt, from 1 to 100.
+        jitter: The fraction of the delay that is random, from 0 to 1. With 0.5, an 8s delay becomes 4s to 8s.
+
+    Raises:
+        InvalidOptionError: A value is out of range.
     """
 
-    first_ms: int = 1_000
-    last_ms: int = 15 * 60_000
+    initial: Duration = 1.0
+    maximum: Duration = 900.0
     factor: float = 2.0
     jitter: float = 0.5
 
     def __post_init__(self) -> None:
-        check_number("first_ms", self.first_ms)
-        check_number("last_ms", self.last_ms, minimum=self.first_ms)
-        if not _is_number(self.factor) or not 1.0 <= self.factor <= 100.0:
-            raise InvalidOptionError("factor", self.factor, "1.0 to 100.0")
-        if not _is_number(self.jitter) or not 0.0 <= self.jitter <= 1.0:
-            raise InvalidOptionError("jitter", self.jitter, "0.0 to 1.0")
+        initial_ms, maximum_ms = to_ms("initial", self.initial), to_ms("maximum", self.maximum)
+        if maximum_ms < initial_ms:
+            raise InvalidOptionError("maximum", self.maximum, f"at least `initial` ({initial_ms / 1000:g}s)")
+        _check_range("factor", self.factor, 1, 100)
+        _check_range("jitter", self.jitter, 0, 1)
+        # Normalize to seconds so that equal durations compare equal.
+        object.__setattr__(self, "initial", initial_ms / 1000)
+        object.__setattr__(self, "maximum", maximum_ms / 1000)
 
     @classmethod
-    def fixed(cls, delay_ms: int, *, jitter: float = 0.0) -> Self:
-        """Return a policy that waits the same time after every attempt."""
-        return cls(first_ms=delay_ms, last_ms=delay_ms, factor=1.0, jitter=jitter)
+    def fixed(cls, delay: Duration, *, jitter: float = 0.0) -> Self:
+        """Return a backoff with the same delay, in seconds or as a timedelta, after every attempt."""
+        return cls(initial=delay, maximum=delay, factor=1.0, jitter=jitter)
 
-    def delay_ms(self, attempt: int, dice: RandomSource) -> int:
-        """Return the wait after this attempt, counted from 1, in ms: 0 to `last_ms`."""
-        grown = self.first_ms * self.factor ** min(max(attempt, 1) - 1, _EXPONENT_MAX)
-        wait = min(grown, float(self.last_ms))
-        return int(wait * (1.0 - self.jitter + self.jitter * dice.fraction()))
-
-
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool)
-
-
-_DEPTH_MAX = 10
+    def delay_ms(self, attempt: int, rng: RandomSource) -> int:
+        """Return the delay in milliseconds after the given attempt, counting from 1."""
+        exponent = min(max(attempt, 1) - 1, _MAX_EXPONENT)
+        delay_ms = min(to_ms("initial", self.initial) * self.factor**exponent, to_ms("maximum", self.maximum))
+        return int(delay_ms * (1.0 - self.jitter + self.jitter * rng.fraction()))
 
 
 class ControlFlow(BaseException):
-    """A decision of the handler about its job: `Snooze`, `Retry` or `Fail`."""
+    """Base class of `Retry`, `Snooze` and `Fail`, which a task raises or a `retry_strategy` returns.
 
-    def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
-        return type(self), self._facts()
-
-    def _facts(self) -> tuple[object, ...]:
-        return ()
-
-
-class Snooze(ControlFlow):
-    """Run the job again after `delay_ms`, without spending the attempt. Raises `InvalidOptionError`."""
-
-    def __init__(self, delay_ms: int) -> None:
-        self.delay_ms = check_number("delay_ms", delay_ms)
-        super().__init__(f"runs again in {delay_ms} ms, the attempt is not spent")
-
-    def _facts(self) -> tuple[object, ...]:
-        return (self.delay_ms,)
+    Like `asyncio.CancelledError`, it derives from `BaseException` so that `except Exception` does not swallow it.
+    """
 
 
 class Retry(ControlFlow):
-    """Take the attempt for failed, and run the job again after `delay_ms`; None: after the task's own back-off.
+    """Fail this attempt and run the job again. The job is dead-lettered if it has no attempts left.
 
-    It is dead all the same when no attempt is left. `reason` is stored as the attempt's error. Raises `InvalidOptionError`.
+    Args:
+        delay: Seconds or a timedelta to wait. None uses the task's backoff.
+        reason: Stored with the attempt's error.
     """
 
-    def __init__(self, delay_ms: int | None = None, reason: str = "the handler asked for another attempt") -> None:
-        self.delay_ms = None if delay_ms is None else check_number("delay_ms", delay_ms)
-        self.reason = _text(reason)
-        super().__init__(reason)
+    def __init__(self, delay: Duration | None = None, reason: str | None = None) -> None:
+        super().__init__(delay, reason)
+        self.delay_ms = None if delay is None else to_ms("delay", delay)
+        self.reason = None if reason is None else _check_reason(reason)
 
-    def _facts(self) -> tuple[object, ...]:
-        return self.delay_ms, self.reason
+    def __str__(self) -> str:
+        return self.reason or "retry requested by the task"
+
+
+class Snooze(ControlFlow):
+    """Run the job again later without counting this attempt toward `max_attempts`.
+
+    Args:
+        delay: Seconds or a timedelta to wait.
+    """
+
+    def __init__(self, delay: Duration) -> None:
+        super().__init__(delay)
+        self.delay_ms = to_ms("delay", delay)
+
+    def __str__(self) -> str:
+        return f"snoozed for {self.delay_ms / 1000:g}s"
 
 
 class Fail(ControlFlow):
-    """Send the job to dead now, whatever attempts are left. `reason` is stored as its error. Raises `InvalidOptionError`."""
+    """Dead-letter the job immediately, even if it has attempts left.
+
+    Args:
+        reason: Stored with the job's error.
+    """
 
     def __init__(self, reason: str) -> None:
-        self.reason = _text(reason)
         super().__init__(reason)
+        self.reason = _check_reason(reason)
 
-    def _facts(self) -> tuple[object, ...]:
-        return (self.reason,)
+
+RetryDecision = Retry | Snooze | Fail
+"""What to do after a failed attempt."""
+
+RetryStrategy = Callable[[BaseException, int], RetryDecision | None]
+"""Maps an exception and the attempt number (from 1) to a decision, or to None to apply the remaining rules."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetryPolicy:
+    """The validated retry options of a task. `TaskDecorator` documents the fields."""
+
+    max_attempts: int | None = None
+    backoff: Backoff | None = None
+    retry_on: tuple[type[BaseException], ...] | None = None
+    never_retry: tuple[type[BaseException], ...] = ()
+    retry_strategy: RetryStrategy | None = None
+
+    def __post_init__(self) -> None:
+        if self.max_attempts is not None:
+            check_max_attempts(self.max_attempts)
+        if self.backoff is not None and not isinstance(self.backoff, Backoff):
+            raise InvalidOptionError("backoff", self.backoff, "a Backoff, a number of seconds or a timedelta")
+        for name, types in (("retry_on", self.retry_on or ()), ("never_retry", self.never_retry)):
+            if not isinstance(types, tuple) or not all(map(_is_exception_type, types)):
+                raise InvalidOptionError(name, types, "an exception type or a tuple of exception types")
+        if self.retry_strategy is not None and not callable(self.retry_strategy):
+            raise InvalidOptionError("retry_strategy", self.retry_strategy, "a function that takes (error, attempt)")
+
+
+def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> RetryDecision:
+    """Decide what happens after an attempt raised `error`. Never raises.
+
+    The first rule that applies wins:
+
+    1. The task raised `Retry`, `Snooze` or `Fail`.
+    2. The payload or the result is invalid: fail.
+    3. `never_retry` matches the error, or any member of an exception group: fail.
+    4. `retry_strategy` returns or raises a decision.
+    5. `retry_on` matches neither the error nor all members of an exception group: fail.
+    6. Retry.
+
+    `max_attempts` is not checked here; the server enforces it.
+
+    Returns:
+        The decision. For a `Retry`, the caller applies the backoff if there is no delay, and appends the reason, if
+        any, to the stored error.
+    """
+    try:
+        return _apply_rules(policy, error, attempt)
+    except BaseException as failure:  # isinstance() and str() can run arbitrary user code.
+        return Retry(reason=f"could not apply the retry policy: {type(failure).__name__}")
 
 
 def find_control_flow(error: BaseException) -> ControlFlow | None:
-    """Return the signal that an error is, or that an exception group holds as its only member; None for any other.
-
-    A task group wraps what one of its tasks raises, so a signal that comes out of one arrives in a group.
-    """
-    for _ in range(_DEPTH_MAX):
+    """Return the control-flow exception in `error`, unwrapping the single-member groups that `TaskGroup` raises."""
+    for _ in range(_MAX_GROUP_DEPTH):
         if isinstance(error, ControlFlow):
             return error
         if not isinstance(error, BaseExceptionGroup) or len(error.exceptions) != 1:
@@ -142,167 +187,83 @@ def find_control_flow(error: BaseException) -> ControlFlow | None:
     return None
 
 
-def _text(reason: str) -> str:
-    if not isinstance(reason, str):
-        raise InvalidOptionError("reason", reason, "a str")
-    return reason
-
-
-@dataclass(frozen=True, slots=True)
-class Again:
-    """Run the job again after `delay_ms`. `spends` says whether the attempt counts against the cap.
-
-    `note` is something to store with the error, or None. Raises `InvalidOptionError` for a delay below 0.
-    """
-
-    delay_ms: int
-    spends: bool = True
-    note: str | None = None
-
-    def __post_init__(self) -> None:
-        check_number("delay_ms", self.delay_ms)
-
-
-@dataclass(frozen=True, slots=True)
-class GiveUp:
-    """Send the job to dead, whatever attempts are left. `reason` is a text, else `InvalidOptionError` is raised."""
-
-    reason: str
-
-    def __post_init__(self) -> None:
-        if not isinstance(self.reason, str):
-            raise InvalidOptionError("reason", self.reason, "a str")
-
-
-RetryStrategy = Callable[[BaseException, int], Again | GiveUp | None]
-"""A function of the error and the attempt, counted from 1; None leaves the decision to the rest of the policy."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RetryPolicy:
-    """What follows from a failure of a task. Raises `InvalidOptionError` for a value that cannot be meant.
-
-    An exception group is what its members are: it is not retried when one of them must not be, and `retry_on` has to
-    name all of them, or the group.
-    """
-
-    # Attempts in all; None: as many as the worker gives to any job.
-    max_attempts: int | None = None
-    # The wait before the next attempt; None: the worker's.
-    backoff: Backoff | None = None
-    # Failures of other types are final. None: none is.
-    retry_on: tuple[type[BaseException], ...] | None = None
-    # Failures of these types are final, whatever the rest says.
-    never_retry: tuple[type[BaseException], ...] = ()
-    retry_strategy: RetryStrategy | None = None
-
-    def __post_init__(self) -> None:
-        if self.max_attempts is not None:
-            check_max_attempts(self.max_attempts)
-        if self.backoff is not None and not isinstance(self.backoff, Backoff):
-            raise InvalidOptionError("backoff", self.backoff, "a Backoff, seconds or a timedelta")
-        for name, types in (("retry_on", self.retry_on or ()), ("never_retry", self.never_retry)):
-            if not isinstance(types, tuple) or not all(_is_exception_type(each) for each in types):
-                raise InvalidOptionError(name, types, "exception types")
-        if self.retry_strategy is not None and not callable(self.retry_strategy):
-            raise InvalidOptionError("decide", self.retry_strategy, "a function of the error and the attempt")
-
-
-_BACKOFF: Final = Backoff()
-_MEMBERS_MAX: Final = 1_000
-_NAMED_MAX: Final = 5
-
-
-def decide_retry(
-    policy: RetryPolicy, error: BaseException, attempt: int, dice: RandomSource, *, backoff: Backoff = _BACKOFF
-) -> Again | GiveUp:
-    """Return what to do about an attempt, counted from 1, that raised `error`.
-
-    `backoff` applies where the policy has none. Raises nothing: a signal that `decide` raises is its answer; a `decide`
-    that fails, or answers with something else, is passed over and named in the note.
-    """
-    wait_ms = (policy.backoff or backoff).delay_ms(attempt, dice)
-    try:
-        return _by_rules(policy, error, attempt, wait_ms)
-    except BaseException as failure:  # an error, or a type in a rule, that raises when it is looked at
-        return Again(wait_ms, note=f"the task's rules could not be applied to it: {type(failure).__name__}")
-
-
-def _by_rules(policy: RetryPolicy, error: BaseException, attempt: int, wait_ms: int) -> Again | GiveUp:
-    signalled = _signalled(error, wait_ms)
-    if signalled is not None:
-        return signalled
+def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> RetryDecision:
+    raised = find_control_flow(error)
+    if isinstance(raised, Retry):  # Drop the reason: it is already the message of the error.
+        return Retry(None if raised.delay_ms is None else raised.delay_ms / 1000)
+    if isinstance(raised, Snooze | Fail):
+        return raised
     if isinstance(error, DecodeError | InvalidResultError):
-        return GiveUp(str(error))
-    final = _rule_for(error, policy.never_retry)
-    if final is not None:
-        return GiveUp(f"not retried: never_retry names {final.__name__}")
-    decided = _decided(policy.retry_strategy, error, attempt, wait_ms)
-    if isinstance(decided, Again | GiveUp):
-        return decided
-    if policy.retry_on is not None and not _is_all_of(error, policy.retry_on):
-        return GiveUp(f"not retried: retry_on names {_names(policy.retry_on)}")
-    return Again(wait_ms, note=decided)
+        return Fail(str(error))
+    excluded = _first_match(error, policy.never_retry)
+    if excluded is not None:
+        return Fail(f"not retried: {excluded.__name__} is in never_retry")
+    decision, warning = _call_strategy(policy.retry_strategy, error, attempt)
+    if decision is not None:
+        return decision
+    if policy.retry_on is not None and not _all_match(error, policy.retry_on):
+        return Fail(f"not retried: retry_on {_describe_types(policy.retry_on)}")
+    return Retry(reason=warning)
 
 
-def _signalled(error: BaseException, wait_ms: int) -> Again | GiveUp | None:
-    match find_control_flow(error):
-        case Snooze(delay_ms=delay_ms):
-            return Again(delay_ms, spends=False)
-        case Retry(delay_ms=delay_ms):
-            return Again(wait_ms if delay_ms is None else delay_ms)
-        case Fail(reason=reason):
-            return GiveUp(reason)
-        case _:
-            return None
-
-
-def _decided(
-    decide: RetryStrategy | None, error: BaseException, attempt: int, wait_ms: int
-) -> Again | GiveUp | str | None:
-    if decide is None:
-        return None
+def _call_strategy(
+    strategy: RetryStrategy | None, error: BaseException, attempt: int
+) -> tuple[RetryDecision | None, str | None]:
+    """Return the strategy's decision, and a warning if the strategy is faulty."""
+    if strategy is None:
+        return None, None
     try:
-        answer: object = decide(error, attempt)
-    except BaseException as failure:  # whatever it is, the attempt needs a decision
-        signalled = _signalled(failure, wait_ms)
-        return signalled or f"the task's `decide` raised {type(failure).__name__}, so its other rules apply"
-    if answer is None or isinstance(answer, Again | GiveUp):
-        return answer
-    return f"the task's `decide` answered with a {type(answer).__name__}, so its other rules apply"
+        result: object = strategy(error, attempt)
+    except BaseException as failure:  # The attempt needs a decision whatever the strategy does.
+        result = find_control_flow(failure)
+        if result is None:
+            return None, f"`retry_strategy` raised {type(failure).__name__} and was ignored"
+    if result is None or isinstance(result, RetryDecision):
+        return result, None
+    return None, f"`retry_strategy` returned {type(result).__name__} and was ignored"
 
 
-def _rule_for(error: BaseException, types: tuple[type[BaseException], ...]) -> type[BaseException] | None:
-    """Return the first of the types that the error, or one in the group, is of."""
+def _first_match(error: BaseException, types: tuple[type[BaseException], ...]) -> type[BaseException] | None:
     if not types:
         return None
-    return next((each for member in _members(error) for each in types if isinstance(member, each)), None)
+    return next((cls for member in _walk_group(error) for cls in types if isinstance(member, cls)), None)
 
 
-def _names(types: tuple[type[BaseException], ...]) -> str:
-    names = [each.__name__ for each in types[:_NAMED_MAX]]
-    more = len(types) - len(names)
-    return f"only {', '.join(names)}{f' and {more} more' if more else ''}" if names else "none"
+def _all_match(error: BaseException, types: tuple[type[BaseException], ...]) -> bool:
+    leaves = (member for member in _walk_group(error) if not isinstance(member, BaseExceptionGroup))
+    return isinstance(error, types) or all(isinstance(leaf, types) for leaf in leaves)
 
 
-def _is_all_of(error: BaseException, types: tuple[type[BaseException], ...]) -> bool:
-    if isinstance(error, types) or not isinstance(error, BaseExceptionGroup):
-        return isinstance(error, types)
-    leaves = (member for member in _members(error) if not isinstance(member, BaseExceptionGroup))
-    return all(isinstance(leaf, types) for leaf in leaves)
-
-
-def _members(error: BaseException) -> Iterator[BaseException]:
-    """Yield the error and, for a group, those in it, however deep; at most so many."""
-    waiting = [error]
-    for _ in range(_MEMBERS_MAX):
-        if not waiting:
+def _walk_group(error: BaseException) -> Iterator[BaseException]:
+    """Yield the error and, for an exception group, its nested members."""
+    stack = [error]
+    for _ in range(_MAX_GROUP_MEMBERS):
+        if not stack:
             return
-        member = waiting.pop()
+        member = stack.pop()
         yield member
         if isinstance(member, BaseExceptionGroup):
-            waiting.extend(member.exceptions)
+            stack.extend(member.exceptions)
+
+
+def _describe_types(types: tuple[type[BaseException], ...]) -> str:
+    if not types:
+        return "is empty"
+    names = ", ".join(cls.__name__ for cls in types[:_MAX_TYPES_LISTED])
+    omitted = len(types) - _MAX_TYPES_LISTED
+    return f"allows only {names} and {omitted} more" if omitted > 0 else f"allows only {names}"
 
 
 def _is_exception_type(value: object) -> bool:
     return isinstance(value, type) and issubclass(value, BaseException)
+
+
+def _check_range(name: str, value: object, minimum: int, maximum: int) -> None:
+    if not isinstance(value, int | float) or isinstance(value, bool) or not minimum <= value <= maximum:
+        raise InvalidOptionError(name, value, f"a number from {minimum} to {maximum}")
+
+
+def _check_reason(reason: str) -> str:
+    if not isinstance(reason, str):
+        raise InvalidOptionError("reason", reason, "a string")
+    return reason

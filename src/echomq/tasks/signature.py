@@ -1,16 +1,11 @@
-"""What a task's function takes: its parameters and their hints, without those that the worker gives.
-
-    async def welcome(user_id: int, subject: str = "", *, ctx: Context) -> str
-
-takes `user_id` and `subject` in its payload; `ctx` is injected.
-"""
+"""Split a task's parameters into those stored in the payload and those injected by the worker."""
 
 import inspect
 import types
 import typing
 from collections.abc import Callable
 from dataclasses import dataclass
-from inspect import Parameter as Declared
+from inspect import Parameter
 from typing import Any, Final
 
 from echomq.tasks.context import Context, Depends
@@ -18,28 +13,29 @@ from echomq.tasks.serialization.hints import UnsupportedHintError, check_hint, r
 
 __all__ = ["InjectedParameter", "PayloadParameter", "TaskSignature", "inspect_signature"]
 
-_GENERATORS: Final = frozenset({"AsyncIterator", "AsyncGenerator", "AsyncIterable"})
+_GENERATOR_TYPES: Final = frozenset({"AsyncIterator", "AsyncGenerator", "AsyncIterable"})
+_VARIADIC_KINDS: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 @dataclass(frozen=True, slots=True)
 class PayloadParameter:
-    """A parameter whose value is in the payload. `hint` is that of the field: of all of ``*rest``, or ``**more``."""
+    """A parameter whose value is stored in the payload. For `*args` and `**kwargs`, `hint` is the container type."""
 
     name: str
     hint: Any
-    kind: Any  # as `inspect` has it, whose type for it is private
+    kind: Any  # inspect.Parameter.kind, whose type is private
     has_default: bool
     default: object = None
 
     @property
     def is_optional(self) -> bool:
-        """Whether a payload may leave it out."""
-        return self.has_default or self.kind in (Declared.VAR_POSITIONAL, Declared.VAR_KEYWORD)
+        """Whether the payload may omit it."""
+        return self.has_default or self.kind in _VARIADIC_KINDS
 
 
 @dataclass(frozen=True, slots=True)
 class InjectedParameter:
-    """A parameter that whoever runs the task gives: an object of the class `wants`, or what a `Depends` provides."""
+    """A parameter supplied by the worker. `dependency` is the `Context` class or a `Depends` marker."""
 
     name: str
     kind: Any
@@ -48,9 +44,11 @@ class InjectedParameter:
 
 @dataclass(frozen=True, slots=True)
 class TaskSignature:
-    """What a function takes. `all` has its parameters in the order in which they stand, `returns` its result's hint.
+    """The signature of a task's function.
 
-    The hint of an asynchronous generator's result is that of what it yields.
+    Attributes:
+        all: Every parameter, in declaration order.
+        returns: The return type, or the yield type of an async generator.
     """
 
     all: tuple[PayloadParameter | InjectedParameter, ...]
@@ -58,71 +56,72 @@ class TaskSignature:
 
     @property
     def parameters(self) -> tuple[PayloadParameter, ...]:
-        """Those whose values are in the payload."""
-        return tuple(each for each in self.all if isinstance(each, PayloadParameter))
+        """The parameters stored in the payload."""
+        return tuple(param for param in self.all if isinstance(param, PayloadParameter))
 
     @property
     def injected(self) -> tuple[InjectedParameter, ...]:
-        """Those that whoever runs the task gives."""
-        return tuple(each for each in self.all if isinstance(each, InjectedParameter))
+        """The parameters supplied by the worker."""
+        return tuple(param for param in self.all if isinstance(param, InjectedParameter))
 
 
-def inspect_signature(function: Callable[..., object], *, injected: tuple[type, ...] = (Context,)) -> TaskSignature:
-    """Return what a function takes. A parameter hinted with a class of `injected` is left out of the payload.
+def inspect_signature(function: Callable[..., object]) -> TaskSignature:
+    """Inspect and validate the signature of a task's function.
 
-    Raises `UnresolvedHintError` for a hint that names what does not exist, perhaps not yet, and `UnsupportedHintError` for one whose
-    values cannot travel.
+    Raises:
+        UnresolvedHintError: An annotation refers to a name that is not defined, or not defined yet.
+        UnsupportedHintError: A type cannot be serialized, or `Context` is not the first parameter.
     """
     hints = resolve_hints(function)
-    found = tuple(
-        _parameter(declared, hints.get(name, Any), injected)
-        for name, declared in inspect.signature(function).parameters.items()
+    parameters = tuple(
+        _classify(param, hints.get(param.name, Any), position)
+        for position, param in enumerate(inspect.signature(function).parameters.values())
     )
     returns = hints.get("return", Any)
     if inspect.isasyncgenfunction(inspect.unwrap(function)):
-        returns = _yielded(returns)
+        returns = _yield_type(returns)
     check_hint("return", returns)
-    return TaskSignature(found, returns)
+    return TaskSignature(parameters, returns)
 
 
-def _parameter(declared: Declared, hint: object, injected: tuple[type, ...]) -> PayloadParameter | InjectedParameter:
-    wants = _wanted(hint, injected)
-    if wants is None:
-        has_default = declared.default is not Declared.empty
-        field = _field_hint(declared, hint)
-        check_hint(declared.name, field)
-        return PayloadParameter(
-            declared.name, field, declared.kind, has_default, declared.default if has_default else None
-        )
-    if declared.kind in (Declared.VAR_POSITIONAL, Declared.VAR_KEYWORD):
-        raise UnsupportedHintError(declared.name, "stands for many values, so it cannot be given by the worker")
-    return InjectedParameter(declared.name, declared.kind, wants)
+def _classify(param: Parameter, hint: object, position: int) -> PayloadParameter | InjectedParameter:
+    dependency = _find_dependency(hint)
+    if dependency is None:
+        has_default = param.default is not Parameter.empty
+        field_hint = _field_hint(param, hint)
+        check_hint(param.name, field_hint)
+        return PayloadParameter(param.name, field_hint, param.kind, has_default, param.default if has_default else None)
+    if param.kind in _VARIADIC_KINDS:
+        raise UnsupportedHintError(param.name, "is variadic and cannot be injected")
+    # Type checkers can only remove a leading positional parameter from the signature of enqueue().
+    if not isinstance(dependency, Depends) and (position > 0 or param.kind is Parameter.KEYWORD_ONLY):
+        raise UnsupportedHintError(param.name, "is a Context and must be the first positional parameter")
+    return InjectedParameter(param.name, param.kind, dependency)
 
 
-def _wanted(hint: object, injected: tuple[type, ...]) -> type | Depends | None:
-    """Return what a hint asks the worker for: ``Context``, ``Context | None`` or ``Annotated[T, Depends(...)]``."""
+def _find_dependency(hint: object) -> type | Depends | None:
+    """Recognize `Context`, `Context | None` and `Annotated[T, Depends(...)]`."""
     arguments = typing.get_args(hint)
     if typing.get_origin(hint) is typing.Annotated:
-        markers = [each for each in arguments[1:] if isinstance(each, Depends)]
-        return markers[0] if markers else _wanted(arguments[0], injected)
+        markers = [marker for marker in arguments[1:] if isinstance(marker, Depends)]
+        return markers[0] if markers else _find_dependency(arguments[0])
     if typing.get_origin(hint) in (typing.Union, types.UnionType):
-        others = [each for each in arguments if each is not types.NoneType]
-        return _wanted(others[0], injected) if len(others) == 1 else None
-    return hint if isinstance(hint, type) and issubclass(hint, injected) else None
+        members = [member for member in arguments if member is not types.NoneType]
+        return _find_dependency(members[0]) if len(members) == 1 else None
+    return hint if isinstance(hint, type) and issubclass(hint, Context) else None
 
 
-def _field_hint(declared: Declared, hint: object) -> object:
-    """Return the hint of the field that holds a parameter's value."""
+def _field_hint(param: Parameter, hint: object) -> object:
+    """Return the type of the payload field that stores a parameter."""
     unpacked = typing.get_args(hint)[0] if typing.get_origin(hint) is typing.Unpack else None
-    if declared.kind is Declared.VAR_POSITIONAL:
-        return list[hint] if unpacked is None else unpacked  # type: ignore[valid-type]  # made at run time
-    if declared.kind is Declared.VAR_KEYWORD:
-        return dict[str, hint] if unpacked is None else unpacked  # type: ignore[valid-type]  # made at run time
+    if param.kind is Parameter.VAR_POSITIONAL:
+        return list[hint] if unpacked is None else unpacked  # type: ignore[valid-type]  # built at runtime
+    if param.kind is Parameter.VAR_KEYWORD:
+        return dict[str, hint] if unpacked is None else unpacked  # type: ignore[valid-type]  # built at runtime
     return hint
 
 
-def _yielded(hint: object) -> object:
-    """Return what an asynchronous generator yields."""
+def _yield_type(hint: object) -> object:
     origin = typing.get_origin(hint)
     arguments = typing.get_args(hint)
-    return arguments[0] if origin is not None and origin.__name__ in _GENERATORS and arguments else Any
+    return arguments[0] if origin is not None and origin.__name__ in _GENERATOR_TYPES and arguments else Any

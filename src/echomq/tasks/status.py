@@ -1,98 +1,50 @@
-"""Where a job stands, and the sentence that says so to a person.
-
-What a task has told of its progress, taken apart: an event and a status say the same of it.
-
-What happens to a job, as whoever follows it is told.
-"""
+"""Job status snapshots, progress reports and the events of `JobHandle.events`."""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from enum import StrEnum
-from typing import NamedTuple, assert_never
+from typing import Final, NamedTuple, assert_never
 
 import msgspec
 
+from echomq._utils.text import pluralize
 from echomq.errors import parse_dead_reason
 from echomq.protocol.ids import JobId
+from echomq.protocol.states import JobState
 
-__all__ = [
-    "JobChanged",
-    "JobEvent",
-    "JobLogged",
-    "JobProgressed",
-    "JobStage",
-    "JobStatus",
-    "Progress",
-    "parse_progress",
-]
+__all__ = ["JobChanged", "JobEvent", "JobLogged", "JobProgressed", "JobStatus", "Progress", "parse_progress"]
 
-
-class Progress(NamedTuple):
-    """How far a job is, from 0 to 1, and what was told in words; None for what was not told.
-
-    `value` is what a generator has yielded, as plain JSON values, where it was neither a share nor words.
-    """
-
-    fraction: float | None = None
-    message: str | None = None
-    value: object = None
-
-
-_NOTHING = Progress()
-
-
-def parse_progress(told: str | bytes | None) -> Progress:
-    """Return what a `Context` or a generator has told; nothing for what another program has written there."""
-    if told is None:
-        return _NOTHING
-    try:
-        fields: object = msgspec.json.decode(told)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return _NOTHING
-    if not isinstance(fields, dict):
-        return _NOTHING
-    fraction, message = fields.get("fraction"), fields.get("message")
-    return Progress(
-        fraction if isinstance(fraction, int | float) else None,
-        message if isinstance(message, str) else None,
-        fields.get("value"),
-    )
-
-
-class JobStage(StrEnum):
-    """How far a job has come."""
-
-    SCHEDULED = "scheduled"  # its time has not come: a delay, or the wait before the next attempt
-    PENDING = "waiting"  # ready to run
-    ACTIVE = "running"  # a worker has it
-    AWAITING_CHILDREN = "awaiting_children"  # jobs that it depends on have not ended
-    COMPLETED = "done"  # it was completed, and its result is kept
-    DEAD = "dead"  # it has failed for good, and waits for somebody to look at it
-    ABSENT = "gone"  # there is no job of this id: done without a kept result, removed, or never there
-    UNKNOWN = "unknown"  # it is in no place where a job should be: `echomq queue repair`
-
-    @property
-    def is_terminal(self) -> bool:
-        """Whether nothing more comes of it by itself."""
-        return self in (JobStage.COMPLETED, JobStage.DEAD, JobStage.ABSENT)
+_MAX_ERROR_LENGTH: Final = 200
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobStatus:
-    """A job at one instant. What does not apply to its stage, or could not be told, is None. `str` is a sentence.
+    """A snapshot of a job. `str(status)` describes it in one line.
 
-    `attempts` counts those begun; `due_at_ms` is when a scheduled job is due, `since_ms` when the running attempt
-    began, in Unix ms of the server; `overdue_ms` is for how long it has been due. `ahead` is how many jobs are served
-    before a waiting one in its lane, or among those in none; where `ahead_is_lower_bound` they are that many and more.
-    `pauses` names what is paused and holds it up. `progress` is what the task has told last, `error` that of the last
-    failed attempt. `unknown` is how often in a row, up to now, it was taken by workers that do not know its task.
+    Fields are None if they are unknown or do not apply to the state. Timestamps are Unix milliseconds on the server
+    clock.
 
-    Of a job that could run and does not, `running` is how many jobs of its queue run, `workers` how many workers of
-    tasks listen to the queue, and `server` where that is, for a person.
+    Attributes:
+        job_id: The id of the job.
+        state: Where the job is in its life cycle.
+        queue: The job's queue.
+        attempts: The number of attempts started.
+        lane: The job's lane.
+        due_at_ms: When a scheduled job is due.
+        overdue_ms: How long a scheduled job has been due without a worker promoting it.
+        started_at_ms: When the current attempt started.
+        ahead: The number of jobs ahead of a pending job in its lane, or among the jobs without a lane.
+        ahead_is_lower_bound: True if counting stopped at `ahead`.
+        pauses: Descriptions of the paused queue or lane that blocks the job.
+        active_jobs: The number of jobs running in the queue. Set only if this job is ready but not running.
+        workers: The number of workers subscribed to the queue. Set under the same condition.
+        server: The server address, for display.
+        progress: The last progress report, undecoded. See `fraction` and `message`.
+        error: The error of the last failed attempt.
+        unknown_task_count: How many times in a row a worker deferred the job because its task was not registered.
     """
 
     job_id: JobId
-    state: JobStage
+    state: JobState
     queue: str | None = None
     attempts: int = 0
     lane: str | None = None
@@ -111,116 +63,50 @@ class JobStatus:
 
     @property
     def fraction(self) -> float | None:
-        """How far the job is, from 0 to 1, as its task has told last."""
+        """The last reported progress, from 0 to 1."""
         return parse_progress(self.progress).fraction
 
     @property
     def message(self) -> str | None:
-        """What its task has told last in words."""
+        """The last reported progress message."""
         return parse_progress(self.progress).message
 
     @property
     def has_no_workers(self) -> bool:
-        """Whether no worker serves its queue, as far as can be told: none listens, and no job of it runs."""
+        """Whether the queue has neither subscribed workers nor running jobs."""
         return self.active_jobs == 0 and self.workers == 0
 
     def __str__(self) -> str:
         match self.state:
-            case JobStage.SCHEDULED:
-                return _with_error(_scheduled(self), self)
-            case JobStage.PENDING:
-                return _with_error(_waiting(self), self)
-            case JobStage.ACTIVE:
-                since = "" if self.started_at_ms is None else f" since {_instant(self.started_at_ms)}"
-                return f"attempt {self.attempts} of it runs{since}"
-            case JobStage.AWAITING_CHILDREN:
-                return "it waits for jobs that it depends on"
-            case JobStage.COMPLETED:
-                return f"it was done by attempt {self.attempts}"
-            case JobStage.DEAD:
-                return _dead(self)
-            case JobStage.ABSENT:
-                return "there is no job of this id: it was done and its result is not kept, or it was removed"
-            case JobStage.UNKNOWN:
-                return "it is in no place where a job should be: `echomq queue repair` looks for such jobs"
+            case JobState.SCHEDULED:
+                return _join(_describe_due_time(self), _describe_last_attempt(self), _describe_workers(self))
+            case JobState.PENDING:
+                pauses = (f"{paused} is paused" for paused in self.pauses)
+                return _join(_describe_position(self), *pauses, _describe_last_attempt(self), _describe_workers(self))
+            case JobState.ACTIVE:
+                since = "" if self.started_at_ms is None else f" since {_format_time(self.started_at_ms)}"
+                return f"running attempt {self.attempts}{since}"
+            case JobState.AWAITING_CHILDREN:
+                return "waiting for its child jobs"
+            case JobState.COMPLETED:
+                return f"completed on attempt {self.attempts}"
+            case JobState.DEAD:
+                if reason := parse_dead_reason(self.error or ""):
+                    return f"{reason.kind} ({_first_line(reason.detail)})"
+                return f"dead after {pluralize(self.attempts, 'attempt')} ({_first_line(self.error or '')})"
+            case JobState.ABSENT:
+                return "not found: the job was removed, or it completed and no result is stored"
+            case JobState.UNKNOWN:
+                return "orphaned: the job exists but is not queued; recover it with `app.jobs(queue).repair()`"
             case _:
                 assert_never(self.state)
 
 
-def _scheduled(status: JobStatus) -> str:
-    if status.overdue_ms is None:
-        return f"it is scheduled for {_instant(status.due_at_ms)}"
-    return f"it was due at {_instant(status.due_at_ms)}, {status.overdue_ms // 1000} s ago{_served(status)}"
-
-
-def _waiting(status: JobStatus) -> str:
-    where = "in no lane" if status.lane is None else f"in the lane {status.lane}"
-    return f"it waits {where}{''.join(f', and {each} is paused' for each in status.pauses)}{_ahead(status)}"
-
-
-def _ahead(status: JobStatus) -> str:
-    """Say what is served before a waiting job, and who serves its queue."""
-    match status.ahead:
-        case None:
-            return _served(status)
-        case 0:
-            return f", with no job ahead of it{_served(status)}"
-        case ahead:
-            more = " or more" if status.ahead_is_lower_bound else ""
-            return f", with {ahead}{more} job{'' if ahead == 1 else 's'} ahead of it{_served(status)}"
-
-
-def _served(status: JobStatus) -> str:
-    """Say that nobody serves the queue of a job that could run, or that it looks so; nothing else."""
-    if status.active_jobs != 0:
-        return ""
-    where = "" if status.server is None else f" on {status.server}"
-    if status.workers is None:
-        return f", and no job of the queue {status.queue} runs now{where}: does a worker serve it?"
-    if status.workers:
-        return ""
-    start = f"`echomq worker module:app --queues {status.queue}`"
-    return f", and no worker serves the queue {status.queue} now{where}: start one, as {start}"
-
-
-def _dead(status: JobStatus) -> str:
-    death = parse_dead_reason(status.error or "")
-    if death is not None:
-        return f"it {death.summary} ({_cut(death.detail)})"
-    attempts = f"{status.attempts} attempt{'' if status.attempts == 1 else 's'}"
-    return f"it is dead after {attempts} ({_cut(status.error or 'without an error')})"
-
-
-def _with_error(sentence: str, status: JobStatus) -> str:
-    """Add why a job that has been taken before has not ended."""
-    if status.unknown_task_count:
-        times = f"{status.unknown_task_count} time{'' if status.unknown_task_count == 1 else 's'}"
-        return f"{sentence}, and workers that took it do not know its task ({times})"
-    if not status.attempts or status.error is None:
-        return sentence
-    return f"{sentence}, after attempt {status.attempts} failed ({_cut(status.error)})"
-
-
-def _instant(ms: int | None) -> str:
-    if ms is None:
-        return "later"
-    try:
-        return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    except (ValueError, OverflowError, OSError):  # centuries away
-        return f"{ms} ms since 1970"
-
-
-def _cut(text: str) -> str:
-    line = text.strip().splitlines()[0] if text.strip() else "without an error"
-    return line if len(line) <= 200 else f"{line[:199]}…"
-
-
 @dataclass(frozen=True, slots=True)
 class JobChanged:
-    """The job stands where `status` says: the first event, each change of its stage or its attempt, and the last.
+    """The job's state or attempt number changed.
 
-    It is looked at twice a second, and at each other event; what passed by in between is left out: a job that ran for a
-    moment may be told as waiting, and then as done.
+    State is polled twice per second and after other events, so a short job can go straight from pending to completed.
     """
 
     status: JobStatus
@@ -228,31 +114,106 @@ class JobChanged:
 
 @dataclass(frozen=True, slots=True)
 class JobProgressed:
-    """The task has told its progress, as text: what a `Context` and a generator write is a JSON object."""
+    """The task reported progress. `progress` is the undecoded report, normally a JSON object."""
 
     progress: str
 
     @property
     def fraction(self) -> float | None:
-        """How far the job is, from 0 to 1, where that was told."""
+        """The reported progress, from 0 to 1."""
         return parse_progress(self.progress).fraction
 
     @property
     def message(self) -> str | None:
-        """What was told in words."""
+        """The reported message."""
         return parse_progress(self.progress).message
 
     @property
     def value(self) -> object:
-        """What a generator has yielded, as plain JSON values, where it was neither a share nor words."""
+        """The JSON value that a generator task yielded, if it was neither a fraction nor a message."""
         return parse_progress(self.progress).value
 
 
 @dataclass(frozen=True, slots=True)
 class JobLogged:
-    """A line was written to the job's log. None for one too long to be told: `AsyncJobs.logs` has it."""
+    """The task wrote a log line. `line` is None if it was too long to publish; read it with `app.jobs(queue).logs`."""
 
     line: str | None
 
 
 JobEvent = JobChanged | JobProgressed | JobLogged
+"""An item yielded by `JobHandle.events`."""
+
+
+class Progress(NamedTuple):
+    """A decoded progress report. `JobProgressed` documents the fields."""
+
+    fraction: float | None = None
+    message: str | None = None
+    value: object = None
+
+
+def parse_progress(report: str | bytes | None) -> Progress:
+    """Decode a progress report. Other clients can store anything there, so unrecognized content is ignored."""
+    try:
+        fields: object = None if report is None else msgspec.json.decode(report)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return Progress()
+    if not isinstance(fields, dict):
+        return Progress()
+    fraction, message = fields.get("fraction"), fields.get("message")
+    return Progress(
+        fraction if isinstance(fraction, int | float) else None,
+        message if isinstance(message, str) else None,
+        fields.get("value"),
+    )
+
+
+def _join(*clauses: str | None) -> str:
+    return "; ".join(filter(None, clauses))
+
+
+def _describe_due_time(status: JobStatus) -> str:
+    overdue = "" if status.overdue_ms is None else f", overdue by {status.overdue_ms // 1000}s"
+    return f"scheduled for {_format_time(status.due_at_ms)}{overdue}"
+
+
+def _describe_position(status: JobStatus) -> str:
+    pending = "pending" if status.lane is None else f"pending in lane {status.lane}"
+    if status.ahead is None:
+        return pending
+    bound = "at least " if status.ahead_is_lower_bound else ""
+    return f"{pending} with {bound}{pluralize(status.ahead, 'job')} ahead"
+
+
+def _describe_workers(status: JobStatus) -> str | None:
+    """Warn if the job is ready but its queue appears to have no workers."""
+    is_ready = status.state is JobState.PENDING or status.overdue_ms is not None
+    if not is_ready or status.active_jobs != 0 or status.workers:
+        return None
+    queue = f"queue {status.queue}" if status.server is None else f"queue {status.queue} on {status.server}"
+    if status.workers is None:
+        return f"no jobs are active in {queue} (is a worker running?)"
+    return f"no worker is consuming {queue} (start one with `echomq worker module:app --queues {status.queue}`)"
+
+
+def _describe_last_attempt(status: JobStatus) -> str | None:
+    if status.unknown_task_count:
+        return f"deferred {pluralize(status.unknown_task_count, 'time')} because the worker has not registered its task"
+    if status.attempts and status.error is not None:
+        return f"attempt {status.attempts} failed ({_first_line(status.error)})"
+    return None
+
+
+def _format_time(unix_ms: int | None) -> str:
+    if unix_ms is None:
+        return "later"
+    try:
+        return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    except (ValueError, OverflowError, OSError):  # outside the range of datetime
+        return f"{unix_ms} ms since 1970"
+
+
+def _first_line(error: str) -> str:
+    line = error.strip().splitlines()[0] if error.strip() else "no error recorded"
+    return line if len(line) <= _MAX_ERROR_LENGTH else f"{line[: _MAX_ERROR_LENGTH - 1]}…"

@@ -1,249 +1,224 @@
-"""A task as a program holds it: the function that was decorated, and the ways to enqueue it.
-
-`Task[P, R]` takes the parameters `P` and returns `R`; for annotations, ``Task[..., str]`` is any task that returns a
-text. The decorator returns a `TaskFunction`, which can be called besides, or a `PositionalTask`, which is one for a
-program that runs and shows a type checker the parameters in front of a `Context`.
-"""
+"""The object returned by `@app.task`."""
 
 import functools
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack, cast
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.protocol.ids import JobId
-from echomq.tasks._overloads import Enqueue, EnqueueByPosition, EnqueueMany, EnqueueManyByPosition
-from echomq.tasks.context import Context
 from echomq.tasks.definition import TaskDefinition, Upgrade
 from echomq.tasks.handle import JobHandle
 from echomq.tasks.message import (
-    OPTION_NAMES,
     EnqueueOptions,
     Message,
     ResolvedOptions,
     TaskBackend,
     resolve_options,
-    unknown_name,
+    unexpected_keyword_error,
 )
 from echomq.tasks.serialization.arguments import ArgumentCodec
 
-__all__ = ["PositionalTask", "Task", "TaskFunction"]
+__all__ = ["Task", "TaskFunction"]
 
 P = ParamSpec("P")
-Q = ParamSpec("Q")
 R = TypeVar("R")
-C = TypeVar("C")
-U = TypeVar("U", bound=Upgrade)
-Ts = TypeVarTuple("Ts")
+CallP = ParamSpec("CallP")
+CallR = TypeVar("CallR")
+UpgradeT = TypeVar("UpgradeT", bound=Upgrade)
 
 
 class Task(Generic[P, R]):
-    """A task. Everything that enqueues checks the arguments first and raises `InvalidArgumentsError` with nothing sent."""
+    """A function that can be enqueued to run on a worker.
 
-    def __init__(self, definition: TaskDefinition, sender: TaskBackend, sends: ResolvedOptions | None = None) -> None:
+    Create tasks with `@app.task`. The type parameters are the arguments of `enqueue` and the job's result, so
+    `Task[..., str]` is any task that returns a string.
+
+    Attributes:
+        definition: The function and its validated task options.
+        overrides: The enqueue options that were set with `options()`.
+        resolved_options: The task's defaults with `overrides` applied.
+    """
+
+    def __init__(self, definition: TaskDefinition, backend: TaskBackend) -> None:
         functools.update_wrapper(cast("Callable[..., object]", self), definition.function)
-        self._definition = definition
-        self._sender = sender
-        self._sends = sends or ResolvedOptions(
+        self.definition = definition
+        self.overrides: Mapping[str, object] = {}
+        self.resolved_options = ResolvedOptions(
             lane=definition.lane,
             max_attempts=definition.policy.max_attempts,
             expires_in_ms=definition.expires_in_ms,
         )
-        self._coder: ArgumentCodec | None = None
-        self._message: Enqueue[P, Message[R]] = Enqueue(self._made)
-        self._enqueue: Enqueue[P, Coroutine[Any, Any, JobHandle[R]]] = Enqueue(self._send)
-        self._enqueue_sync: Enqueue[P, JobHandle[R]] = Enqueue(self._send_sync)
-        self._enqueue_many: EnqueueMany[P, R, Coroutine[Any, Any, list[JobHandle[R]]]] = EnqueueMany(self._send_many)
-        self._enqueue_many_sync: EnqueueMany[P, R, list[JobHandle[R]]] = EnqueueMany(self._send_many_sync)
+        self._backend = backend
+        self._codec: ArgumentCodec | None = None
 
     def __repr__(self) -> str:
-        return f"Task({self.name!r}, queue={self._definition.queue!r})"
+        return f"Task({self.name!r}, queue={self.definition.queue!r})"
 
     @property
     def name(self) -> str:
-        """The task's name in payloads."""
-        return self._definition.name
+        """The name that identifies the task in job payloads."""
+        return self.definition.name
 
-    @property
-    def definition(self) -> TaskDefinition:
-        """All that was declared."""
-        return self._definition
+    async def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
+        """Enqueue a job that calls the function with these arguments.
 
-    @property
-    def enqueue(self) -> Enqueue[P, Coroutine[Any, Any, JobHandle[R]]]:
-        """Enqueue a job with these arguments, and with `EnqueueOptions` where the task has no parameter of that name.
+        To set a lane, a delay or other job options, use `task.options(...).enqueue(...)`.
 
-        Raises `InvalidArgumentsError`, and what `AsyncJobs.enqueue` raises. Repeating it makes another job, unless `job` names
-        one.
+        Returns:
+            A handle to wait for, inspect or cancel the job.
+
+        Raises:
+            InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
+            ConnectionFailedError: The server is unreachable. The job was not enqueued.
+            OutcomeUnknownError: The job may have been enqueued. Retrying can duplicate it unless `job_id` is set.
         """
-        return self._enqueue
+        return await self._backend.send(self._build_message(args, kwargs))
 
-    @property
-    def enqueue_sync(self) -> Enqueue[P, JobHandle[R]]:
-        """As `enqueue`, for plain code: it blocks the thread, and needs no event loop."""
-        return self._enqueue_sync
+    def enqueue_sync(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
+        """Synchronous version of `enqueue`. Does not need an event loop."""
+        return self._backend.send_sync(self._build_message(args, kwargs))
 
-    @property
-    def message(self) -> Enqueue[P, Message[R]]:
-        """Return the job that `enqueue` would send, checked and encoded, for `enqueue_many`. Sends nothing."""
-        return self._message
+    async def enqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
+        """Enqueue many jobs in batches. All items are validated before any is sent.
 
-    @property
-    def enqueue_many(self) -> EnqueueMany[P, R, Coroutine[Any, Any, list[JobHandle[R]]]]:
-        """Enqueue a job for each item, a few hundred in a round trip, and answer for each, in order.
+        Args:
+            items: One item per job: a tuple of positional arguments, or the result of `message()`. Tuples use this
+                task's options; messages keep their own.
 
-        An item is a tuple of arguments, which goes with these options, or what `message` returned, which has its own.
-        All are checked before the first is sent: `InvalidArgumentsError` says which was wrong. Raises what `enqueue` raises
-        when no job was enqueued, and `PartialEnqueueError` when some were or may have been: its `answers` are the handles so
-        far, and to enqueue its `rest` is safe.
+        Returns:
+            One handle per item, in order.
+
+        Raises:
+            InvalidArgumentsError: An item is invalid. The error's `index` identifies it.
+            PartialEnqueueError: Some jobs were, or may have been, enqueued. Retry with the error's `remaining` items.
+            ConnectionFailedError: The server is unreachable. No job was enqueued.
         """
-        return self._enqueue_many
+        batch = self._check_batch(items)
+        arguments = self._encode_uniform(batch)
+        if arguments is not None:
+            return await self._backend.enqueue_uniform(self.definition, arguments, self.resolved_options)
+        return await self._backend.send_many([self._to_message(index, item) for index, item in enumerate(batch)])
 
-    @property
-    def enqueue_many_sync(self) -> EnqueueMany[P, R, list[JobHandle[R]]]:
-        """As `enqueue_many`, for plain code."""
-        return self._enqueue_many_sync
+    def enqueue_many_sync(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
+        """Synchronous version of `enqueue_many`."""
+        batch = self._check_batch(items)
+        arguments = self._encode_uniform(batch)
+        if arguments is not None:
+            return self._backend.enqueue_uniform_sync(self.definition, arguments, self.resolved_options)
+        return self._backend.send_many_sync([self._to_message(index, item) for index, item in enumerate(batch)])
 
-    def handle(self, job: JobId | str) -> JobHandle[R]:
-        """Return the handle of a job of this task that was enqueued before, here or elsewhere. Sends nothing.
+    def message(self, /, *args: P.args, **kwargs: P.kwargs) -> Message[R]:
+        """Validate and serialize a call without sending it, for use with `enqueue_many` or `app.schedule`.
 
-        Keep an id (``str(handle.job)``) to come back to its job. Raises `InvalidIdError`.
+        Raises:
+            InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
         """
-        return self._sender.handle(self._definition, JobId.parse(job))
+        return self._build_message(args, kwargs)
 
     def options(self, **options: Unpack[EnqueueOptions]) -> Self:
-        """Return the same task with these options for all that it enqueues. Raises what a wrong option raises."""
-        return type(self)(self._definition, self._sender, resolve_options(self._sends, options))
+        """Return a copy of the task that enqueues jobs with these options.
 
-    def upgrade(self, *, from_version: int) -> Callable[[U], U]:
-        """Have the decorated function make arguments of version `from_version`, a dict, into those of the next version.
+        For example, `await send_email.options(lane="acme", delay=60).enqueue(42)`. Calls can be chained. Durations
+        are seconds or a timedelta.
 
-        Payloads that are older still go through one upgrade after the other. Raises `InvalidOptionError` and `InvalidTaskError`.
+        Keyword Args:
+            lane: The lane to wait in, or None for no lane.
+            delay: How long to wait before the job can run.
+            at: When the job can run, as a timezone-aware datetime. Cannot be combined with `delay`.
+            job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.
+            max_attempts: Total number of attempts, including the first.
+            timeout: Time limit for each attempt.
+            expires_in: Dead-letter the job if it has not started this long after it was due. None disables expiry.
+            headers: String metadata, available to the task and to middleware as `ctx.headers`.
+
+        Raises:
+            ValidationError: An option is unknown or has an invalid value.
+        """
+        # This often runs once per job, and copy.copy() is several times slower.
+        task = object.__new__(type(self))
+        task.__dict__ = self.__dict__.copy()
+        task.resolved_options = resolve_options(self.resolved_options, options)
+        task.overrides = {**self.overrides, **options}
+        return task
+
+    def handle(self, job_id: JobId | str) -> JobHandle[R]:
+        """Return a handle for an existing job of this task. Does not contact the server.
+
+        Args:
+            job_id: The id of the job, for example a stored `str(handle.job_id)`.
+
+        Raises:
+            InvalidIdError: The value is not a job id.
+        """
+        return self._backend.handle(self.definition, JobId.parse(job_id))
+
+    def upgrade(self, *, from_version: int) -> Callable[[UpgradeT], UpgradeT]:
+        """Return a decorator that registers a migration for the arguments of older jobs.
+
+        The decorated function receives the arguments of `from_version` as a dict and returns those of the next version.
+
+        Raises:
+            InvalidOptionError: `from_version` is not older than the task's `version`.
+            InvalidTaskError: An upgrade from this version is already registered.
         """
 
-        def add(function: U) -> U:
-            self._definition.upgrades.add(from_version, function)
+        def register(function: UpgradeT) -> UpgradeT:
+            self.definition.upgrades.add(from_version, function)
             return function
 
-        return add
+        return register
 
-    def _made(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Message[R]:
-        how = self._sends
-        coder = self._coder or self._new_coder()
-        if kwargs:
-            foreign = coder.foreign(kwargs)
-            if not foreign <= OPTION_NAMES:
-                raise unknown_name(self._definition, min(foreign - OPTION_NAMES), coder.names)
-            options = {name: kwargs.pop(name) for name in foreign}
-            how = resolve_options(how, options) if options else how
-        return Message(self._definition, coder.encode(args, kwargs), how)
+    def _load_codec(self) -> ArgumentCodec:
+        # Loaded on first use because annotations may contain forward references.
+        self._codec = self.definition.schema.arguments(self.definition.encoding)
+        return self._codec
 
-    def _new_coder(self) -> ArgumentCodec:
-        """Return what encodes arguments, as soon as the hints can be read."""
-        self._coder = self._definition.schema.arguments(self._definition.encoding)
-        return self._coder
+    def _build_message(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Message[R]:
+        codec = self._codec or self._load_codec()
+        if kwargs and (unknown := codec.unknown_names(kwargs)):
+            raise unexpected_keyword_error(self.name, min(unknown), codec.names)
+        return Message(self.definition, codec.encode(args, kwargs), self.resolved_options)
 
-    async def _send(self, args: tuple[object, ...], kwargs: dict[str, object]) -> JobHandle[R]:
-        return await self._sender.send(self._made(args, kwargs))
-
-    # Python's warning of a coroutine that was never awaited names it so, and a reader knows the public call.
-    _send.__qualname__ = "Task.enqueue"
-
-    def _send_sync(self, args: tuple[object, ...], kwargs: dict[str, object]) -> JobHandle[R]:
-        return self._sender.send_sync(self._made(args, kwargs))
-
-    async def _send_many(self, items: Iterable[object], options: Mapping[str, object]) -> list[JobHandle[R]]:
-        how, given = self._how_many(options), list(self._each(items))
-        alike = self._encoded(given) if how.is_simple else None
-        if alike is not None:
-            return await self._sender.enqueue_uniform(self._definition, alike, how)
-        return await self._sender.send_many([self._item(at, item, how) for at, item in enumerate(given)])
-
-    _send_many.__qualname__ = "Task.enqueue_many"
-
-    def _send_many_sync(self, items: Iterable[object], options: Mapping[str, object]) -> list[JobHandle[R]]:
-        how, given = self._how_many(options), list(self._each(items))
-        alike = self._encoded(given) if how.is_simple else None
-        if alike is not None:
-            return self._sender.enqueue_uniform_sync(self._definition, alike, how)
-        return self._sender.send_many_sync([self._item(at, item, how) for at, item in enumerate(given)])
-
-    def _how_many(self, options: Mapping[str, object]) -> ResolvedOptions:
-        how = resolve_options(self._sends, options) if options else self._sends
-        if how.job_id is not None:  # all but the first would be taken for its duplicates
-            raise InvalidOptionError("job", how.job_id, "an id for one job: give each item its own, in a `message`")
-        return how
-
-    def _each(self, items: Iterable[object]) -> Iterator[object]:
+    def _check_batch(self, items: Iterable[object]) -> list[object]:
+        job_id = self.resolved_options.job_id
+        if job_id is not None:  # Every job after the first would be dropped as a duplicate.
+            hint = "Give each item its own id with `task.options(job_id=...).message(...)`."
+            raise InvalidOptionError("job_id", job_id, "unset for `enqueue_many`", hint=hint)
         try:
-            return iter(items)
+            iterator = iter(items)
         except TypeError:
-            reason = f"`enqueue_many` takes a list with a tuple for each job, not a {type(items).__name__}"
+            reason = f"`enqueue_many` expects an iterable of tuples or messages, got {type(items).__name__}"
             raise InvalidArgumentsError(self.name, reason) from None
+        return list(iterator)
 
-    def _encoded(self, items: list[object]) -> list[bytes] | None:
-        """Return the arguments of items that are tuples and fit, or None: then each is looked at by itself."""
-        if {*map(type, items)} != {tuple}:
+    def _encode_uniform(self, items: list[object]) -> list[bytes] | None:
+        """Encode a batch of valid tuples with simple options, or return None if this fast path does not apply."""
+        if not self.resolved_options.is_simple or {*map(type, items)} != {tuple}:
             return None
-        return (self._coder or self._new_coder()).encode_batch(cast("list[tuple[Any, ...]]", items))
+        return (self._codec or self._load_codec()).encode_batch(cast("list[tuple[Any, ...]]", items))
 
-    def _item(self, index: int, item: object, how: ResolvedOptions) -> Message[R]:
+    def _to_message(self, index: int, item: object) -> Message[R]:
         if isinstance(item, Message):
-            if item.definition is not self._definition:
-                raise InvalidArgumentsError(
-                    self.name, f"it is a message of the task {item.definition.name}", index=index
-                )
+            if item.definition is not self.definition:
+                reason = f"the message belongs to task {item.definition.name}"
+                raise InvalidArgumentsError(self.name, reason, index=index)
             return item
         if not isinstance(item, tuple):
-            reason = f"an item is a tuple of arguments or a message, not a {type(item).__name__}"
+            reason = f"expected a tuple of arguments or a message, got {type(item).__name__}"
             raise InvalidArgumentsError(self.name, reason, index=index)
         try:
-            return Message(self._definition, (self._coder or self._new_coder()).encode(item, {}), how)
+            return self._build_message(item, {})
         except InvalidArgumentsError as error:
             raise InvalidArgumentsError(self.name, error.reason, parameter=error.parameter, index=index) from error
 
 
-class TaskFunction(Task[P, R], Generic[P, R, Q, C]):
-    """A task that runs when it is called, plainly and here: for tests, and for code that wants the function itself.
+class TaskFunction(Task[P, R], Generic[P, R, CallP, CallR]):
+    """A task that can also be called like the original function.
 
-    `Q` are the parameters with those that a worker would give, `C` is what the function itself returns.
+    `CallP` and `CallR` describe that call: the parameters include `Context`, and the return type may be a coroutine.
     """
 
-    def __call__(self, /, *args: Q.args, **kwargs: Q.kwargs) -> C:
-        """Run the function."""
-        returned: C = self._definition.function(*args, **kwargs)
-        return returned
-
-
-if TYPE_CHECKING:
-
-    class PositionalTask(Task[..., R], Generic[R, C, *Ts]):
-        """A `TaskFunction` whose `Context` stands last, as a type checker sees it: each of these is `Task`'s."""
-
-        # What stands in front of the context has no names here, and takes no others: narrower than `Task[..., R]`.
-        @property
-        def enqueue(self) -> EnqueueByPosition[Coroutine[Any, Any, JobHandle[R]], *Ts]:  # type: ignore[override]
-            """See `Task.enqueue`."""
-
-        @property
-        def enqueue_sync(self) -> EnqueueByPosition[JobHandle[R], *Ts]:  # type: ignore[override]
-            """See `Task.enqueue_sync`."""
-
-        @property
-        def message(self) -> EnqueueByPosition[Message[R], *Ts]:  # type: ignore[override]
-            """See `Task.message`."""
-
-        @property
-        def enqueue_many(  # type: ignore[override]
-            self,
-        ) -> EnqueueManyByPosition[R, Coroutine[Any, Any, list[JobHandle[R]]], *Ts]:
-            """See `Task.enqueue_many`."""
-
-        @property
-        def enqueue_many_sync(self) -> EnqueueManyByPosition[R, list[JobHandle[R]], *Ts]:  # type: ignore[override]
-            """See `Task.enqueue_many_sync`."""
-
-        def __call__(self, *args: *tuple[*Ts, Context]) -> C:
-            """Run the function."""
-
-else:
-    PositionalTask = TaskFunction
+    def __call__(self, /, *args: CallP.args, **kwargs: CallP.kwargs) -> CallR:
+        """Call the function directly, without enqueueing a job."""
+        result: CallR = self.definition.function(*args, **kwargs)
+        return result

@@ -9,18 +9,18 @@ with memory_app(app) as test:
 import asyncio
 import contextlib
 from asyncio.events import _get_running_loop
-from collections.abc import Coroutine, Iterator, Mapping
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from typing import Any, Final, ParamSpec, TypeVar, overload
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
 from echomq.client.connections import AsyncConnectionManager, ServerAddress, SyncConnectionManager, allow_test_server
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import InvalidOptionError, InvalidTaskError, NotUnderTestError
+from echomq.errors import InvalidTaskError, NotUnderTestError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
-from echomq.testing.assertions import AssertEnqueued, EnqueuedJob, JobMatcher, list_enqueued
+from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport
 from echomq.testing.errors import DrainInLoopError, DrainLimitError
@@ -29,6 +29,7 @@ from echomq.worker.options import WorkerOptions
 
 __all__ = ["DEFAULT_DRAIN_LIMIT", "AppUnderTest", "MemoryApp", "memory_app", "server_app"]
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 DEFAULT_DRAIN_LIMIT: Final = 1_000
@@ -100,43 +101,64 @@ class AppUnderTest:
         jobs = [job for each in queues for job in list_enqueued(self.app, each)]
         return sorted((job for job in jobs if task is None or job.task == task.name), key=lambda each: each.job_id)
 
-    @property
-    def assert_enqueued(self) -> AssertEnqueued:
-        """Check that a job of a task waits with these arguments, and return all that do.
+    @overload
+    def assert_enqueued(self, task: Task[..., Any], /) -> list[EnqueuedJob]: ...
+    @overload
+    def assert_enqueued(self, task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> list[EnqueuedJob]: ...
+    def assert_enqueued(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> list[EnqueuedJob]:
+        """Assert that at least one matching job is pending or scheduled.
 
-        Arguments are given as to `enqueue`; those with defaults that are left out may be anything, and without any
-        every job of the task counts. So it is with options (`EnqueueOptions`): ``lane="acme"``, ``delay=60``. With
-        `count`, so many have to be there. Raises `AssertionError`, which tells what is enqueued instead, and
-        `NotUnderTestError` for a task of another application.
+        Args:
+            task: The task. Pass `task.options(...)` to also match those options.
+            *args: The arguments, as for `enqueue`. With no arguments, every job of the task matches.
+            **kwargs: The keyword arguments. Optional arguments that you omit can have any value.
+
+        Returns:
+            The matching jobs, oldest first.
+
+        Raises:
+            AssertionError: No job matches. The message lists the jobs that are enqueued.
+            NotUnderTestError: The task belongs to another application.
         """
-        return AssertEnqueued(self._check)
+        __tracebackhide__ = True
+        return self._assert_matches(task, args, kwargs, "a job", lambda count: count > 0)
 
-    @property
-    def assert_not_enqueued(self) -> AssertEnqueued:
-        """Check that no job of a task waits with these arguments and options: `assert_enqueued` with ``count=0``."""
-        return AssertEnqueued(self._check_none)
+    @overload
+    def assert_enqueued_once(self, task: Task[..., Any], /) -> EnqueuedJob: ...
+    @overload
+    def assert_enqueued_once(self, task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> EnqueuedJob: ...
+    def assert_enqueued_once(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> EnqueuedJob:
+        """Assert that exactly one job matches, and return it. Takes the same arguments as `assert_enqueued`."""
+        __tracebackhide__ = True
+        return self._assert_matches(task, args, kwargs, "exactly one job", lambda count: count == 1)[0]
 
-    def _check(
-        self, task: Task[..., Any], args: tuple[object, ...], kwargs: Mapping[str, Any], count: int | None
+    @overload
+    def assert_not_enqueued(self, task: Task[..., Any], /) -> None: ...
+    @overload
+    def assert_not_enqueued(self, task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    def assert_not_enqueued(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> None:
+        """Assert that no job matches. Takes the same arguments as `assert_enqueued`."""
+        __tracebackhide__ = True
+        self._assert_matches(task, args, kwargs, "no job", lambda count: count == 0)
+
+    def _assert_matches(
+        self,
+        task: Task[..., Any],
+        args: tuple[object, ...],
+        kwargs: Mapping[str, Any],
+        expectation: str,
+        is_expected_count: Callable[[int], bool],
     ) -> list[EnqueuedJob]:
         __tracebackhide__ = True
         self._check_own(task)
-        expected = JobMatcher(
+        matcher = JobMatcher(
             task, args, kwargs, now_ms=self.app.server_clock.now_ms_sync(), tolerance_ms=self._tolerance_ms
         )
         jobs = list_enqueued(self.app, task.definition.queue)
-        found = [job for job in jobs if expected.fits(job)]
-        if len(found) != count if count is not None else not found:
-            raise AssertionError(expected.complaint(len(found), count, jobs))
-        return found
-
-    def _check_none(
-        self, task: Task[..., Any], args: tuple[object, ...], kwargs: Mapping[str, Any], count: int | None
-    ) -> list[EnqueuedJob]:
-        __tracebackhide__ = True
-        if count is not None:
-            raise InvalidOptionError("count", count, "for `assert_enqueued`: here it is 0")
-        return self._check(task, args, kwargs, 0)
+        matches = [job for job in jobs if matcher.matches(job)]
+        if not is_expected_count(len(matches)):
+            raise AssertionError(matcher.failure_message(expectation, len(matches), jobs))
+        return matches
 
     def _check_own(self, task: Task[..., Any]) -> None:
         __tracebackhide__ = True

@@ -24,7 +24,7 @@ from msgspec import Struct
 from echomq._utils.clock import RandomSource
 from echomq.errors import CANCELLED, DecodeError, EchoMQError, InvalidResultError, UnknownTaskError
 from echomq.protocol.records import Completion
-from echomq.tasks import Again, Backoff, GiveUp, RetryPolicy, TaskDefinition, TaskRequest, decide_retry
+from echomq.tasks import Backoff, Fail, Retry, RetryPolicy, Snooze, TaskDefinition, TaskRequest, decide_retry
 from echomq.tasks.retry import ControlFlow, find_control_flow
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
@@ -327,7 +327,7 @@ def _is_machinery(file: str) -> bool:
 MAX_UNKNOWN_TASK_ATTEMPTS: Final = 20
 """A job goes to dead when so many attempts in a row met workers that do not know its task: who does has not come by."""
 
-_UNKNOWN_WAIT: Final = Backoff(first_ms=1_000, last_ms=60_000)
+_UNKNOWN_WAIT: Final = Backoff(initial=1, maximum=60)
 _WORDS_MAX: Final = 4_000  # of what a task says itself; the text of an error has its own bound
 _NO_RESULT: Final = Answered(None, None)
 
@@ -379,23 +379,25 @@ def action_for_error(
     An error may raise when it is asked for anything, its class included, so nothing is asked but by `type`.
     """
     try:
-        return _failed(policy, error, decide_retry(policy, error, spent, dice, backoff=backoff))
+        backoff_ms = (policy.backoff or backoff).delay_ms(spent, dice)
+        return _failed(policy, error, decide_retry(policy, error, spent), backoff_ms)
     except BaseException as inner:  # whatever it is: without an outcome the job would keep its slot for ever
         text = f"{type(error).__name__}: (the failure could not be judged: {type(inner).__name__})"
         return Failed(text, backoff.delay_ms(spent, dice), policy.max_attempts)
 
 
-def _failed(policy: RetryPolicy, error: BaseException, decided: Again | GiveUp) -> Outcome:
+def _failed(policy: RetryPolicy, error: BaseException, decided: Retry | Snooze | Fail, backoff_ms: int) -> Outcome:
     is_decided = issubclass(type(error), ControlFlow)
     match decided:
-        case Again(delay_ms=delay_ms, spends=False):
+        case Snooze(delay_ms=delay_ms):
             return Postponed(delay_ms)
-        case Again(delay_ms=delay_ms, note=note):
+        case Retry(delay_ms=delay_ms, reason=note):
+            delay_ms = backoff_ms if delay_ms is None else delay_ms
             text = _told(error)
             return Failed(
                 text if note is None else f"{text}\n({_cut(note)})", delay_ms, policy.max_attempts, is_decided
             )
-        case GiveUp(reason=reason):
+        case Fail(reason=reason):
             return Buried(_with_reason(_told(error), reason), is_decided)
 
 

@@ -20,7 +20,7 @@ def say(text: str) -> None:
 
 
 @app.task(queue="mail")
-async def greet(name: str, ctx: Context) -> str:
+async def greet(ctx: Context, name: str) -> str:
     LOG.info("greets %s", name, extra={"customer": name})
     say(f"greets {name} {os.getpid()}")
     return name

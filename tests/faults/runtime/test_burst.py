@@ -38,7 +38,7 @@ async def test_paused_queues_and_later_jobs_do_not_keep_a_burst_that_has_run_job
     await shop.app.jobs("bills").pause()
     await shop.nothing.enqueue()
     await shop.greet.enqueue("now")
-    await shop.greet.enqueue("later", delay=3_600)
+    await shop.greet.options(delay=3_600).enqueue("later")
     async with start_worker(server.url, *JSON, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
@@ -49,10 +49,10 @@ async def test_paused_queues_and_later_jobs_do_not_keep_a_burst_that_has_run_job
 
 async def test_a_burst_does_all_there_is_and_what_comes_of_it(server: RealServer, shop: ModuleType) -> None:
     await shop.chain.enqueue(40)
-    await shop.nothing.enqueue(delay=0.3)  # not due when the burst begins, and while the chain runs perhaps
-    await shop.greet.enqueue("later", delay=3_600)
+    await shop.nothing.options(delay=0.3).enqueue()  # not due when the burst begins, and while the chain runs perhaps
+    await shop.greet.options(delay=3_600).enqueue("later")
     for number in range(20):
-        await shop.greet.enqueue(str(number), lane=f"l{number % 3}")
+        await shop.greet.options(lane=f"l{number % 3}").enqueue(str(number))
     async with start_worker(server.url, *JSON, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0

@@ -29,7 +29,7 @@ def say(text: str) -> None:
 
 
 @app.task(backoff=0.05)
-async def act(what: str, value: str = "", *, ctx: Context) -> str:
+async def act(ctx: Context, what: str, value: str = "") -> str:
     if what == "quiet":
         return ""
     say(f"start {ctx.job_id} {ctx.attempt}")
@@ -57,7 +57,7 @@ async def act(what: str, value: str = "", *, ctx: Context) -> str:
 
 
 @app.task(cpu=True, backoff=0.05, timeout=60)
-def compute(what: str, value: str = "", *, ctx: Context) -> str:
+def compute(ctx: Context, what: str, value: str = "") -> str:
     say(f"start {ctx.job_id} {ctx.attempt}")
     match what:
         case "exit":
@@ -78,7 +78,7 @@ def compute(what: str, value: str = "", *, ctx: Context) -> str:
 
 
 @app.task(backoff=0.05)
-def plain(signs: str, *, ctx: Context) -> str:
+def plain(ctx: Context, signs: str) -> str:
     """Say that it began, and wait until it is told to end, by whatever way."""
     say(f"start {ctx.job_id} {ctx.attempt}")
     Path(signs, f"began-{ctx.attempt}").touch()
@@ -89,7 +89,7 @@ def plain(signs: str, *, ctx: Context) -> str:
     return "went on"
 
 
-def told(signs: str, name: str, ctx: Context) -> str:
+def told(ctx: Context, signs: str, name: str) -> str:
     """Say that a job began, and wait until a file is there."""
     say(f"start {ctx.job_id} {ctx.attempt}")
     while not Path(signs, name).exists():
@@ -98,20 +98,20 @@ def told(signs: str, name: str, ctx: Context) -> str:
 
 
 @app.task
-def culprit(signs: str, *, ctx: Context) -> None:
+def culprit(ctx: Context, signs: str) -> None:
     """End the worker when it is told to."""
     told(signs, "exit", ctx)
     os._exit(137)
 
 
 @app.task
-def neighbour(signs: str, *, ctx: Context) -> str:
+def neighbour(ctx: Context, signs: str) -> str:
     """Run until it is told to end, and at its last attempt for a moment."""
     return told(signs, "go-on" if ctx.attempt < 3 else ".", ctx)
 
 
 @app.task(cpu=True)
-def neighbour_apart(signs: str, *, ctx: Context) -> str:
+def neighbour_apart(ctx: Context, signs: str) -> str:
     """As `neighbour`, in a process of its own."""
     return told(signs, "go-on" if ctx.attempt < 3 else ".", ctx)
 

@@ -125,7 +125,7 @@ async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: E
     await jobs.enqueue_many([b"fails" if n % 10 == 0 else b"" for n in range(3_000)])
     for _ in range(20):
         await jobs.enqueue_in(b"", delay_ms=200)
-    options = fast_options(concurrency=50, backoff=Backoff.fixed(10))
+    options = fast_options(concurrency=50, backoff=Backoff.fixed(0.01))
     worker = RawWorker(app, queue, handler, options=options)
     with _flushing(server):
         async with running_worker(worker):

@@ -75,7 +75,7 @@ async def traffic(url: str) -> AsyncIterator[Traffic]:
     async with EchoMQ(url) as app:
 
         @app.task(queue="q", max_attempts=1_000)
-        async def note(number: int, *, ctx: Context) -> None:
+        async def note(ctx: Context, number: int) -> None:
             await asyncio.sleep(0.001)
             ran.add(ctx.job_id)
 

@@ -395,7 +395,7 @@ async def test_jobs_that_a_worker_put_off_itself_start_when_they_are_due(
             raise ValueError("first time")
         second.set()
 
-    options = WorkerOptions(poll_interval=3600, promote_interval=3600, backoff=Backoff.fixed(50))
+    options = WorkerOptions(poll_interval=3600, promote_interval=3600, backoff=Backoff.fixed(0.05))
     async with running_worker(RawWorker(app, queue, handler, options=options)):
         await probe.wait_for_blocked(1)
         await app.jobs(queue).enqueue(b"")

@@ -22,7 +22,7 @@ from echomq.errors import (
     ResultTimeoutError,
 )
 from echomq.protocol.records import Enqueued
-from echomq.tasks import JobStage
+from echomq.protocol.states import JobState
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses_tests import run_python
 
@@ -99,7 +99,7 @@ def test_a_closed_application_that_is_entered_again_works_on_both_faces(server: 
         asyncio.run(main(number))
         with app:
             handle = double.enqueue_sync(number)
-            assert handle.status_sync().state is JobStage.PENDING
+            assert handle.status_sync().state is JobState.PENDING
             with pytest.raises(ResultTimeoutError):
                 handle.result_sync(timeout=0.01)
             handle.cancel_sync()

@@ -68,8 +68,8 @@ Items = Callable[[Task[..., None]], Sequence[Any]]
 KINDS: dict[str, tuple[Items, int, int]] = {
     # What is enqueued, after how many steps the link is cut, and how many jobs a step has.
     "tuples": (lambda note: [(number,) for number in range(TOTAL)], 1, 1_000),
-    "messages": (lambda note: [note.message(number, lane="a") for number in range(TOTAL)], 2, 1_000),
-    "later": (lambda note: [note.message(number, delay=60) for number in range(TOTAL // 10)], 130, 1),
+    "messages": (lambda note: [note.options(lane="a").message(number) for number in range(TOTAL)], 2, 1_000),
+    "later": (lambda note: [note.options(delay=60).message(number) for number in range(TOTAL // 10)], 130, 1),
 }
 
 
@@ -127,7 +127,7 @@ async def test_a_call_of_which_nothing_was_enqueued_raises_the_plain_reason(serv
         jobs, note = app.jobs(queue), noting(app, queue)
         server.execute("SET", jobs.keys.pending.decode(), "no set")
         try:
-            for items in ([(1,)] * TOTAL, [note.message(1, lane="a"), note.message(1)]):
+            for items in ([(1,)] * TOTAL, [note.options(lane="a").message(1), note.message(1)]):
                 with pytest.raises(WrongTypeError):
                     await note.enqueue_many(items)
         finally:

@@ -125,13 +125,13 @@ async def test_a_wait_that_ends_says_what_the_job_waits_for(server: RealServer, 
         )
         await app.jobs(queue).resume()
 
-        in_lane = await task.enqueue(3, lane="acme")
+        in_lane = await task.options(lane="acme").enqueue(3)
         await app.lanes(queue).pause("acme")
         assert await reason_of(in_lane) == (
             "it waits in the lane acme, and the lane is paused, with no job ahead of it"
         )
 
-        later = await task.enqueue(4, delay=3_600)
+        later = await task.options(delay=3_600).enqueue(4)
         assert (await reason_of(later)).startswith("it is scheduled for 20")
 
         running = await asyncio.to_thread(claim_one, app, queue)
@@ -168,7 +168,7 @@ async def test_without_the_right_to_ask_for_workers_it_asks_whether_there_are_an
 
 async def test_a_job_that_nobody_makes_ready_says_for_how_long_and_why(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        late = await define_double(app, queue).enqueue(1, at=datetime.now(UTC) - timedelta(hours=1))
+        late = await define_double(app, queue).options(at=datetime.now(UTC) - timedelta(hours=1)).enqueue(1)
         reason = await reason_of(late)
         assert re.fullmatch(
             f"it was due at .* UTC, 36[0-9]{{2}} s ago, and no worker serves the queue {queue} .*", reason
@@ -182,7 +182,7 @@ async def test_whoever_ends_its_wait_in_a_crowd_is_told_what_is_cheap_to_tell(
     nobody = f", and no worker serves the queue {queue} now: start one, as `echomq worker module:app --queues {queue}`"
     async with EchoMQ(server.url) as app:
         task = define_double(app, queue)
-        first, second = await task.enqueue(1), await task.enqueue(2, lane="acme")
+        first, second = await task.enqueue(1), await task.options(lane="acme").enqueue(2)
         assert await reason_of(first) == f"it waits in no lane{nobody}"
         assert await reason_of(second) == f"it waits in the lane acme{nobody}"
         async with await app.new_cancels([queue]):  # as a worker listens

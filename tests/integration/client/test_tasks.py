@@ -58,7 +58,7 @@ async def test_what_is_enqueued_in_asyncio_is_what_a_worker_reads(server: RealSe
 
 def test_options_of_a_call_reach_the_server(app: EchoMQ, queue: str) -> None:
     task = welcoming(app, queue)
-    row = row_of(app, task.enqueue_sync(42, lane="acme", max_attempts=7, headers={"trace": "1"}, timeout=2.5))
+    row = row_of(app, task.options(lane="acme", max_attempts=7, headers={"trace": "1"}, timeout=2.5).enqueue_sync(42))
     request = app.registry.decode(row.payload)
     assert (row.lane, row.max_attempts, request.headers, request.timeout_ms) == ("acme", 7, {"trace": "1"}, 2_500)
 
@@ -69,7 +69,7 @@ def test_a_job_for_later_waits_for_its_time(app: EchoMQ, queue: str) -> None:
     begun_ms = app.server_clock.now_ms_sync()
     trip_ms = 1_000 * (time.monotonic() - asked_s) + 1  # nobody can tell when in this time the server looked
     at = datetime.fromtimestamp(begun_ms // 1000 + 7_200, UTC)
-    after, until = task.enqueue_sync(1, delay=3_600), task.enqueue_sync(2, at=at)
+    after, until = task.options(delay=3_600).enqueue_sync(1), task.options(at=at).enqueue_sync(2)
     page = app.jobs_sync(queue).browse("schedule")
     assert [each.job_id for each in page.jobs] == [after.job_id, until.job_id]
     due = [each.at_ms for each in page.jobs]
@@ -81,8 +81,8 @@ def test_a_job_for_later_waits_for_its_time(app: EchoMQ, queue: str) -> None:
 def test_an_id_of_the_callers_own_makes_enqueuing_repeatable(app: EchoMQ, queue: str) -> None:
     task = welcoming(app, queue)
     job = app.jobs_sync(queue).mint()
-    assert [task.enqueue_sync(1, job=job).is_new for _ in range(2)] == [True, False]
-    assert [task.enqueue_sync(1, job=str(job), delay=60).is_new for _ in range(2)] == [False, False]
+    assert [task.options(job_id=job).enqueue_sync(1).is_new for _ in range(2)] == [True, False]
+    assert [task.options(job_id=str(job), delay=60).enqueue_sync(1).is_new for _ in range(2)] == [False, False]
     assert app.jobs_sync(queue).counts()["pending"] == 1
 
 
@@ -90,11 +90,11 @@ def test_expiry_is_an_instant_of_the_servers_clock_counted_from_when_the_job_is_
     task = welcoming(app, queue)
     now_ms = app.server_clock.now_ms_sync()
     handles = [
-        task.enqueue_sync(1, expires_in=60),
-        task.enqueue_sync(1, expires_in=60, delay=3_600),
-        task.enqueue_sync(1, expires_in=60, at=datetime.fromtimestamp(now_ms / 1000, UTC) + timedelta(hours=2)),
-        task.enqueue_sync(1, expires_in=60, at=datetime.fromtimestamp(1, UTC)),
-        *task.enqueue_many_sync([(1,)], expires_in=60),
+        task.options(expires_in=60).enqueue_sync(1),
+        task.options(expires_in=60, delay=3_600).enqueue_sync(1),
+        task.options(expires_in=60, at=datetime.fromtimestamp(now_ms / 1000, UTC) + timedelta(hours=2)).enqueue_sync(1),
+        task.options(expires_in=60, at=datetime.fromtimestamp(1, UTC)).enqueue_sync(1),
+        *task.options(expires_in=60).enqueue_many_sync([(1,)]),
     ]
     expire_at = [app.registry.decode(row_of(app, handle).payload).envelope.expires_at for handle in handles]
     after_ms = [None if instant is None else instant - now_ms for instant in expire_at]
@@ -124,13 +124,19 @@ async def test_many_of_all_kinds_go_out_together_and_each_is_answered_in_order(
     async with EchoMQ(server.url) as app:
         task = welcoming(app, queue)
         own = await app.jobs(queue).mint()
-        await task.enqueue(0, job=own)
+        await task.options(job_id=own).enqueue(0)
         counting = Counting(monkeypatch)
         items = [
-            [task.message(3 * at), task.message(3 * at + 1, lane=f"l{at}"), task.message(3 * at + 2, delay=60 + at)]
+            [
+                task.message(3 * at),
+                task.options(lane=f"l{at}").message(3 * at + 1),
+                task.options(delay=60 + at).message(3 * at + 2),
+            ]
             for at in range(400)
         ]
-        handles = await task.enqueue_many([*(one for some in items for one in some), task.message(9, job=own)])
+        handles = await task.enqueue_many(
+            [*(one for some in items for one in some), task.options(job_id=own).message(9)]
+        )
         assert counting.trips == 2  # those that are ready, and those for later
         assert [handle.is_new for handle in handles] == [True] * 1_200 + [False]
         assert len({handle.job_id for handle in handles}) == 1_201
@@ -151,7 +157,7 @@ async def test_nobody_or_nothing_to_send_sends_nothing(server: RealServer, queue
         with pytest.raises(InvalidArgumentsError):
             await task.enqueue_many([(1,), ("x",)])
         with pytest.raises(InvalidOptionError):
-            await task.enqueue(1, delay=-1)
+            await task.options(delay=-1).enqueue(1)
         assert (await app.jobs(queue).counts())["pending"] == 0
 
 
@@ -160,9 +166,9 @@ def test_a_payload_over_the_limit_is_refused_with_nothing_sent(server: RealServe
         task = welcoming(app, queue)
         for send in (
             lambda: task.enqueue_sync(1, "x" * 100),
-            lambda: task.enqueue_sync(1, "x" * 100, delay=1),
+            lambda: task.options(delay=1).enqueue_sync(1, "x" * 100),
             lambda: task.enqueue_many_sync([(1,), (1, "x" * 100)]),
-            lambda: task.enqueue_many_sync([task.message(1), task.message(1, "x" * 100, delay=1)]),
+            lambda: task.enqueue_many_sync([task.message(1), task.options(delay=1).message(1, "x" * 100)]),
         ):
             with pytest.raises(PayloadTooLargeError):
                 send()
@@ -176,7 +182,7 @@ def test_an_id_that_was_minted_twice_costs_no_job(app: EchoMQ, queue: str, monke
     kind, calls = SyncJobs, [[first.job_id, first.job_id]]
     plain = kind.mint_many
     monkeypatch.setattr(kind, "mint_many", lambda jobs, count: calls.pop() if calls else plain(jobs, count))
-    handles = task.enqueue_many_sync([task.message(2), task.message(3, delay=60)])
+    handles = task.enqueue_many_sync([task.message(2), task.options(delay=60).message(3)])
     assert not calls
     assert all(handle.is_new for handle in handles)
     assert len({handle.job_id for handle in [first, *handles]}) == 3
@@ -198,7 +204,7 @@ async def test_a_link_that_is_lost_under_enqueuing_is_an_honest_unknown(queue: s
             job = await app.jobs(queue).mint()
             await task.enqueue(0)
             server.freeze()
-            sending = asyncio.ensure_future(task.enqueue(1, job=job))
+            sending = asyncio.ensure_future(task.options(job_id=job).enqueue(1))
             for _ in range(10):  # turns of the loop, in which the call is written
                 await asyncio.sleep(0)
             server.kill()
@@ -206,5 +212,5 @@ async def test_a_link_that_is_lost_under_enqueuing_is_an_honest_unknown(queue: s
                 await sending
             assert lost.value.idempotent
             server.start()
-            assert (await task.enqueue(1, job=job)).job_id == job
-            assert not (await task.enqueue(1, job=job)).is_new
+            assert (await task.options(job_id=job).enqueue(1)).job_id == job
+            assert not (await task.options(job_id=job).enqueue(1)).is_new

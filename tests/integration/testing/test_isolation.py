@@ -88,7 +88,7 @@ def test_two_applications_in_one_test_are_replaced_both(program: EchoMQ, send_ma
     with memory_app() as one, memory_app(program) as other:
         one.app.jobs_sync(QUEUE).enqueue(b"")
         send_mail.enqueue_sync(1)
-        other.assert_enqueued(send_mail, 1, count=1)
+        other.assert_enqueued_once(send_mail, 1)
         assert len(one.enqueued(queue=QUEUE)) == 1
 
 

@@ -13,7 +13,8 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
-from echomq.tasks import JobStage, Task
+from echomq.protocol.states import JobState
+from echomq.tasks import Task
 from echomq.testing import memory_app, private_server, server_app
 from tests.support.servers import RealServer
 
@@ -48,14 +49,14 @@ def test_plain_code_is_on_the_server_again(program: Program) -> None:
     outside = program.double.enqueue_sync(1)
     held = program.jobs.mint().node
     with memory_app(program.app) as test:
-        assert outside.status_sync().state is JobStage.ABSENT
+        assert outside.status_sync().state is JobState.ABSENT
         inside = program.double.enqueue_sync(2)
         test.drain_sync()
         assert inside.result_sync(timeout=1) == 4
         test.clock.advance(10**9)
         assert program.app.server_clock.now_ms_sync() == test.clock.unix_ms()
-    assert outside.status_sync().state is JobStage.PENDING
-    assert inside.status_sync().state is JobStage.ABSENT
+    assert outside.status_sync().state is JobState.PENDING
+    assert inside.status_sync().state is JobState.ABSENT
     assert program.jobs.mint().node == held
     assert abs(program.app.server_clock.now_ms_sync() - outside.job_id.minted_at_ms) < 3_600_000
 
@@ -65,7 +66,7 @@ async def test_one_event_loop_goes_from_one_to_the_other_and_back(program: Progr
         async with Worker(program.app, QUEUE):
             handle = await program.double.enqueue(number)
             answer = await handle.result(timeout=20)
-            assert (await asyncio.to_thread(handle.status_sync)).state is JobStage.COMPLETED, (
+            assert (await asyncio.to_thread(handle.status_sync)).state is JobState.COMPLETED, (
                 "the other face sees it too"
             )
             return answer
@@ -86,11 +87,11 @@ def test_closing_it_in_the_block_does_not_close_it_afterwards(program: Program) 
         program.app.close()
         asyncio.run(program.app.aclose())
 
-    async def enqueue() -> JobStage:
+    async def enqueue() -> JobState:
         return (await (await program.double.enqueue(1)).status()).state
 
-    assert asyncio.run(enqueue()) is JobStage.PENDING
-    assert program.double.enqueue_sync(1).status_sync().state is JobStage.PENDING
+    assert asyncio.run(enqueue()) is JobState.PENDING
+    assert program.double.enqueue_sync(1).status_sync().state is JobState.PENDING
 
 
 def test_a_schedule_that_is_declared_in_the_block_is_registered_by_the_drain() -> None:

@@ -57,7 +57,7 @@ def test_the_application_is_in_memory_in_each_test_and_empty(run: pytest.Pyteste
         def test_plain(echomq_app, user_id):
             assert echomq_app.app is app
             handle = sign_up(user_id)
-            echomq_app.assert_enqueued(welcome, user_id, count=1)
+            echomq_app.assert_enqueued_once(welcome, user_id)
             echomq_app.drain_sync()
             assert handle.result_sync(timeout=0) == f"welcome {user_id}"
 
@@ -117,13 +117,13 @@ def test_the_private_server_is_one_for_the_run_and_empty_for_each_test(run: pyte
             urls.add(echomq_server.url)
             assert echomq_real_app.enqueued() == []
             handle = sign_up(user_id)
-            echomq_real_app.assert_enqueued(welcome, user_id, count=1)
+            echomq_real_app.assert_enqueued_once(welcome, user_id)
             with pytest.raises(AssertionError):
                 echomq_real_app.assert_enqueued(welcome, 9)
             echomq_real_app.drain_sync()
             assert handle.result_sync(timeout=5) == f"welcome {user_id}"
-            welcome.enqueue_sync(user_id, delay=60)
-            echomq_real_app.assert_enqueued(welcome, user_id, delay=60, count=1)
+            welcome.options(delay=60).enqueue_sync(user_id)
+            echomq_real_app.assert_enqueued_once(welcome.options(delay=60), user_id)
             assert len(urls) == 1
 
         @pytest.mark.asyncio

@@ -17,7 +17,7 @@ QUEUE = "alike"
 
 
 @app.task(queue=QUEUE, max_attempts=2, backoff=0)
-async def flaky(word: str, ctx: Context) -> str:
+async def flaky(ctx: Context, word: str) -> str:
     await ctx.progress(0.5, word)
     await ctx.log(f"attempt {ctx.attempt}")
     if ctx.attempt == 1:
@@ -57,11 +57,11 @@ def test(request: pytest.FixtureRequest) -> Iterator[AppUnderTest]:
 
 
 def test_a_program_of_plain_code(test: AppUnderTest) -> None:
-    handles = [flaky.enqueue_sync("hello", lane="acme"), flaky.enqueue_sync("you", lane="bolt")]
+    handles = [flaky.options(lane="acme").enqueue_sync("hello"), flaky.options(lane="bolt").enqueue_sync("you")]
     number = double.enqueue_sync(4)
     count.enqueue_sync(3)
     assert len(test.enqueued()) == 4
-    test.assert_enqueued(flaky, "hello", lane="acme", count=1)
+    test.assert_enqueued_once(flaky.options(lane="acme"), "hello")
 
     report = test.drain_sync(raise_errors=False)
     assert {task.name: [str(ran.outcome) for ran in report.for_task(task)] for task in (flaky, double, count)} == {

@@ -126,7 +126,7 @@ async def test_a_failed_job_runs_again_after_its_wait_and_is_dead_after_its_atte
         attempts.append(run.attempt)
         raise ValueError(f"attempt {run.attempt}")
 
-    options = fast_options(max_attempts=3, backoff=Backoff.fixed(10))
+    options = fast_options(max_attempts=3, backoff=Backoff.fixed(0.01))
     worker = RawWorker(app, queue, handler, options=options)
     job = (await jobs.enqueue(b"")).job_id
     async with running_worker(worker):

@@ -170,7 +170,7 @@ async def test_a_schedule_is_registered_at_run_time_with_the_arguments_of_a_task
             enough.set()
 
     async with running_worker(Worker(code, queue)), asyncio.timeout(PATIENCE_S):
-        await code.schedule("of-42", digest.message(42, lane="acme"), every=0.05)
+        await code.schedule("of-42", digest.options(lane="acme").message(42), every=0.05)
         await enough.wait()
     found = (await stored(code, queue))["of-42"]
     assert set(ran) == {42}

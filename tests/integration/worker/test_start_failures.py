@@ -54,7 +54,7 @@ def _disarmed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def worker(app: EchoMQ, queue: str) -> Worker:
-    options = fast_options(concurrency=8, lease=5, cancel_timeout=0.5, max_attempts=2, backoff=Backoff.fixed(50))
+    options = fast_options(concurrency=8, lease=5, cancel_timeout=0.5, max_attempts=2, backoff=Backoff.fixed(0.05))
     return Worker(app, queue, options=options)
 
 
@@ -62,7 +62,7 @@ def checking(app: EchoMQ, runs: Counter[int], *, fails_first: bool) -> Task[...,
     """Declare a task whose argument has a check of its own."""
 
     @app.task(max_attempts=2, backoff=0.05, result_ttl=60)
-    async def check(it: Checked, ctx: Context) -> None:
+    async def check(ctx: Context, it: Checked) -> None:
         runs[it.number] += 1
         if fails_first and ctx.attempt == 1:
             raise ValueError("the first time")
@@ -73,8 +73,8 @@ def checking(app: EchoMQ, runs: Counter[int], *, fails_first: bool) -> Task[...,
 def upgraded(app: EchoMQ, runs: Counter[int], *, fails_first: bool) -> Task[..., Any]:
     """Declare a task whose payloads are upgraded."""
 
-    @app.task(v=2, max_attempts=2, backoff=0.05, result_ttl=60)
-    async def upgrade(number: int, ctx: Context) -> None:
+    @app.task(version=2, max_attempts=2, backoff=0.05, result_ttl=60)
+    async def upgrade(ctx: Context, number: int) -> None:
         runs[number] += 1
         if fails_first and ctx.attempt == 1:
             raise ValueError("the first time")

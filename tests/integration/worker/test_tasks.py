@@ -13,7 +13,7 @@ from echomq.errors import ServerError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Claimed, Failed, Finished, Gone, StoredJob, Waiting
 from echomq.protocol.states import JobState
-from echomq.tasks import GiveUp, Task
+from echomq.tasks import Fail, Task
 from echomq.worker import Worker, cancellation
 from tests.faults.worker import task_samples as samples
 from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
@@ -193,11 +193,11 @@ async def test_a_job_that_was_cancelled_when_its_worker_was_gone_is_dead_without
 async def test_attempts_that_were_handed_back_are_none_of_the_policys(app: EchoMQ, queue: str) -> None:
     told: list[int] = []
 
-    def decide(_: BaseException, attempt: int) -> GiveUp:
+    def decide(_: BaseException, attempt: int) -> Fail:
         told.append(attempt)
-        return GiveUp("enough")
+        return Fail("enough")
 
-    @app.task(decide=decide)
+    @app.task(retry_strategy=decide)
     async def fail() -> None:
         raise ValueError("boom")
 

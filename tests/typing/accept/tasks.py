@@ -7,45 +7,47 @@ from typing import Any, assert_never, assert_type
 
 from echomq import EchoMQ, MisfirePolicy
 from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Gone, Locked, ScheduleRegistered
+from echomq.protocol.states import JobState
 from echomq.tasks import (
-    Again,
     Backoff,
     CancelResult,
     Context,
-    GiveUp,
+    Fail,
     JobChanged,
     JobHandle,
     JobLogged,
     JobProgressed,
-    JobStage,
     JobStatus,
     Message,
+    Retry,
     Task,
     TaskDecorator,
 )
 
 
-def decide(error: BaseException, attempt: int) -> Again | GiveUp | None:
-    return Again(attempt * 1_000) if isinstance(error, OSError) else None
+def decide(error: BaseException, attempt: int) -> Retry | Fail | None:
+    return Retry(attempt * 1_000) if isinstance(error, OSError) else None
 
 
 async def declare(task: TaskDecorator, context: Context) -> None:
     @task(queue="mail", max_attempts=5, timeout=30)
-    async def welcome(user_id: int, ctx: Context) -> str:
+    async def welcome(ctx: Context, user_id: int) -> str:
         return f"{user_id}"
 
     handle = await welcome.enqueue(42)
     assert_type(handle, JobHandle[str])
     assert_type(handle.decode(b""), str)
-    await welcome.enqueue(42, lane="acme", delay=60)
-    await welcome.enqueue(42, lane=None, delay=timedelta(minutes=1), job="JOB0JZGkP8smrw", headers={"trace": "1"})
-    await welcome.enqueue(42, at=datetime.now(UTC), expires_in=60, timeout=2.5, max_attempts=1)
-    assert_type(welcome.enqueue_sync(42, lane="acme"), JobHandle[str])
-    assert_type(await welcome.enqueue_many([(1,), (2,)], lane="acme"), list[JobHandle[str]])
+    await welcome.options(lane="acme", delay=60).enqueue(42)
+    await welcome.options(
+        lane=None, delay=timedelta(minutes=1), job_id="JOB0JZGkP8smrw", headers={"trace": "1"}
+    ).enqueue(42)
+    await welcome.options(at=datetime.now(UTC), expires_in=60, timeout=2.5, max_attempts=1).enqueue(42)
+    assert_type(welcome.options(lane="acme").enqueue_sync(42), JobHandle[str])
+    assert_type(await welcome.options(lane="acme").enqueue_many([(1,), (2,)]), list[JobHandle[str]])
     assert_type(await welcome.enqueue_many([welcome.message(1), (2,)]), list[JobHandle[str]])
     assert_type(welcome.enqueue_many_sync((number,) for number in range(3)), list[JobHandle[str]])
-    assert_type(welcome.message(42, lane="acme"), Message[str])
-    await welcome.options(lane="acme").enqueue(42, delay=1)
+    assert_type(welcome.options(lane="acme").message(42), Message[str])
+    await welcome.options(lane="acme").options(delay=1).enqueue(42)
     assert_type(await welcome(42, context), str)
 
     @task
@@ -54,25 +56,31 @@ async def declare(task: TaskDecorator, context: Context) -> None:
 
     assert_type(await context_first.enqueue(42), JobHandle[bytes])
     await context_first.enqueue(user_id=42, subject="hello", copies=2)
-    await context_first.enqueue(42, lane="acme")
-    await context_first.enqueue(42, "hello", lane="acme", delay=60)
+    await context_first.options(lane="acme").enqueue(42)
+    await context_first.options(lane="acme", delay=60).enqueue(42, "hello")
     await context_first.enqueue_many([(1, "a"), (2, "b")])
-    await context_first.enqueue_many([(1,), (2,)], lane="acme")
+    await context_first.options(lane="acme").enqueue_many([(1,), (2,)])
     await context_first.enqueue_many([context_first.message(1, copies=2)])
     await context_first.options(lane="acme", delay=60).enqueue(42, copies=2)
     assert_type(await context_first(context, user_id=42), bytes)
 
-    @task(name="mail.none", backoff=Backoff(first_ms=10), retry_on=OSError, never_retry=(ValueError,), decide=decide)
+    @task(
+        name="mail.none",
+        backoff=Backoff(initial=0.01),
+        retry_on=OSError,
+        never_retry=(ValueError,),
+        retry_strategy=decide,
+    )
     async def no_context(user_id: int, subject: str = "") -> None: ...
 
-    await no_context.enqueue(42, lane="acme")
+    await no_context.options(lane="acme").enqueue(42)
     await no_context.enqueue(subject="hello", user_id=42)
 
     @no_context.upgrade(from_version=1)
     def upgrade(arguments: dict[str, Any]) -> dict[str, Any]:
         return arguments
 
-    @task(cpu=True, encoding="msgpack", result_ttl=timedelta(days=1), expires_in=60, v=2)
+    @task(cpu=True, encoding="msgpack", result_ttl=timedelta(days=1), expires_in=60, version=2)
     def plain(data: bytes, level: float = 0.5) -> int:
         return len(data)
 
@@ -81,7 +89,7 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     assert_type(plain(b""), int)
 
     @task
-    def plain_with_context(data: bytes, ctx: Context) -> int:
+    def plain_with_context(ctx: Context, data: bytes) -> int:
         return len(data)
 
     assert_type(plain_with_context.enqueue_sync(b""), JobHandle[int])
@@ -99,7 +107,7 @@ async def ends(text: JobHandle[str], number: JobHandle[int]) -> None:
     assert_type(await text.result(timedelta(seconds=10)), str)
     assert_type(number.result_sync(timeout=0.5), int)
     assert_type(await text.status(), JobStatus)
-    assert_type(number.status_sync().state, JobStage)
+    assert_type(number.status_sync().state, JobState)
     assert_type(await text.cancel("not needed"), CancelResult)
     match number.cancel_sync():
         case Cancelled() | CancelRequested() | AlreadyDead() | Gone() | Locked() as answer:
@@ -128,12 +136,12 @@ async def stream(task: TaskDecorator) -> None:
             yield at / most
 
     @task
-    async def counts_with_context(most: int, ctx: Context) -> AsyncIterator[float]:
+    async def counts_with_context(ctx: Context, most: int) -> AsyncIterator[float]:
         for at in range(most):
             yield at / most
 
     assert_type(await counts.enqueue(most=3), JobHandle[None])
-    assert_type(await counts_with_context.enqueue(3, lane="acme"), JobHandle[None])
+    assert_type(await counts_with_context.options(lane="acme").enqueue(3), JobHandle[None])
     async for share in counts(3):
         assert_type(share, float)
 
@@ -158,7 +166,7 @@ async def odd(task: TaskDecorator) -> None:
     async def own_lane(lane: int, delay: str = "") -> None: ...
 
     @task
-    async def anything(value: object, ctx: Context) -> int:
+    async def anything(ctx: Context, value: object) -> int:
         return 1
 
     @task
@@ -169,46 +177,46 @@ async def odd(task: TaskDecorator) -> None:
     async def seven(a: int, b: int, c: int, d: int, e: int, f: int, g: int = 0) -> None: ...
 
     await nothing.enqueue()
-    await nothing.enqueue(lane="acme")
-    await only_context.enqueue(lane="acme")
+    await nothing.options(lane="acme").enqueue()
+    await only_context.options(lane="acme").enqueue()
     await optional_context.enqueue(1)
     await keyword_context.enqueue(user_id=1)
     await rest.enqueue(1, 2, 3, word="x")
-    await own_lane.enqueue(lane=1, delay="x")
+    await own_lane.options(lane=1, delay="x").enqueue()
     await own_lane.options(lane="acme", delay=1).enqueue(1)
     await anything.enqueue("x")
     await anything_last.enqueue(1)
-    await anything_last.enqueue(1, lane="acme")
+    await anything_last.options(lane="acme").enqueue(1)
     await seven.enqueue(1, 2, 3, 4, 5, 6)
-    await seven.enqueue(1, 2, 3, 4, 5, 6, 7, lane="acme")
+    await seven.options(lane="acme").enqueue(1, 2, 3, 4, 5, 6, 7)
     some: list[Task[..., Any]] = [nothing, only_context, optional_context, rest]
     print(some)
 
 
 async def beside_a_context(task: TaskDecorator, context: Context) -> None:
     @task
-    async def beside(user_id: int, subject: str = "", *, copies: int = 1, ctx: Context) -> bytes:
+    async def beside(ctx: Context, user_id: int, subject: str = "", *, copies: int = 1) -> bytes:
         return subject.encode() * copies
 
     assert_type(await beside.enqueue(42), JobHandle[bytes])
-    assert_type(beside.enqueue_sync(42, "x", lane="acme", delay=60), JobHandle[bytes])
+    assert_type(beside.options(lane="acme", delay=60).enqueue_sync(42, "x"), JobHandle[bytes])
     assert_type(beside.message(42, "x", copies=2), Message[bytes])
-    await beside.enqueue(user_id=42, copies=2, lane="acme")
-    await beside.enqueue_many([(1,), (2,)], lane="acme")
+    await beside.options(lane="acme").enqueue(user_id=42, copies=2)
+    await beside.options(lane="acme").enqueue_many([(1,), (2,)])
     await beside.enqueue_many([(1, "a"), (2, "b")])
     await beside.enqueue_many([beside.message(1)])
     await beside.options(lane="acme").enqueue(42)
     assert_type(await beside(42, ctx=context), bytes)
 
     @task
-    def only_beside(*, ctx: Context) -> int:
+    def only_beside(ctx: Context) -> int:
         return 1
 
     assert_type(only_beside.enqueue_sync(), JobHandle[int])
-    await only_beside.enqueue(lane="acme")
+    await only_beside.options(lane="acme").enqueue()
 
     @task
-    async def stream_beside(most: int, *, ctx: Context) -> AsyncIterator[float]:
+    async def stream_beside(ctx: Context, most: int) -> AsyncIterator[float]:
         for at in range(most):
             yield at / most
 
@@ -239,7 +247,7 @@ async def of_an_application(app: EchoMQ) -> str:
 
 
 async def schedule(app: EchoMQ) -> None:
-    @app.cron("30 2 * * *", tz="Europe/Berlin", missed=MisfirePolicy.all(), overlaps=False)
+    @app.cron("30 2 * * *", tz="Europe/Berlin", misfire=MisfirePolicy.all(), overlaps=False)
     @app.task(queue="mail")
     async def nightly(region: str = "eu") -> int:
         return len(region)
@@ -249,10 +257,10 @@ async def schedule(app: EchoMQ) -> None:
 
     @app.every(60)
     @app.task
-    async def context_last(region: str, ctx: Context) -> int:
+    async def context_last(ctx: Context, region: str) -> int:
         return len(region)
 
-    assert_type(await context_last.enqueue("us", delay=5), JobHandle[int])
+    assert_type(await context_last.options(delay=5).enqueue("us"), JobHandle[int])
 
     @app.every(timedelta(minutes=5), offset=30, name="five", args=("eu",), lane=None)
     async def often(region: str) -> str:

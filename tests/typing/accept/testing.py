@@ -14,7 +14,7 @@ async def welcome(user_id: int, *, loud: bool = False) -> str:
 
 
 @app.task
-async def context_last(user_id: int, ctx: Context) -> str:
+async def context_last(ctx: Context, user_id: int) -> str:
     return f"{user_id}"
 
 
@@ -23,24 +23,24 @@ def two(number: int, subject: str = "") -> None: ...
 
 
 @app.task
-async def beside(user_id: int, *, ctx: Context) -> None: ...
+async def beside(ctx: Context, user_id: int) -> None: ...
 
 
 async def check(test: MemoryApp, real: AppUnderTest) -> None:
     assert_type(test.assert_enqueued(welcome, 42), list[EnqueuedJob])
     test.assert_enqueued(welcome)
-    test.assert_enqueued(beside, 42, count=1)
-    test.assert_enqueued(beside, user_id=42, lane="acme")
-    test.assert_enqueued(beside, count=1)
+    test.assert_enqueued_once(beside, 42)
+    test.assert_enqueued(beside.options(lane="acme"), user_id=42)
+    test.assert_enqueued_once(beside)
     test.assert_enqueued(welcome, count=2)
-    test.assert_enqueued(welcome, lane="acme", delay=60)
+    test.assert_enqueued(welcome.options(lane="acme", delay=60))
     test.assert_enqueued(welcome, 42, loud=True)
     test.assert_enqueued(welcome, user_id=42)
-    test.assert_enqueued(welcome, 42, lane="acme", count=1)
+    test.assert_enqueued_once(welcome.options(lane="acme"), 42)
     test.assert_enqueued(context_last, 42)
-    test.assert_enqueued(context_last, 42, lane="acme")
-    test.assert_enqueued(two, 1, lane="acme")
-    test.assert_enqueued(two, 1, "subject", headers={"trace": "1"})
+    test.assert_enqueued(context_last.options(lane="acme"), 42)
+    test.assert_enqueued(two.options(lane="acme"), 1)
+    test.assert_enqueued(two.options(headers={"trace": "1"}), 1, "subject")
     test.assert_not_enqueued(two, 1)
     assert_type(await test.drain("mail", raise_errors=False), DrainReport)
     assert_type(real.drain_sync(limit=10), DrainReport)

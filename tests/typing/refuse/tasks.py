@@ -5,14 +5,14 @@ from echomq.tasks import Context, JobHandle, Task, TaskDecorator
 
 async def wrong(task: TaskDecorator, context: Context) -> None:
     @task(queue="mail", max_attempts=5, timeout=30)
-    async def welcome(user_id: int, ctx: Context) -> str:
+    async def welcome(ctx: Context, user_id: int) -> str:
         return f"{user_id}"
 
     await welcome.enqueue("x")  # error: arg-type
-    await welcome.enqueue("x", lane="acme")  # error: arg-type
+    await welcome.options(lane="acme").enqueue("x")  # error: arg-type
     await welcome.enqueue()  # error: call-arg
     await welcome.enqueue(42, context)  # error: arg-type, call-arg
-    await welcome.enqueue(42, lane=7)  # error: arg-type
+    await welcome.options(lane=7).enqueue(42)  # error: arg-type
     await welcome.enqueue(42, lame="acme")  # error: call-arg
     welcome.enqueue_sync("x")  # error: arg-type
     welcome.message("x")  # error: arg-type
@@ -33,21 +33,21 @@ async def wrong(task: TaskDecorator, context: Context) -> None:
         return subject
 
     await context_first.enqueue("x")  # error: call-overload
-    await context_first.enqueue("x", lane="acme")  # error: call-overload
+    await context_first.options(lane="acme").enqueue("x")  # error: call-overload
     await context_first.enqueue(42, 43)  # error: call-overload
     await context_first.enqueue(context, 42)  # error: call-overload
     await context_first.enqueue(user_id="x")  # error: call-overload
     await context_first.enqueue(user=42)  # error: call-overload
     await context_first.enqueue_many([("x", "y")])  # error: list-item
-    await context_first.enqueue_many([("x",)], lane="acme")  # error: list-item
+    await context_first.options(lane="acme").enqueue_many([("x",)])  # error: list-item
     await context_first(42)  # error: arg-type, call-arg
 
     @task
-    async def beside(user_id: int, subject: str = "", *, ctx: Context) -> str:
+    async def beside(ctx: Context, user_id: int, subject: str = "") -> str:
         return subject
 
     await beside.enqueue("x")  # error: call-overload
-    await beside.enqueue("x", lane="acme")  # error: call-overload
+    await beside.options(lane="acme").enqueue("x")  # error: call-overload
     await beside.enqueue(42, 43)  # error: call-overload
     await beside.enqueue_many([("x",)])  # error: list-item
     await beside(42)  # error: call-arg

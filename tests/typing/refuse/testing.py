@@ -12,7 +12,7 @@ async def welcome(user_id: int, *, loud: bool = False) -> str:
 
 
 @app.task
-async def context_last(user_id: int, ctx: Context) -> str:
+async def context_last(ctx: Context, user_id: int) -> str:
     return f"{user_id}"
 
 
@@ -22,11 +22,11 @@ def two(number: int, subject: str = "") -> None: ...
 
 def check(test: MemoryApp, real: AppUnderTest) -> None:
     test.assert_enqueued(welcome, "x")  # error: misc
-    test.assert_enqueued(welcome, "x", lane="acme")  # error: misc
-    test.assert_enqueued(welcome, 42, lane=7)  # error: call-arg
+    test.assert_enqueued(welcome.options(lane="acme"), "x")  # error: misc
+    test.assert_enqueued(welcome.options(lane=7), 42)  # error: call-arg
     test.assert_enqueued(welcome, 42, loud="very")  # error: arg-type
     test.assert_enqueued(context_last, "x")  # error: arg-type
-    test.assert_enqueued(two, 1, 2, lane="acme")  # error: call-arg, misc
+    test.assert_enqueued(two.options(lane="acme"), 1, 2)  # error: call-arg, misc
     test.assert_enqueued(two, 1, lame="acme")  # error: call-arg
     test.assert_not_enqueued(42)  # error: call-overload
     real.clock.advance(60)  # error: attr-defined

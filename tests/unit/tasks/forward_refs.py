@@ -17,7 +17,7 @@ def connect() -> object:
     return object()
 
 
-def forward(order: Later, many: list[Later], ctx: Context) -> Later:
+def forward(ctx: Context, order: Later, many: list[Later]) -> Later:
     return order
 
 

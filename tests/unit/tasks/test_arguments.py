@@ -39,7 +39,7 @@ def refusal(task: Task[..., Any], *args: Any, **kwargs: Any) -> tuple[str | None
     return refused.value.parameter, refused.value.reason
 
 
-def welcome(user_id: int, subject: str = "", *, ctx: Context, copies: int = 1) -> None: ...
+def welcome(ctx: Context, user_id: int, subject: str = "", *, copies: int = 1) -> None: ...
 
 
 @pytest.mark.parametrize(

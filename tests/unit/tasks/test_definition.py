@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 import pytest
 
 from echomq.errors import InvalidNameError, InvalidOptionError, InvalidTaskError, UnknownOptionError, ValidationError
-from echomq.tasks import Again, Backoff, RetryPolicy, Task, TaskKind
+from echomq.tasks import Backoff, Retry, RetryPolicy, Task, TaskKind
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS, TaskOptions, define_task
 from tests.unit.tasks import forward_refs as late
 from tests.unit.tasks.helpers import make_app
@@ -24,8 +24,8 @@ async def generator(user_id: int) -> AsyncIterator[int]:
 def plain(user_id: int) -> None: ...
 
 
-def decide(error: BaseException, attempt: int) -> Again:
-    return Again(attempt)
+def decide(error: BaseException, attempt: int) -> Retry:
+    return Retry(attempt)
 
 
 def test_what_nobody_says_is_the_mildest() -> None:
@@ -68,12 +68,12 @@ def test_what_is_said_is_kept_in_its_units() -> None:
     assert task.encoding == "msgpack"
     assert task.policy == RetryPolicy(
         max_attempts=5,
-        backoff=Backoff.fixed(2_000),
+        backoff=Backoff.fixed(2),
         retry_on=(OSError,),
         never_retry=(ValueError, KeyError),
         retry_strategy=decide,
     )
-    assert define_task(plain, {"backoff": Backoff(first_ms=5)}).policy.backoff == Backoff(first_ms=5)
+    assert define_task(plain, {"backoff": Backoff(initial=0.005)}).policy.backoff == Backoff(initial=0.005)
 
 
 def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -190,7 +190,7 @@ def test_what_cannot_be_a_task_is_refused_where_it_is_declared(function: Any, op
         ("time_limit", "no option `time_limit`: do you mean `timeout`?"),
         (
             "delay",
-            "no option `delay`, which is said where a job is enqueued: `task.enqueue(…, delay=…)`; its",
+            "no option `delay`, which is said where a job is enqueued: `task.options(delay=…).enqueue(…)`; its",
         ),
         ("zzz", "a task has no option `zzz`; its options are name, queue"),
     ],

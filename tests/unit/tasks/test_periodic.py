@@ -28,7 +28,7 @@ def app() -> EchoMQ:
 
 
 def test_a_cron_text_stands_above_a_task(app: EchoMQ) -> None:
-    @app.cron("30 2 * * *", tz="Europe/Berlin", missed=MisfirePolicy.all(), overlaps=False)
+    @app.cron("30 2 * * *", tz="Europe/Berlin", misfire=MisfirePolicy.all(), overlaps=False)
     @app.task(queue="mail", lane="acme", max_attempts=4)
     async def nightly(ctx: Context) -> None: ...
 
@@ -224,7 +224,7 @@ def test_a_message_says_what_the_jobs_are_like(app: EchoMQ) -> None:
     @app.task(expires_in=60)
     async def welcome(user_id: int) -> None: ...
 
-    new = build_schedule("w", welcome.message(7, lane="acme", timeout=2, headers={"a": "b"}), Every(1000))
+    new = build_schedule("w", welcome.options(lane="acme", timeout=2, headers={"a": "b"}).message(7), Every(1000))
     assert msgspec.json.decode(new.payload) == {
         "task": "welcome",
         "args": {"user_id": 7},

@@ -169,9 +169,9 @@ def registry_of_all() -> TaskRegistry:
     made = make_app()
 
     @made.task
-    def whole(value: int, ctx: Context, other: "dict[str, list[float]] | None" = None) -> None: ...
+    def whole(ctx: Context, value: int, other: "dict[str, list[float]] | None" = None) -> None: ...
 
-    @made.task(encoding="msgpack", v=3)
+    @made.task(encoding="msgpack", version=3)
     def anything(value: Any, /, *rest: Any, **more: Any) -> None: ...
 
     @anything.upgrade(from_version=1)

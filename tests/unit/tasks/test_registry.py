@@ -8,7 +8,7 @@ from echomq.tasks import Context
 from tests.unit.tasks.helpers import make_app
 
 
-def welcome(user_id: int, ctx: Context) -> str:
+def welcome(ctx: Context, user_id: int) -> str:
     return f"welcome {user_id}"
 
 

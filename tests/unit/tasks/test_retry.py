@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import DecodeError, InvalidOptionError
-from echomq.tasks import Again, Backoff, Fail, GiveUp, Retry, RetryPolicy, Snooze, decide_retry
+from echomq.tasks import Backoff, Fail, Retry, RetryPolicy, Snooze, decide_retry
 from echomq.tasks.retry import RetryStrategy
 from tests.support.fakes import FixedRandom
 
-WAIT = Backoff.fixed(700)
+WAIT = Backoff.fixed(0.7)
 DICE = FixedRandom(0.0)
 
 
@@ -26,100 +26,100 @@ def raising_it(error: BaseException) -> RetryStrategy:
     return decide
 
 
-def raising(error: BaseException, attempt: int) -> Again:
+def raising(error: BaseException, attempt: int) -> Retry:
     raise RuntimeError(f"{error} {attempt}")
 
 
 @pytest.mark.parametrize(
     ("policy", "error", "answer"),
     [
-        (RetryPolicy(), Weather(), Again(700)),
-        (RetryPolicy(backoff=Backoff.fixed(5)), Weather(), Again(5)),
-        (RetryPolicy(), KeyboardInterrupt(), Again(700)),
+        (RetryPolicy(), Weather(), Retry(0.7)),
+        (RetryPolicy(backoff=Backoff.fixed(0.005)), Weather(), Retry(0.005)),
+        (RetryPolicy(), KeyboardInterrupt(), Retry(0.7)),
         # by type
-        (RetryPolicy(retry_on=(Weather,)), Storm(), Again(700)),
-        (RetryPolicy(retry_on=(Weather,)), ValueError(), GiveUp("not retried: retry_on names only Weather")),
+        (RetryPolicy(retry_on=(Weather,)), Storm(), Retry(0.7)),
+        (RetryPolicy(retry_on=(Weather,)), ValueError(), Fail("not retried: retry_on names only Weather")),
         (
             RetryPolicy(retry_on=(Weather,) * 9),
             ValueError(),
-            GiveUp(f"not retried: retry_on names only {', '.join(['Weather'] * 5)} and 4 more"),
+            Fail(f"not retried: retry_on names only {', '.join(['Weather'] * 5)} and 4 more"),
         ),
-        (RetryPolicy(retry_on=()), Weather(), GiveUp("not retried: retry_on names none")),
-        (RetryPolicy(never_retry=(Weather,)), Storm(), GiveUp("not retried: never_retry names Weather")),
+        (RetryPolicy(retry_on=()), Weather(), Fail("not retried: retry_on names none")),
+        (RetryPolicy(never_retry=(Weather,)), Storm(), Fail("not retried: never_retry names Weather")),
         (
             RetryPolicy(never_retry=(Storm,), retry_on=(Weather,)),
             Storm(),
-            GiveUp("not retried: never_retry names Storm"),
+            Fail("not retried: never_retry names Storm"),
         ),
-        (RetryPolicy(never_retry=(Storm,), retry_on=(Weather,)), Weather(), Again(700)),
+        (RetryPolicy(never_retry=(Storm,), retry_on=(Weather,)), Weather(), Retry(0.7)),
         # groups are their members
-        (RetryPolicy(retry_on=(Weather,)), ExceptionGroup("", [Storm(), ExceptionGroup("", [Weather()])]), Again(700)),
-        (RetryPolicy(retry_on=(ExceptionGroup,)), ExceptionGroup("", [ValueError()]), Again(700)),
+        (RetryPolicy(retry_on=(Weather,)), ExceptionGroup("", [Storm(), ExceptionGroup("", [Weather()])]), Retry(0.7)),
+        (RetryPolicy(retry_on=(ExceptionGroup,)), ExceptionGroup("", [ValueError()]), Retry(0.7)),
         (
             RetryPolicy(retry_on=(Weather,)),
             ExceptionGroup("", [Storm(), ValueError()]),
-            GiveUp("not retried: retry_on names only Weather"),
+            Fail("not retried: retry_on names only Weather"),
         ),
         (
             RetryPolicy(never_retry=(Storm,)),
             ExceptionGroup("", [ValueError(), ExceptionGroup("", [Storm()])]),
-            GiveUp("not retried: never_retry names Storm"),
+            Fail("not retried: never_retry names Storm"),
         ),
         # by function
-        (RetryPolicy(retry_strategy=lambda _, attempt: Again(attempt)), Weather(), Again(3)),
-        (RetryPolicy(retry_strategy=lambda error, _: GiveUp(type(error).__name__)), Weather(), GiveUp("Weather")),
-        (RetryPolicy(retry_strategy=lambda *_: None), Weather(), Again(700)),
-        (RetryPolicy(retry_strategy=lambda *_: None, retry_on=(Storm,)), Storm(), Again(700)),
-        (RetryPolicy(retry_strategy=lambda *_: Again(5), retry_on=()), Weather(), Again(5)),
+        (RetryPolicy(retry_strategy=lambda _, attempt: Retry(attempt)), Weather(), Retry(0.003)),
+        (RetryPolicy(retry_strategy=lambda error, _: Fail(type(error).__name__)), Weather(), Fail("Weather")),
+        (RetryPolicy(retry_strategy=lambda *_: None), Weather(), Retry(0.7)),
+        (RetryPolicy(retry_strategy=lambda *_: None, retry_on=(Storm,)), Storm(), Retry(0.7)),
+        (RetryPolicy(retry_strategy=lambda *_: Retry(0.005), retry_on=()), Weather(), Retry(0.005)),
         (
-            RetryPolicy(retry_strategy=lambda *_: Again(5), never_retry=(Weather,)),
+            RetryPolicy(retry_strategy=lambda *_: Retry(0.005), never_retry=(Weather,)),
             Weather(),
-            GiveUp("not retried: never_retry names Weather"),
+            Fail("not retried: never_retry names Weather"),
         ),
         (
             RetryPolicy(retry_strategy=raising),
             Weather(),
-            Again(700, note="the task's `decide` raised RuntimeError, so its other rules apply"),
+            Retry(0.7, reason="the task's `decide` raised RuntimeError, so its other rules apply"),
         ),
-        (RetryPolicy(retry_strategy=raising_it(Fail("no use"))), Weather(), GiveUp("no use")),
-        (RetryPolicy(retry_strategy=raising_it(Snooze(9))), Weather(), Again(9, spends=False)),
-        (RetryPolicy(retry_strategy=raising_it(Retry())), Weather(), Again(700)),
+        (RetryPolicy(retry_strategy=raising_it(Fail("no use"))), Weather(), Fail("no use")),
+        (RetryPolicy(retry_strategy=raising_it(Snooze(0.009))), Weather(), Snooze(0.009)),
+        (RetryPolicy(retry_strategy=raising_it(Retry())), Weather(), Retry(0.7)),
         (
             RetryPolicy(retry_strategy=raising_it(SystemExit(1))),
             Weather(),
-            Again(700, note="the task's `decide` raised SystemExit, so its other rules apply"),
+            Retry(0.7, reason="the task's `decide` raised SystemExit, so its other rules apply"),
         ),
         (
             RetryPolicy(retry_strategy=lambda *_: 5),  # type: ignore[arg-type]  # that is the point
             Weather(),
-            Again(700, note="the task's `decide` answered with a int, so its other rules apply"),
+            Retry(0.7, reason="the task's `decide` answered with a int, so its other rules apply"),
         ),
         # the handler's own word
-        (RetryPolicy(), Snooze(9), Again(9, spends=False)),
-        (RetryPolicy(never_retry=(BaseException,), retry_strategy=raising), Snooze(9), Again(9, spends=False)),
-        (RetryPolicy(), Retry(9), Again(9)),
-        (RetryPolicy(never_retry=(BaseException,)), Retry(), Again(700)),
-        (RetryPolicy(), Fail("no such user"), GiveUp("no such user")),
-        (RetryPolicy(retry_strategy=lambda *_: Again(5)), Fail("no such user"), GiveUp("no such user")),
-        (RetryPolicy(), BaseExceptionGroup("", [Fail("in a group")]), GiveUp("in a group")),
+        (RetryPolicy(), Snooze(0.009), Snooze(0.009)),
+        (RetryPolicy(never_retry=(BaseException,), retry_strategy=raising), Snooze(0.009), Snooze(0.009)),
+        (RetryPolicy(), Retry(0.009), Retry(0.009)),
+        (RetryPolicy(never_retry=(BaseException,)), Retry(), Retry(0.7)),
+        (RetryPolicy(), Fail("no such user"), Fail("no such user")),
+        (RetryPolicy(retry_strategy=lambda *_: Retry(0.005)), Fail("no such user"), Fail("no such user")),
+        (RetryPolicy(), BaseExceptionGroup("", [Fail("in a group")]), Fail("in a group")),
         # repeating cannot help
         (
             RetryPolicy(),
             DecodeError("welcome", "it is odd"),
-            GiveUp("the payload does not fit the task welcome: it is odd"),
+            Fail("the payload does not fit the task welcome: it is odd"),
         ),
     ],
 )
-def test_the_first_that_has_a_say_decides(policy: RetryPolicy, error: BaseException, answer: Again | GiveUp) -> None:
+def test_the_first_that_has_a_say_decides(policy: RetryPolicy, error: BaseException, answer: Retry | Fail) -> None:
     assert decide_retry(policy, error, 3, DICE, backoff=WAIT) == answer
 
 
 def test_the_wait_grows_with_the_attempt() -> None:
     policy = RetryPolicy(backoff=Backoff(jitter=0.0))
     assert [decide_retry(policy, Weather(), attempt, DICE) for attempt in (1, 2, 3)] == [
-        Again(1_000),
-        Again(2_000),
-        Again(4_000),
+        Retry(1),
+        Retry(2),
+        Retry(4),
     ]
 
 
@@ -127,14 +127,16 @@ def test_a_group_of_any_depth_and_size_is_judged() -> None:
     error: Exception = Storm()
     for _ in range(5_000):
         error = ExceptionGroup("", [error])
-    assert isinstance(decide_retry(RetryPolicy(retry_on=(Weather,)), error, 1, DICE), Again)
+    assert isinstance(decide_retry(RetryPolicy(retry_on=(Weather,)), error, 1, DICE), Retry)
     wide = ExceptionGroup("", [Storm() for _ in range(5_000)])
-    assert isinstance(decide_retry(RetryPolicy(never_retry=(Storm,)), wide, 1, DICE), GiveUp)
+    assert isinstance(decide_retry(RetryPolicy(never_retry=(Storm,)), wide, 1, DICE), Fail)
 
 
-@given(attempt=st.integers(0, 10**9), error=st.sampled_from([Weather(), Snooze(1), Fail("x"), Retry(), SystemExit()]))
+@given(
+    attempt=st.integers(0, 10**9), error=st.sampled_from([Weather(), Snooze(0.001), Fail("x"), Retry(), SystemExit()])
+)
 def test_a_decision_is_always_reached(attempt: int, error: BaseException) -> None:
-    assert isinstance(decide_retry(RetryPolicy(retry_strategy=raising), error, attempt, DICE), Again | GiveUp)
+    assert isinstance(decide_retry(RetryPolicy(retry_strategy=raising), error, attempt, DICE), Retry | Fail)
 
 
 @pytest.mark.parametrize(
@@ -156,6 +158,6 @@ def test_a_policy_that_cannot_be_meant_is_refused(options: dict[str, Any], name:
 
 def test_answers_check_themselves() -> None:
     with pytest.raises(InvalidOptionError, match="delay_ms"):
-        Again(-1)
+        Retry(-1)
     with pytest.raises(InvalidOptionError, match="reason"):
-        GiveUp(ValueError())  # type: ignore[arg-type]
+        Fail(ValueError())  # type: ignore[arg-type]

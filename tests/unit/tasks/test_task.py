@@ -133,10 +133,10 @@ def test_a_call_goes_before_the_options_and_these_before_the_declaration() -> No
 
     sent = [
         task.message(1).options,
-        task.message(1, lane=None, expires_in=None).options,
+        task.options(lane=None, expires_in=None).message(1).options,
         preset.message(1).options,
-        preset.message(1, lane="c", at=datetime(1970, 1, 1, tzinfo=UTC)).options,
-        preset.message(1, lane="c", delay=None).options,
+        preset.options(lane="c", at=datetime(1970, 1, 1, tzinfo=UTC)).message(1).options,
+        preset.options(lane="c", delay=None).message(1).options,
         preset.options(max_attempts=1).message(1).options,
     ]
     assert sent == [
@@ -150,7 +150,7 @@ def test_a_call_goes_before_the_options_and_these_before_the_declaration() -> No
 
 
 def test_what_the_payload_says_about_the_job() -> None:
-    message = make_app().task(v=2)(welcome).message(1, timeout=2, headers={"a": "b"}, expires_in=1)
+    message = make_app().task(version=2)(welcome).options(timeout=2, headers={"a": "b"}, expires_in=1).message(1)
 
     assert message.payload(expires_at=99) == (
         b'{"task":"welcome","v":2,"args":{"user_id":1},"expires_at":99,"timeout_ms":2000,"headers":{"a":"b"}}'
@@ -165,12 +165,12 @@ def any_name(**more: str) -> None: ...
 
 def test_a_parameter_goes_before_an_option_of_its_name() -> None:
     here = make_app()
-    message = here.task(own_lane).message(lane="x", delay=5)
+    message = here.task(own_lane).options(lane="x", delay=5).message()
     assert (message.arguments, message.options) == (b'{"lane":"x","delay":5}', ResolvedOptions())
 
-    message = here.task(any_name).message(lane="x", color="red")
+    message = here.task(any_name).options(lane="x").message(color="red")
     assert (message.arguments, message.options) == (b'{"more":{"lane":"x","color":"red"}}', ResolvedOptions())
-    message = here.task(name="other")(any_name).options(lane="acme").message(lane="x")
+    message = here.task(name="other")(any_name).options(lane="acme").options(lane="x").message()
     assert (message.arguments, message.options) == (b'{"more":{"lane":"x"}}', ResolvedOptions(lane="acme"))
 
 
@@ -228,8 +228,8 @@ async def test_many_are_checked_before_the_first_is_sent() -> None:
     assert (refused.value.index, refused.value.parameter) == (2, "user_id")
     assert here.backend.sent == []
 
-    items: list[Any] = [(1,), (2, "a"), task.message(3, lane="acme")]
-    handles = await task.enqueue_many(iter(items), delay=1)
+    items: list[Any] = [(1,), (2, "a"), task.options(lane="acme").message(3)]
+    handles = await task.options(delay=1).enqueue_many(iter(items))
     assert [handle.job_id for handle in handles] == [JOB_ID] * 3
     assert [(message.arguments, message.options) for message in here.backend.sent] == [
         (b'{"user_id":1}', ResolvedOptions(delay_ms=1_000)),
@@ -243,10 +243,10 @@ def test_many_jobs_cannot_have_one_id() -> None:
     task: Task[..., str] = here.task(welcome)
 
     with pytest.raises(InvalidOptionError, match="an id for one job"):
-        task.enqueue_many_sync([(1,), (2,)], job=OTHER)
+        task.options(job_id=OTHER).enqueue_many_sync([(1,), (2,)])
     with pytest.raises(InvalidOptionError, match="an id for one job"):
         task.options(job=OTHER).enqueue_many_sync([(1,), (2,)])
-    task.enqueue_many_sync([task.message(1, job=OTHER), (2,)])
+    task.enqueue_many_sync([task.options(job_id=OTHER).message(1), (2,)])
     assert [message.options.job_id for message in here.backend.sent] == [OTHER, None]
 
 

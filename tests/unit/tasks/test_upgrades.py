@@ -10,7 +10,7 @@ from tests.unit.tasks.helpers import FakeApp, make_app
 def made(v: int = 3) -> tuple[FakeApp, Task[..., None]]:
     here = make_app()
 
-    @here.task(v=v)
+    @here.task(version=v)
     def welcome(user_id: int, language: str) -> None: ...
 
     return here, welcome

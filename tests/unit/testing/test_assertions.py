@@ -42,8 +42,8 @@ def test() -> Iterator[MemoryApp]:
 
 
 def test_jobs_are_told_in_the_order_in_which_they_were_made(test: MemoryApp) -> None:
-    welcome.enqueue_sync(1, lane="acme")
-    welcome.enqueue_sync(2, delay=60)
+    welcome.options(lane="acme").enqueue_sync(1)
+    welcome.options(delay=60).enqueue_sync(2)
     goodbye.enqueue_sync(["ada"])
     welcome.options(lane="bolt").enqueue_sync(3, loud=True)
     found = test.enqueued(welcome)
@@ -76,11 +76,13 @@ class TestAssertEnqueued:
         test.assert_not_enqueued(welcome, 1, loud=True)
 
     def test_options_are_compared_as_far_as_they_are_given(self, test: MemoryApp) -> None:
-        id_of = welcome.enqueue_sync(1, lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}).job_id
-        test.assert_enqueued(
-            welcome, 1, lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}, job=id_of
+        id_of = (
+            welcome.options(lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}).enqueue_sync(1).job_id
         )
-        test.assert_enqueued(welcome, at=NOON + timedelta(seconds=60), expires_in=None)
+        test.assert_enqueued(
+            welcome.options(lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}, job_id=id_of), 1
+        )
+        test.assert_enqueued(welcome.options(at=NOON + timedelta(seconds=60), expires_in=None))
         wrongs: tuple[dict[str, Any], ...] = (
             {"lane": None},
             {"lane": "bolt"},
@@ -97,11 +99,11 @@ class TestAssertEnqueued:
             test.assert_not_enqueued(welcome, 1, **wrong)
 
     def test_a_delay_counts_from_when_the_job_was_made_and_from_now(self, test: MemoryApp) -> None:
-        welcome.enqueue_sync(1, delay=60)
+        welcome.options(delay=60).enqueue_sync(1)
         test.clock.advance(20)
-        test.assert_enqueued(welcome, delay=60)
-        test.assert_enqueued(welcome, delay=40)
-        test.assert_not_enqueued(welcome, delay=50)
+        test.assert_enqueued(welcome.options(delay=60))
+        test.assert_enqueued(welcome.options(delay=40))
+        test.assert_not_enqueued(welcome.options(delay=50))
 
     def test_a_count_is_exact(self, test: MemoryApp) -> None:
         welcome.enqueue_many_sync([(1,), (1,), (2,)])
@@ -111,11 +113,11 @@ class TestAssertEnqueued:
             test.assert_enqueued(welcome, 1, count=3)
 
     def test_the_message_says_what_is_enqueued_instead(self, test: MemoryApp) -> None:
-        welcome.enqueue_sync(41, lane="acme")
-        goodbye.enqueue_sync(["ada"], delay=60)
+        welcome.options(lane="acme").enqueue_sync(41)
+        goodbye.options(delay=60).enqueue_sync(["ada"])
         test.app.jobs_sync("mail").enqueue(b"???")
         with pytest.raises(AssertionError) as caught:
-            test.assert_enqueued(welcome, 42, lane="acme")
+            test.assert_enqueued(welcome.options(lane="acme"), 42)
         first, *instead = str(caught.value).splitlines()
         assert first == (
             "at least one job of welcome with user_id=42, lane='acme' should be enqueued, and none is."
@@ -140,12 +142,12 @@ class TestAssertEnqueued:
         with pytest.raises(InvalidArgumentsError, match="colour"):
             test.assert_enqueued(welcome, 1, colour="red")  # type: ignore[call-arg]  # what is refused
         with pytest.raises(InvalidOptionError, match="delay"):
-            test.assert_enqueued(welcome, delay=-1)
+            test.assert_enqueued(welcome.options(delay=-1))
 
     def test_a_task_of_many_names_and_one_that_counts(self, test: MemoryApp) -> None:
-        many.enqueue_sync(colour="red", lane="fast")
-        test.assert_enqueued(many, colour="red", lane="fast")
-        test.assert_not_enqueued(many, colour="blue", lane="fast")
+        many.options(lane="fast").enqueue_sync(colour="red")
+        test.assert_enqueued(many.options(lane="fast"), colour="red")
+        test.assert_not_enqueued(many.options(lane="fast"), colour="blue")
         counting.enqueue_sync(count=3)
         assert len(test.assert_enqueued(counting, count=3)) == 1
         with pytest.raises(InvalidOptionError, match="count"):
@@ -153,8 +155,8 @@ class TestAssertEnqueued:
 
     def test_a_parameter_with_an_options_name_is_the_tasks_own(self, test: MemoryApp) -> None:
         odd.enqueue_sync("fast", NOON)
-        test.assert_enqueued(odd, lane="fast", delay=NOON)
-        test.assert_not_enqueued(odd, lane="slow", delay=NOON)
+        test.assert_enqueued(odd.options(lane="fast", delay=NOON))
+        test.assert_not_enqueued(odd.options(lane="slow", delay=NOON))
 
     def test_what_runs_or_has_run_is_enqueued_no_more(self, test: MemoryApp) -> None:
         welcome.enqueue_sync(1)

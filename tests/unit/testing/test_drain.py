@@ -13,7 +13,8 @@ import pytest
 from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
 from echomq.errors import DecodeError
 from echomq.protocol.records import CancelRequested, Claimed, Removed
-from echomq.tasks import JobStage, Middleware
+from echomq.protocol.states import JobState
+from echomq.tasks import Middleware
 from echomq.testing import AttemptOutcome, ManualClock, MemoryApp, memory_app
 from echomq.testing.errors import DrainInLoopError, DrainLimitError
 
@@ -51,8 +52,8 @@ class TestOutcomes:
         assert caught.value.__notes__ == [
             f"echomq: broken, {handle.job_id} attempt 1: retried, runs again in 5000 ms: LookupError: why"
         ]
-        assert handle.status_sync().state is JobStage.SCHEDULED
-        test.assert_enqueued(broken, "why", delay=5)
+        assert handle.status_sync().state is JobState.SCHEDULED
+        test.assert_enqueued(broken.options(delay=5), "why")
 
     def test_without_raising_the_report_has_it(self, test: MemoryApp) -> None:
         @test.app.task(max_attempts=2, backoff=5)
@@ -84,7 +85,7 @@ class TestOutcomes:
 
     def test_decisions_are_no_errors(self, test: MemoryApp) -> None:
         @test.app.task(name="decide")
-        def decide(what: str, ctx: Context) -> None:
+        def decide(ctx: Context, what: str) -> None:
             match what:
                 case "snooze":
                     ctx.snooze(60)
@@ -165,7 +166,7 @@ class TestOutcomes:
             raise AssertionError("it must not run")
 
         late.enqueue_sync()
-        test.assert_enqueued(late, expires_in=60)
+        test.assert_enqueued(late.options(expires_in=60))
         test.clock.advance(61)
         (ran,) = test.drain_sync()
         assert (ran.outcome, ran.error) == (AttemptOutcome.DEAD, None)
@@ -233,11 +234,11 @@ class TestWhatRuns:
 
         lanes = test.app.lanes_sync("default")
         for lane in ("acme", "acme", "bolt", "bolt", "paused"):
-            note.enqueue_sync(lane=lane)
+            note.options(lane=lane).enqueue_sync()
         lanes.pause("paused")
         test.drain_sync()
         assert ran == ["acme", "bolt", "acme", "bolt"]
-        test.assert_enqueued(note, lane="paused", count=1)
+        test.assert_enqueued_once(note.options(lane="paused"))
 
     def test_a_paused_queue_waits(self, test: MemoryApp) -> None:
         @test.app.task
@@ -253,7 +254,7 @@ class TestWhatRuns:
         @test.app.task
         def task() -> None: ...
 
-        task.enqueue_sync(delay=60)
+        task.options(delay=60).enqueue_sync()
         assert fates(test) == []
         test.clock.advance(60)
         assert fates(test) == [AttemptOutcome.COMPLETED]
@@ -298,7 +299,7 @@ class TestWhatRuns:
             at.append((test.clock.now - NOON).total_seconds())
             raise LookupError
 
-        broken.enqueue_sync(delay=5)
+        broken.options(delay=5).enqueue_sync()
         report = test.run_for_sync(60, raise_errors=False)
         assert at == [5, 15, 25]
         assert report.outcomes == {AttemptOutcome.RETRIED: 2, AttemptOutcome.DEAD: 1}
@@ -433,7 +434,7 @@ class TestBounds:
         draining.cancel()
         with pytest.raises(asyncio.CancelledError):
             await draining
-        assert (await handle.status()).state is JobStage.PENDING
+        assert (await handle.status()).state is JobState.PENDING
 
     def test_nothing_is_left_running(self, test: MemoryApp) -> None:
         @test.app.task

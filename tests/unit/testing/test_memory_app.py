@@ -15,7 +15,7 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Cancelled, Duplicate, Enqueued, Logs
-from echomq.tasks import JobStage
+from echomq.protocol.states import JobState
 from echomq.testing import ManualClock, MemoryApp, memory_app
 from echomq.testing.errors import RequiresServerError
 from echomq.testing.model.engine import Model
@@ -45,7 +45,7 @@ def test() -> Iterator[MemoryApp]:
 
 def test_a_task_is_enqueued_run_and_answered_without_a_server(test: MemoryApp) -> None:
     handle = welcome.enqueue_sync(42)
-    assert handle.status_sync().state is JobStage.PENDING
+    assert handle.status_sync().state is JobState.PENDING
     test.drain_sync()
     assert handle.result_sync(timeout=0) == "welcome 42"
     assert welcome.handle(str(handle.job_id)).result_sync(timeout=0) == "welcome 42"
@@ -235,7 +235,7 @@ class TestManualClock:
 
 
 def test_ids_parse_as_those_of_a_server(test: MemoryApp) -> None:
-    handle = welcome.enqueue_sync(1, job=JobId.parse("JOB0SVsEr2G3Qf"))
+    handle = welcome.options(job_id=JobId.parse("JOB0SVsEr2G3Qf")).enqueue_sync(1)
     assert handle.is_new
-    assert not welcome.enqueue_sync(1, job="JOB0SVsEr2G3Qf").is_new
+    assert not welcome.options(job_id="JOB0SVsEr2G3Qf").enqueue_sync(1).is_new
     assert len(test.enqueued(welcome)) == 1

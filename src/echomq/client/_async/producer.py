@@ -7,8 +7,9 @@ answer.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from echomq.client._async.base import AsyncCallExecutor
 from echomq.client._async.jobs import AsyncJobs

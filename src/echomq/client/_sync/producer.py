@@ -8,8 +8,9 @@ answer.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from echomq.client._sync.base import SyncCallExecutor
 from echomq.client._sync.jobs import SyncJobs

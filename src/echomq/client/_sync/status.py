@@ -14,7 +14,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Absent, BrowsedJob, Failed, Finished, Gone, JobSummary, StoredJob, Waiting
 from echomq.protocol.states import CountName, JobState, SetName
-from echomq.tasks import JobStage, JobStatus
+from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task
 
 __all__ = ["SyncStatusReader"]
@@ -24,15 +24,6 @@ _OVERDUE_MS: Final = 3_000
 
 # So much of an error is read to tell its headline.
 _HEADLINE_BYTES: Final = 1_000
-
-_STAGES = {
-    JobState.PENDING: JobStage.PENDING,
-    JobState.ACTIVE: JobStage.ACTIVE,
-    JobState.SCHEDULED: JobStage.SCHEDULED,
-    JobState.DEAD: JobStage.DEAD,
-    JobState.AWAITING_CHILDREN: JobStage.AWAITING_CHILDREN,
-    JobState.UNKNOWN: JobStage.UNKNOWN,
-}
 
 
 class SyncStatusReader:
@@ -64,11 +55,11 @@ class SyncStatusReader:
             return self._ended(jobs, job_id)
         if task is not None:
             check_task(row.payload, job_id, task)
-        status = _status(queue, row, _STAGES[state])
+        status = _status(queue, row, state)
         match status.state:
-            case JobStage.PENDING:
+            case JobState.PENDING:
                 return self._waiting(queue, status)
-            case JobStage.SCHEDULED:
+            case JobState.SCHEDULED:
                 return self._scheduled(jobs, status)
             case _:
                 return status
@@ -86,7 +77,7 @@ class SyncStatusReader:
         return [
             JobStatus(
                 job_id=each.job_id,
-                state=JobStage.ABSENT if isinstance(row, Gone) else _STAGES[each.state],
+                state=JobState.ABSENT if isinstance(row, Gone) else each.state,
                 queue=queue,
                 attempts=each.attempts,
                 lane=row.lane if isinstance(row, JobSummary) else None,
@@ -101,11 +92,11 @@ class SyncStatusReader:
     def _ended(self, jobs: SyncJobs, job_id: JobId) -> JobStatus:
         match jobs.get_result(job_id):
             case Finished(attempts=attempts):
-                return JobStatus(job_id=job_id, state=JobStage.COMPLETED, attempts=attempts)
+                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts)
             case Failed(error=error, attempts=attempts):
-                return JobStatus(job_id=job_id, state=JobStage.DEAD, attempts=attempts, error=error)
+                return JobStatus(job_id=job_id, state=JobState.DEAD, attempts=attempts, error=error)
             case _:
-                return JobStatus(job_id=job_id, state=JobStage.ABSENT)
+                return JobStatus(job_id=job_id, state=JobState.ABSENT)
 
     def _scheduled(self, jobs: SyncJobs, status: JobStatus) -> JobStatus:
         """Say when a job is due, and who should have made it ready when it has been for a while."""
@@ -148,7 +139,7 @@ class SyncStatusReader:
         return status if pauses else self._served(jobs, status)
 
 
-def _status(queue: str, row: StoredJob, stage: JobStage) -> JobStatus:
+def _status(queue: str, row: StoredJob, stage: JobState) -> JobStatus:
     claimed_at = row.extra.get(b"claimed_at", b"")  # only the module's claim leaves it
     return JobStatus(
         job_id=row.job_id,
@@ -156,7 +147,7 @@ def _status(queue: str, row: StoredJob, stage: JobStage) -> JobStatus:
         queue=queue,
         attempts=row.attempts,
         lane=row.lane,
-        started_at_ms=int(claimed_at) if stage is JobStage.ACTIVE and claimed_at.isdigit() else None,
+        started_at_ms=int(claimed_at) if stage is JobState.ACTIVE and claimed_at.isdigit() else None,
         progress=row.progress,
         error=row.last_error,
         unknown_task_count=_unknown(row),

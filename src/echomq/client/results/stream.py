@@ -16,7 +16,8 @@ from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Failed, Finished, Gone, Removed
-from echomq.tasks import JobChanged, JobEvent, JobLogged, JobProgressed, JobStage, JobStatus
+from echomq.protocol.states import JobState
+from echomq.tasks import JobChanged, JobEvent, JobLogged, JobProgressed, JobStatus
 
 __all__ = ["stream_events"]
 
@@ -131,10 +132,10 @@ def _has_changed(last: JobStatus | None, status: JobStatus) -> bool:
 def _final_status(end: TerminalState) -> JobStatus:
     match end:
         case Finished(job_id=job, attempts=attempts):
-            return JobStatus(job_id=job, state=JobStage.COMPLETED, attempts=attempts)
+            return JobStatus(job_id=job, state=JobState.COMPLETED, attempts=attempts)
         case Failed(job_id=job, attempts=attempts, error=error):
-            return JobStatus(job_id=job, state=JobStage.DEAD, attempts=attempts, error=error)
+            return JobStatus(job_id=job, state=JobState.DEAD, attempts=attempts, error=error)
         case Gone(job_id=job) | Removed(job_id=job):
-            return JobStatus(job_id=job, state=JobStage.ABSENT)
+            return JobStatus(job_id=job, state=JobState.ABSENT)
         case _:
             assert_never(end)

@@ -126,11 +126,11 @@ _STRIDE_S: Final = 2 * 24 * 3600
 def load_timezone(name: str) -> ZoneInfo:
     """Return the zone of a name. Raises `InvalidOptionError` for what is none, or is not known on this machine."""
     if not isinstance(name, str) or not name or name in _OF_THIS_HOST:
-        raise InvalidOptionError("zone", name, _ALLOWED)
+        raise InvalidOptionError("timezone", name, _ALLOWED)
     try:
         return ZoneInfo(name)
     except (LookupError, ValueError, OSError):  # unknown, no possible name, or the name of a directory
-        raise InvalidOptionError("zone", name, f"{_ALLOWED}, that this machine knows") from None
+        raise InvalidOptionError("timezone", name, f"{_ALLOWED}, that this machine knows") from None
 
 
 def offset_at(zone: ZoneInfo, at_s: int) -> int:

@@ -277,7 +277,7 @@ GET_STATE = Transition(
 )
 
 
-_STATES: Final = {state.encode(): state for state in JobState}
+_STATES: Final = {state.encode(): state for state in JobState if state is not JobState.COMPLETED}
 
 
 def get_state(keys: QueueKeys, job_id: JobId) -> Call[JobState]:

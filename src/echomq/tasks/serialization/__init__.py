@@ -1,1 +1,1 @@
-"""Serialization of task arguments and results."""
+"""Serialization of task arguments and results, driven by type annotations."""

@@ -1,17 +1,16 @@
-"""The arguments of one task as bytes, checked on both sides, and as what its function is called with.
+"""Serialize and validate a task's arguments.
 
-In the payload every argument stands under its parameter's name, so a parameter may move, and one with a default may be
-added, while payloads lie in the queue. An argument that is not given is left out: the default is the function's own at
-the time it runs.
+Arguments are stored by parameter name, so parameters can be reordered, or added with a default, while jobs are queued.
+Omitted arguments are not stored; the function's default applies when the job runs.
 
-One class with a field for each parameter is made for a task. msgspec checks names, number and types with it, at a tenth
-of what binding in Python costs.
+Each task gets a generated `msgspec.Struct` with one field per parameter. Constructing it binds the arguments about ten
+times faster than `inspect.Signature.bind`, which is only needed for `*args`, `**kwargs` and positional-only parameters.
 """
 
 import inspect
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from inspect import Parameter as Declared
+from inspect import Parameter
 from typing import Any, Final, Union
 
 import msgspec
@@ -21,6 +20,7 @@ from msgspec.structs import asdict
 
 from echomq.errors import DecodeError, InvalidArgumentsError
 from echomq.tasks.serialization.codecs import (
+    NON_FINITE_HINT,
     Encoding,
     describe_codec_error,
     get_encoder,
@@ -34,261 +34,264 @@ from echomq.tasks.signature import InjectedParameter, PayloadParameter, TaskSign
 __all__ = ["ArgumentCodec", "Arguments"]
 
 Arguments = msgspec.Struct
-"""Arguments that fit: one field for each parameter, UNSET where none was given."""
+"""Bound arguments: one field per parameter, `UNSET` where the argument was omitted."""
 
-_POSITIONAL_KINDS: Final = (Declared.POSITIONAL_ONLY, Declared.POSITIONAL_OR_KEYWORD)
+_POSITIONAL_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_COMPLEX_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _CONTEXT_NAMES: Final = ("ctx", "context")
-_SPECIAL_KINDS: Final = (Declared.POSITIONAL_ONLY, Declared.VAR_POSITIONAL, Declared.VAR_KEYWORD)
-_PATH: Final = re.compile(r"at `\$\.(\w+)|at `key` in `\$\.(\w+)")
-_NAMED: Final = re.compile(r"(?:argument:?|field) [`'](\w+)[`']$")
+_PARAMETER_IN_PATH: Final = re.compile(r"at `(?:key` in `)?\$\.(\w+)")
+_PARAMETER_IN_TEXT: Final = re.compile(r"(?:argument:?|field) [`'](\w+)[`']$")
 
 
 class ArgumentCodec:
-    """Makes the arguments of a task into bytes and back. `injected` is what its function wants besides."""
+    """Encodes and decodes the arguments of one task.
+
+    Attributes:
+        injected: The parameters that the worker supplies.
+    """
 
     __slots__ = (
+        "_accepts_kwargs",
         "_binder",
         "_decode",
         "_encode",
         "_encoding",
-        "_fields",
+        "_eq_is_reliable",
         "_has_optional",
-        "_is_usual",
-        "_keeps_times",
+        "_is_simple",
         "_names",
         "_signature",
-        "_takes_any_name",
+        "_struct",
         "_task",
         "injected",
     )
 
     def __init__(self, task: str, signature: TaskSignature, encoding: Encoding) -> None:
+        self.injected = signature.injected
         self._task = task
         self._signature = signature
-        self.injected = signature.injected
         self._encoding: Encoding = encoding
-        self._fields = _build_struct(task, signature.parameters)
-        self._encode = get_encoder(encoding)
-        self._decode = make_decoder(encoding, self._fields)
+        self._struct = _build_struct(task, signature.parameters)
         self._binder = _build_binder(signature.parameters)
-        self._is_usual = not any(each.kind in _SPECIAL_KINDS for each in signature.all)
-        self._has_optional = any(each.is_optional for each in signature.parameters)
-        self._names = frozenset(each.name for each in signature.all)
-        self._takes_any_name = any(each.kind is Declared.VAR_KEYWORD for each in signature.all)
-        self._keeps_times = not any(_contains_time(each.hint) for each in signature.parameters)
+        self._encode = get_encoder(encoding)
+        self._decode = make_decoder(encoding, self._struct)
+        self._names = frozenset(param.name for param in signature.all)
+        self._is_simple = not any(param.kind in _COMPLEX_KINDS for param in signature.all)
+        self._has_optional = any(param.is_optional for param in signature.parameters)
+        self._accepts_kwargs = any(param.kind is Parameter.VAR_KEYWORD for param in signature.all)
+        # A `datetime.time` can lose its time zone in serialization and still compare equal.
+        self._eq_is_reliable = not any(_contains_time(param.hint) for param in signature.parameters)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the payload parameters, in order."""
+        return tuple(param.name for param in self._signature.parameters)
+
+    def unknown_names(self, names: Iterable[str]) -> set[str]:
+        """Return the keywords that the function does not accept."""
+        return set() if self._accepts_kwargs else set(names) - self._names
 
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        """Return the arguments of a call as bytes that are sure to fit, and to arrive as they were given.
+        """Serialize the arguments of a call, and decode them once to verify that the worker will get the same values.
 
-        Raises `InvalidArgumentsError` with a sentence that names the parameter.
+        Raises:
+            InvalidArgumentsError: The arguments do not match the signature or do not survive serialization.
         """
-        if self._is_usual:
-            try:
-                given = self._fields(*args, **kwargs)
-            except (TypeError, ValueError) as error:
-                reraise_if_from_signal_handler(error)
-                raise self._misbound(args, kwargs, error) from None
-        else:
-            given = self._unusual(args, kwargs)
         try:
-            encoded = self._encode(given)
+            bound = self._struct(*args, **kwargs) if self._is_simple else self._bind_complex(args, kwargs)
+        except (TypeError, ValueError) as error:
+            reraise_if_from_signal_handler(error)
+            raise self._binding_error(args, kwargs, error) from None
+        try:
+            encoded = self._encode(bound)
         except Exception as error:
             reraise_if_from_signal_handler(error)
-            raise self._unencodable(given, error) from error
+            raise self._serialization_error(bound, error) from error
         try:
-            arrived = self._decode(encoded)
-            changed = None if arrived == given and self._keeps_times else self._difference(given, arrived)
+            decoded = self._decode(encoded)
+            difference = None if decoded == bound and self._eq_is_reliable else _compare(bound, decoded)
         except Exception as error:
             reraise_if_from_signal_handler(error)
-            raise self._refused(self._named(describe_codec_error(error)), given) from error
-        if changed is not None:
-            raise self._refused(changed, given)
+            raise self._invalid_arguments(self._describe(error), bound) from error
+        if difference is not None:
+            raise self._invalid_arguments(difference, bound)
         return encoded
 
-    def encode_batch(self, many: Sequence[tuple[Any, ...]]) -> list[bytes] | None:
-        """Return what `encode` makes of each of these, at half the cost, or None when one needs a closer look."""
-        if not self._is_usual or not self._keeps_times:
+    def encode_batch(self, batch: Sequence[tuple[Any, ...]]) -> list[bytes] | None:
+        """Serialize many calls at half the cost of `encode`, or return None if they must be encoded one by one."""
+        if not self._is_simple or not self._eq_is_reliable:
             return None
-        fields = self._fields
+        struct = self._struct
         try:
-            given = [fields(*args) for args in many]
-            encoded = [*map(self._encode, given)]
-            return encoded if [*map(self._decode, encoded)] == given else None
-        except Exception as error:  # whatever it is, `encode` says it of the one that it is about
+            bound = [struct(*args) for args in batch]
+            encoded = [*map(self._encode, bound)]
+            return encoded if [*map(self._decode, encoded)] == bound else None
+        except Exception as error:  # encode() will report the error for the offending item.
             reraise_if_from_signal_handler(error)
             return None
 
     def decode(self, encoded: bytes | msgspec.Raw) -> Arguments:
-        """Return the arguments that a payload holds. Raises `DecodeError` with a sentence that names the parameter."""
+        """Deserialize and validate stored arguments, or raise `DecodeError`."""
         try:
             arguments: Arguments = self._decode(encoded)
-            if not self._is_usual:
-                self._check_extra_names(arguments)
+            if not self._is_simple:
+                self._check_keyword_conflicts(arguments)
         except Exception as error:
             reraise_if_from_signal_handler(error)
-            sentence = self._named(describe_codec_error(error))
-            raise DecodeError(self._task, sentence, parameter=_find_parameter(sentence)) from error
+            reason = self._describe(error)
+            raise DecodeError(self._task, reason, parameter=_find_parameter(reason)) from error
         return arguments
 
     def decode_untyped(self, encoded: bytes | msgspec.Raw) -> dict[str, Any]:
-        """Return the arguments that a payload holds as they stand there. Raises `DecodeError` unless they have names."""
+        """Deserialize stored arguments to a dict for an upgrade, or raise `DecodeError`."""
         try:
-            plain: dict[str, Any] = make_decoder(self._encoding, dict[str, Any])(encoded)
+            arguments: dict[str, Any] = make_decoder(self._encoding, dict[str, Any])(encoded)
         except Exception as error:
             raise DecodeError(self._task, describe_codec_error(error)) from error
-        return plain
+        return arguments
 
-    def encode_untyped(self, plain: dict[str, Any]) -> bytes:
-        """Return arguments by name as bytes, for `decode` to judge. Raises `DecodeError` for what cannot be encoded."""
+    def encode_untyped(self, arguments: dict[str, Any]) -> bytes:
+        """Serialize upgraded arguments so that `decode` can validate them, or raise `DecodeError`."""
         try:
-            return self._encode(plain)
+            return self._encode(arguments)
         except Exception as error:
             raise DecodeError(self._task, describe_codec_error(error)) from error
 
     def to_call_args(
         self, arguments: Arguments, injected: Mapping[str, object]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return what to call the function with. `injected` has a value for each injected parameter, by its name."""
-        if not self._is_usual:
-            return self._unusual_call(arguments, injected)
-        named = asdict(arguments)
+        """Return `(args, kwargs)` for the function, given the value of each injected parameter by name."""
+        if not self._is_simple:
+            return self._complex_call_args(arguments, injected)
+        kwargs = asdict(arguments)
         if self._has_optional:
-            named = {name: value for name, value in named.items() if value is not UNSET}
-        named.update(injected)
-        return (), named
+            kwargs = {name: value for name, value in kwargs.items() if value is not UNSET}
+        kwargs.update(injected)
+        return (), kwargs
 
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The names of what may be given, in their order."""
-        return tuple(each.name for each in self._signature.parameters)
+    # Signatures with *args, **kwargs or positional-only parameters
 
-    def foreign(self, names: Iterable[str]) -> set[str]:
-        """Return those names that are no parameter's. There are none for a function that takes any (``**more``)."""
-        return set() if self._takes_any_name else set(names) - self._names
-
-    # --- binding ----------------------------------------------------------------------------------------------------
-
-    def _unusual(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Arguments:
-        try:
-            bound = self._fields(**self._binder.bind(*args, **kwargs).arguments)
-            self._check_extra_names(bound)
-        except (TypeError, ValueError) as error:
-            raise self._misbound(args, kwargs, error) from None
+    def _bind_complex(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Arguments:
+        bound = self._struct(**self._binder.bind(*args, **kwargs).arguments)
+        self._check_keyword_conflicts(bound)
         return bound
 
-    def _misbound(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], error: Exception) -> InvalidArgumentsError:
-        given_by_worker = [each.name for each in self._signature.injected if each.name in kwargs]
-        if given_by_worker:
-            reason = f"`{given_by_worker[0]}` is given by the worker"
-            return InvalidArgumentsError(self._task, reason, parameter=given_by_worker[0])
-        try:
-            self._binder.bind(*args, **kwargs)  # says what is wrong in Python's own words
-        except TypeError as better:
-            error = better
-        return self._refused(str(error))
-
-    def _check_extra_names(self, arguments: Arguments) -> None:
-        """Raise `ValueError` when ``**more`` holds the name of another parameter: the call would have two for it."""
-        for each in self._signature.parameters:
-            extra = getattr(arguments, each.name) if each.kind is Declared.VAR_KEYWORD else UNSET
+    def _check_keyword_conflicts(self, arguments: Arguments) -> None:
+        """Raise `ValueError` if `**kwargs` would pass a second value for another parameter."""
+        for param in self._signature.parameters:
+            extra = getattr(arguments, param.name) if param.kind is Parameter.VAR_KEYWORD else UNSET
             if extra is UNSET:
                 continue
             for other in self._signature.all:
-                if other.name in extra and other.kind not in _SPECIAL_KINDS:
-                    raise ValueError(f"it has `{other.name}`, which is another parameter - at `$.{each.name}`")
+                if other.name in extra and other.kind not in _COMPLEX_KINDS:
+                    raise ValueError(f"keyword `{other.name}` conflicts with another parameter - at `$.{param.name}`")
 
-    def _unusual_call(
+    def _complex_call_args(
         self, arguments: Arguments, injected: Mapping[str, object]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
-        by_position = (
-            _POSITIONAL_KINDS
-            if any(_has_var_args(each, arguments) for each in self._signature.all)
-            else _POSITIONAL_KINDS[:1]
+        # If *args has values, every parameter before it must be passed positionally.
+        has_var_args = any(
+            param.kind is Parameter.VAR_POSITIONAL and getattr(arguments, param.name) is not UNSET
+            for param in self._signature.all
         )
-        for each in self._signature.all:
-            value: Any = injected[each.name] if isinstance(each, InjectedParameter) else getattr(arguments, each.name)
-            if each.kind in by_position:
-                args.append(each.default if value is UNSET and isinstance(each, PayloadParameter) else value)
+        positional_kinds = _POSITIONAL_KINDS if has_var_args else (Parameter.POSITIONAL_ONLY,)
+        for param in self._signature.all:
+            value: Any = (
+                injected[param.name] if isinstance(param, InjectedParameter) else getattr(arguments, param.name)
+            )
+            if param.kind in positional_kinds:
+                args.append(param.default if value is UNSET and isinstance(param, PayloadParameter) else value)
             elif value is UNSET:
                 continue
-            elif each.kind is Declared.VAR_POSITIONAL:
+            elif param.kind is Parameter.VAR_POSITIONAL:
                 args.extend(value)
-            elif each.kind is Declared.VAR_KEYWORD:
+            elif param.kind is Parameter.VAR_KEYWORD:
                 kwargs.update(value)
             else:
-                kwargs[each.name] = value
+                kwargs[param.name] = value
         return tuple(args), kwargs
 
-    # --- refusing ---------------------------------------------------------------------------------------------------
+    # Error reporting
 
-    def _difference(self, given: Arguments, arrived: Arguments) -> str | None:
-        pairs = ((name, getattr(given, name), getattr(arrived, name)) for name in given.__struct_fields__)
-        found = (find_difference(one, other, f"$.{name}") for name, one, other in pairs if one is not UNSET)
-        return next((each for each in found if each is not None), None)
+    def _binding_error(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], error: Exception
+    ) -> InvalidArgumentsError:
+        for param in self.injected:
+            if param.name in kwargs:
+                reason = f"`{param.name}` is injected by the worker and cannot be passed"
+                return InvalidArgumentsError(self._task, reason, parameter=param.name)
+        try:
+            self._binder.bind(*args, **kwargs)
+        except TypeError as standard_error:  # Python's wording is more familiar than msgspec's.
+            error = standard_error
+        return self._invalid_arguments(str(error))
 
-    def _unencodable(self, given: Arguments, error: Exception) -> InvalidArgumentsError:
-        for name in given.__struct_fields__:
+    def _serialization_error(self, bound: Arguments, error: Exception) -> InvalidArgumentsError:
+        # Encoding errors carry no path, so find the offending argument by encoding each one separately.
+        for name in bound.__struct_fields__:
             try:
-                self._encode({name: getattr(given, name)})
-            except Exception as error_of_one:
-                return self._refused(f"{describe_codec_error(error_of_one)} - at `$.{name}`")
-        return self._refused(describe_codec_error(error))
+                self._encode({name: getattr(bound, name)})
+            except Exception as field_error:
+                return self._invalid_arguments(f"{describe_codec_error(field_error)} - at `$.{name}`")
+        return self._invalid_arguments(describe_codec_error(error))
 
-    def _named(self, sentence: str) -> str:
-        """Return a sentence with the names of classes. What is no object at all has none but the task's."""
-        return name_expected_class(sentence, self._fields) if "`$." in sentence else sentence
+    def _describe(self, error: Exception) -> str:
+        reason = describe_codec_error(error)
+        # Without a path, the expected class is the generated struct, which means nothing to the user.
+        return name_expected_class(reason, self._struct) if "`$." in reason else reason
 
-    def _refused(self, sentence: str, given: Arguments | None = None) -> InvalidArgumentsError:
-        parameter = _find_parameter(sentence)
-        value = getattr(given, parameter, UNSET) if parameter is not None else UNSET
+    def _invalid_arguments(self, reason: str, bound: Arguments | None = None) -> InvalidArgumentsError:
+        name = _find_parameter(reason)
+        value = getattr(bound, name, UNSET) if name is not None else UNSET
         if self._encoding == "json" and contains_non_finite(value):
-            sentence += '; NaN and infinities have no form in JSON, declare the task with `encoding="msgpack"`'
-        elif parameter is not None and value is not UNSET:
-            sentence = name_actual_class(sentence, parameter, value)
-        for each in self._signature.parameters:
-            if each.name in _CONTEXT_NAMES and each.hint is Any:  # mostly it was meant for the worker to give
-                sentence += f"; hint `{each.name}` with `Context`, and the worker gives it"
-        return InvalidArgumentsError(self._task, sentence, parameter=parameter)
+            reason += f". {NON_FINITE_HINT}"
+        elif name is not None and value is not UNSET:
+            reason = name_actual_class(reason, name, value)
+        for param in self._signature.parameters:
+            if param.name in _CONTEXT_NAMES and param.hint is Any:
+                reason += f" (to receive the job context, make `{param.name}: Context` the first parameter)"
+        return InvalidArgumentsError(self._task, reason, parameter=name)
 
 
 def _build_struct(task: str, parameters: tuple[PayloadParameter, ...]) -> type[Arguments]:
-    """Make the class of a task's arguments: those that may be given by position, and the others below them."""
-    by_position = [_struct_field(each) for each in parameters if each.kind in _POSITIONAL_KINDS]
-    by_name = [_struct_field(each) for each in parameters if each.kind not in _POSITIONAL_KINDS]
-    base = msgspec.defstruct(task, by_position, forbid_unknown_fields=True, gc=False)
-    if not by_name:
+    # `kw_only` applies to a whole class, so keyword-only fields need a subclass.
+    positional = [_struct_field(param) for param in parameters if param.kind in _POSITIONAL_KINDS]
+    keyword = [_struct_field(param) for param in parameters if param.kind not in _POSITIONAL_KINDS]
+    base = msgspec.defstruct(task, positional, forbid_unknown_fields=True, gc=False)
+    if not keyword:
         return base
-    return msgspec.defstruct(task, by_name, bases=(base,), kw_only=True, forbid_unknown_fields=True, gc=False)
+    return msgspec.defstruct(task, keyword, bases=(base,), kw_only=True, forbid_unknown_fields=True, gc=False)
 
 
-def _struct_field(parameter: PayloadParameter) -> tuple[str, Any] | tuple[str, Any, Any]:
-    if parameter.is_optional:
-        return parameter.name, Union[parameter.hint, UnsetType], UNSET  # noqa: UP007 - made at run time
-    return parameter.name, parameter.hint
+def _struct_field(param: PayloadParameter) -> tuple[str, Any] | tuple[str, Any, Any]:
+    if param.is_optional:
+        return param.name, Union[param.hint, UnsetType], UNSET  # noqa: UP007 - built at runtime
+    return param.name, param.hint
 
 
 def _build_binder(parameters: tuple[PayloadParameter, ...]) -> inspect.Signature:
-    """Return what binds arguments as Python does, for unusual functions and for its sentences."""
     return inspect.Signature(
         [
-            Declared(each.name, each.kind, default=each.default if each.has_default else Declared.empty)
-            for each in parameters
+            Parameter(param.name, param.kind, default=param.default if param.has_default else Parameter.empty)
+            for param in parameters
         ]
     )
 
 
-def _has_var_args(each: PayloadParameter | InjectedParameter, arguments: Arguments) -> bool:
-    return each.kind is Declared.VAR_POSITIONAL and getattr(arguments, each.name) is not UNSET
+def _compare(bound: Arguments, decoded: Arguments) -> str | None:
+    for name, value in asdict(bound).items():
+        if value is not UNSET and (difference := find_difference(value, getattr(decoded, name), f"$.{name}")):
+            return difference
+    return None
 
 
 def _contains_time(hint: object) -> bool:
-    """Say whether a value may hold a time of day: its zone is lost without a date, and `==` does not see it."""
-    return any(isinstance(each, TimeType) for each in walk_types(type_info(hint)))
+    return any(isinstance(info, TimeType) for info in walk_types(type_info(hint)))
 
 
-def _find_parameter(sentence: str) -> str | None:
-    """Return the parameter that a sentence of msgspec, of Python or of ours is about."""
-    found = _PATH.search(sentence) or _NAMED.search(sentence)
-    return None if found is None else next(each for each in found.groups() if each is not None)
+def _find_parameter(message: str) -> str | None:
+    """Extract the parameter name from an error message produced by msgspec, Python or this package."""
+    match = _PARAMETER_IN_PATH.search(message) or _PARAMETER_IN_TEXT.search(message)
+    return None if match is None else match[1]

@@ -1,9 +1,9 @@
-"""The payload of a task's job: an envelope that any language can write (docs/wire.md, "The envelope").
+"""The envelope: the language-neutral payload format of a task's job.
 
     {"task": "welcome", "args": {"user_id": 42}}
 
-Read in two steps: the envelope with its arguments as they stand, then the arguments by the task's own types. msgpack
-holds the same map; the first byte tells which it is.
+The same map can be written in msgpack; the first byte identifies the format. The arguments stay undecoded until the
+task, and therefore their types, are known.
 """
 
 from collections.abc import Iterable, Mapping
@@ -20,86 +20,90 @@ from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, en
 __all__ = ["MAX_VERSION", "Envelope", "EnvelopeWriter", "check_task", "decode_envelope", "peek_task_name"]
 
 MAX_VERSION: Final = 2**31 - 1
-"""The largest version of a payload."""
 
-_Timestamp = Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)]
-_NONE: Final = Raw()
-_NO_ARGUMENTS: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
+_MISSING: Final = Raw()
+_EMPTY_MAP: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
 
 
 class Envelope(msgspec.Struct, frozen=True, kw_only=True):
-    """An envelope as it was read. Keys that it does not know are ignored, and stay in the payload.
+    """A decoded envelope. Unknown keys are ignored.
 
-    `args` are the arguments as they stand; `v` is the payload's version, `expires_at` an instant in ms of the server's
-    clock, and `timeout_ms` the caller's own limit for one attempt.
+    Attributes:
+        task: The task name.
+        args: The arguments, still encoded.
+        v: The version of the task's argument schema.
+        expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
+        timeout_ms: Overrides the task's timeout.
+        headers: User-defined metadata.
     """
 
     task: Annotated[str, Meta(min_length=1, max_length=128)]
-    args: Raw = _NONE
+    args: Raw = _MISSING
     v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
-    expires_at: _Timestamp | None = None
+    expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
 
     def arguments(self, encoding: Encoding) -> bytes | Raw:
-        """Return the arguments as they stand: an empty map for an envelope without any."""
-        return _NO_ARGUMENTS[encoding] if self.args is _NONE else self.args
+        """Return the encoded arguments, or an empty map if `args` is absent."""
+        return _EMPTY_MAP[encoding] if self.args is _MISSING else self.args
 
 
-_JSON: Final = msgspec.json.Decoder(Envelope)
-_MSGPACK: Final = msgspec.msgpack.Decoder(Envelope)
+_JSON_DECODER: Final = msgspec.json.Decoder(Envelope)
+_MSGPACK_DECODER: Final = msgspec.msgpack.Decoder(Envelope)
 _JSON_FIRST_BYTES: Final = frozenset(b"{ \t\r\n")
-_MSGPACK_FIRST_BYTES: Final = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])
+_MSGPACK_FIRST_BYTES: Final = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])  # fixmap, map 16, map 32
 
 
 def decode_envelope(payload: bytes | None) -> tuple[Envelope, Encoding]:
-    """Return the envelope that a payload holds, and how it is written. Raises `DecodeError` for any other bytes."""
+    """Return a payload's envelope and its encoding, or raise `DecodeError`."""
     if not payload:
         raise DecodeError(None, "it is empty")
     try:
         if payload[0] in _JSON_FIRST_BYTES:
-            return _JSON.decode(payload), "json"
+            return _JSON_DECODER.decode(payload), "json"
         if payload[0] in _MSGPACK_FIRST_BYTES:
-            return _MSGPACK.decode(payload), "msgpack"
+            return _MSGPACK_DECODER.decode(payload), "msgpack"
     except Exception as error:
-        raise DecodeError(None, f"it is no envelope, {describe_codec_error(error)}") from error
-    raise DecodeError(None, f"it begins with {payload[:1]!r}, and an envelope is a JSON object or a msgpack map")
+        raise DecodeError(None, f"invalid envelope: {describe_codec_error(error)}") from error
+    raise DecodeError(None, f"expected a JSON object or a msgpack map, but it starts with {payload[:1]!r}")
 
 
 def peek_task_name(payload: bytes | None) -> str | None:
-    """Return the name of the task that a payload is for; None when it is no envelope."""
+    """Return the task name in a payload, or None if the payload is not an envelope."""
     try:
         return decode_envelope(payload)[0].task
     except DecodeError:
         return None
 
 
-def check_task(payload: bytes | None, job: JobId, task: str) -> None:
-    """Raise `TaskMismatchError` for a job whose payload names another task. One that names none passes."""
-    found = peek_task_name(payload)
-    if found is not None and found != task:
-        raise TaskMismatchError(str(job), task, found)
+def check_task(payload: bytes | None, job_id: JobId, task: str) -> None:
+    """Raise `TaskMismatchError` if the payload is an envelope for a different task."""
+    actual_task = peek_task_name(payload)
+    if actual_task is not None and actual_task != task:
+        raise TaskMismatchError(str(job_id), task, actual_task)
 
 
 class EnvelopeWriter:
-    """Writes the envelopes of one task."""
+    """Wraps the encoded arguments of one task in envelopes."""
 
-    __slots__ = ("_encoding", "_end", "_pairs", "_start")
+    __slots__ = ("_encoding", "_fields", "_prefix", "_suffix")
 
-    def __init__(self, task: str, v: int, encoding: Encoding) -> None:
+    def __init__(self, task: str, version: int, encoding: Encoding) -> None:
         self._encoding = encoding
-        self._pairs: dict[str, object] = {"task": task} if v == 1 else {"task": task, "v": v}
-        mark = b"null" if encoding == "json" else b"\xc0"
-        self._start, self._end = encode(encoding, {**self._pairs, "args": None}).rsplit(mark, 1)
+        self._fields: dict[str, object] = {"task": task} if version == 1 else {"task": task, "v": version}
+        # Precompute the bytes around the arguments, so that the common case is a concatenation.
+        placeholder = encode(encoding, None)
+        self._prefix, self._suffix = encode(encoding, {**self._fields, "args": None}).rsplit(placeholder, 1)
 
     def write(self, arguments: bytes) -> bytes:
-        """Return an envelope around encoded arguments, with nothing else to say."""
-        return b"%b%b%b" % (self._start, arguments, self._end)
+        """Return an envelope without optional fields."""
+        return b"%b%b%b" % (self._prefix, arguments, self._suffix)
 
-    def write_batch(self, many: Iterable[bytes]) -> list[bytes]:
-        """Return an envelope around each of these encoded arguments, as `write` does."""
-        start, end = self._start, self._end
-        return [start + arguments + end for arguments in many]
+    def write_batch(self, batch: Iterable[bytes]) -> list[bytes]:
+        """Return an envelope without optional fields for each set of arguments."""
+        prefix, suffix = self._prefix, self._suffix
+        return [prefix + arguments + suffix for arguments in batch]
 
     def write_with_options(
         self,
@@ -109,7 +113,7 @@ class EnvelopeWriter:
         timeout_ms: int | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Return an envelope around encoded arguments, with what else there is to say."""
-        extra = {"expires_at": expires_at, "timeout_ms": timeout_ms, "headers": dict(headers) if headers else None}
-        given = {key: value for key, value in extra.items() if value is not None}
-        return encode(self._encoding, {**self._pairs, "args": Raw(arguments), **given})
+        """Return an envelope that includes the optional fields that are set."""
+        optional = {"expires_at": expires_at, "timeout_ms": timeout_ms, "headers": dict(headers) if headers else None}
+        present = {key: value for key, value in optional.items() if value is not None}
+        return encode(self._encoding, {**self._fields, "args": Raw(arguments), **present})

@@ -1,13 +1,7 @@
-"""Type hints of a function: what they resolve to, and whether values of them can travel.
+"""Resolve and validate type annotations, and use them to improve msgspec's error messages.
 
-What travels is what msgspec knows, pydantic models, paths, and any JSON value for `object` and `Any`. A hint that
-cannot travel is refused here, when the task is declared, since msgspec itself takes any class and fails at the first
-value.
-
-The classes that a sentence about values is about, by their names.
-
-msgspec says of every class with fields that an `object` was expected, as JSON calls it, and where: the hint tells the
-class.
+Supported types are those that msgspec knows, plus pydantic models, paths, and `object` or `Any` for arbitrary JSON.
+Other types are rejected when the task is defined; msgspec alone would not fail until the first job.
 """
 
 import inspect
@@ -31,7 +25,7 @@ from msgspec.inspect import (
     type_info,
 )
 
-from echomq.tasks.serialization.codecs import is_path, is_pydantic_constraint, is_pydantic_model
+from echomq.tasks.serialization.codecs import is_pydantic_constraint, is_supported_custom_type
 
 __all__ = [
     "UnresolvedHintError",
@@ -42,27 +36,34 @@ __all__ = [
     "name_expected_class",
     "resolve_hints",
     "returns_none",
+    "type_name",
     "walk_types",
 ]
 
-
 _MAX_TYPES: Final = 10_000
-_INSTEAD: Final = "hint what it is made from, as its name or id (str, int) or a dataclass, and make it in the task"
+_RECORD_TYPES: Final = (StructType, DataclassType, TypedDictType)
+
+# Parts of msgspec's messages, such as "Expected `object`, got `str` - at `$.order.items[0]`".
+_OBJECT_ERROR: Final = re.compile(
+    r"(?:Expected `(?:[\w| ]+\| )?|)(?P<word>object|Object)\b.*?(?: - at `\$(?P<path>.*)`)?"
+)
+_ACTUAL_TYPE: Final = re.compile(r", got `\w+` - at")
+_PATH_SEGMENT: Final = re.compile(r"\.(\w+)|\[")
 
 
 class UnresolvedHintError(Exception):
-    """A hint names what does not exist yet, or only for type checkers. `parameter` is ``return`` for the result's."""
+    """An annotation refers to an undefined name. `parameter` is "return" for the return annotation."""
 
     def __init__(self, parameter: str, name: str) -> None:
         super().__init__(
-            f"has a hint that names {name}, which does not exist when the program runs: import or define it at the top"
-            " of the module, not under `if TYPE_CHECKING` and not inside a function"
+            f"refers to {name}, which is not defined at runtime. Import or define it at module level, outside"
+            " `if TYPE_CHECKING`."
         )
         self.parameter = parameter
 
 
 class UnsupportedHintError(Exception):
-    """A hint whose values cannot travel. `parameter` is ``return`` for the result's."""
+    """An annotation cannot be used in a task. `parameter` is "return" for the return annotation."""
 
     def __init__(self, parameter: str, reason: str) -> None:
         super().__init__(reason)
@@ -70,107 +71,77 @@ class UnsupportedHintError(Exception):
 
 
 def resolve_hints(function: Callable[..., object]) -> dict[str, object]:
-    """Return the hints of a function's parameters, and ``return``, as objects.
+    """Evaluate a function's annotations.
 
-    Raises `UnresolvedHintError` for one that names what does not exist, which may be defined later, and `UnsupportedHintError` for
-    one that is no hint at all.
+    Raises:
+        UnresolvedHintError: An annotation refers to a name that is not defined, or not defined yet.
+        UnsupportedHintError: An annotation is malformed.
     """
     inner = inspect.unwrap(function)
-    names = getattr(inner, "__globals__", {})
-    return {name: _resolve(name, hint, names) for name, hint in inspect.get_annotations(inner).items()}
-
-
-def _resolve(parameter: str, hint: object, names: dict[str, object]) -> object:
-    holder = types.SimpleNamespace(__annotations__={parameter: hint})
-    try:
-        return typing.get_type_hints(holder, names, names, include_extras=True)[parameter]
-    except NameError as error:
-        raise UnresolvedHintError(parameter, error.name or str(error)) from None
-    except Exception as error:
-        raise UnsupportedHintError(
-            parameter, f"has a hint that cannot be read ({type(error).__name__}: {error})"
-        ) from error
+    namespace = getattr(inner, "__globals__", {})
+    return {name: _resolve(name, hint, namespace) for name, hint in inspect.get_annotations(inner).items()}
 
 
 def returns_none(function: Callable[..., object]) -> bool:
-    """Say whether the hint of a function's result is None.
-
-    False for a function without one, and for a hint that cannot be read yet.
-    """
+    """Return whether the function is annotated `-> None`. False if the annotation is missing or unresolved."""
     inner = inspect.unwrap(function)
-    hints = inspect.get_annotations(inner)
-    if "return" not in hints:
-        return False
+    annotation = inspect.get_annotations(inner).get("return", Any)
     try:
-        hint = _resolve("return", hints["return"], getattr(inner, "__globals__", {}))
+        return _resolve("return", annotation, getattr(inner, "__globals__", {})) is types.NoneType
     except (UnresolvedHintError, UnsupportedHintError):
         return False
-    return hint is types.NoneType
 
 
 def check_hint(parameter: str, hint: object) -> None:
-    """Raise `UnsupportedHintError` unless values of this hint can travel, or `UnresolvedHintError` where a class in it cannot tell.
+    """Check that a type, including its nested fields, can be serialized.
 
-    Whatever it consists of is looked at: the fields of a dataclass too.
+    Raises:
+        UnsupportedHintError: It cannot be serialized.
+        UnresolvedHintError: A nested class has an unresolved forward reference.
     """
+    prefix = f"has type {format_hint(hint)}"
     for part in _walk_hint(hint):
         if isinstance(part, TypeVar | ParamSpec | TypeVarTuple):
-            raise UnsupportedHintError(
-                parameter, f"has the hint {format_hint(hint)}: {part} stands for no certain type, name one"
-            )
+            raise UnsupportedHintError(parameter, f"{prefix}, but {part} is a type variable. Use a concrete type.")
         if is_pydantic_constraint(part):
             raise UnsupportedHintError(
                 parameter,
-                f"has the hint {format_hint(hint)}, and nobody would keep the rule {part!r}, which is pydantic's: write it as"
-                " `msgspec.Meta`, or take a pydantic model",
+                f"{prefix}, but the pydantic constraint {part!r} would not be enforced. Use `msgspec.Meta` or a"
+                " pydantic model.",
             )
     try:
-        known = type_info(hint)
+        info = type_info(hint)
     except NameError as error:
         raise UnresolvedHintError(parameter, error.name or str(error)) from None
     except Exception as error:
-        raise UnsupportedHintError(parameter, f"has the hint {format_hint(hint)}: {error}") from error
-    for each in walk_types(known):
-        if isinstance(each, CustomType) and not _has_hooks(each.cls):
-            within = "whose values" if each.cls is hint else f"and values of {format_hint(each.cls)} in it"
+        raise UnsupportedHintError(parameter, f"{prefix}: {error}") from error
+    for nested in walk_types(info):
+        if isinstance(nested, CustomType) and not is_supported_custom_type(nested.cls):
+            subject = "which" if nested.cls is hint else f"and {format_hint(nested.cls)}"
             raise UnsupportedHintError(
                 parameter,
-                f"has the hint {format_hint(hint)}, {within} cannot travel in a payload: {_INSTEAD}",
+                f"{prefix}, {subject} cannot be serialized. Use an id or a dataclass instead, and load the object"
+                " where it is needed.",
             )
 
 
-def _has_hooks(kind: type) -> bool:
-    """Say whether `encoding` makes values of a class that msgspec does not know."""
-    return kind is object or is_pydantic_model(kind) or is_path(kind)
-
-
-def _walk_hint(hint: object) -> Iterator[object]:
-    """Yield a hint and what stands in its brackets."""
-    waiting = [hint]
-    while waiting:
-        part = waiting.pop()
-        yield part
-        if typing.get_origin(part) is not typing.Literal:
-            waiting.extend(part if isinstance(part, list) else typing.get_args(part))
-
-
-def walk_types(known: Type) -> Iterator[Type]:
-    """Yield a type and all it is made of, each once: types may hold themselves."""
+def walk_types(root: Type) -> Iterator[Type]:
+    """Yield a type and every type nested in it. Recursive types are visited once."""
     seen: set[int] = set()
-    waiting: list[Any] = [known]
-    while waiting and len(seen) < _MAX_TYPES:
-        each = waiting.pop()
-        if isinstance(each, tuple):
-            waiting.extend(each)
-        elif isinstance(each, msgspec.Struct) and id(each) not in seen:
-            seen.add(id(each))
-            if isinstance(each, Type):
-                yield each
-            waiting.extend(getattr(each, name) for name in each.__struct_fields__)
+    stack: list[Any] = [root]
+    while stack and len(seen) < _MAX_TYPES:
+        node = stack.pop()
+        if isinstance(node, tuple):
+            stack.extend(node)
+        elif isinstance(node, msgspec.Struct) and id(node) not in seen:
+            seen.add(id(node))
+            if isinstance(node, Type):
+                yield node
+            stack.extend(getattr(node, name) for name in node.__struct_fields__)
 
 
 def format_hint(hint: object) -> str:
-    """Return a hint as a program writes it, with the module of a class."""
+    """Format a type as it would appear in source code, qualified with its module."""
     if hint is types.NoneType:
         return "None"
     if isinstance(hint, type) and not typing.get_args(hint):
@@ -178,64 +149,79 @@ def format_hint(hint: object) -> str:
     return str(hint)
 
 
-_OBJECT_ERROR: Final = re.compile(
-    r"(?:Expected `(?:[\w| ]+\| )?|)(?P<word>object|Object)\b.*?(?: - at `\$(?P<path>.*)`)?"
-)
-_GOT: Final = re.compile(r", got `\w+` - at")
-_STEP: Final = re.compile(r"\.(\w+)|\[")
-
-_WITH_FIELDS: Final = (StructType, DataclassType, TypedDictType)
+def type_name(value: object) -> str:
+    """Return the name of a value's type for use in an error message."""
+    return "None" if value is None else type(value).__name__[:100]
 
 
-def name_expected_class(sentence: str, hint: object) -> str:
-    """Return a sentence of msgspec with the names of the classes that the hint has at its path, where it has some."""
-    found = _OBJECT_ERROR.fullmatch(sentence)
-    if found is None:
-        return sentence
-    there = _types_at([type_info(hint)], found["path"] or "")
-    named = [each.cls.__name__ for each in there if isinstance(each, _WITH_FIELDS)]
-    if not named:
-        return sentence
-    start = found.start("word")
-    return f"{sentence[:start]}{' | '.join(dict.fromkeys(named))}{sentence[start + len('object') :]}"
+def name_expected_class(message: str, hint: object) -> str:
+    """Replace "object" in a msgspec error with the class that `hint` expects at the error's path."""
+    match = _OBJECT_ERROR.fullmatch(message)
+    if match is None:
+        return message
+    candidates = _types_at(type_info(hint), match["path"] or "")
+    names = [info.cls.__name__ for info in candidates if isinstance(info, _RECORD_TYPES)]
+    if not names:
+        return message
+    start, end = match.span("word")
+    return f"{message[:start]}{' | '.join(dict.fromkeys(names))}{message[end:]}"
 
 
-def name_actual_class(sentence: str, parameter: str, given: object) -> str:
-    """Return a sentence about a whole parameter with the class of what was given, instead of JSON's word."""
-    if not sentence.endswith(f" - at `$.{parameter}`"):
-        return sentence
-    named = "None" if given is None else type(given).__name__
-    return _GOT.sub(lambda _: f", got `{named}` - at", sentence)
+def name_actual_class(message: str, parameter: str, value: object) -> str:
+    """Replace the JSON type after "got" with the argument's Python type, if the error concerns the whole argument."""
+    if not message.endswith(f" - at `$.{parameter}`"):
+        return message
+    return _ACTUAL_TYPE.sub(lambda _: f", got `{type_name(value)}` - at", message)
 
 
-def _types_at(types: Iterable[Type], path: str) -> list[Type]:
-    """Return what may stand at a path below values of these types."""
-    here = list(_flatten_unions(types))
-    for step in _STEP.finditer(path):
-        name = step[1]
-        here = list(_flatten_unions(_child_types(here, name)))
-    return here
+def _resolve(parameter: str, hint: object, namespace: dict[str, object]) -> object:
+    # Resolve one annotation at a time so that the error can name the parameter.
+    holder = types.SimpleNamespace(__annotations__={parameter: hint})
+    try:
+        return typing.get_type_hints(holder, namespace, namespace, include_extras=True)[parameter]
+    except NameError as error:
+        raise UnresolvedHintError(parameter, error.name or str(error)) from None
+    except Exception as error:
+        raise UnsupportedHintError(parameter, f"has an invalid annotation ({type(error).__name__}: {error})") from error
 
 
-def _flatten_unions(types: Iterable[Type]) -> Iterator[Type]:
-    for each in types:
-        if isinstance(each, UnionType):
-            yield from _flatten_unions(each.types)
+def _walk_hint(hint: object) -> Iterator[object]:
+    """Yield an annotation and, recursively, its type arguments."""
+    stack = [hint]
+    while stack:
+        part = stack.pop()
+        yield part
+        if typing.get_origin(part) is not typing.Literal:
+            stack.extend(part if isinstance(part, list) else typing.get_args(part))
+
+
+def _types_at(root: Type, path: str) -> list[Type]:
+    """Return the types that are allowed at a path such as `.items[0]`."""
+    candidates = list(_flatten_unions([root]))
+    for segment in _PATH_SEGMENT.finditer(path):
+        candidates = list(_flatten_unions(_child_types(candidates, segment[1])))
+    return candidates
+
+
+def _flatten_unions(infos: Iterable[Type]) -> Iterator[Type]:
+    for info in infos:
+        if isinstance(info, UnionType):
+            yield from _flatten_unions(info.types)
         else:
-            yield each
+            yield info
 
 
-def _child_types(types: Iterable[Type], name: str | None) -> Iterator[Type]:
-    """Yield the types of a field, or where no name is given, of items."""
-    for each in types:
-        if name is not None:
-            fields: Any = getattr(each, "fields", ())
-            yield from (field.type for field in fields if field.encode_name == name)
-        elif isinstance(each, TupleType):
-            yield from each.item_types
-        elif isinstance(each, NamedTupleType):
-            yield from (field.type for field in each.fields)
-        elif isinstance(each, DictType):
-            yield each.value_type
-        elif hasattr(each, "item_type"):
-            yield each.item_type
+def _child_types(parents: Iterable[Type], field_name: str | None) -> Iterator[Type]:
+    """Yield the types of the named field, or the item types if `field_name` is None."""
+    for parent in parents:
+        if field_name is not None:
+            fields: Any = getattr(parent, "fields", ())
+            yield from (field.type for field in fields if field.encode_name == field_name)
+        elif isinstance(parent, TupleType):
+            yield from parent.item_types
+        elif isinstance(parent, NamedTupleType):
+            yield from (field.type for field in parent.fields)
+        elif isinstance(parent, DictType):
+            yield parent.value_type
+        elif hasattr(parent, "item_type"):
+            yield parent.item_type

@@ -1,10 +1,10 @@
-"""What a task returns, as bytes and back, by the hint of its result.
+"""Serialize a task's return value and validate it against the return annotation.
 
-JSON, or for a task that asks for msgpack, msgpack behind the byte C1, which begins neither: so a reader need not know
-how the writer was set.
+Results are JSON, or msgpack prefixed with the byte 0xC1. Neither format can start with that byte, so readers do not
+need to know the writer's encoding.
 
-A value fits when its reader is given one of the hint that says the same. So a tuple fits where a list is hinted, and a
-dict where it has the fields of a dataclass; bytes do not fit where a text is hinted, which would hold their base64.
+A value is valid if it decodes to an equivalent value of the annotated type. A tuple is valid for `list`, and a dict
+for a dataclass with the same fields. Bytes are not valid for `str`, because the caller would receive base64.
 """
 
 import inspect
@@ -15,26 +15,31 @@ from typing import Any, Final
 
 from echomq.errors import DecodeError, InvalidResultError
 from echomq.tasks.serialization.codecs import (
+    NON_FINITE_HINT,
     Encoding,
     describe_codec_error,
     get_encoder,
     make_decoder,
     reraise_if_from_signal_handler,
 )
-from echomq.tasks.serialization.hints import format_hint, name_expected_class
+from echomq.tasks.serialization.hints import format_hint, name_expected_class, type_name
 from echomq.tasks.serialization.roundtrip import contains_non_finite
 
 __all__ = ["ResultCodec"]
 
-_MSGPACK: Final = b"\xc1"
-_PLAIN: Final[frozenset[type]] = frozenset({bool, int, float, str, bytes, types.NoneType})
-_NUMBERS: Final = frozenset({int, float})
-_BYTES: Final = (bytes, bytearray, memoryview)
-_DONE: Final = "Its work was done, so it does not run again: "
+_MSGPACK_PREFIX: Final = b"\xc1"
+_SCALAR_TYPES: Final[frozenset[type]] = frozenset({bool, int, float, str, bytes, types.NoneType})
+_NUMBER_TYPES: Final = frozenset({int, float})
+_BYTES_TYPES: Final = (bytes, bytearray, memoryview)
 
 
 class ResultCodec:
-    """Makes the results of a task into bytes and back. `hint` is that of the result."""
+    """Encodes and decodes the results of one task.
+
+    Attributes:
+        returns_none: Whether the task is annotated `-> None`.
+        warned_discarded: Whether the worker has already warned that such a task returned a value.
+    """
 
     __slots__ = (
         "_decoders",
@@ -42,7 +47,7 @@ class ResultCodec:
         "_encoding",
         "_hint",
         "_is_any",
-        "_plain",
+        "_scalars",
         "_task",
         "returns_none",
         "warned_discarded",
@@ -55,47 +60,41 @@ class ResultCodec:
         self._encode = get_encoder(encoding)
         self._decoders: dict[Encoding, Callable[[bytes], Any]] = {}
         self._is_any = hint is Any or hint is object
-        self._plain = _plain_types(hint)
+        self._scalars = _scalar_types(hint)
         self.returns_none: bool = hint is types.NoneType
-        """Whether the task is to return nothing."""
         self.warned_discarded = False
-        """Whether it was told that the task returns something all the same."""
 
     def encode(self, value: object) -> bytes:
-        """Return a result as bytes. Raises `InvalidResultError` for a value that cannot be encoded, or does not fit the hint.
-
-        A value of a type that is hinted as it stands costs no more than its encoding; any other is decoded once.
-        """
+        """Serialize a result. Raises `InvalidResultError` if that fails or the value does not match the annotation."""
         try:
             encoded = self._encode(value)
         except Exception as error:
-            raise self._unencodable(value, error) from error
-        is_plain = type(value) in self._plain
-        # A number that JSON has no form for became null.
-        if not (is_plain or self._is_any) or (is_plain and encoded == b"null" and value is not None):
-            if type(value) is bool and self._plain & _NUMBERS:
-                return self.encode(int(value))  # a bool is an int to Python and to type checkers
-            self._check_fit(value, encoded)
-        return encoded if self._encoding == "json" else _MSGPACK + encoded
+            raise self._serialization_error(value, error) from error
+        # A scalar of exactly the annotated type needs no validation, unless JSON turned NaN or infinity into null.
+        is_scalar = type(value) in self._scalars
+        if not (is_scalar or self._is_any) or (is_scalar and encoded == b"null" and value is not None):
+            if type(value) is bool and self._scalars & _NUMBER_TYPES:
+                return self.encode(int(value))  # Type checkers accept bool as int; msgspec does not.
+            self._validate(value, encoded)
+        return encoded if self._encoding == "json" else _MSGPACK_PREFIX + encoded
 
     def check_encodable(self, value: object) -> None:
-        """Raise `InvalidResultError` for a value that cannot be encoded. Whatever the hint is: nobody is to read it."""
+        """Raise `InvalidResultError` if a value that will be discarded cannot be serialized. Ignores the annotation."""
         try:
             self._encode(value)
         except Exception as error:
-            raise self._unencodable(value, error) from error
+            raise self._serialization_error(value, error) from error
 
     def decode(self, encoded: bytes) -> Any:
-        """Return the result that bytes hold. Raises `DecodeError` when it does not fit the hint."""
+        """Deserialize a result. Raises `DecodeError` if it does not match the annotation."""
         try:
-            if encoded[:1] == _MSGPACK:
+            if encoded[:1] == _MSGPACK_PREFIX:
                 return self._decoder("msgpack")(encoded[1:])
             return self._decoder("json")(encoded)
         except Exception as error:
             reraise_if_from_signal_handler(error)
-            raise DecodeError(
-                self._task, name_expected_class(describe_codec_error(error), self._hint), kind="result"
-            ) from error
+            reason = name_expected_class(describe_codec_error(error), self._hint)
+            raise DecodeError(self._task, reason, kind="result") from error
 
     def _decoder(self, encoding: Encoding) -> Callable[[bytes], Any]:
         decoder = self._decoders.get(encoding)
@@ -103,38 +102,31 @@ class ResultCodec:
             decoder = self._decoders[encoding] = make_decoder(encoding, self._hint)
         return decoder
 
-    def _check_fit(self, value: object, encoded: bytes) -> None:
+    def _validate(self, value: object, encoded: bytes) -> None:
         try:
-            arrives = self._decoder(self._encoding)(encoded)
+            decoded = self._decoder(self._encoding)(encoded)
         except Exception as error:
-            raise self._unfit(value, name_expected_class(describe_codec_error(error), self._hint)) from error
-        is_bytes = isinstance(value, _BYTES)
-        if is_bytes is not isinstance(arrives, _BYTES) or (value is None) is not (arrives is None):
-            raise self._unfit(value, f"its reader would be given {_a(arrives)}")
+            raise self._mismatch_error(value, name_expected_class(describe_codec_error(error), self._hint)) from error
+        if isinstance(value, _BYTES_TYPES) != isinstance(decoded, _BYTES_TYPES) or (value is None) != (decoded is None):
+            raise self._mismatch_error(value, f"it would be decoded as {type_name(decoded)}")
 
-    def _unfit(self, value: object, sentence: str) -> InvalidResultError:
-        remedy = "correct the hint, or what is returned"
+    def _mismatch_error(self, value: object, detail: str) -> InvalidResultError:
+        advice = "Fix the annotation or the return value."
         if self._encoding == "json" and contains_non_finite(value):
-            remedy = 'NaN and infinities have no form in JSON, declare the task with `encoding="msgpack"`'
-        told = f"returned {_a(value)}, and its hint says {format_hint(self._hint):.200}: {sentence}. {_DONE}{remedy}"
-        return InvalidResultError(self._task, told)
+            advice = NON_FINITE_HINT
+        problem = f"returned {type_name(value)}, but its return type is {format_hint(self._hint):.200}: {detail}"
+        return InvalidResultError(self._task, f"{problem}. The job will not be retried. {advice}")
 
-    def _unencodable(self, value: object, error: Exception) -> InvalidResultError:
-        told = f"returned {_a(value)}, which cannot be encoded: {describe_codec_error(error)}. "
+    def _serialization_error(self, value: object, error: Exception) -> InvalidResultError:
         if inspect.iscoroutine(value):
-            value.close()  # or Python warns of it, in the name of whatever runs then
-        if inspect.isawaitable(value):
-            return InvalidResultError(self._task, f"{told}It does not run again: await what is returned")
-        return InvalidResultError(self._task, f"{told}{_DONE}return what JSON can express, or nothing")
+            value.close()  # Avoid a "never awaited" warning that would point at unrelated code.
+        advice = "Await the value before returning it." if inspect.isawaitable(value) else "Return JSON data or None."
+        problem = f"returned {type_name(value)}, which cannot be encoded: {describe_codec_error(error)}"
+        return InvalidResultError(self._task, f"{problem}. The job will not be retried. {advice}")
 
 
-def _plain_types(hint: object) -> frozenset[type]:
-    """Return those types that a hint names, alone or in a union, and whose values need no look."""
+def _scalar_types(hint: object) -> frozenset[type]:
+    """Return the scalar types that the annotation allows directly or in a union."""
     is_union = typing.get_origin(hint) in (typing.Union, types.UnionType)
-    hinted = typing.get_args(hint) if is_union else (hint,)
-    return frozenset(each for each in _PLAIN if each in hinted)
-
-
-def _a(value: object) -> str:
-    name = type(value).__name__[:100]
-    return "None" if value is None else f"{'an' if name[:1].lower() in 'aeiou' else 'a'} {name}"
+    members = typing.get_args(hint) if is_union else (hint,)
+    return frozenset(cls for cls in _SCALAR_TYPES if cls in members)

@@ -1,8 +1,7 @@
-"""Whether what arrives equals what was given.
+"""Detect values that serialization would silently change.
 
-Encoding must change nothing that a handler would notice. Where `==` says no, this says where and how, or that it is
-all the same: for values that are never equal (NaN, instants in an hour that is repeated), for objects without an
-equality of their own, and for a tuple that arrives as the list which the hint asks for.
+`==` alone is too strict for this: it fails for NaN, for datetimes in a DST fold, for classes without `__eq__`, and for
+a tuple that is decoded as the annotated list. It also cannot report where two values differ.
 """
 
 import math
@@ -15,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from echomq.tasks.serialization.codecs import is_pydantic_model
+from echomq.tasks.serialization.hints import type_name
 
 __all__ = ["contains_non_finite", "find_difference"]
 
@@ -22,109 +22,96 @@ _SEQUENCES: Final = (list, tuple)
 _MAX_VALUES_INSPECTED: Final = 1_000
 
 
-def find_difference(given: object, arrived: object, path: str) -> str | None:
-    """Return how a value changed on its way, as part of a sentence that names the path; None when it did not.
+def find_difference(original: object, decoded: object, path: str) -> str | None:
+    """Describe the first difference between a value and its decoded copy, or return None if they are equivalent.
 
-    Raises `RecursionError` for what is nested too deeply, and what the values' own equality raises.
+    `RecursionError` and exceptions from a custom `__eq__` propagate.
     """
-    is_same_type = type(given) is type(arrived)
-    if (
-        isinstance(given, _SEQUENCES)
-        and isinstance(arrived, _SEQUENCES)
-        and (is_same_type or not hasattr(given, "_fields"))
-    ):
-        return _compare_sequences(given, arrived, path)
-    if not is_same_type:
-        return (
-            None
-            if _is_equal(given, arrived)
-            else f"{_a(given)} arrives as {_a(arrived)}{_made(given, arrived)} - at `{path}`"
-        )
-    if isinstance(given, dict):
-        return _compare_dicts(given, arrived, path)
-    names = _field_names(given)
+    same_type = type(original) is type(decoded)
+    are_sequences = isinstance(original, _SEQUENCES) and isinstance(decoded, _SEQUENCES)
+    if are_sequences and (same_type or not hasattr(original, "_fields")):  # A named tuple must keep its type.
+        return _compare_sequences(original, decoded, path)
+    if not same_type:
+        return None if _is_equal(original, decoded) else f"{_describe_conversion(original, decoded)} - at `{path}`"
+    if isinstance(original, dict):
+        return _compare_dicts(original, decoded, path)
+    names = _field_names(original)
     if names is not None:
         return _first(
-            find_difference(getattr(given, name, None), getattr(arrived, name, None), f"{path}.{name}")
+            find_difference(getattr(original, name, None), getattr(decoded, name, None), f"{path}.{name}")
             for name in names
         )
-    return None if _is_equal(given, arrived) else f"{_a(given)} arrives changed - at `{path}`"
+    return None if _is_equal(original, decoded) else f"{type_name(original)} changes when serialized - at `{path}`"
 
 
-def _compare_sequences(given: Any, arrived: Any, path: str) -> str | None:
-    if len(given) != len(arrived):
-        return f"{len(given)} items arrive as {len(arrived)} - at `{path}`"
-    pairs = enumerate(zip(given, arrived, strict=True))
-    return _first(find_difference(one, other, f"{path}[{at}]") for at, (one, other) in pairs)
+def contains_non_finite(value: object) -> bool:
+    """Return whether a value contains NaN or infinity. Only used to improve errors, so the search is bounded."""
+    stack = [value]
+    for _ in range(_MAX_VALUES_INSPECTED):
+        if not stack:
+            return False
+        item = stack.pop()
+        if isinstance(item, float) and not math.isfinite(item):
+            return True
+        stack.extend(_children(item))
+    return False
 
 
-def _compare_dicts(given: dict[Any, Any], arrived: Any, path: str) -> str | None:
-    changed = next((key for key in given if key not in arrived), None)
-    if changed is not None:
-        return f"the key {changed!r:.50} arrives changed - at `{path}`"
-    if len(given) != len(arrived):
-        return f"{len(given)} keys arrive as {len(arrived)} - at `{path}`"
-    return _first(find_difference(value, arrived[key], f"{path}[…]") for key, value in given.items())
+def _compare_sequences(original: Any, decoded: Any, path: str) -> str | None:
+    if len(original) != len(decoded):
+        return f"{len(original)} items would be decoded as {len(decoded)} - at `{path}`"
+    return _first(find_difference(item, decoded[index], f"{path}[{index}]") for index, item in enumerate(original))
+
+
+def _compare_dicts(original: dict[Any, Any], decoded: Any, path: str) -> str | None:
+    for key in original:
+        if key not in decoded:
+            return f"key {key!r:.50} changes when serialized - at `{path}`"
+    if len(original) != len(decoded):
+        return f"{len(original)} keys would be decoded as {len(decoded)} - at `{path}`"
+    return _first(find_difference(value, decoded[key], f"{path}[…]") for key, value in original.items())
+
+
+def _describe_conversion(original: object, decoded: object) -> str:
+    message = f"{type_name(original)} would be decoded as {type_name(decoded)}"
+    if isinstance(original, dict) and _field_names(decoded) is not None:
+        message += f"; pass `{type_name(decoded)}(...)` instead"
+    return message
+
+
+def _is_equal(original: object, decoded: object) -> bool:
+    if (
+        isinstance(original, time)
+        and isinstance(decoded, time)
+        and (original.tzinfo is None) != (decoded.tzinfo is None)
+    ):
+        return False
+    if original == decoded:
+        return True
+    if isinstance(original, float) and isinstance(decoded, float):
+        return math.isnan(original) and math.isnan(decoded)
+    if isinstance(original, Decimal) and isinstance(decoded, Decimal):
+        return original.is_nan() and decoded.is_nan()
+    return isinstance(original, datetime) and isinstance(decoded, datetime) and _is_same_utc_time(original, decoded)
+
+
+def _is_same_utc_time(first: datetime, second: datetime) -> bool:
+    # During a DST fold, datetimes in different zones never compare equal.
+    first_offset, second_offset = first.utcoffset(), second.utcoffset()
+    if first_offset is None or second_offset is None:
+        return False
+    return first.replace(tzinfo=None) - first_offset == second.replace(tzinfo=None) - second_offset
 
 
 def _field_names(value: object) -> Iterable[str] | None:
-    """Return the names of an object's fields, None for what has none."""
+    """Return the field names of a Struct, dataclass, pydantic or attrs instance, and None for anything else."""
     if isinstance(value, msgspec.Struct):
         return value.__struct_fields__
     if is_dataclass(value) and not isinstance(value, type):
         return [field.name for field in fields(value)]
     if is_pydantic_model(type(value)):
         return list(getattr(type(value), "model_fields", ()))
-    return [each.name for each in getattr(type(value), "__attrs_attrs__", ())] or None
-
-
-def _is_equal(given: object, arrived: object) -> bool:
-    if isinstance(given, time) and isinstance(arrived, time) and (given.tzinfo is None) is not (arrived.tzinfo is None):
-        return False
-    if given == arrived:
-        return True
-    if isinstance(given, float) and isinstance(arrived, float):
-        return math.isnan(given) and math.isnan(arrived)
-    if isinstance(given, Decimal) and isinstance(arrived, Decimal):
-        return given.is_nan() and arrived.is_nan()
-    return isinstance(given, datetime) and isinstance(arrived, datetime) and _is_same_instant(given, arrived)
-
-
-def _is_same_instant(one: datetime, other: datetime) -> bool:
-    """Compare instants by their offsets: in an hour that is repeated, `==` says no to every other time zone."""
-    offset, another = one.utcoffset(), other.utcoffset()
-    if offset is None or another is None:
-        return False
-    return one.replace(tzinfo=None) - offset == other.replace(tzinfo=None) - another
-
-
-def _first(found: Iterable[str | None]) -> str | None:
-    return next((each for each in found if each is not None), None)
-
-
-def _a(value: object) -> str:
-    name = type(value).__name__
-    return f"{'an' if name[0].lower() in 'aeiou' else 'a'} {name}"
-
-
-def _made(given: object, arrived: object) -> str:
-    """Say how what was given becomes what the hint asks for, where that is simple."""
-    if not isinstance(given, dict) or _field_names(arrived) is None:
-        return ""
-    return f": the hint asks for {_a(arrived)}, so give one, as `{type(arrived).__name__}(**…)`"
-
-
-def contains_non_finite(value: object) -> bool:
-    """Say whether a value is, or holds, a NaN or an infinity, as far as it is looked through."""
-    waiting = [value]
-    for _ in range(_MAX_VALUES_INSPECTED):
-        if not waiting:
-            return False
-        each = waiting.pop()
-        if isinstance(each, float) and not math.isfinite(each):
-            return True
-        waiting.extend(_children(each))
-    return False
+    return [attribute.name for attribute in getattr(type(value), "__attrs_attrs__", ())] or None
 
 
 def _children(value: object) -> Iterable[object]:
@@ -133,3 +120,7 @@ def _children(value: object) -> Iterable[object]:
     if isinstance(value, dict):
         return value.values()
     return [getattr(value, name, None) for name in _field_names(value) or ()]
+
+
+def _first(differences: Iterable[str | None]) -> str | None:
+    return next(filter(None, differences), None)

@@ -77,7 +77,7 @@ class PoisonJobGate:
 
 
 _RETRY_DELAY_S: Final = 0.2
-_GATE_BACKOFF: Final = Backoff(first_ms=500, last_ms=120_000)
+_GATE_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
 _MAX_GATE_DEFERRALS: Final = 12
 """A job that was put off so often runs beside the others: some run for days. That is after some eight minutes, and as
 long as the server spares it (docs/wire.md, reap)."""

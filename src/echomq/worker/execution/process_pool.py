@@ -469,9 +469,6 @@ class RemoteControlFlow(ControlFlow):
         super().__init__(outcome.error if isinstance(outcome, Failed | Buried) else "the job is to run later")
         self.outcome = outcome
 
-    def _facts(self) -> tuple[object, ...]:
-        return (self.outcome,)
-
 
 def value_elsewhere(request: TaskRequest, outcome: Outcome) -> object:
     """Return the value that a task has returned in its process. Raises `RemoteTaskError` and `RemoteControlFlow`."""

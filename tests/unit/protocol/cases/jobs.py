@@ -129,7 +129,7 @@ ROWS: tuple[Row, ...] = (
         get_state(KEYS, J),
         "pending active schedule dead $",
         (J,),
-        *[(state.encode(), state) for state in JobState],
+        *[(state.encode(), state) for state in JobState if state is not JobState.COMPLETED],
     ),
     row(
         logs(KEYS, J, start=4, count=2),

@@ -109,7 +109,7 @@ def put_off(ctx: Context) -> None:
 
 
 @app.task(cpu=True)
-def end_by(how: str, ctx: Context) -> None:
+def end_by(ctx: Context, how: str) -> None:
     match how:
         case "snooze":
             ctx.snooze(5)

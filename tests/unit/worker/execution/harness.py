@@ -48,7 +48,7 @@ class ExecutorHarness:
                 processes=self.processes,
                 server_clock=self.app.server_clock,
                 counts=self.counts,
-                backoff=Backoff.fixed(7_000),
+                backoff=Backoff.fixed(7),
                 grace_ms=grace_ms,
                 dice=FixedRandom(0.5),
                 given=self.given,

@@ -150,7 +150,7 @@ async def test_a_hook_is_cancelled_when_the_time_is_over(bench: ExecutorHarness,
         bench.app.registry.add(cpu_tasks.pid)
     task: Any = cpu_tasks.pid if kind == "process" else bench.app.task(functions[kind])
     bench.begin(grace_ms=3_600_000)
-    hold = bench.start(task.message(timeout=3600).payload())
+    hold = bench.start(task.options(timeout=3600).message().payload())
     await wait_until(lambda: hook in reached)
     assert hold in bench.runner._overtime._by_limit[3_600_000], "its time runs"
     tell(bench, hold, "late")
@@ -213,7 +213,7 @@ async def test_a_process_that_takes_too_long_is_killed_and_the_attempt_fails(
     bench.app.registry.add(cpu_tasks.wait)
     bench.begin()
     began = tmp_path / "began"
-    payload = cpu_tasks.wait.message(str(began), timeout=0.5).payload()
+    payload = cpu_tasks.wait.options(timeout=0.5).message(str(began)).payload()
     outcome = await bench.next_outcome(payload)
     assert isinstance(outcome, Failed)
     assert "took longer than the 500 ms" in outcome.error
@@ -228,8 +228,8 @@ async def test_the_time_of_a_job_does_not_run_while_it_waits_for_a_process(
     for task in (cpu_tasks.wait, cpu_tasks.pid):
         bench.app.registry.add(task)
     bench.begin()
-    bench.start(cpu_tasks.wait.message(str(tmp_path / "one"), timeout=1).payload())  # it has the only process
-    second = bench.start(cpu_tasks.pid.message(timeout=0.9).payload())
+    bench.start(cpu_tasks.wait.options(timeout=1).message(str(tmp_path / "one")).payload())  # it has the only process
+    second = bench.start(cpu_tasks.pid.options(timeout=0.9).message().payload())
     await wait_until(lambda: len(bench.endings) == 2)
     (_, late), (hold, ended) = bench.endings
     assert isinstance(late, Failed)
@@ -263,7 +263,7 @@ async def test_a_context_says_how_much_time_is_left(bench: ExecutorHarness) -> N
         await asyncio.sleep(0.02)
         return first, ctx.time_left_ms
 
-    outcome = await bench.outcome(look.message(timeout=60).payload())
+    outcome = await bench.outcome(look.options(timeout=60).message().payload())
     assert isinstance(outcome, Answered)
     first, second = json.loads(outcome.result or b"")
     assert 0 < second <= first - 10 < 60_000

@@ -8,7 +8,7 @@ import pytest
 
 from echomq.client._async.jobs import AsyncJobs
 from echomq.errors import DisconnectedError
-from echomq.tasks import Again, Context, GiveUp, Middleware
+from echomq.tasks import Context, Fail, Middleware, Retry
 from echomq.worker import outcome as judge
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.outcome import Answered, Buried, Failed, Postponed
@@ -61,7 +61,7 @@ async def test_what_must_not_be_retried_is_dead_at_once(bench: ExecutorHarness) 
 
 
 async def test_a_failure_that_decide_gives_up_says_what_it_was_and_why(bench: ExecutorHarness) -> None:
-    @bench.app.task(decide=lambda *_: GiveUp("the card is gone"))
+    @bench.app.task(retry_strategy=lambda *_: Fail("the card is gone"))
     async def fail() -> None:
         raise ValueError("no money")
 
@@ -171,14 +171,14 @@ async def test_a_result_that_does_not_fit_the_hint_is_a_failure_for_good(
     async def coroutine() -> int:
         return plain()
 
-    def decide(error: BaseException, _attempt: int) -> Again:
+    def decide(error: BaseException, _attempt: int) -> Retry:
         asked.append(error)
-        return Again(5)
+        return Retry(0.005)
 
     if hooked:
         bench.app.add_middleware(Around())
     function: Any = coroutine if kind == "coroutine" else plain
-    task: Any = bench.app.task(name="count", max_attempts=5, decide=decide)(function)
+    task: Any = bench.app.task(name="count", max_attempts=5, retry_strategy=decide)(function)
     outcome = await bench.outcome(payload_for(task))
     assert isinstance(outcome, Buried)
     assert outcome.error.startswith("the task count returned a str, and its hint says int: ")
@@ -256,7 +256,7 @@ async def test_a_decision_that_exits_ends_neither_the_worker_nor_the_other_jobs(
     def fail() -> None:
         raise ValueError("boom")
 
-    task: Any = bench.app.task(decide=leave)(fail_in_loop if kind == "coroutine" else fail)
+    task: Any = bench.app.task(retry_strategy=leave)(fail_in_loop if kind == "coroutine" else fail)
     outcome = await bench.outcome(payload_for(task))
     assert isinstance(outcome, Failed)
     assert "`decide` raised SystemExit" in outcome.error
@@ -284,9 +284,9 @@ async def test_a_failure_that_cannot_be_judged_is_a_failure(
 
 @pytest.mark.parametrize("how", ["fail", "give up", "note"])
 async def test_a_reason_of_any_length_becomes_text_of_some_kilobytes(bench: ExecutorHarness, how: str) -> None:
-    decided: dict[str, Again | GiveUp] = {"give up": GiveUp("y" * 1_000_000), "note": Again(5, note="y" * 1_000_000)}
+    decided: dict[str, Retry | Fail] = {"give up": Fail("y" * 1_000_000), "note": Retry(0.005, reason="y" * 1_000_000)}
 
-    @bench.app.task(decide=lambda *_: decided.get(how))
+    @bench.app.task(retry_strategy=lambda *_: decided.get(how))
     async def end(ctx: Context) -> None:
         if how == "fail":
             ctx.fail("y" * 1_000_000)

@@ -172,7 +172,7 @@ EARLIER = b'{"task":"checked","args":{"what":{"n":%d}}}'
 
 @pytest.mark.parametrize("error", [Panic("at the disco"), SystemExit(3), asyncio.CancelledError(), GeneratorExit()])
 async def test_whatever_an_upgrade_raises_is_a_failure_of_its_job(bench: ExecutorHarness, error: BaseException) -> None:
-    @bench.app.task(v=2)
+    @bench.app.task(version=2)
     async def upgraded(n: int) -> None: ...
 
     @upgraded.upgrade(from_version=1)
@@ -185,7 +185,7 @@ async def test_whatever_an_upgrade_raises_is_a_failure_of_its_job(bench: Executo
 
 
 async def test_a_ctrl_c_while_a_payload_is_read_fails_the_job_and_is_told(bench: ExecutorHarness) -> None:
-    @bench.app.task(v=2)
+    @bench.app.task(version=2)
     async def upgraded(n: int) -> None: ...
 
     @upgraded.upgrade(from_version=1)

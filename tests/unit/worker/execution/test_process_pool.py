@@ -54,7 +54,7 @@ def order(declared: Task[..., Any], /, *args: object, **more: Any) -> RunRequest
             "spent": 1,
             "payload": payload,
             "checkpoint": None,
-            "backoff": Backoff.fixed(7),
+            "backoff": Backoff.fixed(0.007),
             **more,
         }
     )
