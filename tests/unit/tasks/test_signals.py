@@ -25,7 +25,7 @@ def test_a_context_raises_the_decisions() -> None:
     assert failed.value.reason == "no such user"
 
 
-@pytest.mark.parametrize("signal", [Snooze(0.005), Retry(), Retry(0.005, "later"), Fail("no")])
+@pytest.mark.parametrize("signal", [Snooze(5), Retry(), Retry(5, "later"), Fail("no")])
 def test_a_signal_is_no_exception_that_a_handler_catches_and_crosses_processes(signal: ControlFlow) -> None:
     assert not isinstance(signal, Exception)
 
@@ -35,18 +35,18 @@ def test_a_signal_is_no_exception_that_a_handler_catches_and_crosses_processes(s
 
 
 def test_a_signal_out_of_a_task_group_is_found_in_its_group() -> None:
-    signal = Snooze(0.005)
+    signal = Snooze(5)
     assert find_control_flow(signal) is signal
     assert find_control_flow(BaseExceptionGroup("", [BaseExceptionGroup("", [signal])])) is signal
 
 
 def test_a_group_with_other_failures_is_a_failure() -> None:
-    assert find_control_flow(BaseExceptionGroup("", [Snooze(0.005), ValueError()])) is None
+    assert find_control_flow(BaseExceptionGroup("", [Snooze(5), ValueError()])) is None
     assert find_control_flow(ValueError()) is None
 
 
 def test_a_group_that_is_too_deep_is_a_failure() -> None:
-    error: BaseException = Snooze(0.005)
+    error: BaseException = Snooze(5)
     for _ in range(2_000):
         error = BaseExceptionGroup("", [error])
     assert find_control_flow(error) is None
@@ -56,6 +56,6 @@ def test_what_cannot_be_meant_is_refused() -> None:
     with pytest.raises(InvalidOptionError):
         Context().snooze(-1)
     with pytest.raises(InvalidOptionError):
-        Snooze(0.001.5)  # type: ignore[arg-type]
+        Snooze(1.5)  # type: ignore[arg-type]
     with pytest.raises(InvalidOptionError, match="reason"):
         Context().fail(7)  # type: ignore[arg-type]
