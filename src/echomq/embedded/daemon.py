@@ -1,20 +1,14 @@
-"""The keeper: a small detached process that owns the embedded server of one user.
+"""The detached process that supervises the embedded server.
 
-    starting -> watching -> (nobody for the linger time) -> shutting down -> gone
-                   |  ^
-     server died   v  |  started again, later each time
-               restarting -> gave up
+The daemon restarts the server with backoff if it crashes, and stops it when it is unused. Once per linger interval it
+tries to lock `clients.lock` exclusively. The server is unused if that succeeds twice in a row, the file's mtime did not
+change in between, and nothing else is connected. The daemon holds the lock during shutdown, so a new client never
+attaches to a stopping server.
 
-A user is whoever shares `clients.lock`. Once per linger time the keeper tries to take that lock alone. If it can, and
-could the time before, and nobody came and went in between (the file's time is unchanged), and nobody else is connected,
-then nobody uses the server. It keeps the lock while the server shuts down, so whoever comes now waits for the end and
-starts a new keeper: nobody is ever handed a server that is going away.
+If the daemon is killed, the next client to attach or detach starts another, which adopts the running server.
 
-The keeper may be killed: the server goes on, and the next client to come or to leave starts a keeper that takes
-it over. It is run as `python -m echomq.embedded.daemon` and tells the process that started it one line of JSON on
-its standard output: ready, taken (another keeper lives), unavailable or failed.
-
-Waiting for what can happen to a process that watches a server: told to stop, the server is gone, time is up.
+At startup the daemon writes one JSON line to standard output. Its outcome is `ready`, `taken` (another daemon is
+running), `unavailable` or `failed`.
 """
 
 import argparse
@@ -39,21 +33,29 @@ from echomq.errors import EchoMQError, EmbeddedUnavailableError
 
 __all__ = ["Daemon", "StopSignal", "WakeReason", "main"]
 
+MAX_RESTARTS = 8
+"""Consecutive restarts before giving up. The count resets after `HEALTHY_MS` of uptime."""
+
+HEALTHY_MS = 60_000
+INITIAL_RESTART_DELAY_MS = 50
+MAX_RESTART_DELAY_MS = 5_000
+
+_LOCK_WAIT_MS = 5_000  # clients briefly take the lock to check for a daemon
+
 
 class WakeReason(enum.Enum):
-    """Why a wait ended."""
+    """Why `StopSignal.wait` returned."""
 
     STOP = "stop"
-    DISCONNECTED = "server gone"
-    TIMEOUT = "time"
+    DISCONNECTED = "disconnected"
+    TIMEOUT = "timeout"
 
 
 class StopSignal:
-    """SIGTERM and SIGINT as a flag that can be waited for. A context manager; main thread only.
+    """A context manager that turns SIGTERM and SIGINT into a waitable flag. Main thread only.
 
-    The handler writes to a pipe, so a signal that arrives just before the wait ends it too. After the first signal the
-    process is about to end, so later ones are ignored from then on, also after the context: a second signal during the
-    last steps of an orderly end must not turn it into a killing.
+    The handler writes to a pipe, so a signal just before `wait` is not missed. After the first signal, further ones are
+    ignored even outside the context, so they cannot interrupt a graceful shutdown.
     """
 
     def __init__(self) -> None:
@@ -62,87 +64,77 @@ class StopSignal:
         self._previous_handlers: dict[signal.Signals, signal._HANDLER] = {}
 
     def __enter__(self) -> Self:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._previous_handlers[number] = signal.signal(number, self._handle_signal)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            self._previous_handlers[signum] = signal.signal(signum, self._handle_signal)
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        for number, handler in self._previous_handlers.items():
-            signal.signal(number, signal.SIG_IGN if self.is_set else handler)
+        for signum, handler in self._previous_handlers.items():
+            signal.signal(signum, signal.SIG_IGN if self.is_set else handler)
         os.close(self._read)
         os.close(self._write)
 
-    def wait(self, link: ProbeConnection | None, *, timeout_ms: int | None) -> WakeReason:
-        """Wait for a signal, for the end of `link`'s server, or for the time, whichever comes first."""
-        watched: list[int | ProbeConnection] = [self._read] if link is None else [self._read, link]
+    def wait(self, connection: ProbeConnection | None, *, timeout_ms: int | None) -> WakeReason:
+        """Wait until a signal arrives, the connection closes or the timeout expires."""
+        watched: list[int | ProbeConnection] = [self._read] if connection is None else [self._read, connection]
         ready, _, _ = select.select(watched, [], [], None if timeout_ms is None else timeout_ms / 1000)
         if self.is_set:
             return WakeReason.STOP
-        return WakeReason.DISCONNECTED if link in ready else WakeReason.TIMEOUT
+        return WakeReason.DISCONNECTED if connection in ready else WakeReason.TIMEOUT
 
-    def _handle_signal(self, _number: int, _frame: FrameType | None) -> None:
+    def _handle_signal(self, _signum: int, _frame: FrameType | None) -> None:
         self.is_set = True
         with contextlib.suppress(OSError):
             os.write(self._write, b"!")
 
 
-MAX_RESTARTS = 8
-"""Restarts in a row before the keeper gives up; `HEALTHY_MS` without one starts a new row."""
-
-HEALTHY_MS = 60_000
-INITIAL_RESTART_DELAY_MS = 50
-MAX_RESTART_DELAY_MS = 5_000
-
-_LOCK_WAIT_MS = 5_000  # others look at the lock for moments, which must not turn a starting keeper away
-
-
 class Daemon:
-    """Keeps one server running while it is used. `run` returns when it has stopped, or was given up."""
+    """Keeps one server running for as long as it has clients."""
 
-    def __init__(self, layout: ServerPaths, lock: FileLock, stop: StopSignal, *, linger_ms: int) -> None:
-        self._layout = layout
+    def __init__(self, paths: ServerPaths, lock: FileLock, stop: StopSignal, *, linger_ms: int) -> None:
+        self._paths = paths
         self._lock = lock
         self._stop = stop
         self._linger_ms = linger_ms
-        self._listen = ServerConfig()
-        self._idle_mtime_ns: int | None = None  # the time of clients.lock when it was last found free
+        self._config = ServerConfig()
+        self._idle_mtime_ns: int | None = None  # mtime of clients.lock at the last idle check
         self._restarts = 0
         self._up_since = 0.0
 
-    def run(self, started: Callable[[], None]) -> None:
-        """Start the server, call `started`, and watch until nobody uses it. Raises what a first start raises."""
+    def run(self, on_ready: Callable[[], None]) -> None:
+        """Start the server, call `on_ready`, and supervise it until it stops. Errors of the first start propagate."""
         server = self._start_server()
         if server is not None:
-            started()
+            on_ready()
         while server is not None:
             match self._stop.wait(server.connection, timeout_ms=self._linger_ms):
                 case WakeReason.DISCONNECTED:
-                    server = reconnect(server, self._layout)
+                    server = reconnect(server, self._paths)
                     if server is None:
-                        self._log("the server has gone")
+                        self._log("server exited unexpectedly")
                         server = self._restart()
                 case WakeReason.STOP:
-                    self._log("told to stop")
+                    self._log("received stop signal")
                     if self._try_stop(server) is not None:
-                        self._log("the server is left running without a keeper")
+                        self._log("leaving the server running unsupervised")
                     return
                 case WakeReason.TIMEOUT:
                     server = self._tick(server)
 
     def _start_server(self) -> RunningServer | None:
-        executable = binaries.find_server(self._layout.state_dir / "bin")
-        server = start_or_adopt(executable, self._layout, self._listen, is_stopping=lambda: self._stop.is_set)
+        executable = binaries.find_server(self._paths.state_dir / "bin")
+        server = start_or_adopt(executable, self._paths, self._config, is_stopping=lambda: self._stop.is_set)
         self._up_since = time.monotonic()
         if server is not None:
-            self._log("took over a running server" if server.child is None else f"started server {server.child.pid}")
+            self._log("adopted running server" if server.child is None else f"started server {server.child.pid}")
             if server.warning is not None:
                 self._log(f"warning: {server.warning}")
         return server
 
     def _restart(self) -> RunningServer | None:
-        """Start the server again after its death; None when told to stop or when it fails for good."""
+        """Restart with backoff. Return None after a stop signal or too many failures."""
         if (time.monotonic() - self._up_since) * 1000 > HEALTHY_MS:
             self._restarts = 0
         while self._restarts < MAX_RESTARTS:
@@ -154,103 +146,103 @@ class Daemon:
                 return self._start_server()
             except EchoMQError as error:
                 self._log(f"restart {self._restarts} of {MAX_RESTARTS} failed: {error}")
-        self._log(f"gave up after {MAX_RESTARTS} restarts; the next client to come tries again")
+        self._log(f"gave up after {MAX_RESTARTS} restarts; the next client will try again")
         return None
 
     def _tick(self, server: RunningServer) -> RunningServer | None:
-        logs.rotate(self._layout.server_log)
+        logs.rotate(self._paths.server_log)
         if not self._lock.is_current():
-            self._log("the state directory was removed")
+            self._log("state directory was removed")
             return self._try_stop(server)
-        if not self._layout.socket.exists():
-            # Its clients go on, but nobody could come any more: a new server makes a new socket.
-            self._log("the socket was removed, so the server is started again")
+        if not self._paths.socket.exists():
+            # New clients cannot connect, and only a restart recreates the socket.
+            self._log("socket was removed; restarting server")
             return server if self._try_stop(server) is not None else self._restart()
         return self._stop_if_unused(server)
 
     def _stop_if_unused(self, server: RunningServer) -> RunningServer | None:
-        users = FileLock.try_acquire(self._layout.clients_lock, shared=False)
-        if users is None:
+        clients_lock = FileLock.try_acquire(self._paths.clients_lock, shared=False)
+        if clients_lock is None:
             self._idle_mtime_ns = None
             return server
         try:
-            before, self._idle_mtime_ns = self._idle_mtime_ns, users.mtime_ns()
-            if before != self._idle_mtime_ns or _has_clients(server):
+            previous, self._idle_mtime_ns = self._idle_mtime_ns, clients_lock.mtime_ns()
+            if previous != self._idle_mtime_ns or _has_clients(server):
                 return server
             if has_unsaved_writes(server):
-                # The server tries again each second, and it stops as soon as there is room.
-                self._log("nobody uses the server, but it cannot write its data to the disk and therefore stays")
+                # The server retries the write every second.
+                self._log("server is idle but cannot write its data to disk; postponing shutdown")
                 return server
-            self._log("nobody uses the server")
-            server_left = self._try_stop(server)
-            if server_left is None:
-                # Whoever gets the users' lock next must find no keeper.
+            self._log("server is idle")
+            still_running = self._try_stop(server)
+            if still_running is None:
+                # Release this first, so that the next client sees that there is no daemon.
                 self._lock.release()
-            return server_left
+            return still_running
         finally:
-            users.release()
+            clients_lock.release()
 
     def _try_stop(self, server: RunningServer) -> RunningServer | None:
-        """Shut the server down; return it when it could not be."""
-        if refused := shut_down(server, self._layout):
-            self._log(f"the server does not stop: {refused}")
+        """Shut the server down. Return it if it is still running."""
+        if reason := shut_down(server, self._paths):
+            self._log(f"failed to stop server: {reason}")
             return server
-        self._log("the server has stopped")
+        self._log("server stopped")
         return None
 
     def _log(self, line: str) -> None:
-        logs.append(self._layout.daemon_log, line)
+        logs.append(self._paths.daemon_log, line)
 
 
 def _has_clients(server: RunningServer) -> bool:
-    """Tell whether anybody but the keeper is connected: speakers in other languages hold no lock."""
+    """Check for other connections. Replicas and non-Python clients do not hold the lock."""
     try:
-        report = server.connection.call("INFO", "clients", "replication")
+        info = server.connection.call("INFO", "clients", "replication")
     except OSError:
         return True
-    return sum(int(info_field(report, name) or 0) for name in ("connected_clients", "connected_slaves")) > 1
+    return sum(int(info_field(info, name) or 0) for name in ("connected_clients", "connected_slaves")) > 1
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Detach from the process that started this one, and keep the server of `--home`."""
+    """Daemonize and supervise the server in `--state-dir`."""
     parser = argparse.ArgumentParser(prog="python -m echomq.embedded.daemon")
-    parser.add_argument("--home", type=Path, required=True)
+    parser.add_argument("--state-dir", type=Path, required=True)
     parser.add_argument("--linger-ms", type=int, required=True)
     options = parser.parse_args(arguments)
     if os.fork() > 0:
-        # The one who started us waits for this end, and no child of it is left that it would have to collect.
+        # The client reaps this process, so the daemon never becomes its zombie.
         os._exit(0)
     os.setsid()
     os.umask(0o077)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # whatever the thread that started us had blocked
-    return _run_daemon(ServerPaths.for_state_dir(options.home), linger_ms=options.linger_ms)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the mask is inherited from the spawning thread
+    return _run_daemon(ServerPaths.for_state_dir(options.state_dir), linger_ms=options.linger_ms)
 
 
-def _run_daemon(layout: ServerPaths, *, linger_ms: int) -> int:
-    lock = FileLock.acquire(layout.daemon_lock, shared=False, deadline=time.monotonic() + _LOCK_WAIT_MS / 1000)
+def _run_daemon(paths: ServerPaths, *, linger_ms: int) -> int:
+    lock = FileLock.acquire(paths.daemon_lock, shared=False, deadline=time.monotonic() + _LOCK_WAIT_MS / 1000)
     if lock is None:
         _report_startup("taken")
         return 0
     with StopSignal() as stop:
         try:
-            Daemon(layout, lock, stop, linger_ms=linger_ms).run(started=lambda: _report_startup("ready"))
+            Daemon(paths, lock, stop, linger_ms=linger_ms).run(on_ready=lambda: _report_startup("ready"))
         except EmbeddedUnavailableError as error:
-            logs.append(layout.daemon_log, str(error))
+            logs.append(paths.daemon_log, str(error))
             _report_startup("unavailable", str(error))
         except EchoMQError as error:
-            logs.append(layout.daemon_log, str(error))
+            logs.append(paths.daemon_log, str(error))
             _report_startup("failed", str(error))
     return 0
 
 
 def _report_startup(outcome: str, text: str = "") -> None:
-    # The other end may be dead. Afterwards nobody listens, and a held pipe would look like unfinished output.
+    # The client may have exited. Close the pipe afterwards to signal the end of output.
     with contextlib.suppress(OSError):
         os.write(1, json.dumps({"outcome": outcome, "text": text}).encode() + b"\n")
-    nowhere = os.open(os.devnull, os.O_RDWR)
-    os.dup2(nowhere, 1)
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_RDWR)
+    os.dup2(devnull, 1)
+    os.close(devnull)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,9 @@
-"""Locks on files, released by the kernel however a process ends.
+"""File locks based on `flock`.
 
-They are `flock` locks: they belong to the open file, so a forked child shares its parent's lock, and the lock ends
-when the last of them has closed it or died. No pid is stored and nothing can go stale. A network file system may not
-keep that promise; the state directory must be local.
+A lock belongs to the open file, so forked children inherit it and the kernel releases it when the last holder exits.
+Locks therefore never go stale. Network file systems may not provide these guarantees.
 
-A file that was removed and made anew is another lock. After locking, the path is therefore compared with what was
-locked, and a lock on a removed file does not count.
+Deleting and recreating a file creates a different lock, so the path is checked again after locking.
 """
 
 import contextlib
@@ -23,13 +21,13 @@ if sys.platform != "win32":
 __all__ = ["POLL_MS", "FileLock", "is_held"]
 
 POLL_MS = 10
-"""How often a lock with a deadline is tried: the kernel offers no wait with a time limit."""
+"""Polling interval; `flock` has no timeout."""
 
-_FIRST_FD = 3  # a lock must not take the place of a closed standard stream: it would be overwritten in a child
+_FIRST_FD = 3  # descriptors 0 to 2 are overwritten in child processes
 
 
 class FileLock:
-    """A lock that is held. `close` gives up this process's share; a forked child keeps its own."""
+    """A held shared or exclusive lock."""
 
     __slots__ = ("_fd", "path")
 
@@ -39,7 +37,7 @@ class FileLock:
 
     @classmethod
     def try_acquire(cls, path: Path, *, shared: bool) -> Self | None:
-        """Return the lock, or None when somebody holds it the other way. Does not wait."""
+        """Acquire the lock without waiting, or return None if a conflicting lock is held."""
         lock = cls(path, _open(path))
         try:
             fcntl.flock(lock._fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
@@ -50,9 +48,9 @@ class FileLock:
         except OSError as error:
             lock.close()
             raise EmbeddedServerError(
-                f"{path} cannot be locked ({error.strerror}): the state directory must be on a local file system"
+                f"Cannot lock {path} ({error.strerror}). The state directory must be on a local file system."
             ) from error
-        except BaseException:  # a signal handler has raised, maybe just after it was locked
+        except BaseException:  # raised by a signal handler, possibly right after locking
             lock.close()
             raise
         lock.close()
@@ -60,7 +58,7 @@ class FileLock:
 
     @classmethod
     def acquire(cls, path: Path, *, shared: bool, deadline: float) -> Self | None:
-        """Return the lock, or None when `deadline` (on `time.monotonic`) passed first."""
+        """Acquire the lock, or return None at `deadline` (a `time.monotonic` value)."""
         while (lock := cls.try_acquire(path, shared=shared)) is None:
             if time.monotonic() >= deadline:
                 return None
@@ -68,47 +66,47 @@ class FileLock:
         return lock
 
     def fileno(self) -> int:
-        """Return the open file, to be handed to a child that is to hold the lock too."""
+        """Return the file descriptor, for passing the lock to a child process."""
         return self._fd
 
     def is_current(self) -> bool:
-        """Tell whether the path still names the file that is locked."""
+        """Return whether the path still refers to the locked file."""
         try:
-            named = self.path.stat()
+            on_disk = self.path.stat()
         except OSError:
             return False
         held = os.fstat(self._fd)
-        return (named.st_dev, named.st_ino) == (held.st_dev, held.st_ino)
+        return (on_disk.st_dev, on_disk.st_ino) == (held.st_dev, held.st_ino)
 
     def mtime_ns(self) -> int:
-        """Return when the file was last touched; only good for telling whether it changed."""
+        """Return the file's modification time in nanoseconds."""
         return os.fstat(self._fd).st_mtime_ns
 
     def touch(self) -> None:
-        """Leave a mark that somebody was here."""
+        """Update the file's modification time, ignoring errors."""
         with contextlib.suppress(OSError):
             os.utime(self._fd)
 
     def release(self) -> None:
-        """Unlock for everybody who shares this open file, forked children too, and close it. Safe to repeat."""
+        """Release the lock, including for forked children. Idempotent."""
         if self._fd >= 0:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
         self.close()
 
     def close(self) -> None:
-        """Give up this process's share. Safe to repeat."""
+        """Close this process's descriptor. Forked children keep the lock. Idempotent."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
 
 
 def is_held(path: Path) -> bool:
-    """Tell whether somebody holds the lock alone. The shared look disturbs no other look."""
+    """Return whether the lock is held exclusively. Concurrent checks do not affect each other."""
     lock = FileLock.try_acquire(path, shared=True)
     if lock is None:
         return True
-    # Not by `close`: a signal handler may raise as that begins, and nobody could take the lock alone any more.
-    os.close(lock._fd)  # noqa: SLF001 - this module's own
+    # A signal handler could raise on entry to `close()` and leak the shared lock.
+    os.close(lock._fd)  # noqa: SLF001
     return False
 
 
@@ -117,10 +115,10 @@ def _open(path: Path) -> int:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise EmbeddedServerError(
-            f"{path} cannot be opened ({error.strerror}): the state directory must be writable and have room"
+            f"Cannot open {path} ({error.strerror}). The state directory must be writable and have free space."
         ) from error
     if fd >= _FIRST_FD:
         return fd
-    high: int = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _FIRST_FD)
+    duplicate: int = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _FIRST_FD)
     os.close(fd)
-    return high
+    return duplicate

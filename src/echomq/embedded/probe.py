@@ -1,8 +1,4 @@
-"""A minimal exchange with a server over its unix socket: is it ready, who is there, shut down.
-
-It keeps the embedded server free of the drivers, which may ask for an embedded server themselves. Blocking, one
-command at a time, parsed and packed by hiredis.
-"""
+"""A minimal synchronous client for health checks and shutdown, independent of the connector."""
 
 import contextlib
 import enum
@@ -18,11 +14,10 @@ from echomq.errors import ProtocolError
 __all__ = ["REPLY_TIMEOUT_MS", "ProbeConnection", "ServerStatus", "info_field", "server_status"]
 
 REPLY_TIMEOUT_MS = 2_000
-"""How long one answer of a server on the same machine may take."""
 
 
 class ServerStatus(enum.Enum):
-    """What a look at the socket found."""
+    """The result of a health check."""
 
     READY = "ready"
     LOADING = "loading"
@@ -30,7 +25,7 @@ class ServerStatus(enum.Enum):
 
 
 class ProbeConnection:
-    """An open connection. Any `OSError` from a method means that it is gone; `close` it then."""
+    """A Unix socket connection that runs one command at a time. Close it after any `OSError`."""
 
     __slots__ = ("_reader", "_socket")
 
@@ -40,15 +35,15 @@ class ProbeConnection:
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Connect. `OSError` when nobody listens."""
-        connecting = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        """Connect to the socket, or raise `OSError`."""
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            connecting.settimeout(REPLY_TIMEOUT_MS / 1000)  # a stopped server's queue of connections can be full
-            connecting.connect(str(path))
+            sock.settimeout(REPLY_TIMEOUT_MS / 1000)  # a suspended server's listen backlog can be full
+            sock.connect(str(path))
         except BaseException:
-            connecting.close()
+            sock.close()
             raise
-        return cls(connecting)
+        return cls(sock)
 
     def __enter__(self) -> Self:
         return self
@@ -56,12 +51,12 @@ class ProbeConnection:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def call(self, *words: str, timeout_ms: int = REPLY_TIMEOUT_MS) -> object:
+    def call(self, *args: str, timeout_ms: int = REPLY_TIMEOUT_MS) -> object:
         """Send one command and return its reply; an error reply is returned as `hiredis.ReplyError`."""
         deadline = time.monotonic() + timeout_ms / 1000
         self._socket.settimeout(timeout_ms / 1000)
-        self._socket.sendall(hiredis.pack_command(words))  # type: ignore[arg-type]  # the stub knows tuples of one only
-        while (reply := self._next()) is False:
+        self._socket.sendall(hiredis.pack_command(args))  # type: ignore[arg-type] # the stub only accepts 1-tuples
+        while (reply := self._parse_reply()) is False:
             self._socket.settimeout(max(0.001, deadline - time.monotonic()))
             received = self._socket.recv(65536)
             if not received:
@@ -70,28 +65,28 @@ class ProbeConnection:
         return reply
 
     def fileno(self) -> int:
-        """Return the socket, for `select`: between calls it is readable only when the server has gone."""
+        """Return the descriptor for `select`. Between calls it becomes readable only on disconnect."""
         return self._socket.fileno()
 
     def close(self) -> None:
-        """Close the connection. Safe to repeat."""
+        """Close the connection. Idempotent."""
         with contextlib.suppress(OSError):
             self._socket.close()
 
-    def _next(self) -> object:
+    def _parse_reply(self) -> object:
         try:
             return self._reader.gets()
         except hiredis.ProtocolError as error:
             raise ProtocolError(
-                f"the embedded server broke RESP ({error}): is another program on its socket?"
+                f"Invalid RESP from the embedded server ({error}). Is another program using its socket?"
             ) from error
 
 
 def server_status(path: Path) -> ServerStatus:
-    """Look whether the server behind a socket takes commands."""
+    """Check whether the server at this socket accepts commands."""
     try:
-        with ProbeConnection.open(path) as link:
-            reply = link.call("PING")
+        with ProbeConnection.open(path) as connection:
+            reply = connection.call("PING")
     except OSError:
         return ServerStatus.ABSENT
     if isinstance(reply, hiredis.ReplyError):
@@ -99,9 +94,9 @@ def server_status(path: Path) -> ServerStatus:
     return ServerStatus.READY
 
 
-def info_field(report: object, field: str) -> str:
-    """Return a value from an `INFO` report, empty when it is not there."""
-    for line in str(report).splitlines():
+def info_field(info: object, field: str) -> str:
+    """Return a field of an `INFO` reply, or an empty string if it is missing."""
+    for line in str(info).splitlines():
         name, _, value = line.partition(":")
         if name == field:
             return value

@@ -1,10 +1,7 @@
-"""Starts a valkey-server, or takes over one that runs already, and stops it without losing anything.
+"""Configure, start, adopt and stop the valkey-server process.
 
-The invariant is that one data directory has one writer. The server process itself holds `data/server.lock`: the lock is
-taken before it starts and handed to it as an open file, so the lock ends exactly when the process does, whoever
-started it and however it ends. A new server is only started with that lock in hand.
-
-The settings of a server that echomq starts, as command line arguments.
+A data directory must have only one writer. `server.lock` is acquired before the server starts and inherited by it, so
+the lock is released exactly when the server exits, even if every other process was killed.
 """
 
 import subprocess
@@ -33,39 +30,43 @@ __all__ = [
     "start_or_adopt",
 ]
 
+UNRESPONSIVE_TIMEOUT_MS = 30_000
+"""How long to wait for a server that is running but neither responding nor loading."""
+
+SHUTDOWN_TIMEOUT_MS = 60_000
+"""How long a server may take to save its data and exit."""
+
 
 def default_modules() -> tuple[Path, ...]:
-    """Return the modules that every server of ours loads: echomq's, where it was built."""
+    """Return the native module's path, if it was built."""
     path = module_path()
     return () if path is None else (path,)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerConfig:
-    """Where a server listens beside its unix socket, and what it loads."""
+    """Optional server settings. The server always listens on its Unix socket."""
 
-    port: int = 0  # 0: no TCP at all
+    port: int = 0  # 0 disables TCP
     bind: tuple[str, ...] = ("127.0.0.1",)
-    protected: bool = True  # False: clients from other machines are let in without a password
-    log_to_stderr: bool = False  # False: to the log file
+    protected: bool = True  # False accepts remote clients without a password
+    log_to_stderr: bool = False  # instead of server.log
     modules: tuple[Path, ...] = field(default_factory=default_modules)  # loaded in this order
 
 
-def server_arguments(binary: Path, layout: ServerPaths, listen: ServerConfig) -> Sequence[str]:
-    """Return the whole command line. The server quotes each argument itself, so any path will do.
+def server_arguments(binary: Path, paths: ServerPaths, config: ServerConfig) -> Sequence[str]:
+    """Build the server's command line. The server quotes arguments itself, so paths need no escaping.
 
-    Every write goes to the append-only file before it is answered, and the file is flushed to disk once a second. A
-    crash of the machine costs about that second. A crash of the server alone costs only what it answered while such a
-    flush was going on (milliseconds, two seconds at most), since those writes wait for its end. There is no memory
-    limit: evicting a key would lose a job.
+    The append-only file is synced once per second, which bounds the loss on power failure. There is no memory limit,
+    because evicting a key would lose a job.
     """
     settings: dict[str, Sequence[str]] = {
-        "port": [str(listen.port)],
-        "bind": listen.bind,
-        "protected-mode": ["yes" if listen.protected else "no"],
-        "unixsocket": [str(layout.socket)],
+        "port": [str(config.port)],
+        "bind": config.bind,
+        "protected-mode": ["yes" if config.protected else "no"],
+        "unixsocket": [str(paths.socket)],
         "unixsocketperm": ["700"],
-        "dir": [str(layout.data)],
+        "dir": [str(paths.data)],
         "appendonly": ["yes"],
         "appendfsync": ["everysec"],
         "aof-load-truncated": ["yes"],
@@ -74,83 +75,86 @@ def server_arguments(binary: Path, layout: ServerPaths, listen: ServerConfig) ->
         "maxmemory-policy": ["noeviction"],
         "timeout": ["0"],
         "daemonize": ["no"],
-        "pidfile": [str(layout.pid_file)],
+        "pidfile": [str(paths.pid_file)],
         "loglevel": ["notice"],
-        "logfile": ["" if listen.log_to_stderr else str(layout.server_log)],
+        "logfile": ["" if config.log_to_stderr else str(paths.server_log)],
     }
     arguments = [str(binary)]
     for name, values in settings.items():
         arguments += [f"--{name}", *values]
-    for module in listen.modules:
+    for module in config.modules:
         arguments += ["--loadmodule", str(module)]
     return arguments
 
 
-UNRESPONSIVE_TIMEOUT_MS = 30_000
-"""How long a server may neither answer, nor say that it is loading, nor exit."""
-
-SHUTDOWN_TIMEOUT_MS = 60_000
-"""How long a server may take to write out its data and exit."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunningServer:
-    """A running server: an idle connection that ends when it does, and the process if it is ours."""
+    """A running server, with an idle connection that detects its exit."""
 
     connection: ProbeConnection
-    child: subprocess.Popen[bytes] | None  # None: another process started it
-    warning: str | None = None  # a sentence, when it started only without its modules
+    child: subprocess.Popen[bytes] | None  # None if the server was adopted
+    warning: str | None = None  # set if the server could only start without its modules
 
 
 def start_or_adopt(
     binary: Path,
-    layout: ServerPaths,
-    listen: ServerConfig,
+    paths: ServerPaths,
+    config: ServerConfig,
     *,
     is_stopping: Callable[[], bool],
     log_fd: int | None = None,
 ) -> RunningServer | None:
-    """Return a server that takes commands; None when `is_stopping` became true first, and then none was left running.
+    """Start a server, or adopt the one that already uses this data directory and socket.
 
-    A server that already writes this data and answers on this socket is taken over. One that ends over its modules is
-    started without them, and `RunningServer.lacks` says so. `log_fd` receives what the server prints. Raises `EmbeddedServerError`
-    or `EmbeddedUnavailableError` with one sentence and the end of the log.
+    Args:
+        binary: The server executable.
+        paths: The server's files.
+        config: Settings for a new server. If its modules fail to load, it starts without them.
+        is_stopping: Polled while waiting. Returning True aborts the start.
+        log_fd: Receives the server's output instead of the log file.
+
+    Returns:
+        The ready server, or None if the start was aborted.
+
+    Raises:
+        EmbeddedUnavailableError: The executable cannot be run.
+        EmbeddedServerError: The server failed to start or does not respond.
     """
     deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
     while not is_stopping():
-        if lock := FileLock.try_acquire(layout.server_lock, shared=False):
+        if lock := FileLock.try_acquire(paths.server_lock, shared=False):
             try:
-                return _start_with_fallback(binary, layout, listen, lock, is_stopping, log_fd)
+                return _start_with_fallback(binary, paths, config, lock, is_stopping, log_fd)
             finally:
                 lock.close()
-        match server_status(layout.socket):
+        match server_status(paths.socket):
             case ServerStatus.READY:
-                if link := _try_connect(layout.socket):
-                    return RunningServer(connection=link, child=None)
+                if connection := _try_connect(paths.socket):
+                    return RunningServer(connection=connection, child=None)
             case ServerStatus.LOADING:
                 deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
             case ServerStatus.ABSENT:
-                _raise_if_unresponsive(deadline, layout)
+                _raise_if_unresponsive(deadline, paths)
         time.sleep(POLL_MS / 1000)
     return None
 
 
 def has_unsaved_writes(server: RunningServer) -> bool:
-    """Tell whether the server holds answered writes that it could not write to disk; they would end with it."""
+    """Return whether acknowledged writes failed to reach the disk and would be lost on shutdown."""
     try:
-        report = server.connection.call("INFO", "persistence")
+        info = server.connection.call("INFO", "persistence")
     except OSError:
         return False
-    return info_field(report, "aof_last_write_status") == "err"
+    return info_field(info, "aof_last_write_status") == "err"
 
 
-def reconnect(server: RunningServer, layout: ServerPaths) -> RunningServer | None:
-    """Return the server with a new connection if only the connection has ended, None if the process has."""
+def reconnect(server: RunningServer, paths: ServerPaths) -> RunningServer | None:
+    """Replace a closed connection. Return None if the server has exited or stays unreachable."""
     server.connection.close()
     deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
-    while (lock := FileLock.try_acquire(layout.server_lock, shared=False)) is None:
-        if link := _try_connect(layout.socket):
-            return replace(server, connection=link)
+    while (lock := FileLock.try_acquire(paths.server_lock, shared=False)) is None:
+        if connection := _try_connect(paths.socket):
+            return replace(server, connection=connection)
         if time.monotonic() >= deadline:
             return None
         time.sleep(POLL_MS / 1000)
@@ -160,19 +164,19 @@ def reconnect(server: RunningServer, layout: ServerPaths) -> RunningServer | Non
     return None
 
 
-def shut_down(server: RunningServer, layout: ServerPaths) -> str | None:
-    """Stop a server after it has written and flushed everything; return None, or why it goes on running."""
+def shut_down(server: RunningServer, paths: ServerPaths) -> str | None:
+    """Shut the server down gracefully. Return None on success, or the reason for failure."""
     try:
         reply = server.connection.call("SHUTDOWN", timeout_ms=SHUTDOWN_TIMEOUT_MS)
     except TimeoutError:
-        return f"no end within {SHUTDOWN_TIMEOUT_MS} ms"
+        return f"SHUTDOWN timed out after {SHUTDOWN_TIMEOUT_MS} ms"
     except OSError:
         reply = None
     if reply is not None:
         return str(reply)
-    # The lock tells the end of a process that is not our child, too.
+    # Wait on the lock, which also works for an adopted server.
     deadline = time.monotonic() + SHUTDOWN_TIMEOUT_MS / 1000
-    while (lock := FileLock.try_acquire(layout.server_lock, shared=False)) is None:
+    while (lock := FileLock.try_acquire(paths.server_lock, shared=False)) is None:
         if time.monotonic() >= deadline:
             return f"the process did not exit within {SHUTDOWN_TIMEOUT_MS} ms"
         if server.child is not None:
@@ -185,43 +189,43 @@ def shut_down(server: RunningServer, layout: ServerPaths) -> str | None:
     return None
 
 
-def _raise_if_unresponsive(deadline: float, layout: ServerPaths) -> None:
+def _raise_if_unresponsive(deadline: float, paths: ServerPaths) -> None:
     if time.monotonic() < deadline:
         return
     try:
-        process = f"process {layout.pid_file.read_text().strip()}"
+        process = f"process {paths.pid_file.read_text().strip()}"
     except OSError:
         process = "another process"
     raise EmbeddedServerError(
-        f"{process} writes the data in {layout.data} and does not answer on {layout.socket}: if it is an"
-        " `echomq server` with another --socket, give its address in ECHOMQ_URL, otherwise stop it"
+        f"{paths.data} is in use by {process}, which does not respond on {paths.socket}. If that is `echomq server`"
+        " with a different --socket, set ECHOMQ_URL to its address. Otherwise stop it."
     )
 
 
 class _EarlyExitError(EmbeddedServerError):
-    """The server ended before it answered at all. It loads its modules in that time, and no data yet."""
+    """The server exited before its first reply, which is when it loads modules."""
 
 
 def _start_with_fallback(
     binary: Path,
-    layout: ServerPaths,
-    listen: ServerConfig,
+    paths: ServerPaths,
+    config: ServerConfig,
     lock: FileLock,
     is_stopping: Callable[[], bool],
     log_fd: int | None,
 ) -> RunningServer | None:
-    """Start the server with its modules, or without them where it does not start otherwise: scripts do the same.
+    """Start the server, retrying without modules if it exits early.
 
-    Its log need not be ours to read, so whether the modules were the reason is found out by leaving them out.
+    The log may go to standard error, so retrying is the only reliable way to tell whether a module was the cause.
     """
-    modules = [_loadable_module(module, layout.state_dir / "bin") for module in listen.modules]
+    modules = [_loadable_module(module, paths.state_dir / "bin") for module in config.modules]
     try:
-        arguments = server_arguments(binary, layout, replace(listen, modules=tuple(modules)))
-        return _start(arguments, layout, lock, is_stopping, log_fd)
+        arguments = server_arguments(binary, paths, replace(config, modules=tuple(modules)))
+        return _start(arguments, paths, lock, is_stopping, log_fd)
     except _EarlyExitError:
         if not modules:
             raise
-    server = _start(server_arguments(binary, layout, replace(listen, modules=())), layout, lock, is_stopping, log_fd)
+    server = _start(server_arguments(binary, paths, replace(config, modules=())), paths, lock, is_stopping, log_fd)
     return None if server is None else replace(server, warning=_fallback_warning(modules))
 
 
@@ -229,109 +233,104 @@ def _loadable_module(module: Path, bin_dir: Path) -> Path:
     try:
         return ensure_executable(module, bin_dir)
     except EmbeddedServerError:
-        return module  # the server refuses it, and says why in its log
+        return module  # the server will log why it cannot load the file
 
 
 def _fallback_warning(modules: Sequence[Path]) -> str:
     return (
-        f"the server did not start with the module {' and '.join(map(str, modules))} and runs without it, so everything"
-        " goes by scripts, which cost it more time; its log says why. Most often the module was built for another"
-        " machine: install echomq once more, from its sources, on this one (pip install --force-reinstall"
-        " --no-cache-dir)"
+        f"the server failed to start with the module {' and '.join(map(str, modules))} and is using the slower Lua"
+        " scripts instead; see the server log. If the module was built for another platform, reinstall echomq from"
+        " source on this machine (pip install --force-reinstall --no-cache-dir)"
     )
 
 
 def _start(
-    arguments: Sequence[str], layout: ServerPaths, lock: FileLock, is_stopping: Callable[[], bool], log_fd: int | None
+    arguments: Sequence[str], paths: ServerPaths, lock: FileLock, is_stopping: Callable[[], bool], log_fd: int | None
 ) -> RunningServer | None:
-    _check_socket_unused(layout.socket)
-    logs.rotate(layout.server_log)
-    since_bytes = logs.size_bytes(layout.server_log)
-    child = _spawn(arguments, layout, lock, log_fd)
+    _check_socket_unused(paths.socket)
+    logs.rotate(paths.server_log)
+    since_bytes = logs.size_bytes(paths.server_log)
+    child = _spawn(arguments, paths, lock, log_fd)
     try:
-        found = _wait_until_ready(child, layout.socket, is_stopping)
+        result = _wait_until_ready(child, paths.socket, is_stopping)
     except BaseException:
         _terminate(child)
         raise
-    if isinstance(found, ProbeConnection):
-        return RunningServer(connection=found, child=child)
+    if isinstance(result, ProbeConnection):
+        return RunningServer(connection=result, child=child)
     was_running = child.poll() is None
     _terminate(child)
     if is_stopping():
         return None
-    failed = _EarlyExitError if found is ServerStatus.ABSENT and not was_running else EmbeddedServerError
+    error_type = _EarlyExitError if result is ServerStatus.ABSENT and not was_running else EmbeddedServerError
     if log_fd is not None:
-        raise failed("the server did not start: its log, which stands above, says why")
-    end_of_log = logs.tail(layout.server_log, since_bytes=since_bytes)
+        raise error_type("The server did not start. See its log output above.")
+    log_tail = logs.tail(paths.server_log, since_bytes=since_bytes)
     if was_running:
         raise EmbeddedServerError(
-            f"the embedded server was silent for {UNRESPONSIVE_TIMEOUT_MS} ms and was stopped\n{end_of_log}"
+            f"The embedded server did not respond within {UNRESPONSIVE_TIMEOUT_MS} ms and was stopped.\n{log_tail}"
         )
-    raise failed(logs.describe_start_failure(end_of_log, data=layout.data, exit_code=child.returncode))
+    raise error_type(logs.describe_start_failure(log_tail, data=paths.data, exit_code=child.returncode))
 
 
 def _check_socket_unused(socket: Path) -> None:
-    # The server removes whatever stands at its socket's path, so that path is checked before it starts.
+    # The server would delete whatever is at this path.
     if socket.exists() and not socket.is_socket():
-        raise EmbeddedServerError(f"{socket} is a file and no socket: move it away or choose another path")
+        raise EmbeddedServerError(f"{socket} exists and is not a socket. Move it or choose another path.")
     if server_status(socket) is not ServerStatus.ABSENT:
-        raise EmbeddedServerError(f"another server listens on {socket} already: stop it or choose another path")
+        raise EmbeddedServerError(f"Another server is listening on {socket}. Stop it or choose another path.")
 
 
-def _spawn(
-    arguments: Sequence[str], layout: ServerPaths, lock: FileLock, log_fd: int | None
-) -> subprocess.Popen[bytes]:
-    # A session of its own: Ctrl-C in a terminal ends the watcher, which then stops the server in good order.
-    with logs.open_log(layout.server_log) as log:
+def _spawn(arguments: Sequence[str], paths: ServerPaths, lock: FileLock, log_fd: int | None) -> subprocess.Popen[bytes]:
+    # Use a new session, so that Ctrl-C reaches only the supervisor, which then shuts the server down gracefully.
+    with logs.open_log(paths.server_log) as log:
         try:
-            return subprocess.Popen(  # noqa: S603 - the arguments are ours
+            return subprocess.Popen(  # noqa: S603 - no untrusted input
                 arguments,
                 stdin=subprocess.DEVNULL,
                 stdout=log if log_fd is None else log_fd,
                 stderr=subprocess.STDOUT,
-                cwd=layout.state_dir,
+                cwd=paths.state_dir,
                 pass_fds=(lock.fileno(),),
                 start_new_session=True,
                 umask=0o077,
             )
         except OSError as error:
             raise EmbeddedUnavailableError(
-                f"{arguments[0]} cannot be run here ({error}): start a Valkey yourself and give its address in"
-                " ECHOMQ_URL"
+                f"Cannot run {arguments[0]} ({error}). Run your own Valkey and set ECHOMQ_URL."
             ) from error
 
 
 def _wait_until_ready(
     child: subprocess.Popen[bytes], socket: Path, is_stopping: Callable[[], bool]
 ) -> ProbeConnection | ServerStatus:
-    """Return a connection to the server, or how far it came: `ABSENT` when it never answered."""
-    # The server tells nobody that it is ready, so its socket is tried. Loading may take as long as the data needs.
-    furthest = ServerStatus.ABSENT
+    """Poll until the server is ready and connect, or return the last status it reported. Loading has no time limit."""
+    last_status = ServerStatus.ABSENT
     deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
     while child.poll() is None and not is_stopping() and time.monotonic() < deadline:
         match server_status(socket):
             case ServerStatus.READY:
-                furthest = ServerStatus.READY
-                if link := _try_connect(socket):
-                    return link
+                last_status = ServerStatus.READY
+                if connection := _try_connect(socket):
+                    return connection
             case ServerStatus.LOADING:
-                furthest = ServerStatus.LOADING
+                last_status = ServerStatus.LOADING
                 deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
             case ServerStatus.ABSENT:
                 pass
         time.sleep(POLL_MS / 1000)
-    return furthest
+    return last_status
 
 
 def _try_connect(socket: Path) -> ProbeConnection | None:
     try:
         return ProbeConnection.open(socket)
     except OSError:
-        return None  # it ended between the look and this
+        return None  # it exited after the status check
 
 
 def _terminate(child: subprocess.Popen[bytes]) -> None:
-    # SIGTERM first: the server writes its data out. One that does not react is killed.
+    # SIGTERM lets the server save its data.
     child.terminate()
     try:
         child.wait(timeout=SHUTDOWN_TIMEOUT_MS / 1000)

@@ -1,8 +1,8 @@
-"""One user of the embedded server as a process: python user.py HOME LINGER_MS [GATE].
+"""A client process for tests: python client.py STATE_DIR LINGER_MS [GATE].
 
-It joins (waiting at the GATE lock first, when one is given), prints a line of JSON about the server, then answers each
-line of its standard input (one command) with a line of JSON. It leaves at the end of its input. `fork` makes the
-parent end without a goodbye while its child goes on.
+It waits for the optional GATE lock, attaches, and prints the server's identity as JSON. It then runs one command per
+input line and prints the reply. The special command `fork` makes the parent exit without cleanup while its child
+continues.
 """
 
 import fcntl
@@ -15,30 +15,30 @@ from echomq.embedded import acquire
 from echomq.embedded.probe import ProbeConnection
 
 
-def say(value: object) -> None:
+def emit(value: object) -> None:
     print(json.dumps(value), flush=True)
 
 
 def main() -> None:
-    home, linger_ms, *gate = sys.argv[1:]
+    state_dir, linger_ms, *gate = sys.argv[1:]
     if gate:
-        say("waiting")
+        emit("waiting")
         with Path(gate[0]).open() as barrier:
             fcntl.flock(barrier, fcntl.LOCK_SH)
-    with acquire(Path(home), linger_ms=int(linger_ms)) as lease:
-        link = ProbeConnection.open(lease.socket_path)
-        report = str(link.call("INFO", "server"))
-        run_id = next(line.split(":")[1] for line in report.splitlines() if line.startswith("run_id:"))
-        say({"run_id": run_id, "url": lease.url, "socket": str(lease.socket_path)})
+    with acquire(Path(state_dir), linger_ms=int(linger_ms)) as server:
+        connection = ProbeConnection.open(server.socket_path)
+        info = str(connection.call("INFO", "server"))
+        run_id = next(line.split(":")[1] for line in info.splitlines() if line.startswith("run_id:"))
+        emit({"run_id": run_id, "url": server.url, "socket": str(server.socket_path)})
         for line in sys.stdin:
             if line == "fork\n":
                 if os.fork():
                     os._exit(0)
-                say(os.getpid())
+                emit(os.getpid())
                 continue
-            reply = link.call(*line.split())
-            say(reply if isinstance(reply, str | int | None) else str(reply))
-        link.close()
+            reply = connection.call(*line.split())
+            emit(reply if isinstance(reply, str | int | None) else str(reply))
+        connection.close()
 
 
 main()

@@ -1,4 +1,4 @@
-"""Homes for the tests of the embedded server. Every home must be without processes when its test ends."""
+"""State directory fixtures. Teardown fails if a daemon or server is still running."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,20 +10,20 @@ from tests.faults.embedded.harness import StateDir
 
 
 @pytest.fixture
-def make_home() -> Iterator[Callable[[str], StateDir]]:
-    """Make homes by name, below a short directory so that their sockets fit."""
-    homes: list[StateDir] = []
+def make_state_dir() -> Iterator[Callable[[str], StateDir]]:
+    """Create state directories under a root that is short enough for Unix socket paths."""
+    created: list[StateDir] = []
     with TemporaryDirectory(prefix="emq") as root:
 
         def make(name: str) -> StateDir:
-            homes.append(StateDir(Path(root) / name))
-            return homes[-1]
+            created.append(StateDir(Path(root) / name))
+            return created[-1]
 
         yield make
-        for made in homes:
-            made.clean()
+        for directory in created:
+            directory.clean()
 
 
 @pytest.fixture
-def home(make_home: Callable[[str], StateDir]) -> StateDir:
-    return make_home("home")
+def state_dir(make_state_dir: Callable[[str], StateDir]) -> StateDir:
+    return make_state_dir("home")

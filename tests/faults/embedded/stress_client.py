@@ -1,4 +1,4 @@
-"""A user that comes and goes: python stress_client.py HOME LINGER_MS ROUNDS SEED. Prints each number that it got."""
+"""Repeatedly attach, increment a counter and detach: python stress_client.py STATE_DIR LINGER_MS ROUNDS SEED."""
 
 import random
 import sys
@@ -10,13 +10,13 @@ from echomq.embedded.probe import ProbeConnection
 
 
 def main() -> None:
-    home, linger_ms, rounds, seed = Path(sys.argv[1]), *map(int, sys.argv[2:])
-    dice = random.Random(seed)
+    state_dir, linger_ms, rounds, seed = Path(sys.argv[1]), *map(int, sys.argv[2:])
+    rng = random.Random(seed)
     for _ in range(rounds):
-        with acquire(home, linger_ms=linger_ms) as lease, ProbeConnection.open(lease.socket_path) as link:
+        with acquire(state_dir, linger_ms=linger_ms) as server, ProbeConnection.open(server.socket_path) as connection:
             for _ in range(3):
-                print(link.call("INCR", "counted"), flush=True)
-        time.sleep(dice.uniform(0, 4 * linger_ms / 1000))
+                print(connection.call("INCR", "counted"), flush=True)
+        time.sleep(rng.uniform(0, 4 * linger_ms / 1000))
 
 
 main()

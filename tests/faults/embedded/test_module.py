@@ -1,4 +1,4 @@
-"""The embedded server and its module: loaded where it can be, and no reason not to start where it cannot."""
+"""The embedded server loads the native module, and starts without it if loading fails."""
 
 import os
 import shutil
@@ -16,25 +16,27 @@ from echomq.embedded.binaries import missing_module_reason, module_path
 from echomq.protocol.records import Claimed, Completed
 from tests.faults.embedded.harness import StateDir
 
-Installed = Callable[[bytes | None], Path]
+Installer = Callable[[bytes | None], Path]
 
 
 @pytest.fixture
-def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installed:
-    """Another installation, whose module is this file, or the built one (None), without its execute bit.
+def install_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installer:
+    """Install a copy of echomq for subprocesses, with a non-executable module.
 
-    The keeper imports from where its starter does, and `echomq server` from PYTHONPATH.
+    The module has the given content, or that of the real module for None.
     """
 
     def install(module: bytes | None) -> Path:
         package = tmp_path / "site" / "echomq"
         shutil.copytree(Path(echomq.__file__).parent, package)
         path = package / "_native" / "emq.so"
-        if module is not None:
-            path.parent.mkdir(exist_ok=True)
-            path.write_bytes(module)
-        elif not path.exists():
-            pytest.skip(missing_module_reason())
+        if module is None:
+            built = module_path()
+            if built is None:
+                pytest.skip(missing_module_reason())
+            module = built.read_bytes()
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(module)
         path.chmod(0o644)
         monkeypatch.syspath_prepend(package.parent)
         monkeypatch.setenv("PYTHONPATH", str(package.parent))
@@ -43,11 +45,11 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installed:
     return install
 
 
-def has_module(home: StateDir) -> bool:
-    return "echomq" in str(home.call("MODULE", "LIST"))
+def has_module(state_dir: StateDir) -> bool:
+    return "echomq" in str(state_dir.call("MODULE", "LIST"))
 
 
-def works(url: str) -> bool:
+def can_process_job(url: str) -> bool:
     with EchoMQ(url) as app:
         jobs = app.jobs_sync("mail")
         jobs.enqueue(b"x")
@@ -56,43 +58,43 @@ def works(url: str) -> bool:
         return isinstance(jobs.complete(claimed.job_id, claimed.token), Completed)
 
 
-def test_it_has_the_module_where_a_compiler_was_there(home: StateDir) -> None:
+def test_loads_module(state_dir: StateDir) -> None:
     if module_path() is None:
         pytest.skip(missing_module_reason())
-    with acquire(home.path, linger_ms=home.linger_ms) as share:
-        assert has_module(home)
-        assert works(share.url)
-    assert "warning" not in home.log()
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms) as embedded:
+        assert has_module(state_dir)
+        assert can_process_job(embedded.url)
+    assert "warning" not in state_dir.log()
 
 
-def test_a_module_that_lost_its_execute_bit_is_given_it_again(home: StateDir, installed: Installed) -> None:
-    path = installed(None)
-    with acquire(home.path, linger_ms=home.linger_ms) as share:
-        assert has_module(home)
-        assert works(share.url)
+def test_restores_module_execute_bit(state_dir: StateDir, install_copy: Installer) -> None:
+    path = install_copy(None)
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms) as embedded:
+        assert has_module(state_dir)
+        assert can_process_job(embedded.url)
     assert os.access(path, os.X_OK)
 
 
-def test_a_module_that_cannot_be_loaded_is_left_out(home: StateDir, installed: Installed) -> None:
-    path = installed(b"no module\n")
-    with acquire(home.path, linger_ms=home.linger_ms) as share:
-        assert not has_module(home)
-        assert works(share.url)
-    [warning] = [line for line in home.log().splitlines() if "warning" in line]
-    assert f"did not start with the module {path} and runs without it" in warning
-    assert "install echomq once more" in warning
+def test_starts_without_invalid_module(state_dir: StateDir, install_copy: Installer) -> None:
+    path = install_copy(b"no module\n")
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms) as embedded:
+        assert not has_module(state_dir)
+        assert can_process_job(embedded.url)
+    [warning] = [line for line in state_dir.log().splitlines() if "warning" in line]
+    assert f"failed to start with the module {path}" in warning
+    assert "reinstall echomq" in warning
 
 
-def test_the_server_command_says_that_it_runs_without_its_module(home: StateDir, installed: Installed) -> None:
-    path = installed(b"no module\n")
+def test_server_command_warns_about_invalid_module(state_dir: StateDir, install_copy: Installer) -> None:
+    path = install_copy(b"no module\n")
     command = [sys.executable, "-m", "echomq", "server"]
-    environment = {**os.environ, "ECHOMQ_HOME": str(home.path)}
+    environment = {**os.environ, "ECHOMQ_HOME": str(state_dir.path)}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, env=environment, stdout=pipe, stderr=pipe, text=True) as server:
         assert server.stdout is not None
         url = server.stdout.readline().strip()
-        assert works(url)
+        assert can_process_job(url)
         server.terminate()
         _, err = server.communicate()
     assert server.returncode == 0
-    assert err.count(f"echomq server: warning: the server did not start with the module {path}") == 1
+    assert err.count(f"the server failed to start with the module {path}") == 1

@@ -1,4 +1,4 @@
-"""`echomq server` as a process: its one line, its signals, and who may run beside it."""
+"""`echomq server`: output, signals, exit codes and conflicts with other servers."""
 
 import contextlib
 import io
@@ -18,7 +18,7 @@ from echomq.cli.commands.server import serve
 from echomq.embedded import acquire, socket_url
 from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection
-from tests.faults.embedded.harness import PATIENCE_S, StateDir, wait_until_free
+from tests.faults.embedded.harness import TIMEOUT_S, StateDir, wait_until_free
 from tests.support.servers import free_port
 
 _PROGRAM = """
@@ -37,231 +37,237 @@ def _command(**options: object) -> list[str]:
     return [sys.executable, "-c", _PROGRAM, json.dumps(options, default=str)]
 
 
-class Foreground:
+class ServerCommand:
     """A running `echomq server`."""
 
     def __init__(self, **options: object) -> None:
         self.process = subprocess.Popen(_command(**options), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
-    def ready(self) -> list[str]:
+    def wait_ready(self) -> list[str]:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         assert line, self.process.communicate()[1]
         return line.split()
 
-    def end(self, number: signal.Signals) -> tuple[int, str, str]:
-        self.process.send_signal(number)
-        out, err = self.process.communicate(timeout=PATIENCE_S)
+    def stop(self, signum: signal.Signals) -> tuple[int, str, str]:
+        self.process.send_signal(signum)
+        out, err = self.process.communicate(timeout=TIMEOUT_S)
         return self.process.returncode, out, err
 
 
 @pytest.fixture
-def run() -> Iterator[Callable[..., Foreground]]:
+def start_server() -> Iterator[Callable[..., ServerCommand]]:
     with contextlib.ExitStack() as stack:
 
-        def start(**options: object) -> Foreground:
-            foreground = Foreground(**options)
-            stack.callback(foreground.process.communicate)
-            stack.callback(foreground.process.terminate)
-            return foreground
+        def start(**options: object) -> ServerCommand:
+            command = ServerCommand(**options)
+            stack.callback(command.process.communicate)
+            stack.callback(command.process.terminate)
+            return command
 
         yield start
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_in_good_order(home: StateDir, run: Callable[..., Foreground], number: signal.Signals) -> None:
-    server = run(home=home.path)
-    assert server.ready() == [socket_url(home.paths.socket)]
-    home.call("SET", "job", "1")
-    code, out, err = server.end(number)
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+def test_signal_triggers_graceful_shutdown(
+    state_dir: StateDir, start_server: Callable[..., ServerCommand], signum: signal.Signals
+) -> None:
+    server = start_server(home=state_dir.path)
+    assert server.wait_ready() == [socket_url(state_dir.paths.socket)]
+    state_dir.call("SET", "job", "1")
+    code, out, err = server.stop(signum)
     assert (code, out) == (0, "")
     assert "ready to exit, bye bye" in err, "the server's log goes to standard error"
-    with acquire(home.path, linger_ms=home.linger_ms):
-        assert home.call("GET", "job") == "1"
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
+        assert state_dir.call("GET", "job") == "1"
 
 
-def test_it_listens_on_a_port_and_a_socket(home: StateDir, run: Callable[..., Foreground]) -> None:
+def test_listens_on_port_and_socket(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
     port = free_port()
-    path = home.path.parent / "own.sock"
-    server = run(home=home.path, data_dir=home.path.parent / "data", port=port, socket=path)
-    assert server.ready() == [socket_url(path), f"valkey://127.0.0.1:{port}"]
-    with ProbeConnection.open(path) as link:
-        assert link.call("CONFIG", "GET", "bind") == ["bind", "127.0.0.1"]
+    path = state_dir.path.parent / "own.sock"
+    server = start_server(home=state_dir.path, data_dir=state_dir.path.parent / "data", port=port, socket=path)
+    assert server.wait_ready() == [socket_url(path), f"valkey://127.0.0.1:{port}"]
+    with ProbeConnection.open(path) as connection:
+        assert connection.call("CONFIG", "GET", "bind") == ["bind", "127.0.0.1"]
     with socket.create_connection(("127.0.0.1", port)) as client:
         client.sendall(b"PING\r\n")
         assert client.recv(100) == b"+PONG\r\n"
-    assert server.end(signal.SIGTERM)[0] == 0
+    assert server.stop(signal.SIGTERM)[0] == 0
     assert not path.exists()
 
 
-def test_programs_without_an_address_join_it(home: StateDir, run: Callable[..., Foreground]) -> None:
-    server = run(home=home.path)
-    server.ready()
-    with acquire(home.path, linger_ms=home.linger_ms):
-        assert home.call("SET", "job", "1") == "OK"
+def test_clients_without_url_attach(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
+    server = start_server(home=state_dir.path)
+    server.wait_ready()
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
+        assert state_dir.call("SET", "job", "1") == "OK"
     assert server.process.poll() is None
-    assert server.end(signal.SIGTERM)[0] == 0
-    assert not home.paths.daemon_log.exists(), "no keeper was needed"
+    assert server.stop(signal.SIGTERM)[0] == 0
+    assert not state_dir.paths.daemon_log.exists(), "no daemon should start"
 
 
-def test_a_second_one_on_the_same_data_is_refused(home: StateDir, run: Callable[..., Foreground]) -> None:
-    data = home.path.parent / "data"
-    first = run(home=home.path, data_dir=data)
-    first.ready()
-    said = io.StringIO()
-    assert serve(home=home.path, data_dir=data, socket=home.path.parent / "other.sock", err=said) == 1
-    assert f"a server for {data} runs already" in said.getvalue()
-    assert first.end(signal.SIGTERM)[0] == 0
-
-
-def test_it_is_refused_while_the_embedded_server_runs(home: StateDir) -> None:
-    said = io.StringIO()
-    with acquire(home.path, linger_ms=home.linger_ms):
-        assert serve(home=home.path, err=said) == 1
-    assert "runs already" in said.getvalue()
-    assert "other programs use it" in said.getvalue()
-
-
-def test_it_follows_an_embedded_server_that_nobody_uses_any_more(
-    home: StateDir, run: Callable[..., Foreground]
+def test_rejects_second_server_on_same_data_dir(
+    state_dir: StateDir, start_server: Callable[..., ServerCommand]
 ) -> None:
-    with acquire(home.path, linger_ms=home.linger_ms):
-        home.call("SET", "job", "1")
-        before = home.server_pid()
-    server = run(home=home.path)
-    server.ready()
-    assert home.server_pid() != before
-    assert home.call("GET", "job") == "1"
-    assert server.end(signal.SIGTERM)[0] == 0
+    data = state_dir.path.parent / "data"
+    first = start_server(home=state_dir.path, data_dir=data)
+    first.wait_ready()
+    stderr = io.StringIO()
+    assert serve(home=state_dir.path, data_dir=data, socket=state_dir.path.parent / "other.sock", err=stderr) == 1
+    assert f"a server for {data} runs already" in stderr.getvalue()
+    assert first.stop(signal.SIGTERM)[0] == 0
 
 
-def test_it_is_refused_beside_another_on_the_same_directory(
-    home: StateDir, run: Callable[..., Foreground], monkeypatch: pytest.MonkeyPatch
+def test_fails_while_embedded_server_is_in_use(state_dir: StateDir) -> None:
+    stderr = io.StringIO()
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
+        assert serve(home=state_dir.path, err=stderr) == 1
+    assert "runs already" in stderr.getvalue()
+    assert "other programs use it" in stderr.getvalue()
+
+
+def test_replaces_idle_embedded_server(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
+        state_dir.call("SET", "job", "1")
+        before = state_dir.server_pid()
+    server = start_server(home=state_dir.path)
+    server.wait_ready()
+    assert state_dir.server_pid() != before
+    assert state_dir.call("GET", "job") == "1"
+    assert server.stop(signal.SIGTERM)[0] == 0
+
+
+def test_rejects_second_server_on_same_state_dir(
+    state_dir: StateDir, start_server: Callable[..., ServerCommand], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_command, "_UNUSED_MS", 200)
-    first = run(home=home.path)
-    first.ready()
-    said = io.StringIO()
-    assert serve(home=home.path, err=said) == 1
-    assert "it is another `echomq server`" in said.getvalue()
-    assert first.end(signal.SIGTERM)[0] == 0
+    first = start_server(home=state_dir.path)
+    first.wait_ready()
+    stderr = io.StringIO()
+    assert serve(home=state_dir.path, err=stderr) == 1
+    assert "it is another `echomq server`" in stderr.getvalue()
+    assert first.stop(signal.SIGTERM)[0] == 0
 
 
-def test_a_signal_ends_the_wait_for_another_server(home: StateDir, run: Callable[..., Foreground]) -> None:
-    first = run(home=home.path)
-    first.ready()
-    second = run(home=home.path)
+def test_signal_interrupts_wait_for_other_server(
+    state_dir: StateDir, start_server: Callable[..., ServerCommand]
+) -> None:
+    first = start_server(home=state_dir.path)
+    first.wait_ready()
+    second = start_server(home=state_dir.path)
     assert second.process.stderr is not None
     assert "if nobody uses it" in second.process.stderr.readline()
-    assert second.end(signal.SIGINT)[:2] == (0, "")
-    assert first.end(signal.SIGTERM)[0] == 0
+    assert second.stop(signal.SIGINT)[:2] == (0, "")
+    assert first.stop(signal.SIGTERM)[0] == 0
 
 
-def test_more_signals_do_not_turn_an_orderly_end_into_another(home: StateDir, run: Callable[..., Foreground]) -> None:
-    server = run(home=home.path)
-    server.ready()
+def test_repeated_signals_do_not_abort_shutdown(
+    state_dir: StateDir, start_server: Callable[..., ServerCommand]
+) -> None:
+    server = start_server(home=state_dir.path)
+    server.wait_ready()
     server.process.send_signal(signal.SIGINT)
     while server.process.poll() is None:
         server.process.send_signal(signal.SIGTERM)
     assert server.process.returncode == 0
 
 
-def test_the_files_of_a_directory_that_others_may_look_into_are_closed_to_them(
-    home: StateDir, run: Callable[..., Foreground]
+def test_files_in_readable_data_dir_are_private(
+    state_dir: StateDir, start_server: Callable[..., ServerCommand]
 ) -> None:
-    data = home.path.parent / "data"
+    data = state_dir.path.parent / "data"
     data.mkdir()
     data.chmod(0o755)
-    server = run(home=home.path, data_dir=data)
-    server.ready()
+    server = start_server(home=state_dir.path, data_dir=data)
+    server.wait_ready()
     assert {path.name: path.stat().st_mode & 0o077 for path in data.iterdir()} == dict.fromkeys(
         (path.name for path in data.iterdir()), 0
     )
-    assert server.end(signal.SIGTERM)[0] == 0
+    assert server.stop(signal.SIGTERM)[0] == 0
 
 
-def test_one_that_was_killed_leaves_a_server_that_makes_room(home: StateDir, run: Callable[..., Foreground]) -> None:
-    first = run(home=home.path)
-    first.ready()
-    home.call("SET", "job", "1")
-    left_behind = home.server_pid()
+def test_replaces_orphaned_server(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
+    first = start_server(home=state_dir.path)
+    first.wait_ready()
+    state_dir.call("SET", "job", "1")
+    orphan_pid = state_dir.server_pid()
     first.process.kill()
-    first.process.wait(PATIENCE_S)
-    second = run(home=home.path)
-    second.ready()
-    assert home.server_pid() != left_behind
-    assert home.call("GET", "job") == "1"
-    assert second.end(signal.SIGTERM)[0] == 0
+    first.process.wait(TIMEOUT_S)
+    second = start_server(home=state_dir.path)
+    second.wait_ready()
+    assert state_dir.server_pid() != orphan_pid
+    assert state_dir.call("GET", "job") == "1"
+    assert second.stop(signal.SIGTERM)[0] == 0
 
 
-def test_the_end_of_the_server_ends_it_with_1(home: StateDir, run: Callable[..., Foreground]) -> None:
-    server = run(home=home.path)
-    server.ready()
-    os.kill(home.server_pid(), signal.SIGKILL)
-    _, err = server.process.communicate(timeout=PATIENCE_S)
+def test_exits_with_1_if_server_dies(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
+    server = start_server(home=state_dir.path)
+    server.wait_ready()
+    os.kill(state_dir.server_pid(), signal.SIGKILL)
+    _, err = server.process.communicate(timeout=TIMEOUT_S)
     assert server.process.returncode == 1
     assert "ended by itself" in err
 
 
-def test_a_cut_connection_to_its_server_ends_nothing(home: StateDir, run: Callable[..., Foreground]) -> None:
-    server = run(home=home.path)
-    server.ready()
-    assert home.call("CLIENT", "KILL", "TYPE", "normal") == 1
-    # Its new connection shows that it has noticed.
-    with ProbeConnection.open(home.paths.socket) as link:
-        while "connected_clients:2" not in str(link.call("INFO", "clients")):
+def test_reconnects_to_server(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
+    server = start_server(home=state_dir.path)
+    server.wait_ready()
+    assert state_dir.call("CLIENT", "KILL", "TYPE", "normal") == 1
+    # Wait for the command to reconnect.
+    with ProbeConnection.open(state_dir.paths.socket) as connection:
+        while "connected_clients:2" not in str(connection.call("INFO", "clients")):
             assert server.process.poll() is None
-    assert server.end(signal.SIGTERM)[0] == 0
+    assert server.stop(signal.SIGTERM)[0] == 0
 
 
-def test_it_runs_with_closed_standard_streams(home: StateDir) -> None:
-    process = subprocess.Popen(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *_command(home=home.path)])
-    home.wait_until_ready()
-    assert home.call("SET", "job", "1") == "OK"
+def test_runs_with_closed_standard_streams(state_dir: StateDir) -> None:
+    process = subprocess.Popen(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *_command(home=state_dir.path)])
+    state_dir.wait_until_ready()
+    assert state_dir.call("SET", "job", "1") == "OK"
     process.terminate()
-    assert process.wait(PATIENCE_S) == 0
+    assert process.wait(TIMEOUT_S) == 0
 
 
-def test_an_address_that_nobody_can_read_changes_nothing(home: StateDir) -> None:
+def test_ignores_broken_stdout_pipe(state_dir: StateDir) -> None:
     reader, writer = os.pipe()
     os.close(reader)
-    process = subprocess.Popen(_command(home=home.path), stdout=writer, stderr=subprocess.DEVNULL)
+    process = subprocess.Popen(_command(home=state_dir.path), stdout=writer, stderr=subprocess.DEVNULL)
     os.close(writer)
-    home.wait_until_ready()
+    state_dir.wait_until_ready()
     process.terminate()
-    assert process.wait(PATIENCE_S) == 0
+    assert process.wait(TIMEOUT_S) == 0
 
 
-def test_a_port_in_use_is_named(home: StateDir) -> None:
-    said = io.StringIO()
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        assert serve(home=home.path, port=taken.getsockname()[1], err=said) == 1
-    assert "did not start" in said.getvalue()
-    wait_until_free(home.paths.server_lock)
+def test_reports_port_in_use(state_dir: StateDir) -> None:
+    stderr = io.StringIO()
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        assert serve(home=state_dir.path, port=listener.getsockname()[1], err=stderr) == 1
+    assert "did not start" in stderr.getvalue()
+    wait_until_free(state_dir.paths.server_lock)
 
 
-def test_a_file_in_the_place_of_the_socket_is_left_alone(home: StateDir) -> None:
-    precious = home.path.parent / "precious"
-    precious.write_text("mine")
-    said = io.StringIO()
-    assert serve(home=home.path, socket=precious, err=said) == 1
-    assert "is a file and no socket" in said.getvalue()
-    assert precious.read_text() == "mine"
+def test_does_not_overwrite_file_at_socket_path(state_dir: StateDir) -> None:
+    existing = state_dir.path.parent / "precious"
+    existing.write_text("mine")
+    stderr = io.StringIO()
+    assert serve(home=state_dir.path, socket=existing, err=stderr) == 1
+    assert "is not a socket" in stderr.getvalue()
+    assert existing.read_text() == "mine"
 
 
-def test_another_server_on_the_socket_is_left_alone(home: StateDir) -> None:
-    said = io.StringIO()
-    with acquire(home.path, linger_ms=home.linger_ms):
-        data = home.path.parent / "data"
-        assert serve(home=home.path, data_dir=data, socket=home.paths.socket, err=said) == 1
-        assert home.call("PING") == "PONG"
-    assert "another server listens on" in said.getvalue()
+def test_does_not_take_socket_of_another_server(state_dir: StateDir) -> None:
+    stderr = io.StringIO()
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
+        data = state_dir.path.parent / "data"
+        assert serve(home=state_dir.path, data_dir=data, socket=state_dir.paths.socket, err=stderr) == 1
+        assert state_dir.call("PING") == "PONG"
+    assert "Another server is listening on" in stderr.getvalue()
 
 
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
         ({"port": 0}, "port=0 is not possible"),
         ({"port": 65_536}, "port=65536 is not possible"),
@@ -269,25 +275,23 @@ def test_another_server_on_the_socket_is_left_alone(home: StateDir) -> None:
         ({"bind": " ", "port": 7000}, "one or more addresses"),
     ],
 )
-def test_an_impossible_argument_ends_it_with_2(home: StateDir, options: dict[str, object], sentence: str) -> None:
-    said = io.StringIO()
-    assert serve(home=home.path, err=said, **options) == 2  # type: ignore[arg-type]  # one table for several types
-    assert sentence in said.getvalue()
-    assert not home.path.exists()
+def test_exits_with_2_for_invalid_options(state_dir: StateDir, options: dict[str, object], message: str) -> None:
+    stderr = io.StringIO()
+    assert serve(home=state_dir.path, err=stderr, **options) == 2  # type: ignore[arg-type] # the options have mixed types
+    assert message in stderr.getvalue()
+    assert not state_dir.path.exists()
 
 
-def test_a_socket_path_that_is_too_long_ends_it_with_1(home: StateDir) -> None:
-    said = io.StringIO()
-    assert serve(home=home.path, socket=Path("/" + "s" * 120), err=said) == 1
-    assert "longer than 100 bytes" in said.getvalue()
+def test_exits_with_1_for_long_socket_path(state_dir: StateDir) -> None:
+    stderr = io.StringIO()
+    assert serve(home=state_dir.path, socket=Path("/" + "s" * 120), err=stderr) == 1
+    assert "longer than 100 bytes" in stderr.getvalue()
 
 
-def test_the_data_directory_holds_everything_of_a_server_of_its_own(
-    home: StateDir, run: Callable[..., Foreground]
-) -> None:
-    data = home.path.parent / "data"
-    server = run(home=home.path, data_dir=data)
-    assert server.ready() == [socket_url(ServerPaths.for_data_dir(data).socket)]
-    assert server.end(signal.SIGTERM)[0] == 0
+def test_data_dir_holds_all_files(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
+    data = state_dir.path.parent / "data"
+    server = start_server(home=state_dir.path, data_dir=data)
+    assert server.wait_ready() == [socket_url(ServerPaths.for_data_dir(data).socket)]
+    assert server.stop(signal.SIGTERM)[0] == 0
     assert (data / "appendonlydir").is_dir()
-    assert not home.path.exists()
+    assert not state_dir.path.exists()

@@ -1,4 +1,4 @@
-"""Users that come and go at random while keepers and users are killed: nothing that was answered is lost."""
+"""Clients attach and detach at random while clients and daemons are killed."""
 
 import contextlib
 import os
@@ -8,55 +8,58 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from echomq.embedded import acquire
 from tests.faults.embedded.harness import StateDir, wait_until_free
 
-_USERS = 6
+_CLIENTS = 6
 _ROUNDS = 12
-_STORM_LINGER_MS = 50
+_LINGER_MS = 50
 _PROGRAM = Path(__file__).with_name("stress_client.py")
 
 
-def test_nothing_is_lost_while_users_and_keepers_are_killed(home: StateDir) -> None:
+@pytest.mark.extended
+def test_no_acknowledged_write_is_lost(state_dir: StateDir) -> None:
     seed = random.randrange(1 << 32)
-    dice = random.Random(seed)
-    users = [_start(home, seed + number) for number in range(_USERS)]
-    counted: list[int] = []
-    keepers: set[int] = set()
-    for number, user in enumerate(users):
-        assert user.stdout is not None
-        for line in user.stdout:
-            counted.append(int(line))
-            if dice.random() < 0.2:
-                _kill_a_new_keeper(home, keepers)
-            if number % 2 and dice.random() < 0.05:
-                user.kill()
-        code = user.wait()
-        user.stdout.close()
+    rng = random.Random(seed)
+    clients = [_start(state_dir, seed + number) for number in range(_CLIENTS)]
+    values: list[int] = []
+    killed_daemons: set[int] = set()
+    for number, client in enumerate(clients):
+        assert client.stdout is not None
+        for line in client.stdout:
+            values.append(int(line))
+            if rng.random() < 0.2:
+                _kill_daemon(state_dir, killed_daemons)
+            if number % 2 and rng.random() < 0.05:
+                client.kill()
+        code = client.wait()
+        client.stdout.close()
         assert code == 0 or (number % 2 and code == -signal.SIGKILL), f"seed {seed}"
-    # Also finds a server whose keeper was killed after its last user, and sees that it stops.
-    with acquire(home.path, linger_ms=home.linger_ms):
-        stored = int(str(home.call("GET", "counted")))
-        if home.daemon_pid() in keepers:
-            # A killed process dies a moment later, and a keeper that looks alive is not replaced.
-            wait_until_free(home.paths.daemon_lock)
-    home.wait_until_stopped()
-    # Each number was given once, whichever server gave it; a killed user may leave out a number that it never told.
-    assert len(set(counted)) == len(counted), f"seed {seed}"
-    assert len(counted) <= stored <= len(counted) + _USERS // 2, f"seed {seed}"
-    assert max(counted) <= stored
-    assert keepers, f"seed {seed}: no keeper was killed"
+    # This also cleans up a server whose daemon was killed after the last client left.
+    with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
+        stored = int(str(state_dir.call("GET", "counted")))
+        if state_dir.daemon_pid() in killed_daemons:
+            # SIGKILL is asynchronous, and a daemon that still holds its lock is not replaced.
+            wait_until_free(state_dir.paths.daemon_lock)
+    state_dir.wait_until_stopped()
+    # No value repeats across restarts. Each killed client may have incremented once without printing.
+    assert len(set(values)) == len(values), f"seed {seed}"
+    assert len(values) <= stored <= len(values) + _CLIENTS // 2, f"seed {seed}"
+    assert max(values) <= stored
+    assert killed_daemons, f"seed {seed}: no daemon was killed"
 
 
-def _start(home: StateDir, seed: int) -> "subprocess.Popen[str]":
-    words = [str(home.path), str(_STORM_LINGER_MS), str(_ROUNDS), str(seed)]
-    return subprocess.Popen([sys.executable, str(_PROGRAM), *words], stdout=subprocess.PIPE, text=True)
+def _start(state_dir: StateDir, seed: int) -> "subprocess.Popen[str]":
+    args = [str(state_dir.path), str(_LINGER_MS), str(_ROUNDS), str(seed)]
+    return subprocess.Popen([sys.executable, str(_PROGRAM), *args], stdout=subprocess.PIPE, text=True)
 
 
-def _kill_a_new_keeper(home: StateDir, killed: set[int]) -> None:
+def _kill_daemon(state_dir: StateDir, killed: set[int]) -> None:
     with contextlib.suppress(IndexError, ProcessLookupError):
-        keeper = home.daemon_pid()
-        # Only one that was not killed before: its number may belong to another process by now.
-        if keeper not in killed and "stopped" not in home.log().splitlines()[-1]:
-            killed.add(keeper)
-            os.kill(keeper, signal.SIGKILL)
+        pid = state_dir.daemon_pid()
+        # Skip daemons that have exited, because their PID may have been reused.
+        if pid not in killed and "stopped" not in state_dir.log().splitlines()[-1]:
+            killed.add(pid)
+            os.kill(pid, signal.SIGKILL)

@@ -1,5 +1,6 @@
-"""The keeper's decision to stop, with a server that is played: the real one shuts down too fast to be looked at."""
+"""The daemon's stop and restart decisions, against a fake server that can observe the shutdown."""
 
+import os
 import socket
 import threading
 from collections.abc import Iterator
@@ -12,119 +13,130 @@ from echomq.embedded.locks import FileLock, is_held
 from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection
 from echomq.embedded.server import RunningServer
+from echomq.errors import EmbeddedServerError
 
-_CALM = {"connected_clients": "1", "connected_slaves": "0", "aof_last_write_status": "ok"}
+_IDLE_INFO = {"connected_clients": "1", "connected_slaves": "0", "aof_last_write_status": "ok"}
 
 
-class PlayedServer:
-    """Answers INFO with what it is given and hangs up at SHUTDOWN, looking at the users' lock when it does."""
+class FakeServer:
+    """Replies to INFO. On SHUTDOWN, records whether `clients.lock` is held and disconnects."""
 
-    def __init__(self, layout: ServerPaths, connection: socket.socket) -> None:
-        self.info = dict(_CALM)
-        self.refusal = b""
+    def __init__(self, paths: ServerPaths, connection: socket.socket) -> None:
+        self.info = dict(_IDLE_INFO)
+        self.shutdown_error = b""
         self.was_locked: bool | None = None
-        self._layout = layout
+        self._paths = paths
         self._connection = connection
         self.thread = threading.Thread(target=self._serve)
         self.thread.start()
 
     def _serve(self) -> None:
         with self._connection as connection:
-            while heard := connection.recv(1_000):
-                if b"SHUTDOWN" not in heard:
+            while request := connection.recv(1_000):
+                if b"SHUTDOWN" not in request:
                     report = "".join(f"{name}:{value}\r\n" for name, value in self.info.items()).encode()
                     connection.sendall(b"$%d\r\n%b\r\n" % (len(report), report))
-                elif self.refusal:
-                    connection.sendall(self.refusal)
+                elif self.shutdown_error:
+                    connection.sendall(self.shutdown_error)
                 else:
-                    self.was_locked = is_held(self._layout.clients_lock)
+                    self.was_locked = is_held(self._paths.clients_lock)
                     return
 
 
-Played = tuple[PlayedServer, RunningServer]
+ServerPair = tuple[FakeServer, RunningServer]
 
 
 @pytest.fixture
-def layout(tmp_path: Path) -> ServerPaths:
-    made = ServerPaths.for_state_dir(tmp_path / "home")
-    made.prepare()
-    return made
+def paths(tmp_path: Path) -> ServerPaths:
+    server_paths = ServerPaths.for_state_dir(tmp_path / "home")
+    server_paths.prepare()
+    return server_paths
 
 
 @pytest.fixture
-def played(layout: ServerPaths) -> Iterator[Played]:
-    ours, theirs = socket.socketpair()
-    playing = PlayedServer(layout, theirs)
-    server = RunningServer(connection=ProbeConnection(ours), child=None)
-    yield playing, server
+def servers(paths: ServerPaths) -> Iterator[ServerPair]:
+    daemon_end, server_end = socket.socketpair()
+    fake = FakeServer(paths, server_end)
+    server = RunningServer(connection=ProbeConnection(daemon_end), child=None)
+    yield fake, server
     server.connection.close()
-    playing.thread.join()
+    fake.thread.join()
 
 
 @pytest.fixture
-def keeper(layout: ServerPaths) -> Iterator[Daemon]:
-    lock = FileLock.try_acquire(layout.daemon_lock, shared=False)
+def daemon(paths: ServerPaths) -> Iterator[Daemon]:
+    lock = FileLock.try_acquire(paths.daemon_lock, shared=False)
     assert lock is not None
     with StopSignal() as stop:
-        yield Daemon(layout, lock, stop, linger_ms=100)
+        yield Daemon(paths, lock, stop, linger_ms=100)
     lock.close()
 
 
-def test_nobody_can_join_while_the_server_shuts_down(keeper: Daemon, layout: ServerPaths, played: Played) -> None:
-    playing, server = played
-    assert keeper._stop_if_unused(server) is server, "one look is not yet the linger time"
-    assert keeper._stop_if_unused(server) is None
-    playing.thread.join()
-    assert playing.was_locked is True
-    assert not is_held(layout.daemon_lock)
-    assert not is_held(layout.clients_lock)
+def test_holds_clients_lock_during_shutdown(daemon: Daemon, paths: ServerPaths, servers: ServerPair) -> None:
+    fake, server = servers
+    assert daemon._stop_if_unused(server) is server, "shutdown requires two idle checks"
+    assert daemon._stop_if_unused(server) is None
+    fake.thread.join()
+    assert fake.was_locked is True
+    assert not is_held(paths.daemon_lock)
+    assert not is_held(paths.clients_lock)
 
 
-def test_whoever_came_and_went_between_two_looks_starts_the_linger_time_again(
-    keeper: Daemon, layout: ServerPaths, played: Played
-) -> None:
-    _, server = played
-    assert keeper._stop_if_unused(server) is server
-    user = FileLock.try_acquire(layout.clients_lock, shared=True)
-    assert user is not None
-    user.touch()
-    user.close()
-    assert keeper._stop_if_unused(server) is server
-    assert keeper._stop_if_unused(server) is None
+def test_client_between_checks_resets_linger(daemon: Daemon, paths: ServerPaths, servers: ServerPair) -> None:
+    _, server = servers
+    paths.clients_lock.touch()
+    os.utime(paths.clients_lock, (1, 1))  # mtime is too coarse to distinguish two immediate touches
+    assert daemon._stop_if_unused(server) is server
+    client = FileLock.try_acquire(paths.clients_lock, shared=True)
+    assert client is not None
+    client.touch()
+    client.close()
+    assert daemon._stop_if_unused(server) is server
+    assert daemon._stop_if_unused(server) is None
 
 
-def test_a_user_at_any_look_starts_the_linger_time_again(keeper: Daemon, layout: ServerPaths, played: Played) -> None:
-    _, server = played
-    assert keeper._stop_if_unused(server) is server
-    user = FileLock.try_acquire(layout.clients_lock, shared=True)
-    assert user is not None
-    assert keeper._stop_if_unused(server) is server
-    user.close()
-    assert keeper._stop_if_unused(server) is server
-    assert keeper._stop_if_unused(server) is None
+def test_attached_client_resets_linger(daemon: Daemon, paths: ServerPaths, servers: ServerPair) -> None:
+    _, server = servers
+    assert daemon._stop_if_unused(server) is server
+    client = FileLock.try_acquire(paths.clients_lock, shared=True)
+    assert client is not None
+    assert daemon._stop_if_unused(server) is server
+    client.close()
+    assert daemon._stop_if_unused(server) is server
+    assert daemon._stop_if_unused(server) is None
 
 
 @pytest.mark.parametrize(
     "info", [{"connected_clients": "2"}, {"connected_slaves": "1"}, {"aof_last_write_status": "err"}]
 )
-def test_a_stranger_a_replica_or_unwritten_data_keep_the_server(
-    keeper: Daemon, layout: ServerPaths, played: Played, info: dict[str, str]
+def test_connections_and_unsaved_writes_prevent_shutdown(
+    daemon: Daemon, paths: ServerPaths, servers: ServerPair, info: dict[str, str]
 ) -> None:
-    playing, server = played
-    playing.info |= info
+    fake, server = servers
+    fake.info |= info
     for _ in range(5):
-        assert keeper._stop_if_unused(server) is server
-        assert not is_held(layout.clients_lock), "whoever comes meanwhile must not wait"
-    playing.info |= _CALM
-    assert keeper._stop_if_unused(server) is None
+        assert daemon._stop_if_unused(server) is server
+        assert not is_held(paths.clients_lock), "new clients must be able to attach"
+    fake.info |= _IDLE_INFO
+    assert daemon._stop_if_unused(server) is None
 
 
-def test_a_server_that_refuses_to_shut_down_is_kept(keeper: Daemon, layout: ServerPaths, played: Played) -> None:
-    playing, server = played
-    playing.refusal = b"-ERR Errors trying to SHUTDOWN. Check logs.\r\n"
-    keeper._stop_if_unused(server)
-    assert keeper._stop_if_unused(server) is server
-    assert "Errors trying to SHUTDOWN" in layout.daemon_log.read_text()
-    assert is_held(layout.daemon_lock)
-    playing.refusal = b""
-    assert keeper._stop_if_unused(server) is None
+def test_keeps_supervising_after_failed_shutdown(daemon: Daemon, paths: ServerPaths, servers: ServerPair) -> None:
+    fake, server = servers
+    fake.shutdown_error = b"-ERR Errors trying to SHUTDOWN. Check logs.\r\n"
+    daemon._stop_if_unused(server)
+    assert daemon._stop_if_unused(server) is server
+    assert "Errors trying to SHUTDOWN" in paths.daemon_log.read_text()
+    assert is_held(paths.daemon_lock)
+    fake.shutdown_error = b""
+    assert daemon._stop_if_unused(server) is None
+
+
+def test_gives_up_after_max_restarts(daemon: Daemon, paths: ServerPaths, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> None:
+        raise EmbeddedServerError("crashed")
+
+    monkeypatch.setattr("echomq.embedded.daemon.INITIAL_RESTART_DELAY_MS", 0)
+    monkeypatch.setattr(daemon, "_start_server", fail)
+    assert daemon._restart() is None
+    assert paths.daemon_log.read_text().count("crashed") == 8

@@ -1,3 +1,5 @@
+"""The minimal client used for health checks."""
+
 import contextlib
 import socket
 import threading
@@ -14,20 +16,20 @@ Peer = Callable[[bytes], Path]
 
 @pytest.fixture
 def peer(tmp_path: Path) -> Iterator[Peer]:
-    """A peer that answers the first thing it hears with given bytes, one at a time, and hangs up."""
+    """Start a server that sends a fixed reply one byte at a time and disconnects."""
     threads: list[threading.Thread] = []
 
-    def start(answer: bytes) -> Path:
+    def start(reply: bytes) -> Path:
         path = tmp_path / "s"
-        listening = socket.socket(socket.AF_UNIX)
-        listening.bind(str(path))
-        listening.listen()
+        listener = socket.socket(socket.AF_UNIX)
+        listener.bind(str(path))
+        listener.listen()
 
         def serve() -> None:
-            with listening, listening.accept()[0] as connection:
+            with listener, listener.accept()[0] as connection:
                 connection.recv(1000)
-                with contextlib.suppress(OSError):  # who has heard enough may hang up
-                    for byte in answer:
+                with contextlib.suppress(OSError):  # the client may disconnect early
+                    for byte in reply:
                         connection.sendall(bytes([byte]))
 
         threads.append(threading.Thread(target=serve))
@@ -40,7 +42,7 @@ def peer(tmp_path: Path) -> Iterator[Peer]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "expected"),
+    ("reply", "expected"),
     [
         (b"+PONG\r\n", ServerStatus.READY),
         (b"-LOADING Valkey is loading the dataset in memory\r\n", ServerStatus.LOADING),
@@ -49,33 +51,33 @@ def peer(tmp_path: Path) -> Iterator[Peer]:
         (b"", ServerStatus.ABSENT),
     ],
 )
-def test_health_is_what_the_answer_to_a_ping_says(peer: Peer, answer: bytes, expected: ServerStatus) -> None:
-    assert server_status(peer(answer)) is expected
+def test_status_reflects_ping_reply(peer: Peer, reply: bytes, expected: ServerStatus) -> None:
+    assert server_status(peer(reply)) is expected
 
 
-def test_nobody_there_is_absent(tmp_path: Path) -> None:
+def test_status_is_absent_without_listener(tmp_path: Path) -> None:
     assert server_status(tmp_path / "none") is ServerStatus.ABSENT
     (tmp_path / "stale").touch()
     assert server_status(tmp_path / "stale") is ServerStatus.ABSENT
 
 
-def test_a_peer_that_breaks_resp_is_named(peer: Peer) -> None:
+def test_invalid_resp_raises_protocol_error(peer: Peer) -> None:
     with (
-        ProbeConnection.open(peer(b"HTTP/1.1 400 Bad Request\r\n")) as link,
-        pytest.raises(ProtocolError, match="broke RESP"),
+        ProbeConnection.open(peer(b"HTTP/1.1 400 Bad Request\r\n")) as connection,
+        pytest.raises(ProtocolError, match="Invalid RESP"),
     ):
-        link.call("PING")
+        connection.call("PING")
 
 
-def test_an_answer_that_does_not_come_is_a_timeout(tmp_path: Path) -> None:
+def test_call_times_out_without_reply(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(tmp_path / "s"))
         silent.listen()
-        with ProbeConnection.open(tmp_path / "s") as link, pytest.raises(TimeoutError):
-            link.call("PING", timeout_ms=20)
+        with ProbeConnection.open(tmp_path / "s") as connection, pytest.raises(TimeoutError):
+            connection.call("PING", timeout_ms=20)
 
 
-def test_a_value_is_read_from_a_report() -> None:
-    report = "# Clients\r\nconnected_clients:3\r\nconnected_slaves:1\r\n"
-    assert info_field(report, "connected_clients") == "3"
-    assert info_field(report, "clients") == ""
+def test_info_field_matches_whole_name() -> None:
+    info = "# Clients\r\nconnected_clients:3\r\nconnected_slaves:1\r\n"
+    assert info_field(info, "connected_clients") == "3"
+    assert info_field(info, "clients") == ""
