@@ -1,7 +1,6 @@
-"""One or two ordinary uses of each transition: a state, a call that does its work there, and the keys it must judge.
+"""Typical calls of every transition, each with a state in which it takes effect.
 
-What holds for every transition is tested over these: refusals change nothing, wrong types change nothing, and whether
-sending the same call twice is what the transition says it is.
+Cross-cutting suites use them to test properties of all transitions, such as atomicity and idempotence.
 """
 
 from collections.abc import Callable
@@ -72,7 +71,7 @@ Build = Callable[[Case], tuple[Seed, Call[object]]]
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """`build` returns the state before and the call."""
+    """A named example. `build` returns the initial state and the call."""
 
     name: str
     build: Build
@@ -81,7 +80,7 @@ class Sample:
         return self.name
 
     def load(self, body: Body, keys: QueueKeys) -> Call[object]:
-        """Begin with its state, and nothing else, and return its call."""
+        """Replace the database with the initial state and return the call."""
         seed, call = self.build(Case(body, keys))
         body.flush()
         body.load(seed.state())
@@ -89,11 +88,11 @@ class Sample:
 
 
 UNCHECKED_KEYS: Final[dict[str, frozenset[str]]] = {
-    "obliterate": frozenset({"*"}),  # it deletes every key of the queue, whatever it holds
-    "remove_schedule": frozenset({"*"}),  # the record goes, whatever it holds
-    "repair": frozenset({"job"}),  # a row of another type is passed over
+    "obliterate": frozenset({"*"}),  # Deletes keys of any type.
+    "remove_schedule": frozenset({"*"}),  # Deletes a record of any type.
+    "repair": frozenset({"job"}),  # Skips rows of the wrong type.
 }
-"""Keys whose type a transition need not judge: it deletes or passes over them."""
+"""Keys whose type a transition does not check."""
 
 TOLERATES_CORRUPT_ROWS: Final = frozenset(
     {
@@ -120,7 +119,7 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "fire_repeats",
     }
 )
-"""Transitions with a documented treatment of broken rows other than WRONGTYPE; each has a test of its own for it."""
+"""Transitions that handle a corrupt row instead of replying WRONGTYPE. Each has its own test for this."""
 
 ISOLATES_FAILURES: Final = frozenset(
     {
@@ -142,20 +141,20 @@ ISOLATES_FAILURES: Final = frozenset(
         "watch_many",
     }
 )
-"""Transitions that a damaged lane, parent or counter does not stop: they pass over the jobs that need it."""
+"""Transitions in which a corrupt lane, parent or counter affects only the jobs that depend on it."""
 
 CHILD: Final = {"parent": bytes(PARENT), "group": RED.encode()}
 
 
 def _family(case: Case) -> Seed:
-    """A grouped child's parent, held, with a parent of its own; and the group's backlog."""
+    """A waiting parent that has a parent of its own, and a lane at its limit with one waiting job."""
     seed = case.seed().awaiting_children(PARENT, 1, parent=GRANDPARENT, group=BLUE.encode())
     seed.in_flight(RED, 1).limit(RED, 1)
     return seed.pending(J4, group=RED.encode())
 
 
-def _child(case: Case, attempts: int = 1, *, ends: int = 1, **more: bytes) -> Seed:
-    return _family(case).active(J1, attempts, expires=ends, **CHILD, **more)
+def _child(case: Case, attempts: int = 1, *, expires: int = 1, **fields: bytes) -> Seed:
+    return _family(case).active(J1, attempts, expires=expires, **CHILD, **fields)
 
 
 def _dead_child(case: Case) -> Seed:
@@ -169,7 +168,7 @@ def _lanes(case: Case) -> Seed:
 
 
 def _watched_by_many(case: Case) -> Seed:
-    """One that ended, one that others watch, one that waits in no set, and one that there is not."""
+    """A completed job, a job that already has watchers, and a waiting parent."""
     kept = case.keys.job_result(J1)
     seed = case.seed().fields(kept, result=b"r", attempts=1, completed_at=0).active(J2, 1, expires=1, watchers=b"a b")
     seed.ttls[kept] = 2
@@ -202,7 +201,7 @@ SAMPLES: Final = (
     ),
     Sample("complete late", lambda c: (_family(c).pending(J1, 1), complete(c.keys, J1, _ONE, result=b"r"))),
     Sample(
-        "complete elsewhere",
+        "complete with remote parent",
         lambda c: (c.seed().active(J1, 1, expires=1, parent=PARENT, parent_queue=b"other"), complete(c.keys, J1, _ONE)),
     ),
     Sample(
@@ -265,7 +264,7 @@ SAMPLES: Final = (
         lambda c: (_child(c, watchers=b"a").active(J2, 1, expires=1), complete_many(c.keys, [Completion(J1, _ONE)])),
     ),
     Sample("bury watched", lambda c: (_child(c, watchers=b"a"), bury(c.keys, J1, _ONE, error="e"))),
-    Sample("reap watched", lambda c: (_child(c, 3, ends=-1, watchers=b"a"), reap(c.keys, max_attempts=3))),
+    Sample("reap watched", lambda c: (_child(c, 3, expires=-1, watchers=b"a"), reap(c.keys, max_attempts=3))),
     Sample("remove watched", lambda c: (c.seed().pending(J1, watchers=b"a"), remove(c.keys, J1))),
     Sample("cancel watched", lambda c: (c.seed().pending(J1, watchers=b"a"), cancel(c.keys, J1))),
     Sample("delay flat", lambda c: (c.seed().pending(J1, 1), delay(c.keys, J1, _ONE, delay_ms=HOUR))),
@@ -287,15 +286,15 @@ SAMPLES: Final = (
     Sample("promote_now", lambda c: (c.seed().scheduled(J1, due=1, group=RED.encode()), promote_now(c.keys, J1))),
     Sample("promote_now flat", lambda c: (c.seed().scheduled(J1, due=1), promote_now(c.keys, J1))),
     Sample("reschedule", lambda c: (c.seed().scheduled(J1, due=1), reschedule(c.keys, J1, at_ms=c.body.at_ms(5)))),
-    Sample("reap", lambda c: (_child(c, ends=-1).active(J2, 1, expires=-1), reap(c.keys, max_attempts=3))),
+    Sample("reap", lambda c: (_child(c, expires=-1).active(J2, 1, expires=-1), reap(c.keys, max_attempts=3))),
     Sample(
         "reap last",
         lambda c: (
-            _child(c, 4, ends=-1, lapsed=b"2", unspent=b"1").active(J2, 2, expires=-1),
+            _child(c, 4, expires=-1, lapsed=b"2", unspent=b"1").active(J2, 2, expires=-1),
             reap(c.keys, max_attempts=3, track_starts=True),
         ),
     ),
-    Sample("reap dead", lambda c: (_child(c, 3, ends=-1), reap(c.keys, max_attempts=3))),
+    Sample("reap dead", lambda c: (_child(c, 3, expires=-1), reap(c.keys, max_attempts=3))),
     Sample("browse", lambda c: (c.seed().scheduled(J1, due=1), browse(c.keys, SetName.SCHEDULE))),
     Sample("browse pending", lambda c: (c.seed().pending(J1), browse(c.keys, SetName.PENDING))),
     Sample("browse a lane", lambda c: (_lanes(c), browse(c.keys, SetName.PENDING, lane=RED))),
@@ -327,7 +326,7 @@ SAMPLES: Final = (
     Sample("drain", lambda c: (_with_subkeys(c.seed().pending(J1).scheduled(J2, due=1)), drain(c.keys, schedule=True))),
     Sample("obliterate", lambda c: (_with_subkeys(c.seed().paused().pending(J1)), obliterate(c.keys))),
     Sample("genqueue", lambda c: (c.seed().pending(J2), genqueue(c.keys, J1, b"x", lane=RED, max_attempts=2))),
-    Sample("genqueue to more", lambda c: (_lanes(c).delete_job(J1), genqueue(c.keys, J1, b"x", lane=RED))),
+    Sample("genqueue non-empty", lambda c: (_lanes(c).delete_job(J1), genqueue(c.keys, J1, b"x", lane=RED))),
     Sample(
         "enqueue_many into lanes",
         lambda c: (
@@ -357,8 +356,8 @@ SAMPLES: Final = (
     Sample("glimit none", lambda c: (_lanes(c).in_flight(BLUE, 3), glimit(c.keys, BLUE, None))),
     Sample("greassign", lambda c: (_lanes(c), greassign(c.keys, J3, RED))),
     Sample("gdrain", lambda c: (_with_subkeys(_lanes(c)), gdrain(c.keys, RED))),
-    Sample("greap_group", lambda c: (_child(c, ends=-1), greap_group(c.keys, RED, max_attempts=3))),
-    Sample("greap_group dead", lambda c: (_child(c, 3, ends=-1), greap_group(c.keys, RED, max_attempts=3))),
+    Sample("greap_group", lambda c: (_child(c, expires=-1), greap_group(c.keys, RED, max_attempts=3))),
+    Sample("greap_group dead", lambda c: (_child(c, 3, expires=-1), greap_group(c.keys, RED, max_attempts=3))),
     Sample("depth", lambda c: (_lanes(c), depth(c.keys, RED))),
     Sample("lanes", lambda c: (_lanes(c).paused_lanes("other"), lanes(c.keys, limit=2))),
     Sample("lanes one", lambda c: (_lanes(c).weight(RED, 3).limit(RED, 7), get_lane(c.keys, RED))),
@@ -367,7 +366,7 @@ SAMPLES: Final = (
     Sample("set_concurrency none", lambda c: (_lanes(c).concurrency(2), set_concurrency(c.keys, None))),
     Sample("resume with work", lambda c: (_lanes(c).paused().concurrency(2), resume(c.keys))),
     Sample(
-        "complete at the ceiling",
+        "complete at the queue limit",
         lambda c: (_lanes(c).concurrency(1).active(PARENT, 1, expires=1), complete(c.keys, PARENT, _ONE)),
     ),
     Sample(
@@ -378,7 +377,7 @@ SAMPLES: Final = (
         ),
     ),
     Sample(
-        "register_schedule otherwise",
+        "register_schedule update",
         lambda c: (
             c.seed().cron("s", due=5, group=BLUE.encode()),
             register_schedule(
@@ -413,7 +412,7 @@ SAMPLES: Final = (
         ),
     ),
     Sample(
-        "fire_schedule of a text",
+        "fire_schedule cron",
         lambda c: (
             c.seed().cron("s", due=-2, overlap=b"skip", last_id=J1, fires=3, dropped=1),
             fire_schedule(

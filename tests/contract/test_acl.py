@@ -1,4 +1,4 @@
-"""The rights of docs/wire.md: what a user needs for every transition, no more and no less, and what a lack does."""
+"""The documented ACL permissions are necessary and sufficient, and missing ones fail safely."""
 
 import re
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ from tests.support.state import HOUR
 
 WIRE = Path(__file__).parents[2] / "docs" / "wire.md"
 FOLDER = files("echomq.protocol.transitions")
-OF_THE_LINK = {
+CONNECTOR_COMMANDS = {
     "eval",
     "evalsha",
     "script|load",
@@ -43,117 +43,119 @@ OF_THE_LINK = {
     "subscribe",
     "blpop",
 }
-lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # only a server has users
+lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # The model has no ACLs.
 USER = "app"
 
 
 def documented_acl() -> list[str]:
-    """Return the words of the documented line, from the name of the user on, as far as the server knows them."""
+    """Return the arguments of the documented ACL SETUSER command, without commands that this server lacks."""
     found = re.search(r"^ACL SETUSER (.*?)^```", WIRE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     assert found is not None
     unknown = () if has_feature("field_ttl") else ("+hpttl",)
-    return [word for word in found.group(1).split() if word not in unknown]
+    return [rule for rule in found.group(1).split() if rule not in unknown]
 
 
-def called() -> set[str]:
+def script_commands() -> set[str]:
     """Return the commands that the scripts call."""
     paths = [FOLDER, FOLDER / "shared"]
     texts = [
         entry.read_text(encoding="utf-8") for path in paths for entry in path.iterdir() if entry.name[-4:] == ".lua"
     ]
     code = "\n".join(line.split("--", 1)[0] for text in texts for line in text.splitlines())
-    return {word.lower() for word in re.findall(r"\b(?:call|pcall|probe|in_chunks)\(\s*'([A-Z]+)'", code)}
+    return {rule.lower() for rule in re.findall(r"\b(?:call|pcall|probe|in_chunks)\(\s*'([A-Z]+)'", code)}
 
 
 @pytest.fixture
-def allowed(case: Case) -> Iterator[RawConnection]:
-    """A line of a user with exactly the documented rights."""
+def user_connection(case: Case) -> Iterator[RawConnection]:
+    """A connection authenticated as a user with exactly the documented permissions."""
     assert isinstance(case.body, LuaBody)
-    name, *words = documented_acl()
+    name, *rules = documented_acl()
     assert name == USER
-    assert case.body.connection.execute("ACL", "SETUSER", USER, "reset", *words) == b"OK"
-    with RawConnection(case.body._path) as wire:
-        assert wire.execute("AUTH", USER, "secret") == b"OK"
-        assert wire.execute("SELECT", _DATABASE) == b"OK"
-        yield wire
+    assert case.body.connection.execute("ACL", "SETUSER", USER, "reset", *rules) == b"OK"
+    with RawConnection(case.body._path) as connection:
+        assert connection.execute("AUTH", USER, "secret") == b"OK"
+        assert connection.execute("SELECT", _DATABASE) == b"OK"
+        yield connection
     case.body.connection.execute("ACL", "DELUSER", USER)
 
 
-def less(case: Case, *words: str) -> None:
-    """Take rights from the user."""
+def revoke(case: Case, *rules: str) -> None:
     assert isinstance(case.body, LuaBody)
-    assert case.body.connection.execute("ACL", "SETUSER", USER, *words) == b"OK"
+    assert case.body.connection.execute("ACL", "SETUSER", USER, *rules) == b"OK"
 
 
-def send(wire: RawConnection, call: Call[object]) -> Reply:
-    return wire.execute("EVAL", load_script(call.transition).text, len(call.keys), *call.keys, *call.args)
+def send(connection: RawConnection, call: Call[object]) -> Reply:
+    return connection.execute("EVAL", load_script(call.transition).text, len(call.keys), *call.keys, *call.args)
 
 
-def test_the_documented_commands_are_those_that_are_sent_and_called() -> None:
-    commands = {word[1:] for word in documented_acl() if word.startswith("+")}
-    assert commands == (called() if has_feature("field_ttl") else called() - {"hpttl"}) | OF_THE_LINK
+def test_documented_commands_match_those_used() -> None:
+    commands = {rule[1:] for rule in documented_acl() if rule.startswith("+")}
+    assert (
+        commands
+        == (script_commands() if has_feature("field_ttl") else script_commands() - {"hpttl"}) | CONNECTOR_COMMANDS
+    )
 
 
 @lua_only
 @pytest.mark.parametrize("sample", SAMPLES, ids=str)
-def test_a_user_with_the_documented_rights_may_run_every_transition(
-    case: Case, sample: Sample, allowed: RawConnection
+def test_documented_permissions_allow_every_transition(
+    case: Case, sample: Sample, user_connection: RawConnection
 ) -> None:
     seed, call = sample.build(case)
     case.given(seed)
     case.body.reply(call)
     after = case.body.dump()
     case.given(seed)
-    reply = send(allowed, call)
+    reply = send(user_connection, call)
     assert not isinstance(reply, ErrorReply), reply
     assert case.body.dump() == after
 
 
 @lua_only
-def test_a_user_who_may_not_read_rows_takes_no_job_for_a_damaged_one(case: Case, allowed: RawConnection) -> None:
+def test_denied_read_is_not_mistaken_for_corruption(case: Case, user_connection: RawConnection) -> None:
     seed = case.seed().pending(J1).active(J2, 1, expires=-1)
     case.given(seed)
-    less(case, "-hmget")
+    revoke(case, "-hmget")
     for call in (claim_many(case.keys, lease_ms=HOUR, size=5), reap(case.keys)):
-        reply = send(allowed, call)
+        reply = send(user_connection, call)
         assert isinstance(reply, ErrorReply)
         assert isinstance(reply_error(call.transition, "q", reply), NoPermissionError)
         case.assert_state(seed)
 
 
 @lua_only
-@pytest.mark.parametrize("words", [("-publish",), ("resetchannels",)], ids=str)
-def test_progress_that_may_not_be_published_is_written_all_the_same(
-    case: Case, allowed: RawConnection, words: tuple[str, ...]
+@pytest.mark.parametrize("rules", [("-publish",), ("resetchannels",)], ids=str)
+def test_progress_is_stored_when_publish_is_denied(
+    case: Case, user_connection: RawConnection, rules: tuple[str, ...]
 ) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
-    less(case, *words)
+    revoke(case, *rules)
     case.body.subscribe()
     call = update_progress(case.keys, J1, b"50%", token=Token(1))
-    assert call.decode(send(allowed, call)) == Updated(J1)
+    assert call.decode(send(user_connection, call)) == Updated(J1)
     case.assert_state(case.seed().active(J1, 1, expires=1, progress=b"50%"))
     assert case.body.published() == []
 
 
 @lua_only
-@pytest.mark.parametrize("words", [("-publish",), ("resetchannels",)], ids=str)
-def test_a_wish_that_may_not_be_published_stands_in_the_row_all_the_same(
-    case: Case, allowed: RawConnection, words: tuple[str, ...]
+@pytest.mark.parametrize("rules", [("-publish",), ("resetchannels",)], ids=str)
+def test_cancellation_request_is_stored_when_publish_is_denied(
+    case: Case, user_connection: RawConnection, rules: tuple[str, ...]
 ) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
-    less(case, *words)
+    revoke(case, *rules)
     case.body.subscribe()
     call = cancel(case.keys, J1, reason="r")
-    assert call.decode(send(allowed, call)) == CancelRequested(J1)
+    assert call.decode(send(user_connection, call)) == CancelRequested(J1)
     case.assert_state(case.seed().active(J1, 1, expires=1, cancel=b"r"))
     assert case.body.published() == []
 
 
 @lua_only
-@pytest.mark.parametrize("words", [("-publish",), ("resetchannels",)], ids=str)
+@pytest.mark.parametrize("rules", [("-publish",), ("resetchannels",)], ids=str)
 @pytest.mark.parametrize("sample", [sample for sample in SAMPLES if sample.name.endswith(" watched")], ids=str)
-def test_an_end_that_may_not_be_published_is_one_all_the_same(
-    case: Case, allowed: RawConnection, sample: Sample, words: tuple[str, ...]
+def test_job_finishes_when_publish_is_denied(
+    case: Case, user_connection: RawConnection, sample: Sample, rules: tuple[str, ...]
 ) -> None:
     seed, call = sample.build(case)
     case.given(seed)
@@ -162,8 +164,8 @@ def test_an_end_that_may_not_be_published_is_one_all_the_same(
     after = case.body.dump()
     assert case.body.published()
     case.given(seed)
-    less(case, *words)
-    assert not isinstance(send(allowed, call), ErrorReply)
+    revoke(case, *rules)
+    assert not isinstance(send(user_connection, call), ErrorReply)
     assert case.body.dump() == after
     assert case.body.published() == []
 
@@ -180,11 +182,11 @@ def test_an_end_that_may_not_be_published_is_one_all_the_same(
         ("ERR no ACL failure in script", ServerError),
     ],
 )
-def test_what_a_user_may_not_do_is_told_as_such_outside_and_inside_a_script(text: str, kind: type[ServerError]) -> None:
+def test_acl_errors_are_recognized_inside_and_outside_scripts(text: str, kind: type[ServerError]) -> None:
     assert type(reply_error(ENQUEUE, "q", ErrorReply(text))) is kind
 
 
-def test_an_application_lives_with_the_documented_rights(real_server: RealServer) -> None:
+def test_application_works_with_documented_permissions(real_server: RealServer) -> None:
     admin = RawConnection(real_server.unix_path)
     assert admin.execute("ACL", "SETUSER", USER, "reset", *documented_acl()[1:]) == b"OK"
     url = f"unix://{USER}:secret@{real_server.unix_path}?db=3"
@@ -193,11 +195,14 @@ def test_an_application_lives_with_the_documented_rights(real_server: RealServer
         with EchoMQ(url, connection=options) as app:
             jobs = app.jobs_sync("rights")
             job = jobs.enqueue(b"x").job_id
-            with SyncConnector(ConnectionOptions(url=url)) as client, client.subscribe("emq:{rights}:events") as heard:
+            with (
+                SyncConnector(ConnectionOptions(url=url)) as client,
+                client.subscribe("emq:{rights}:events") as subscription,
+            ):
                 claimed = jobs.claim(lease_ms=HOUR)
                 assert isinstance(claimed, Claimed)
                 assert jobs.update_progress(job, b"50%", token=claimed.token) == Updated(job)
-                message = heard.get(timeout_ms=5000)
+                message = subscription.get(timeout_ms=5000)
                 assert message is not None
                 assert b"50%" in message.payload
             assert jobs.complete(job, claimed.token) == Completed(job)

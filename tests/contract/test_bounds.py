@@ -1,7 +1,4 @@
-"""Cases 89, 91 and 93: bulk verbs work in bounded slices, one job is found by its id, sweeps are indexed by expiry.
-
-Nothing is timed. What a script does is counted: the rows it changes, and the commands it has the server run.
-"""
+"""The work per call is bounded, regardless of queue size. Measured in rows and commands, not time."""
 
 from collections.abc import Callable
 
@@ -23,15 +20,15 @@ from tests.support.lua_body import LuaBody
 from tests.support.state import HOUR, Seed, make_job_id
 
 MANY = 2500
-# The harness, whoever empties the script cache, and what a server asks itself when it makes a new one.
-_NOT_OF_THE_CALL = ("time", "info", "evalsha", "eval", "script", "config")
-lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # what is counted is what a server runs
+# Commands issued by the harness, the script flusher or the server itself.
+_IGNORED_COMMANDS = ("time", "info", "evalsha", "eval", "script", "config")
+lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # Only scripts show up in the command statistics.
 
 
-def full(seed: Seed, place: str, count: int) -> Seed:
+def populate(seed: Seed, state: str, count: int) -> Seed:
     for number in range(1, count + 1):
         job = make_job_id(number)
-        match place:
+        match state:
             case "pending":
                 seed.pending(job)
             case "active":
@@ -58,12 +55,12 @@ BULK: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
 ]
 
 
-@pytest.mark.parametrize(("name", "place", "build"), BULK, ids=[f"{name} {place}" for name, place, _ in BULK])
+@pytest.mark.parametrize(("name", "state", "build"), BULK, ids=[f"{name} {state}" for name, state, _ in BULK])
 @pytest.mark.sample(2)
-def test_case_89_a_bulk_verb_changes_a_bounded_slice(
-    case: Case, name: str, place: str, build: Callable[[QueueKeys], Call[object]]
+def test_bulk_transition_changes_at_most_1000_rows(
+    case: Case, name: str, state: str, build: Callable[[QueueKeys], Call[object]]
 ) -> None:
-    case.given(full(case.seed().paused() if name == "obliterate" else case.seed(), place, MANY))
+    case.given(populate(case.seed().paused() if name == "obliterate" else case.seed(), state, MANY))
     before = case.body.dump()
     case.body.run(build(case.keys))
     after = case.body.dump()
@@ -74,7 +71,7 @@ def test_case_89_a_bulk_verb_changes_a_bounded_slice(
 
 @pytest.fixture
 def commands(case: Case) -> Callable[[Call[object]], int]:
-    """How many commands of a script a call has the server run."""
+    """Return a function that runs a call and counts the server commands it executes."""
     body = case.body
     assert isinstance(body, LuaBody)
 
@@ -84,16 +81,16 @@ def commands(case: Case) -> Callable[[Call[object]], int]:
         counted = 0
         for line in stats.decode().splitlines():
             name = line.split(":")[0].removeprefix("cmdstat_").split("|")[0]
-            if line.startswith("cmdstat_") and name not in _NOT_OF_THE_CALL:
+            if line.startswith("cmdstat_") and name not in _IGNORED_COMMANDS:
                 counted += int(line.split("calls=")[1].split(",")[0])
         return counted
 
-    def of(call: Call[object]) -> int:
+    def count_commands(call: Call[object]) -> int:
         before = total()
         body.run(call)
         return total() - before
 
-    return of
+    return count_commands
 
 
 BY_ID: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
@@ -111,25 +108,25 @@ BY_ID: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
 
 
 @lua_only
-@pytest.mark.parametrize(("name", "place", "build"), BY_ID, ids=[f"{name} {place}" for name, place, _ in BY_ID])
+@pytest.mark.parametrize(("name", "state", "build"), BY_ID, ids=[f"{name} {state}" for name, state, _ in BY_ID])
 @pytest.mark.sample(3)
-def test_case_91_one_job_costs_the_same_among_ten_and_among_thousands(
+def test_single_job_cost_is_independent_of_queue_size(
     case: Case,
     commands: Callable[[Call[object]], int],
     name: str,
-    place: str,
+    state: str,
     build: Callable[[QueueKeys], Call[object]],
 ) -> None:
     costs = []
     for count in (10, MANY):
         case.body.flush()
-        case.body.load(full(case.seed(), place, count).state())
+        case.body.load(populate(case.seed(), state, count).state())
         costs.append(commands(build(case.keys)))
     assert costs[0] == costs[1], f"{name} needs {costs} commands among 10 and {MANY}"
 
 
 @lua_only
-def test_case_93_a_sweep_looks_only_at_what_has_expired(case: Case, commands: Callable[[Call[object]], int]) -> None:
+def test_sweep_cost_depends_only_on_due_jobs(case: Case, commands: Callable[[Call[object]], int]) -> None:
     costs: list[list[int]] = []
     for count in (0, MANY):
         seed = case.seed()

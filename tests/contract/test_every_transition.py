@@ -1,4 +1,4 @@
-"""What holds for every transition: rules 1, 2 and 6 of docs/wire.md, and what each says about repeating it."""
+"""Properties of all transitions: atomicity, input validation, idempotence and behavior when out of memory."""
 
 from typing import cast
 
@@ -14,62 +14,60 @@ from tests.support.jobs import J1, PARENT
 from tests.support.lua_body import LuaBody
 from tests.support.state import Entry, Seed, State
 
-each = pytest.mark.parametrize("sample", SAMPLES, ids=str)
-STRING = Entry("string", b"another program's")
+all_samples = pytest.mark.parametrize("sample", SAMPLES, ids=str)
+STRING = Entry("string", b"foreign data")
 
 
-def test_there_is_a_sample_of_every_transition() -> None:
+def test_every_transition_has_a_sample() -> None:
     assert {name_of(sample) for sample in SAMPLES} == {transition.name for transition in TRANSITIONS}
 
 
-@each
-def test_rule_1_a_key_of_another_type_refuses_with_nothing_changed(case: Case, sample: Sample) -> None:
-    """Each key that the call reads or writes, declared or derived, becomes another program's string in turn.
+@all_samples
+def test_wrong_key_type_fails_atomically(case: Case, sample: Sample) -> None:
+    """Give each key that the call may touch the wrong type, one at a time.
 
-    Then the call says WRONGTYPE and changes nothing; or it had no need of that key and does all its work beside it.
-    Batches have a treatment of their own for broken rows.
+    The call must either reply WRONGTYPE and change nothing, or succeed without needing that key.
     """
     seed, call = sample.build(case)
-    before, after = ordinary(case, seed, call)
+    before, after = run_sample(case, seed, call)
     name = call.transition.name
     if "*" in UNCHECKED_KEYS.get(name, ()):
         return
-    for key in touched(case, before, after, call):
+    for key in relevant_keys(case, before, after, call):
         if is_row(case, key) and name in TOLERATES_CORRUPT_ROWS:
             continue
-        spoilt = {k: entry for k, entry in before.items() if k != key}
-        spoilt[key] = Entry("hash", {b"x": b"1"}) if is_string(key, before, after) else STRING
+        corrupted = {k: entry for k, entry in before.items() if k != key}
+        corrupted[key] = Entry("hash", {b"x": b"1"}) if is_string(key, before, after) else STRING
         case.body.flush()
-        case.body.load(spoilt)
+        case.body.load(corrupted)
         start = case.body.dump()
         try:
             case.body.run(call)
         except WrongTypeError:
-            assert case.body.dump() == start, f"{name} said WRONGTYPE for {key!r} and had changed something"
+            assert case.body.dump() == start, f"{name} replied WRONGTYPE for {key!r} after writing"
             continue
         end = case.body.dump()
         if is_subkey(case, key) and (key not in after or key == case.keys.job_result(J1)):
-            continue  # deleted with its job, or replaced by its result, whatever it holds (rule 8)
-        assert end.get(key) == spoilt[key], f"{name} did its work over a foreign value at {key!r}"
+            continue  # Subkeys of any type are deleted with the job or replaced by its result.
+        assert end.get(key) == corrupted[key], f"{name} overwrote a foreign value at {key!r}"
         if name in ISOLATES_FAILURES and key not in call.keys:
-            continue  # only the jobs that need the key are passed over: see test_damage
+            continue  # Covered by test_corruption.py.
         if key == case.keys.job(PARENT):
-            continue  # a parent whose row is broken is no parent: the child is settled, and nobody is told (rule 9)
-        assert before.get(key) == after.get(key), f"{name} went on although it should have written {key!r}"
+            continue  # A parent with a corrupt row is treated as missing.
+        assert before.get(key) == after.get(key), f"{name} succeeded although it should have written {key!r}"
 
 
-@each
+@all_samples
 @pytest.mark.sample(20)
-def test_rule_1_every_declared_key_is_judged(case: Case, sample: Sample) -> None:
-    """A key that a transition declares is one it reads: a foreign value there is told, or left as it is."""
+def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sample) -> None:
     seed, call = sample.build(case)
-    before, _ = ordinary(case, seed, call)
+    before, _ = run_sample(case, seed, call)
     for key in call.keys:
         if key == case.keys.base:
             continue
-        spoilt = {**{k: entry for k, entry in before.items() if k != key}, key: STRING}
+        corrupted = {**{k: entry for k, entry in before.items() if k != key}, key: STRING}
         case.body.flush()
-        case.body.load(spoilt)
+        case.body.load(corrupted)
         start = case.body.dump()
         reply = case.body.reply(call)
         if isinstance(reply, ErrorReply):
@@ -79,43 +77,43 @@ def test_rule_1_every_declared_key_is_judged(case: Case, sample: Sample) -> None
             assert case.body.dump().get(key) == STRING
 
 
-@each
-def test_it_repeats_as_it_says(case: Case, sample: Sample) -> None:
+@all_samples
+def test_idempotent_transitions_are_safe_to_repeat(case: Case, sample: Sample) -> None:
     seed, call = sample.build(case)
-    _, once = ordinary(case, seed, call)
+    _, once = run_sample(case, seed, call)
     case.body.reply(call)
     twice = case.body.dump()
     if call.transition.idempotent:
-        assert twice == once, f"{call.transition.name} says that repeating it is safe"
+        assert twice == once, f"{call.transition.name} is declared idempotent"
 
 
-def test_what_is_not_repeatable_says_so_for_a_reason(case: Case) -> None:
-    """A transition that calls itself unsafe to repeat has a sample that shows it, or its flag frightens for nothing."""
-    harmless: set[str] = set()
-    harmful: set[str] = set()
+def test_non_idempotent_transitions_change_state_when_repeated(case: Case) -> None:
+    """Guards against marking a transition as unsafe to retry without need."""
+    unchanged: set[str] = set()
+    changed: set[str] = set()
     for sample in SAMPLES:
         seed, call = sample.build(case)
         if call.transition.idempotent:
             continue
-        _, once = ordinary(case, seed, call)
+        _, once = run_sample(case, seed, call)
         first = case.body.dump()
         case.body.reply(call)
-        (harmful if case.body.dump() != once or first != once else harmless).add(call.transition.name)
-    assert harmless - harmful == ANSWERS_DIFFER
+        (changed if case.body.dump() != once or first != once else unchanged).add(call.transition.name)
+    assert unchanged - changed == CHANGES_BELOW_RESOLUTION
 
 
-ANSWERS_DIFFER = {"reschedule"}
-"""It moves the instant once more, by what passed between the two calls: less than the hours that are compared here."""
+CHANGES_BELOW_RESOLUTION = {"reschedule"}
+"""Repeating these moves a timestamp by milliseconds, which rounding to hours hides."""
 
 
-@pytest.mark.parametrize("body", ["lua", "module"], indirect=True)  # only a server has a memory limit
-@each
+@pytest.mark.parametrize("body", ["lua", "module"], indirect=True)  # The model has no memory limit.
+@all_samples
 @pytest.mark.sample(30)
-def test_rule_1_a_full_server_refuses_whole_or_serves_whole(case: Case, sample: Sample) -> None:
-    """Over its memory limit a server refuses the first write that needs memory: nothing may be half done by then."""
+def test_out_of_memory_is_atomic(case: Case, sample: Sample) -> None:
+    """The server rejects the first write that allocates, so no other write may precede it."""
     assert isinstance(case.body, LuaBody)
     seed, call = sample.build(case)
-    _, after = ordinary(case, seed, call)
+    _, after = run_sample(case, seed, call)
     case.given(seed)
     before = case.body.dump()
     case.body.connection.execute("CONFIG", "SET", "maxmemory", "1")
@@ -130,9 +128,9 @@ def test_rule_1_a_full_server_refuses_whole_or_serves_whole(case: Case, sample: 
         assert case.body.dump() == after
 
 
-@each
-def test_an_empty_database_is_no_trouble(case: Case, sample: Sample) -> None:
-    """No call raises over a queue that does not exist, and none leaves anything of a job it did not admit."""
+@all_samples
+def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
+    """No call fails on a missing queue, and only calls that add data create keys."""
     _, call = sample.build(case)
     case.body.flush()
     try:
@@ -140,22 +138,22 @@ def test_an_empty_database_is_no_trouble(case: Case, sample: Sample) -> None:
     except ServerError as error:
         raise AssertionError(f"{call.description} failed over an empty database") from error
     sets = ("gweight", "glimit", "gpause", "set_concurrency", "register_schedule")
-    admits = ("enqueue", "genqueue", "enqueue_many", "schedule", "pause", "lease_node", *sets)
-    if call.transition.name not in admits:
+    creates_keys = ("enqueue", "genqueue", "enqueue_many", "schedule", "pause", "lease_node", *sets)
+    if call.transition.name not in creates_keys:
         case.assert_state({})
 
 
-def ordinary(case: Case, seed: Seed, call: Call[object]) -> tuple[State, State]:
-    """Run the call over its own state and return the states before and after."""
+def run_sample(case: Case, seed: Seed, call: Call[object]) -> tuple[State, State]:
+    """Run the call on its seed and return the states before and after."""
     case.given(seed)
     before = case.body.dump()
     reply = case.body.reply(call)
-    assert not isinstance(reply, ErrorReply), f"the sample is refused: {reply}"
+    assert not isinstance(reply, ErrorReply), f"the sample was rejected: {reply}"
     return before, case.body.dump()
 
 
-def touched(case: Case, before: State, after: State, call: Call[object]) -> list[bytes]:
-    """Return the keys that may matter to the call: all there are before and after it, and those it declares."""
+def relevant_keys(case: Case, before: State, after: State, call: Call[object]) -> list[bytes]:
+    """Return the keys that the call declares or that exist before or after it."""
     return sorted({*before, *after, *call.keys} - {case.keys.base})
 
 
@@ -178,13 +176,13 @@ def name_of(sample: Sample) -> str:
     return {"enqueue_in": "schedule", "enqueue_at": "schedule", "bury": "retry"}.get(word, word)
 
 
-@each
+@all_samples
 @pytest.mark.sample(12)
-def test_rule_1_a_garbled_number_refuses_with_nothing_changed_or_does_no_harm(case: Case, sample: Sample) -> None:
-    """Another program wrote a text where a number belongs: the call is refused whole, or ends in its ordinary way."""
+def test_invalid_stored_number_is_atomic(case: Case, sample: Sample) -> None:
+    """The call either succeeds or fails without changing anything."""
     seed, call = sample.build(case)
-    before, _ = ordinary(case, seed, call)
-    for key, field in numbers_of(before):
+    before, _ = run_sample(case, seed, call)
+    for key, field in numeric_fields(before):
         for garbage in (b"abc", b"", b"1.5", b"9" * 30):
             value = {**dict(cast("dict[bytes, bytes]", before[key].value)), field: garbage}
             case.body.flush()
@@ -196,8 +194,8 @@ def test_rule_1_a_garbled_number_refuses_with_nothing_changed_or_does_no_harm(ca
                 assert case.body.dump() == start, f"{field!r}={garbage!r} of {key!r} left {call.description} half done"
 
 
-def numbers_of(state: State) -> list[tuple[bytes, bytes]]:
-    """Return the fields of hashes that hold numbers other than instants."""
+def numeric_fields(state: State) -> list[tuple[bytes, bytes]]:
+    """Return the numeric hash fields, excluding timestamps."""
     names = (b"attempts", b"max_attempts", b"unspent", b"stalled", b"count")
     return [
         (key, field)
@@ -235,26 +233,24 @@ NUMBERS = frozenset(
         "tick",
     ]
 )
-"""Names of arguments that are numbers. Empty is allowed where they may be left out."""
+"""Names of numeric arguments."""
 
 
 @pytest.mark.parametrize(
     "body", ["lua", "module"], indirect=True
-)  # other languages call the scripts; nobody else calls the model
+)  # Only server-side code can receive unvalidated arguments.
 @pytest.mark.parametrize("garbage", [b"abc", b"-1", b"1.5", b"nan", b"inf", b"1e300", b" "])
-@each
+@all_samples
 @pytest.mark.sample(90)
-def test_rule_1_a_number_that_is_none_is_refused_before_the_first_write(
-    case: Case, sample: Sample, garbage: bytes
-) -> None:
+def test_invalid_numeric_argument_is_rejected_before_writing(case: Case, sample: Sample, garbage: bytes) -> None:
     seed, call = sample.build(case)
     transition = call.transition
-    for place, name in enumerate(transition.args[: len(call.args)]):
+    for index, name in enumerate(transition.args[: len(call.args)]):
         is_number = name in NUMBERS or (transition.name, name) == ("wake", "worth")
         if not is_number or (name == "value" and garbage == b"-1"):
             continue
         args = [*call.args]
-        args[place] = garbage
+        args[index] = garbage
         case.given(seed)
         before = case.body.dump()
         reply = case.body.reply(replace(call, args=args))
@@ -262,12 +258,10 @@ def test_rule_1_a_number_that_is_none_is_refused_before_the_first_write(
         assert case.body.dump() == before
 
 
-@each
+@all_samples
 @pytest.mark.sample(30)
-def test_rule_1_too_few_or_too_many_keys_and_arguments_are_refused_before_the_first_write(
-    case: Case, sample: Sample
-) -> None:
-    """Any program may call a script, and its handle may drop what is empty: a vector that is cut is no call."""
+def test_wrong_arity_is_rejected_before_writing(case: Case, sample: Sample) -> None:
+    """Other clients call the scripts too, and may drop empty trailing arguments."""
     seed, call = sample.build(case)
     transition = call.transition
     wrong = [replace(call, args=call.args[:count]) for count in range(len(call.args))]
@@ -281,15 +275,14 @@ def test_rule_1_too_few_or_too_many_keys_and_arguments_are_refused_before_the_fi
         before = case.body.dump()
         reply = case.body.reply(other)
         assert isinstance(reply, ErrorReply)
-        # The module's command of take knows one argument more, which no script takes.
+        # The native `take` accepts an extra BLOCK argument.
         assert reply.text.removesuffix(" [BLOCK block_ms]") == f"ERR {transition.usage}"
         assert case.body.dump() == before
 
 
-@each
+@all_samples
 @pytest.mark.sample(40)
-def test_the_least_that_is_taken_is_the_published_form_and_never_half_done(case: Case, sample: Sample) -> None:
-    """What is left out stands for its default: the call is served, or refused whole."""
+def test_omitting_optional_arguments_is_atomic(case: Case, sample: Sample) -> None:
     seed, call = sample.build(case)
     transition = call.transition
     fewest = len(transition.args) - transition.optional_args
@@ -319,12 +312,12 @@ NEEDS_MEMORY = frozenset(
         "fire_repeats",
     ]
 )
-"""What a full server refuses: whatever makes it fuller. All else must go on, or a full queue could not be emptied."""
+"""Transitions that add data. All others must work when out of memory, or a full server could not be drained."""
 
 
 @pytest.mark.parametrize("body", ["lua", "module"], indirect=True)
-@each
-def test_a_full_server_can_be_emptied(case: Case, sample: Sample) -> None:
+@all_samples
+def test_queue_can_be_drained_when_out_of_memory(case: Case, sample: Sample) -> None:
     assert isinstance(case.body, LuaBody)
     seed, call = sample.build(case)
     if call.transition.name in NEEDS_MEMORY:
@@ -335,4 +328,4 @@ def test_a_full_server_can_be_emptied(case: Case, sample: Sample) -> None:
         reply = case.body.reply(call)
     finally:
         case.body.connection.execute("CONFIG", "SET", "maxmemory", "0")
-    assert not isinstance(reply, ErrorReply), f"{call.transition.name} is refused by a full server: {reply}"
+    assert not isinstance(reply, ErrorReply), f"{call.transition.name} was rejected by a full server: {reply}"

@@ -1,4 +1,4 @@
-"""Case 73: one documented set of characters for each kind of name, checked before anything is sent, everywhere."""
+"""Queue names, lane names and ids are validated before anything is sent."""
 
 import inspect
 from collections.abc import Callable
@@ -13,10 +13,18 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Completion, NewJob, Token
 
-STRANGE = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
-STRANGE_IDS = [*STRANGE, "123", "JOB0KHTOWnGLu", "JOB0KHTOWnGLu-", "JOBzzzzzzzzzzz", "ORD0KHTOWnGLuC", "job0KHTOWnGLuC"]
+INVALID_NAMES = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
+INVALID_IDS = [
+    *INVALID_NAMES,
+    "123",
+    "JOB0KHTOWnGLu",
+    "JOB0KHTOWnGLu-",
+    "JOBzzzzzzzzzzz",
+    "ORD0KHTOWnGLuC",
+    "job0KHTOWnGLuC",
+]
 
-FILLED: dict[str, object] = {
+VALID_ARGUMENTS: dict[str, object] = {
     "payload": b"p",
     "token": 1,
     "lease_ms": 1000,
@@ -31,8 +39,8 @@ FILLED: dict[str, object] = {
 }
 
 
-class NothingIsSent:
-    """A client that must not be used."""
+class FailingConnector:
+    """A connector that fails the test if it is used."""
 
     def run(self, call: object) -> Never:
         raise AssertionError(f"{call} was sent")
@@ -41,8 +49,8 @@ class NothingIsSent:
     wait = run
 
 
-def jobs_face(queue: str) -> SyncJobs:
-    return SyncJobs(queue, NothingIsSent(), NodeIdLease(node_id=1), max_payload_bytes=1 << 20)
+def make_client(queue: str) -> SyncJobs:
+    return SyncJobs(queue, FailingConnector(), NodeIdLease(node_id=1), max_payload_bytes=1 << 20)
 
 
 def methods_with_a_job() -> list[str]:
@@ -53,55 +61,55 @@ def methods_with_a_job() -> list[str]:
     ]
 
 
-@pytest.mark.parametrize("name", [*STRANGE, "emq", "x" * 129])
-def test_a_strange_queue_name_is_refused_everywhere(name: str) -> None:
+@pytest.mark.parametrize("name", [*INVALID_NAMES, "emq", "x" * 129])
+def test_rejects_invalid_queue_name(name: str) -> None:
     with pytest.raises(InvalidNameError):
         QueueKeys(name)
     with pytest.raises(InvalidNameError):
-        jobs_face(name)
+        make_client(name)
 
 
 @pytest.mark.parametrize("name", ["123", "a", "a.b", "a-b_c", "x" * 128, "EMQ"])
-def test_a_plain_queue_name_is_good_everywhere(name: str) -> None:
+def test_accepts_valid_queue_name(name: str) -> None:
     assert QueueKeys(name).pending == b"emq:{%b}:pending" % name.encode()
-    assert jobs_face(name).queue == name
+    assert make_client(name).queue == name
 
 
-def test_there_are_methods_to_be_tested() -> None:
+def test_method_discovery_finds_methods() -> None:
     assert len(methods_with_a_job()) > 12
 
 
-@pytest.mark.parametrize("job", STRANGE_IDS)
+@pytest.mark.parametrize("job", INVALID_IDS)
 @pytest.mark.parametrize("name", methods_with_a_job())
 @pytest.mark.sample(40)
-def test_a_strange_id_is_refused_by_each_method(name: str, job: str) -> None:
-    method: Callable[..., Any] = getattr(jobs_face("q"), name)
-    needed = {
-        parameter.name: FILLED[parameter.name]
+def test_every_method_rejects_invalid_job_id(name: str, job: str) -> None:
+    method: Callable[..., Any] = getattr(make_client("q"), name)
+    required = {
+        parameter.name: VALID_ARGUMENTS[parameter.name]
         for parameter in inspect.signature(method).parameters.values()
         if parameter.name != "job" and parameter.default is inspect.Parameter.empty
     }
     with pytest.raises(InvalidIdError):
-        method(job=job, **needed)
+        method(job=job, **required)
 
 
-@pytest.mark.parametrize("job", STRANGE_IDS)
-def test_a_strange_id_is_refused_in_batches_too(job: str) -> None:
-    face = jobs_face("q")
+@pytest.mark.parametrize("job", INVALID_IDS)
+def test_batch_methods_reject_invalid_job_id(job: str) -> None:
+    client = make_client("q")
     with pytest.raises(ValidationError):
-        face.enqueue_many([NewJob(job, b"p")])  # type: ignore[arg-type]  # the mistake under test
+        client.enqueue_many([NewJob(job, b"p")])  # type: ignore[arg-type]  # deliberately invalid
     with pytest.raises(ValidationError):
-        face.complete_many([Completion(job, Token(1))])  # type: ignore[arg-type]  # the mistake under test
+        client.complete_many([Completion(job, Token(1))])  # type: ignore[arg-type]  # deliberately invalid
     with pytest.raises(ValidationError):
-        face.extend_many([(job, Token(1))], lease_ms=1000)  # type: ignore[list-item]  # the mistake under test
+        client.extend_many([(job, Token(1))], lease_ms=1000)  # type: ignore[list-item]  # deliberately invalid
 
 
-@pytest.mark.parametrize("name", STRANGE)
-def test_a_strange_group_or_dedup_id_is_refused(name: str) -> None:
+@pytest.mark.parametrize("name", INVALID_NAMES)
+def test_rejects_invalid_lane_or_dedup_id(name: str) -> None:
     keys = QueueKeys("q")
     with pytest.raises(InvalidNameError):
         keys.lane(name)
     with pytest.raises(InvalidNameError):
         keys.dedup(name)
     with pytest.raises(InvalidNameError):
-        jobs_face("q").remove(JobId.from_snowflake(1), dedup_id=name)
+        make_client("q").remove(JobId.from_snowflake(1), dedup_id=name)

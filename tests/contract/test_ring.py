@@ -1,4 +1,4 @@
-"""Rules 10 and 11 of docs/wire.md: a lane is on the ring exactly while it can be served; and W43, what that costs."""
+"""The ring holds exactly the serviceable lanes, and maintaining it usually takes constant time."""
 
 from collections.abc import Callable
 
@@ -20,7 +20,7 @@ from tests.support.state import HOUR, Seed, make_job_id
 ONE = Token(1)
 red, blue = RED.encode(), BLUE.encode()
 Build = Callable[[Case], tuple[Seed, Call[object]]]
-lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # what is counted is what a server runs
+lua_only = pytest.mark.parametrize("body", ["lua"], indirect=True)  # Only scripts show up in the command statistics.
 
 
 def leased(case: Case) -> Seed:
@@ -38,15 +38,14 @@ def waiting(case: Case, *jobs: int) -> Seed:
     return seed
 
 
-def failing(case: Case) -> Call[object]:
+def retry_call(case: Case) -> Call[object]:
     return retry(case.keys, J1, ONE, delay_ms=HOUR, max_attempts=3, error="e")
 
 
-# Moves of a group's jobs that leave its lane as it was, on the ring or off it, or make it serviceable: no entry of the
-# ring has to be looked for.
-O1: dict[str, Build] = {
+# Operations that never need to search the ring.
+CONSTANT_TIME: dict[str, Build] = {
     "genqueue": lambda c: (c.seed(), genqueue(c.keys, J1, b"p", lane=RED)),
-    "genqueue to more": lambda c: (waiting(c, 2), genqueue(c.keys, J1, b"p", lane=RED)),
+    "genqueue non-empty": lambda c: (waiting(c, 2), genqueue(c.keys, J1, b"p", lane=RED)),
     "enqueue_many": lambda c: (
         waiting(c, 3),
         enqueue_many(c.keys, [NewJob(J1, b"p", lane=RED), NewJob(J2, b"p", lane=BLUE)]),
@@ -72,8 +71,8 @@ O1: dict[str, Build] = {
         leased(c).active(J2, 1, expires=1, group=red).in_flight(RED, 2).pending(J3, group=red).limit(RED, 2),
         complete_many(c.keys, [Completion(J1, ONE), Completion(J2, ONE)]),
     ),
-    "retry": lambda c: (leased(c).pending(J2, group=red), failing(c)),
-    "retry at the limit": lambda c: (leased(c).pending(J2, group=red).limit(RED, 1), failing(c)),
+    "retry": lambda c: (leased(c).pending(J2, group=red), retry_call(c)),
+    "retry at the limit": lambda c: (leased(c).pending(J2, group=red).limit(RED, 1), retry_call(c)),
     "delay": lambda c: (leased(c).pending(J2, group=red), delay(c.keys, J1, ONE, delay_ms=HOUR)),
     "release": lambda c: (leased(c), release(c.keys, J1, ONE)),
     "release with more": lambda c: (leased(c).pending(J2, group=red), release(c.keys, J1, ONE)),
@@ -92,8 +91,8 @@ O1: dict[str, Build] = {
     "glimit that is not reached": lambda c: (leased(c).pending(J2, group=red), glimit(c.keys, RED, 2)),
 }
 
-# Where a lane leaves the ring from anywhere: one LREM.
-LINEAR: dict[str, Build] = {
+# Operations that remove a lane from an arbitrary ring position, with one LREM.
+LINEAR_TIME: dict[str, Build] = {
     "gpause": lambda c: (waiting(c), gpause(c.keys, RED)),
     "glimit lowered": lambda c: (leased(c).pending(J2, group=red), glimit(c.keys, RED, 1)),
     "greassign the last": lambda c: (waiting(c), greassign(c.keys, J1, BLUE)),
@@ -104,13 +103,13 @@ LINEAR: dict[str, Build] = {
         waiting(c, 1, 2),
         complete_many(c.keys, [Completion(J1, ONE), Completion(J2, ONE)]),
     ),
-    "retry late, the last": lambda c: (waiting(c), failing(c)),
+    "retry late, the last": lambda c: (waiting(c), retry_call(c)),
     "delay late, the last": lambda c: (waiting(c), delay(c.keys, J1, ONE, delay_ms=HOUR)),
 }
 
 
 def with_others(seed: Seed) -> Seed:
-    """Two more lanes on the ring, one before and one behind those of the seed."""
+    """Add one lane before and one after the seed's lanes on the ring."""
     other = seed.copy()
     ring = [name.decode() for name in _ring_of(seed)]
     other.pending(make_job_id(901), group=b"before").pending(make_job_id(902), group=b"behind")
@@ -133,12 +132,12 @@ def calls_of(body: LuaBody, command: str) -> int:
 
 
 @lua_only
-@pytest.mark.parametrize(("name", "lrems"), [*((name, 0) for name in O1), *((name, 1) for name in LINEAR)])
-def test_w43_nothing_is_looked_for_on_the_ring_but_what_leaves_it_from_anywhere(
-    case: Case, name: str, lrems: int
-) -> None:
+@pytest.mark.parametrize(
+    ("name", "lrems"), [*((name, 0) for name in CONSTANT_TIME), *((name, 1) for name in LINEAR_TIME)]
+)
+def test_ring_is_searched_only_to_remove_a_lane(case: Case, name: str, lrems: int) -> None:
     assert isinstance(case.body, LuaBody)
-    seed, call = {**O1, **LINEAR}[name](case)
+    seed, call = {**CONSTANT_TIME, **LINEAR_TIME}[name](case)
     case.given(seed)
     before = [calls_of(case.body, command) for command in ("lpos", "lrem", "linsert")]
     case.body.run(call)
@@ -147,13 +146,13 @@ def test_w43_nothing_is_looked_for_on_the_ring_but_what_leaves_it_from_anywhere(
 
 
 @lua_only
-@pytest.mark.parametrize("name", [name for name in O1 if "stale" not in name])
+@pytest.mark.parametrize("name", [name for name in CONSTANT_TIME if "stale" not in name])
 @pytest.mark.sample(8)
-def test_w43_a_move_costs_the_same_commands_beside_three_lanes_and_beside_three_hundred(case: Case, name: str) -> None:
+def test_command_count_is_independent_of_lane_count(case: Case, name: str) -> None:
     assert isinstance(case.body, LuaBody)
     costs = []
     for lanes in (3, 300):
-        seed, call = O1[name](case)
+        seed, call = CONSTANT_TIME[name](case)
         ring = [group.decode() for group in _ring_of(seed)]
         others = [f"other{number}" for number in range(lanes)]
         for number, other in enumerate(others):
@@ -177,17 +176,16 @@ def _total(body: LuaBody) -> int:
     return total
 
 
-@pytest.mark.parametrize("name", [*O1, *LINEAR])
-def test_rules_10_and_11_hold_after_every_move(case: Case, name: str) -> None:
-    """The ring has each lane that can be served once and no other, and `lanes` has those with jobs."""
-    seed, call = {**O1, **LINEAR}[name](case)
+@pytest.mark.parametrize("name", [*CONSTANT_TIME, *LINEAR_TIME])
+def test_ring_and_index_are_consistent_after_every_operation(case: Case, name: str) -> None:
+    seed, call = {**CONSTANT_TIME, **LINEAR_TIME}[name](case)
     case.given(with_others(seed) if "stale" not in name and not name.startswith(("gclaim", "gwclaim")) else seed)
     case.body.run(call)
-    holds(case)
+    assert_consistent(case)
 
 
-def holds(case: Case) -> None:
-    """What rules 10 and 11 say of the whole state."""
+def assert_consistent(case: Case) -> None:
+    """Assert that the ring has each serviceable lane once and that the index has exactly the live lanes."""
     state, keys = case.body.dump(), case.keys
 
     def fields(key: bytes) -> dict[bytes, bytes]:
@@ -199,35 +197,35 @@ def holds(case: Case) -> None:
         for key, entry in state.items()
         if key.startswith(keys.base + b"g:")
     }
-    flying = {group: int(count) for group, count in fields(keys.group_active).items()}
+    in_flight = {group: int(count) for group, count in fields(keys.group_active).items()}
     limits = {group: int(count) for group, count in fields(keys.group_limit).items()}
-    parked = state[keys.paused].value if keys.paused in state else frozenset()
+    paused = state[keys.paused].value if keys.paused in state else frozenset()
     ring = state[keys.ring].value if keys.ring in state else ()
-    served = [g for g in lanes if g not in parked and flying.get(g, 0) < limits.get(g, 10**9)]
+    served = [g for g in lanes if g not in paused and in_flight.get(g, 0) < limits.get(g, 10**9)]
     assert sorted(ring) == sorted(served)
     live = state[keys.lanes].value if keys.lanes in state else {}
-    assert set(live) == {*lanes, *flying}
+    assert set(live) == {*lanes, *in_flight}
 
 
-# --- lanes that another program broke --------------------------------------------------------------------------------
+# --- inconsistent rings -----------------------------------------------------------------------------------------------
 
 
-BROKEN: dict[str, Callable[[Seed], Seed]] = {
+INCONSISTENCIES: dict[str, Callable[[Seed], Seed]] = {
     "missing": lambda seed: seed.ring(BLUE),
     "twice": lambda seed: seed.ring(RED, BLUE, RED),
     "all missing": lambda seed: seed.ring(),
-    "parked": lambda seed: seed.paused_lanes(RED).ring(RED, BLUE),
+    "paused": lambda seed: seed.paused_lanes(RED).ring(RED, BLUE),
     "full": lambda seed: seed.limit(RED, 1).in_flight(RED, 1).ring(RED, BLUE),
     "not live": lambda seed: seed.live_lanes(BLUE),
     "none live": lambda seed: seed.live_lanes(),
 }
 
 
-@pytest.mark.parametrize("how", BROKEN)
-def test_rule_10_repair_mends_the_ring_and_the_list_of_lanes(case: Case, how: str) -> None:
+@pytest.mark.parametrize("how", INCONSISTENCIES)
+def test_repair_fixes_ring_and_index(case: Case, how: str) -> None:
     seed = case.seed().pending(J1, group=red).pending(J2, group=red).pending(J3, group=blue)
     seed.active(J4, 1, expires=1, group=red).in_flight(RED, 1)
-    case.given(BROKEN[how](seed))
+    case.given(INCONSISTENCIES[how](seed))
     cursor: str | None = None
     for _ in range(100):
         page = case.body.run(repair(case.keys, cursor=cursor))
@@ -235,7 +233,7 @@ def test_rule_10_repair_mends_the_ring_and_the_list_of_lanes(case: Case, how: st
         cursor = page.cursor
         if cursor is None:
             break
-    holds(case)
+    assert_consistent(case)
     ring = case.body.dump()[case.keys.ring].value
     if how == "missing":
         assert ring == (blue, red)
@@ -243,54 +241,54 @@ def test_rule_10_repair_mends_the_ring_and_the_list_of_lanes(case: Case, how: st
         assert ring == (red, blue)
     before = case.body.dump()
     case.body.run(repair(case.keys))
-    assert case.body.dump() == before, "what is whole stays"
+    assert case.body.dump() == before, "a second repair changes nothing"
 
 
-def test_rule_10_a_lane_whose_jobs_are_all_in_flight_leaves_the_ring_by_repair(case: Case) -> None:
+def test_repair_removes_lane_without_waiting_jobs_from_ring(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1, group=red).in_flight(RED, 1)
     case.given(seed.copy().ring(RED))
     case.body.run(repair(case.keys))
     case.assert_state(seed)
 
 
-def test_rule_10_what_is_missing_on_the_ring_mends_itself_when_the_lane_next_fills(case: Case) -> None:
+def test_missing_entry_is_restored_when_lane_refills(case: Case) -> None:
     seed = case.seed().pending(J1, group=red).ring()
     case.given(seed)
     case.body.run(remove(case.keys, J1))
     case.body.run(genqueue(case.keys, J2, b"p", lane=RED))
-    holds(case)
+    assert_consistent(case)
 
 
-def test_rule_10_lanes_enter_in_the_order_in_which_the_script_meets_them(case: Case) -> None:
+def test_lanes_enter_ring_in_order_encountered(case: Case) -> None:
     names = ("c", "a", "b", "a", "c")
-    jobs = [NewJob(make_job_id(9 - place), b"p", lane=name) for place, name in enumerate(names)]
+    jobs = [NewJob(make_job_id(9 - index), b"p", lane=name) for index, name in enumerate(names)]
     case.body.run(enqueue_many(case.keys, jobs))
     assert case.body.dump()[case.keys.ring].value == (b"c", b"a", b"b")
     seed = case.seed()
-    for place, name in enumerate(names):
-        seed.scheduled(make_job_id(9 - place), due=place - 9, group=name.encode())
+    for index, name in enumerate(names):
+        seed.scheduled(make_job_id(9 - index), due=index - 9, group=name.encode())
     case.given(seed)
     case.body.run(promote(case.keys))
     assert case.body.dump()[case.keys.ring].value == (b"c", b"a", b"b")
 
 
-def test_w06_w08_a_limit_lives_through_every_way_out_of_a_lease(case: Case) -> None:
-    """A lane of limit 1 with two jobs never stops, and never has two in flight, whatever happens to the one."""
-    ways: tuple[Callable[[Token], Call[object]], ...] = (
+def test_lane_limit_holds_however_a_lease_ends(case: Case) -> None:
+    """A lane with limit 1 must neither stall nor run two jobs at once."""
+    operations: tuple[Callable[[Token], Call[object]], ...] = (
         lambda token: retry(case.keys, J1, token, delay_ms=0, max_attempts=99, error="e"),
         lambda token: delay(case.keys, J1, token, delay_ms=0),
         lambda token: release(case.keys, J1, token),
         lambda _: reap(case.keys),
     )
     case.given(case.seed().limit(RED, 1).pending(J1, group=red).pending(J2, group=red))
-    for place, way in enumerate(ways):
-        token = Token(place + 1)
+    for index, end_lease in enumerate(operations):
+        token = Token(index + 1)
         claimed = case.body.run(gclaim(case.keys, lease_ms=HOUR))
         assert getattr(claimed, "job", None) == J1
-        holds(case)
-        if way is ways[-1]:
+        assert_consistent(case)
+        if end_lease is operations[-1]:
             case.body.advance(1)
-        case.body.run(way(token))
-        holds(case)
+        case.body.run(end_lease(token))
+        assert_consistent(case)
         case.body.run(promote(case.keys))
-        holds(case)
+        assert_consistent(case)

@@ -1,8 +1,4 @@
-"""Cases of trouble that users of other queues have met, for the flat life cycle, by number and rule.
-
-Cases 9 and 55 stand with repair and remove; case 33, the emptied script cache, is an option of the whole run
-(``--script-flush-hz``) and scenario 7 of the conformance suite.
-"""
+"""Multi-step scenarios based on failures commonly reported for job queues."""
 
 import pytest
 
@@ -36,7 +32,7 @@ ONE, TWO = Token(1), Token(2)
 EVERY_BYTE = bytes(range(256))
 
 
-def test_case_05_a_worker_killed_in_the_middle_costs_an_attempt_and_the_job_runs_again(case: Case) -> None:
+def test_job_of_killed_worker_runs_again(case: Case) -> None:
     case.given(case.seed().pending(J1))
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", ONE)
     case.assert_no_change(claim(case.keys, lease_ms=HOUR), Empty())
@@ -45,7 +41,7 @@ def test_case_05_a_worker_killed_in_the_middle_costs_an_attempt_and_the_job_runs
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
 
 
-def test_case_07_recovery_depends_on_the_jobs_own_lease_only(case: Case) -> None:
+def test_recovery_depends_only_on_own_lease(case: Case) -> None:
     case.given(case.seed().pending(J1).pending(J2))
     case.body.run(claim(case.keys, lease_ms=100 * HOUR))
     case.body.run(claim(case.keys, lease_ms=HOUR))
@@ -57,7 +53,7 @@ def test_case_07_recovery_depends_on_the_jobs_own_lease_only(case: Case) -> None
     assert case.body.run(reap(case.keys)) == Reaped((J1,), (), (), more=False)
 
 
-def test_case_19_a_delayed_job_is_unleased_until_it_is_due_and_runs_once(case: Case) -> None:
+def test_long_delay_does_not_duplicate_job(case: Case) -> None:
     case.body.run(enqueue_in(case.keys, J1, b"p", delay_ms=10 * HOUR))
     for _ in range(3):
         case.body.advance(3)
@@ -72,7 +68,7 @@ def test_case_19_a_delayed_job_is_unleased_until_it_is_due_and_runs_once(case: C
     assert served == [Claimed(J1, b"p", ONE), Empty(), Empty()]
 
 
-def test_case_21_a_new_attempt_invalidates_the_old_one(case: Case) -> None:
+def test_new_attempt_invalidates_old_tokens(case: Case) -> None:
     case.given(case.seed().pending(J1))
     for attempt in range(1, 6):
         assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", Token(attempt))
@@ -83,7 +79,7 @@ def test_case_21_a_new_attempt_invalidates_the_old_one(case: Case) -> None:
         case.body.run(reap(case.keys))
 
 
-def test_case_25_a_late_finish_is_refused_and_stores_no_result(case: Case) -> None:
+def test_stale_completion_stores_no_result(case: Case) -> None:
     case.given(case.seed().pending(J1))
     case.body.run(claim(case.keys, lease_ms=HOUR))
     case.body.advance(1)
@@ -94,8 +90,8 @@ def test_case_25_a_late_finish_is_refused_and_stores_no_result(case: Case) -> No
     assert case.body.run(get_result(case.keys, J1)) == Finished(J1, b"right", 2, 1)
 
 
-def test_case_65_no_handle_reads_a_clock(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Producers and workers whose clocks disagree send the same calls: due times and leases are the server's."""
+def test_calls_do_not_read_client_clock(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Due times and leases use the server clock, so client clock skew cannot affect them."""
 
     def clock() -> int:
         raise AssertionError("a handle read the clock")
@@ -107,7 +103,7 @@ def test_case_65_no_handle_reads_a_clock(case: Case, monkeypatch: pytest.MonkeyP
         assert call.args is not None
 
 
-def test_case_67_a_job_that_retries_for_thirty_hours_has_no_hidden_expiry(case: Case) -> None:
+def test_long_retrying_job_never_expires(case: Case) -> None:
     case.given(case.seed().pending(J1, group=RED.encode()).pending(J2))
     for attempt in range(1, 31):
         assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J2, b"p", Token(attempt))
@@ -120,7 +116,7 @@ def test_case_67_a_job_that_retries_for_thirty_hours_has_no_hidden_expiry(case: 
     case.assert_state(seed)
 
 
-def test_case_71_every_byte_comes_back_as_it_went_in(case: Case) -> None:
+def test_job_data_is_binary_safe(case: Case) -> None:
     case.body.run(enqueue(case.keys, J1, EVERY_BYTE))
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, EVERY_BYTE, ONE)
     case.body.run(update_progress(case.keys, J1, EVERY_BYTE, token=ONE))
@@ -136,20 +132,20 @@ def test_case_71_every_byte_comes_back_as_it_went_in(case: Case) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 1 << 16, 1 << 20])
-def test_a_payload_of_any_size_comes_back(case: Case, size: int) -> None:
+def test_payload_round_trips_at_any_size(case: Case, size: int) -> None:
     payload = b"\xa5" * size
     case.body.run(enqueue(case.keys, J1, payload))
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, payload, ONE)
 
 
-def test_order_is_the_order_of_minting_over_the_whole_range(case: Case) -> None:
+def test_claim_order_follows_ids_across_full_range(case: Case) -> None:
     jobs = [JobId.from_snowflake(n) for n in (0, 1, 61, 62, 2**22, 2**31, 2**53, 2**62, 2**63 - 1)]
     for job in reversed(jobs):
         case.body.run(enqueue(case.keys, job, b"p"))
     assert [case.body.run(claim(case.keys, lease_ms=HOUR)) for _ in jobs] == [Claimed(job, b"p", ONE) for job in jobs]
 
 
-def test_a_retried_job_goes_back_to_its_mint_place(case: Case) -> None:
+def test_retried_job_keeps_its_id_order(case: Case) -> None:
     case.given(case.seed().scheduled(make_job_id(1), 1, due=-1).pending(make_job_id(2)))
     case.body.run(promote(case.keys))
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(make_job_id(1), b"p", TWO)

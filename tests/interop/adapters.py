@@ -1,4 +1,4 @@
-"""The lane verbs by one name for both speakers of a queue, so that a scenario runs with either in each part."""
+"""A common interface over echomq and the foreign client, so that either can play any role in a scenario."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -16,22 +16,22 @@ from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.state import HOUR
 
-__all__ = ["Ours", "Part", "Theirs", "Verbs"]
+__all__ = ["EchoMQAdapter", "ClaimedJob", "ForeignAdapter", "LaneClient"]
 
-Part = tuple[bytes, int, str]
+ClaimedJob = tuple[bytes, int, str]
 """A claimed job: id, token, group."""
 
 
-class Verbs(Protocol):
-    """What either speaker does. Answers are plain values that both can give."""
+class LaneClient(Protocol):
+    """Lane operations, with results reduced to built-in types."""
 
     def put(self, job: JobId, group: str) -> bool: ...
-    def claim(self, lease_ms: int = HOUR) -> list[Part]: ...
-    def claim_weighted(self, lease_ms: int = HOUR) -> list[Part]: ...
-    def claim_lane(self, lease_ms: int = HOUR) -> list[Part]: ...
+    def claim(self, lease_ms: int = HOUR) -> list[ClaimedJob]: ...
+    def claim_weighted(self, lease_ms: int = HOUR) -> list[ClaimedJob]: ...
+    def claim_lane(self, lease_ms: int = HOUR) -> list[ClaimedJob]: ...
     def complete(self, job: bytes, token: int) -> bool: ...
     def weight(self, group: str, weight: int) -> None: ...
-    def limit(self, group: str, most: int) -> None: ...
+    def limit(self, group: str, maximum: int) -> None: ...
     def pause(self, group: str) -> None: ...
     def resume(self, group: str) -> None: ...
     def pause_queue(self) -> None: ...
@@ -43,8 +43,8 @@ class Verbs(Protocol):
     def depth(self, group: str) -> int: ...
 
 
-class Ours:
-    """echomq's handles on a body."""
+class EchoMQAdapter:
+    """Runs the operations through echomq's transitions."""
 
     def __init__(self, case: Case) -> None:
         self.body, self.keys = case.body, case.keys
@@ -52,17 +52,17 @@ class Ours:
     def put(self, job: JobId, group: str) -> bool:
         return self.body.run(genqueue(self.keys, job, b"p", lane=group)) == Enqueued(job)
 
-    def claim(self, lease_ms: int = HOUR) -> list[Part]:
-        answer = self.body.run(gclaim(self.keys, lease_ms=lease_ms))
-        return [] if isinstance(answer, Empty | Paused) else [_part(answer)]
+    def claim(self, lease_ms: int = HOUR) -> list[ClaimedJob]:
+        verdict = self.body.run(gclaim(self.keys, lease_ms=lease_ms))
+        return [] if isinstance(verdict, Empty | Paused) else [_from_verdict(verdict)]
 
-    def claim_weighted(self, lease_ms: int = HOUR) -> list[Part]:
-        answer = self.body.run(gwclaim(self.keys, lease_ms=lease_ms))
-        return [] if isinstance(answer, Paused) else [_part(one) for one in answer]
+    def claim_weighted(self, lease_ms: int = HOUR) -> list[ClaimedJob]:
+        verdict = self.body.run(gwclaim(self.keys, lease_ms=lease_ms))
+        return [] if isinstance(verdict, Paused) else [_from_verdict(item) for item in verdict]
 
-    def claim_lane(self, lease_ms: int = HOUR) -> list[Part]:
-        answer = self.body.run(gbclaim(self.keys, lease_ms=lease_ms))
-        return [] if isinstance(answer, Paused) else [_part(one) for one in answer]
+    def claim_lane(self, lease_ms: int = HOUR) -> list[ClaimedJob]:
+        verdict = self.body.run(gbclaim(self.keys, lease_ms=lease_ms))
+        return [] if isinstance(verdict, Paused) else [_from_verdict(item) for item in verdict]
 
     def complete(self, job: bytes, token: int) -> bool:
         return type(self.body.run(complete(self.keys, JobId.from_server(job), Token(token)))).__name__ == "Completed"
@@ -70,8 +70,8 @@ class Ours:
     def weight(self, group: str, weight: int) -> None:
         self.body.run(gweight(self.keys, group, weight))
 
-    def limit(self, group: str, most: int) -> None:
-        self.body.run(glimit(self.keys, group, most))
+    def limit(self, group: str, maximum: int) -> None:
+        self.body.run(glimit(self.keys, group, maximum))
 
     def pause(self, group: str) -> None:
         self.body.run(gpause(self.keys, group))
@@ -109,88 +109,85 @@ class Ours:
         return self.body.run(depth(self.keys, group))
 
 
-def _part(claimed: Claimed) -> Part:
+def _from_verdict(claimed: Claimed) -> ClaimedJob:
     assert claimed.payload == b"p"
     assert claimed.lane is not None
     return bytes(claimed.job_id), claimed.token, claimed.lane
 
 
-class Theirs:
-    """The verbs of the protocol, from the second speaker."""
+class ForeignAdapter:
+    """Runs the operations through the foreign client."""
 
-    def __init__(self, other: ForeignClient) -> None:
-        self.other = other
+    def __init__(self, foreign: ForeignClient) -> None:
+        self.foreign = foreign
 
     def put(self, job: JobId, group: str) -> bool:
-        return self.other.genqueue(job, b"p", group) == 1
+        return self.foreign.genqueue(job, b"p", group) == 1
 
-    def claim(self, lease_ms: int = HOUR) -> list[Part]:
-        reply = _sound(self.other.gclaim(lease_ms))
-        return _parts([reply] if reply else [])
+    def claim(self, lease_ms: int = HOUR) -> list[ClaimedJob]:
+        reply = _expect_success(self.foreign.gclaim(lease_ms))
+        return _from_reply([reply] if reply else [])
 
-    def claim_weighted(self, lease_ms: int = HOUR) -> list[Part]:
-        return _parts(_sound(self.other.gwclaim(lease_ms)))
+    def claim_weighted(self, lease_ms: int = HOUR) -> list[ClaimedJob]:
+        return _from_reply(_expect_success(self.foreign.gwclaim(lease_ms)))
 
-    def claim_lane(self, lease_ms: int = HOUR) -> list[Part]:
-        return _parts(_sound(self.other.gbclaim(lease_ms)))
+    def claim_lane(self, lease_ms: int = HOUR) -> list[ClaimedJob]:
+        return _from_reply(_expect_success(self.foreign.gbclaim(lease_ms)))
 
     def complete(self, job: bytes, token: int) -> bool:
-        return self.other.complete(job, token) == 1
+        return self.foreign.complete(job, token) == 1
 
     def weight(self, group: str, weight: int) -> None:
-        assert self.other.gweight(group, weight) == 1
+        assert self.foreign.gweight(group, weight) == 1
 
-    def limit(self, group: str, most: int) -> None:
-        assert self.other.glimit(group, most) == 1
+    def limit(self, group: str, maximum: int) -> None:
+        assert self.foreign.glimit(group, maximum) == 1
 
     def pause(self, group: str) -> None:
-        assert self.other.gpause(group) == 1
+        assert self.foreign.gpause(group) == 1
 
     def resume(self, group: str) -> None:
-        assert self.other.gresume(group) == 1
+        assert self.foreign.gresume(group) == 1
 
     def pause_queue(self) -> None:
-        self.other.wire.execute("HSET", self.other.key("meta"), "paused", "1")
+        self.foreign.connection.execute("HSET", self.foreign.key("meta"), "paused", "1")
 
     def resume_queue(self) -> None:
-        self.other.wire.execute("HDEL", self.other.key("meta"), "paused")
+        self.foreign.connection.execute("HDEL", self.foreign.key("meta"), "paused")
 
     def reassign(self, job: JobId, group: str) -> int:
-        return _number(self.other.greassign(job, group))
+        return _expect_int(self.foreign.greassign(job, group))
 
     def drain(self, group: str) -> int:
-        return _number(self.other.gdrain(group))
+        return _expect_int(self.foreign.gdrain(group))
 
     def reap(self) -> int:
-        return _number(self.other.reap())
+        return _expect_int(self.foreign.reap())
 
     def reap_group(self, group: str) -> int:
-        return _number(self.other.greap_group(group))
+        return _expect_int(self.foreign.greap_group(group))
 
     def depth(self, group: str) -> int:
-        return _number(self.other.depth(group))
+        return _expect_int(self.foreign.depth(group))
 
 
-def _sound(reply: Reply) -> Reply:
+def _expect_success(reply: Reply) -> Reply:
     assert not isinstance(reply, ErrorReply), reply
     return reply
 
 
-def _number(reply: Reply) -> int:
+def _expect_int(reply: Reply) -> int:
     assert isinstance(reply, int), reply
     return reply
 
 
-def _parts(reply: Reply) -> list[Part]:
+def _from_reply(reply: Reply) -> list[ClaimedJob]:
     assert isinstance(reply, list)
-    found: list[Part] = []
-    for one in reply:
-        match one:
+    found: list[ClaimedJob] = []
+    for item in reply:
+        match item:
             case [bytes(job), b"p", int(token), bytes(group)]:
                 found.append((job, token, group.decode()))
             case _:
-                raise AssertionError(one)
+                raise AssertionError(item)
     return found
-
-
-Pair = Callable[[], tuple[Verbs, Verbs]]

@@ -1,4 +1,4 @@
-"""Two speakers on one queue of one real server."""
+"""Fixtures for echomq and a foreign client that share one queue on a real server."""
 
 from collections.abc import Iterator
 
@@ -14,7 +14,7 @@ from tests.support.servers import RealServer
 
 @pytest.fixture(params=["lua", "module"])
 def echo(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[Case]:
-    """Our side, on the server: by scripts, and by the commands of the module."""
+    """The echomq side, using the Lua scripts or the C module."""
     server: RealServer = request.getfixturevalue("real_server" if request.param == "lua" else "module_server")
     lua = LuaBody(server.unix_path) if request.param == "lua" else ModuleBody(server.unix_path)
     try:
@@ -25,7 +25,7 @@ def echo(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[Case]:
 
 
 @pytest.fixture
-def other(echo: Case) -> ForeignClient:
-    """The other side, on the same queue."""
+def foreign(echo: Case) -> ForeignClient:
+    """The foreign client, on the same queue."""
     assert isinstance(echo.body, LuaBody)
     return ForeignClient(echo.body.connection, echo.keys.queue)

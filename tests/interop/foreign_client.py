@@ -1,7 +1,7 @@
-"""A second speaker: written from protocol.md alone, as somebody would who has never seen echomq.
+"""An independent client of the base protocol, standing in for implementations in other languages.
 
-It sends its own small scripts over a raw connection and does not import a transition, a body or the key grammar of
-echomq. It behaves as published, weaknesses included, since it stands for programs that share a queue with echomq.
+It sends its own scripts over a raw connection and uses none of echomq's transitions or key helpers. It deliberately
+reproduces the base protocol's known weaknesses.
 """
 
 from typing import cast
@@ -13,10 +13,10 @@ __all__ = ["ForeignClient"]
 
 
 class ForeignClient:
-    """Verbs of the published protocol on one queue. Error replies come back as values."""
+    """Base protocol operations on one queue. Error replies are returned, not raised."""
 
-    def __init__(self, wire: RawConnection, queue: str) -> None:
-        self.wire = wire
+    def __init__(self, connection: RawConnection, queue: str) -> None:
+        self.connection = connection
         self.queue = queue
         self.base = "emq:{" + queue + "}:"
 
@@ -30,7 +30,7 @@ class ForeignClient:
         return f"{self.base}g:{group}:pending"
 
     def _run(self, script: str, keys: list[CommandPart], args: list[CommandPart]) -> Reply:
-        return self.wire.execute("EVAL", _PRELUDE + script, len(keys), *keys, *args)
+        return self.connection.execute("EVAL", _HELPERS + script, len(keys), *keys, *args)
 
     # --- flat set ---------------------------------------------------------------------------------------------------
 
@@ -41,10 +41,10 @@ class ForeignClient:
         return self._run(_SCHEDULE, [self.row(job), self.key("schedule")], [job, payload, mode, value])
 
     def is_paused(self) -> bool:
-        return self.wire.execute("HGET", self.key("meta"), "paused") is not None
+        return self.connection.execute("HGET", self.key("meta"), "paused") is not None
 
     def claim(self, lease_ms: int) -> Reply:
-        """The three-key edition."""
+        """The three-key form of `claim`."""
         if self.is_paused():
             return []
         return self._run(_CLAIM3, [self.key("pending"), self.key("active"), self.base], [lease_ms])
@@ -82,7 +82,7 @@ class ForeignClient:
     def extend(self, job: bytes, token: int, lease_ms: int) -> Reply:
         return self._run(_EXTEND, [self.key("active"), self.row(job)], [job, token, lease_ms])
 
-    # --- operators --------------------------------------------------------------------------------------------------
+    # --- administration -----------------------------------------------------------------------------------------------
 
     def remove(self, job: bytes, did: str = "") -> Reply:
         sets: list[CommandPart] = [self.key(name) for name in ("pending", "active", "schedule", "dead")]
@@ -96,10 +96,10 @@ class ForeignClient:
         return self._run(_STATE, [*sets, self.row(job)], [job])
 
     def browse(self, count: int) -> Reply:
-        return self.wire.execute("ZRANGE", self.key("pending"), "+", "-", "BYLEX", "REV", "LIMIT", 0, count)
+        return self.connection.execute("ZRANGE", self.key("pending"), "+", "-", "BYLEX", "REV", "LIMIT", 0, count)
 
     def fields(self, job: bytes) -> dict[bytes, bytes]:
-        flat = cast("list[bytes]", self.wire.execute("HGETALL", self.row(job)))
+        flat = cast("list[bytes]", self.connection.execute("HGETALL", self.row(job)))
         return dict(zip(flat[::2], flat[1::2], strict=True))
 
     # --- lanes ------------------------------------------------------------------------------------------------------
@@ -113,13 +113,13 @@ class ForeignClient:
         return self._lane_claim(_GCLAIM, lease_ms)
 
     def gwclaim(self, lease_ms: int) -> Reply:
-        """By weight: as many of one lane as its share."""
+        """Claim from the next lane, up to its weight."""
         return self._lane_claim(
             _GMANY.replace("SHARE", "tonumber(call('HGET', ARGV[1] .. 'gweight', g) or '1')"), lease_ms
         )
 
     def gbclaim(self, lease_ms: int) -> Reply:
-        """The whole of one lane."""
+        """Claim all jobs of the next lane."""
         return self._lane_claim(_GMANY.replace("SHARE", "depth"), lease_ms)
 
     def _lane_claim(self, script: str, lease_ms: int) -> Reply:
@@ -138,9 +138,9 @@ class ForeignClient:
         keys: list[CommandPart] = [self.key(name) for name in ("paused", "ring", "glimit", "gactive", "wake")]
         return self._run(_GRESUME, keys, [self.base, group])
 
-    def glimit(self, group: str, most: int) -> Reply:
+    def glimit(self, group: str, maximum: int) -> Reply:
         keys: list[CommandPart] = [self.key(name) for name in ("glimit", "gactive", "ring", "paused", "wake")]
-        return self._run(_GLIMIT, keys, [self.base, group, most])
+        return self._run(_GLIMIT, keys, [self.base, group, maximum])
 
     def greassign(self, job: bytes, group: str) -> Reply:
         keys: list[CommandPart] = [self.row(job), self.lane(group)]
@@ -154,20 +154,20 @@ class ForeignClient:
         return self._run(_GREAP, [self.key("active"), self.base], [group, limit])
 
     def depth(self, group: str) -> Reply:
-        return self.wire.execute("ZCARD", self.lane(group))
+        return self.connection.execute("ZCARD", self.lane(group))
 
     def in_flight(self, group: str) -> int:
-        return int(cast("bytes | None", self.wire.execute("HGET", self.key("gactive"), group)) or b"0")
+        return int(cast("bytes | None", self.connection.execute("HGET", self.key("gactive"), group)) or b"0")
 
     def ring(self) -> list[bytes]:
-        return cast("list[bytes]", self.wire.execute("LRANGE", self.key("ring"), 0, -1))
+        return cast("list[bytes]", self.connection.execute("LRANGE", self.key("ring"), 0, -1))
 
-    def word_of(self, reply: Reply) -> str:
+    def error_code(self, reply: Reply) -> str:
         assert isinstance(reply, ErrorReply), reply
         return reply.code
 
 
-_PRELUDE = """
+_HELPERS = """
 local call = redis.call
 local function now()
   local t = call('TIME')

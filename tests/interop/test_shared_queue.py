@@ -1,4 +1,4 @@
-"""A queue shared with a speaker of the published protocol: whatever one leaves behind, the other goes on with."""
+"""echomq and a base protocol client can each continue from any state that the other leaves."""
 
 import pytest
 
@@ -44,27 +44,27 @@ from tests.support.state import HOUR
 ONE, TWO = Token(1), Token(2)
 
 
-def lease_by(who: str, echo: Case, other: ForeignClient, job: JobId, *, lease_ms: int = HOUR) -> None:
-    """One of the two admits a job and leases it with the token 1."""
-    if who == "other":
-        assert other.enqueue(job, b"p") == 1
-        assert other.claim(lease_ms) == [job, b"p", 1]
+def lease_by(claimer: str, echo: Case, foreign: ForeignClient, job: JobId, *, lease_ms: int = HOUR) -> None:
+    """Enqueue and claim a job (token 1) through the named client."""
+    if claimer == "other":
+        assert foreign.enqueue(job, b"p") == 1
+        assert foreign.claim(lease_ms) == [job, b"p", 1]
     else:
         assert echo.body.run(enqueue(echo.keys, job, b"p")) == Enqueued(job)
         assert echo.body.run(claim(echo.keys, lease_ms=lease_ms)) == Claimed(job, b"p", ONE)
 
 
-both = pytest.mark.parametrize("who", ["echomq", "other"])
+either_claimer = pytest.mark.parametrize("claimer", ["echomq", "other"])
 
 
-# --- admission and claims ---------------------------------------------------------------------------------------------
+# --- enqueue and claim ------------------------------------------------------------------------------------------------
 
 
-def test_each_claims_what_the_other_admits(echo: Case, other: ForeignClient) -> None:
-    assert other.enqueue(J1, b"\x00one") == 1
+def test_each_client_claims_the_others_jobs(echo: Case, foreign: ForeignClient) -> None:
+    assert foreign.enqueue(J1, b"\x00one") == 1
     assert echo.body.run(enqueue(echo.keys, J2, b"\xfftwo", max_attempts=4)) == Enqueued(J2)
     assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"\x00one", ONE)
-    assert other.claim(2 * HOUR) == [J2, b"\xfftwo", 1]
+    assert foreign.claim(2 * HOUR) == [J2, b"\xfftwo", 1]
     echo.assert_state_except_wakeups(
         echo.seed()
         .active(J1, 1, expires=1, payload=b"\x00one")
@@ -72,192 +72,190 @@ def test_each_claims_what_the_other_admits(echo: Case, other: ForeignClient) -> 
     )
 
 
-def test_every_edition_of_the_claim_serves_our_jobs(echo: Case, other: ForeignClient) -> None:
+def test_all_foreign_claim_variants_serve_echomq_jobs(echo: Case, foreign: ForeignClient) -> None:
     for job in (J1, J2, J3):
         echo.body.run(enqueue(echo.keys, job, b"p"))
-    assert other.claim_two_keys(HOUR) == [J1, b"p", 1]
-    assert other.claim_batch(HOUR, 5) == [[J2, b"p", 1], [J3, b"p", 1]]
+    assert foreign.claim_two_keys(HOUR) == [J1, b"p", 1]
+    assert foreign.claim_batch(HOUR, 5) == [[J2, b"p", 1], [J3, b"p", 1]]
     echo.assert_state_except_wakeups(
         echo.seed().active(J1, 1, expires=1).active(J2, 1, expires=1).active(J3, 1, expires=1)
     )
 
 
-def test_both_call_the_others_job_a_duplicate(echo: Case, other: ForeignClient) -> None:
-    other.enqueue(J1, b"first")
+def test_duplicates_are_detected_across_clients(echo: Case, foreign: ForeignClient) -> None:
+    foreign.enqueue(J1, b"first")
     echo.assert_no_change(enqueue(echo.keys, J1, b"second"), Duplicate(J1))
     echo.body.run(enqueue(echo.keys, J2, b"first"))
-    assert other.enqueue(J2, b"second") == 0
-    assert other.fields(J2)[b"payload"] == b"first"
+    assert foreign.enqueue(J2, b"second") == 0
+    assert foreign.fields(J2)[b"payload"] == b"first"
 
 
-def test_a_row_admitted_by_either_is_the_same_row(echo: Case, other: ForeignClient) -> None:
-    other.enqueue(J1, b"p")
+def test_both_clients_write_identical_rows(echo: Case, foreign: ForeignClient) -> None:
+    foreign.enqueue(J1, b"p")
     echo.body.run(enqueue(echo.keys, J2, b"p"))
-    assert other.fields(J1) == other.fields(J2)
-    other.schedule(J1[:3] + b"0" * 10 + b"7", b"p", "in", HOUR)
+    assert foreign.fields(J1) == foreign.fields(J2)
+    foreign.schedule(J1[:3] + b"0" * 10 + b"7", b"p", "in", HOUR)
     echo.body.run(enqueue_in(echo.keys, J3, b"p", delay_ms=HOUR))
-    assert other.fields(J1[:3] + b"0" * 10 + b"7") == other.fields(J3)
+    assert foreign.fields(J1[:3] + b"0" * 10 + b"7") == foreign.fields(J3)
 
 
-# --- settling what the other leased -----------------------------------------------------------------------------------
+# --- acknowledging the other client's jobs ----------------------------------------------------------------------------
 
 
-@both
-def test_each_completes_what_the_other_leased(echo: Case, other: ForeignClient, who: str) -> None:
-    lease_by(who, echo, other, J1)
-    if who == "other":
+@either_claimer
+def test_complete_across_clients(echo: Case, foreign: ForeignClient, claimer: str) -> None:
+    lease_by(claimer, echo, foreign, J1)
+    if claimer == "other":
         assert echo.body.run(complete(echo.keys, J1, ONE)) == Completed(J1)
-        assert other.complete(J1, 1) == 0
+        assert foreign.complete(J1, 1) == 0
     else:
-        assert other.complete(J1, 1) == 1
+        assert foreign.complete(J1, 1) == 1
     echo.assert_state_except_wakeups(echo.seed().completed(1))
 
 
-@both
-def test_each_retries_what_the_other_leased_and_both_promote(echo: Case, other: ForeignClient, who: str) -> None:
-    lease_by(who, echo, other, J1)
-    if who == "other":
-        answer = echo.body.run(retry(echo.keys, J1, ONE, delay_ms=HOUR, max_attempts=3, error="boom"))
-        assert answer == Scheduled(J1)
+@either_claimer
+def test_retry_and_promote_across_clients(echo: Case, foreign: ForeignClient, claimer: str) -> None:
+    lease_by(claimer, echo, foreign, J1)
+    if claimer == "other":
+        verdict = echo.body.run(retry(echo.keys, J1, ONE, delay_ms=HOUR, max_attempts=3, error="boom"))
+        assert verdict == Scheduled(J1)
     else:
-        assert other.retry(J1, 1, HOUR, 3, b"boom") == b"scheduled"
+        assert foreign.retry(J1, 1, HOUR, 3, b"boom") == b"scheduled"
     echo.assert_state_except_wakeups(echo.seed().scheduled(J1, 1, due=1, last_error=b"boom"))
     echo.body.advance(1)
-    if who == "other":
-        assert other.promote() == 1
+    if claimer == "other":
+        assert foreign.promote() == 1
         assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
     else:
         assert echo.body.run(promote(echo.keys)) == PromotedMany(1, more=False)
-        assert other.claim(HOUR) == [J1, b"p", 2]
+        assert foreign.claim(HOUR) == [J1, b"p", 2]
 
 
-@both
-def test_each_buries_what_the_other_leased_and_both_reprocess(echo: Case, other: ForeignClient, who: str) -> None:
-    lease_by(who, echo, other, J1)
-    if who == "other":
+@either_claimer
+def test_dead_letter_and_reprocess_across_clients(echo: Case, foreign: ForeignClient, claimer: str) -> None:
+    lease_by(claimer, echo, foreign, J1)
+    if claimer == "other":
         assert echo.body.run(retry(echo.keys, J1, ONE, delay_ms=HOUR, max_attempts=1, error="boom")) == Dead(J1)
         echo.assert_state_except_wakeups(echo.seed().dead(J1, 1, last_error=b"boom", died_at=0).failed(1))
-        assert other.reprocess(J1) == 1
-        assert other.fields(J1)[b"state"] == b"pending"
+        assert foreign.reprocess(J1) == 1
+        assert foreign.fields(J1)[b"state"] == b"pending"
     else:
-        assert other.retry(J1, 1, HOUR, 1, b"boom") == b"dead"
+        assert foreign.retry(J1, 1, HOUR, 1, b"boom") == b"dead"
         assert echo.body.run(reprocess(echo.keys, J1)) == Reprocessed(J1)
         echo.assert_state_except_wakeups(echo.seed().pending(J1, 1).failed(1))
 
 
-@both
-def test_each_postpones_what_the_other_leased(echo: Case, other: ForeignClient, who: str) -> None:
-    lease_by(who, echo, other, J1)
-    if who == "other":
+@either_claimer
+def test_delay_across_clients(echo: Case, foreign: ForeignClient, claimer: str) -> None:
+    lease_by(claimer, echo, foreign, J1)
+    if claimer == "other":
         assert echo.body.run(delay(echo.keys, J1, ONE, delay_ms=2 * HOUR)) == Delayed(J1)
     else:
-        assert other.delay(J1, 1, "in", 2 * HOUR) == 1
+        assert foreign.delay(J1, 1, "in", 2 * HOUR) == 1
     echo.assert_state_except_wakeups(echo.seed().scheduled(J1, 1, due=2))
 
 
-@both
-def test_each_extends_what_the_other_leased(echo: Case, other: ForeignClient, who: str) -> None:
-    lease_by(who, echo, other, J1)
-    if who == "other":
+@either_claimer
+def test_extend_across_clients(echo: Case, foreign: ForeignClient, claimer: str) -> None:
+    lease_by(claimer, echo, foreign, J1)
+    if claimer == "other":
         assert echo.body.run(extend(echo.keys, J1, ONE, lease_ms=3 * HOUR)) == Extended(J1)
     else:
-        assert other.extend(J1, 1, 3 * HOUR) == 1
+        assert foreign.extend(J1, 1, 3 * HOUR) == 1
     echo.assert_state_except_wakeups(echo.seed().active(J1, 1, expires=3))
 
 
-@both
-def test_each_reaps_what_the_other_leased_and_the_fence_holds_across(
-    echo: Case, other: ForeignClient, who: str
-) -> None:
-    lease_by(who, echo, other, J1)
+@either_claimer
+def test_reap_and_fencing_across_clients(echo: Case, foreign: ForeignClient, claimer: str) -> None:
+    lease_by(claimer, echo, foreign, J1)
     echo.body.advance(1)
-    if who == "other":
+    if claimer == "other":
         assert echo.body.run(reap(echo.keys)) == Reaped((J1,), (), (), more=False)
         assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
-        assert other.word_of(other.complete(J1, 1)) == "EMQSTALE"
+        assert foreign.error_code(foreign.complete(J1, 1)) == "EMQSTALE"
     else:
-        assert other.reap() == 1
-        assert other.claim(HOUR) == [J1, b"p", 2]
+        assert foreign.reap() == 1
+        assert foreign.claim(HOUR) == [J1, b"p", 2]
         echo.assert_no_change(complete(echo.keys, J1, ONE), Stale(J1))
     echo.assert_state_except_wakeups(echo.seed().active(J1, 2, expires=2))
 
 
-def test_a_released_job_goes_on_with_the_other(echo: Case, other: ForeignClient) -> None:
-    lease_by("other", echo, other, J1)
+def test_foreign_client_claims_released_job(echo: Case, foreign: ForeignClient) -> None:
+    lease_by("other", echo, foreign, J1)
     assert echo.body.run(release(echo.keys, J1, ONE)) == Released(J1)
-    assert other.claim(HOUR) == [J1, b"p", 2]
-    assert other.fields(J1)[b"unspent"] == b"1"
+    assert foreign.claim(HOUR) == [J1, b"p", 2]
+    assert foreign.fields(J1)[b"unspent"] == b"1"
 
 
-def test_what_the_stalled_sweep_recovers_or_kills_is_ours_to_go_on_with(echo: Case, other: ForeignClient) -> None:
-    lease_by("echomq", echo, other, J1)
-    lease_by("echomq", echo, other, J2)
+def test_jobs_remain_usable_after_foreign_stalled_sweep(echo: Case, foreign: ForeignClient) -> None:
+    lease_by("echomq", echo, foreign, J1)
+    lease_by("echomq", echo, foreign, J2)
     echo.body.advance(1)
-    assert other.sweep_stalled(2, 1) == [[J1], []]
+    assert foreign.sweep_stalled(2, 1) == [[J1], []]
     assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
-    assert other.sweep_stalled(1) == [[], [J2]]
+    assert foreign.sweep_stalled(1) == [[], [J2]]
     assert echo.body.run(get_state(echo.keys, J2)) is JobState.DEAD
     assert echo.body.run(reprocess(echo.keys, J2, reset_attempts=True)) == Reprocessed(J2)
-    assert b"stalled" not in other.fields(J2)
+    assert b"stalled" not in foreign.fields(J2)
 
 
 # --- schedules, pauses, operators -------------------------------------------------------------------------------------
 
 
-def test_each_promotes_what_the_other_scheduled(echo: Case, other: ForeignClient) -> None:
-    assert other.schedule(J1, b"p", "in", HOUR) == 1
+def test_promote_across_clients(echo: Case, foreign: ForeignClient) -> None:
+    assert foreign.schedule(J1, b"p", "in", HOUR) == 1
     echo.body.run(enqueue_at(echo.keys, J2, b"p", at_ms=echo.body.at_ms(1)))
     echo.body.run(enqueue_in(echo.keys, J3, b"p", delay_ms=2 * HOUR))
     echo.body.advance(1)
     assert echo.body.run(promote(echo.keys)) == PromotedMany(2, more=False)
     echo.body.advance(1)
-    assert other.promote() == 1
+    assert foreign.promote() == 1
     echo.assert_state_except_wakeups(echo.seed().pending(J1).pending(J2).pending(J3))
 
 
-def test_a_pause_by_either_is_heard_by_both(echo: Case, other: ForeignClient) -> None:
-    other.enqueue(J1, b"p")
+def test_pause_applies_to_both_clients(echo: Case, foreign: ForeignClient) -> None:
+    foreign.enqueue(J1, b"p")
     echo.body.run(pause(echo.keys))
-    assert other.claim(HOUR) == []
-    other.wire.execute("HDEL", other.key("meta"), "paused")
-    other.wire.execute("HSET", other.key("meta"), "paused", "1")
+    assert foreign.claim(HOUR) == []
+    foreign.connection.execute("HDEL", foreign.key("meta"), "paused")
+    foreign.connection.execute("HSET", foreign.key("meta"), "paused", "1")
     assert echo.body.run(is_paused(echo.keys)) is True
     assert not isinstance(echo.body.run(claim_many(echo.keys, lease_ms=HOUR, size=1)), ClaimedMany)
 
 
-def test_a_job_held_by_the_others_lock_plane_is_not_removed(echo: Case, other: ForeignClient) -> None:
-    lease_by("other", echo, other, J1)
-    other.wire.execute("SET", other.row(J1) + b":lock", "1", "PX", 2 * HOUR)
+def test_foreign_lock_key_blocks_remove(echo: Case, foreign: ForeignClient) -> None:
+    lease_by("other", echo, foreign, J1)
+    foreign.connection.execute("SET", foreign.row(J1) + b":lock", "1", "PX", 2 * HOUR)
     echo.assert_no_change(remove(echo.keys, J1), Locked(J1))
-    other.wire.execute("DEL", other.row(J1) + b":lock")
+    foreign.connection.execute("DEL", foreign.row(J1) + b":lock")
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
 
 
 @needs("field_ttl")
-def test_a_job_held_by_the_others_lock_field_is_not_removed(echo: Case, other: ForeignClient) -> None:
-    lease_by("other", echo, other, J1)
-    other.wire.execute("HSET", other.row(J1), "lock", "1")
-    other.wire.execute("HPEXPIRE", other.row(J1), 2 * HOUR, "FIELDS", 1, "lock")
+def test_foreign_lock_field_blocks_remove(echo: Case, foreign: ForeignClient) -> None:
+    lease_by("other", echo, foreign, J1)
+    foreign.connection.execute("HSET", foreign.row(J1), "lock", "1")
+    foreign.connection.execute("HPEXPIRE", foreign.row(J1), 2 * HOUR, "FIELDS", 1, "lock")
     echo.assert_no_change(remove(echo.keys, J1), Locked(J1))
-    other.wire.execute("HDEL", other.row(J1), "lock")
+    foreign.connection.execute("HDEL", foreign.row(J1), "lock")
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
 
 
-def test_each_removes_what_the_other_admitted(echo: Case, other: ForeignClient) -> None:
-    other.enqueue(J1, b"p")
+def test_remove_across_clients(echo: Case, foreign: ForeignClient) -> None:
+    foreign.enqueue(J1, b"p")
     echo.body.run(enqueue(echo.keys, J2, b"p", max_attempts=2))
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
-    assert other.remove(J2) == 1
+    assert foreign.remove(J2) == 1
     echo.assert_state_except_wakeups(echo.seed())
 
 
 # --- rows -------------------------------------------------------------------------------------------------------------
 
 
-def test_unknown_fields_of_others_are_preserved_through_a_whole_life(echo: Case, other: ForeignClient) -> None:
-    other.enqueue(J1, b"p")
-    other.wire.execute("HSET", other.row(J1), "served_at", "123", "x-theirs", b"\x00\xff")
-    theirs = {b"served_at": b"123", b"x-theirs": b"\x00\xff"}
+def test_unknown_fields_survive_every_transition(echo: Case, foreign: ForeignClient) -> None:
+    foreign.enqueue(J1, b"p")
+    foreign.connection.execute("HSET", foreign.row(J1), "served_at", "123", "x-theirs", b"\x00\xff")
+    foreign_fields = {b"served_at": b"123", b"x-theirs": b"\x00\xff"}
     body, keys = echo.body, echo.keys
     steps = (
         lambda: body.run(claim(keys, lease_ms=HOUR)),
@@ -275,38 +273,38 @@ def test_unknown_fields_of_others_are_preserved_through_a_whole_life(echo: Case,
     )
     for step in steps:
         step()
-        assert theirs.items() <= other.fields(J1).items()
+        assert foreign_fields.items() <= foreign.fields(J1).items()
     stored = body.run(get_job(keys, J1))
     assert isinstance(stored, StoredJob)
-    assert stored.extra == theirs
+    assert stored.extra == foreign_fields
 
 
 # --- lanes ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_lane_job_of_the_other_lives_and_ends_with_us(echo: Case, other: ForeignClient) -> None:
-    other.wire.execute("HSET", other.key("glimit"), RED, 1)
+def test_completing_foreign_lane_job_frees_its_slot(echo: Case, foreign: ForeignClient) -> None:
+    foreign.connection.execute("HSET", foreign.key("glimit"), RED, 1)
     for job in (J1, J2):
-        assert other.genqueue(job, b"p", RED) == 1
-    assert other.genqueue(J3, b"p", BLUE) == 1
-    assert other.gclaim(HOUR) == [J1, b"p", 1, RED.encode()]
-    assert other.ring() == [BLUE.encode()]
+        assert foreign.genqueue(job, b"p", RED) == 1
+    assert foreign.genqueue(J3, b"p", BLUE) == 1
+    assert foreign.gclaim(HOUR) == [J1, b"p", 1, RED.encode()]
+    assert foreign.ring() == [BLUE.encode()]
     assert echo.body.run(complete(echo.keys, J1, ONE)) == Completed(J1)
-    assert other.in_flight(RED) == 0
-    assert other.ring() == [BLUE.encode(), RED.encode()]
-    assert other.gclaim(HOUR) == [J3, b"p", 1, BLUE.encode()]
-    assert other.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
+    assert foreign.in_flight(RED) == 0
+    assert foreign.ring() == [BLUE.encode(), RED.encode()]
+    assert foreign.gclaim(HOUR) == [J3, b"p", 1, BLUE.encode()]
+    assert foreign.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
 
 
-@pytest.mark.parametrize("verb", ["retry", "delay", "release", "reap"])
-def test_w06_w08_a_lane_at_its_limit_goes_on_whatever_we_do_with_its_job(
-    echo: Case, other: ForeignClient, verb: str
+@pytest.mark.parametrize("operation", ["retry", "delay", "release", "reap"])
+def test_ending_lease_unblocks_limited_lane_for_foreign_client(
+    echo: Case, foreign: ForeignClient, operation: str
 ) -> None:
-    other.wire.execute("HSET", other.key("glimit"), RED, 1)
-    other.genqueue(J1, b"p", RED)
-    other.genqueue(J2, b"p", RED)
-    other.gclaim(HOUR)
-    match verb:
+    foreign.connection.execute("HSET", foreign.key("glimit"), RED, 1)
+    foreign.genqueue(J1, b"p", RED)
+    foreign.genqueue(J2, b"p", RED)
+    foreign.gclaim(HOUR)
+    match operation:
         case "retry":
             echo.body.run(retry(echo.keys, J1, ONE, delay_ms=HOUR, max_attempts=3, error="e"))
         case "delay":
@@ -316,108 +314,106 @@ def test_w06_w08_a_lane_at_its_limit_goes_on_whatever_we_do_with_its_job(
         case _:
             echo.body.advance(1)
             echo.body.run(reap(echo.keys))
-    assert other.in_flight(RED) == 0
-    served = other.gclaim(HOUR)
-    first = verb in ("release", "reap")
+    assert foreign.in_flight(RED) == 0
+    served = foreign.gclaim(HOUR)
+    first = operation in ("release", "reap")
     assert served == [J1 if first else J2, b"p", 2 if first else 1, RED.encode()]
-    assert other.gclaim(HOUR) == [], "the limit holds"
+    assert foreign.gclaim(HOUR) == [], "the limit holds"
 
 
-def test_our_promotion_puts_a_grouped_job_back_on_the_others_ring(echo: Case, other: ForeignClient) -> None:
-    other.genqueue(J1, b"p", RED)
-    other.gclaim(HOUR)
-    assert other.retry(J1, 1, 0, 3, b"e") == b"scheduled"
+def test_promoted_lane_job_is_visible_to_foreign_client(echo: Case, foreign: ForeignClient) -> None:
+    foreign.genqueue(J1, b"p", RED)
+    foreign.gclaim(HOUR)
+    assert foreign.retry(J1, 1, 0, 3, b"e") == b"scheduled"
     assert echo.body.run(promote(echo.keys)) == PromotedMany(1, more=False)
-    assert other.gclaim(HOUR) == [J1, b"p", 2, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J1, b"p", 2, RED.encode()]
 
 
-def test_w07_a_grouped_job_removed_by_us_leaves_no_ghost_to_the_other(echo: Case, other: ForeignClient) -> None:
-    other.genqueue(J1, b"p", RED)
-    other.genqueue(J2, b"p", RED)
+def test_removing_lane_job_leaves_no_ghost(echo: Case, foreign: ForeignClient) -> None:
+    foreign.genqueue(J1, b"p", RED)
+    foreign.genqueue(J2, b"p", RED)
     assert echo.body.run(remove(echo.keys, J1)) == Removed(J1)
-    assert other.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
     assert echo.body.run(remove(echo.keys, J2)) == Removed(J2)
-    assert other.in_flight(RED) == 0
-    assert other.gclaim(HOUR) == []
+    assert foreign.in_flight(RED) == 0
+    assert foreign.gclaim(HOUR) == []
 
 
-def test_a_take_serves_lanes_and_flat_jobs_of_the_other_and_lists_the_lanes(echo: Case, other: ForeignClient) -> None:
-    other.genqueue(J1, b"p", RED)
-    other.genqueue(J2, b"p", RED)
-    other.enqueue(J3, b"p")
-    assert echo.body.run(lanes(echo.keys)).lanes[0].lane == RED, "the ring tells of it before a take does"
-    answer = echo.body.run(take(echo.keys, lease_ms=HOUR, size=2))
-    assert isinstance(answer, Taken)
-    assert [(claimed.job_id, claimed.lane) for claimed in answer.jobs] == [(J1, RED), (J3, None)]
+def test_take_serves_and_indexes_foreign_lanes(echo: Case, foreign: ForeignClient) -> None:
+    foreign.genqueue(J1, b"p", RED)
+    foreign.genqueue(J2, b"p", RED)
+    foreign.enqueue(J3, b"p")
+    assert echo.body.run(lanes(echo.keys)).lanes[0].lane == RED, "the lane is found through the ring before any take"
+    verdict = echo.body.run(take(echo.keys, lease_ms=HOUR, size=2))
+    assert isinstance(verdict, Taken)
+    assert [(claimed.job_id, claimed.lane) for claimed in verdict.jobs] == [(J1, RED), (J3, None)]
     assert echo.body.dump()[echo.keys.lanes].value == {RED.encode(): 0}
-    assert other.complete(J1, 1) == 1
-    assert other.complete(J3, 1) == 1
-    assert other.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
-    assert other.complete(J2, 1) == 1
-    assert other.ring() == []
-    assert other.in_flight(RED) == 0
+    assert foreign.complete(J1, 1) == 1
+    assert foreign.complete(J3, 1) == 1
+    assert foreign.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
+    assert foreign.complete(J2, 1) == 1
+    assert foreign.ring() == []
+    assert foreign.in_flight(RED) == 0
 
 
-def test_w08_a_grouped_job_that_the_other_sent_to_the_flat_set_passes_no_limit(
-    echo: Case, other: ForeignClient
-) -> None:
-    other.glimit(RED, 1)
+def test_lane_job_misplaced_in_flat_set_respects_limit(echo: Case, foreign: ForeignClient) -> None:
+    foreign.glimit(RED, 1)
     for job in (J1, J2):
-        other.genqueue(job, b"p", RED)
-    other.gclaim(HOUR)
-    assert other.retry(J1, 1, 0, 1, b"e") == b"dead"
-    assert other.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
-    assert other.reprocess(J1) == 1
-    assert other.wire.execute("ZCARD", other.key("pending")) == 1
-    answer = echo.body.run(take(echo.keys, lease_ms=HOUR, size=5))
-    assert isinstance(answer, Taken)
-    assert answer.jobs == ()
-    assert other.depth(RED) == 1, "it went home"
+        foreign.genqueue(job, b"p", RED)
+    foreign.gclaim(HOUR)
+    assert foreign.retry(J1, 1, 0, 1, b"e") == b"dead"
+    assert foreign.gclaim(HOUR) == [J2, b"p", 1, RED.encode()]
+    assert foreign.reprocess(J1) == 1
+    assert foreign.connection.execute("ZCARD", foreign.key("pending")) == 1
+    verdict = echo.body.run(take(echo.keys, lease_ms=HOUR, size=5))
+    assert isinstance(verdict, Taken)
+    assert verdict.jobs == ()
+    assert foreign.depth(RED) == 1, "the job was moved to its lane"
     assert echo.body.run(complete(echo.keys, J2, ONE)) == Completed(J2)
-    assert other.gclaim(HOUR) == [J1, b"p", 2, RED.encode()]
+    assert foreign.gclaim(HOUR) == [J1, b"p", 2, RED.encode()]
 
 
-def test_the_other_serves_lanes_whose_names_are_no_branded_ids(echo: Case, other: ForeignClient) -> None:
+def test_foreign_client_serves_arbitrary_lane_names(echo: Case, foreign: ForeignClient) -> None:
     echo.body.run(genqueue(echo.keys, J1, b"p", lane="acme@eu"))
-    assert other.gclaim(HOUR) == [J1, b"p", 1, b"acme@eu"]
-    assert other.complete(J1, 1) == 1
-    assert other.in_flight("acme@eu") == 0
+    assert foreign.gclaim(HOUR) == [J1, b"p", 1, b"acme@eu"]
+    assert foreign.complete(J1, 1) == 1
+    assert foreign.in_flight("acme@eu") == 0
 
 
-def test_each_is_woken_by_the_other(echo: Case, other: ForeignClient) -> None:
-    """Speakers that ignore the text of a token take each for one; one that we cannot read is worth one to us."""
+def test_wake_tokens_work_across_clients(echo: Case, foreign: ForeignClient) -> None:
+    """Base protocol clients ignore a token's value and treat it as one wake-up."""
     echo.body.run(enqueue_many(echo.keys, [NewJob(job, b"p", lane=RED) for job in (J1, J2, J3)]))
-    token = other.wire.execute("BLPOP", other.key("wake"), 1)
+    token = foreign.connection.execute("BLPOP", foreign.key("wake"), 1)
     assert token == [echo.keys.wake, b"2"]
-    other.genqueue(J4, b"p", BLUE)
-    popped = other.wire.execute("LPOP", other.key("wake"))
+    foreign.genqueue(J4, b"p", BLUE)
+    popped = foreign.connection.execute("LPOP", foreign.key("wake"))
     assert popped == b"1"
-    answer = echo.body.run(take(echo.keys, lease_ms=HOUR, size=9, wakeups=b"1"))
-    assert isinstance(answer, Taken)
-    assert len(answer.jobs) == 4
+    verdict = echo.body.run(take(echo.keys, lease_ms=HOUR, size=9, wakeups=b"1"))
+    assert isinstance(verdict, Taken)
+    assert len(verdict.jobs) == 4
 
 
-def test_limits_weights_and_pauses_by_either_are_heard_by_both(echo: Case, other: ForeignClient) -> None:
+def test_lane_settings_apply_to_both_clients(echo: Case, foreign: ForeignClient) -> None:
     for job in (J1, J2, J3):
-        other.genqueue(job, b"p", RED)
+        foreign.genqueue(job, b"p", RED)
     echo.body.run(gweight(echo.keys, RED, 2))
     echo.body.run(glimit(echo.keys, RED, 1))
-    assert other.gwclaim(HOUR) == [[J1, b"p", 1, RED.encode()]]
-    assert other.gclaim(HOUR) == []
-    assert other.glimit(RED, 3) == 1
-    assert other.gpause(RED) == 1
-    answer = echo.body.run(take(echo.keys, lease_ms=HOUR, size=9))
-    assert isinstance(answer, Taken)
-    assert answer.jobs == ()
+    assert foreign.gwclaim(HOUR) == [[J1, b"p", 1, RED.encode()]]
+    assert foreign.gclaim(HOUR) == []
+    assert foreign.glimit(RED, 3) == 1
+    assert foreign.gpause(RED) == 1
+    verdict = echo.body.run(take(echo.keys, lease_ms=HOUR, size=9))
+    assert isinstance(verdict, Taken)
+    assert verdict.jobs == ()
     echo.body.run(gresume(echo.keys, RED))
-    assert other.gwclaim(HOUR) == [[J2, b"p", 1, RED.encode()], [J3, b"p", 1, RED.encode()]]
+    assert foreign.gwclaim(HOUR) == [[J2, b"p", 1, RED.encode()], [J3, b"p", 1, RED.encode()]]
 
 
-def test_w04_what_the_other_makes_of_ghosts_never_reaches_our_workers(echo: Case, other: ForeignClient) -> None:
-    other.schedule(J1, b"p", "in", 0)
-    other.wire.execute("DEL", other.row(J1))
-    assert other.promote() == 1, "the other speaker mints a skeleton"
-    assert other.fields(J1) == {b"state": b"pending"}
+def test_partial_row_created_from_ghost_is_never_served(echo: Case, foreign: ForeignClient) -> None:
+    foreign.schedule(J1, b"p", "in", 0)
+    foreign.connection.execute("DEL", foreign.row(J1))
+    assert foreign.promote() == 1, "the foreign promote creates a partial row"
+    assert foreign.fields(J1) == {b"state": b"pending"}
     assert echo.body.run(claim_many(echo.keys, lease_ms=HOUR, size=5)) == ClaimedMany((), remaining=0)
-    assert echo.body.run(enqueue(echo.keys, J1, b"anew")) == Enqueued(J1)
-    echo.assert_state_except_wakeups(echo.seed().pending(J1, payload=b"anew"))
+    assert echo.body.run(enqueue(echo.keys, J1, b"again")) == Enqueued(J1)
+    echo.assert_state_except_wakeups(echo.seed().pending(J1, payload=b"again"))

@@ -1,8 +1,7 @@
-"""What other programs do to a queue, as functions from one whole state to the next.
+"""Simulates writes by other applications, as pure functions from one state to the next.
 
-Speakers of the published protocol admit and claim grouped jobs, add flows and mark held jobs; careless programs delete
-rows, overwrite them, or write a field to a row that is gone. The result is loaded into every body alike, so the bodies
-need no verb for it. Only keys that differ are loaded.
+These cover clients of the base protocol (lanes, flows, locks) and faulty applications that delete or overwrite keys.
+The resulting state is loaded into every implementation.
 """
 
 from typing import cast
@@ -12,27 +11,27 @@ from echomq.protocol.keys import QueueKeys
 from tests.support.state import Entry, State, Value
 
 __all__ = [
-    "SPOILS",
-    "break_row",
+    "CORRUPTION_TARGETS",
+    "corrupt_row",
     "complete",
-    "damage_parent",
+    "corrupt_parent",
     "gclaim",
     "genqueue",
-    "hold_parent",
+    "add_flow",
     "lock",
-    "mend",
-    "park",
+    "remove_corruption",
+    "pause_lane",
     "reprocess",
     "set_limit",
-    "skeleton",
-    "spoil",
-    "unpark",
-    "vanish",
+    "write_partial_row",
+    "corrupt_lane",
+    "resume_lane",
+    "delete_row",
 ]
 
 
 class _Editor:
-    """A state that is being changed: one mutable copy of each value that is asked for."""
+    """A copy-on-write editor for a state."""
 
     def __init__(self, keys: QueueKeys, state: State) -> None:
         self.keys = keys
@@ -81,15 +80,15 @@ class _Editor:
         if value:
             self.state[key] = Entry(kind, value, old.ttl if old else None, old.field_ttls if old else ())
 
-    def is_full(self, group: bytes, act: int) -> bool:
+    def is_full(self, group: bytes, active_count: int) -> bool:
         limit = self.hash(self.keys.group_limit).get(group, b"")
-        return limit.isdigit() and act >= int(limit)  # what is no number limits nothing
+        return limit.isdigit() and active_count >= int(limit)  # An invalid limit is ignored.
 
-    def enter_ring(self, group: bytes, act: int) -> None:
-        """The ring entry rule R of protocol 0."""
+    def enter_ring(self, group: bytes, active_count: int) -> None:
+        """Add the lane to the ring if the base protocol allows it."""
         keys = self.keys
         ring = self.list(keys.ring)
-        if group in self.set(keys.paused) or self.is_full(group, act) or group in ring:
+        if group in self.set(keys.paused) or self.is_full(group, active_count) or group in ring:
             return
         ring.append(group)
         self.list(keys.wake).insert(0, b"1")
@@ -97,7 +96,7 @@ class _Editor:
 
 
 def genqueue(keys: QueueKeys, state: State, job: JobId, group: str) -> State:
-    """Protocol 4.16.1."""
+    """Enqueue a job into a lane."""
     edit, g = _Editor(keys, state), group.encode()
     if keys.job(job) in state:
         return state
@@ -108,7 +107,7 @@ def genqueue(keys: QueueKeys, state: State, job: JobId, group: str) -> State:
 
 
 def gclaim(keys: QueueKeys, state: State, now: int, lease: int) -> State:
-    """Protocol 4.16.2, with a guard against ghosts (they are dropped, and the claim is empty)."""
+    """Claim from the next lane. A ghost is dropped and nothing is claimed."""
     edit = _Editor(keys, state)
     ring = edit.list(keys.ring)
     if not ring:
@@ -123,10 +122,10 @@ def gclaim(keys: QueueKeys, state: State, now: int, lease: int) -> State:
     if job is not None and row is not None and b"attempts" in row:
         row.update({b"attempts": b"%d" % (int(row[b"attempts"]) + 1), b"state": b"active"})
         edit.zset(keys.active)[job] = now + lease
-        flying = edit.hash(keys.group_active)
-        act = int(flying.get(group, b"0")) + 1
-        flying[group] = b"%d" % act
-        if edit.is_full(group, act):
+        in_flight = edit.hash(keys.group_active)
+        active_count = int(in_flight.get(group, b"0")) + 1
+        in_flight[group] = b"%d" % active_count
+        if edit.is_full(group, active_count):
             _leave_ring(ring, group)
     if not lane:
         _leave_ring(ring, group)
@@ -134,19 +133,19 @@ def gclaim(keys: QueueKeys, state: State, now: int, lease: int) -> State:
 
 
 def complete(keys: QueueKeys, state: State, job: JobId) -> State:
-    """Protocol 4.6 by the holder of a job that is no flow child, with step L; the row alone is deleted (W39)."""
+    """Complete a job that has no parent. The base protocol deletes only the row, not its subkeys."""
     edit = _Editor(keys, state)
     row = edit.row(job)
     if row is None or b"attempts" not in row or b"parent" in row or bytes(job) not in edit.zset(keys.active):
         return state
     del edit.zset(keys.active)[bytes(job)]
     if b"group" in row:
-        flying, group = edit.hash(keys.group_active), row[b"group"]
-        act = int(flying.pop(group, b"0")) - 1
-        if act > 0:
-            flying[group] = b"%d" % act
+        in_flight, group = edit.hash(keys.group_active), row[b"group"]
+        active_count = int(in_flight.pop(group, b"0")) - 1
+        if active_count > 0:
+            in_flight[group] = b"%d" % active_count
         if edit.zset(keys.lane(group.decode())):
-            edit.enter_ring(group, act)
+            edit.enter_ring(group, active_count)
     row.clear()
     counts = edit.hash(keys.metrics_completed)
     counts[b"count"] = b"%d" % (int(counts.get(b"count", b"0")) + 1)
@@ -154,7 +153,7 @@ def complete(keys: QueueKeys, state: State, job: JobId) -> State:
 
 
 def reprocess(keys: QueueKeys, state: State, job: JobId) -> State:
-    """Protocol 4.15: the job goes to the flat set, also when it has a group (W8)."""
+    """Requeue a dead job. The base protocol puts it in the flat set even if it has a lane."""
     edit = _Editor(keys, state)
     row = edit.row(job)
     if row is None or b"attempts" not in row or bytes(job) not in edit.zset(keys.dead):
@@ -170,16 +169,14 @@ def _leave_ring(ring: list[bytes], group: bytes) -> None:
     ring[:] = [other for other in ring if other != group]
 
 
-def park(keys: QueueKeys, state: State, group: str) -> State:
-    """Protocol 4.16.6."""
+def pause_lane(keys: QueueKeys, state: State, group: str) -> State:
     edit = _Editor(keys, state)
     edit.set(keys.paused).add(group.encode())
     _leave_ring(edit.list(keys.ring), group.encode())
     return edit.done()
 
 
-def unpark(keys: QueueKeys, state: State, group: str) -> State:
-    """Protocol 4.16.7."""
+def resume_lane(keys: QueueKeys, state: State, group: str) -> State:
     edit, g = _Editor(keys, state), group.encode()
     edit.set(keys.paused).discard(g)
     if edit.zset(keys.lane(group)):
@@ -188,21 +185,20 @@ def unpark(keys: QueueKeys, state: State, group: str) -> State:
 
 
 def set_limit(keys: QueueKeys, state: State, group: str, limit: int) -> State:
-    """Protocol 4.16.8."""
     edit, g = _Editor(keys, state), group.encode()
     edit.hash(keys.group_limit)[g] = b"%d" % limit
-    act = int(edit.hash(keys.group_active).get(g, b"0"))
-    if act >= limit:
+    active_count = int(edit.hash(keys.group_active).get(g, b"0"))
+    if active_count >= limit:
         _leave_ring(edit.list(keys.ring), g)
     elif edit.zset(keys.lane(group)):
-        edit.enter_ring(g, act)
+        edit.enter_ring(g, active_count)
     return edit.done()
 
 
-def hold_parent(
+def add_flow(
     keys: QueueKeys, state: State, parent: JobId, children: list[JobId], policy: bytes, grandparent: JobId | None
 ) -> State:
-    """A flow of protocol 4.17.2 whose ids are all new, with the policies written at once."""
+    """Add a parent and its children, unless one of the ids exists."""
     if any(keys.job(job) in state for job in (parent, *children)):
         return state
     edit = _Editor(keys, state)
@@ -218,36 +214,36 @@ def hold_parent(
     return edit.done()
 
 
-def vanish(keys: QueueKeys, state: State, job: JobId) -> State:
-    """The row is deleted; the id stays where it is: a ghost."""
+def delete_row(keys: QueueKeys, state: State, job: JobId) -> State:
+    """Delete the row but leave the id in its set, creating a ghost."""
     return {key: entry for key, entry in state.items() if key != keys.job(job)}
 
 
-def skeleton(keys: QueueKeys, state: State, job: JobId) -> State:
-    """A field is written to the row of a job that is gone."""
-    return {**vanish(keys, state, job), keys.job(job): Entry("hash", {b"parent_policy": b"fp"})}
+def write_partial_row(keys: QueueKeys, state: State, job: JobId) -> State:
+    """Write one field to the row of a deleted job."""
+    return {**delete_row(keys, state, job), keys.job(job): Entry("hash", {b"parent_policy": b"fp"})}
 
 
-def break_row(keys: QueueKeys, state: State, job: JobId) -> State:
-    """The row is overwritten by a key of another type."""
+def corrupt_row(keys: QueueKeys, state: State, job: JobId) -> State:
+    """Overwrite the row with a key of the wrong type."""
     return {**state, keys.job(job): Entry("string", b"broken")}
 
 
-def damage_parent(keys: QueueKeys, state: State, parent: JobId, how: str) -> State:
-    """A key below a parent's row is overwritten; or what is damaged there is mended, as far as anybody can."""
+def corrupt_parent(keys: QueueKeys, state: State, parent: JobId, how: str) -> State:
+    """Corrupt one of a parent's subkeys, or delete the corrupt ones."""
     row = keys.job(parent)
-    if how == "mend":
-        spoilt = [key for key, entry in state.items() if key.startswith(row + b":") and entry in _SPOILT]
-        return {key: entry for key, entry in state.items() if key not in spoilt}
-    left, foreign = _SPOILT
+    if how == "restore":
+        corrupted = [key for key, entry in state.items() if key.startswith(row + b":") and entry in _CORRUPT_VALUES]
+        return {key: entry for key, entry in state.items() if key not in corrupted}
+    left, foreign = _CORRUPT_VALUES
     return {**state, row + b":" + how.encode(): left if how == "dependencies" else foreign}
 
 
-_SPOILT = (Entry("string", b"99999999999999999999"), Entry("list", (b"another program's",)))
+_CORRUPT_VALUES = (Entry("string", b"99999999999999999999"), Entry("list", (b"foreign data",)))
 
 
 def lock(keys: QueueKeys, state: State, job: JobId, how: str) -> State:
-    """The marks of the lock plane (protocol 4.19): the string, the field with its TTL, or the field alone."""
+    """Lock a job with the `:lock` key, or with the `lock` field with or without a TTL."""
     if how == "string":
         return {**state, keys.job_lock(job): Entry("string", b"1", 2)}
     entry = state.get(keys.job(job))
@@ -257,21 +253,34 @@ def lock(keys: QueueKeys, state: State, job: JobId, how: str) -> State:
     return {**state, keys.job(job): Entry("hash", value, None, ((b"lock", 2),) if how == "field" else ())}
 
 
-def take_out(keys: QueueKeys, state: State, job: JobId) -> State:
-    """The id is taken out of whatever set it is in; the row stays."""
+def orphan(keys: QueueKeys, state: State, job: JobId) -> State:
+    """Remove the id from its set but keep the row."""
     edit = _Editor(keys, state)
     for key in (keys.pending, keys.active, keys.schedule, keys.dead):
         edit.zset(key).pop(bytes(job), None)
     return edit.done()
 
 
-SPOILS = ("lane", "ring", "paused", "gactive", "glimit", "wake", "lanes", "count", "limit", "weight", "ceiling", "rota")
-"""What `spoil` can damage: keys of lanes that get another type, and numbers that are none."""
+CORRUPTION_TARGETS = (
+    "lane",
+    "ring",
+    "paused",
+    "gactive",
+    "glimit",
+    "wake",
+    "lanes",
+    "count",
+    "limit",
+    "weight",
+    "concurrency",
+    "rota",
+)
+"""The targets of `corrupt_lane`: keys that get the wrong type, and numbers that become invalid."""
 
 
-def spoil(keys: QueueKeys, state: State, group: str, what: str) -> State:
-    """A key that lanes are made of is overwritten, or a number in it."""
-    whole = {
+def corrupt_lane(keys: QueueKeys, state: State, group: str, target: str) -> State:
+    """Corrupt a key or a number that lanes depend on."""
+    whole_keys = {
         "lane": keys.lane(group),
         "ring": keys.ring,
         "paused": keys.paused,
@@ -280,27 +289,27 @@ def spoil(keys: QueueKeys, state: State, group: str, what: str) -> State:
         "wake": keys.wake,
         "lanes": keys.lanes,
     }
-    if what in whole:
-        return {**state, whole[what]: Entry("string", b"spoilt")}
+    if target in whole_keys:
+        return {**state, whole_keys[target]: Entry("string", b"corrupt")}
     fields = {
         "count": (keys.group_active, group.encode(), b"many"),
         "limit": (keys.group_limit, group.encode(), b"few"),
         "weight": (keys.group_weight, group.encode(), b"0"),
-        "ceiling": (keys.meta, b"concurrency", b"0"),
+        "concurrency": (keys.meta, b"concurrency", b"0"),
         "rota": (keys.rota, b"left", b"-1"),
     }
-    key, field, text = fields[what]
+    key, field, text = fields[target]
     entry = state.get(key, Entry("hash", {}))
     if entry.kind != "hash":
         return state
     return {**state, key: Entry("hash", {**cast("dict[bytes, bytes]", entry.value), field: text})}
 
 
-def mend(keys: QueueKeys, state: State) -> State:
-    """What scripts cannot live with is deleted, and what they make anew; what `spoil` replaced does not come back."""
-    spoilt = Entry("string", b"spoilt")
+def remove_corruption(keys: QueueKeys, state: State) -> State:
+    """Delete corrupt keys and the indexes that `repair` rebuilds. Overwritten data stays lost."""
+    corrupted = Entry("string", b"corrupt")
     gone = (keys.ring, keys.lanes, keys.rota, keys.fresh_next)
-    edit = _Editor(keys, {key: entry for key, entry in state.items() if entry != spoilt and key not in gone})
+    edit = _Editor(keys, {key: entry for key, entry in state.items() if entry != corrupted and key not in gone})
     counts = edit.hash(keys.group_active)
     for group in [group for group, text in counts.items() if not text.isdigit()]:
         del counts[group]

@@ -1,4 +1,4 @@
-"""What must hold in every state that a queue can reach, whoever wrote to it."""
+"""A read-only view of a queue's state, and the invariants of job placement."""
 
 from collections import Counter
 from collections.abc import Set as AbstractSet
@@ -7,13 +7,13 @@ from typing import cast
 from echomq.protocol.keys import QueueKeys
 from tests.support.state import State
 
-__all__ = ["View", "check_places"]
+__all__ = ["QueueView", "check_placement"]
 
 _STATES = {"pending": b"pending", "lane": b"pending", "active": b"active", "schedule": b"scheduled", "dead": b"dead"}
 
 
-class View:
-    """A whole state, read as a queue."""
+class QueueView:
+    """Interprets a database snapshot as a queue."""
 
     def __init__(self, keys: QueueKeys, state: State) -> None:
         self.keys = keys
@@ -31,17 +31,17 @@ class View:
         }
 
     def members(self, key: bytes) -> dict[bytes, int]:
-        """Return the ids of a sorted set with their scores; one that was overwritten has none."""
+        """Return a sorted set's members and scores. A key of the wrong type is empty."""
         entry = self.state.get(key)
         return {} if entry is None or entry.kind != "zset" else cast("dict[bytes, int]", entry.value)
 
     def fields(self, key: bytes) -> dict[bytes, bytes]:
-        """Return a hash; one that was overwritten is empty."""
+        """Return a hash. A key of the wrong type is empty."""
         entry = self.state.get(key)
         return {} if entry is None or entry.kind != "hash" else cast("dict[bytes, bytes]", entry.value)
 
-    def places(self) -> dict[bytes, list[str]]:
-        """Return, for each id in any set or lane, the names of the places it is in."""
+    def locations(self) -> dict[bytes, list[str]]:
+        """Map each id to the names of the sets that contain it."""
         found: dict[bytes, list[str]] = {}
         for name in ("pending", "active", "schedule", "dead"):
             for job in self.members(getattr(self.keys, name)):
@@ -52,13 +52,13 @@ class View:
         return found
 
     def groups(self) -> set[bytes]:
-        """Return the groups that any key of the queue names."""
-        parked = self.state.get(self.keys.paused)
+        """Return every lane name that appears in any key."""
+        paused = self.state.get(self.keys.paused)
         named = (self.keys.group_active, self.keys.group_limit, self.keys.group_weight, self.keys.lanes)
         return {
             *self.lanes,
             *(group for key in named for group in (*self.fields(key), *self.members(key))),
-            *(cast("frozenset[bytes]", parked.value) if parked else ()),
+            *(cast("frozenset[bytes]", paused.value) if paused else ()),
             *self.ring(),
         }
 
@@ -67,50 +67,50 @@ class View:
         return cast("tuple[bytes, ...]", entry.value) if entry else ()
 
     def tokens(self) -> tuple[bytes, ...]:
-        """Return the wake tokens that lie there."""
+        """Return the queued wake-up tokens."""
         entry = self.state.get(self.keys.wake)
         return cast("tuple[bytes, ...]", entry.value) if entry else ()
 
     def watcher(self) -> bytes | None:
-        """Return who watches for what is due or lapses, None for nobody."""
+        """Return the owner of the `watch` key, if any."""
         entry = self.state.get(self.keys.watch)
         return None if entry is None else cast("bytes", entry.value).rpartition(b" ")[0]
 
     def has_settings(self, group: bytes) -> bool:
-        """Whether the group is parked, counted, limited or weighed, whatever waits in its lane."""
+        """Return whether the lane is paused or has a counter, limit or weight."""
         named = (self.keys.group_active, self.keys.group_limit, self.keys.group_weight)
-        return self.is_parked(group) or any(group in self.fields(key) for key in named)
+        return self.is_paused(group) or any(group in self.fields(key) for key in named)
 
-    def owing(self) -> frozenset[bytes]:
-        """Return the lanes (the flat set: the empty name) whose next place is a fresh job's."""
+    def fresh_next(self) -> frozenset[bytes]:
+        """Return the lanes that must serve a fresh job next. The empty name is the flat set."""
         entry = self.state.get(self.keys.fresh_next)
         return cast("frozenset[bytes]", entry.value) if entry else frozenset()
 
-    def is_parked(self, group: bytes) -> bool:
+    def is_paused(self, group: bytes) -> bool:
         entry = self.state.get(self.keys.paused)
         return entry is not None and group in cast("frozenset[bytes]", entry.value)
 
-    def flying(self, group: bytes) -> int:
-        """Return how many jobs of the group are said to be in flight."""
+    def stored_in_flight(self, group: bytes) -> int:
+        """Return the lane's stored in-flight counter."""
         return int(self.fields(self.keys.group_active).get(group, b"0"))
 
     def limit(self, group: bytes) -> int | None:
-        """Return the group's limit; one that is no number limits nothing."""
+        """Return the lane's limit, or None if it is unset or invalid."""
         text = self.fields(self.keys.group_limit).get(group, b"")
         return int(text) if text.isdigit() else None
 
     def weight(self, group: bytes) -> int:
-        """Return the group's weight; one that is no number of at least 1 is 1."""
+        """Return the lane's weight, or 1 if it is unset or invalid."""
         text = self.fields(self.keys.group_weight).get(group, b"")
         return max(int(text), 1) if text.isdigit() else 1
 
-    def ceiling(self) -> int | None:
-        """Return how many jobs of the queue may be in flight; one that is no number of at least 1 is no ceiling."""
+    def concurrency_limit(self) -> int | None:
+        """Return the queue's concurrency limit, or None if it is unset or invalid."""
         text = self.fields(self.keys.meta).get(b"concurrency", b"")
         return int(text) if text.isdigit() and int(text) > 0 else None
 
-    def is_spoilt(self) -> bool:
-        """Whether a key that lanes are made of is damaged."""
+    def is_corrupt(self) -> bool:
+        """Return whether any key that lanes depend on is corrupt."""
         named = (self.keys.ring, self.keys.paused, self.keys.group_active, self.keys.group_limit, self.keys.wake)
         lanes = [key for key in self.state if key.startswith(self.keys.base + b"g:")]
         return any(
@@ -118,18 +118,18 @@ class View:
         ) or any(not text.isdigit() for text in self.fields(self.keys.group_active).values())
 
     def serviceable(self, group: bytes) -> bool:
-        """Whether the group's lane can be served, by what the queue says of itself (docs/wire.md, rule 10)."""
+        """Return whether the lane has waiting jobs, is not paused and is below its limit."""
         limit = self.limit(group)
-        has_a_seat = limit is None or self.flying(group) < limit
-        return bool(self.lanes.get(group)) and not self.is_parked(group) and has_a_seat
+        below_limit = limit is None or self.stored_in_flight(group) < limit
+        return bool(self.lanes.get(group)) and not self.is_paused(group) and below_limit
 
     def live(self, group: bytes) -> bool:
-        """Whether jobs of the group wait or are in flight (docs/wire.md, rule 11)."""
-        return bool(self.lanes.get(group)) or self.flying(group) > 0
+        """Return whether the lane has waiting or active jobs."""
+        return bool(self.lanes.get(group)) or self.stored_in_flight(group) > 0
 
     def load(self, group: bytes) -> tuple[frozenset[bytes], int]:
-        """Return the ids in the group's lane, and how many of its jobs are said to be in flight."""
-        return self.lanes.get(group, frozenset()), self.flying(group)
+        """Return the lane's waiting ids and its in-flight counter."""
+        return self.lanes.get(group, frozenset()), self.stored_in_flight(group)
 
     def count_of(self, key: bytes) -> int:
         return int(self.fields(key).get(b"count", b"0"))
@@ -140,21 +140,21 @@ class View:
         return Counter(row[b"group"] for job, row in self.jobs.items() if job in leased and b"group" in row)
 
 
-def check_places(view: View, haunted: AbstractSet[bytes]) -> None:
-    """Each job is in exactly one place, which is the one its row names, and no id is in two.
+def check_placement(view: QueueView, reused_ids: AbstractSet[bytes]) -> None:
+    """Assert that each job is in exactly one set, the one that matches its `state` field.
 
-    A job is haunted when its id was admitted anew while a ghost of it still stood somewhere.
+    `reused_ids` are exempt: they were enqueued again while a ghost with the same id was still in a set.
     """
-    places = view.places()
-    for job, found in places.items():
-        assert len(found) == 1 or job in haunted, f"{job!r} is in {found}"
+    locations = view.locations()
+    for job, found in locations.items():
+        assert len(found) == 1 or job in reused_ids, f"{job!r} is in {found}"
     for job, row in view.jobs.items():
-        if job in haunted:
+        if job in reused_ids:
             continue
         if row[b"state"] == b"awaiting_children":
-            assert job not in places, f"the held parent {job!r} is in {places[job]}"
+            assert job not in locations, f"the waiting parent {job!r} is in {locations[job]}"
             continue
-        assert job in places, f"{job!r} is lost: its row says {row!r} and it is in no set"
-        assert row[b"state"] == _STATES[places[job][0]], f"{job!r} is in {places[job]} and its row says {row!r}"
-        if places[job] == ["lane"]:
+        assert job in locations, f"{job!r} is lost: its row is {row!r} and it is in no set"
+        assert row[b"state"] == _STATES[locations[job][0]], f"{job!r} is in {locations[job]} and its row is {row!r}"
+        if locations[job] == ["lane"]:
             assert job in view.lanes[row[b"group"]], f"{job!r} is in another group's lane"

@@ -1,21 +1,21 @@
-"""What must hold of lanes and the ring in every state: rules 10 to 12 of docs/wire.md, read from the state alone."""
+"""Invariants of the ring, the lane index, the in-flight counters and the wake-up tokens."""
 
 import re
 from collections.abc import Set as AbstractSet
 
-from tests.property.invariants import View
+from tests.property.invariants import QueueView
 
-__all__ = ["WAKES_MAX", "check_counts", "check_lanes", "check_ring", "check_wakes", "untrue_lanes"]
+__all__ = ["MAX_WAKE_TOKENS", "check_counts", "check_lanes", "check_ring", "check_wakes", "misindexed_lanes"]
 
-WAKES_MAX = 64
-_WORTH = re.compile(rb"[1-9][0-9]{0,3}")
-_WATCH = re.compile(rb"\S{1,64} -?[0-9]+")  # hours from the start of the test: a past one is negative
+MAX_WAKE_TOKENS = 64
+_WAKE_TOKEN = re.compile(rb"[1-9][0-9]{0,3}")
+_WATCH = re.compile(rb"\S{1,64} -?[0-9]+")  # The deadline is in test hours and may be negative.
 
 
-def check_ring(view: View) -> None:
-    """A group stands on the ring exactly once while its lane is serviceable, and not at all otherwise (rule 10)."""
+def check_ring(view: QueueView) -> None:
+    """Assert that the ring contains each serviceable lane exactly once, and no others."""
     ring = view.ring()
-    assert len(set(ring)) == len(ring), f"a group stands twice on the ring {ring}"
+    assert len(set(ring)) == len(ring), f"duplicate entry on the ring {ring}"
     for group in {*view.groups(), *ring}:
         if view.serviceable(group):
             assert group in ring, f"the lane of {group!r} is serviceable and not on the ring {ring}"
@@ -23,50 +23,52 @@ def check_ring(view: View) -> None:
             assert group not in ring, f"the lane of {group!r} cannot be served and is on the ring {ring}"
 
 
-def check_counts(view: View, disturbed: AbstractSet[bytes]) -> None:
-    """The counts in flight are true, but for those of the disturbed groups, and none stays behind at 0."""
-    truth = view.in_flight()
-    for group in {*view.groups(), *truth} - disturbed:
-        act = view.flying(group)
-        assert act == truth[group], f"{act} of {group!r} are said to be in flight and {truth[group]} are"
+def check_counts(view: QueueView, unreliable_counts: AbstractSet[bytes]) -> None:
+    """Assert that the in-flight counters are accurate, except for exempt lanes, and are deleted at 0."""
+    actual = view.in_flight()
+    for group in {*view.groups(), *actual} - unreliable_counts:
+        active_count = view.stored_in_flight(group)
+        assert active_count == actual[group], (
+            f"in-flight counter of {group!r} is {active_count}, expected {actual[group]}"
+        )
     for group, text in view.fields(view.keys.group_active).items():
-        assert text.isdigit(), f"{text!r} of {group!r} are said to be in flight"
-        assert int(text) > 0, f"the count of {group!r} stays behind at 0"
+        assert text.isdigit(), f"invalid in-flight counter {text!r} for {group!r}"
+        assert int(text) > 0, f"zero counter of {group!r} was not deleted"
 
 
-def untrue_lanes(view: View) -> set[bytes]:
-    """Return the groups that are in `lanes` and not live, or live and not in it (rule 11)."""
+def misindexed_lanes(view: QueueView) -> set[bytes]:
+    """Return the lanes whose membership in the `lanes` index is wrong."""
     return {group for group in view.groups() if view.live(group) is not (group in view.members(view.keys.lanes))}
 
 
-def check_lanes(view: View, strangers: AbstractSet[bytes]) -> None:
-    """The lanes with jobs waiting or in flight are in `lanes`, with score 0, and no others; but for those of strangers.
+def check_lanes(view: QueueView, foreign_lanes: AbstractSet[bytes]) -> None:
+    """Assert that the `lanes` index contains exactly the live lanes, with score 0.
 
-    What another speaker did to them is in it as soon as a script of ours sees them empty or full again.
+    Lanes changed by another client are exempt until a transition next empties or fills them.
     """
-    wrong = untrue_lanes(view) - strangers
-    assert not wrong, f"`lanes` is {sorted(view.members(view.keys.lanes))}, which is untrue of {sorted(wrong)}"
+    wrong = misindexed_lanes(view) - foreign_lanes
+    assert not wrong, f"`lanes` is {sorted(view.members(view.keys.lanes))}, which is wrong for {sorted(wrong)}"
     assert not any(view.members(view.keys.lanes).values()), "`lanes` has scores"
-    stale = view.owing() - {b""} - view.members(view.keys.lanes).keys() - strangers
-    assert not stale, f"{sorted(stale)} owe a place to a fresh job, and nothing of them is left"
+    stale = view.fresh_next() - {b""} - view.members(view.keys.lanes).keys() - foreign_lanes
+    assert not stale, f"empty lanes {sorted(stale)} are still in fresh_next"
 
 
-def check_wakes(view: View) -> None:
-    """Wake tokens, the watch and the rota are well formed."""
+def check_wakes(view: QueueView) -> None:
+    """Assert that the wake-up tokens, the watch and the rotation state are well formed."""
     tokens = view.tokens()
-    assert len(tokens) <= WAKES_MAX, f"{len(tokens)} wake tokens"
-    assert all(_WORTH.fullmatch(token) and int(token) <= 1000 for token in tokens), f"the wake tokens are {tokens}"
+    assert len(tokens) <= MAX_WAKE_TOKENS, f"{len(tokens)} wake tokens"
+    assert all(_WAKE_TOKEN.fullmatch(token) and int(token) <= 1000 for token in tokens), f"the wake tokens are {tokens}"
     watch = view.state.get(view.keys.watch)
     if watch is not None:
         assert isinstance(watch.value, bytes)
         assert _WATCH.fullmatch(watch.value), f"the watch is {watch.value!r}"
         assert watch.ttl is not None, "the watch never expires"
-    _check_rota(view)
+    _check_rotation(view)
 
 
-def _check_rota(view: View) -> None:
-    rota = view.fields(view.keys.rota)
-    assert rota.keys() <= {b"flat", b"turn", b"left"}, f"the rota is {rota}"
-    assert (b"turn" in rota) is (b"left" in rota), f"the rota is {rota}"
+def _check_rotation(view: QueueView) -> None:
+    rotation = view.fields(view.keys.rota)
+    assert rotation.keys() <= {b"flat", b"turn", b"left"}, f"invalid rotation state {rotation}"
+    assert (b"turn" in rotation) is (b"left" in rotation), f"invalid rotation state {rotation}"
     for field in (b"flat", b"left"):
-        assert rota.get(field, b"0").isdigit(), f"the rota is {rota}"
+        assert rotation.get(field, b"0").isdigit(), f"invalid rotation state {rotation}"

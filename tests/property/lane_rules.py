@@ -1,4 +1,4 @@
-"""What a random program does to lanes: their verbs, the worker's claim, and speakers of the published protocol."""
+"""State machine rules for lanes: administration, `take`, and clients of the base protocol."""
 
 from typing import cast
 
@@ -15,30 +15,30 @@ from echomq.protocol.transitions.lanes import depth, gdrain, glimit, gpause, gre
 from echomq.protocol.transitions.maintenance import greap_group, promote
 from echomq.protocol.transitions.queues import set_concurrency
 from tests.property import foreign
-from tests.property.invariants import View
-from tests.property.machine import GROUPS, PARENTS, POOL, Machine, answer_of, leases, limits, picks
-from tests.property.take_oracle import check_take, is_sound
+from tests.property.invariants import QueueView
+from tests.property.machine import GROUPS, PARENTS, POOL, Machine, run_or_reject, leases, limits, picks
+from tests.property.take_oracle import check_take, is_predictable
 from tests.support.body import Body
 from tests.support.state import HOUR, State
 
 __all__ = ["LaneRules"]
 
-caps = st.sampled_from([None, None, 1, 2])
+attempt_limits = st.sampled_from([None, None, 1, 2])
 groups = st.sampled_from(GROUPS)
 sizes = st.integers(1, 5)
 watchers = st.sampled_from([None, "w1", "w2"])
-ends = st.sampled_from(["well", "well", "fail", "fail", "wait", "hand back"])
-worths = st.sampled_from([b"", b"1", b"3", b"100", b"beat"])
+outcomes = st.sampled_from(["complete", "complete", "fail", "fail", "wait", "release"])
+wake_tokens = st.sampled_from([b"", b"1", b"3", b"100", b"beat"])
 
 
 class LaneRules(Machine):
-    """Rules about lanes. Which lanes there are is `GROUPS`."""
+    """Rules that operate on the lanes in `GROUPS`."""
 
-    # --- admission --------------------------------------------------------------------------------------------------
+    # --- enqueueing ---------------------------------------------------------------------------------------------------
 
-    @rule(job=st.sampled_from(POOL + PARENTS[:1]), lane=groups, cap=caps)
-    def genqueue(self, job: JobId, lane: str, cap: int | None) -> None:
-        self.step(genqueue(self.keys, job, b"g", lane=lane, max_attempts=cap))
+    @rule(job=st.sampled_from(POOL + PARENTS[:1]), lane=groups, max_attempts=attempt_limits)
+    def genqueue(self, job: JobId, lane: str, max_attempts: int | None) -> None:
+        self.step(genqueue(self.keys, job, b"g", lane=lane, max_attempts=max_attempts))
 
     @rule(batch=st.lists(st.tuples(st.sampled_from(POOL), st.sampled_from([None, *GROUPS])), min_size=2, max_size=6))
     def enqueue_many_into_lanes(self, batch: list[tuple[JobId, str | None]]) -> None:
@@ -46,253 +46,263 @@ class LaneRules(Machine):
 
     # --- claiming ---------------------------------------------------------------------------------------------------
 
-    @rule(lease=leases, verb=st.sampled_from(["gclaim", "gwclaim", "gbclaim"]), cap=st.integers(1, 3))
-    def claim_a_turn(self, lease: int, verb: str, cap: int) -> None:
-        before = View(self.keys, self.state)
-        match verb:
+    @rule(lease=leases, operation=st.sampled_from(["gclaim", "gwclaim", "gbclaim"]), max_attempts=st.integers(1, 3))
+    def claim_from_lane(self, lease: int, operation: str, max_attempts: int) -> None:
+        before = QueueView(self.keys, self.state)
+        match operation:
             case "gclaim":
-                one = self.step(gclaim(self.keys, lease_ms=lease * HOUR))
-                served: object = (one,) if isinstance(one, Claimed) else () if isinstance(one, Empty) else one
+                claimed = self.step(gclaim(self.keys, lease_ms=lease * HOUR))
+                served: object = (
+                    (claimed,) if isinstance(claimed, Claimed) else () if isinstance(claimed, Empty) else claimed
+                )
             case "gwclaim":
                 served = self.step(gwclaim(self.keys, lease_ms=lease * HOUR))
             case _:
-                served = self.step(gbclaim(self.keys, lease_ms=lease * HOUR, size=cap))
+                served = self.step(gbclaim(self.keys, lease_ms=lease * HOUR, size=max_attempts))
         if isinstance(served, tuple):
             jobs = cast("tuple[Claimed, ...]", served)
             self.check_served(before, jobs)
-            assert len({one.lane for one in jobs}) <= 1, "one turn has served two lanes"
-            if jobs and is_sound(before):
+            assert len({claimed.lane for claimed in jobs}) <= 1, "one turn served two lanes"
+            if jobs and is_predictable(before):
                 assert jobs[0].lane == before.ring()[0].decode(), "it was the turn of another lane"
 
-    @rule(size=sizes, lease=leases, worth=worths, watcher=watchers, park=st.sampled_from([1_000, HOUR]))
-    def take(self, size: int, lease: int, worth: bytes, watcher: str | None, park: int) -> None:
-        self.taken(size, lease, worth, watcher, park)
+    @rule(size=sizes, lease=leases, wakeups=wake_tokens, watcher=watchers, park_ms=st.sampled_from([1_000, HOUR]))
+    def take(self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int) -> None:
+        self.checked_take(size, lease, wakeups, watcher, park_ms)
 
-    def taken(self, size: int, lease: int, worth: bytes, watcher: str | None, park: int) -> tuple[Claimed, ...]:
-        """Take, judge the answer by the page, and return the jobs."""
-        before = View(self.keys, self.state)
-        call = take(self.keys, lease_ms=lease * HOUR, size=size, wakeups=worth, watcher=watcher, park_ms=park)
+    def checked_take(
+        self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int
+    ) -> tuple[Claimed, ...]:
+        """Run `take`, check the verdict against the oracle, and return the jobs."""
+        before = QueueView(self.keys, self.state)
+        call = take(self.keys, lease_ms=lease * HOUR, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms)
         taken = self.step(call)
         if isinstance(taken, Paused):
-            assert self.state == before.state, "the queue is paused, and something was touched"
+            assert self.state == before.state, "take modified a paused queue"
         if not isinstance(taken, Taken):
             return ()
-        after = View(self.keys, self.state)
+        after = QueueView(self.keys, self.state)
         self.check_served(before, taken.jobs)
         assert len(taken.jobs) <= size
-        self.check_ceiling(before, len(taken.jobs))
-        self.check_wait(taken, size, park)
-        if is_sound(before):
+        self.check_concurrency_limit(before, len(taken.jobs))
+        self.check_wait(taken, size, park_ms)
+        if is_predictable(before):
             check_take(before, after, size, taken)
-            self.check_tokens(before, after, taken, worth)
+            self.check_tokens(before, after, taken, wakeups)
         return taken.jobs
 
-    @rule(day=st.lists(st.tuples(sizes, ends, worths), min_size=1, max_size=4))
-    def work(self, day: list[tuple[int, str, bytes]]) -> None:
-        """Take, and settle each job at once, as workers do all day."""
-        for size, end, worth in day:
-            for one in self.taken(size, 1, worth, "w1", HOUR):
-                self.settle(one, end)
-            if end == "fail":
+    @rule(batches=st.lists(st.tuples(sizes, outcomes, wake_tokens), min_size=1, max_size=4))
+    def work(self, batches: list[tuple[int, str, bytes]]) -> None:
+        """Take jobs and acknowledge each immediately, like a worker."""
+        for size, outcome, wakeups in batches:
+            for claimed in self.checked_take(size, 1, wakeups, "w1", HOUR):
+                self.acknowledge(claimed, outcome)
+            if outcome == "fail":
                 self.step(promote(self.keys, limit=100))
 
-    def settle(self, one: Claimed, end: str) -> None:
-        match end:
-            case "well":
-                self.step(complete(self.keys, one.job_id, one.token), leaves=[one.job_id])
+    def acknowledge(self, claimed: Claimed, outcome: str) -> None:
+        match outcome:
+            case "complete":
+                self.step(complete(self.keys, claimed.job_id, claimed.token), may_delete=[claimed.job_id])
             case "fail":
-                self.step(retry(self.keys, one.job_id, one.token, delay_ms=0, max_attempts=9, error="boom"))
-            case "hand back":
-                self.step(release(self.keys, one.job_id, one.token))
+                self.step(retry(self.keys, claimed.job_id, claimed.token, delay_ms=0, max_attempts=9, error="boom"))
+            case "release":
+                self.step(release(self.keys, claimed.job_id, claimed.token))
             case _:
                 pass
 
-    def check_served(self, before: View, jobs: tuple[Claimed, ...]) -> None:
-        """Nobody is served twice, nor a parked lane, and no lane beyond its limit."""
-        leased, after = before.members(self.keys.active), View(self.keys, self.state)
-        assert len({one.job_id for one in jobs}) == len(jobs), "a job was served twice"
-        for one in jobs:
-            assert one.job_id not in leased or one.job_id in self.haunted, f"{one.job_id!r} was leased already"
-        for lane in {one.lane for one in jobs if one.lane is not None and not before.is_spoilt()}:
+    def check_served(self, before: QueueView, jobs: tuple[Claimed, ...]) -> None:
+        """Assert that no job was served twice, from a paused lane, or beyond its lane's limit."""
+        leased, after = before.members(self.keys.active), QueueView(self.keys, self.state)
+        assert len({claimed.job_id for claimed in jobs}) == len(jobs), "a job was served twice"
+        for claimed in jobs:
+            assert claimed.job_id not in leased or claimed.job_id in self.reused_ids, (
+                f"{claimed.job_id!r} was leased already"
+            )
+        for lane in {claimed.lane for claimed in jobs if claimed.lane is not None and not before.is_corrupt()}:
             group = lane.encode()
             limit = after.limit(group)
-            assert not before.is_parked(group), f"the parked lane {lane} was served"
-            assert limit is None or after.flying(group) <= limit, (
-                f"{lane} has {after.flying(group)} in flight of {limit}"
+            assert not before.is_paused(group), f"the paused lane {lane} was served"
+            assert limit is None or after.stored_in_flight(group) <= limit, (
+                f"{lane} has {after.stored_in_flight(group)} in flight of {limit}"
             )
 
-    def check_ceiling(self, before: View, count: int) -> None:
-        """The queue's ceiling is not passed by what was served."""
-        ceiling = before.ceiling()
-        flying = len(before.members(self.keys.active)) + count
-        assert not count or ceiling is None or flying <= ceiling, f"{flying} are in flight under {ceiling}"
+    def check_concurrency_limit(self, before: QueueView, count: int) -> None:
+        """Assert that the claim respected the queue's concurrency limit."""
+        concurrency_limit = before.concurrency_limit()
+        in_flight = len(before.members(self.keys.active)) + count
+        assert not count or concurrency_limit is None or in_flight <= concurrency_limit, (
+            f"{in_flight} are in flight under {concurrency_limit}"
+        )
 
-    def check_wait(self, taken: Taken, size: int, park: int) -> None:
-        """Who got all it asked for, or has more to take, does not park; who parks, not for longer than it offered."""
+    def check_wait(self, taken: Taken, size: int, park_ms: int) -> None:
+        """Assert that the caller parks only when it has nothing to do, and no longer than requested."""
         if taken.more or len(taken.jobs) == size or taken.due:
             assert taken.wait_ms == 0
         if taken.more or len(taken.jobs) == size:
             assert not taken.due
-        assert taken.wait_ms <= round(park / HOUR)
+        assert taken.wait_ms <= round(park_ms / HOUR)
 
-    def check_tokens(self, before: View, after: View, taken: Taken, worth: bytes) -> None:
-        """What is left of the worth that woke the caller is handed on; where nothing is left, no token is."""
-        had, has = before.tokens(), after.tokens()
+    def check_tokens(self, before: QueueView, after: QueueView, taken: Taken, wakeups: bytes) -> None:
+        """Assert that unused wake-ups are forwarded, and that no tokens remain when there is no work."""
+        tokens_before, tokens_after = before.tokens(), after.tokens()
         if not taken.more:
-            assert not has, "a token lies there, and nothing can be served"
-        elif had or not worth:
-            assert has == had, "a token was left beside another, or by nobody"
-        elif worth != b"beat":
-            assert len(has) <= 2
-            left = max(int(worth) - max(len(taken.jobs), 1), 0)
-            assert sum(map(int, has)) == left, f"of {worth!r}, {has} were handed on"
+            assert not tokens_after, "tokens remain although nothing can be served"
+        elif tokens_before or not wakeups:
+            assert tokens_after == tokens_before, "an unnecessary token was pushed"
+        elif wakeups != b"beat":
+            assert len(tokens_after) <= 2
+            left = max(int(wakeups) - max(len(taken.jobs), 1), 0)
+            assert sum(map(int, tokens_after)) == left, f"forwarded {tokens_after} for token {wakeups!r}"
 
-    @rule(worth=st.sampled_from([1, 2, 1000]), watcher=watchers)
-    def wake(self, worth: int, watcher: str | None) -> None:
-        view = View(self.keys, self.state)
-        if view.is_spoilt():
-            self.step(wake(self.keys, wakeups=worth, watcher=watcher))
+    @rule(wakeups=st.sampled_from([1, 2, 1000]), watcher=watchers)
+    def wake(self, wakeups: int, watcher: str | None) -> None:
+        view = QueueView(self.keys, self.state)
+        if view.is_corrupt():
+            self.step(wake(self.keys, wakeups=wakeups, watcher=watcher))
             return
         servable = bool(view.ring() or view.members(self.keys.pending))
         ahead = (self.keys.schedule, self.keys.active, self.keys.schedules, self.keys.repeat)
         watched = any(view.members(key) for key in ahead)
-        gives_up_the_watch = watcher is not None and view.watcher() == watcher.encode()
-        wanted = self.keys.wake not in self.state and (servable or (gives_up_the_watch and watched))
-        assert self.step(wake(self.keys, wakeups=worth, watcher=watcher)) is wanted
-        assert watcher is None or View(self.keys, self.state).watcher() != watcher.encode()
+        releases_watch = watcher is not None and view.watcher() == watcher.encode()
+        wanted = self.keys.wake not in self.state and (servable or (releases_watch and watched))
+        assert self.step(wake(self.keys, wakeups=wakeups, watcher=watcher)) is wanted
+        assert watcher is None or QueueView(self.keys, self.state).watcher() != watcher.encode()
 
-    # --- operating --------------------------------------------------------------------------------------------------
+    # --- administration -----------------------------------------------------------------------------------------------
 
-    @rule(verb=st.sampled_from(["gpause", "gresume", "gresume"]), lane=groups)
-    def park(self, verb: str, lane: str) -> None:
-        self.step((gpause if verb == "gpause" else gresume)(self.keys, lane))
+    @rule(operation=st.sampled_from(["gpause", "gresume", "gresume"]), lane=groups)
+    def pause_or_resume_lane(self, operation: str, lane: str) -> None:
+        self.step((gpause if operation == "gpause" else gresume)(self.keys, lane))
 
-    @rule(lane=groups, most=st.sampled_from([None, None, 1, 2, 3]))
-    def glimit(self, lane: str, most: int | None) -> None:
-        self.step(glimit(self.keys, lane, most))
+    @rule(lane=groups, maximum=st.sampled_from([None, None, 1, 2, 3]))
+    def glimit(self, lane: str, maximum: int | None) -> None:
+        self.step(glimit(self.keys, lane, maximum))
 
     @rule(lane=groups, weight=st.sampled_from([None, 1, 2, 3]))
     def gweight(self, lane: str, weight: int | None) -> None:
         self.step(gweight(self.keys, lane, weight))
 
-    @rule(most=st.sampled_from([None, None, 1, 2, 4]))
-    def set_concurrency(self, most: int | None) -> None:
-        self.step(set_concurrency(self.keys, most))
+    @rule(maximum=st.sampled_from([None, None, 1, 2, 4]))
+    def set_concurrency(self, maximum: int | None) -> None:
+        self.step(set_concurrency(self.keys, maximum))
 
     @rule(pick=picks, lane=groups)
     def greassign(self, pick: int, lane: str) -> None:
-        waiting = sorted(job for ids in View(self.keys, self.state).lanes.values() for job in ids)
+        waiting = sorted(job for ids in QueueView(self.keys, self.state).lanes.values() for job in ids)
         job = JobId(waiting[pick % len(waiting)]) if waiting and pick < 15 else self.job(pick)
         self.step(greassign(self.keys, job, lane))
 
     @rule(lane=groups, limit=limits)
     def gdrain(self, lane: str, limit: int) -> None:
         waiting = self.members(self.keys.lane(lane))
-        self.step(gdrain(self.keys, lane, limit=limit), leaves=waiting)
+        self.step(gdrain(self.keys, lane, limit=limit), may_delete=waiting)
 
-    @rule(lane=groups, limit=limits, cap=caps, span=st.integers(0, 2))
-    def greap_group(self, lane: str, limit: int, cap: int | None, span: int) -> None:
-        self.time_passes(span)
-        before = View(self.keys, self.state)
-        call = greap_group(self.keys, lane, limit=limit, max_attempts=cap)
-        self.look(call.description, [answer_of(body, call) for body in self.bodies])
-        self.count_lapsed(self.members(self.keys.dead) - before.members(self.keys.dead).keys())
+    @rule(lane=groups, limit=limits, max_attempts=attempt_limits, span=st.integers(0, 2))
+    def greap_group(self, lane: str, limit: int, max_attempts: int | None, span: int) -> None:
+        self.advance_time(span)
+        before = QueueView(self.keys, self.state)
+        call = greap_group(self.keys, lane, limit=limit, max_attempts=max_attempts)
+        self.compare(call.description, [run_or_reject(body, call) for body in self.bodies])
+        self.count_expiry_failures(self.members(self.keys.dead) - before.members(self.keys.dead).keys())
         self.check(call.description, before, set())
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
     @rule(limit=st.sampled_from([1, 2, 100]))
-    def walk_the_lanes(self, limit: int) -> None:
-        """Each lane is told once, the live ones first and in order, and as it is. The others have no order."""
-        view = View(self.keys, self.state)
+    def list_lanes(self, limit: int) -> None:
+        """Each lane is listed once with accurate values. Live lanes come first, sorted; the rest are unordered."""
+        view = QueueView(self.keys, self.state)
         live = len(view.members(self.keys.lanes))
-        walks = [_walk(body, self.keys, limit) for body in self.bodies]
-        self.look("lanes", [(walk[:live], frozenset(walk[live:])) for walk in walks])
+        walks = [_list_all_lanes(body, self.keys, limit) for body in self.bodies]
+        self.compare("lanes", [(walk[:live], frozenset(walk[live:])) for walk in walks])
         assert self.state == view.state
         names = [info.lane.encode() for info in walks[0]]
-        assert len(set(names)) == len(names), f"a lane was told twice: {names}"
-        if view.is_spoilt():
+        assert len(set(names)) == len(names), f"a lane was listed twice: {names}"
+        if view.is_corrupt():
             return
         listed = sorted(view.members(self.keys.lanes))
-        assert names[:live] == listed, f"the live lanes are {listed}, told was {names}"
-        settled = {g for g in view.groups() if g in view.ring() or g in listed or view.has_settings(g)}
-        assert set(names) == settled, f"the lanes are {settled}, told was {names}"
+        assert names[:live] == listed, f"the live lanes are {listed}, but got {names}"
+        known = {g for g in view.groups() if g in view.ring() or g in listed or view.has_settings(g)}
+        assert set(names) == known, f"the lanes are {known}, but got {names}"
         for info in walks[0]:
-            self.check_told(view, info)
+            self.check_lane_info(view, info)
 
-    def check_told(self, view: View, info: LaneInfo) -> None:
+    def check_lane_info(self, view: QueueView, info: LaneInfo) -> None:
         group = info.lane.encode()
         waiting = view.lanes.get(group, frozenset())
         assert self.step(depth(self.keys, info.lane)) == len(waiting) == info.depth
-        assert info.in_flight == view.flying(group)
+        assert info.in_flight == view.stored_in_flight(group)
         assert info.limit == view.limit(group)
         assert info.weight == view.weight(group)
-        assert info.paused is view.is_parked(group)
+        assert info.paused is view.is_paused(group)
         assert info.oldest == min(waiting, default=None)
 
-    # --- other programs ---------------------------------------------------------------------------------------------
+    # --- external changes ---------------------------------------------------------------------------------------------
 
-    @rule(what=st.sampled_from([*foreign.SPOILS, *["mend"] * 5]), lane=groups)
-    def spoil(self, what: str, lane: str) -> None:
-        """Damage what lanes are made of, where the program is rough; or mend it, which one walk of repair completes."""
-        if what != "mend" and self.is_rough:
-            self.spoilt = True
-            self.change(foreign.spoil(self.keys, self.state, lane, what))
-        elif self.spoilt:
-            self.change(foreign.mend(self.keys, self.state))
+    @rule(target=st.sampled_from([*foreign.CORRUPTION_TARGETS, *["restore"] * 5]), lane=groups)
+    def corrupt_lane(self, target: str, lane: str) -> None:
+        """Corrupt a lane key if this run allows it, or remove the corruption and run `repair`."""
+        if target != "restore" and self.allow_corruption:
+            self.corrupted = True
+            self.apply_external_change(foreign.corrupt_lane(self.keys, self.state, lane, target))
+        elif self.corrupted:
+            self.apply_external_change(foreign.remove_corruption(self.keys, self.state))
             self.repair()
-            self.spoilt = View(self.keys, self.state).is_spoilt()
-            assert not self.spoilt
-            self.disturbed.update(group.encode() for group in GROUPS)
-            self.check("repair", View(self.keys, self.state), set())
+            self.corrupted = QueueView(self.keys, self.state).is_corrupt()
+            assert not self.corrupted
+            self.unreliable_counts.update(group.encode() for group in GROUPS)
+            self.check("repair", QueueView(self.keys, self.state), set())
 
-    # --- speakers of the published protocol -------------------------------------------------------------------------
+    # --- clients of the base protocol ---------------------------------------------------------------------------------
 
     @rule(
-        verb=st.sampled_from(
-            ["genqueue", "genqueue", "gclaim", "gclaim", "complete", "reprocess", "limit", "park", "unpark"]
+        operation=st.sampled_from(
+            ["genqueue", "genqueue", "gclaim", "gclaim", "complete", "reprocess", "limit", "pause", "resume"]
         ),
         pick=picks,
         lane=groups,
         number=st.integers(1, 2),
     )
-    def another_speaker(self, verb: str, pick: int, lane: str, number: int) -> None:
+    def foreign_operation(self, operation: str, pick: int, lane: str, number: int) -> None:
         keys, state = self.keys, self.state
-        if self.spoilt:
+        if self.corrupted:
             return
-        match verb:
+        match operation:
             case "genqueue":
-                self.admit_elsewhere(POOL[pick % len(POOL)], lane)
+                self.foreign_enqueue(POOL[pick % len(POOL)], lane)
             case "gclaim":
-                self.change(foreign.gclaim(keys, state, self.now, number))
+                self.apply_external_change(foreign.gclaim(keys, state, self.now, number))
             case "complete":
-                self.complete_elsewhere(pick)
+                self.foreign_complete(pick)
             case "reprocess":
-                self.change(foreign.reprocess(keys, state, self.one_of(keys.dead, pick)))
+                self.apply_external_change(foreign.reprocess(keys, state, self.one_of(keys.dead, pick)))
             case "limit":
-                self.change(foreign.set_limit(keys, state, lane, number))
+                self.apply_external_change(foreign.set_limit(keys, state, lane, number))
             case _:
-                self.change((foreign.park if verb == "park" else foreign.unpark)(keys, state, lane))
+                self.apply_external_change(
+                    (foreign.pause_lane if operation == "pause" else foreign.resume_lane)(keys, state, lane)
+                )
 
-    def admit_elsewhere(self, job: JobId, lane: str) -> None:
-        if job not in View(self.keys, self.state).places():
-            self.change(foreign.genqueue(self.keys, self.state, job, lane))
+    def foreign_enqueue(self, job: JobId, lane: str) -> None:
+        if job not in QueueView(self.keys, self.state).locations():
+            self.apply_external_change(foreign.genqueue(self.keys, self.state, job, lane))
 
-    def complete_elsewhere(self, pick: int) -> None:
+    def foreign_complete(self, pick: int) -> None:
         job = self.one_of(self.keys.active, pick)
         state: State = foreign.complete(self.keys, self.state, job)
         self.completed += state != self.state
-        self.change(state)
+        self.apply_external_change(state)
 
 
-def _walk(body: Body, keys: QueueKeys, limit: int) -> tuple[LaneInfo, ...]:
-    """Return all lanes that a body tells, page by page: a cursor is the body's own."""
-    told: list[LaneInfo] = []
+def _list_all_lanes(body: Body, keys: QueueKeys, limit: int) -> tuple[LaneInfo, ...]:
+    """Page through all lanes. Cursors are specific to an implementation."""
+    listed: list[LaneInfo] = []
     cursor: str | None = None
     for _ in range(50):
         page = body.run(lanes(keys, cursor=cursor, limit=limit))
-        told += page.lanes
+        listed += page.lanes
         cursor = page.cursor
         if cursor is None:
-            return tuple(told)
-    raise AssertionError("the walk over the lanes does not end")
+            return tuple(listed)
+    raise AssertionError("pagination did not terminate")

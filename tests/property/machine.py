@@ -1,7 +1,7 @@
-"""One queue on several bodies in step: a call runs on all of them, and what must hold is checked after it.
+"""The base state machine, which runs every call on several implementations.
 
-Both bodies must give the same answer and be in the same whole state, and that state must keep the invariants of
-`invariants` and `lane_invariants`. What other programs do (`foreign`) is loaded into every body alike.
+After each step, all implementations must agree on the verdict, the published events and the entire state, and that
+state must satisfy `invariants` and `lane_invariants`.
 """
 
 import json
@@ -17,15 +17,15 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Completed, Dead, Reaped, Token
 from echomq.protocol.transitions.maintenance import repair
-from tests.property.invariants import View, check_places
-from tests.property.lane_invariants import check_counts, check_lanes, check_ring, check_wakes, untrue_lanes
+from tests.property.invariants import QueueView, check_placement
+from tests.property.lane_invariants import check_counts, check_lanes, check_ring, check_wakes, misindexed_lanes
 from tests.support.body import Body
 from tests.support.state import State, make_job_id
 
-__all__ = ["GROUPS", "PARENTS", "POOL", "Machine", "Refused", "answer_of", "holders", "leases", "limits", "picks"]
+__all__ = ["GROUPS", "PARENTS", "POOL", "Machine", "Rejected", "run_or_reject", "holders", "leases", "limits", "picks"]
 
-Answer = TypeVar("Answer")
-Held = tuple[JobId, Token]
+Verdict = TypeVar("Verdict")
+Lease = tuple[JobId, Token]
 
 POOL = [make_job_id(number) for number in range(1, 15)]
 PARENTS = [make_job_id(number) for number in (50, 51)]
@@ -38,7 +38,7 @@ holders = st.tuples(picks, st.sampled_from([0, 0, 0, 0, -1, 1]))
 
 
 class Machine(RuleBasedStateMachine):
-    """A program without rules of its own. `bodies` run it; the first one is the one that is looked at."""
+    """Step execution and checks, without rules. The first of `bodies` is the reference."""
 
     def __init__(self, bodies: Iterable[Body], keys: QueueKeys) -> None:
         super().__init__()
@@ -51,15 +51,15 @@ class Machine(RuleBasedStateMachine):
         self.now = 0
         self.state: State = {}
         self.completed = self.failed = 0
-        self.disturbed: set[bytes] = set()
-        """Groups whose count in flight may be wrong: another program took the row of one of their jobs away."""
-        self.strangers: set[bytes] = set()
-        """Groups that another speaker touched, which does not keep `lanes`."""
-        self.haunted: set[bytes] = set()
-        """Jobs whose id was admitted anew while a ghost of it still stood somewhere."""
-        self.is_rough = self.spoilt = False
-        """Whether the program damages what lanes are made of, and whether that is so now."""
-        self.ended: JobId | None = None
+        self.unreliable_counts: set[bytes] = set()
+        """Lanes whose in-flight counter may be wrong because a job's row was deleted externally."""
+        self.foreign_lanes: set[bytes] = set()
+        """Lanes changed by a base protocol client, which does not maintain the `lanes` index."""
+        self.reused_ids: set[bytes] = set()
+        """Jobs enqueued while a ghost with the same id was still in a set."""
+        self.allow_corruption = self.corrupted = False
+        """Whether this run may corrupt lane keys, and whether any is corrupt now."""
+        self.last_completed: JobId | None = None
 
     def teardown(self) -> None:
         for body in self.bodies:
@@ -67,188 +67,190 @@ class Machine(RuleBasedStateMachine):
 
     # --- one step ---------------------------------------------------------------------------------------------------
 
-    def step(self, call: Call[Answer], *, leaves: Iterable[bytes] = ()) -> Answer | None:
-        """Run the call everywhere, compare, and check what must hold. None: it was refused by the server.
+    def step(self, call: Call[Verdict], *, may_delete: Iterable[bytes] = ()) -> Verdict | None:
+        """Run a call on every implementation and check the results. Returns None for an error reply.
 
-        `leaves` are the jobs that may vanish in this step; a job that vanishes besides is lost.
+        Only the jobs in `may_delete` are allowed to disappear.
         """
-        before = View(self.keys, self.state)
-        answers = [answer_of(body, call) for body in self.bodies]
-        self.look(call.description, answers)
-        answer = answers[0]
-        if isinstance(answer, Refused):
-            assert self.state == before.state, f"{call.description} was refused and changed something"
+        before = QueueView(self.keys, self.state)
+        verdicts = [run_or_reject(body, call) for body in self.bodies]
+        self.compare(call.description, verdicts)
+        verdict = verdicts[0]
+        if isinstance(verdict, Rejected):
+            assert self.state == before.state, f"{call.description} failed but changed the state"
             return None
-        self.count(answer)
-        self.check(call.description, before, set(leaves))
-        return cast("Answer", answer)
+        self.count(verdict)
+        self.check(call.description, before, set(may_delete))
+        return cast("Verdict", verdict)
 
-    def at_an_instant(self, offset: int, call_at: Callable[[int], Call[Answer]]) -> None:
-        """A step whose call names an instant: in the words of each body's own clock."""
-        before = View(self.keys, self.state)
+    def step_at(self, offset: int, call_at: Callable[[int], Call[Verdict]]) -> None:
+        """Run a call that takes a timestamp, converted to each implementation's clock."""
+        before = QueueView(self.keys, self.state)
         calls = [call_at(body.at_ms(self.now + offset)) for body in self.bodies]
-        answers = [answer_of(body, call) for body, call in zip(self.bodies, calls, strict=True)]
-        self.look(calls[0].description, answers)
+        verdicts = [run_or_reject(body, call) for body, call in zip(self.bodies, calls, strict=True)]
+        self.compare(calls[0].description, verdicts)
         self.check(calls[0].description, before, set())
 
-    def look(self, about: str, answers: list[object]) -> None:
-        """Compare what the bodies answered and published and where they are, and take that as the state."""
+    def compare(self, description: str, verdicts: list[object]) -> None:
+        """Assert that all implementations agree, and record their state."""
         states = [body.dump() for body in self.bodies]
-        heard = [_events(body) for body in self.bodies]
-        for body, answer, state, events in zip(self.bodies[1:], answers[1:], states[1:], heard[1:], strict=True):
+        published = [_events(body) for body in self.bodies]
+        for body, verdict, state, events in zip(self.bodies[1:], verdicts[1:], states[1:], published[1:], strict=True):
             names = f"{self.bodies[0].name} and {body.name}"
-            assert answers[0] == answer, f"{names} answer {about} differently: {answers[0]} and {answer}"
-            assert heard[0] == events, f"{names} publish different events of {about}: {heard[0]} and {events}"
-            assert states[0] == state, f"{names} are in different states after {about}: {_unlike(states[0], state)}"
+            assert verdicts[0] == verdict, f"{names} disagree on {description}: {verdicts[0]} and {verdict}"
+            assert published[0] == events, (
+                f"{names} publish different events of {description}: {published[0]} and {events}"
+            )
+            assert states[0] == state, f"{names} are in different states after {description}: {_diff(states[0], state)}"
         self.state = states[0]
 
-    def count(self, answer: object) -> None:
-        """Keep the true counts of completions and deaths."""
-        for one in answer if isinstance(answer, tuple) else (answer,):
+    def count(self, verdict: object) -> None:
+        """Track the expected completed and failed counters."""
+        for one in verdict if isinstance(verdict, tuple) else (verdict,):
             match one:
                 case Completed(job_id=job):
                     self.completed += 1
-                    self.ended = job
+                    self.last_completed = job
                 case Dead():
                     self.failed += 1
                 case Reaped(dead=dead):
-                    self.count_lapsed(dead)
+                    self.count_expiry_failures(dead)
 
-    def count_lapsed(self, dead: Iterable[bytes]) -> None:
-        """Of these, count those that died; what is set aside for damage has not died of its own."""
-        rows = View(self.keys, self.state).jobs
+    def count_expiry_failures(self, dead: Iterable[bytes]) -> None:
+        """Count jobs that died of lease expiry. Jobs dead-lettered as corrupt do not count as failed."""
+        rows = QueueView(self.keys, self.state).jobs
         self.failed += sum(rows[job][b"last_error"].startswith(b"lease lapsed") for job in dead if job in rows)
 
-    def check(self, about: str, before: View, leaves: set[bytes]) -> None:
-        after = View(self.keys, self.state)
-        lost = before.jobs.keys() - after.jobs.keys() - leaves - self.haunted
-        assert not lost, f"{about} lost {lost}"
+    def check(self, description: str, before: QueueView, may_delete: set[bytes]) -> None:
+        after = QueueView(self.keys, self.state)
+        lost = before.jobs.keys() - after.jobs.keys() - may_delete - self.reused_ids
+        assert not lost, f"{description} lost {lost}"
         for job, row in after.jobs.items():
             old = before.jobs.get(job, row)
-            assert int(row[b"attempts"]) >= int(old[b"attempts"]), f"{about} lowered the token of {job!r}"
-        self.haunted |= {j for j in after.jobs.keys() - before.jobs.keys() if j in before.places()}
-        if self.haunted:
-            self.disturbed.update(group.encode() for group in GROUPS)
-        if not self.spoilt:
+            assert int(row[b"attempts"]) >= int(old[b"attempts"]), f"{description} lowered the token of {job!r}"
+        self.reused_ids |= {j for j in after.jobs.keys() - before.jobs.keys() if j in before.locations()}
+        if self.reused_ids:
+            self.unreliable_counts.update(group.encode() for group in GROUPS)
+        if not self.corrupted:
             self.check_lanes(after)
         assert after.count_of(self.keys.metrics_completed) == self.completed, "completions are miscounted"
-        assert after.count_of(self.keys.metrics_failed) == self.failed, "deaths are miscounted"
+        assert after.count_of(self.keys.metrics_failed) == self.failed, "failures are miscounted"
 
-    def check_lanes(self, view: View) -> None:
-        check_places(view, self.haunted)
+    def check_lanes(self, view: QueueView) -> None:
+        check_placement(view, self.reused_ids)
         check_ring(view)
-        check_counts(view, self.disturbed)
-        check_lanes(view, self.strangers)
+        check_counts(view, self.unreliable_counts)
+        check_lanes(view, self.foreign_lanes)
         check_wakes(view)
-        self.strangers &= untrue_lanes(view)
+        self.foreign_lanes &= misindexed_lanes(view)
 
     def repair(self) -> set[JobId]:
-        """Walk through the queue with `repair`, and return what it put back.
+        """Run `repair` to completion and return the restored jobs.
 
-        The walk has the order of each body's own keyspace, and so have the lanes that enter the ring and the tokens
-        that they leave: these are compared as sets, and the first body's are everybody's from then on.
+        Scan order differs between implementations, so rings are compared unordered. The reference's ring and wake-up
+        tokens are then copied to the others.
         """
-        answers: list[object] = [_repaired(body, self.keys) for body in self.bodies]
+        verdicts: list[object] = [_repaired(body, self.keys) for body in self.bodies]
         found = self.bodies[0].dump()
-        ring = View(self.keys, found).ring()
+        ring = QueueView(self.keys, found).ring()
         for body in self.bodies[1:]:
-            assert sorted(View(self.keys, body.dump()).ring()) == sorted(ring), "repair has made different rings"
+            assert sorted(QueueView(self.keys, body.dump()).ring()) == sorted(ring), "repair has made different rings"
             body.delete([self.keys.ring, self.keys.wake])
             body.load({key: found[key] for key in (self.keys.ring, self.keys.wake) if key in found})
-        self.look("repair", answers)
-        return cast("set[JobId]", answers[0])
+        self.compare("repair", verdicts)
+        return cast("set[JobId]", verdicts[0])
 
-    def change(self, state: State) -> None:
-        """Let another program change the database."""
-        before = View(self.keys, self.state)
+    def apply_external_change(self, state: State) -> None:
+        """Apply an external change to every implementation."""
+        before = QueueView(self.keys, self.state)
         gone = [key for key in self.state if key not in state]
         changed = {key: entry for key, entry in state.items() if self.state.get(key) != entry}
         for body in self.bodies:
             body.delete(gone)
             body.load(changed)
-        self.look("another program", [None] * len(self.bodies))
-        if self.spoilt:
+        self.compare("an external change", [None] * len(self.bodies))
+        if self.corrupted:
             return
-        after = View(self.keys, self.state)
-        self.strangers |= {
+        after = QueueView(self.keys, self.state)
+        self.foreign_lanes |= {
             group for group in before.groups() | after.groups() if before.load(group) != after.load(group)
         }
 
-    def time_passes(self, span: int) -> None:
+    def advance_time(self, span: int) -> None:
         for body in self.bodies:
             body.advance(span)
         self.now += span
-        # A watch ends a second after what it watches for: within that second the speed of the machine would decide.
+        # A watch expires one second after its deadline. Delete it so that the result does not depend on timing.
         if self.keys.watch in self.state:
             watches = [body.dump().get(self.keys.watch) for body in self.bodies]
             if any(watch is None or not watch.ttl for watch in watches):
                 for body in self.bodies:
                     body.delete([self.keys.watch])
-        self.look("time passing", [None] * len(self.bodies))
+        self.compare("time passing", [None] * len(self.bodies))
 
-    # --- who is drawn -----------------------------------------------------------------------------------------------
+    # --- choosing jobs ------------------------------------------------------------------------------------------------
 
     def members(self, *keys: bytes) -> set[bytes]:
-        view = View(self.keys, self.state)
+        view = QueueView(self.keys, self.state)
         return {job for key in keys for job in view.members(key)}
 
     def job(self, pick: int) -> JobId:
-        """Mostly a job that is there; of twenty picks, two name any id."""
-        there = sorted(View(self.keys, self.state).jobs)
-        anyone = POOL + PARENTS[:1]
-        return JobId(there[pick % len(there)]) if there and pick < 18 else anyone[pick % len(anyone)]
+        """Pick an existing job 90% of the time, otherwise any id."""
+        candidates = sorted(QueueView(self.keys, self.state).jobs)
+        all_ids = POOL + PARENTS[:1]
+        return JobId(candidates[pick % len(candidates)]) if candidates and pick < 18 else all_ids[pick % len(all_ids)]
 
     def one_of(self, key: bytes, pick: int) -> JobId:
-        """Mostly a job of this set."""
-        there = sorted(self.members(key))
-        return JobId(there[pick % len(there)]) if there and pick < 15 else self.job(pick)
+        """Pick a job, usually from this set."""
+        candidates = sorted(self.members(key))
+        return JobId(candidates[pick % len(candidates)]) if candidates and pick < 15 else self.job(pick)
 
-    def holder(self, who: tuple[int, int]) -> Held:
-        """Mostly a job that is leased or was, with its token or one beside it."""
-        pick, offset = who
-        view = View(self.keys, self.state)
+    def holder(self, choice: tuple[int, int]) -> Lease:
+        """Pick a job, usually active or reaped, and a token that is current or off by one."""
+        pick, offset = choice
+        view = QueueView(self.keys, self.state)
         leased = sorted(job for job in view.members(self.keys.active) if job in view.jobs)
-        lapsed = sorted(
+        reaped = sorted(
             job for job, row in view.jobs.items() if row[b"state"] == b"pending" and row[b"attempts"] != b"0"
         )
-        those = lapsed if lapsed and (not leased or pick % 3 == 0) else leased
-        job = JobId(those[pick % len(those)]) if those and pick < 17 else self.job(pick)
+        candidates = reaped if reaped and (not leased or pick % 3 == 0) else leased
+        job = JobId(candidates[pick % len(candidates)]) if candidates and pick < 17 else self.job(pick)
         attempts = int(view.jobs.get(job, {}).get(b"attempts", b"1"))
         return job, Token(max(attempts + offset, 1))
 
 
-class Refused:
-    """An error reply, by the class of the exception it becomes."""
+class Rejected:
+    """An error reply, compared by exception type."""
 
     def __init__(self, error: ServerError) -> None:
         self.kind = type(error)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Refused) and self.kind is other.kind
+        return isinstance(other, Rejected) and self.kind is other.kind
 
     def __hash__(self) -> int:
         return hash(self.kind)
 
     def __repr__(self) -> str:
-        return f"refused with {self.kind.__name__}"
+        return f"rejected with {self.kind.__name__}"
 
 
 def _events(body: Body) -> list[tuple[bytes, object, bytes]]:
-    """Return what was published since the last look, without its instants, which are each body's own."""
-    heard = []
+    """Return the newly published events, without their timestamps."""
+    published = []
     for channel, message in body.published():
         head, _, rest = message.partition(b"\n")
         event = json.loads(head)
         event.pop("completed_at", None)
-        heard.append((channel, event, rest))
-    return heard
+        published.append((channel, event, rest))
+    return published
 
 
-def answer_of(body: Body, call: Call[object]) -> object:
+def run_or_reject(body: Body, call: Call[object]) -> object:
     try:
         return body.run(call)
     except ServerError as error:
-        return Refused(error)
+        return Rejected(error)
 
 
 def _repaired(body: Body, keys: QueueKeys) -> set[JobId]:
@@ -262,6 +264,6 @@ def _repaired(body: Body, keys: QueueKeys) -> set[JobId]:
             return found
 
 
-def _unlike(one: State, other: State) -> dict[bytes, tuple[object, object]]:
-    """Return the keys in which two states differ, with what each has there."""
+def _diff(one: State, other: State) -> dict[bytes, tuple[object, object]]:
+    """Return the keys that differ between two states, with both values."""
     return {key: (one.get(key), other.get(key)) for key in sorted({*one, *other}) if one.get(key) != other.get(key)}

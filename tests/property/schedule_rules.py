@@ -1,7 +1,7 @@
-"""What a program does with schedules: declares, fires, pauses and removes them, while everything else happens too.
+"""State machine rules for schedules.
 
-Instants are each body's own, so a call that names one is made for each body. The ticks of a cron text are whole hours
-from its next run: a script knows no better.
+Each implementation has its own clock, so calls that contain timestamps are built per implementation. Cron ticks are
+faked as whole hours, which works because the server never evaluates the expression.
 """
 
 from collections.abc import Callable
@@ -23,9 +23,9 @@ from echomq.protocol.transitions.schedules import (
     remove_schedule,
     resume_schedule,
 )
-from tests.property.invariants import View
+from tests.property.invariants import QueueView
 from tests.property.lane_rules import LaneRules
-from tests.property.machine import GROUPS, POOL, answer_of
+from tests.property.machine import GROUPS, POOL, run_or_reject
 from tests.support.body import Body
 from tests.support.state import HOUR, NEVER, Entry, State
 
@@ -33,7 +33,7 @@ __all__ = ["ScheduleRules"]
 
 NAMES = ["s1", "s2"]
 names = st.sampled_from(NAMES)
-hands = st.lists(st.sampled_from(POOL), min_size=0, max_size=4)
+id_lists = st.lists(st.sampled_from(POOL), min_size=0, max_size=4)
 policies = st.sampled_from(
     [
         MisfirePolicy.once(),
@@ -46,38 +46,38 @@ hourly = Cron("0 * * * *")
 
 
 class ScheduleRules(LaneRules):
-    """The rules about schedules; `LockStep` has the others."""
+    """Rules that register, fire, pause and corrupt schedules."""
 
-    def each(self, call_for: Callable[[Body], Call[object]]) -> object:
-        """A step whose call names instants: in the words of each body's own clock."""
-        before = View(self.keys, self.state)
+    def step_per_body(self, call_for: Callable[[Body], Call[object]]) -> object:
+        """Run a step whose call is built separately for each implementation."""
+        before = QueueView(self.keys, self.state)
         calls = [call_for(body) for body in self.bodies]
-        answers = [answer_of(body, call) for body, call in zip(self.bodies, calls, strict=True)]
-        self.look(calls[0].description, answers)
+        verdicts = [run_or_reject(body, call) for body, call in zip(self.bodies, calls, strict=True)]
+        self.compare(calls[0].description, verdicts)
         self.check(calls[0].description, before, set())
-        return answers[0]
+        return verdicts[0]
 
     @rule(
         name=names,
         period=st.integers(1, 3),
         phase=st.sampled_from([None, None, 0, 1, 2]),
-        missed=policies,
+        misfire=policies,
         lane=st.sampled_from([None, *GROUPS]),
         overlaps=st.booleans(),
     )
     def register(
-        self, name: str, period: int, phase: int | None, missed: MisfirePolicy, lane: str | None, overlaps: bool
+        self, name: str, period: int, phase: int | None, misfire: MisfirePolicy, lane: str | None, overlaps: bool
     ) -> None:
         def call_for(body: Body) -> Call[object]:
-            timing = Every(period * HOUR, None if phase is None else body.at_ms(self.now + phase))
-            new = NewSchedule(name=name, trigger=timing, payload=b"t", lane=lane, misfire=missed, overlaps=overlaps,
+            trigger = Every(period * HOUR, None if phase is None else body.at_ms(self.now + phase))
+            new = NewSchedule(name=name, trigger=trigger, payload=b"t", lane=lane, misfire=misfire, overlaps=overlaps,
                               source=None if phase is None else f"code{phase}")  # fmt: skip
             return register_schedule(self.keys, new)
 
-        self.each(call_for)
+        self.step_per_body(call_for)
 
     @rule(name=names, after=st.integers(-1, 1), span=st.integers(1, 3))
-    def register_a_text(self, name: str, after: int, span: int) -> None:
+    def register_cron(self, name: str, after: int, span: int) -> None:
         def call_for(body: Body) -> Call[object]:
             call = register_schedule(self.keys, NewSchedule(name=name, trigger=hourly, payload=b"c"))
             assert REGISTER.args[-2:] == ("after_ms", "next_ms")
@@ -85,15 +85,15 @@ class ScheduleRules(LaneRules):
             return Call(call.transition, call.keys, [*call.args[:-2], body.at_ms(at), body.at_ms(at + span)],
                         call.decode, call.subject)  # fmt: skip
 
-        self.each(call_for)
+        self.step_per_body(call_for)
 
     @rule(
-        verb=st.sampled_from(["pause", "resume", "resume", "remove", "run", "list"]),
+        operation=st.sampled_from(["pause", "resume", "resume", "remove", "run", "list"]),
         name=names,
         pick=st.integers(0, 13),
     )
-    def tend(self, verb: str, name: str, pick: int) -> None:
-        match verb:
+    def manage_schedule(self, operation: str, name: str, pick: int) -> None:
+        match operation:
             case "pause":
                 self.step(pause_schedule(self.keys, name))
             case "resume":
@@ -112,84 +112,84 @@ class ScheduleRules(LaneRules):
             args = [call.args[0], body.at_ms(self.now - 1), body.at_ms(self.now + 2)]
             return Call(call.transition, call.keys, args, call.decode, call.subject)
 
-        is_text = b"cron" in View(self.keys, self.state).fields(self.keys.schedule_record(name))
-        self.each(call_for if is_text else lambda _: resume_schedule(self.keys, name))
+        is_cron = b"cron" in QueueView(self.keys, self.state).fields(self.keys.schedule_record(name))
+        self.step_per_body(call_for if is_cron else lambda _: resume_schedule(self.keys, name))
 
-    @rule(span=st.integers(0, 3), limit=st.sampled_from([1, 100]), ids=hands, dropped=st.integers(0, 2))
+    @rule(span=st.integers(0, 3), limit=st.sampled_from([1, 100]), ids=id_lists, dropped=st.integers(0, 2))
     def fire(self, span: int, limit: int, ids: list[JobId], dropped: int) -> None:
-        """Time passes, and what is due is fired, by whoever saw it: some are called twice."""
-        self.time_passes(span)
-        before = View(self.keys, self.state)
+        """Advance time and fire each due schedule twice, as competing workers would."""
+        self.advance_time(span)
+        before = QueueView(self.keys, self.state)
         seen = [body.run_exact(due_schedules(self.keys, limit=limit)) for body in self.bodies]
-        told = [answer_of(body, due_schedules(self.keys, limit=limit)) for body in self.bodies]
-        self.look("due_schedules", told)
+        verdicts = [run_or_reject(body, due_schedules(self.keys, limit=limit)) for body in self.bodies]
+        self.compare("due_schedules", verdicts)
         self.check("due_schedules", before, set())
-        for place, one in enumerate(seen[0].schedules):
-            due = self.members_of(self.keys.schedules)[one.name.encode()]
-            made = None if isinstance(one.trigger, Every) else self.plan(due, len(ids), dropped)
+        for index, item in enumerate(seen[0].schedules):
+            due = self.members_of(self.keys.schedules)[item.name.encode()]
+            cron_plan = None if isinstance(item.trigger, Every) else self.plan(due, len(ids), dropped)
 
-            def call_for(body: Body, place: int = place, made: FiringPlan | None = made) -> Call[object]:
-                mine = seen[self.bodies.index(body)].schedules[place]
-                jobs = ids if made is None else ids[: len(made.ticks)]
-                start = mine.due_at_ms
-                plan = None if made is None else FiringPlan(
-                    tuple(start + tick * HOUR for tick in made.ticks), made.dropped, start + made.next_ms * HOUR
+            def call_for(body: Body, index: int = index, cron_plan: FiringPlan | None = cron_plan) -> Call[object]:
+                schedule = seen[self.bodies.index(body)].schedules[index]
+                jobs = ids if cron_plan is None else ids[: len(cron_plan.ticks)]
+                start = schedule.due_at_ms
+                plan = None if cron_plan is None else FiringPlan(
+                    tuple(start + tick * HOUR for tick in cron_plan.ticks), cron_plan.dropped, start + cron_plan.next_ms * HOUR
                 )  # fmt: skip
-                return fire_schedule(self.keys, mine.name, due_ms=start, jobs=jobs, plan=plan)
+                return fire_schedule(self.keys, schedule.name, due_ms=start, jobs=jobs, plan=plan)
 
-            self.check_fired(one.trigger, due, self.each(call_for), len(ids))
-            self.each(call_for)
+            self.check_fired(item.trigger, due, self.step_per_body(call_for), len(ids))
+            self.step_per_body(call_for)
 
     def plan(self, due: int, count: int, dropped: int) -> FiringPlan:
-        """Return a plan for a cron text in hours from its next run: the last hours, as many as there are ids."""
+        """Return a cron plan, in hours after the due time, with the most recent `count` ticks."""
         late = self.now - due
         ticks = range(max(late + 1 - count, 0), late + 1)
         return FiringPlan(tuple(ticks), dropped, late + 1)
 
-    def check_fired(self, timing: Every | Cron, due: int, answer: object, ids: int) -> None:
-        if not isinstance(answer, ScheduleFired):
+    def check_fired(self, trigger: Every | Cron, due: int, verdict: object, ids: int) -> None:
+        if not isinstance(verdict, ScheduleFired):
             return
-        ticks = [one.tick_ms for one in answer.occurrences]
+        ticks = [item.tick_ms for item in verdict.occurrences]
         assert ticks == sorted(set(ticks))
         assert all(due <= tick <= self.now for tick in ticks)
-        assert answer.next_at_ms > (ticks[-1] if ticks else due) or not ids
-        if isinstance(timing, Every):
-            period = timing.period_ms // HOUR
-            assert all((instant - due) % period == 0 for instant in [*ticks, answer.next_at_ms]), "the phase is lost"
-            assert answer.next_at_ms > self.now or len(ticks) == ids, "ticks were left though there were ids"
+        assert verdict.next_at_ms > (ticks[-1] if ticks else due) or not ids
+        if isinstance(trigger, Every):
+            period = trigger.period_ms // HOUR
+            assert all((hour - due) % period == 0 for hour in [*ticks, verdict.next_at_ms]), "the phase is lost"
+            assert verdict.next_at_ms > self.now or len(ticks) == ids, "ticks were left though there were ids"
 
     def members_of(self, key: bytes) -> dict[bytes, int]:
-        return View(self.keys, self.state).members(key)
+        return QueueView(self.keys, self.state).members(key)
 
-    # --- other programs ---------------------------------------------------------------------------------------------
+    # --- external changes ---------------------------------------------------------------------------------------------
 
-    @rule(due=st.integers(-2, 1), every=st.sampled_from([b"3600000", b"7200000", b"often"]), ids=hands)
-    def another_speakers_pump(self, due: int, every: bytes, ids: list[JobId]) -> None:
-        """Another speaker registers a repeatable, and one of ours fires what is due."""
+    @rule(due=st.integers(-2, 1), every=st.sampled_from([b"3600000", b"7200000", b"often"]), ids=id_lists)
+    def fire_foreign_repeatable(self, due: int, every: bytes, ids: list[JobId]) -> None:
+        """Register a repeatable job as a base protocol client would, then fire it."""
         state: State = dict(self.state)
         state[self.keys.repeatable(b"r")] = Entry("hash", {b"every_ms": every, b"template": b"r"})
         state[self.keys.repeat] = Entry("zset", {b"r": self.now + due, b"gone": self.now - 1})
-        self.change(state)
+        self.apply_external_change(state)
         if ids:
             self.step(fire_repeats(self.keys, ids))
         assert NEVER not in self.members_of(self.keys.repeat).values()
 
-    @rule(name=names, what=st.sampled_from(["record", "place", "garble"]))
-    def harm_a_schedule(self, name: str, what: str) -> None:
-        """Another program deletes the record or the place of a schedule, or writes nonsense into it."""
+    @rule(name=names, target=st.sampled_from(["record", "index", "garble"]))
+    def corrupt_schedule(self, name: str, target: str) -> None:
+        """Delete a schedule's record or index entry, or corrupt one of its fields."""
         state: State = dict(self.state)
         record = self.keys.schedule_record(name)
         if record not in state:
             return
-        match what:
+        match target:
             case "record":
                 del state[record]
-            case "place":
+            case "index":
                 left = {m: s for m, s in self.members_of(self.keys.schedules).items() if m != name.encode()}
                 state.pop(self.keys.schedules, None)
                 if left:
                     state[self.keys.schedules] = Entry("zset", left)
             case _:
-                fields = {**View(self.keys, state).fields(record), b"most": b"many"}
+                fields = {**QueueView(self.keys, state).fields(record), b"most": b"many"}
                 state[record] = Entry("hash", fields)
-        self.change(state)
+        self.apply_external_change(state)

@@ -1,8 +1,4 @@
-"""The bodies of all transitions run random programs in step: see `lockstep`.
-
-Under the profile ``soak`` (``make soak``) the programs are longer and many more, under ``ports`` (``make ports``) they
-are fewer.
-"""
+"""Random operation sequences give the same results on a real server and on the model."""
 
 import pytest
 
@@ -16,18 +12,18 @@ from tests.support.servers import RealServer
 
 
 @pytest.mark.parametrize(("body", "server"), [(LuaBody, "real_server"), (ModuleBody, "module_server")])
-def test_a_server_and_the_model_agree_on_random_programs(
+def test_server_matches_model(
     request: pytest.FixtureRequest, body: type[LuaBody], server: str, keys: QueueKeys
 ) -> None:
-    given: RealServer = request.getfixturevalue(server)
-    served = body(given.unix_path)
+    running: RealServer = request.getfixturevalue(server)
+    implementation = body(running.unix_path)
 
-    class Programs(LockStep):
+    class StateMachine(LockStep):
         def __init__(self) -> None:
-            super().__init__((ModelBody(), served), keys)
+            super().__init__((ModelBody(), implementation), keys)
 
     try:
-        run_machine(Programs, default=15, extended=250, steps=60, soak=True)
+        run_machine(StateMachine, default=15, extended=250, steps=60, soak=True)
     finally:
-        served.flush()
-        served.close()
+        implementation.flush()
+        implementation.close()

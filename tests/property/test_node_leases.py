@@ -1,4 +1,4 @@
-"""Node numbers: whoever leases, renews, lapses or returns, no two holders may mint for one instant of one number."""
+"""No two holders of a node id are ever granted overlapping time ranges."""
 
 from dataclasses import dataclass
 
@@ -13,13 +13,13 @@ from tests.property.profiles import run_machine
 from tests.support.body import Body
 from tests.support.state import HOUR, Entry
 
-_EARLY = 1_800_000_000_000
-_FREE = 3  # numbers that lapse at once; the others are held for longer than a program lasts
+_BASE_MS = 1_800_000_000_000
+_FREE = 3  # Node ids that start expired; the others stay leased for the whole run.
 
 
 @dataclass
 class Process:
-    """What a process knows: its number, and the instants that it may mint for."""
+    """A process's node id and the time range in which it may mint ids."""
 
     node: int
     after: int
@@ -27,7 +27,7 @@ class Process:
 
 
 class NodeLeases(RuleBasedStateMachine):
-    """Processes with clocks of their own. A crashed one is replaced under a new name."""
+    """Processes with skewed clocks that lease, renew, release and crash."""
 
     def __init__(self, body: Body) -> None:
         super().__init__()
@@ -40,36 +40,36 @@ class NodeLeases(RuleBasedStateMachine):
         self.body.flush()
 
     @initialize()
-    def begin(self) -> None:
-        """All numbers have been leased, so that they are handed on from one holder to the next."""
+    def lease_all(self) -> None:
+        """Lease every node id up front, to force reuse."""
         ends = {b"%d" % node: -1 if node < _FREE else 9999 for node in range(1024)}
-        owners = {b"%d" % node: b"early%d %d" % (node, _EARLY + node) for node in range(1024)}
+        owners = {b"%d" % node: b"early%d %d" % (node, _BASE_MS + node) for node in range(1024)}
         self.body.load({NODES_KEY: Entry("zset", ends), NODE_OWNERS_KEY: Entry("hash", owners)})
-        self.granted = {node: [(0, _EARLY + node)] for node in range(1024)}
+        self.granted = {node: [(0, _BASE_MS + node)] for node in range(1024)}
 
     @rule(name=st.sampled_from([b"a", b"b", b"c", b"d", b"e"]), clock=st.integers(-3, 3), lease=st.integers(1, 2))
     def lease(self, name: bytes, clock: int, lease: int) -> None:
         held = self.processes.get(name)
-        mark = _EARLY + clock * HOUR
+        mark = _BASE_MS + clock * HOUR
         call = lease_node(name, node=held.node if held else None, mark_ms=mark, lease_ms=lease * HOUR)
-        answer = self.body.run_exact(call)
-        if isinstance(answer, NodeLeased):
-            self.grant(name, held, answer)
+        verdict = self.body.run_exact(call)
+        if isinstance(verdict, NodeLeased):
+            self.grant(name, held, verdict)
         else:
             self.processes.pop(name, None)
 
-    def grant(self, name: bytes, held: Process | None, answer: NodeLeased) -> None:
-        if answer.mark_ms <= answer.after_ms:
-            assert held is not None, "a new holder is given nothing to mint for"
-        for low, high in self.granted[answer.node]:
-            assert answer.after_ms >= high or answer.mark_ms <= low, f"two may mint for one instant of {answer.node}"
-        if answer.mark_ms > answer.after_ms:
-            self.granted[answer.node].append((answer.after_ms, answer.mark_ms))
-        self.processes[name] = Process(answer.node, answer.after_ms, answer.mark_ms)
+    def grant(self, name: bytes, held: Process | None, verdict: NodeLeased) -> None:
+        if verdict.mark_ms <= verdict.after_ms:
+            assert held is not None, "a new holder received an empty range"
+        for low, high in self.granted[verdict.node]:
+            assert verdict.after_ms >= high or verdict.mark_ms <= low, f"overlapping ranges for node {verdict.node}"
+        if verdict.mark_ms > verdict.after_ms:
+            self.granted[verdict.node].append((verdict.after_ms, verdict.mark_ms))
+        self.processes[name] = Process(verdict.node, verdict.after_ms, verdict.mark_ms)
 
     @rule(name=st.sampled_from([b"a", b"b", b"c", b"d", b"e"]), share=st.integers(0, 2))
-    def give_back(self, name: bytes, share: int) -> None:
-        """A process returns its number with the last instant that it minted for: the rest may be granted anew."""
+    def release(self, name: bytes, share: int) -> None:
+        """Release a node id; the unused part of its range may be granted again."""
         held = self.processes.pop(name, None)
         if held is None:
             return
@@ -83,14 +83,14 @@ class NodeLeases(RuleBasedStateMachine):
         self.processes.pop(name, None)
 
     @rule(span=st.integers(1, 2))
-    def time_passes(self, span: int) -> None:
+    def advance_time(self, span: int) -> None:
         self.body.advance(span)
 
 
 @pytest.mark.parametrize("body", ["lua", "model"], indirect=True)
-def test_w01_no_two_holders_may_mint_for_one_instant_of_a_number(body: Body) -> None:
-    class Programs(NodeLeases):
+def test_granted_time_ranges_never_overlap(body: Body) -> None:
+    class StateMachine(NodeLeases):
         def __init__(self) -> None:
             super().__init__(body)
 
-    run_machine(Programs, default=8, extended=60, steps=40)
+    run_machine(StateMachine, default=8, extended=60, steps=40)

@@ -1,4 +1,4 @@
-"""At its memory limit a server does all that makes a queue no fuller: random programs go on there as in the model."""
+"""A server at its memory limit still runs every transition that does not add data."""
 
 from typing import TypeVar
 
@@ -14,11 +14,11 @@ from tests.support.model_body import ModelBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
-Answer = TypeVar("Answer")
+Verdict = TypeVar("Verdict")
 
 
 class FullLua(LuaBody):
-    """The scripts on a server that is full whenever something is called but what needs memory."""
+    """Runs the Lua scripts over the memory limit, except those that need memory."""
 
     name = "full lua"
 
@@ -33,24 +33,24 @@ class FullLua(LuaBody):
 
 
 class FullModule(FullLua, ModuleBody):
-    """The module's commands there."""
+    """The same for the C module."""
 
     name = "full module"
 
 
 @pytest.mark.parametrize(("body", "server"), [(FullLua, "real_server"), (FullModule, "module_server")])
-def test_a_full_server_and_the_model_agree_on_random_programs(
+def test_out_of_memory_server_matches_model(
     request: pytest.FixtureRequest, body: type[LuaBody], server: str, keys: QueueKeys
 ) -> None:
-    given: RealServer = request.getfixturevalue(server)
-    served = body(given.unix_path)
+    running: RealServer = request.getfixturevalue(server)
+    implementation = body(running.unix_path)
 
-    class Programs(LockStep):
+    class StateMachine(LockStep):
         def __init__(self) -> None:
-            super().__init__((ModelBody(), served), keys)
+            super().__init__((ModelBody(), implementation), keys)
 
     try:
-        run_machine(Programs, default=4, extended=60, steps=60)
+        run_machine(StateMachine, default=4, extended=60, steps=60)
     finally:
-        served.flush()
-        served.close()
+        implementation.flush()
+        implementation.close()

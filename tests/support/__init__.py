@@ -1,1 +1,1 @@
-"""What holds every body of a transition to the same contract: states, seeds, and one way to run a call on each body."""
+"""Helpers shared by all test suites: private servers, fakes and the contract test harness."""

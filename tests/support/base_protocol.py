@@ -1,4 +1,4 @@
-"""Calls as a speaker of the published protocol makes them: without the keys and arguments that are ours."""
+"""Reduces calls to the base protocol, as other client implementations send them."""
 
 from typing import Final, TypeVar
 
@@ -9,14 +9,14 @@ from echomq.protocol.keys import QueueKeys
 
 __all__ = ["without_extensions"]
 
-Answer = TypeVar("Answer")
+Verdict = TypeVar("Verdict")
 
 _KEYS: Final = {"enqueue": 2, "schedule": 2, "genqueue": 7, "gclaim": 2, "gwclaim": 2, "gbclaim": 2, "resume": 1}
 _ARGS: Final = {"enqueue": 2, "schedule": 4, "genqueue": 3, "gclaim": 2, "gwclaim": 2, "gbclaim": 2, "gdrain": 1}
 
 
-def without_extensions(call: Call[Answer], keys: QueueKeys) -> Call[Answer]:
-    """Return the call with as many keys and arguments as the protocol gives it."""
+def without_extensions(call: Call[Verdict], keys: QueueKeys) -> Call[Verdict]:
+    """Strip the keys and arguments that are protocol extensions."""
     name = call.transition.name
     assert all(key.startswith(keys.base) for key in call.keys)
     return replace(

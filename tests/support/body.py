@@ -1,4 +1,4 @@
-"""What the tests ask of a body of the transitions: run a call, show and set the whole state, let time pass."""
+"""The common test interface of the Lua scripts, the C module and the in-memory model."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -10,32 +10,32 @@ from tests.support.state import HOUR, NEVER, State
 
 __all__ = ["Body", "hours", "in_hours"]
 
-Answer = TypeVar("Answer")
+Verdict = TypeVar("Verdict")
 
 
 class Body(Protocol):
-    """One implementation of all transitions over one database. Everything here is about that whole database.
+    """One implementation of all transitions, with a database of its own.
 
-    `start_ms` is the instant 0 of the test on the body's own clock.
+    `start_ms` is the start of the test (hour 0) on this implementation's clock.
     """
 
     name: str
     start_ms: int
 
     def reply(self, call: Call[object]) -> Reply:
-        """Run the call and return the reply as it stands; an error is an `ErrorReply`."""
+        """Run a call and return the raw reply. Errors are returned as `ErrorReply`."""
         ...
 
-    def run_exact(self, call: Call[Answer]) -> Answer:
-        """Run the call and return its answer with the body's own instants. Raises what the handle raises."""
+    def run_exact(self, call: Call[Verdict]) -> Verdict:
+        """Run a call and return its verdict, with timestamps in Unix ms."""
         ...
 
-    def run(self, call: Call[Answer]) -> Answer:
-        """Run the call and return its answer, instants in hours. Raises what the handle raises."""
+    def run(self, call: Call[Verdict]) -> Verdict:
+        """Run a call and return its verdict, with times rounded to test hours."""
         ...
 
     def dump(self) -> State:
-        """Return the whole database but ``{emq}:version``."""
+        """Return every key except ``{emq}:version``."""
         ...
 
     def load(self, state: State) -> None:
@@ -47,36 +47,36 @@ class Body(Protocol):
         ...
 
     def reset(self) -> None:
-        """Begin anew: an empty database at the instant 0."""
+        """Empty the database and reset the clock to hour 0."""
         ...
 
     def flush(self) -> None:
-        """Delete every key that `dump` shows."""
+        """Delete every key except ``{emq}:version``."""
         ...
 
     def advance(self, span_hours: int) -> None:
-        """Let time pass for everything in the database; less than nothing: the clock is set back."""
+        """Move the clock forward, or backward if the value is negative."""
         ...
 
-    def at_ms(self, instant: int) -> int:
-        """Return what the body calls an instant given in hours from the start, in Unix ms."""
+    def at_ms(self, hour: int) -> int:
+        """Convert a test hour to Unix ms on this implementation's clock."""
         ...
 
     def subscribe(self) -> None:
-        """Begin to keep what is published, from here on."""
+        """Start recording published messages."""
         ...
 
     def published(self) -> list[tuple[bytes, bytes]]:
-        """Return channel and message of everything published since the last look."""
+        """Return the (channel, message) pairs published since the previous call."""
         ...
 
 
-def hours(instant_ms: float, start_ms: float) -> int:
-    """Return an instant as whole hours from the start, half an hour of slack on both sides; `NEVER` for no instant."""
-    return NEVER if instant_ms == inf else round((instant_ms - start_ms) / HOUR)
+def hours(timestamp_ms: float, start_ms: float) -> int:
+    """Round a timestamp to the nearest test hour. Infinity becomes `NEVER`."""
+    return NEVER if timestamp_ms == inf else round((timestamp_ms - start_ms) / HOUR)
 
 
-_INSTANTS = (
+_TIMESTAMP_FIELDS = (
     "at_ms",
     "due_at_ms",
     "died_at_ms",
@@ -91,19 +91,19 @@ _INSTANTS = (
 )
 
 
-def in_hours(answer: Answer, start_ms: int) -> Answer:
-    """Return the answer with its instants in whole hours from the start, and spans in whole hours."""
-    if isinstance(answer, tuple):
-        return tuple(in_hours(part, start_ms) for part in answer)  # type: ignore[return-value]  # same shape
-    if not dataclasses.is_dataclass(answer) or isinstance(answer, type):
-        return answer
+def in_hours(verdict: Verdict, start_ms: int) -> Verdict:
+    """Recursively round the timestamps and durations of a verdict to hours."""
+    if isinstance(verdict, tuple):
+        return tuple(in_hours(part, start_ms) for part in verdict)  # type: ignore[return-value]  # same shape
+    if not dataclasses.is_dataclass(verdict) or isinstance(verdict, type):
+        return verdict
     changed: dict[str, object] = {}
-    for field in dataclasses.fields(answer):
-        value = getattr(answer, field.name)
-        if field.name in _INSTANTS and value is not None:
+    for field in dataclasses.fields(verdict):
+        value = getattr(verdict, field.name)
+        if field.name in _TIMESTAMP_FIELDS and value is not None:
             changed[field.name] = hours(value, start_ms)
         elif field.name in ("retry_after_ms", "wait_ms"):
             changed[field.name] = round(value / HOUR)
         elif isinstance(value, tuple) or dataclasses.is_dataclass(value):
             changed[field.name] = in_hours(value, start_ms)
-    return dataclasses.replace(answer, **changed)
+    return dataclasses.replace(verdict, **changed)

@@ -1,4 +1,4 @@
-"""One queue on one body, and the sentences in which the contract tests speak."""
+"""Setup and assertion helpers for contract tests."""
 
 from typing import TypeVar
 
@@ -13,81 +13,81 @@ from tests.support.state import Seed, State
 
 __all__ = ["Case", "with_args"]
 
-Answer = TypeVar("Answer")
+Verdict = TypeVar("Verdict")
 
 
-def with_args(call: Call[Answer], *args: Arg) -> Call[Answer]:
-    """Return the call with these arguments in place of its own: what a speaker of the published protocol sends."""
+def with_args(call: Call[Verdict], *args: Arg) -> Call[Verdict]:
+    """Replace a call's arguments, to send what the Python API would not."""
     return replace(call, args=args)
 
 
 class Case:
-    """State before, call, answer, whole state after."""
+    """One queue on one implementation. Assertions compare the entire database."""
 
     def __init__(self, body: Body, keys: QueueKeys) -> None:
         self.body = body
         self.keys = keys
 
     def seed(self) -> Seed:
-        """Return an empty seed of this queue."""
+        """Return an empty state builder for this queue."""
         return Seed(self.keys)
 
     def given(self, seed: Seed) -> None:
-        """Begin with this state, and nothing else."""
+        """Replace the database with this state."""
         self.body.flush()
         self.body.load(seed.state())
-        assert self.body.dump() == seed.state(), "the harness cannot load what it is given"
+        assert self.body.dump() == seed.state(), "the seed did not load correctly"
 
-    def assert_step(self, call: Call[Answer], answer: Answer, after: Seed) -> None:
-        """The call answers so, and the whole state is then this one."""
-        assert self.body.run(call) == answer
+    def assert_step(self, call: Call[Verdict], verdict: Verdict, after: Seed) -> None:
+        """Assert the call's verdict and the resulting state."""
+        assert self.body.run(call) == verdict
         self.assert_state(after)
 
-    def assert_no_change(self, call: Call[Answer], answer: Answer) -> None:
-        """The call answers so and changes nothing."""
+    def assert_no_change(self, call: Call[Verdict], verdict: Verdict) -> None:
+        """Assert the call's verdict, and that it changes nothing."""
         before = self.body.dump()
-        assert self.body.run(call) == answer
+        assert self.body.run(call) == verdict
         assert self.body.dump() == before
 
-    def assert_raises(self, call: Call[Answer], error: type[EchoMQError], *, match: str | None = None) -> None:
-        """The call raises and changes nothing."""
+    def assert_raises(self, call: Call[Verdict], error: type[EchoMQError], *, match: str | None = None) -> None:
+        """Assert that the call raises and changes nothing."""
         before = self.body.dump()
         with pytest.raises(error, match=match):
             self.body.run(call)
         assert self.body.dump() == before
 
-    def assert_wrong_type(self, call: Call[Answer], *, match: str | None = None) -> None:
+    def assert_wrong_type(self, call: Call[Verdict], *, match: str | None = None) -> None:
         self.assert_raises(call, WrongTypeError, match=match)
 
-    def assert_reply(self, call: Call[Answer], reply: Reply) -> None:
-        """The raw reply is this one; an error reply is compared by its whole text."""
-        got = self.body.reply(call)
+    def assert_reply(self, call: Call[Verdict], reply: Reply) -> None:
+        """Assert the raw reply. Errors are compared by their full text."""
+        actual = self.body.reply(call)
         if isinstance(reply, ErrorReply):
-            assert isinstance(got, ErrorReply)
-            assert got.text == reply.text
+            assert isinstance(actual, ErrorReply)
+            assert actual.text == reply.text
         else:
-            assert got == reply
+            assert actual == reply
 
-    def assert_error_code(self, call: Call[Answer], word: str) -> None:
-        """The raw reply is an error of this first word, and nothing changed."""
+    def assert_error_code(self, call: Call[Verdict], code: str) -> None:
+        """Assert that the call replies with this error code and changes nothing."""
         before = self.body.dump()
-        got = self.body.reply(call)
-        assert isinstance(got, ErrorReply), got
-        assert got.code == word
+        actual = self.body.reply(call)
+        assert isinstance(actual, ErrorReply), actual
+        assert actual.code == code
         assert self.body.dump() == before
 
     def assert_state(self, after: Seed | State) -> None:
-        """The whole state is this one."""
+        """Assert the state of the entire database."""
         assert self.body.dump() == (after.state() if isinstance(after, Seed) else after)
 
     def assert_state_except_wakeups(self, after: Seed) -> None:
-        """The whole state is this one, whatever wake-ups lie there."""
+        """Like `assert_state`, but ignore the `wake` list."""
         state = self.body.dump()
         state.pop(self.keys.wake, None)
         assert state == after.state()
 
     def wake_tokens(self) -> tuple[int, ...]:
-        """Return what the wake-ups that lie there are worth."""
+        """Return the count of each queued wake-up token."""
         entry = self.body.dump().get(self.keys.wake)
         assert entry is None or isinstance(entry.value, tuple)
         return () if entry is None else tuple(int(token) for token in entry.value if isinstance(token, bytes))

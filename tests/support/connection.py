@@ -1,8 +1,4 @@
-"""A raw line to a server: commands in, replies out, nothing in between.
-
-The referee and the second speaker use it in place of echomq's own connector, so that a fault of the connector cannot
-hide a fault of a body.
-"""
+"""A minimal RESP client, independent of echomq's connector so that connector bugs cannot mask server-side ones."""
 
 import select
 import socket
@@ -43,7 +39,7 @@ class RawConnection:
         self._socket.close()
 
     def has_reply(self) -> bool:
-        """Whether something lies there to be received. Of what the server says last it may not have come yet."""
+        """Return whether the socket is readable right now."""
         return bool(select.select([self._socket], [], [], 0)[0])
 
     def execute(self, *parts: CommandPart) -> Reply:

@@ -1,4 +1,4 @@
-"""A program whose `asyncio.to_thread` calls hold every thread of its event loop's pool."""
+"""Simulates an application that occupies every thread of the event loop's default executor."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ TIMEOUT_S = 60
 
 @contextlib.asynccontextmanager
 async def saturated_executor() -> AsyncIterator[None]:
-    """Have the one thread of the running loop's pool wait until the block ends, which has a minute."""
+    """Block the running loop's default executor for the duration of the block, at most `TIMEOUT_S`."""
     free = threading.Event()
     with ThreadPoolExecutor(1) as pool:
         asyncio.get_running_loop().set_default_executor(pool)

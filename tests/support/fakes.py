@@ -1,4 +1,4 @@
-"""A clock that moves when told and dice that show what they are told, for whoever is given either."""
+"""A manually advanced clock and a constant random source."""
 
 __all__ = ["FakeClock", "FixedRandom"]
 
@@ -12,7 +12,7 @@ class FixedRandom:
 
 
 class FakeClock:
-    """The wall clock and the monotonic one at once."""
+    """Serves as both the wall clock and the monotonic clock."""
 
     def __init__(self, now_ms: int = 1_000_000) -> None:
         self.now_ms = now_ms

@@ -1,4 +1,4 @@
-"""What a signal handler raises, at every place of a call where the interpreter would run one."""
+"""Injects an exception at every point where a signal handler could raise one."""
 
 import inspect
 import sys
@@ -7,34 +7,34 @@ from types import FrameType
 
 
 class InjectedInterrupt(BaseException):
-    """What is raised: like `KeyboardInterrupt` no `Exception`, which would have to come from a handler in truth."""
+    """The injected exception. Like `KeyboardInterrupt`, it is not an `Exception`."""
 
 
 def interrupt_at_every_point(call: Callable[[], object]) -> Iterator[int]:
-    """Make a call again and again, broken off one place later each time, to the last one. Yields each place."""
-    place = 0
-    while _reaches(place, call):
-        yield place
-        place += 1
-    assert place, "it was never broken off"
+    """Run `call` repeatedly, interrupting it one point later each time. Yields the index of each point."""
+    point = 0
+    while _interrupt_at(point, call):
+        yield point
+        point += 1
+    assert point, "the call was never interrupted"
 
 
-def _reaches(place: int, call: Callable[[], object]) -> bool:
-    """Raise in our own code as a function begins, or one of C has returned: the interpreter runs handlers there."""
-    left, is_reached = place, False
+def _interrupt_at(point: int, call: Callable[[], object]) -> bool:
+    """Interrupt echomq code at the nth function entry or C return, and return whether that point was reached."""
+    remaining, is_reached = point, False
 
-    def look(frame: FrameType, event: str, _: object) -> None:
-        nonlocal left, is_reached
+    def profiler(frame: FrameType, event: str, _: object) -> None:
+        nonlocal remaining, is_reached
         if event not in {"call", "c_return"} or not frame.f_globals.get("__name__", "").startswith("echomq."):
             return
-        if frame.f_code.co_flags & inspect.CO_GENERATOR:  # what ends a forgotten one ignores what it raises
+        if frame.f_code.co_flags & inspect.CO_GENERATOR:  # Generator finalizers swallow exceptions.
             return
-        if not left:
+        if not remaining:
             is_reached = True
             raise InjectedInterrupt
-        left -= 1
+        remaining -= 1
 
-    sys.setprofile(look)
+    sys.setprofile(profiler)
     try:
         call()
     except InjectedInterrupt:

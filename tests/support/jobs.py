@@ -1,4 +1,4 @@
-"""The cast of the contract tests: job ids in mint order, a parent and a grandparent, two groups."""
+"""Fixed job ids, in ascending order, and two lane names."""
 
 from tests.support.state import make_job_id
 

@@ -1,10 +1,8 @@
-"""The Lua bodies on a real server.
+"""Runs transitions as Lua scripts on a real server.
 
-Time passes without a hook in any script: every deadline in the database is moved back instead (scores of leases and due
-times, remaining times of keys and fields, instants in fields), which is the same to every script. The virtual instant
-of a value is therefore its server instant, less the start, plus all hours that were let pass.
-
-Two steps never fall into one millisecond of the server, so the order of what they wrote is the order of the steps.
+The server clock cannot be changed, so `advance` moves every stored deadline and timestamp back instead, which scripts
+cannot tell apart from time passing. Consecutive calls never run in the same server millisecond, so the timestamps they
+write are strictly ordered.
 """
 
 import re
@@ -30,33 +28,33 @@ from tests.support.state import (
 
 __all__ = ["LuaBody"]
 
-Answer = TypeVar("Answer")
+Verdict = TypeVar("Verdict")
 
 _SENTINEL = b"tests:sentinel"
 _DATABASE = 9
-"""Of its own: whole states are compared, and programs under other tests lease node numbers in database 0."""
+"""A separate database, because entire states are compared and other tests lease node ids in database 0."""
 
-_BULK = 64
+_ZADD_BATCH = 64
 
 
 class LuaBody:
-    """See `Body`. One connection for calls, one that listens."""
+    """The `Body` for the Lua scripts."""
 
     name = "lua"
 
     def __init__(self, unix_path: str) -> None:
         self.connection = RawConnection(unix_path)
         self.connection.execute("SELECT", _DATABASE)
-        self._ears: RawConnection | None = None
+        self._subscriber: RawConnection | None = None
         self._path = unix_path
-        self._moved_ms = 0
+        self._offset_ms = 0
         self._last_ms = self.connection.now_ms()
         self.start_ms = self._last_ms
 
     def close(self) -> None:
         self.connection.close()
-        if self._ears is not None:
-            self._ears.close()
+        if self._subscriber is not None:
+            self._subscriber.close()
 
     def reply(self, call: Call[object]) -> Reply:
         self._next_millisecond()
@@ -65,16 +63,14 @@ class LuaBody:
         reply = self.connection.execute(b"EVALSHA", body.sha1, *rest)
         if isinstance(reply, ErrorReply) and reply.code == "NOSCRIPT":
             reply = self.connection.execute(b"EVAL", body.text, *rest)
-        self._last_ms = (
-            self.connection.now_ms()
-        )  # the script ran between the two readings, perhaps long after the first one
+        self._last_ms = self.connection.now_ms()  # The script may have run well after the previous reading.
         return reply
 
-    def run_exact(self, call: Call[Answer]) -> Answer:
+    def run_exact(self, call: Call[Verdict]) -> Verdict:
         return call.decode(self.reply(call))
 
-    def run(self, call: Call[Answer]) -> Answer:
-        return in_hours(self.run_exact(call), self.start_ms - self._moved_ms)
+    def run(self, call: Call[Verdict]) -> Verdict:
+        return in_hours(self.run_exact(call), self.start_ms - self._offset_ms)
 
     def dump(self) -> State:
         found: State = {}
@@ -84,9 +80,9 @@ class LuaBody:
             assert isinstance(kind, bytes)
             if key != VERSION_KEY:
                 fields = tuple(sorted((f, round(t / HOUR)) for f, t in cast("list[tuple[bytes, int]]", field_ttls)))
-                left = cast("int", ttl)
+                ttl_ms = cast("int", ttl)
                 found[key] = Entry(
-                    kind.decode(), self._value(key, kind, value), round(left / HOUR) if left >= 0 else None, fields
+                    kind.decode(), self._value(key, kind, value), round(ttl_ms / HOUR) if ttl_ms >= 0 else None, fields
                 )
         return found
 
@@ -102,7 +98,7 @@ class LuaBody:
                 return frozenset(parts)
             case b"hash":
                 return {
-                    name: self._text_of(int(text)) if is_timestamp(name, text) else text
+                    name: self._format_hours(int(text)) if is_timestamp(name, text) else text
                     for name, text in zip(parts[::2], parts[1::2], strict=True)
                 }
             case b"zset":
@@ -111,19 +107,19 @@ class LuaBody:
                     member: self._hours(float(score)) if timed else int(float(score))
                     for member, score in zip(parts[::2], parts[1::2], strict=True)
                 }
-        raise AssertionError(f"no kind of key of a queue: {kind!r} at {key!r}")
+        raise AssertionError(f"unexpected type {kind!r} of key {key!r}")
 
     def _hours(self, server_ms: float) -> int:
-        return hours(server_ms + self._moved_ms, self.start_ms)
+        return hours(server_ms + self._offset_ms, self.start_ms)
 
-    def _text_of(self, server_ms: float) -> bytes:
+    def _format_hours(self, server_ms: float) -> bytes:
         return b"%d" % self._hours(server_ms)
 
     def load(self, state: State) -> None:
         commands: list[list[CommandPart]] = []
         for key, entry in state.items():
             commands.append([b"DEL", key])
-            commands += self._writes(key, entry)
+            commands += self._write_commands(key, entry)
             if entry.ttl is not None:
                 commands.append([b"PEXPIRE", key, entry.ttl * HOUR])
             commands += [[b"HPEXPIRE", key, ttl * HOUR, b"FIELDS", 1, field] for field, ttl in entry.field_ttls]
@@ -131,13 +127,13 @@ class LuaBody:
             if isinstance(reply, ErrorReply):
                 raise reply
 
-    def _writes(self, key: bytes, entry: Entry) -> list[list[CommandPart]]:
+    def _write_commands(self, key: bytes, entry: Entry) -> list[list[CommandPart]]:
         value = entry.value
         if isinstance(value, bytes):
             return [[b"SET", key, map_watch_deadline(value, self.at_ms) if is_watch(key) else value]]
         if isinstance(value, tuple | frozenset):
-            verb = b"RPUSH" if entry.kind == "list" else b"SADD"
-            return [[verb, key, *value]]
+            command = b"RPUSH" if entry.kind == "list" else b"SADD"
+            return [[command, key, *value]]
         if entry.kind == "hash":
             flat: list[CommandPart] = []
             for name, text in cast("dict[bytes, bytes]", value).items():
@@ -149,8 +145,8 @@ class LuaBody:
             (b"inf" if s == NEVER else self.at_ms(s), m) if timed else (s, m) for m, s in scores
         ]
         return [
-            [b"ZADD", key, *(part for pair in pairs[i : i + _BULK] for part in pair)]
-            for i in range(0, len(pairs), _BULK)
+            [b"ZADD", key, *(part for pair in pairs[i : i + _ZADD_BATCH] for part in pair)]
+            for i in range(0, len(pairs), _ZADD_BATCH)
         ]
 
     def delete(self, keys: Sequence[bytes]) -> None:
@@ -159,7 +155,7 @@ class LuaBody:
 
     def reset(self) -> None:
         self.flush()
-        self._moved_ms = 0
+        self._offset_ms = 0
         self.start_ms = self._last_ms = self.connection.now_ms()
 
     def flush(self) -> None:
@@ -167,27 +163,26 @@ class LuaBody:
 
     def advance(self, span_hours: int) -> None:
         self._script(_ADVANCE, span_hours * HOUR)
-        self._moved_ms += span_hours * HOUR
+        self._offset_ms += span_hours * HOUR
 
-    def at_ms(self, instant: int) -> int:
-        return self.start_ms + instant * HOUR - self._moved_ms
+    def at_ms(self, hour: int) -> int:
+        return self.start_ms + hour * HOUR - self._offset_ms
 
     def subscribe(self) -> None:
-        """Begin to keep what is published."""
-        if self._ears is None:
-            self._ears = RawConnection(self._path)
-            self._ears.send([[b"PSUBSCRIBE", b"emq:*"], [b"SUBSCRIBE", _SENTINEL]])
-            self._ears.receive()
-            self._ears.receive()
+        if self._subscriber is None:
+            self._subscriber = RawConnection(self._path)
+            self._subscriber.send([[b"PSUBSCRIBE", b"emq:*"], [b"SUBSCRIBE", _SENTINEL]])
+            self._subscriber.receive()
+            self._subscriber.receive()
 
     def published(self) -> list[tuple[bytes, bytes]]:
-        # A message of our own on the same connection marks the end of all earlier ones.
-        assert self._ears is not None, "listen first"
+        # Messages arrive in order, so the sentinel marks the end of the earlier ones.
+        assert self._subscriber is not None, "call subscribe() first"
         self.connection.execute(b"PUBLISH", _SENTINEL, b"end")
-        heard: list[tuple[bytes, bytes]] = []
-        while (message := cast("list[bytes]", self._ears.receive()))[1] != _SENTINEL:
-            heard.append((message[-2], message[-1]))
-        return heard
+        messages: list[tuple[bytes, bytes]] = []
+        while (message := cast("list[bytes]", self._subscriber.receive()))[1] != _SENTINEL:
+            messages.append((message[-2], message[-1]))
+        return messages
 
     def _next_millisecond(self) -> None:
         while (reading := self.connection.now_ms()) == self._last_ms:
@@ -201,19 +196,19 @@ class LuaBody:
         return reply
 
 
-def _squeezed(text: bytes) -> bytes:
+def _dedent(text: bytes) -> bytes:
     return re.sub(rb"\n\s+", b"\n", text)
 
 
-_LEFT_OF_LOCK = b"""
-local function left_of_lock(key)
+_LOCK_TTL = b"""
+local function lock_ttl(key)
   local left = redis.pcall('HPTTL', key, 'FIELDS', 1, 'lock')
   return left.err and -1 or left[1]  -- a server without field TTLs does not know the command
 end
 """
 
-_DUMP = _squeezed(
-    _LEFT_OF_LOCK
+_DUMP = _dedent(
+    _LOCK_TTL
     + b"""
 local out = {}
 for _, key in ipairs(redis.call('KEYS', '*')) do
@@ -224,7 +219,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
   elseif kind == 'zset' then value = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
   elseif kind == 'hash' then
     value = redis.call('HGETALL', key)
-    local left = left_of_lock(key)
+    local left = lock_ttl(key)
     if left >= 0 then fields = {{'lock', left}} end
   end
   out[#out + 1] = {key, kind, value or '', redis.call('PTTL', key), fields}
@@ -233,14 +228,14 @@ return out
 """
 )
 
-_DROP = _squeezed(b"""
+_DROP = _dedent(b"""
 for _, key in ipairs(redis.call('KEYS', '*')) do
   if key ~= '{emq}:version' then redis.call('DEL', key) end
 end
 """)
 
-_ADVANCE = _squeezed(
-    _LEFT_OF_LOCK
+_ADVANCE = _dedent(
+    _LOCK_TTL
     + b"""
 local span = tonumber(ARGV[1])
 local function text(number) return string.format('%.0f', number) end
@@ -255,7 +250,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
       local at = redis.call('HGET', key, field)
       if at and tonumber(at) then redis.call('HSET', key, field, text(tonumber(at) - span)) end
     end
-    local left = left_of_lock(key)
+    local left = lock_ttl(key)
     if left >= 0 and left <= span then redis.call('HDEL', key, 'lock')
     elseif left > math.max(span, -1) then redis.call('HPEXPIRE', key, text(left - span), 'FIELDS', 1, 'lock') end
   end

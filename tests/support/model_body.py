@@ -1,4 +1,4 @@
-"""The Python model, whose clock moves when told, and by one millisecond with each call, so that steps have an order."""
+"""Runs transitions on the in-memory model. Each call advances the clock by 1 ms to keep timestamps ordered."""
 
 import time
 from collections.abc import Sequence
@@ -26,11 +26,11 @@ from tests.support.state import (
 
 __all__ = ["ModelBody"]
 
-Answer = TypeVar("Answer")
+Verdict = TypeVar("Verdict")
 
 
 class ModelBody:
-    """See `Body`."""
+    """The `Body` for the in-memory model."""
 
     name = "model"
 
@@ -41,10 +41,10 @@ class ModelBody:
         self.keyspace.advance(1)
         return self.model.reply(call)
 
-    def run_exact(self, call: Call[Answer]) -> Answer:
+    def run_exact(self, call: Call[Verdict]) -> Verdict:
         return call.decode(self.reply(call))
 
-    def run(self, call: Call[Answer]) -> Answer:
+    def run(self, call: Call[Verdict]) -> Verdict:
         return in_hours(self.run_exact(call), self.start_ms)
 
     def dump(self) -> State:
@@ -76,8 +76,8 @@ class ModelBody:
                 timed = is_time_scored(key)
                 return {member: self._hours(score) if timed else int(score) for member, score in scores}
 
-    def _hours(self, instant_ms: float) -> int:
-        return hours(instant_ms, self.start_ms)
+    def _hours(self, timestamp_ms: float) -> int:
+        return hours(timestamp_ms, self.start_ms)
 
     def load(self, state: State) -> None:
         self.keyspace.load({**self.keyspace.dump(), **{key: self._dumped(key, entry) for key, entry in state.items()}})
@@ -105,8 +105,8 @@ class ModelBody:
         scores = ((s, m) for m, s in cast("dict[bytes, int]", value).items())
         return tuple((member, self._score(s) if timed else float(s)) for s, member in sorted(scores))
 
-    def _score(self, instant: int) -> float:
-        return inf if instant == NEVER else float(self.at_ms(instant))
+    def _score(self, hour: int) -> float:
+        return inf if hour == NEVER else float(self.at_ms(hour))
 
     def delete(self, keys: Sequence[bytes]) -> None:
         for key in keys:
@@ -123,13 +123,13 @@ class ModelBody:
     def advance(self, span_hours: int) -> None:
         self.keyspace.advance(span_hours * HOUR)
 
-    def at_ms(self, instant: int) -> int:
-        return self.start_ms + instant * HOUR
+    def at_ms(self, hour: int) -> int:
+        return self.start_ms + hour * HOUR
 
     def subscribe(self) -> None:
         self.published()
 
     def published(self) -> list[tuple[bytes, bytes]]:
-        heard = list(self.keyspace.published)
+        messages = list(self.keyspace.published)
         self.keyspace.published.clear()
-        return heard
+        return messages

@@ -1,4 +1,4 @@
-"""The module's commands on a real server that has it loaded; what the module lacks runs by its script there."""
+"""Runs transitions as native module commands, falling back to Lua where the module has none."""
 
 from dataclasses import replace
 from typing import cast
@@ -14,20 +14,20 @@ __all__ = ["ModuleBody", "documented_usage", "native_commands", "runs_natively"]
 _CLAIMED_AT = b"claimed_at"
 
 
-def native_commands(wire: RawConnection) -> frozenset[str]:
-    """Return the names of the transitions that the server has commands for."""
+def native_commands(connection: RawConnection) -> frozenset[str]:
+    """Return the names of the transitions that the server has native commands for."""
     names = [transition.name for transition in TRANSITIONS]
-    told = cast("list[Reply]", wire.execute("COMMAND", "INFO", *[f"EMQ.{name.upper()}" for name in names]))
-    served = frozenset(name for name, info in zip(names, told, strict=True) if info is not None)
+    docs = cast("list[Reply]", connection.execute("COMMAND", "INFO", *[f"EMQ.{name.upper()}" for name in names]))
+    served = frozenset(name for name, info in zip(names, docs, strict=True) if info is not None)
     assert served, "the server has no EMQ.* commands"
     return served
 
 
-def documented_usage(wire: RawConnection, command: str) -> str:
-    """Return keys and arguments as COMMAND DOCS tells them: `[…]` may be left out, `{…}` comes again and again."""
-    told = _fields(cast("list[Reply]", wire.execute("COMMAND", "DOCS", command))[1])
-    assert told[b"summary"]
-    return _usage(told[b"arguments"])
+def documented_usage(connection: RawConnection, command: str) -> str:
+    """Format a command's syntax from COMMAND DOCS: `[…]` is optional and `{…}` repeats."""
+    docs = _fields(cast("list[Reply]", connection.execute("COMMAND", "DOCS", command))[1])
+    assert docs[b"summary"]
+    return _usage(docs[b"arguments"])
 
 
 def _fields(reply: Reply) -> dict[bytes, Reply]:
@@ -37,24 +37,21 @@ def _fields(reply: Reply) -> dict[bytes, Reply]:
 
 def _usage(arguments: Reply) -> str:
     words = []
-    for told in map(_fields, cast("list[Reply]", arguments)):
-        own = b" ".join(cast("bytes", told[field]) for field in (b"token", b"name") if field in told).decode()
-        word = _usage(told[b"arguments"]) if told[b"type"] == b"block" else own
-        flags = cast("list[bytes]", told.get(b"flags", []))
+    for docs in map(_fields, cast("list[Reply]", arguments)):
+        label = b" ".join(cast("bytes", docs[field]) for field in (b"token", b"name") if field in docs).decode()
+        word = _usage(docs[b"arguments"]) if docs[b"type"] == b"block" else label
+        flags = cast("list[bytes]", docs.get(b"flags", []))
         words.append(f"{{{word}}}" if b"multiple" in flags else f"[{word}]" if b"optional" in flags else word)
     return " ".join(words)
 
 
 def runs_natively(commands: frozenset[str], call: Call[object]) -> bool:
-    """Whether a call goes by the module. A command takes all keys: one that leaves some out is the script's."""
+    """Return whether a call can use a native command, which requires all of the transition's keys."""
     return call.transition.name in commands and len(call.keys) == len(call.transition.keys)
 
 
 class ModuleBody(LuaBody):
-    """See `Body`. As `LuaBody`, and each call by EMQ.<NAME> if there is one and the call names all of its keys.
-
-    Nobody but this class knows of `claimed_at`, the one field that a claim by the module adds to a row.
-    """
+    """The `Body` for the C module. Hides `claimed_at`, a row field that only the module writes."""
 
     name = "module"
 
@@ -69,7 +66,7 @@ class ModuleBody(LuaBody):
             self._last_ms = self.connection.now_ms()
             return reply
         reply = super().reply(call)
-        return _unclaimed(cast("list[Reply]", reply)) if call.transition.name == "get_job" else reply
+        return _without_claimed_at(cast("list[Reply]", reply)) if call.transition.name == "get_job" else reply
 
     def dump(self) -> State:
         state = super().dump()
@@ -79,9 +76,9 @@ class ModuleBody(LuaBody):
         return state
 
 
-def _unclaimed(row: list[Reply]) -> list[Reply]:
-    """Return the fields and values of a row without the one that a claim by the module adds."""
+def _without_claimed_at(row: list[Reply]) -> list[Reply]:
+    """Remove `claimed_at` from a `get_job` reply."""
     if not isinstance(row, list) or _CLAIMED_AT not in row[::2]:
         return row
-    place = 2 * row[::2].index(_CLAIMED_AT)
-    return row[:place] + row[place + 2 :]
+    index = 2 * row[::2].index(_CLAIMED_AT)
+    return row[:index] + row[index + 2 :]

@@ -1,4 +1,4 @@
-"""Programs that are to end well and to complain of nothing."""
+"""Runs Python subprocesses that are expected to succeed."""
 
 import os
 import subprocess
@@ -8,8 +8,8 @@ __all__ = ["run_python"]
 
 
 def run_python(*arguments: str, **environ: str) -> list[str]:
-    """Run Python with these arguments, and more in its environment, and return the lines that it printed."""
-    done = subprocess.run(
+    """Run Python, assert a zero exit code and empty stderr, and return the lines of stdout."""
+    result = subprocess.run(
         [sys.executable, *arguments],
         env={**os.environ, **environ},
         capture_output=True,
@@ -17,5 +17,5 @@ def run_python(*arguments: str, **environ: str) -> list[str]:
         timeout=120,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout.splitlines()
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout.splitlines()

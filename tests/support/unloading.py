@@ -1,4 +1,4 @@
-"""The module is taken out of a running server as docs/module.md says, "Take it out": with everybody cut off."""
+"""Unloads the C module from a running server by the documented procedure."""
 
 from collections.abc import Sequence
 
@@ -10,17 +10,17 @@ __all__ = ["UNLOAD", "assert_server_survives", "unload"]
 UNLOAD: Sequence[str] = ("MULTI", "CLIENT KILL TYPE normal", "MODULE UNLOAD echomq", "EXEC")
 
 
-def unload(wire: RawConnection) -> Reply:
-    """Cut off every other client and unload, in one transaction. Returns what the unload is answered."""
-    *queued, told = wire.pipeline([line.split() for line in UNLOAD])
+def unload(connection: RawConnection) -> Reply:
+    """Disconnect all other clients and unload the module in one transaction. Returns the MODULE UNLOAD reply."""
+    *queued, results = connection.pipeline([line.split() for line in UNLOAD])
     assert queued == [b"OK", b"QUEUED", b"QUEUED"], queued
-    assert isinstance(told, list), told
-    assert isinstance(told[0], int), told
-    return told[1]
+    assert isinstance(results, list), results
+    assert isinstance(results[0], int), results
+    return results[1]
 
 
-def assert_server_survives(wire: RawConnection) -> None:
-    """Have the server use its memory anew and look at each client, over which it falls when something of it is gone."""
-    wire.pipeline([("SET", "unloading", "x" * length) for length in range(300)] + [("DEL", "unloading")])
-    wire.pipeline([("CLIENT", "LIST")] * 10)
-    assert wire.execute("PING") == b"PONG"
+def assert_server_survives(connection: RawConnection) -> None:
+    """Reuse freed memory and list all clients, which crashes the server if the module left dangling pointers."""
+    connection.pipeline([("SET", "unloading", "x" * length) for length in range(300)] + [("DEL", "unloading")])
+    connection.pipeline([("CLIENT", "LIST")] * 10)
+    assert connection.execute("PING") == b"PONG"

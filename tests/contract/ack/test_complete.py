@@ -1,4 +1,4 @@
-"""complete: protocol 4.6, rule 4 and rule 9 of docs/wire.md."""
+"""`complete`: acknowledge a successful attempt."""
 
 import pytest
 
@@ -10,12 +10,12 @@ from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR
 
 
-def test_nothing_of_the_job_is_left_and_the_completion_counts(case: Case) -> None:
+def test_deletes_job_and_increments_counter(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1).pending(J2).completed(4))
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), case.seed().pending(J2).completed(5))
 
 
-def test_w39_the_subkeys_go_with_the_row(case: Case) -> None:
+def test_deletes_subkeys(case: Case) -> None:
     row = case.keys.job(J1)
     seed = case.seed().active(J1, 1, expires=1).list_items(row + b":logs", b"a").string(row + b":lock", b"1", ttl=2)
     seed.remaining_children(J1, 0).fields(row + b":processed", x=b"1").fields(row + b":failed", x=b"1")
@@ -24,7 +24,7 @@ def test_w39_the_subkeys_go_with_the_row(case: Case) -> None:
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), case.seed().completed(1))
 
 
-def test_a_result_is_kept_for_its_time_and_then_vanishes(case: Case) -> None:
+def test_result_expires_after_ttl(case: Case) -> None:
     case.given(case.seed().active(J1, 3, expires=1))
     after = case.seed().completed(1)
     result = case.keys.job_result(J1)
@@ -35,23 +35,23 @@ def test_a_result_is_kept_for_its_time_and_then_vanishes(case: Case) -> None:
     case.assert_state(after)
 
 
-def test_a_result_without_a_time_is_not_kept(case: Case) -> None:
+def test_result_without_ttl_is_not_stored(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     case.assert_step(complete(case.keys, J1, Token(1), result=b"r"), Completed(J1), case.seed().completed(1))
 
 
-def test_no_row_is_gone(case: Case) -> None:
+def test_missing_row_is_gone(case: Case) -> None:
     case.given(case.seed().member(case.keys.active, J1, 1))
     case.assert_no_change(complete(case.keys, J1, Token(1)), Gone(J1))
 
 
-def test_a_skeleton_is_gone(case: Case) -> None:
+def test_partial_row_is_gone(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J1), state=b"active", lock=b"1"))
     case.assert_no_change(complete(case.keys, J1, Token(1)), Gone(J1))
 
 
 @pytest.mark.parametrize("token", [1, 3, 22])
-def test_another_token_is_stale(case: Case, token: int) -> None:
+def test_wrong_token_is_stale(case: Case, token: int) -> None:
     case.given(case.seed().active(J1, 2, expires=1))
     case.assert_no_change(complete(case.keys, J1, Token(token)), Stale(J1))
 
@@ -62,25 +62,25 @@ def test_tokens_are_compared_byte_for_byte(case: Case, text: bytes) -> None:
     case.assert_error_code(with_args(complete(case.keys, J1, Token(2)), J1, text, case.keys.base), "EMQSTALE")
 
 
-@pytest.mark.parametrize("place", ["pending", "active"])
-def test_w09_token_zero_is_nobodys(case: Case, place: str) -> None:
-    seed = case.seed().pending(J1, 0) if place == "pending" else case.seed().active(J1, 0, expires=1)
+@pytest.mark.parametrize("state", ["pending", "active"])
+def test_token_zero_is_stale(case: Case, state: str) -> None:
+    seed = case.seed().pending(J1, 0) if state == "pending" else case.seed().active(J1, 0, expires=1)
     case.given(seed)
     case.assert_error_code(with_args(complete(case.keys, J1, Token(1)), J1, 0, case.keys.base), "EMQSTALE")
 
 
-def test_w09_a_scheduled_or_dead_job_has_no_holder(case: Case) -> None:
+def test_scheduled_or_dead_job_is_stale(case: Case) -> None:
     case.given(case.seed().scheduled(J1, 1, due=1).dead(J2, 1).pending(J3))
     case.assert_no_change(complete(case.keys, J1, Token(1)), Stale(J1))
     case.assert_no_change(complete(case.keys, J2, Token(1)), Stale(J2))
 
 
-def test_w09_a_held_parent_has_no_holder(case: Case) -> None:
+def test_waiting_parent_is_stale(case: Case) -> None:
     case.given(case.seed().row(J1, state=b"awaiting_children", attempts=1))
     case.assert_no_change(complete(case.keys, J1, Token(1)), Stale(J1))
 
 
-def test_a_late_completion_counts_while_nobody_has_claimed_again(case: Case) -> None:
+def test_succeeds_after_reap_if_not_reclaimed(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1).pending(J2))
     case.body.run(reap(case.keys))
     case.assert_step(
@@ -88,12 +88,12 @@ def test_a_late_completion_counts_while_nobody_has_claimed_again(case: Case) -> 
     )
 
 
-def test_an_overdue_lease_that_nobody_took_is_still_the_holders(case: Case) -> None:
+def test_succeeds_on_expired_lease_before_reap(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1))
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), case.seed().completed(1))
 
 
-def test_published_arguments_and_replies(case: Case) -> None:
+def test_base_protocol_form(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     call = with_args(complete(case.keys, J1, Token(1)), J1, 1, case.keys.base)
     case.assert_reply(call, 1)
@@ -101,7 +101,7 @@ def test_published_arguments_and_replies(case: Case) -> None:
     case.assert_state(case.seed().completed(1))
 
 
-def test_a_grouped_completion_frees_the_groups_slot_and_enters_the_ring(case: Case) -> None:
+def test_frees_lane_slot_and_returns_lane_to_ring(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1, group=RED.encode()).pending(J2, group=RED.encode())
     seed.in_flight(RED, 2).limit(RED, 2).pending(J3, group=BLUE.encode())
     case.given(seed)
@@ -109,7 +109,7 @@ def test_a_grouped_completion_frees_the_groups_slot_and_enters_the_ring(case: Ca
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 
 
-def test_the_last_in_flight_of_a_group_removes_its_count(case: Case) -> None:
+def test_deletes_in_flight_counter_at_zero(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1, group=RED.encode()).in_flight(RED, 1).in_flight(BLUE, 1)
     case.given(seed)
     case.assert_step(
@@ -117,13 +117,13 @@ def test_the_last_in_flight_of_a_group_removes_its_count(case: Case) -> None:
     )
 
 
-@pytest.mark.parametrize("hindrance", ["parked", "limit", "on the ring", "empty lane"])
-def test_the_ring_entry_rule_holds_back(case: Case, hindrance: str) -> None:
+@pytest.mark.parametrize("blocker", ["paused", "limit", "on the ring", "empty lane"])
+def test_ring_is_unchanged_unless_lane_becomes_serviceable(case: Case, blocker: str) -> None:
     seed = case.seed().active(J1, 1, expires=1, group=RED.encode()).in_flight(RED, 3)
-    if hindrance != "empty lane":
+    if blocker != "empty lane":
         seed.pending(J2, group=RED.encode())
-    match hindrance:
-        case "parked":
+    match blocker:
+        case "paused":
             seed.paused_lanes(RED)
         case "limit":
             seed.limit(RED, 2)
@@ -135,7 +135,7 @@ def test_the_ring_entry_rule_holds_back(case: Case, hindrance: str) -> None:
     )
 
 
-def test_wake_tokens_are_at_most_64(case: Case) -> None:
+def test_wake_list_is_capped_at_64(case: Case) -> None:
     seed = (
         case.seed()
         .active(J1, 1, expires=1, group=RED.encode())
@@ -149,16 +149,16 @@ def test_wake_tokens_are_at_most_64(case: Case) -> None:
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 
 
-def test_a_late_grouped_completion_leaves_its_lane_and_an_empty_lane_leaves_the_ring(case: Case) -> None:
+def test_late_completion_removes_job_from_lane(case: Case) -> None:
     seed = case.seed().pending(J1, 1, group=RED.encode()).pending(J2, group=BLUE.encode()).in_flight(RED, 1)
     case.given(seed)
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), seed.copy().delete_job(J1).completed(1))
 
 
-# --- flow children of another speaker ---------------------------------------------------------------------------------
+# --- flow children ----------------------------------------------------------------------------------------------------
 
 
-def test_a_child_tells_its_parent_and_the_last_one_releases_it(case: Case) -> None:
+def test_last_child_releases_parent(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 2)
     seed.active(J1, 1, expires=1, parent=PARENT).active(J2, 1, expires=1, parent=PARENT)
@@ -171,7 +171,7 @@ def test_a_child_tells_its_parent_and_the_last_one_releases_it(case: Case) -> No
     case.assert_step(complete(case.keys, J2, Token(1)), Completed(J2), twice)
 
 
-def test_w13_the_parent_is_read_in_the_script(case: Case) -> None:
+def test_base_protocol_call_notifies_parent(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 1)
     seed.active(J1, 1, expires=1, parent=PARENT)
@@ -182,7 +182,7 @@ def test_w13_the_parent_is_read_in_the_script(case: Case) -> None:
     case.assert_state(after)
 
 
-def test_w03_a_child_that_completes_after_its_lapse_still_counts(case: Case) -> None:
+def test_child_completed_after_reap_counts(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 1)
     seed.pending(J1, 1, parent=PARENT)
@@ -192,7 +192,7 @@ def test_w03_a_child_that_completes_after_its_lapse_still_counts(case: Case) -> 
     case.assert_step(complete(case.keys, J1, Token(1), result=b"r"), Completed(J1), after)
 
 
-def test_w03_a_child_counts_once(case: Case) -> None:
+def test_child_counts_once(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 1)
     seed.active(J1, 2, expires=1, parent=PARENT).fields(row + b":processed", **{J1.decode(): b"first"})
@@ -202,7 +202,7 @@ def test_w03_a_child_counts_once(case: Case) -> None:
     )
 
 
-def test_w03_a_child_whose_death_was_ignored_is_not_counted_again(case: Case) -> None:
+def test_ignored_failed_child_is_not_counted_again(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 1)
     seed.active(J1, 4, expires=1, parent=PARENT, parent_policy=b"id")
@@ -213,7 +213,7 @@ def test_w03_a_child_whose_death_was_ignored_is_not_counted_again(case: Case) ->
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_w03_a_parent_elsewhere_gets_an_outbox_entry_also_after_a_lapse(case: Case, *, late: bool) -> None:
+def test_remote_parent_gets_outbox_entry(case: Case, *, late: bool) -> None:
     seed = case.seed().list_items(case.keys.flow_outbox, b"earlier")
     fields = {"parent": bytes(PARENT), "parent_queue": b"other"}
     seed = seed.pending(J1, 1, **fields) if late else seed.active(J1, 1, expires=1, **fields)
@@ -223,7 +223,7 @@ def test_w03_a_parent_elsewhere_gets_an_outbox_entry_also_after_a_lapse(case: Ca
     case.assert_step(complete(case.keys, J1, Token(1), result=b"a\0b"), Completed(J1), after)
 
 
-def test_a_parent_queue_of_the_same_name_is_the_same_queue(case: Case) -> None:
+def test_parent_queue_with_own_name_is_local(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 2)
     seed.active(J1, 1, expires=1, parent=PARENT, parent_queue=case.keys.queue.encode())
@@ -233,12 +233,12 @@ def test_a_parent_queue_of_the_same_name_is_the_same_queue(case: Case) -> None:
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 
 
-def test_w22_a_vanished_parent_is_not_resurrected(case: Case) -> None:
+def test_deleted_parent_is_not_recreated(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1, parent=PARENT))
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), case.seed().completed(1))
 
 
-def test_w22_a_dead_parent_is_not_made_ready(case: Case) -> None:
+def test_dead_parent_is_not_made_ready(case: Case) -> None:
     seed = case.seed().dead(PARENT).remaining_children(PARENT, 1).active(J1, 1, expires=1, parent=PARENT)
     case.given(seed)
     assert case.body.run(complete(case.keys, J1, Token(1))) == Completed(J1)
@@ -246,7 +246,7 @@ def test_w22_a_dead_parent_is_not_made_ready(case: Case) -> None:
     assert case.keys.pending not in case.body.dump()
 
 
-def test_w08_a_released_parent_goes_back_to_its_own_lane(case: Case) -> None:
+def test_released_parent_goes_to_its_lane(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 1, group=RED.encode())
     seed.active(J1, 1, expires=1, parent=PARENT)
@@ -256,6 +256,6 @@ def test_w08_a_released_parent_goes_back_to_its_own_lane(case: Case) -> None:
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 
 
-def test_a_broken_row_names_the_job_and_stays(case: Case) -> None:
+def test_corrupt_row_raises_with_job_id(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1).corrupt_row(J1))
     case.assert_wrong_type(complete(case.keys, J1, Token(1)), match=str(J1))

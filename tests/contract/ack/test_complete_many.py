@@ -1,4 +1,4 @@
-"""complete_many: docs/wire.md, settling."""
+"""`complete_many`: acknowledge a batch of successful attempts."""
 
 import pytest
 from msgspec.structs import replace
@@ -11,17 +11,17 @@ from tests.support.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, make_job_id
 
 
-def test_each_member_is_settled_on_its_own(case: Case) -> None:
+def test_items_are_independent(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).active(J2, 2, expires=1).active(J4, 1, expires=1).corrupt_row(J4)
     seed.pending(J5, 3).scheduled(J6, 1, due=1)
     case.given(seed)
     items = [Completion(J1, Token(1)), Completion(J2, Token(1)), Completion(J3, Token(1)), Completion(J4, Token(1))]
     items += [Completion(J5, Token(3)), Completion(J6, Token(1))]
-    answers = (Completed(J1), Stale(J2), Gone(J3), Corrupt(J4), Completed(J5), Stale(J6))
-    case.assert_step(complete_many(case.keys, items), answers, seed.copy().delete_job(J1).delete_job(J5).completed(2))
+    verdicts = (Completed(J1), Stale(J2), Gone(J3), Corrupt(J4), Completed(J5), Stale(J6))
+    case.assert_step(complete_many(case.keys, items), verdicts, seed.copy().delete_job(J1).delete_job(J5).completed(2))
 
 
-def test_results_are_kept_each_for_its_own_time(case: Case) -> None:
+def test_each_result_has_its_own_ttl(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1).active(J2, 2, expires=1).active(J3, 1, expires=1))
     items = [
         Completion(J1, Token(1), result=b"one", result_ttl_ms=HOUR),
@@ -36,33 +36,33 @@ def test_results_are_kept_each_for_its_own_time(case: Case) -> None:
     case.assert_step(complete_many(case.keys, items), (Completed(J1), Completed(J2), Completed(J3)), after)
 
 
-def test_a_job_given_twice_is_gone_the_second_time(case: Case) -> None:
+def test_repeated_id_is_gone(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     items = [Completion(J1, Token(1)), Completion(J1, Token(1))]
     case.assert_step(complete_many(case.keys, items), (Completed(J1), Gone(J1)), case.seed().completed(1))
 
 
-def test_the_raw_replies_are_words(case: Case) -> None:
+def test_raw_replies(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1).active(J2, 2, expires=1).corrupt_row(J4))
     items = [Completion(J1, Token(1)), Completion(J2, Token(1)), Completion(J3, Token(1)), Completion(J4, Token(1))]
     case.assert_reply(complete_many(case.keys, items), [b"completed", b"stale", b"gone", b"broken"])
 
 
-def test_w39_the_subkeys_go_with_each_row(case: Case) -> None:
+def test_deletes_subkeys(case: Case) -> None:
     row = case.keys.job(J1)
     seed = case.seed().active(J1, 1, expires=1).list_items(row + b":logs", b"a").string(row + b":lock", b"1", ttl=1)
     case.given(seed)
     case.assert_step(complete_many(case.keys, [Completion(J1, Token(1))]), (Completed(J1),), case.seed().completed(1))
 
 
-def test_w09_token_zero_is_nobodys(case: Case) -> None:
+def test_token_zero_is_stale(case: Case) -> None:
     case.given(case.seed().pending(J1, 0))
     call = complete_many(case.keys, [Completion(J1, Token(1))])
     case.assert_reply(replace(call, args=[b"0" if arg in (1, b"1") else arg for arg in call.args]), [b"stale"])
     case.assert_state(case.seed().pending(J1, 0))
 
 
-def test_groups_of_one_batch_are_counted_down_together(case: Case) -> None:
+def test_frees_all_lane_slots_of_batch(case: Case) -> None:
     red = RED.encode()
     seed = case.seed().active(J1, 1, expires=1, group=red).active(J2, 1, expires=1, group=red).pending(J3, group=red)
     seed.in_flight(RED, 2).limit(RED, 2)
@@ -72,7 +72,7 @@ def test_groups_of_one_batch_are_counted_down_together(case: Case) -> None:
     case.assert_step(complete_many(case.keys, items), (Completed(J1), Completed(J2)), after)
 
 
-def test_w03_children_of_one_batch_release_their_parent_once(case: Case) -> None:
+def test_children_in_one_batch_release_parent_once(case: Case) -> None:
     row = case.keys.job(PARENT)
     seed = case.seed().awaiting_children(PARENT, 2)
     seed.active(J1, 1, expires=1, parent=PARENT).pending(J2, 1, parent=PARENT)
@@ -91,7 +91,7 @@ def test_w03_children_of_one_batch_release_their_parent_once(case: Case) -> None
     case.assert_step(complete_many(case.keys, items), (Completed(J1), Completed(J2)), after)
 
 
-def test_w44_a_thousand_and_not_one_more(case: Case) -> None:
+def test_batch_is_limited_to_1000(case: Case) -> None:
     seed = case.seed()
     jobs = [make_job_id(n) for n in range(1, 1001)]
     for job in jobs:

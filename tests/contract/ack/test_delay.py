@@ -1,4 +1,4 @@
-"""delay: protocol 4.8, rule 4 of docs/wire.md."""
+"""`delay`: move a claimed job to the scheduled set."""
 
 import pytest
 
@@ -12,34 +12,34 @@ from tests.support.jobs import BLUE, J1, J2, J3, RED
 from tests.support.state import HOUR
 
 
-def test_the_job_waits_and_its_attempts_are_kept(case: Case) -> None:
+def test_schedules_job_and_keeps_attempts(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1, last_error=b"kept")
     case.given(seed)
     case.assert_step(delay(case.keys, J1, Token(2), delay_ms=3 * HOUR), Delayed(J1), seed.copy().scheduled(J1, due=3))
 
 
-def test_at_is_taken_as_it_stands(case: Case) -> None:
+def test_absolute_time_is_used_as_given(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1)
     case.given(seed)
     call = delay(case.keys, J1, Token(2), at_ms=case.body.at_ms(-5))
     case.assert_step(call, Delayed(J1), seed.copy().scheduled(J1, due=-5))
 
 
-def test_an_attempt_can_be_left_unspent(case: Case) -> None:
+def test_attempt_can_be_uncounted(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1)
     case.given(seed)
     call = delay(case.keys, J1, Token(2), delay_ms=HOUR, uncounted=True)
     case.assert_step(call, Delayed(J1), seed.copy().scheduled(J1, due=1, unspent=1))
 
 
-def test_it_keeps_how_often_the_task_was_not_known_beside_the_attempt(case: Case) -> None:
+def test_stores_unknown_task_count_with_token(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1, unknown=b"6 1")
     case.given(seed)
     call = delay(case.keys, J1, Token(2), delay_ms=HOUR, uncounted=True, unknown_deferrals=7)
     case.assert_step(call, Delayed(J1), seed.copy().scheduled(J1, due=1, unspent=1, unknown=b"7 2"))
 
 
-def test_it_keeps_nothing_of_that_where_the_attempt_counts_or_the_task_is_known(case: Case) -> None:
+def test_unknown_task_count_is_written_only_when_given(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1).active(J2, 2, expires=1, unknown=b"6 1")
     case.given(seed)
     seed = seed.copy().scheduled(J1, due=1, unknown=b"1 2")
@@ -47,7 +47,7 @@ def test_it_keeps_nothing_of_that_where_the_attempt_counts_or_the_task_is_known(
     case.assert_step(delay(case.keys, J2, Token(2), delay_ms=HOUR), Delayed(J2), seed.copy().scheduled(J2, due=1))
 
 
-def test_published_arguments_and_replies(case: Case) -> None:
+def test_base_protocol_form(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     call = delay(case.keys, J1, Token(1), delay_ms=HOUR)
     case.assert_error_code(with_args(call, J1, 2, b"in", HOUR), "EMQSTALE")
@@ -58,14 +58,14 @@ def test_published_arguments_and_replies(case: Case) -> None:
     case.assert_reply(with_args(gone, J2, 1, b"in", HOUR), ErrorReply("EMQSTALE job gone"))
 
 
-def test_gone_stale_and_skeleton(case: Case) -> None:
+def test_stale_token_and_missing_rows(case: Case) -> None:
     case.given(case.seed().active(J1, 2, expires=1).fields(case.keys.job(J3), lock=b"1"))
     case.assert_no_change(delay(case.keys, J1, Token(1), delay_ms=HOUR), Stale(J1))
     case.assert_no_change(delay(case.keys, J2, Token(1), delay_ms=HOUR), Gone(J2))
     case.assert_no_change(delay(case.keys, J3, Token(1), delay_ms=HOUR), Gone(J3))
 
 
-def test_w06_the_lane_gets_its_slot_back(case: Case) -> None:
+def test_frees_lane_slot(case: Case) -> None:
     red = RED.encode()
     seed = (
         case.seed()
@@ -80,7 +80,7 @@ def test_w06_the_lane_gets_its_slot_back(case: Case) -> None:
     case.assert_step(delay(case.keys, J1, Token(1), delay_ms=HOUR), Delayed(J1), after)
 
 
-def test_w06_after_a_lapse_the_job_leaves_its_ready_set(case: Case) -> None:
+def test_removes_reaped_job_from_flat_set(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1))
     case.body.run(reap(case.keys))
     case.assert_step(
@@ -88,14 +88,14 @@ def test_w06_after_a_lapse_the_job_leaves_its_ready_set(case: Case) -> None:
     )
 
 
-def test_w06_after_a_lapse_a_grouped_job_leaves_its_lane(case: Case) -> None:
+def test_removes_reaped_job_from_lane(case: Case) -> None:
     seed = case.seed().pending(J1, 1, group=RED.encode())
     case.given(seed)
     call = delay(case.keys, J1, Token(1), delay_ms=HOUR)
     case.assert_step(call, Delayed(J1), seed.copy().scheduled(J1, due=1))
 
 
-def test_w09_who_is_not_the_holder_cannot_postpone(case: Case) -> None:
+def test_non_owner_is_stale(case: Case) -> None:
     case.given(case.seed().scheduled(J1, 1, due=1).dead(J2, 1).pending(J3, 0))
     case.assert_no_change(delay(case.keys, J1, Token(1), delay_ms=5 * HOUR), Stale(J1))
     case.assert_no_change(delay(case.keys, J2, Token(1), delay_ms=5 * HOUR), Stale(J2))
@@ -103,13 +103,13 @@ def test_w09_who_is_not_the_holder_cannot_postpone(case: Case) -> None:
     case.assert_error_code(with_args(call, J3, 0, b"in", HOUR), "EMQSTALE")
 
 
-def test_exactly_one_instant_is_given(case: Case) -> None:
+def test_requires_exactly_one_of_delay_and_timestamp(case: Case) -> None:
     with pytest.raises(ValidationError):
         delay(case.keys, J1, Token(1))
     with pytest.raises(ValidationError):
         delay(case.keys, J1, Token(1), delay_ms=1, at_ms=1)
 
 
-def test_a_broken_row_names_the_job_and_stays(case: Case) -> None:
+def test_corrupt_row_raises_with_job_id(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1).corrupt_row(J1))
     case.assert_wrong_type(delay(case.keys, J1, Token(1), delay_ms=HOUR), match=str(J1))

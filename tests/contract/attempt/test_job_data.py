@@ -1,4 +1,4 @@
-"""update_data, update_progress, add_log and logs: protocol 4.13; docs/wire.md, job data."""
+"""`update_data`, `update_progress`, `add_log` and `logs`: a job's payload, progress and log."""
 
 import json
 
@@ -13,7 +13,7 @@ from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2
 
 
-def test_the_payload_is_replaced(case: Case) -> None:
+def test_update_data_replaces_payload(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1)
     case.given(seed)
     case.assert_step(update_data(case.keys, J1, b"\x00new"), Updated(J1), seed.copy().row(J1, payload=b"\x00new"))
@@ -21,44 +21,44 @@ def test_the_payload_is_replaced(case: Case) -> None:
     case.assert_step(call, Updated(J1), seed.copy().row(J1, payload=b"newer"))
 
 
-def test_the_progress_is_written_and_heard(case: Case) -> None:
+def test_progress_is_stored_and_published(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1)
     case.given(seed)
     case.body.subscribe()
     progress = 'half "way" \\ done é'.encode()
     case.assert_step(update_progress(case.keys, J1, progress), Updated(J1), seed.copy().row(J1, progress=progress))
-    heard = case.body.published()
-    assert [channel for channel, _ in heard] == [case.keys.events]
-    message = json.loads(heard[0][1])
+    messages = case.body.published()
+    assert [channel for channel, _ in messages] == [case.keys.events]
+    message = json.loads(messages[0][1])
     assert message == {"event": "progress", "job": str(J1), "progress": progress.decode()}
-    assert b'"event":"progress"' in heard[0][1], "other speakers scan for this text"
+    assert b'"event":"progress"' in messages[0][1], "other clients search for this exact text"
 
 
 @pytest.mark.parametrize(
-    ("progress", "heard"),
+    ("progress", "messages"),
     [
         ("\U00010000\U0010ffff\u0800\uffff\u07ff\x7f".encode(), "\U00010000\U0010ffff\u0800\uffff\u07ff\x7f"),
-        (b"a\xc3b", "a\ufffdb"),  # cut short
-        (b"\xc0\x80", "\ufffd\ufffd"),  # too long a form
-        (b"\xe0\x9f\xbf", "\ufffd\ufffd\ufffd"),  # too long a form
-        (b"\xf0\x8f\xbf\xbf", "\ufffd\ufffd\ufffd\ufffd"),  # too long a form
+        (b"a\xc3b", "a\ufffdb"),  # truncated sequence
+        (b"\xc0\x80", "\ufffd\ufffd"),  # overlong encoding
+        (b"\xe0\x9f\xbf", "\ufffd\ufffd\ufffd"),  # overlong encoding
+        (b"\xf0\x8f\xbf\xbf", "\ufffd\ufffd\ufffd\ufffd"),  # overlong encoding
         (b"\xed\xa0\x80", "\ufffd\ufffd\ufffd"),  # a surrogate
-        (b"\xf4\x90\x80\x80", "\ufffd\ufffd\ufffd\ufffd"),  # above the last character
+        (b"\xf4\x90\x80\x80", "\ufffd\ufffd\ufffd\ufffd"),  # above U+10FFFF
         (b"\xf5\x80\x80\x80", "\ufffd\ufffd\ufffd\ufffd"),
         (b"\xff", "\ufffd"),
         (b"\xe2\x82x", "\ufffd\ufffdx"),  # one for each byte
         (b"\x00\x1f\n", "\x00\x1f\n"),
     ],
 )
-def test_what_is_heard_is_valid_json_whatever_the_progress(case: Case, progress: bytes, heard: str) -> None:
+def test_progress_event_replaces_invalid_utf8(case: Case, progress: bytes, messages: str) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     case.body.subscribe()
     assert case.body.run(update_progress(case.keys, J1, progress)) == Updated(J1)
-    assert json.loads(case.body.published()[0][1])["progress"] == heard
+    assert json.loads(case.body.published()[0][1])["progress"] == messages
     case.assert_state(case.seed().active(J1, 1, expires=1, progress=progress))
 
 
-def test_progress_that_is_no_text_is_stored_as_it_is_and_heard_as_valid_json(case: Case) -> None:
+def test_binary_progress_is_stored_unchanged(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     case.body.subscribe()
     progress = bytes(range(256))
@@ -67,7 +67,7 @@ def test_progress_that_is_no_text_is_stored_as_it_is_and_heard_as_valid_json(cas
     assert json.loads(case.body.published()[0][1])["job"] == str(J1)
 
 
-def test_lines_stand_in_append_order_and_the_last_are_kept(case: Case) -> None:
+def test_log_keeps_last_lines_in_order(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1)
     case.given(seed)
     lines = case.keys.job_logs(J1)
@@ -78,25 +78,25 @@ def test_lines_stand_in_append_order_and_the_last_are_kept(case: Case) -> None:
     case.assert_step(add_log(case.keys, J1, b"c", keep=2), Logged(J1, 2), seed.copy().list_items(lines, b"b", b"c"))
 
 
-def test_a_line_is_heard(case: Case) -> None:
+def test_log_line_is_published(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     case.body.subscribe()
     long = b"x" * 4096
     for line in (b'half "way" \\ done', b"a\xc3b", b"", long, long + b"x"):
         assert isinstance(case.body.run(add_log(case.keys, J1, line, keep=2)), Logged)
-    heard = case.body.published()
-    assert {channel for channel, _ in heard} == {case.keys.events}
-    of_the_job = {"event": "log", "job": str(J1)}
-    assert [json.loads(message) for _, message in heard] == [
-        {**of_the_job, "line": 'half "way" \\ done'},
-        {**of_the_job, "line": "a\ufffdb"},
-        {**of_the_job, "line": ""},
-        {**of_the_job, "line": long.decode()},
-        of_the_job,  # too long to be told
+    messages = case.body.published()
+    assert {channel for channel, _ in messages} == {case.keys.events}
+    event = {"event": "log", "job": str(J1)}
+    assert [json.loads(message) for _, message in messages] == [
+        {**event, "line": 'half "way" \\ done'},
+        {**event, "line": "a\ufffdb"},
+        {**event, "line": ""},
+        {**event, "line": long.decode()},
+        event,  # The line is too long to publish.
     ]
 
 
-def test_w40_a_log_keeps_its_last_thousand_lines_unless_told(case: Case) -> None:
+def test_log_keeps_1000_lines_by_default(case: Case) -> None:
     lines = [b"%d" % n for n in range(1000)]
     seed = case.seed().pending(J1).list_items(case.keys.job_logs(J1), *lines)
     case.given(seed)
@@ -104,7 +104,7 @@ def test_w40_a_log_keeps_its_last_thousand_lines_unless_told(case: Case) -> None
     case.assert_step(add_log(case.keys, J1, b"last"), Logged(J1, 1000), after)
 
 
-def test_w37_a_superseded_worker_writes_nothing(case: Case) -> None:
+def test_stale_token_writes_nothing(case: Case) -> None:
     case.given(case.seed().active(J1, 2, expires=1))
     case.body.subscribe()
     case.assert_no_change(update_data(case.keys, J1, b"x", token=Token(1)), Stale(J1))
@@ -113,7 +113,7 @@ def test_w37_a_superseded_worker_writes_nothing(case: Case) -> None:
     assert case.body.published() == []
 
 
-def test_w04_no_row_and_a_skeleton_are_gone_and_not_written_to(case: Case) -> None:
+def test_missing_or_partial_row_is_gone(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J2), lock=b"1"))
     case.body.subscribe()
     for job in (J1, J2):
@@ -125,7 +125,7 @@ def test_w04_no_row_and_a_skeleton_are_gone_and_not_written_to(case: Case) -> No
     assert case.body.published() == []
 
 
-def test_published_arguments_and_replies(case: Case) -> None:
+def test_base_protocol_form(case: Case) -> None:
     seed = case.seed().pending(J1)
     case.given(seed)
     case.assert_reply(with_args(update_data(case.keys, J1, b"x"), b"x"), 1)
@@ -139,7 +139,7 @@ def test_published_arguments_and_replies(case: Case) -> None:
     case.assert_reply(with_args(add_log(case.keys, J2, b"x"), b"a", b""), -1)
 
 
-def test_w38_a_slice_and_the_total_in_one_step(case: Case) -> None:
+def test_logs_returns_range_and_total(case: Case) -> None:
     case.given(case.seed().pending(J1).list_items(case.keys.job_logs(J1), b"a", b"\xff", b"c", b"d"))
     case.assert_no_change(logs(case.keys, J1), Logs((b"a", b"\xff", b"c", b"d"), 4))
     case.assert_no_change(logs(case.keys, J1, start=1, count=2), Logs((b"\xff", b"c"), 4))
@@ -148,12 +148,12 @@ def test_w38_a_slice_and_the_total_in_one_step(case: Case) -> None:
     case.assert_reply(logs(case.keys, J2), [b"gone"])
 
 
-def test_a_job_without_lines_has_none(case: Case) -> None:
+def test_logs_is_empty_without_lines(case: Case) -> None:
     case.given(case.seed().pending(J1))
     case.assert_no_change(logs(case.keys, J1), Logs((), 0))
 
 
-def test_broken_rows_name_the_job_and_stay(case: Case) -> None:
+def test_corrupt_row_raises(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1).corrupt_row(J1))
     for call in (update_data(case.keys, J1, b"x"), update_progress(case.keys, J1, b"x")):
         case.assert_wrong_type(call, match=str(J1))
@@ -161,18 +161,18 @@ def test_broken_rows_name_the_job_and_stay(case: Case) -> None:
     case.assert_wrong_type(logs(case.keys, J1))
 
 
-def test_what_is_out_of_range_is_refused_before_the_wire(case: Case) -> None:
+def test_rejects_arguments_out_of_range(case: Case) -> None:
     with pytest.raises(ValidationError):
         logs(case.keys, J1, count=1001)
     with pytest.raises(ValidationError):
         logs(case.keys, J1, start=-1)
     with pytest.raises(ValidationError):
-        add_log(case.keys, J1, "text")  # type: ignore[arg-type]  # the mistake under test
+        add_log(case.keys, J1, "text")  # type: ignore[arg-type]  # deliberately invalid
     with pytest.raises(ValidationError):
-        update_data(case.keys, J1, b"x", token=0)  # type: ignore[arg-type]  # the mistake under test
+        update_data(case.keys, J1, b"x", token=0)  # type: ignore[arg-type]  # deliberately invalid
 
 
-def test_progress_is_at_most_four_kibibytes_for_every_caller(case: Case) -> None:
+def test_client_and_server_limit_progress_to_4_kib(case: Case) -> None:
     case.given(case.seed().pending(J1))
     with pytest.raises(PayloadTooLargeError, match="4097 bytes and the limit is 4096"):
         update_progress(case.keys, J1, b"x" * 4097)

@@ -1,4 +1,4 @@
-"""How the contract tests of `take` ask, and what they compare."""
+"""Helpers for the `take` contract tests."""
 
 from collections.abc import Iterable
 
@@ -10,27 +10,27 @@ from tests.support.state import HOUR, Seed
 __all__ = ["mark_leased", "run_take", "take_jobs", "taken_ids"]
 
 
-def run_take(case: Case, size: int, **more: object) -> Taken:
-    """Take up to so many and return the answer; the queue is not paused."""
-    answer = case.body.run(take(case.keys, lease_ms=HOUR, size=size, **more))  # type: ignore[arg-type]  # as named
-    assert isinstance(answer, Taken), answer
-    return answer
+def run_take(case: Case, size: int, **options: object) -> Taken:
+    """Run `take` on an unpaused queue and return its verdict."""
+    verdict = case.body.run(take(case.keys, lease_ms=HOUR, size=size, **options))  # type: ignore[arg-type]  # forwarded as is
+    assert isinstance(verdict, Taken), verdict
+    return verdict
 
 
-def taken_ids(answer: Taken) -> list[bytes]:
-    return [bytes(claimed.job_id) for claimed in answer.jobs]
+def taken_ids(verdict: Taken) -> list[bytes]:
+    return [bytes(claimed.job_id) for claimed in verdict.jobs]
 
 
-def take_jobs(case: Case, size: int, **more: object) -> list[bytes]:
-    """Take up to so many and return the ids in the order in which they were served."""
-    return taken_ids(run_take(case, size, **more))
+def take_jobs(case: Case, size: int, **options: object) -> list[bytes]:
+    """Run `take` and return the job ids in serving order."""
+    return taken_ids(run_take(case, size, **options))
 
 
 def mark_leased(seed: Seed, claimed: Iterable[Claimed], *, expires: int = 1) -> Seed:
-    """The seed, with these jobs leased from where they were, and their lanes' counts raised."""
-    for one in claimed:
-        seed.active(one.job_id, Token(one.token), expires=expires)
-        if one.lane is not None:
-            held = seed.hashes.get(seed.keys.group_active, {}).get(one.lane.encode(), b"0")
-            seed.in_flight(one.lane, int(held) + 1)
+    """Update the seed as if these jobs had been claimed."""
+    for item in claimed:
+        seed.active(item.job_id, Token(item.token), expires=expires)
+        if item.lane is not None:
+            in_flight = seed.hashes.get(seed.keys.group_active, {}).get(item.lane.encode(), b"0")
+            seed.in_flight(item.lane, int(in_flight) + 1)
     return seed

@@ -1,4 +1,4 @@
-"""claim and is_paused: protocol 4.4, three keys; docs/wire.md, claiming."""
+"""`claim` and `is_paused`: lease one job from the flat set."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.support.state import HOUR, make_job_id
 red = RED.encode()
 
 
-def test_the_oldest_mint_is_leased_with_the_next_token(case: Case) -> None:
+def test_leases_oldest_job_with_next_token(case: Case) -> None:
     seed = case.seed().pending(J2, 4, payload=b"\x00\xff", max_attempts=9, extra=b"kept").pending(J3)
     case.given(seed)
     case.assert_step(
@@ -21,12 +21,12 @@ def test_the_oldest_mint_is_leased_with_the_next_token(case: Case) -> None:
     )
 
 
-def test_nothing_ready_is_empty(case: Case) -> None:
+def test_empty_when_no_job_is_ready(case: Case) -> None:
     case.given(case.seed().scheduled(J1, due=-1).active(J2, 1, expires=-1).dead(J3))
     case.assert_no_change(claim(case.keys, lease_ms=HOUR), Empty())
 
 
-def test_published_arguments_and_replies(case: Case) -> None:
+def test_base_protocol_form(case: Case) -> None:
     case.given(case.seed().pending(J1, payload=b"x"))
     call = with_args(claim(case.keys, lease_ms=HOUR), HOUR)
     case.assert_reply(call, [J1, b"x", 1])
@@ -34,7 +34,7 @@ def test_published_arguments_and_replies(case: Case) -> None:
     case.assert_state(case.seed().active(J1, 1, payload=b"x", expires=1))
 
 
-def test_a_lost_payload_is_none(case: Case) -> None:
+def test_missing_payload_is_none(case: Case) -> None:
     seed = case.seed().pending(J1).without(case.keys.job(J1), b"payload")
     case.given(seed)
     case.assert_step(
@@ -44,34 +44,34 @@ def test_a_lost_payload_is_none(case: Case) -> None:
     )
 
 
-def test_w26_a_ghost_is_passed_over_and_the_job_behind_it_is_served(case: Case) -> None:
+def test_skips_ghosts(case: Case) -> None:
     seed = case.seed().pending(J3)
     case.given(seed.copy().member(case.keys.pending, J1, 0).member(case.keys.pending, J2, 0))
     case.assert_step(claim(case.keys, lease_ms=HOUR), Claimed(J3, b"p", Token(1)), seed.active(J3, 1, expires=1))
 
 
-def test_w04_ghosts_alone_are_dropped_and_nothing_is_minted(case: Case) -> None:
+def test_drops_ghost_without_creating_row(case: Case) -> None:
     case.given(case.seed().member(case.keys.pending, J1, 0))
     case.assert_step(claim(case.keys, lease_ms=HOUR), Empty(), case.seed())
 
 
-def test_w04_a_skeleton_is_passed_over_and_not_written_to(case: Case) -> None:
+def test_skips_partial_row_without_writing(case: Case) -> None:
     skeleton = case.seed().fields(case.keys.job(J1), state=b"pending", stalled=1)
     case.given(skeleton.copy().member(case.keys.pending, J1, 0).pending(J2))
     case.assert_step(claim(case.keys, lease_ms=HOUR), Claimed(J2, b"p", Token(1)), skeleton.active(J2, 1, expires=1))
 
 
-def test_w02_a_broken_row_consumes_nothing(case: Case) -> None:
+def test_corrupt_row_consumes_nothing(case: Case) -> None:
     case.given(case.seed().pending(J1).corrupt_row(J1).pending(J2))
     case.assert_wrong_type(claim(case.keys, lease_ms=HOUR), match=f"WRONGTYPE the row of {J1} is not a hash")
 
 
-def test_w02_a_wrong_active_key_consumes_nothing(case: Case) -> None:
+def test_wrong_type_of_active_consumes_nothing(case: Case) -> None:
     case.given(case.seed().pending(J1).string(case.keys.active, b"x"))
     case.assert_wrong_type(claim(case.keys, lease_ms=HOUR))
 
 
-def test_w44_a_thousand_ghosts_are_one_window(case: Case) -> None:
+def test_skips_at_most_1000_ghosts_per_call(case: Case) -> None:
     seed = case.seed().pending(make_job_id(2000))
     ghosts = seed.copy()
     for number in range(1, 1002):
@@ -83,7 +83,7 @@ def test_w44_a_thousand_ghosts_are_one_window(case: Case) -> None:
     case.assert_step(claim(case.keys, lease_ms=HOUR), served, seed.active(make_job_id(2000), 1, expires=1))
 
 
-def test_the_pause_gate_is_a_beat_of_its_own(case: Case) -> None:
+def test_pause_must_be_checked_separately(case: Case) -> None:
     case.given(case.seed().paused().pending(J1))
     case.assert_no_change(is_paused(case.keys), True)
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", Token(1))
@@ -99,34 +99,34 @@ def test_any_value_of_paused_counts(case: Case) -> None:
 
 
 @pytest.mark.parametrize("lease_ms", [0, -1, 8 * 24 * HOUR, True, 1.5])
-def test_a_lease_is_positive_and_at_most_a_week(case: Case, lease_ms: int) -> None:
+def test_rejects_invalid_lease(case: Case, lease_ms: int) -> None:
     with pytest.raises(ValidationError):
         claim(case.keys, lease_ms=lease_ms)
 
 
-# --- grouped jobs that another speaker put into the flat set ----------------------------------------------------------
+# --- lane jobs that another client put in the flat set ----------------------------------------------------------------
 
 
-def test_w08_a_grouped_job_goes_home_to_its_lane_and_the_next_is_claimed(case: Case) -> None:
+def test_moves_misplaced_job_to_lane_and_claims_next(case: Case) -> None:
     seed = case.seed().row(J1, state=b"pending", group=red).pending(J2)
     case.given(seed.copy().member(case.keys.pending, J1, 0))
     after = seed.copy().pending(J1).active(J2, 1, expires=1).wake_tokens(1)
     case.assert_step(claim(case.keys, lease_ms=HOUR), Claimed(J2, b"p", Token(1)), after)
 
 
-def test_w08_grouped_jobs_alone_go_home_and_nothing_is_claimed(case: Case) -> None:
+def test_empty_when_all_jobs_are_misplaced(case: Case) -> None:
     seed = case.seed().row(J1, state=b"pending", group=red).row(J2, state=b"pending", group=red).limit(RED, 1)
     case.given(seed.copy().member(case.keys.pending, J1, 0).member(case.keys.pending, J2, 0))
     case.assert_step(claim(case.keys, lease_ms=HOUR), Empty(), seed.copy().pending(J1).pending(J2).wake_tokens(1))
 
 
-def test_w08_a_full_lane_takes_its_job_and_stays_off_the_ring(case: Case) -> None:
+def test_misplaced_job_does_not_put_full_lane_on_ring(case: Case) -> None:
     seed = case.seed().row(J1, state=b"pending", group=red).limit(RED, 1).in_flight(RED, 1)
     case.given(seed.copy().member(case.keys.pending, J1, 0))
     case.assert_step(claim(case.keys, lease_ms=HOUR), Empty(), seed.copy().pending(J1))
 
 
-def test_rule_3_a_grouped_job_whose_lane_is_damaged_is_told_and_nothing_is_consumed(case: Case) -> None:
+def test_misplaced_job_with_corrupt_lane_raises(case: Case) -> None:
     seed = case.seed().row(J1, state=b"pending", group=red).pending(J2).string(case.keys.lane(RED), b"x")
     case.given(seed.member(case.keys.pending, J1, 0))
     case.assert_wrong_type(claim(case.keys, lease_ms=HOUR), match=RED)

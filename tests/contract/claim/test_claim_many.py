@@ -1,4 +1,4 @@
-"""claim_many: docs/wire.md, claiming."""
+"""`claim_many`: lease a batch from the flat set."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from tests.support.state import HOUR, make_job_id
 red, blue = RED.encode(), BLUE.encode()
 
 
-def test_the_oldest_are_leased_in_mint_order_on_one_deadline(case: Case) -> None:
+def test_leases_oldest_jobs_in_id_order(case: Case) -> None:
     seed = case.seed().pending(J1, payload=b"1").pending(J2, 3, payload=b"2", unspent=1).pending(J3)
     case.given(seed)
     claimed = ClaimedMany((Claimed(J1, b"1", Token(1)), Claimed(J2, b"2", Token(4))), remaining=1)
@@ -25,14 +25,14 @@ def test_the_oldest_are_leased_in_mint_order_on_one_deadline(case: Case) -> None
     )
 
 
-def test_one_deadline_to_the_millisecond(case: Case) -> None:
+def test_batch_shares_one_deadline(case: Case) -> None:
     case.given(case.seed().pending(J1).pending(J2))
     case.body.run(claim_many(case.keys, lease_ms=HOUR, size=2))
     scores = {job.at_ms for job in case.body.run_exact(browse(case.keys, SetName.ACTIVE)).jobs}
     assert len(scores) == 1
 
 
-def test_a_short_queue_gives_what_there_is(case: Case) -> None:
+def test_returns_short_batch(case: Case) -> None:
     case.given(case.seed().pending(J1))
     call = claim_many(case.keys, lease_ms=HOUR, size=1000)
     case.assert_step(
@@ -41,7 +41,7 @@ def test_a_short_queue_gives_what_there_is(case: Case) -> None:
     case.assert_no_change(call, ClaimedMany((), remaining=0))
 
 
-def test_the_raw_replies(case: Case) -> None:
+def test_raw_replies(case: Case) -> None:
     case.given(case.seed().pending(J1, payload=b"x").pending(J2))
     call = claim_many(case.keys, lease_ms=HOUR, size=1)
     case.assert_reply(call, [b"claimed", 1, [], [[J1, b"x", 1]]])
@@ -51,12 +51,12 @@ def test_the_raw_replies(case: Case) -> None:
     case.assert_reply(call, [b"paused"])
 
 
-def test_w33_the_pause_is_seen_in_the_same_step(case: Case) -> None:
+def test_paused_queue_serves_nothing(case: Case) -> None:
     case.given(case.seed().paused().pending(J1).member(case.keys.pending, J2, 0))
     case.assert_no_change(claim_many(case.keys, lease_ms=HOUR, size=5), Paused())
 
 
-def test_w02_a_broken_row_goes_to_dead_and_the_rest_is_served(case: Case) -> None:
+def test_dead_letters_corrupt_row_and_serves_rest(case: Case) -> None:
     seed = case.seed().pending(J1).pending(J2).corrupt_row(J2).pending(J3)
     case.given(seed)
     after = (
@@ -66,13 +66,13 @@ def test_w02_a_broken_row_goes_to_dead_and_the_rest_is_served(case: Case) -> Non
     case.assert_step(claim_many(case.keys, lease_ms=HOUR, size=5), claimed, after)
 
 
-def test_broken_rows_alone_are_told(case: Case) -> None:
+def test_reports_corrupt_rows_in_empty_batch(case: Case) -> None:
     case.given(case.seed().pending(J1).corrupt_row(J1))
     after = case.seed().corrupt_row(J1).member(case.keys.dead, J1, 0)
     case.assert_step(claim_many(case.keys, lease_ms=HOUR, size=5), ClaimedMany((), remaining=0, corrupt=(J1,)), after)
 
 
-def test_w26_ghosts_are_dropped_and_do_not_use_up_the_size(case: Case) -> None:
+def test_ghosts_do_not_count_toward_size(case: Case) -> None:
     seed = case.seed().pending(J3).pending(J4)
     case.given(seed.copy().member(case.keys.pending, J1, 0).member(case.keys.pending, J2, 0))
     claimed = ClaimedMany((Claimed(J3, b"p", Token(1)), Claimed(J4, b"p", Token(1))), remaining=0)
@@ -81,7 +81,7 @@ def test_w26_ghosts_are_dropped_and_do_not_use_up_the_size(case: Case) -> None:
     )
 
 
-def test_w44_at_most_size_and_a_hundred_heads_are_looked_at(case: Case) -> None:
+def test_examines_at_most_size_plus_100_ids(case: Case) -> None:
     seed = case.seed().pending(make_job_id(500))
     ghosts = seed.copy()
     for number in range(1, 104):
@@ -91,7 +91,7 @@ def test_w44_at_most_size_and_a_hundred_heads_are_looked_at(case: Case) -> None:
     case.assert_step(claim_many(case.keys, lease_ms=HOUR, size=2), ClaimedMany((), remaining=2), after)
 
 
-def test_w02_a_wrong_key_of_any_kind_consumes_nothing(case: Case) -> None:
+def test_wrong_key_type_consumes_nothing(case: Case) -> None:
     for key in (case.keys.active, case.keys.pending, case.keys.meta):
         case.given(case.seed().pending(J1).delete_key(key).string(key, b"x"))
         case.assert_wrong_type(claim_many(case.keys, lease_ms=HOUR, size=2))
@@ -100,15 +100,15 @@ def test_w02_a_wrong_key_of_any_kind_consumes_nothing(case: Case) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1001])
-def test_the_size_is_one_to_a_thousand(case: Case, size: int) -> None:
+def test_rejects_size_out_of_range(case: Case, size: int) -> None:
     with pytest.raises(ValidationError):
         claim_many(case.keys, lease_ms=HOUR, size=size)
 
 
-# --- grouped jobs that another speaker put into the flat set ----------------------------------------------------------
+# --- lane jobs that another client put in the flat set ----------------------------------------------------------------
 
 
-def test_w08_grouped_jobs_go_home_to_their_lanes(case: Case) -> None:
+def test_moves_misplaced_jobs_to_their_lanes(case: Case) -> None:
     seed = case.seed().row(J1, state=b"pending", group=red).pending(J2).row(J3, state=b"pending", group=blue)
     case.given(seed.copy().member(case.keys.pending, J1, 0).member(case.keys.pending, J3, 0))
     after = seed.copy().pending(J1).pending(J3).active(J2, 1, expires=1).wake_tokens(1, 1)
@@ -117,7 +117,7 @@ def test_w08_grouped_jobs_go_home_to_their_lanes(case: Case) -> None:
     )
 
 
-def test_rule_3_a_grouped_job_whose_lane_is_damaged_goes_to_dead(case: Case) -> None:
+def test_dead_letters_misplaced_job_with_corrupt_lane(case: Case) -> None:
     seed = case.seed().row(J1, state=b"pending", group=red).pending(J2).string(case.keys.lane(RED), b"x")
     case.given(seed.copy().member(case.keys.pending, J1, 0))
     text = b"WRONGTYPE the key %b holds a value of another type" % case.keys.lane(RED)
@@ -126,14 +126,12 @@ def test_rule_3_a_grouped_job_whose_lane_is_damaged_goes_to_dead(case: Case) -> 
     case.assert_step(claim_many(case.keys, lease_ms=HOUR, size=5), claimed, after)
 
 
-# --- the ceiling ------------------------------------------------------------------------------------------------------
+# --- queue concurrency limit ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("ceiling", "active", "served"), [(3, 1, 2), (3, 3, 0), (3, 5, 0), (9, 1, 4)])
-def test_no_more_are_leased_than_the_ceiling_leaves_room_for(
-    case: Case, ceiling: int, active: int, served: int
-) -> None:
-    seed = case.seed().concurrency(ceiling)
+@pytest.mark.parametrize(("concurrency", "active", "served"), [(3, 1, 2), (3, 3, 0), (3, 5, 0), (9, 1, 4)])
+def test_respects_concurrency_limit(case: Case, concurrency: int, active: int, served: int) -> None:
+    seed = case.seed().concurrency(concurrency)
     for number in range(active):
         seed.active(make_job_id(100 + number), 1, expires=5)
     jobs = (J1, J2, J3, J4)
@@ -147,10 +145,10 @@ def test_no_more_are_leased_than_the_ceiling_leaves_room_for(
     case.assert_step(claim_many(case.keys, lease_ms=HOUR, size=9), ClaimedMany(claimed, remaining=4 - served), after)
 
 
-@pytest.mark.parametrize("ceiling", [b"0", b"-1", b"many", b"", b"1.5"])
-def test_a_ceiling_that_is_no_number_of_at_least_one_is_none(case: Case, ceiling: bytes) -> None:
-    seed = case.seed().fields(case.keys.meta, concurrency=ceiling).pending(J1).active(J2, 1, expires=1)
+@pytest.mark.parametrize("concurrency", [b"0", b"-1", b"many", b"", b"1.5"])
+def test_invalid_concurrency_limit_is_ignored(case: Case, concurrency: bytes) -> None:
+    seed = case.seed().fields(case.keys.meta, concurrency=concurrency).pending(J1).active(J2, 1, expires=1)
     case.given(seed)
-    answer = case.body.run(claim_many(case.keys, lease_ms=HOUR, size=9))
-    assert isinstance(answer, ClaimedMany)
-    assert len(answer.jobs) == 1
+    verdict = case.body.run(claim_many(case.keys, lease_ms=HOUR, size=9))
+    assert isinstance(verdict, ClaimedMany)
+    assert len(verdict.jobs) == 1

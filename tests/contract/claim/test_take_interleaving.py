@@ -1,4 +1,4 @@
-"""take: retries keep their manners (W32). docs/wire.md, claiming, take 4."""
+"""`take`: retries alternate with fresh jobs, so that old failures cannot starve new work."""
 
 from itertools import pairwise
 
@@ -12,13 +12,13 @@ from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED
 from tests.support.state import Seed, make_job_id
 
 red, blue = RED.encode(), BLUE.encode()
-in_a_lane_and_flat = pytest.mark.parametrize("group", [RED, ""], ids=["lane", "flat"])
+lane_and_flat_set = pytest.mark.parametrize("group", [RED, ""], ids=["lane", "flat"])
 
 
-def waiting(case: Case, group: str, marks: str) -> Seed:
-    """Return jobs 1, 2, … in one lane: `f` a fresh one, `r` one that was tried, `g` one that was released."""
+def waiting(case: Case, group: str, pattern: str) -> Seed:
+    """Seed jobs 1, 2, … in one lane from a pattern: `f` is fresh, `r` a retry and `g` a released job."""
     seed = case.seed()
-    for number, mark in enumerate(marks, start=1):
+    for number, mark in enumerate(pattern, start=1):
         fields = {"group": group.encode()} if group else {}
         if mark == "g":
             fields["unspent"] = b"1"
@@ -32,81 +32,81 @@ def order(case: Case, sizes: list[int]) -> str:
     return " ".join(str(numbers[job]) for size in sizes for job in take_jobs(case, size))
 
 
-# Each lane, and the order of serving that the rule makes of it.
+# Lane pattern -> expected serving order.
 LANES = {
     "ffff": "1 2 3 4",
     "rrrr": "1 2 3 4",
     "rrff": "1 3 2 4",
     "rrrf": "1 4 2 3",
-    "rffr": "1 2 3 4",  # the newest was tried: the oldest is served, and that is a fresh one
-    "rrfr": "1 3 2 4",  # the newest was tried as well: the fresh one between is found
+    "rffr": "1 2 3 4",  # The oldest remaining job is already fresh.
+    "rrfr": "1 3 2 4",  # The fresh job is found between retries.
     "rrrfrr": "1 4 2 3 5 6",
     "frff": "1 2 3 4",
     "rrrrfff": "1 5 2 6 3 7 4",
-    "ggff": "1 2 3 4",  # released: nothing is spent, they are fresh
+    "ggff": "1 2 3 4",  # Released jobs have no counted attempts, so they are fresh.
 }
 
 
-@in_a_lane_and_flat
-@pytest.mark.parametrize(("marks", "served"), LANES.items())
-def test_w32_after_a_tried_job_the_next_place_is_a_fresh_ones(case: Case, group: str, marks: str, served: str) -> None:
-    case.given(waiting(case, group, marks))
-    assert order(case, [1] * len(marks)) == served
-    case.given(waiting(case, group, marks))
-    assert order(case, [len(marks)]) == served, "in one take"
+@lane_and_flat_set
+@pytest.mark.parametrize(("pattern", "served"), LANES.items())
+def test_fresh_job_follows_each_retry(case: Case, group: str, pattern: str, served: str) -> None:
+    case.given(waiting(case, group, pattern))
+    assert order(case, [1] * len(pattern)) == served
+    case.given(waiting(case, group, pattern))
+    assert order(case, [len(pattern)]) == served, "in one take"
     if group:
-        case.given(waiting(case, group, marks).weight(RED, len(marks)))
-        assert order(case, [len(marks)]) == served, "in one turn"
-    assert case.keys.fresh_next not in case.body.dump(), "nobody waits any more"
+        case.given(waiting(case, group, pattern).weight(RED, len(pattern)))
+        assert order(case, [len(pattern)]) == served, "in one turn"
+    assert case.keys.fresh_next not in case.body.dump(), "the flag is cleared when the lane is empty"
 
 
-@in_a_lane_and_flat
-def test_the_first_fresh_one_of_the_next_fifty_is_found_wherever_retries_lie(case: Case, group: str) -> None:
-    fresh_ones_keep_coming = "rr" + "r" * 47 + "f" + "rrr" + "f"
-    case.given(waiting(case, group, fresh_ones_keep_coming))
+@lane_and_flat_set
+def test_linear_search_finds_first_fresh_job_within_50(case: Case, group: str) -> None:
+    mixed = "rr" + "r" * 47 + "f" + "rrr" + "f"
+    case.given(waiting(case, group, mixed))
     assert order(case, [1, 1, 1, 1]) == "1 50 2 54", "the older one first, though the newest is fresh as well"
-    the_fiftieth = "rr" + "r" * 49 + "f" + "r"
-    case.given(waiting(case, group, the_fiftieth))
+    at_window_edge = "rr" + "r" * 49 + "f" + "r"
+    case.given(waiting(case, group, at_window_edge))
     assert order(case, [2]) == "1 52"
 
 
-@in_a_lane_and_flat
-def test_beyond_the_next_fifty_the_search_halves_if_the_newest_is_fresh(case: Case, group: str) -> None:
-    sorted_out = "rr" + "r" * 53 + "fff"
-    case.given(waiting(case, group, sorted_out))
+@lane_and_flat_set
+def test_binary_search_requires_newest_job_to_be_fresh(case: Case, group: str) -> None:
+    retries_first = "rr" + "r" * 53 + "fff"
+    case.given(waiting(case, group, retries_first))
     assert order(case, [1, 1, 1, 1]) == "1 56 2 57"
-    a_retry_is_the_newest = "rr" + "r" * 50 + "f" + "r"
-    case.given(waiting(case, group, a_retry_is_the_newest))
-    assert order(case, [1, 1, 1, 1]) == "1 2 53 3", "it comes nearer with each retry that leaves"
+    ends_with_retry = "rr" + "r" * 50 + "f" + "r"
+    case.given(waiting(case, group, ends_with_retry))
+    assert order(case, [1, 1, 1, 1]) == "1 2 53 3", "the fresh job enters the window as retries leave"
 
 
-@in_a_lane_and_flat
-def test_the_search_is_made_once_for_a_lane_and_take(case: Case, group: str) -> None:
+@lane_and_flat_set
+def test_searches_once_per_lane_and_call(case: Case, group: str) -> None:
     case.given(waiting(case, group, "rrfrrf"))
     assert order(case, [6]) == "1 3 2 4 5 6"
     case.given(waiting(case, group, "rrfrrf"))
     assert order(case, [1] * 6) == "1 3 2 6 4 5"
 
 
-@in_a_lane_and_flat
-def test_the_debt_is_kept_between_takes_while_jobs_wait(case: Case, group: str) -> None:
+@lane_and_flat_set
+def test_fresh_next_persists_between_calls(case: Case, group: str) -> None:
     seed = waiting(case, group, "rrff")
     case.given(seed)
-    answer = run_take(case, 1)
-    case.assert_state(mark_leased(seed.copy(), answer.jobs).fresh_next(group))
-    answer = run_take(case, 1, worth=b"1")
-    assert [claimed.job_id for claimed in answer.jobs] == [J3]
+    verdict = run_take(case, 1)
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs).fresh_next(group))
+    verdict = run_take(case, 1, worth=b"1")
+    assert [claimed.job_id for claimed in verdict.jobs] == [J3]
     assert case.keys.fresh_next not in case.body.dump()
 
 
-def test_a_lane_that_is_found_empty_owes_nothing(case: Case) -> None:
+def test_fresh_next_is_cleared_for_empty_lane(case: Case) -> None:
     seed = case.seed().pending(J1, group=blue)
     case.given(seed.copy().fresh_next("", RED).ring(RED, BLUE))
-    answer = run_take(case, 1)
-    case.assert_state(mark_leased(seed.copy(), answer.jobs))
+    verdict = run_take(case, 1)
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs))
 
 
-def test_a_second_entry_of_a_lane_on_the_ring_changes_nothing_of_its_debt(case: Case) -> None:
+def test_duplicate_ring_entry_does_not_affect_fresh_next(case: Case) -> None:
     seed = waiting(case, RED, "rrff").pending(make_job_id(50), group=blue)
     case.given(seed.copy().ring(RED, BLUE, RED))
     assert take_jobs(case, 3) == [J1, make_job_id(50), J3]
@@ -115,7 +115,7 @@ def test_a_second_entry_of_a_lane_on_the_ring_changes_nothing_of_its_debt(case: 
     assert case.body.dump()[case.keys.fresh_next].value == frozenset({red})
 
 
-def test_each_lane_has_a_debt_of_its_own(case: Case) -> None:
+def test_fresh_next_is_per_lane(case: Case) -> None:
     seed = case.seed().pending(J1, 1, group=red).pending(J2, 1, group=red).pending(J3, group=red)
     seed.pending(J4, group=blue).pending(J5, 2, group=blue).pending(J6, group=blue)
     case.given(seed)
@@ -126,31 +126,28 @@ def test_each_lane_has_a_debt_of_its_own(case: Case) -> None:
     assert take_jobs(case, 2) == [J2, J6]
 
 
-def test_a_tried_job_takes_at_most_every_second_place_while_fresh_ones_wait(case: Case) -> None:
+def test_retries_alternate_with_fresh_jobs(case: Case) -> None:
     case.given(waiting(case, RED, "r" * 20 + "f" * 20))
     served = [int(number) for number in order(case, [3] * 14).split()]
     assert sorted(served) == list(range(1, 41))
     assert [number for number in served if number <= 20] == list(range(1, 21))
     assert [number for number in served if number > 20] == list(range(21, 41))
-    while_fresh_ones_wait = served[: served.index(40) + 1]
-    assert all(min(pair) <= 20 < max(pair) for pair in pairwise(while_fresh_ones_wait)), served
+    interleaved = served[: served.index(40) + 1]
+    assert all(min(pair) <= 20 < max(pair) for pair in pairwise(interleaved)), served
 
 
-def test_attempts_or_released_ones_that_are_no_number_count_as_none(case: Case) -> None:
+def test_invalid_uncounted_attempts_read_as_zero(case: Case) -> None:
     seed = waiting(case, RED, "rrff").row(J2, unspent=b"many")
     case.given(seed)
     assert take_jobs(case, 4)[0] == J1
 
 
-@given(marks=st.text("rf", min_size=1, max_size=14), size=st.integers(1, 5), weight=st.integers(1, 4))
-def test_whatever_waits_is_served_once_and_a_retry_never_bars_the_way(
-    case: Case, marks: str, size: int, weight: int
-) -> None:
-    """Without retries the order is the published one; with them each side keeps the order of minting where it sorts."""
-    case.given(waiting(case, RED, marks).weight(RED, weight))
-    served = [int(number) for number in order(case, [size] * (len(marks) + 2)).split()]
-    assert sorted(served) == list(range(1, len(marks) + 1))
-    tried = [number for number in served if marks[number - 1] == "r"]
+@given(pattern=st.text("rf", min_size=1, max_size=14), size=st.integers(1, 5), weight=st.integers(1, 4))
+def test_each_job_is_served_once_and_retries_stay_ordered(case: Case, pattern: str, size: int, weight: int) -> None:
+    case.given(waiting(case, RED, pattern).weight(RED, weight))
+    served = [int(number) for number in order(case, [size] * (len(pattern) + 2)).split()]
+    assert sorted(served) == list(range(1, len(pattern) + 1))
+    tried = [number for number in served if pattern[number - 1] == "r"]
     assert tried == sorted(tried)
-    if marks == "f" * len(marks) or marks == "r" * len(marks):
+    if pattern == "f" * len(pattern) or pattern == "r" * len(pattern):
         assert served == sorted(served)

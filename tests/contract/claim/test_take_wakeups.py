@@ -1,4 +1,7 @@
-"""take: what it hands on of the wake-up it was woken with. docs/wire.md, rule 12 and take 6 and 7."""
+"""`take`: forwarding the unused part of a wake-up token.
+
+A token's value is the number of workers to wake. The value `beat` means that the caller polled without being woken.
+"""
 
 import pytest
 
@@ -20,7 +23,7 @@ def backlog(case: Case, count: int = 20) -> Seed:
 
 
 @pytest.mark.parametrize(
-    ("worth", "size", "left"),
+    ("wakeups", "size", "left"),
     [
         (b"1", 1, []),
         (b"1", 3, []),
@@ -33,51 +36,49 @@ def backlog(case: Case, count: int = 20) -> Seed:
     ],
     ids=str,
 )
-def test_what_is_left_of_the_worth_is_handed_on_as_two_tokens(
-    case: Case, worth: bytes, size: int, left: list[int]
-) -> None:
+def test_remainder_is_forwarded_as_two_tokens(case: Case, wakeups: bytes, size: int, left: list[int]) -> None:
     seed = backlog(case)
     case.given(seed)
-    answer = run_take(case, size, worth=worth)
-    assert len(answer.jobs) == size
-    assert answer.more
-    case.assert_state(mark_leased(seed.copy(), answer.jobs).wake_tokens(*left))
+    verdict = run_take(case, size, worth=wakeups)
+    assert len(verdict.jobs) == size
+    assert verdict.more
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs).wake_tokens(*left))
 
 
-@pytest.mark.parametrize("worth", [b"", b"9", b"beat"])
-def test_nothing_is_handed_on_while_a_token_lies_there(case: Case, worth: bytes) -> None:
-    """A token that lies there says that nobody is parked."""
+@pytest.mark.parametrize("wakeups", [b"", b"9", b"beat"])
+def test_nothing_is_forwarded_if_token_is_queued(case: Case, wakeups: bytes) -> None:
+    """A queued token means that no worker is parked."""
     seed = backlog(case).wake_tokens(3, 1)
     case.given(seed)
-    answer = run_take(case, 1, worth=worth)
-    case.assert_state(mark_leased(seed.copy(), answer.jobs))
+    verdict = run_take(case, 1, worth=wakeups)
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs))
 
 
-@pytest.mark.parametrize("worth", [b"", b"9", b"beat"])
-def test_with_nothing_left_to_serve_every_token_is_taken_away(case: Case, worth: bytes) -> None:
+@pytest.mark.parametrize("wakeups", [b"", b"9", b"beat"])
+def test_tokens_are_cleared_when_no_work_remains(case: Case, wakeups: bytes) -> None:
     seed = backlog(case, 2)
     case.given(seed.copy().wake_tokens(3, 1))
-    answer = run_take(case, 5, worth=worth)
-    assert not answer.more
-    case.assert_state(mark_leased(seed.copy(), answer.jobs))
+    verdict = run_take(case, 5, worth=wakeups)
+    assert not verdict.more
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs))
     case.body.load(case.seed().wake_tokens(1).state())
-    assert run_take(case, 5, worth=worth).jobs == ()
+    assert run_take(case, 5, worth=wakeups).jobs == ()
     assert case.wake_tokens() == ()
 
 
-def test_at_the_ceiling_every_token_is_taken_away(case: Case) -> None:
+def test_tokens_are_cleared_at_concurrency_limit(case: Case) -> None:
     seed = backlog(case).concurrency(2)
     case.given(seed.copy().wake_tokens(1))
-    answer = run_take(case, 2, worth=b"9")
-    assert not answer.more
-    case.assert_state(mark_leased(seed.copy(), answer.jobs))
+    verdict = run_take(case, 2, worth=b"9")
+    assert not verdict.more
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs))
     case.body.load(case.seed().wake_tokens(1).state())
     assert run_take(case, 2).full
     assert case.wake_tokens() == ()
 
 
-def test_a_beat_that_finds_work_wakes_for_all_that_is_known_to_be_left(case: Case) -> None:
-    """The flat set, the servable jobs of lanes that had a turn, one for each other entry of the ring."""
+def test_successful_poll_wakes_for_known_backlog(case: Case) -> None:
+    """The estimate is the flat set, plus the servable jobs of served lanes, plus one per other lane."""
     seed = backlog(case, 8)
     for number in range(101, 106):
         seed.pending(make_job_id(number), group=red)
@@ -85,89 +86,88 @@ def test_a_beat_that_finds_work_wakes_for_all_that_is_known_to_be_left(case: Cas
         for number in (1, 2, 3):
             seed.pending(make_job_id(number + 200 + 10 * ord(name)), group=name.encode())
     case.given(seed)
-    answer = run_take(case, 1, worth=b"beat")
-    assert [claimed.lane for claimed in answer.jobs] == [RED]
+    verdict = run_take(case, 1, worth=b"beat")
+    assert [claimed.lane for claimed in verdict.jobs] == [RED]
     assert sum(case.wake_tokens()) == 8 + 4 + 2
     assert case.wake_tokens() == (7, 7)
 
 
-def test_a_beat_counts_only_what_the_limit_leaves_of_a_lane(case: Case) -> None:
+def test_poll_wakeups_respect_lane_limit(case: Case) -> None:
     seed = case.seed().limit(RED, 3)
     for number in range(101, 111):
         seed.pending(make_job_id(number), group=red)
     case.given(seed)
-    answer = run_take(case, 1, worth=b"beat")
-    case.assert_state(mark_leased(seed.copy(), answer.jobs).wake_tokens(1, 1))
+    verdict = run_take(case, 1, worth=b"beat")
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs).wake_tokens(1, 1))
 
 
-def test_a_beat_wakes_at_most_a_thousand(case: Case) -> None:
+def test_poll_wakes_at_most_1000(case: Case) -> None:
     case.given(backlog(case, 1500))
     run_take(case, 1, worth=b"beat")
     assert case.wake_tokens() == (500, 500)
 
 
-def test_a_beat_that_gets_nothing_is_no_news(case: Case) -> None:
+def test_empty_poll_pushes_no_tokens(case: Case) -> None:
     case.given(case.seed().ring(*[f"s{number}" for number in range(150)]))
-    answer = run_take(case, 1, worth=b"beat")
-    assert (answer.jobs, answer.more) == ((), True)
-    assert case.wake_tokens() == (), "it takes again"
+    verdict = run_take(case, 1, worth=b"beat")
+    assert (verdict.jobs, verdict.more) == ((), True)
+    assert case.wake_tokens() == (), "the caller retries by itself"
 
 
-def test_who_was_not_woken_has_nothing_to_hand_on(case: Case) -> None:
+def test_caller_without_token_forwards_nothing(case: Case) -> None:
     seed = backlog(case)
     case.given(seed)
-    answer = run_take(case, 1)
-    assert answer.more
-    case.assert_state(mark_leased(seed.copy(), answer.jobs))
+    verdict = run_take(case, 1)
+    assert verdict.more
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs))
 
 
-def test_a_paused_queue_keeps_its_tokens(case: Case) -> None:
+def test_paused_queue_keeps_tokens(case: Case) -> None:
     seed = backlog(case, 2).paused().wake_tokens(2)
     case.given(seed)
     case.assert_no_change(take(case.keys, lease_ms=1, size=1, wakeups=b"2"), Paused())
 
 
-@pytest.mark.parametrize("worth", [b"x", b"0", b"-1", b"1.5", b"9" * 16])
-def test_a_token_that_is_no_number_is_worth_one(case: Case, worth: bytes) -> None:
-    """Speakers that ignore the text take each token for one, and so do we with what we cannot read."""
+@pytest.mark.parametrize("wakeups", [b"x", b"0", b"-1", b"1.5", b"9" * 16])
+def test_invalid_token_counts_as_one(case: Case, wakeups: bytes) -> None:
     seed = backlog(case)
     case.given(seed)
-    answer = run_take(case, 1, worth=worth)
-    case.assert_state(mark_leased(seed.copy(), answer.jobs))
+    verdict = run_take(case, 1, worth=wakeups)
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs))
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_w27_k_jobs_wake_k_workers_and_no_more(case: Case, size: int) -> None:
-    """All are parked, so each token is handed out at once, and whoever is woken takes what it has room for."""
+def test_wakeups_cover_all_jobs_without_excess(case: Case, size: int) -> None:
+    """Simulates parked workers: each token is popped immediately and triggers one `take`."""
     case.given(backlog(case, 40).wake_tokens(40))
-    woken, got = 0, 0
-    on_the_way = handed_out(case)
-    while on_the_way:
+    woken, served = 0, 0
+    delivered = pop_tokens(case)
+    while delivered:
         woken += 1
-        got += len(run_take(case, size, worth=b"%d" % on_the_way.pop(0)).jobs)
-        on_the_way += handed_out(case)
-    assert got == 40, "every job was started by somebody who was woken"
+        served += len(run_take(case, size, worth=b"%d" % delivered.pop(0)).jobs)
+        delivered += pop_tokens(case)
+    assert served == 40, "every job was taken by a woken worker"
     assert woken <= 40
 
 
-def handed_out(case: Case) -> list[int]:
+def pop_tokens(case: Case) -> list[int]:
     found = list(case.wake_tokens())
     case.body.delete([case.keys.wake])
     return found
 
 
-def test_jobs_of_parked_or_full_lanes_wake_nobody(case: Case) -> None:
+def test_paused_or_full_lanes_cause_no_wakeups(case: Case) -> None:
     seed = (
         case.seed().pending(J1, group=red).pending(J2, group=blue).paused_lanes(RED).limit(BLUE, 1).in_flight(BLUE, 1)
     )
     case.given(seed.wake_tokens(1))
-    answer = run_take(case, 3, worth=b"5")
-    assert (answer.jobs, answer.more) == ((), False)
+    verdict = run_take(case, 3, worth=b"5")
+    assert (verdict.jobs, verdict.more) == ((), False)
     assert case.wake_tokens() == ()
 
 
-def test_w27_a_wake_key_of_another_type_is_told_and_stays(case: Case) -> None:
-    """Workers park on it: if takes went on beside it, nobody would see that nobody is woken."""
+def test_wrong_type_of_wake_raises(case: Case) -> None:
+    """Ignoring it would hide the fact that parked workers can no longer be woken."""
     for seed in (backlog(case, 2), case.seed(), backlog(case, 2).concurrency(1).active(J1, 1, expires=1)):
-        case.given(seed.string(case.keys.wake, b"another program's"))
+        case.given(seed.string(case.keys.wake, b"foreign data"))
         case.assert_wrong_type(take(case.keys, lease_ms=1, size=1), match="wake")

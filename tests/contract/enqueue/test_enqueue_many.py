@@ -1,4 +1,4 @@
-"""enqueue_many: docs/wire.md, admission."""
+"""`enqueue_many`: add a batch of jobs atomically."""
 
 import pytest
 from msgspec.structs import replace
@@ -13,13 +13,13 @@ from tests.support.state import make_job_id
 red, blue = RED.encode(), BLUE.encode()
 
 
-def test_all_jobs_are_admitted_in_one_step(case: Case) -> None:
+def test_adds_all_jobs(case: Case) -> None:
     jobs = [NewJob(J2, b"two"), NewJob(J1, b"one", max_attempts=5)]
     after = case.seed().pending(J1, payload=b"one", max_attempts=5).pending(J2, payload=b"two").wake_tokens(2)
     case.assert_step(enqueue_many(case.keys, jobs), (Enqueued(J2), Enqueued(J1)), after)
 
 
-def test_answers_stand_in_input_order_and_duplicates_change_nothing(case: Case) -> None:
+def test_reports_duplicates_in_input_order(case: Case) -> None:
     seed = case.seed().active(J2, 1, expires=1)
     case.given(seed)
     jobs = [NewJob(J3, b"3"), NewJob(J2, b"other"), NewJob(J1, b"1")]
@@ -27,20 +27,20 @@ def test_answers_stand_in_input_order_and_duplicates_change_nothing(case: Case) 
     case.assert_step(enqueue_many(case.keys, jobs), (Enqueued(J3), Duplicate(J2), Enqueued(J1)), after)
 
 
-def test_an_id_given_twice_is_a_duplicate_the_second_time(case: Case) -> None:
+def test_repeated_id_is_duplicate(case: Case) -> None:
     jobs = [NewJob(J1, b"first"), NewJob(J1, b"second")]
     after = case.seed().pending(J1, payload=b"first").wake_tokens(1)
     case.assert_step(enqueue_many(case.keys, jobs), (Enqueued(J1), Duplicate(J1)), after)
 
 
-def test_one_id_of_another_kind_refuses_all_and_is_named(case: Case) -> None:
+def test_non_job_id_rejects_batch(case: Case) -> None:
     call = enqueue_many(case.keys, [NewJob(J1, b"1"), NewJob(J2, b"2")])
-    alien = b"ORD" + J2[3:]
-    mixed = replace(call, args=[alien if arg == J2 else arg for arg in call.args])
-    case.assert_raises(mixed, IdNamespaceError, match=f"EMQKIND {alien.decode()} is no job id")
+    non_job_id = b"ORD" + J2[3:]
+    mixed = replace(call, args=[non_job_id if arg == J2 else arg for arg in call.args])
+    case.assert_raises(mixed, IdNamespaceError, match=f"EMQKIND {non_job_id.decode()} is no job id")
 
 
-def test_w04_a_skeleton_is_replaced(case: Case) -> None:
+def test_replaces_partial_row(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J1), lock=b"1"))
     case.assert_step(
         enqueue_many(case.keys, [NewJob(J1, b"x")]),
@@ -49,12 +49,12 @@ def test_w04_a_skeleton_is_replaced(case: Case) -> None:
     )
 
 
-def test_one_broken_row_refuses_all(case: Case) -> None:
+def test_corrupt_row_rejects_batch(case: Case) -> None:
     case.given(case.seed().corrupt_row(J2))
     case.assert_wrong_type(enqueue_many(case.keys, [NewJob(J1, b"1"), NewJob(J2, b"2")]), match=str(J2))
 
 
-def test_w44_a_thousand_jobs_and_not_one_more(case: Case) -> None:
+def test_batch_is_limited_to_1000(case: Case) -> None:
     jobs = [NewJob(make_job_id(n), b"x") for n in range(1, 1001)]
     after = case.seed().wake_tokens(1000)
     for job in jobs:
@@ -64,10 +64,10 @@ def test_w44_a_thousand_jobs_and_not_one_more(case: Case) -> None:
         enqueue_many(case.keys, [*jobs, NewJob(make_job_id(1001), b"x")])
 
 
-# --- into lanes -------------------------------------------------------------------------------------------------------
+# --- lanes ------------------------------------------------------------------------------------------------------------
 
 
-def test_each_job_goes_to_its_own_lane_or_to_the_flat_set(case: Case) -> None:
+def test_routes_each_job_to_its_lane(case: Case) -> None:
     seed = case.seed().pending(J4, group=blue)
     case.given(seed)
     jobs = [NewJob(J3, b"3", lane=RED), NewJob(J2, b"2"), NewJob(J1, b"1", 5, RED), NewJob(J5, b"5", lane=BLUE)]
@@ -76,12 +76,12 @@ def test_each_job_goes_to_its_own_lane_or_to_the_flat_set(case: Case) -> None:
     case.assert_step(enqueue_many(case.keys, jobs), tuple(Enqueued(job.job_id) for job in jobs), after)
 
 
-def test_a_job_that_exists_in_another_lane_stays_there(case: Case) -> None:
+def test_duplicate_stays_in_original_lane(case: Case) -> None:
     case.given(case.seed().pending(J1, group=blue))
     case.assert_no_change(enqueue_many(case.keys, [NewJob(J1, b"x", lane=RED)]), (Duplicate(J1),))
 
 
-def test_a_full_or_parked_lane_takes_its_jobs_and_wakes_nobody(case: Case) -> None:
+def test_full_or_paused_lane_accepts_jobs_without_wakeup(case: Case) -> None:
     seed = case.seed().paused_lanes(RED).limit(BLUE, 1).in_flight(BLUE, 1)
     case.given(seed)
     jobs = [NewJob(J1, b"1", lane=RED), NewJob(J2, b"2", lane=BLUE)]
@@ -89,17 +89,17 @@ def test_a_full_or_parked_lane_takes_its_jobs_and_wakes_nobody(case: Case) -> No
     case.assert_step(enqueue_many(case.keys, jobs), (Enqueued(J1), Enqueued(J2)), after)
 
 
-def test_rule_3_one_damaged_lane_refuses_all_and_is_named(case: Case) -> None:
-    seed = case.seed().string(case.keys.lane(RED), b"another program's")
+def test_corrupt_lane_rejects_batch(case: Case) -> None:
+    seed = case.seed().string(case.keys.lane(RED), b"foreign data")
     case.given(seed)
     jobs = [NewJob(J1, b"1", lane=BLUE), NewJob(J2, b"2", lane=RED)]
     case.assert_wrong_type(enqueue_many(case.keys, jobs), match=RED)
-    garbled = case.seed().fields(case.keys.group_active, **{RED: b"many"})
-    case.given(garbled)
+    corrupted = case.seed().fields(case.keys.group_active, **{RED: b"many"})
+    case.given(corrupted)
     case.assert_raises(enqueue_many(case.keys, jobs), ServerError, match="is not a whole number")
 
 
-def test_w44_a_thousand_jobs_into_a_thousand_lanes(case: Case) -> None:
+def test_batch_can_span_1000_lanes(case: Case) -> None:
     jobs = [NewJob(make_job_id(n), b"x", lane=f"lane{n}") for n in range(1, 1001)]
     case.body.run(enqueue_many(case.keys, jobs))
     state = case.body.dump()

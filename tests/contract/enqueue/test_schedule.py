@@ -1,4 +1,4 @@
-"""schedule, with its handles enqueue_at and enqueue_in: protocol 4.2."""
+"""`enqueue_at` and `enqueue_in`: add a job that becomes ready later."""
 
 import pytest
 
@@ -13,32 +13,32 @@ from tests.support.state import HOUR
 red = RED.encode()
 
 
-def test_in_counts_from_the_servers_clock(case: Case) -> None:
+def test_delay_is_relative_to_server_clock(case: Case) -> None:
     case.body.advance(3)
     after = case.seed().scheduled(J1, due=5, payload=b"x").wake_tokens(1)
     case.assert_step(enqueue_in(case.keys, J1, b"x", delay_ms=2 * HOUR), Scheduled(J1), after)
 
 
-def test_at_is_taken_as_it_stands(case: Case) -> None:
+def test_absolute_time_is_used_as_given(case: Case) -> None:
     call = enqueue_at(case.keys, J1, b"x", at_ms=case.body.at_ms(4), max_attempts=9)
     case.assert_step(call, Scheduled(J1), case.seed().scheduled(J1, due=4, payload=b"x", max_attempts=9).wake_tokens(1))
 
 
-def test_an_instant_in_the_past_is_due_at_once(case: Case) -> None:
+def test_past_timestamp_is_due_immediately(case: Case) -> None:
     call = enqueue_at(case.keys, J1, b"x", at_ms=case.body.at_ms(-2))
     case.assert_step(call, Scheduled(J1), case.seed().scheduled(J1, due=-2, payload=b"x").wake_tokens(1))
     assert case.body.run(promote(case.keys)).count == 1
     case.assert_state(case.seed().pending(J1, payload=b"x").wake_tokens(1))
 
 
-def test_a_duplicate_keeps_its_payload_and_its_instant(case: Case) -> None:
+def test_duplicate_keeps_payload_and_due_time(case: Case) -> None:
     case.given(case.seed().scheduled(J1, due=1))
     case.assert_no_change(enqueue_in(case.keys, J1, b"other", delay_ms=5 * HOUR), Duplicate(J1))
     case.given(case.seed().pending(J1))
     case.assert_no_change(enqueue_in(case.keys, J1, b"other", delay_ms=5 * HOUR), Duplicate(J1))
 
 
-def test_published_arguments_and_replies(case: Case) -> None:
+def test_base_protocol_form(case: Case) -> None:
     call = enqueue_in(case.keys, J1, b"x", delay_ms=HOUR)
     case.assert_reply(with_args(call, J1, b"x", b"in", HOUR), 1)
     case.assert_reply(with_args(call, J1, b"x", b"in", HOUR), 0)
@@ -49,28 +49,28 @@ def test_published_arguments_and_replies(case: Case) -> None:
     case.assert_state(case.seed().scheduled(J1, due=1, payload=b"x").scheduled(J2, due=7, payload=b"y").wake_tokens(1))
 
 
-def test_w04_a_skeleton_is_replaced(case: Case) -> None:
+def test_replaces_partial_row(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J1), lock=b"1"))
     call = enqueue_in(case.keys, J1, b"x", delay_ms=HOUR)
     case.assert_step(call, Scheduled(J1), case.seed().scheduled(J1, due=1, payload=b"x").wake_tokens(1))
 
 
-def test_a_broken_row_is_answered_wrongtype_and_stays(case: Case) -> None:
+def test_corrupt_row_raises(case: Case) -> None:
     case.given(case.seed().corrupt_row(J1))
     case.assert_wrong_type(enqueue_in(case.keys, J1, b"x", delay_ms=HOUR))
 
 
-def test_a_negative_delay_is_refused_before_the_wire(case: Case) -> None:
+def test_rejects_negative_times(case: Case) -> None:
     with pytest.raises(ValidationError):
         enqueue_in(case.keys, J1, b"x", delay_ms=-1)
     with pytest.raises(ValidationError):
         enqueue_at(case.keys, J1, b"x", at_ms=-1)
 
 
-# --- into lanes -------------------------------------------------------------------------------------------------------
+# --- lanes ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_lane_is_a_field_of_the_row_until_it_is_due(case: Case) -> None:
+def test_job_enters_lane_only_when_due(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=2, payload=b"x", group=red).wake_tokens(1)
     case.assert_step(enqueue_in(case.keys, J1, b"x", delay_ms=2 * HOUR, lane=RED), Scheduled(J1), seed)
     case.body.advance(2)
@@ -78,12 +78,12 @@ def test_a_lane_is_a_field_of_the_row_until_it_is_due(case: Case) -> None:
     case.assert_step(promote(case.keys), PromotedMany(1, more=False), seed.copy().pending(J1).wake_tokens(1))
 
 
-def test_at_an_instant_into_a_lane_with_a_cap(case: Case) -> None:
+def test_enqueue_at_stores_lane_and_max_attempts(case: Case) -> None:
     call = enqueue_at(case.keys, J1, b"x", at_ms=case.body.at_ms(4), max_attempts=9, lane="acme@eu")
     after = case.seed().scheduled(J1, due=4, payload=b"x", max_attempts=9, group=b"acme@eu").wake_tokens(1)
     case.assert_step(call, Scheduled(J1), after)
 
 
-def test_a_lane_has_its_characters(case: Case) -> None:
+def test_validates_lane_name(case: Case) -> None:
     with pytest.raises(InvalidNameError):
         enqueue_in(case.keys, J1, b"x", delay_ms=1, lane="a b")

@@ -1,4 +1,4 @@
-"""cancel: docs/wire.md, moving."""
+"""`cancel`: delete a waiting job, or request cancellation of an active one."""
 
 import json
 
@@ -24,13 +24,13 @@ def with_subkeys(seed: Seed) -> Seed:
     return seed.fields(row + b":failed", x=b"1").fields(row + b":unsuccessful", x=b"1")
 
 
-# --- what waits -------------------------------------------------------------------------------------------------------
+# --- waiting jobs -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("place", ["pending", "scheduled", "awaiting children", "nowhere"])
-def test_what_waits_is_deleted_with_all_it_has(case: Case, place: str) -> None:
+@pytest.mark.parametrize("state", ["pending", "scheduled", "awaiting children", "nowhere"])
+def test_deletes_waiting_job_and_subkeys(case: Case, state: str) -> None:
     seed = with_subkeys(case.seed().pending(J2))
-    match place:
+    match state:
         case "pending":
             seed.pending(J1, 2, checkpoint=b"half")
         case "scheduled":
@@ -46,7 +46,7 @@ def test_what_waits_is_deleted_with_all_it_has(case: Case, place: str) -> None:
     case.assert_no_change(cancel(case.keys, J1, reason="r"), Gone(J1))
 
 
-def test_a_kept_result_of_an_earlier_job_of_this_id_stays(case: Case) -> None:
+def test_keeps_earlier_result_with_same_id(case: Case) -> None:
     result = case.keys.job_result(J1)
     kept = case.seed().fields(result, result=b"r", attempts=1, completed_at=0)
     kept.ttls[result] = 2
@@ -54,26 +54,26 @@ def test_a_kept_result_of_an_earlier_job_of_this_id_stays(case: Case) -> None:
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), kept)
 
 
-def test_w07_a_grouped_job_leaves_its_lane_and_an_empty_lane_leaves_the_ring(case: Case) -> None:
+def test_removes_job_from_lane_and_empty_lane_from_ring(case: Case) -> None:
     case.given(case.seed().pending(J1, group=red).pending(J2, group=red).pending(J3, group=BLUE.encode()))
     two = case.seed().pending(J2, group=red).pending(J3, group=BLUE.encode())
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), two)
     case.assert_step(cancel(case.keys, J2), Cancelled(J2), case.seed().pending(J3, group=BLUE.encode()))
 
 
-def test_w07_a_scheduled_job_of_a_group_touches_no_lane(case: Case) -> None:
+def test_scheduled_job_does_not_affect_its_lane(case: Case) -> None:
     seed = case.seed().pending(J2, group=red).in_flight(RED, 3)
     case.given(seed.copy().scheduled(J1, due=1, group=red))
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), seed)
 
 
-# --- what runs --------------------------------------------------------------------------------------------------------
+# --- active jobs ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("ends", [1, -1])
-def test_who_runs_it_is_asked(case: Case, ends: int) -> None:
-    """Also where the lease has lapsed and nobody has taken it back: its holder may be at it still."""
-    seed = case.seed().active(J1, 2, expires=ends, group=red).in_flight(RED, 1)
+@pytest.mark.parametrize("expires", [1, -1])
+def test_requests_cancellation_of_active_job(case: Case, expires: int) -> None:
+    """This includes an expired lease that was not reaped yet, because the job may still be running."""
+    seed = case.seed().active(J1, 2, expires=expires, group=red).in_flight(RED, 1)
     case.given(seed)
     case.body.subscribe()
     reason = 'a "reason" \\ é'
@@ -84,7 +84,7 @@ def test_who_runs_it_is_asked(case: Case, ends: int) -> None:
     assert json.loads(message) == {"event": "cancel", "job": str(J1), "reason": reason}
 
 
-def test_asking_again_tells_it_again_with_the_last_reason(case: Case) -> None:
+def test_repeated_request_republishes_with_latest_reason(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     case.body.run(cancel(case.keys, J1, reason="one"))
     case.body.subscribe()
@@ -93,7 +93,7 @@ def test_asking_again_tells_it_again_with_the_last_reason(case: Case) -> None:
     assert len(case.body.published()) == 1
 
 
-def test_the_wish_stays_over_a_lapse_and_then_a_second_one_deletes_it(case: Case) -> None:
+def test_request_survives_reap_and_second_cancel_deletes_job(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1))
     case.body.run(cancel(case.keys, J1, reason="r"))
     case.body.run(reap(case.keys))
@@ -101,14 +101,14 @@ def test_the_wish_stays_over_a_lapse_and_then_a_second_one_deletes_it(case: Case
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), case.seed().wake_tokens(1))
 
 
-def test_its_holder_ends_it(case: Case) -> None:
+def test_worker_can_bury_cancelled_job(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     case.body.run(cancel(case.keys, J1, reason="r"))
     assert case.body.run(bury(case.keys, J1, Token(1), error="cancelled: r")) == Dead(J1)
 
 
 @pytest.mark.parametrize("many", [False, True])
-def test_who_revives_a_job_wants_it_to_run(case: Case, *, many: bool) -> None:
+def test_reprocess_clears_cancellation_request(case: Case, *, many: bool) -> None:
     case.given(case.seed().dead(J1, 1, cancel=b"r", last_error=b"cancelled: r", died_at=0))
     if many:
         case.body.run(reprocess_many(case.keys))
@@ -117,60 +117,60 @@ def test_who_revives_a_job_wants_it_to_run(case: Case, *, many: bool) -> None:
     case.assert_state(case.seed().pending(J1, 1).wake_tokens(1))
 
 
-# --- what is neither --------------------------------------------------------------------------------------------------
+# --- dead, missing and locked jobs ------------------------------------------------------------------------------------
 
 
-def test_what_is_dead_stays_dead(case: Case) -> None:
+def test_dead_job_is_unchanged(case: Case) -> None:
     case.given(case.seed().dead(J1, 1))
     case.assert_no_change(cancel(case.keys, J1), AlreadyDead(J1))
 
 
-def test_no_row_and_a_skeleton_are_gone_and_not_written_to(case: Case) -> None:
+def test_missing_or_partial_row_is_gone(case: Case) -> None:
     case.given(case.seed().member(case.keys.active, J1, 1).fields(case.keys.job(J2), lock=b"1"))
     case.assert_no_change(cancel(case.keys, J1), Gone(J1))
     case.assert_no_change(cancel(case.keys, J2), Gone(J2))
 
 
-def test_a_lock_of_another_speaker_holds_what_waits(case: Case) -> None:
+def test_lock_key_protects_waiting_job(case: Case) -> None:
     case.given(case.seed().pending(J1).string(case.keys.job_lock(J1), b"1", ttl=2))
     case.assert_no_change(cancel(case.keys, J1), Locked(J1))
 
 
 @needs("field_ttl")
-def test_w36_a_lock_field_counts_while_it_has_a_ttl(case: Case) -> None:
+def test_lock_field_with_ttl_protects_waiting_job(case: Case) -> None:
     seed = case.seed().pending(J1, lock=b"1")
     seed.field_ttls[case.keys.job(J1)] = {b"lock": 2}
     case.given(seed)
     case.assert_no_change(cancel(case.keys, J1), Locked(J1))
 
 
-def test_w36_a_lock_field_without_a_ttl_holds_nothing_that_waits(case: Case) -> None:
+def test_lock_field_without_ttl_is_ignored(case: Case) -> None:
     case.given(case.seed().pending(J1, lock=b"1"))
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), case.seed())
 
 
-def test_a_lock_does_not_keep_its_holder_from_being_asked(case: Case) -> None:
+def test_lock_does_not_block_cancellation_request(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).string(case.keys.job_lock(J1), b"1", ttl=2)
     case.given(seed)
     case.assert_step(cancel(case.keys, J1, reason="r"), CancelRequested(J1), seed.copy().row(J1, cancel=b"r"))
 
 
-# --- flow children of another speaker ---------------------------------------------------------------------------------
+# --- flow children ----------------------------------------------------------------------------------------------------
 
 
-def test_a_cancelled_child_fails_its_parent_which_would_wait_for_ever_else(case: Case) -> None:
+def test_cancelled_child_fails_parent(case: Case) -> None:
     family = case.seed().awaiting_children(
         PARENT, 2, parent=bytes(GRANDPARENT), parent_policy=b"id", parent_queue=b"other"
     )
     case.given(family.copy().pending(J1, group=red, parent=PARENT))
-    why = b"cancelled: r"
-    entry = b"\0".join([b"", b"fail", b"other", GRANDPARENT, PARENT, b"id", why])
+    reason = b"cancelled: r"
+    entry = b"\0".join([b"", b"fail", b"other", GRANDPARENT, PARENT, b"id", reason])
     after = family.copy().dead(PARENT, died_at=0).list_items(case.keys.flow_outbox, entry)
-    after.fields(case.keys.job(PARENT) + b":failed", **{J1.decode(): why})
+    after.fields(case.keys.job(PARENT) + b":failed", **{J1.decode(): reason})
     case.assert_step(cancel(case.keys, J1, reason="r"), Cancelled(J1), after)
 
 
-def test_an_ignored_child_satisfies_its_parent_and_the_last_one_releases_it(case: Case) -> None:
+def test_last_ignored_child_releases_parent(case: Case) -> None:
     row, family = case.keys.job(PARENT), case.seed().awaiting_children(PARENT, 1)
     case.given(family.copy().scheduled(J1, due=1, parent=PARENT, parent_policy=b"id"))
     after = family.copy().pending(PARENT).remaining_children(PARENT, 0).wake_tokens(1)
@@ -178,33 +178,33 @@ def test_an_ignored_child_satisfies_its_parent_and_the_last_one_releases_it(case
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), after)
 
 
-def test_a_parent_elsewhere_gets_a_failure_entry(case: Case) -> None:
+def test_remote_parent_gets_outbox_failure_entry(case: Case) -> None:
     case.given(case.seed().pending(J1, parent=PARENT, parent_queue=b"other"))
     entry = b"\0".join([b"", b"fail", b"other", PARENT, J1, b"fp", b"cancelled: r"])
     after = case.seed().list_items(case.keys.flow_outbox, entry)
     case.assert_step(cancel(case.keys, J1, reason="r"), Cancelled(J1), after)
 
 
-def test_w22_a_vanished_parent_is_not_resurrected(case: Case) -> None:
+def test_deleted_parent_is_not_recreated(case: Case) -> None:
     case.given(case.seed().pending(J1, parent=PARENT))
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), case.seed())
 
 
-# --- damage -----------------------------------------------------------------------------------------------------------
+# --- corruption -------------------------------------------------------------------------------------------------------
 
 
-def test_a_broken_row_names_the_job_and_stays(case: Case) -> None:
+def test_corrupt_row_raises_with_job_id(case: Case) -> None:
     case.given(case.seed().pending(J1).corrupt_row(J1))
     case.assert_wrong_type(cancel(case.keys, J1), match=str(J1))
 
 
-def test_a_damaged_lane_or_parent_refuses_what_waits_and_not_what_runs(case: Case) -> None:
-    spoilt = case.seed().string(case.keys.lane(RED), b"another program's")
-    case.given(spoilt.copy().scheduled(J1, due=1, group=red))
+def test_corrupt_lane_or_parent_blocks_only_waiting_jobs(case: Case) -> None:
+    corrupted = case.seed().string(case.keys.lane(RED), b"foreign data")
+    case.given(corrupted.copy().scheduled(J1, due=1, group=red))
     case.assert_wrong_type(cancel(case.keys, J1))
-    case.given(spoilt.copy().active(J1, 1, expires=1, group=red))
+    case.given(corrupted.copy().active(J1, 1, expires=1, group=red))
     case.assert_step(
-        cancel(case.keys, J1), CancelRequested(J1), spoilt.copy().active(J1, 1, expires=1, group=red, cancel=b"")
+        cancel(case.keys, J1), CancelRequested(J1), corrupted.copy().active(J1, 1, expires=1, group=red, cancel=b"")
     )
     seed = case.seed().awaiting_children(PARENT, 1).pending(J1, parent=PARENT)
     seed.string(case.keys.job(PARENT) + b":dependencies", b"many")
@@ -212,6 +212,6 @@ def test_a_damaged_lane_or_parent_refuses_what_waits_and_not_what_runs(case: Cas
     case.assert_raises(cancel(case.keys, J1), ServerError, match="dependencies is not a whole number")
 
 
-def test_another_program_may_not_fill_the_row_either(case: Case) -> None:
+def test_server_enforces_size_limit(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     case.assert_error_code(replace(cancel(case.keys, J1), args=(J1, b"x" * (MAX_REASON_BYTES + 1))), "ERR")

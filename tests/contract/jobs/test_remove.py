@@ -1,4 +1,4 @@
-"""remove: protocol 4.14, rule 8 of docs/wire.md."""
+"""`remove`: delete a job in any state."""
 
 import pytest
 
@@ -13,8 +13,8 @@ from tests.support.jobs import BLUE, J1, J2, J3, RED
 from tests.support.state import Seed
 
 
-def placed(seed: Seed, place: str) -> Seed:
-    match place:
+def add_job(seed: Seed, state: str) -> Seed:
+    match state:
         case "active":
             return seed.active(J1, 1, expires=1)
         case "scheduled":
@@ -26,10 +26,10 @@ def placed(seed: Seed, place: str) -> Seed:
     return seed.row(J1, state=b"awaiting_children")
 
 
-@pytest.mark.parametrize("place", ["pending", "active", "scheduled", "dead", "held"])
-def test_w39_nothing_of_the_job_is_left_wherever_it_was(case: Case, place: str) -> None:
+@pytest.mark.parametrize("state", ["pending", "active", "scheduled", "dead", "held"])
+def test_deletes_job_and_subkeys_in_any_state(case: Case, state: str) -> None:
     row = case.keys.job(J1)
-    seed = placed(case.seed().pending(J2), place).list_items(row + b":logs", b"a").remaining_children(J1, 2)
+    seed = add_job(case.seed().pending(J2), state).list_items(row + b":logs", b"a").remaining_children(J1, 2)
     seed.fields(row + b":processed", x=b"1").fields(row + b":failed", x=b"1").fields(row + b":unsuccessful", x=b"1")
     seed.fields(row + b":result", result=b"r", attempts=1, completed_at=0)
     seed.ttls[row + b":result"] = 3
@@ -37,19 +37,19 @@ def test_w39_nothing_of_the_job_is_left_wherever_it_was(case: Case, place: str) 
     case.assert_step(remove(case.keys, J1), Removed(J1), case.seed().pending(J2))
 
 
-def test_no_row_is_gone(case: Case) -> None:
+def test_missing_row_is_gone(case: Case) -> None:
     case.given(case.seed().pending(J2))
     case.assert_no_change(remove(case.keys, J1), Gone(J1))
     case.assert_reply(remove(case.keys, J1), -1)
 
 
-def test_a_kept_result_alone_can_be_removed(case: Case) -> None:
+def test_deletes_stored_result(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job_result(J1), result=b"r", attempts=1, completed_at=0))
     case.assert_step(remove(case.keys, J1), Removed(J1), case.seed())
     case.assert_no_change(remove(case.keys, J1), Gone(J1))
 
 
-def test_the_dedup_key_goes_only_when_it_names_the_job(case: Case) -> None:
+def test_deletes_dedup_key_only_if_it_points_to_job(case: Case) -> None:
     mine, other = case.keys.dedup("mine"), case.keys.dedup("other")
     seed = case.seed().pending(J1).string(mine, J1).string(other, J2)
     case.given(seed)
@@ -60,7 +60,7 @@ def test_the_dedup_key_goes_only_when_it_names_the_job(case: Case) -> None:
     case.assert_step(remove(case.keys, J1, dedup_id="other"), Removed(J1), after)
 
 
-def test_case_55_add_unique_then_remove_then_add(case: Case) -> None:
+def test_removed_job_can_be_enqueued_again(case: Case) -> None:
     dedup = case.keys.dedup("nightly")
     case.given(case.seed().pending(J1).string(dedup, J1, ttl=1))
     assert case.body.run(remove(case.keys, J1, dedup_id="nightly")) == Removed(J1)
@@ -69,7 +69,7 @@ def test_case_55_add_unique_then_remove_then_add(case: Case) -> None:
     case.assert_state(case.seed().pending(J1, payload=b"x").wake_tokens(1))
 
 
-def test_a_held_marker_refuses_untouched(case: Case) -> None:
+def test_lock_key_blocks_removal_until_it_expires(case: Case) -> None:
     seed = (
         case.seed()
         .active(J1, 1, expires=-1)
@@ -86,7 +86,7 @@ def test_a_held_marker_refuses_untouched(case: Case) -> None:
 
 
 @needs("field_ttl")
-def test_w36_a_lock_field_with_a_ttl_refuses_until_it_vanishes(case: Case) -> None:
+def test_lock_field_blocks_removal_until_it_expires(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=-1, lock=b"1")
     seed.field_ttls[case.keys.job(J1)] = {b"lock": 2}
     case.given(seed)
@@ -95,7 +95,7 @@ def test_w36_a_lock_field_with_a_ttl_refuses_until_it_vanishes(case: Case) -> No
     case.assert_step(remove(case.keys, J1), Removed(J1), case.seed())
 
 
-def test_w36_a_lock_field_without_a_ttl_counts_only_under_a_live_lease(case: Case) -> None:
+def test_lock_field_without_ttl_blocks_only_during_lease(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1, lock=b"1"))
     case.assert_no_change(remove(case.keys, J1), Locked(J1))
     case.body.advance(1)
@@ -104,7 +104,7 @@ def test_w36_a_lock_field_without_a_ttl_counts_only_under_a_live_lease(case: Cas
     case.assert_step(remove(case.keys, J1), Removed(J1), case.seed())
 
 
-def test_w07_a_grouped_job_leaves_its_lane_and_an_empty_lane_leaves_the_ring(case: Case) -> None:
+def test_removes_job_from_lane_and_empty_lane_from_ring(case: Case) -> None:
     red = RED.encode()
     seed = case.seed().pending(J1, group=red).pending(J2, group=red).pending(J3, group=BLUE.encode())
     case.given(seed)
@@ -113,7 +113,7 @@ def test_w07_a_grouped_job_leaves_its_lane_and_an_empty_lane_leaves_the_ring(cas
     case.assert_step(remove(case.keys, J2), Removed(J2), case.seed().pending(J3, group=BLUE.encode()))
 
 
-def test_w07_a_leased_grouped_job_frees_its_slot(case: Case) -> None:
+def test_active_job_frees_lane_slot(case: Case) -> None:
     red = RED.encode()
     seed = case.seed().active(J1, 1, expires=1, group=red).pending(J2, group=red).in_flight(RED, 1).limit(RED, 1)
     case.given(seed)
@@ -121,28 +121,28 @@ def test_w07_a_leased_grouped_job_frees_its_slot(case: Case) -> None:
     case.assert_step(remove(case.keys, J1), Removed(J1), after)
 
 
-@pytest.mark.parametrize("place", ["scheduled", "dead"])
-def test_w07_a_grouped_job_that_waits_elsewhere_touches_no_lane(case: Case, place: str) -> None:
+@pytest.mark.parametrize("state", ["scheduled", "dead"])
+def test_scheduled_or_dead_job_does_not_affect_lane(case: Case, state: str) -> None:
     seed = case.seed().pending(J2, group=RED.encode()).in_flight(RED, 3)
-    case.given(placed(seed.copy(), place).row(J1, group=RED.encode()))
+    case.given(add_job(seed.copy(), state).row(J1, group=RED.encode()))
     case.assert_step(remove(case.keys, J1), Removed(J1), seed)
 
 
-@pytest.mark.parametrize("place", ["pending", "active", "scheduled", "dead"])
-def test_a_broken_row_is_cleared_away(case: Case, place: str) -> None:
-    case.given(placed(case.seed(), place).corrupt_row(J1).pending(J2))
+@pytest.mark.parametrize("state", ["pending", "active", "scheduled", "dead"])
+def test_deletes_corrupt_row(case: Case, state: str) -> None:
+    case.given(add_job(case.seed(), state).corrupt_row(J1).pending(J2))
     case.assert_step(remove(case.keys, J1), Removed(J1), case.seed().pending(J2))
 
 
-def test_a_skeleton_is_cleared_away_or_gone_but_never_written_to(case: Case) -> None:
+def test_partial_row_is_never_modified(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J1), parent_policy=b"fp"))
-    answer = case.body.run(remove(case.keys, J1))
-    assert isinstance(answer, Removed | Gone)
+    verdict = case.body.run(remove(case.keys, J1))
+    assert isinstance(verdict, Removed | Gone)
     left = case.body.dump().get(case.keys.job(J1))
     assert left is None or left.value == {b"parent_policy": b"fp"}
 
 
 @pytest.mark.parametrize("dedup_id", ["", "a:b", "é", "x" * 256])
-def test_a_dedup_id_outside_its_charset_is_refused_before_the_wire(case: Case, dedup_id: str) -> None:
+def test_rejects_invalid_dedup_id(case: Case, dedup_id: str) -> None:
     with pytest.raises(ValidationError):
         remove(case.keys, J1, dedup_id=dedup_id)

@@ -1,4 +1,4 @@
-"""reprocess: protocol 4.15."""
+"""`reprocess`: requeue one dead job."""
 
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.records import Gone, NotDead, Reprocessed
@@ -7,14 +7,14 @@ from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, RED
 
 
-def test_a_dead_job_is_ready_again_without_its_error(case: Case) -> None:
+def test_requeues_job_and_clears_error(case: Case) -> None:
     seed = case.seed().dead(J1, 3, last_error=b"boom", died_at=-2, stalled=1, extra=b"kept").failed(1)
     case.given(seed)
     after = seed.copy().pending(J1).without(case.keys.job(J1), b"last_error", b"died_at").wake_tokens(1)
     case.assert_step(reprocess(case.keys, J1), Reprocessed(J1), after)
 
 
-def test_fresh_lets_the_cap_count_anew(case: Case) -> None:
+def test_can_reset_attempt_count(case: Case) -> None:
     seed = case.seed().dead(J1, 3, last_error=b"boom", died_at=-2, stalled=1)
     case.given(seed)
     after = (
@@ -26,17 +26,17 @@ def test_fresh_lets_the_cap_count_anew(case: Case) -> None:
     case.assert_step(reprocess(case.keys, J1, reset_attempts=True), Reprocessed(J1), after)
 
 
-def test_others_are_refused_untouched(case: Case) -> None:
+def test_other_states_are_not_dead(case: Case) -> None:
     case.given(case.seed().pending(J1).active(J2, 1, expires=1).scheduled(J3, due=1))
     for job in (J1, J2, J3):
         case.assert_no_change(reprocess(case.keys, job), NotDead(job))
 
 
-def test_no_job_is_gone(case: Case) -> None:
+def test_missing_job_is_gone(case: Case) -> None:
     case.assert_no_change(reprocess(case.keys, J1), Gone(J1))
 
 
-def test_published_arguments_and_replies(case: Case) -> None:
+def test_base_protocol_form(case: Case) -> None:
     case.given(case.seed().dead(J1, 3, last_error=b"e"))
     call = with_args(reprocess(case.keys, J1), J1)
     case.assert_reply(call, 1)
@@ -46,19 +46,19 @@ def test_published_arguments_and_replies(case: Case) -> None:
     case.assert_state(after)
 
 
-def test_w08_a_grouped_job_goes_back_to_its_own_lane(case: Case) -> None:
+def test_job_returns_to_its_lane(case: Case) -> None:
     seed = case.seed().dead(J1, 3, group=RED.encode())
     case.given(seed)
     case.assert_step(reprocess(case.keys, J1), Reprocessed(J1), seed.copy().pending(J1).wake_tokens(1))
 
 
-def test_w04_a_ghost_is_gone_and_nothing_is_minted(case: Case) -> None:
+def test_ghost_is_gone(case: Case) -> None:
     case.given(case.seed().member(case.keys.dead, J1, 0))
     assert case.body.run(reprocess(case.keys, J1)) == Gone(J1)
     assert case.keys.job(J1) not in case.body.dump()
 
 
-def test_a_broken_row_names_the_job_and_stays(case: Case) -> None:
+def test_corrupt_row_raises_with_job_id(case: Case) -> None:
     case.given(case.seed().dead(J1).corrupt_row(J1))
     case.assert_wrong_type(reprocess(case.keys, J1), match=str(J1))
     assert not isinstance(case.body.dump(), ErrorReply)

@@ -1,4 +1,4 @@
-"""reschedule: docs/wire.md, moving."""
+"""`reschedule`: change a scheduled job's due time."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.support.jobs import J1, J2, J3, J4
 from tests.support.state import HOUR
 
 
-def test_a_scheduled_job_waits_for_another_instant(case: Case) -> None:
+def test_changes_due_time(case: Case) -> None:
     seed = case.seed().scheduled(J1, 2, due=9).scheduled(J2, due=9)
     case.given(seed)
     after = seed.copy().scheduled(J1, due=2).wake_tokens(1)
@@ -19,7 +19,7 @@ def test_a_scheduled_job_waits_for_another_instant(case: Case) -> None:
     case.assert_step(call, Rescheduled(J1, 30), after.copy().scheduled(J1, due=30))
 
 
-def test_a_job_that_is_now_the_first_wakes_one_to_watch_for_it(case: Case) -> None:
+def test_no_wakeup_if_not_earliest_or_token_is_queued(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=9).scheduled(J2, due=5)
     case.given(seed)
     case.assert_step(reschedule(case.keys, J1, delay_ms=6 * HOUR), Rescheduled(J1, 6), seed.copy().scheduled(J1, due=6))
@@ -29,17 +29,17 @@ def test_a_job_that_is_now_the_first_wakes_one_to_watch_for_it(case: Case) -> No
     )
 
 
-def test_a_job_elsewhere_is_not_scheduled(case: Case) -> None:
+def test_other_states_are_not_scheduled(case: Case) -> None:
     case.given(case.seed().pending(J1).active(J2, 1, expires=1).dead(J3))
     for job in (J1, J2, J3):
         case.assert_no_change(reschedule(case.keys, job, delay_ms=HOUR), NotScheduled(job))
 
 
-def test_no_job_is_gone(case: Case) -> None:
+def test_missing_job_is_gone(case: Case) -> None:
     case.assert_no_change(reschedule(case.keys, J1, delay_ms=HOUR), Gone(J1))
 
 
-def test_the_raw_replies(case: Case) -> None:
+def test_raw_replies(case: Case) -> None:
     case.given(case.seed().scheduled(J1, due=9).pending(J2))
     reply = case.body.reply(reschedule(case.keys, J1, at_ms=1_800_000_000_123))
     assert reply == [b"scheduled", b"1800000000123"]
@@ -47,13 +47,13 @@ def test_the_raw_replies(case: Case) -> None:
     case.assert_reply(reschedule(case.keys, J4, delay_ms=HOUR), [b"gone"])
 
 
-def test_exactly_one_instant_is_given(case: Case) -> None:
+def test_requires_exactly_one_of_delay_and_timestamp(case: Case) -> None:
     with pytest.raises(ValidationError):
         reschedule(case.keys, J1)
     with pytest.raises(ValidationError):
         reschedule(case.keys, J1, delay_ms=1, at_ms=1)
 
 
-def test_a_broken_row_names_the_job_and_stays(case: Case) -> None:
+def test_corrupt_row_raises_with_job_id(case: Case) -> None:
     case.given(case.seed().scheduled(J1, due=9).corrupt_row(J1))
     case.assert_wrong_type(reschedule(case.keys, J1, delay_ms=HOUR), match=str(J1))

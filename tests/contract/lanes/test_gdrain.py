@@ -1,4 +1,4 @@
-"""gdrain: protocol 4.16.10, rules 8, 10 and 11 of docs/wire.md."""
+"""`gdrain`: delete the waiting jobs of one lane."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.support.state import make_job_id
 red, blue = RED.encode(), BLUE.encode()
 
 
-def test_the_lane_is_emptied_and_all_else_stays(case: Case) -> None:
+def test_deletes_only_waiting_jobs_of_lane(case: Case) -> None:
     row = case.keys.job(J1)
     seed = case.seed().pending(J3, group=blue).pending(J4).active(J5, 1, expires=1, group=red).in_flight(RED, 1)
     seed.limit(RED, 5).weight(RED, 2)
@@ -24,17 +24,17 @@ def test_the_lane_is_emptied_and_all_else_stays(case: Case) -> None:
     case.assert_no_change(gdrain(case.keys, RED), Drained(0, more=False))
 
 
-def test_rule_11_a_lane_with_nothing_left_is_not_live(case: Case) -> None:
+def test_emptied_lane_leaves_index(case: Case) -> None:
     case.given(case.seed().pending(J1, group=red))
     case.assert_step(gdrain(case.keys, RED), Drained(1, more=False), case.seed())
 
 
-def test_a_parked_lane_is_drained_and_stays_parked(case: Case) -> None:
+def test_paused_lane_stays_paused(case: Case) -> None:
     case.given(case.seed().pending(J1, group=red).paused_lanes(RED))
     case.assert_step(gdrain(case.keys, RED), Drained(1, more=False), case.seed().paused_lanes(RED))
 
 
-def test_w44_the_oldest_go_first_in_bounded_slices(case: Case) -> None:
+def test_deletes_oldest_first_in_batches(case: Case) -> None:
     seed = case.seed().pending(J1, group=red).pending(J2, group=red).pending(J3, group=red)
     case.given(seed)
     case.assert_step(gdrain(case.keys, RED, limit=2), Drained(2, more=True), seed.copy().delete_job(J1).delete_job(J2))
@@ -46,19 +46,19 @@ def test_w44_the_oldest_go_first_in_bounded_slices(case: Case) -> None:
     case.assert_reply(without_extensions(gdrain(case.keys, RED), case.keys), 1000)
 
 
-def test_w04_ghosts_and_broken_rows_go_with_the_lane(case: Case) -> None:
+def test_deletes_ghosts_and_corrupt_rows(case: Case) -> None:
     lane = case.keys.lane(RED)
     case.given(case.seed().member(lane, J1, 0).pending(J2, group=red).corrupt_row(J2).pending(J3, group=red))
     case.assert_step(gdrain(case.keys, RED), Drained(3, more=False), case.seed())
 
 
 @pytest.mark.parametrize("limit", [0, 1001])
-def test_the_limit_is_one_to_a_thousand(case: Case, limit: int) -> None:
+def test_rejects_limit_out_of_range(case: Case, limit: int) -> None:
     with pytest.raises(ValidationError):
         gdrain(case.keys, RED, limit=limit)
 
 
-def test_rule_1_a_wrong_key_changes_nothing(case: Case) -> None:
+def test_wrong_key_type_changes_nothing(case: Case) -> None:
     for key in (case.keys.lane(RED), case.keys.ring):
         case.given(case.seed().pending(J1, group=red).delete_key(key).string(key, b"x"))
         case.assert_raises(gdrain(case.keys, RED), WrongTypeError)

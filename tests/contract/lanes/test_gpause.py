@@ -1,4 +1,4 @@
-"""gpause and gresume: protocol 4.16.6 and 7, rules 10 and 12 of docs/wire.md."""
+"""`gpause` and `gresume`: pause and resume one lane."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def red_and_blue(case: Case) -> Seed:
     return seed.active(J4, 1, expires=1, group=red).in_flight(RED, 1)
 
 
-def test_a_parked_lane_leaves_the_ring_and_keeps_its_jobs(case: Case) -> None:
+def test_paused_lane_leaves_ring_and_keeps_jobs(case: Case) -> None:
     seed = red_and_blue(case)
     case.given(seed)
     after = seed.copy().paused_lanes(RED).ring(BLUE)
@@ -25,7 +25,7 @@ def test_a_parked_lane_leaves_the_ring_and_keeps_its_jobs(case: Case) -> None:
     case.assert_no_change(gpause(case.keys, RED), LaneUpdated(RED))
 
 
-def test_a_lane_in_the_middle_of_the_ring_leaves_it(case: Case) -> None:
+def test_pause_removes_lane_from_middle_of_ring(case: Case) -> None:
     seed = case.seed()
     for number, job in enumerate((J1, J2, J3, J4)):
         seed.pending(job, group=b"l%d" % number)
@@ -33,48 +33,48 @@ def test_a_lane_in_the_middle_of_the_ring_leaves_it(case: Case) -> None:
     case.assert_step(gpause(case.keys, "l2"), LaneUpdated("l2"), seed.copy().paused_lanes("l2").ring("l0", "l1", "l3"))
 
 
-def test_a_lane_without_jobs_can_be_parked(case: Case) -> None:
+def test_empty_lane_can_be_paused(case: Case) -> None:
     case.assert_step(gpause(case.keys, RED), LaneUpdated(RED), case.seed().paused_lanes(RED))
 
 
-def test_a_resumed_lane_enters_the_ring_and_wakes_for_each_job_that_can_run(case: Case) -> None:
+def test_resume_wakes_for_each_servable_job(case: Case) -> None:
     seed = red_and_blue(case)
     case.given(seed.copy().paused_lanes(RED))
     case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).wake_tokens(1, 1))
     case.assert_no_change(gresume(case.keys, RED), LaneUpdated(RED))
 
 
-def test_rule_12_a_resumed_lane_wakes_one_where_a_token_lies(case: Case) -> None:
+def test_resume_pushes_one_token_if_tokens_are_queued(case: Case) -> None:
     seed = red_and_blue(case)
     case.given(seed.copy().paused_lanes(RED).wake_tokens(4))
     case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).wake_tokens(1, 4))
 
 
-def test_rule_12_free_seats_below_the_limit_are_what_can_run(case: Case) -> None:
+def test_resume_wakeups_are_bounded_by_limit(case: Case) -> None:
     seed = red_and_blue(case).limit(RED, 2)
     case.given(seed.copy().paused_lanes(RED))
     case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).wake_tokens(1))
 
 
-@pytest.mark.parametrize("why", ["empty", "full"])
-def test_a_resumed_lane_that_cannot_be_served_stays_off_the_ring(case: Case, why: str) -> None:
-    seed = case.seed() if why == "empty" else red_and_blue(case).limit(RED, 1)
+@pytest.mark.parametrize("reason", ["empty", "full"])
+def test_resumed_unserviceable_lane_stays_off_ring(case: Case, reason: str) -> None:
+    seed = case.seed() if reason == "empty" else red_and_blue(case).limit(RED, 1)
     case.given(seed.copy().paused_lanes(RED))
     case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed)
 
 
-def test_a_lane_that_was_not_parked_stays_as_it_is(case: Case) -> None:
+def test_resuming_unpaused_lane_changes_nothing(case: Case) -> None:
     case.given(red_and_blue(case))
     case.assert_no_change(gresume(case.keys, RED), LaneUpdated(RED))
 
 
-def test_the_raw_replies(case: Case) -> None:
+def test_raw_replies(case: Case) -> None:
     case.assert_reply(gpause(case.keys, RED), 1)
     case.assert_reply(gresume(case.keys, RED), 1)
     case.assert_state(case.seed())
 
 
-def test_rule_1_a_wrong_key_of_any_kind_changes_nothing(case: Case) -> None:
+def test_wrong_key_type_changes_nothing(case: Case) -> None:
     for key in (case.keys.paused, case.keys.ring):
         case.given(red_and_blue(case).delete_key(key).string(key, b"x"))
         case.assert_raises(gpause(case.keys, RED), WrongTypeError)
@@ -83,8 +83,8 @@ def test_rule_1_a_wrong_key_of_any_kind_changes_nothing(case: Case) -> None:
         case.assert_raises(gresume(case.keys, RED), WrongTypeError)
 
 
-def test_a_lane_has_its_characters(case: Case) -> None:
-    for verb in (gpause, gresume):
+def test_validates_lane_name(case: Case) -> None:
+    for operation in (gpause, gresume):
         with pytest.raises(InvalidNameError):
-            verb(case.keys, "a b")
+            operation(case.keys, "a b")
     case.assert_step(gpause(case.keys, "acme@eu"), LaneUpdated("acme@eu"), case.seed().paused_lanes("acme@eu"))

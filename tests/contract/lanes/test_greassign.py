@@ -1,4 +1,4 @@
-"""greassign: protocol 4.16.9, rules 10 to 12 of docs/wire.md."""
+"""`greassign`: move a waiting job to another lane."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.support.jobs import BLUE, J1, J2, J3, RED
 red, blue = RED.encode(), BLUE.encode()
 
 
-def test_a_waiting_job_moves_and_its_old_lane_goes_on(case: Case) -> None:
+def test_moves_waiting_job(case: Case) -> None:
     seed = case.seed().pending(J1, 2, group=red, last_error=b"kept").pending(J2, group=red)
     case.given(seed)
     case.assert_step(
@@ -19,31 +19,31 @@ def test_a_waiting_job_moves_and_its_old_lane_goes_on(case: Case) -> None:
     )
 
 
-def test_the_last_job_takes_its_lane_off_the_ring(case: Case) -> None:
+def test_emptied_source_lane_leaves_ring(case: Case) -> None:
     seed = case.seed().pending(J1, group=red).pending(J3, group=b"x").pending(J2, group=blue)
     case.given(seed)
     after = seed.copy().pending(J1, group=blue).ring("x", BLUE).wake_tokens(1)
     case.assert_step(greassign(case.keys, J1, BLUE), Reassigned(J1, BLUE), after)
 
 
-@pytest.mark.parametrize("hindrance", ["parked", "limit"])
-def test_a_lane_that_cannot_be_served_takes_the_job_and_stays_off_the_ring(case: Case, hindrance: str) -> None:
+@pytest.mark.parametrize("blocker", ["paused", "limit"])
+def test_unserviceable_destination_stays_off_ring(case: Case, blocker: str) -> None:
     seed = case.seed().pending(J1, group=red)
-    seed = seed.paused_lanes(BLUE) if hindrance == "parked" else seed.limit(BLUE, 1).in_flight(BLUE, 1)
+    seed = seed.paused_lanes(BLUE) if blocker == "paused" else seed.limit(BLUE, 1).in_flight(BLUE, 1)
     case.given(seed)
     case.assert_step(greassign(case.keys, J1, BLUE), Reassigned(J1, BLUE), seed.copy().pending(J1, group=blue))
 
 
-def test_a_job_of_that_lane_is_there_already(case: Case) -> None:
+def test_same_lane_changes_nothing(case: Case) -> None:
     case.given(case.seed().pending(J1, group=red).active(J2, 1, expires=1, group=red).in_flight(RED, 1))
     case.assert_no_change(greassign(case.keys, J1, RED), AlreadyInLane(J1, RED))
     case.assert_no_change(greassign(case.keys, J2, RED), AlreadyInLane(J2, RED))
 
 
-@pytest.mark.parametrize("place", ["active", "scheduled", "dead"])
-def test_a_job_that_does_not_wait_is_not_moved(case: Case, place: str) -> None:
+@pytest.mark.parametrize("state", ["active", "scheduled", "dead"])
+def test_only_waiting_jobs_are_moved(case: Case, state: str) -> None:
     seed = case.seed()
-    match place:
+    match state:
         case "active":
             seed.active(J1, 1, expires=1, group=red).in_flight(RED, 1)
         case "scheduled":
@@ -54,7 +54,7 @@ def test_a_job_that_does_not_wait_is_not_moved(case: Case, place: str) -> None:
     case.assert_no_change(greassign(case.keys, J1, BLUE), NotInLane(J1))
 
 
-def test_w04_no_job_a_ghost_a_skeleton_and_a_job_without_a_lane_are_gone(case: Case) -> None:
+def test_missing_or_ungrouped_job_is_gone(case: Case) -> None:
     seed = case.seed().member(case.keys.lane(RED), J1, 0).fields(case.keys.job(J2), group=red).pending(J3)
     case.given(seed.member(case.keys.lane(RED), J2, 0))
     for job in (J1, J2, J3):
@@ -63,7 +63,7 @@ def test_w04_no_job_a_ghost_a_skeleton_and_a_job_without_a_lane_are_gone(case: C
     case.assert_no_change(greassign(case.keys, J1, BLUE), Gone(J1))
 
 
-def test_the_raw_replies(case: Case) -> None:
+def test_raw_replies(case: Case) -> None:
     case.given(case.seed().pending(J1, group=red).dead(J2, group=red))
     case.assert_reply(greassign(case.keys, J1, BLUE), 1)
     case.assert_reply(greassign(case.keys, J1, BLUE), 0)
@@ -71,7 +71,7 @@ def test_the_raw_replies(case: Case) -> None:
     case.assert_reply(greassign(case.keys, J2, BLUE), -2)
 
 
-def test_a_job_moves_into_a_lane_of_any_name(case: Case) -> None:
+def test_validates_destination_name(case: Case) -> None:
     case.given(case.seed().pending(J1, group=red))
     case.assert_step(
         greassign(case.keys, J1, "acme@eu"),
@@ -83,7 +83,7 @@ def test_a_job_moves_into_a_lane_of_any_name(case: Case) -> None:
 
 
 @pytest.mark.parametrize("group", [RED, BLUE])
-def test_rule_1_damage_of_either_lane_changes_nothing(case: Case, group: str) -> None:
+def test_corruption_in_either_lane_changes_nothing(case: Case, group: str) -> None:
     keys = case.keys
     seed = case.seed().pending(J1, group=red).pending(J2, group=blue)
     for key in (keys.lane(group), keys.ring, keys.paused, keys.group_limit, keys.group_active, keys.wake):

@@ -1,4 +1,4 @@
-"""waiting: docs/wire.md, waiting."""
+"""`waiting`: count the jobs waiting in lanes."""
 
 import pytest
 from msgspec.structs import replace
@@ -16,41 +16,41 @@ def two_lanes(case: Case) -> Seed:
     return case.seed().pending(J1, group=red).pending(J2, group=red).pending(J3, group=blue).pending(J4)
 
 
-def test_jobs_of_all_lanes_are_counted_and_those_in_no_lane_are_not(case: Case) -> None:
+def test_counts_lanes_but_not_flat_set(case: Case) -> None:
     case.given(two_lanes(case))
     case.assert_no_change(waiting(case.keys), WaitingJobs(3, None))
 
 
-def test_there_are_none(case: Case) -> None:
+def test_queue_without_lanes(case: Case) -> None:
     case.given(case.seed().pending(J4))
     case.assert_no_change(waiting(case.keys), WaitingJobs(0, None))
 
 
-def test_a_paused_lane_counts_and_what_runs_does_not(case: Case) -> None:
+def test_includes_paused_lanes_and_excludes_active_jobs(case: Case) -> None:
     case.given(
-        two_lanes(case).paused_lanes(RED).in_flight("flying", 3).in_flight(BLUE, 2).live_lanes(RED, BLUE, "flying")
+        two_lanes(case).paused_lanes(RED).in_flight("running", 3).in_flight(BLUE, 2).live_lanes(RED, BLUE, "running")
     )
     case.assert_no_change(waiting(case.keys), WaitingJobs(3, None))
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 7, 12, 13, 1000])
-def test_the_slices_add_up(case: Case, limit: int) -> None:
+def test_batches_sum_to_total(case: Case, limit: int) -> None:
     seed, names = case.seed(), [f"lane-{number:02}" for number in range(12)]
     for number in range(24):
         seed.pending(make_job_id(number + 1), group=names[number % 12].encode())
     case.given(seed)
-    count, after, slices = 0, None, 0
+    count, after, batches = 0, None, 0
     while True:
         found = case.body.run(waiting(case.keys, after=after, limit=limit))
-        count, after, slices = count + found.count, found.after, slices + 1
+        count, after, batches = count + found.count, found.after, batches + 1
         if after is None:
             break
-        assert found == WaitingJobs(2 * limit, names[slices * limit - 1].encode())
-    assert (count, slices) == (24, 12 // limit + 1)
+        assert found == WaitingJobs(2 * limit, names[batches * limit - 1].encode())
+    assert (count, batches) == (24, 12 // limit + 1)
     case.assert_state(seed)
 
 
-def test_the_walk_goes_on_after_a_name_that_has_gone(case: Case) -> None:
+def test_resumes_after_missing_lane(case: Case) -> None:
     case.given(two_lanes(case))
     first, last = sorted((red, blue))
     counts = {red: 2, blue: 1}
@@ -59,7 +59,7 @@ def test_the_walk_goes_on_after_a_name_that_has_gone(case: Case) -> None:
     assert case.body.run(waiting(case.keys, limit=1)) == WaitingJobs(counts[first], first)
 
 
-def test_a_name_of_another_speaker_may_be_of_any_bytes(case: Case) -> None:
+def test_handles_binary_lane_names(case: Case) -> None:
     seed, names = case.seed(), (b"\xff\x1b", b"\xff\x1c")
     seed.member(case.keys.base + b"g:" + names[0] + b":pending", J1, 0)
     seed.member(case.keys.base + b"g:" + names[1] + b":pending", J2, 0)
@@ -70,7 +70,7 @@ def test_a_name_of_another_speaker_may_be_of_any_bytes(case: Case) -> None:
     assert case.body.run(waiting(case.keys, after=b"\xff\x1b")) == WaitingJobs(1, None)
 
 
-def test_what_is_of_another_type_counts_as_absent(case: Case) -> None:
+def test_corrupt_lane_counts_as_empty(case: Case) -> None:
     seed = (
         case.seed()
         .string(case.keys.lane(RED), b"odd")
@@ -82,12 +82,12 @@ def test_what_is_of_another_type_counts_as_absent(case: Case) -> None:
     case.assert_no_change(waiting(case.keys), WaitingJobs(1, None))
 
 
-def test_lanes_of_another_type_count_as_none(case: Case) -> None:
+def test_corrupt_index_counts_as_empty(case: Case) -> None:
     case.given(case.seed().string(case.keys.lanes, b"odd"))
     case.assert_no_change(waiting(case.keys), WaitingJobs(0, None))
 
 
-def test_a_limit_above_a_thousand_is_a_thousand(case: Case) -> None:
+def test_limit_is_clamped(case: Case) -> None:
     case.given(two_lanes(case))
     call = waiting(case.keys)
     assert case.body.run(replace(call, args=(b"", 5000))) == WaitingJobs(3, None)

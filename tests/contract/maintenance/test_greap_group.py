@@ -1,4 +1,4 @@
-"""greap_group: protocol 4.16.11; each job as in reap."""
+"""`greap_group`: recover the expired leases of one lane."""
 
 import pytest
 
@@ -11,7 +11,7 @@ red, blue = RED.encode(), BLUE.encode()
 LAPSED = b"lease lapsed on attempt 3, and no attempt is left"
 
 
-def test_only_the_named_groups_lapses_are_recovered(case: Case) -> None:
+def test_recovers_only_named_lane(case: Case) -> None:
     seed = (
         case.seed().active(J1, 1, expires=-2, group=red).active(J2, 1, expires=-2, group=blue).active(J3, 1, expires=-2)
     )
@@ -22,7 +22,7 @@ def test_only_the_named_groups_lapses_are_recovered(case: Case) -> None:
     case.assert_no_change(greap_group(case.keys, RED), 0)
 
 
-def test_several_wake_one_each(case: Case) -> None:
+def test_wakes_for_each_recovered_job(case: Case) -> None:
     seed = case.seed().in_flight(RED, 3).limit(RED, 3)
     for job in (J1, J2, J3):
         seed.active(job, 1, expires=-1, group=red)
@@ -31,27 +31,27 @@ def test_several_wake_one_each(case: Case) -> None:
     case.assert_step(greap_group(case.keys, RED), 3, after)
 
 
-def test_w20_a_job_without_an_attempt_left_dies(case: Case) -> None:
+def test_dead_letters_exhausted_job(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-2, group=red).active(J2, 1, expires=-1, group=red).in_flight(RED, 2)
     case.given(seed)
     after = seed.copy().dead(J1, last_error=LAPSED, died_at=0).pending(J2).in_flight(RED, None).failed(1).wake_tokens(1)
     case.assert_step(greap_group(case.keys, RED, max_attempts=3), 2, after)
 
 
-def test_w20_a_cap_of_its_own_counts(case: Case) -> None:
+def test_uses_max_attempts_of_job(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-2, group=red, max_attempts=3).in_flight(RED, 1)
     case.given(seed)
     after = seed.copy().dead(J1, last_error=LAPSED, died_at=0).in_flight(RED, None).failed(1)
     case.assert_step(greap_group(case.keys, RED), 1, after)
 
 
-def test_w04_ghosts_are_nobodys_and_stay(case: Case) -> None:
+def test_ignores_ghosts(case: Case) -> None:
     seed = case.seed().member(case.keys.active, J1, -1).fields(case.keys.job(J2), state=b"active")
     case.given(seed.member(case.keys.active, J2, -1))
     case.assert_no_change(greap_group(case.keys, RED), 0)
 
 
-def test_w44_it_looks_at_the_first_lapsed_up_to_its_limit(case: Case) -> None:
+def test_limit_counts_expired_leases_of_all_lanes(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=-5, group=blue).active(J2, 1, expires=-4, group=red)
     seed.active(J3, 1, expires=-3, group=red).in_flight(RED, 2).in_flight(BLUE, 1)
     case.given(seed)
@@ -59,7 +59,7 @@ def test_w44_it_looks_at_the_first_lapsed_up_to_its_limit(case: Case) -> None:
     case.assert_step(greap_group(case.keys, RED, limit=2), 1, seed.copy().pending(J2).in_flight(RED, 1).wake_tokens(1))
 
 
-def test_rule_3_a_job_of_a_damaged_lane_goes_to_dead(case: Case) -> None:
+def test_dead_letters_job_of_corrupt_lane(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=-1, group=red).in_flight(RED, 1).string(case.keys.lane(RED), b"x")
     case.given(seed)
     text = b"WRONGTYPE the key %b holds a value of another type" % case.keys.lane(RED)
@@ -67,7 +67,7 @@ def test_rule_3_a_job_of_a_damaged_lane_goes_to_dead(case: Case) -> None:
     case.assert_step(greap_group(case.keys, RED), 1, after.live_lanes(RED))
 
 
-def test_a_lane_of_any_name_is_reaped(case: Case) -> None:
+def test_accepts_arbitrary_lane_names(case: Case) -> None:
     seed = case.seed().active(J5, 1, expires=-1, group=b"acme@eu").in_flight("acme@eu", 1)
     case.given(seed)
     case.assert_step(
@@ -76,6 +76,6 @@ def test_a_lane_of_any_name_is_reaped(case: Case) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 1001])
-def test_the_limit_is_one_to_a_thousand(case: Case, limit: int) -> None:
+def test_rejects_limit_out_of_range(case: Case, limit: int) -> None:
     with pytest.raises(ValidationError):
         greap_group(case.keys, RED, limit=limit)

@@ -1,4 +1,4 @@
-"""promote: protocol 4.9, rules 2, 3 and 7 of docs/wire.md."""
+"""`promote`: make due scheduled jobs ready."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import make_job_id
 
 
-def test_what_is_due_is_made_ready_and_the_rest_waits(case: Case) -> None:
+def test_promotes_only_due_jobs(case: Case) -> None:
     seed = case.seed().scheduled(J1, 2, due=-1, last_error=b"kept").scheduled(J2, due=0).scheduled(J3, due=1)
     case.given(seed)
     case.assert_step(
@@ -18,7 +18,7 @@ def test_what_is_due_is_made_ready_and_the_rest_waits(case: Case) -> None:
     )
 
 
-def test_time_makes_it_due(case: Case) -> None:
+def test_job_becomes_due_as_time_passes(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=2)
     case.given(seed)
     case.body.advance(1)
@@ -27,7 +27,7 @@ def test_time_makes_it_due(case: Case) -> None:
     case.assert_step(promote(case.keys), PromotedMany(1, more=False), seed.copy().pending(J1).wake_tokens(1))
 
 
-def test_the_limit_takes_the_earliest_and_says_that_more_may_be_due(case: Case) -> None:
+def test_limit_takes_earliest_and_reports_more(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=-1).scheduled(J2, due=-3).scheduled(J3, due=-2)
     case.given(seed)
     case.assert_step(
@@ -36,7 +36,7 @@ def test_the_limit_takes_the_earliest_and_says_that_more_may_be_due(case: Case) 
     case.assert_step(promote(case.keys, limit=2), PromotedMany(1, more=False), seed.copy().pending(J1))
 
 
-def test_published_arguments_and_replies(case: Case) -> None:
+def test_base_protocol_form(case: Case) -> None:
     case.given(case.seed().scheduled(J1, due=-1).scheduled(J2, due=-1))
     case.assert_reply(with_args(promote(case.keys), case.keys.base, 1), 1)
     case.assert_reply(with_args(promote(case.keys), case.keys.base, 10), 1)
@@ -44,7 +44,7 @@ def test_published_arguments_and_replies(case: Case) -> None:
     case.assert_state(case.seed().pending(J1).pending(J2).wake_tokens(1))
 
 
-def test_without_a_limit_a_hundred_are_promoted(case: Case) -> None:
+def test_default_limit_is_100(case: Case) -> None:
     seed = case.seed()
     for number in range(1, 102):
         seed.scheduled(make_job_id(number), due=-1)
@@ -52,20 +52,20 @@ def test_without_a_limit_a_hundred_are_promoted(case: Case) -> None:
     case.assert_reply(with_args(promote(case.keys), case.keys.base), 100)
 
 
-def test_w04_ghosts_and_skeletons_are_dropped_and_never_written_to(case: Case) -> None:
+def test_drops_ghosts_and_partial_rows(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=-1).fields(case.keys.job(J3), lock=b"1")
     case.given(seed.copy().member(case.keys.schedule, J2, -1).member(case.keys.schedule, J3, -1))
     case.assert_step(promote(case.keys), PromotedMany(3, more=False), seed.copy().pending(J1).wake_tokens(1))
 
 
-def test_a_broken_row_goes_to_dead_and_the_rest_is_promoted(case: Case) -> None:
+def test_dead_letters_corrupt_row_and_promotes_rest(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=-1).corrupt_row(J1).scheduled(J2, due=-1)
     case.given(seed)
     after = seed.copy().remove_from_sets(J1).member(case.keys.dead, J1, 0).pending(J2).wake_tokens(1)
     case.assert_step(promote(case.keys), PromotedMany(2, more=False), after)
 
 
-def test_a_grouped_job_goes_to_its_lane_and_enters_the_ring_once(case: Case) -> None:
+def test_lane_enters_ring_once(case: Case) -> None:
     red, blue = RED.encode(), BLUE.encode()
     seed = case.seed().scheduled(J1, due=-1, group=red).scheduled(J2, due=-1, group=red)
     seed.scheduled(J3, due=-1, group=blue).scheduled(J4, due=-1)
@@ -74,15 +74,15 @@ def test_a_grouped_job_goes_to_its_lane_and_enters_the_ring_once(case: Case) -> 
     case.assert_step(promote(case.keys), PromotedMany(4, more=False), after)
 
 
-@pytest.mark.parametrize("hindrance", ["parked", "limit"])
-def test_a_lane_that_may_not_be_served_stays_off_the_ring(case: Case, hindrance: str) -> None:
+@pytest.mark.parametrize("blocker", ["paused", "limit"])
+def test_unserviceable_lane_stays_off_ring(case: Case, blocker: str) -> None:
     seed = case.seed().scheduled(J1, due=-1, group=RED.encode())
-    seed = seed.paused_lanes(RED) if hindrance == "parked" else seed.limit(RED, 2).in_flight(RED, 2)
+    seed = seed.paused_lanes(RED) if blocker == "paused" else seed.limit(RED, 2).in_flight(RED, 2)
     case.given(seed)
     case.assert_step(promote(case.keys), PromotedMany(1, more=False), seed.copy().pending(J1))
 
 
 @pytest.mark.parametrize("limit", [0, 1001])
-def test_the_limit_is_one_to_a_thousand(case: Case, limit: int) -> None:
+def test_rejects_limit_out_of_range(case: Case, limit: int) -> None:
     with pytest.raises(ValidationError):
         promote(case.keys, limit=limit)

@@ -1,4 +1,4 @@
-"""browse: docs/wire.md, reading; protocol 4.11."""
+"""`browse`: paginated listing of a job set."""
 
 import pytest
 
@@ -14,45 +14,45 @@ from tests.support.model_body import ModelBody
 from tests.support.state import Seed, make_job_id
 
 
-def full(case: Case) -> Seed:
+def three_scheduled(case: Case) -> Seed:
     seed = case.seed()
     for job, due in ((J1, 3), (J2, 1), (J3, 2)):
         seed.scheduled(job, due=due)
     return seed
 
 
-def jobs_of(case: Case, name: SetName, **options: object) -> list[JobId]:
+def browse_ids(case: Case, name: SetName, **options: object) -> list[JobId]:
     page = case.body.run(browse(case.keys, name, **options))  # type: ignore[arg-type]  # passed through
     assert page.name is name
     return [job.job_id for job in page.jobs]
 
 
 @pytest.mark.parametrize("name", [SetName.PENDING, SetName.DEAD])
-def test_pending_and_dead_are_newest_first_unless_told(case: Case, name: SetName) -> None:
+def test_pending_and_dead_default_to_newest_first(case: Case, name: SetName) -> None:
     seed = case.seed()
     for job in (J1, J2, J3):
         seed = seed.pending(job) if name is SetName.PENDING else seed.dead(job)
     case.given(seed)
-    assert jobs_of(case, name) == [J3, J2, J1]
-    assert jobs_of(case, name, newest_first=False) == [J1, J2, J3]
-    assert jobs_of(case, name, limit=2) == [J3, J2]
+    assert browse_ids(case, name) == [J3, J2, J1]
+    assert browse_ids(case, name, newest_first=False) == [J1, J2, J3]
+    assert browse_ids(case, name, limit=2) == [J3, J2]
     page = case.body.run(browse(case.keys, name))
     assert page.jobs[0] == BrowsedJob(J3, None)
     assert page.after is None
     case.assert_state(seed)
 
 
-def test_schedule_and_active_are_soonest_first_with_their_instant(case: Case) -> None:
-    case.given(full(case).active(J4, 1, expires=5))
+def test_schedule_and_active_default_to_soonest_first(case: Case) -> None:
+    case.given(three_scheduled(case).active(J4, 1, expires=5))
     page = case.body.run(browse(case.keys, SetName.SCHEDULE))
     assert page.jobs == (BrowsedJob(J2, 1), BrowsedJob(J3, 2), BrowsedJob(J1, 3))
-    assert jobs_of(case, SetName.SCHEDULE, newest_first=True) == [J1, J3, J2]
+    assert browse_ids(case, SetName.SCHEDULE, newest_first=True) == [J1, J3, J2]
     assert case.body.run(browse(case.keys, SetName.ACTIVE)).jobs == (BrowsedJob(J4, 5),)
 
 
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize("name", list(SetName))
-def test_pages_give_each_job_once_whatever_the_scores(case: Case, name: SetName, *, newest_first: bool) -> None:
+def test_pagination_returns_each_job_once(case: Case, name: SetName, *, newest_first: bool) -> None:
     seed = case.seed()
     jobs = [make_job_id(n) for n in range(1, 24)]
     for number, job in enumerate(jobs):
@@ -80,39 +80,39 @@ def test_pages_give_each_job_once_whatever_the_scores(case: Case, name: SetName,
     assert seen == order
 
 
-def test_a_page_begins_strictly_after_the_given_place_even_when_that_has_left(case: Case) -> None:
+def test_page_starts_after_cursor_even_if_job_is_gone(case: Case) -> None:
     case.given(case.seed().pending(J1).pending(J3))
-    assert jobs_of(case, SetName.PENDING, after=BrowsedJob(J2, None)) == [J1]
-    assert jobs_of(case, SetName.PENDING, after=BrowsedJob(J2, None), newest_first=False) == [J3]
-    case.given(full(case))
+    assert browse_ids(case, SetName.PENDING, after=BrowsedJob(J2, None)) == [J1]
+    assert browse_ids(case, SetName.PENDING, after=BrowsedJob(J2, None), newest_first=False) == [J3]
+    case.given(three_scheduled(case))
     after = BrowsedJob(J3, case.body.at_ms(2))
-    assert jobs_of(case, SetName.SCHEDULE, after=after) == [J1]
-    assert jobs_of(case, SetName.SCHEDULE, after=after, newest_first=True) == [J2]
+    assert browse_ids(case, SetName.SCHEDULE, after=after) == [J1]
+    assert browse_ids(case, SetName.SCHEDULE, after=after, newest_first=True) == [J2]
 
 
-def test_a_lane_is_browsed_like_pending_and_has_its_own_jobs_only(case: Case) -> None:
+def test_lane_lists_only_its_own_jobs(case: Case) -> None:
     seed = case.seed().pending(J4)
     for job, lane in ((J1, RED), (J2, BLUE), (J3, RED)):
         seed.pending(job, group=lane.encode())
     case.given(seed)
-    assert jobs_of(case, SetName.PENDING, lane=RED) == [J3, J1]
-    assert jobs_of(case, SetName.PENDING, lane=RED, newest_first=False) == [J1, J3]
-    assert jobs_of(case, SetName.PENDING, lane=BLUE) == [J2]
-    assert jobs_of(case, SetName.PENDING, lane="nobody") == []
-    assert jobs_of(case, SetName.PENDING) == [J4]
+    assert browse_ids(case, SetName.PENDING, lane=RED) == [J3, J1]
+    assert browse_ids(case, SetName.PENDING, lane=RED, newest_first=False) == [J1, J3]
+    assert browse_ids(case, SetName.PENDING, lane=BLUE) == [J2]
+    assert browse_ids(case, SetName.PENDING, lane="nobody") == []
+    assert browse_ids(case, SetName.PENDING) == [J4]
     first = case.body.run(browse(case.keys, SetName.PENDING, lane=RED, limit=1))
     assert first.after == BrowsedJob(J3, None)
-    assert jobs_of(case, SetName.PENDING, lane=RED, after=first.after) == [J1]
+    assert browse_ids(case, SetName.PENDING, lane=RED, after=first.after) == [J1]
     case.assert_state(seed)
 
 
-def test_an_empty_set_is_an_empty_page(case: Case) -> None:
+def test_empty_set_returns_empty_page(case: Case) -> None:
     for name in SetName:
-        assert jobs_of(case, name) == []
+        assert browse_ids(case, name) == []
 
 
 @pytest.mark.parametrize("limit", [0, 1001])
-def test_w44_the_limit_is_one_to_a_thousand(case: Case, limit: int) -> None:
+def test_rejects_limit_out_of_range(case: Case, limit: int) -> None:
     with pytest.raises(ValidationError):
         browse(case.keys, SetName.PENDING, limit=limit)
 
@@ -122,7 +122,7 @@ SCORES = ("-inf", "-1.5", "0", "1796058229941.5", "1796058229941.75", "179605822
 
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize("name", [SetName.SCHEDULE, SetName.PENDING])
-def test_paging_goes_on_whatever_scores_another_speaker_wrote(case: Case, name: SetName, *, newest_first: bool) -> None:
+def test_pagination_handles_fractional_and_infinite_scores(case: Case, name: SetName, *, newest_first: bool) -> None:
     jobs = [make_job_id(number) for number in range(1, 1 + len(SCORES))]
     key = case.keys.schedule if name is SetName.SCHEDULE else case.keys.pending
     for job, score in zip(jobs, SCORES, strict=True):
@@ -137,14 +137,14 @@ def test_paging_goes_on_whatever_scores_another_speaker_wrote(case: Case, name: 
             break
     if newest_first:
         seen.reverse()
-    assert [one.job_id for one in seen] == jobs
+    assert [item.job_id for item in seen] == jobs
     if name is SetName.SCHEDULE:
-        whole = [1796058229941, 1796058229941, 1796058229942, int(1e300)]
-        assert [one.at_ms for one in seen] == [None, -1, 0, *whole, None, None]
+        truncated = [1796058229941, 1796058229941, 1796058229942, int(1e300)]
+        assert [item.at_ms for item in seen] == [None, -1, 0, *truncated, None, None]
 
 
 def put(case: Case, key: bytes, job: JobId, score: str) -> None:
-    """Write a member as another program does. The harness knows whole scores only."""
+    """Add a member directly, because `Seed` supports only integer scores."""
     if isinstance(case.body, LuaBody):
         case.body.connection.execute("ZADD", key, score, job)
     else:
@@ -153,6 +153,6 @@ def put(case: Case, key: bytes, job: JobId, score: str) -> None:
 
 
 @pytest.mark.parametrize("after", ["JOB00000000001", b"JOB00000000001", make_job_id(1), 5])
-def test_a_place_is_what_a_page_has_told(case: Case, after: object) -> None:
+def test_rejects_invalid_cursor_type(case: Case, after: object) -> None:
     with pytest.raises(InvalidOptionError, match="the `after` of the page before"):
-        browse(case.keys, SetName.DEAD, after=after)  # type: ignore[arg-type]  # the mistake under test
+        browse(case.keys, SetName.DEAD, after=after)  # type: ignore[arg-type]  # deliberately invalid

@@ -1,4 +1,4 @@
-"""drain: protocol 4.18.3, rules 6 and 8 of docs/wire.md."""
+"""`drain`: delete the waiting jobs of the flat set."""
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +11,7 @@ from tests.support.jobs import J1, J2, J3, J4, J5, J6, RED
 from tests.support.state import make_job_id
 
 
-def test_the_waiting_go_and_the_others_stay(case: Case) -> None:
+def test_deletes_only_pending_jobs(case: Case) -> None:
     seed = case.seed().active(J3, 1, expires=1).scheduled(J4, due=1).dead(J5).pending(J6, group=RED.encode())
     row = case.keys.job(J1)
     full = seed.copy().pending(J1).pending(J2).list_items(row + b":logs", b"a").fields(row + b":processed", x=b"1")
@@ -19,13 +19,13 @@ def test_the_waiting_go_and_the_others_stay(case: Case) -> None:
     case.assert_step(drain(case.keys), Drained(2, more=False), seed)
 
 
-def test_the_scheduled_go_when_asked(case: Case) -> None:
+def test_optionally_deletes_scheduled_jobs(case: Case) -> None:
     seed = case.seed().active(J3, 1, expires=1)
     case.given(seed.copy().pending(J1).scheduled(J4, due=1).scheduled(J5, due=-1))
     case.assert_step(drain(case.keys, schedule=True), Drained(3, more=False), seed)
 
 
-def test_w44_the_oldest_go_first_in_bounded_slices(case: Case) -> None:
+def test_deletes_oldest_first_in_batches(case: Case) -> None:
     seed = case.seed().pending(J1).pending(J2).pending(J3).scheduled(J4, due=1)
     case.given(seed)
     case.assert_step(
@@ -35,17 +35,17 @@ def test_w44_the_oldest_go_first_in_bounded_slices(case: Case) -> None:
     case.assert_no_change(drain(case.keys, schedule=True, limit=2), Drained(0, more=False))
 
 
-def test_w04_ghosts_go_too(case: Case) -> None:
+def test_deletes_ghosts(case: Case) -> None:
     case.given(case.seed().member(case.keys.pending, J1, 0))
     case.assert_step(drain(case.keys), Drained(1, more=False), case.seed())
 
 
-def test_broken_rows_go_too(case: Case) -> None:
+def test_deletes_corrupt_rows(case: Case) -> None:
     case.given(case.seed().pending(J1).corrupt_row(J1).pending(J2))
     case.assert_step(drain(case.keys), Drained(2, more=False), case.seed())
 
 
-def test_published_arguments_and_replies_are_bounded(case: Case) -> None:
+def test_base_protocol_form_is_limited_to_1000(case: Case) -> None:
     seed = case.seed()
     for number in range(1, 1002):
         seed.pending(make_job_id(number))
@@ -58,6 +58,6 @@ def test_published_arguments_and_replies_are_bounded(case: Case) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 1001])
-def test_the_limit_is_one_to_a_thousand(case: Case, limit: int) -> None:
+def test_rejects_limit_out_of_range(case: Case, limit: int) -> None:
     with pytest.raises(ValidationError):
         drain(case.keys, limit=limit)

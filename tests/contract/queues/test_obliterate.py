@@ -1,4 +1,4 @@
-"""obliterate: protocol 4.18.4, remedied as in docs/wire.md."""
+"""`obliterate`: delete all keys of a paused queue, in batches."""
 
 from typing import cast
 
@@ -34,59 +34,59 @@ def everything(case: Case) -> Seed:
     return seed.fields(keys.repeatable(b"r"), every_ms=1000)
 
 
-def to_the_end(case: Case, *, force: bool = False, budget: int = 1000) -> int:
+def obliterate_fully(case: Case, *, force: bool = False, budget: int = 1000) -> int:
     cursor: str | None = None
     for calls in range(1, 10_000):
-        answer = case.body.run(obliterate(case.keys, force=force, budget=budget, cursor=cursor))
-        if answer == Obliterated():
+        verdict = case.body.run(obliterate(case.keys, force=force, budget=budget, cursor=cursor))
+        if verdict == Obliterated():
             return calls
-        assert isinstance(answer, MoreToObliterate), answer
+        assert isinstance(verdict, MoreToObliterate), verdict
         assert case.keys.meta in case.body.dump(), "the queue stays paused until nothing else is left"
-        cursor = answer.cursor
-    raise AssertionError("it does not end")
+        cursor = verdict.cursor
+    raise AssertionError("obliterate did not terminate")
 
 
-def test_w41_it_misses_nothing(case: Case) -> None:
+def test_deletes_every_key(case: Case) -> None:
     case.given(everything(case))
-    to_the_end(case)
+    obliterate_fully(case)
     case.assert_state(case.seed())
 
 
-def test_w41_it_misses_nothing_in_small_slices(case: Case) -> None:
+def test_deletes_every_key_in_small_batches(case: Case) -> None:
     seed = everything(case)
     for number in range(300, 360):
         seed.pending(make_job_id(number))
     case.given(seed)
-    to_the_end(case, budget=5)
+    obliterate_fully(case, budget=5)
     case.assert_state(case.seed())
 
 
-def test_another_queue_is_not_touched(case: Case) -> None:
+def test_leaves_other_queues_unchanged(case: Case) -> None:
     names = [case.keys.queue + "x", case.keys.queue[:-1] or "x", "x" + case.keys.queue, case.keys.queue + ".b"]
     case.given(everything(case))
     kept: State = {}
     for name in names:
         kept |= Seed(QueueKeys(name)).pending(J6).paused().state()
     case.body.load(kept)
-    to_the_end(case)
+    obliterate_fully(case)
     case.assert_state(kept)
 
 
-def test_a_queue_that_is_not_paused_is_refused_untouched(case: Case) -> None:
+def test_requires_paused_queue(case: Case) -> None:
     case.given(case.seed().pending(J1).fields(case.keys.meta, concurrency=4))
     case.assert_no_change(obliterate(case.keys, force=True), NotPaused())
     case.assert_reply(obliterate(case.keys), ErrorReply("EMQSTATE not paused"))
 
 
-def test_running_jobs_refuse_untouched_unless_forced(case: Case) -> None:
+def test_active_jobs_require_force(case: Case) -> None:
     case.given(everything(case).active(J6, 1, expires=1))
     case.assert_no_change(obliterate(case.keys), HasActiveJobs())
     case.assert_reply(obliterate(case.keys), ErrorReply("EMQSTATE active jobs present"))
-    to_the_end(case, force=True)
+    obliterate_fully(case, force=True)
     case.assert_state(case.seed())
 
 
-def test_the_raw_reply_at_the_end(case: Case) -> None:
+def test_final_raw_reply_is_zero(case: Case) -> None:
     case.given(case.seed().paused().pending(J1))
     reply = case.body.reply(obliterate(case.keys))
     while isinstance(reply, bytes):
@@ -94,7 +94,7 @@ def test_the_raw_reply_at_the_end(case: Case) -> None:
     assert reply == 0
 
 
-def test_published_arguments_and_an_empty_cursor(case: Case) -> None:
+def test_base_protocol_form(case: Case) -> None:
     for args in ((b"", 1000), (b"force", 1000), (b"", 1000, b"")):
         case.given(case.seed().paused().pending(J1))
         case.assert_reply(with_args(obliterate(case.keys), *args), 0)
@@ -102,28 +102,28 @@ def test_published_arguments_and_an_empty_cursor(case: Case) -> None:
 
 
 @pytest.mark.parametrize("budget", [0, 1001])
-def test_w44_the_budget_is_one_to_a_thousand(case: Case, budget: int) -> None:
+def test_rejects_budget_out_of_range(case: Case, budget: int) -> None:
     with pytest.raises(ValidationError):
         obliterate(case.keys, budget=budget)
 
 
 @pytest.mark.parametrize("when", [1, 2, 5, 9])
-def test_w41_what_a_live_producer_adds_is_deleted_whole_or_stays_whole(case: Case, when: int) -> None:
-    """A row in no set would be a duplicate for ever that nobody runs."""
+def test_concurrent_enqueue_leaves_no_orphaned_rows(case: Case, when: int) -> None:
+    """An orphaned row would never run, yet would make its id a duplicate permanently."""
     seed = case.seed().paused()
     for number in range(300, 340):
         seed.pending(make_job_id(number)).list_items(case.keys.job_logs(make_job_id(number)), b"a")
     case.given(seed)
     cursor: str | None = None
     for calls in range(1, 1000):
-        answer = case.body.run(obliterate(case.keys, budget=7, cursor=cursor))
+        verdict = case.body.run(obliterate(case.keys, budget=7, cursor=cursor))
         if calls % when == 0 and calls <= 40:
             case.body.run(enqueue(case.keys, make_job_id(400 + calls), b"late"))
             case.body.run(enqueue_in(case.keys, make_job_id(500 + calls), b"late", delay_ms=HOUR))
-        if answer == Obliterated():
+        if verdict == Obliterated():
             break
-        assert isinstance(answer, MoreToObliterate)
-        cursor = answer.cursor
+        assert isinstance(verdict, MoreToObliterate)
+        cursor = verdict.cursor
     left = case.body.dump()
     rows = {key[len(case.keys.job(J1)) - 14 :] for key in left if b":job:" in key}
     placed = {
@@ -133,28 +133,28 @@ def test_w41_what_a_live_producer_adds_is_deleted_whole_or_stays_whole(case: Cas
         for member in cast("dict[bytes, int]", left[key].value)
     }
     assert rows == placed
-    assert len(rows) <= 2, "only what came after the end may stay"
+    assert len(rows) <= 2, "only jobs enqueued after the last batch may remain"
 
 
-def test_w41_the_jobs_of_a_lane_go_with_the_lane(case: Case) -> None:
+def test_deletes_lane_jobs_within_budget(case: Case) -> None:
     seed = case.seed().paused()
     for number in range(300, 325):
         seed.pending(make_job_id(number), group=RED.encode())
     case.given(seed)
-    assert to_the_end(case, budget=4) > 25 / 4
+    assert obliterate_fully(case, budget=4) > 25 / 4
     case.assert_state(case.seed())
 
 
-def test_sets_of_another_type_are_deleted_as_well(case: Case) -> None:
+def test_deletes_keys_of_wrong_type(case: Case) -> None:
     seed = case.seed().paused().string(case.keys.pending, b"x").string(case.keys.dead, b"x").pending(J1, group=b"a")
     seed.delete_key(case.keys.lane("a")).string(case.keys.lane("a"), b"x")
     case.given(seed)
-    to_the_end(case)
+    obliterate_fully(case)
     case.assert_state(case.seed())
 
 
-@pytest.mark.parametrize("body", ["lua"], indirect=True)  # other languages call the script
+@pytest.mark.parametrize("body", ["lua"], indirect=True)  # Other clients can send any cursor.
 @pytest.mark.parametrize("cursor", [b"abc", b"-1", b"1.5", b"9" * 25])
-def test_rule_1_a_cursor_that_is_none_is_refused_before_the_first_write(case: Case, cursor: bytes) -> None:
+def test_invalid_cursor_is_rejected_before_writing(case: Case, cursor: bytes) -> None:
     case.given(everything(case))
     case.assert_error_code(with_args(obliterate(case.keys), b"", 1000, cursor), "ERR")

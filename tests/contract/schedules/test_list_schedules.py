@@ -1,4 +1,4 @@
-"""list_schedules, with its handle get_schedule: docs/wire.md, Schedules."""
+"""`list_schedules` and `get_schedule`: read stored schedules."""
 
 from echomq.protocol.records import ScheduleGone, SchedulePage, StoredSchedule
 from echomq.protocol.timing import Cron, Every, MisfirePolicy
@@ -12,7 +12,7 @@ def stored(name: str, due: int | None) -> StoredSchedule:
     return StoredSchedule(name=name, next_at_ms=due, trigger=Every(HOUR, 0), payload=b"p")
 
 
-def test_the_soonest_comes_first_and_what_has_no_next_run_last(case: Case) -> None:
+def test_orders_by_next_run_with_paused_last(case: Case) -> None:
     case.given(
         case.seed()
         .schedule("a", due=NEVER, paused=b"1")
@@ -25,8 +25,8 @@ def test_the_soonest_comes_first_and_what_has_no_next_run_last(case: Case) -> No
     case.assert_no_change(list_schedules(case.keys), page)
 
 
-def test_everything_that_is_stored_is_told(case: Case) -> None:
-    more: dict[str, bytes | int] = {
+def test_returns_all_stored_fields(case: Case) -> None:
+    options: dict[str, bytes | int] = {
         "group": b"red",
         "max_attempts": 3,
         "missed": b"all",
@@ -35,8 +35,8 @@ def test_everything_that_is_stored_is_told(case: Case) -> None:
         "overlap": b"skip",
     }
     last: dict[str, bytes | int] = {"fires": 9, "dropped": 2, "last_id": J1, "last_tick": -3, "last_at": -2}
-    case.given(case.seed().cron("s", due=4, zone=b"Europe/Berlin", template=b"\xff", **more, **last))
-    told = StoredSchedule(
+    case.given(case.seed().cron("s", due=4, zone=b"Europe/Berlin", template=b"\xff", **options, **last))
+    expected = StoredSchedule(
         name="s",
         next_at_ms=4,
         trigger=Cron("0 * * * *", "Europe/Berlin"),
@@ -51,46 +51,46 @@ def test_everything_that_is_stored_is_told(case: Case) -> None:
         last_tick_ms=-3,
         last_at_ms=-2,
     )
-    case.assert_no_change(get_schedule(case.keys, "s"), told)
-    case.assert_no_change(list_schedules(case.keys), SchedulePage((told,), 0, None))
+    case.assert_no_change(get_schedule(case.keys, "s"), expected)
+    case.assert_no_change(list_schedules(case.keys), SchedulePage((expected,), 0, None))
 
 
-def test_a_walk_meets_each_once(case: Case) -> None:
+def test_pagination_returns_each_schedule_once(case: Case) -> None:
     seed = case.seed()
     names = [f"s{number:02}" for number in range(25)]
     for number, name in enumerate(names):
         seed.schedule(name, due=NEVER if number % 5 == 0 else number % 3)
     case.given(seed)
-    met: list[str] = []
+    seen: list[str] = []
     after = None
     for _ in range(25):
         page = case.body.run_exact(list_schedules(case.keys, limit=4, after=after))
-        met += [one.name for one in page.schedules]
+        seen += [item.name for item in page.schedules]
         after = page.after
         if after is None:
             break
-    assert sorted(met) == names
-    assert met == sorted(names, key=lambda name: (seed.zsets[case.keys.schedules][name.encode()], name))
+    assert sorted(seen) == names
+    assert seen == sorted(names, key=lambda name: (seed.zsets[case.keys.schedules][name.encode()], name))
 
 
-def test_a_page_ends_early_behind_a_megabyte_of_templates(case: Case) -> None:
+def test_page_ends_after_1_mib_of_templates(case: Case) -> None:
     big = b"x" * 400_000
     case.given(case.seed().schedule("a", due=1, template=big * 4).schedule("b", due=2, template=big))
     page = case.body.run_exact(list_schedules(case.keys))
-    assert [one.name for one in page.schedules] == ["a"]
+    assert [item.name for item in page.schedules] == ["a"]
     assert page.after is not None
     page = case.body.run_exact(list_schedules(case.keys, after=page.after))
-    assert [one.name for one in page.schedules] == ["b"]
+    assert [item.name for item in page.schedules] == ["b"]
     assert page.after is None
 
 
-def test_what_is_broken_is_told_as_far_as_it_can_be_read(case: Case) -> None:
+def test_corrupt_record_is_returned_with_error(case: Case) -> None:
     seed = case.seed().schedule("a", due=1, every_ms=b"often").cron("b", due=2, zone=b"Mars/Olympus")
     seed.schedule("c", due=3, missed=b"x", last_at=b"soon").member(case.keys.schedules, b"d", 4)
-    seed.member(case.keys.schedules, b"e", 5).string(case.keys.schedule_record("e"), b"another program's")
+    seed.member(case.keys.schedules, b"e", 5).string(case.keys.schedule_record("e"), b"foreign data")
     case.given(seed)
     page = case.body.run_exact(list_schedules(case.keys))
-    faults = {one.name: one.error or "" for one in page.schedules}
+    faults = {item.name: item.error or "" for item in page.schedules}
     assert list(faults) == ["a", "b", "c", "d", "e"]
     assert all(faults.values())
     assert "Mars/Olympus" in faults["b"]
@@ -98,14 +98,14 @@ def test_what_is_broken_is_told_as_far_as_it_can_be_read(case: Case) -> None:
     assert page.schedules[2].trigger == Every(HOUR, case.body.at_ms(0))
 
 
-def test_one_that_is_not_there_is_gone(case: Case) -> None:
+def test_get_schedule_requires_record(case: Case) -> None:
     case.given(case.seed().member(case.keys.schedules, b"s", 4))
     case.assert_no_change(get_schedule(case.keys, "s"), ScheduleGone("s"))
     case.given(case.seed().schedule("s", due=None))
     case.assert_no_change(get_schedule(case.keys, "s"), stored("s", None))
 
 
-def test_the_next_runs_are_told_from_the_next_on() -> None:
+def test_next_runs_start_at_stored_next_run() -> None:
     hourly = StoredSchedule(name="s", next_at_ms=7 * HOUR, trigger=Every(HOUR, 0), payload=b"")
     assert hourly.next_runs() == tuple(hour * HOUR for hour in range(7, 12))
     assert hourly.next_runs(1) == (7 * HOUR,)

@@ -1,4 +1,4 @@
-"""register_schedule and remove_schedule: docs/wire.md, Schedules."""
+"""`register_schedule` and `remove_schedule`: create, update and delete schedules."""
 
 from dataclasses import replace
 
@@ -23,19 +23,19 @@ from tests.support.state import HOUR, NEVER
 
 CREATED, KEPT, UPDATED, RETIMED = ScheduleChange
 hourly = NewSchedule(name="s", trigger=Every(HOUR), payload=b"p")
-text = NewSchedule(name="s", trigger=Cron("0 * * * *"), payload=b"p")
+hourly_cron = NewSchedule(name="s", trigger=Cron("0 * * * *"), payload=b"p")
 
 
-def told(case: Case, new: NewSchedule, after: int, tick: int) -> Call[ScheduleRegistered | StaleReferenceTime]:
-    """Return the call for a cron text whose ticks are instants of the test: a script cannot know better."""
+def register_cron(case: Case, new: NewSchedule, after: int, tick: int) -> Call[ScheduleRegistered | StaleReferenceTime]:
+    """Build a register call with a fake reference time and cron tick, in test hours."""
     call = register_schedule(case.keys, new, after_ms=0)
     return structs.replace(call, args=[*call.args[:-2], case.body.at_ms(after), case.body.at_ms(tick)])
 
 
-# --- periods ----------------------------------------------------------------------------------------------------------
+# --- intervals --------------------------------------------------------------------------------------------------------
 
 
-def test_a_period_begins_a_period_from_now_and_has_that_as_phase(case: Case) -> None:
+def test_interval_first_runs_one_period_from_now(case: Case) -> None:
     case.body.advance(3)
     new = replace(
         hourly,
@@ -50,14 +50,14 @@ def test_a_period_begins_a_period_from_now_and_has_that_as_phase(case: Case) -> 
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", CREATED, 5), after)
 
 
-def test_a_phase_says_where_the_ticks_lie(case: Case) -> None:
+def test_phase_aligns_ticks(case: Case) -> None:
     case.body.advance(9)
     new = replace(hourly, trigger=Every(5 * HOUR, case.body.at_ms(2)))
     after = case.seed().schedule("s", due=12, every_ms=5 * HOUR, phase_ms=2).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", CREATED, 12), after)
 
 
-def test_a_phase_that_is_to_come_counts_backwards(case: Case) -> None:
+def test_future_phase_extends_backward(case: Case) -> None:
     new = replace(hourly, trigger=Every(5 * HOUR, case.body.at_ms(17)))
     case.assert_step(
         register_schedule(case.keys, new),
@@ -66,8 +66,8 @@ def test_a_phase_that_is_to_come_counts_backwards(case: Case) -> None:
     )
 
 
-def test_what_is_declared_again_unchanged_keeps_its_next_run(case: Case) -> None:
-    """Workers that start again, or all at once, move nothing: neither the phase nor what is due already."""
+def test_unchanged_registration_keeps_next_run(case: Case) -> None:
+    """Restarting workers must not shift the phase or lose a tick that is already due."""
     new = replace(hourly, trigger=Every(4 * HOUR))
     case.given(case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2, fires=7, last_id=J1, last_tick=-2))
     case.assert_no_change(register_schedule(case.keys, new), ScheduleRegistered("s", KEPT, 2))
@@ -77,7 +77,7 @@ def test_what_is_declared_again_unchanged_keeps_its_next_run(case: Case) -> None
     case.assert_no_change(register_schedule(case.keys, new), ScheduleRegistered("s", KEPT, 2))
 
 
-def test_other_fields_are_updated_where_the_next_run_stays(case: Case) -> None:
+def test_updating_other_fields_keeps_next_run(case: Case) -> None:
     seed = case.seed().schedule("s", due=2, phase_ms=2, group=b"red", max_attempts=3, fires=7, dropped=1)
     case.given(seed)
     case.body.advance(1)
@@ -88,41 +88,41 @@ def test_other_fields_are_updated_where_the_next_run_stays(case: Case) -> None:
 
 
 @pytest.mark.parametrize("due", [-1, 2])
-def test_another_period_is_counted_anew(case: Case, due: int) -> None:
+def test_new_interval_recomputes_next_run(case: Case, due: int) -> None:
     case.given(case.seed().schedule("s", due=due, fires=7))
     new = replace(hourly, trigger=Every(3 * HOUR))
     after = case.seed().schedule("s", due=3, every_ms=3 * HOUR, phase_ms=3, fires=7).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
 
-def test_another_phase_is_counted_anew(case: Case) -> None:
+def test_new_phase_recomputes_next_run(case: Case) -> None:
     case.given(case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2))
     new = replace(hourly, trigger=Every(4 * HOUR, case.body.at_ms(3)))
     after = case.seed().schedule("s", due=3, every_ms=4 * HOUR, phase_ms=3).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
 
-def test_a_run_that_is_further_than_a_period_is_of_a_clock_that_was_set_back(case: Case) -> None:
+def test_next_run_is_corrected_after_clock_moves_back(case: Case) -> None:
     case.given(case.seed().schedule("s", due=1000, every_ms=4 * HOUR, phase_ms=2))
     after = case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2).wake_tokens(1)
     new = replace(hourly, trigger=Every(4 * HOUR))
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 2), after)
 
 
-def test_a_record_without_a_place_gets_one_in_its_phase(case: Case) -> None:
+def test_restores_missing_index_entry(case: Case) -> None:
     case.given(case.seed().schedule("s", due=None, every_ms=4 * HOUR, phase_ms=3, fires=7))
     after = case.seed().schedule("s", due=3, every_ms=4 * HOUR, phase_ms=3, fires=7).wake_tokens(1)
     new = replace(hourly, trigger=Every(4 * HOUR))
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
 
-def test_a_place_without_a_record_is_no_schedule(case: Case) -> None:
+def test_index_entry_without_record_counts_as_new(case: Case) -> None:
     case.given(case.seed().member(case.keys.schedules, b"s", 40))
     after = case.seed().schedule("s", due=1, phase_ms=1).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, hourly), ScheduleRegistered("s", CREATED, 1), after)
 
 
-def test_what_is_broken_is_mended(case: Case) -> None:
+def test_repairs_corrupt_record(case: Case) -> None:
     case.given(case.seed().schedule("s", due=NEVER, phase_ms=b"abc", missed=b"often", most=b"many"))
     after = case.seed().schedule("s", due=1, phase_ms=1).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, hourly), ScheduleRegistered("s", RETIMED, 1), after)
@@ -132,56 +132,56 @@ def test_what_is_broken_is_mended(case: Case) -> None:
     case.assert_step(register_schedule(case.keys, empty), ScheduleRegistered("s", UPDATED, 1), after)
 
 
-# --- cron texts -------------------------------------------------------------------------------------------------------
+# --- cron expressions -------------------------------------------------------------------------------------------------
 
 
-def test_a_cron_text_runs_first_when_its_caller_says(case: Case) -> None:
-    timing = Cron("30 2 * * *", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH)
+def test_cron_first_runs_at_tick_from_client(case: Case) -> None:
+    trigger = Cron("30 2 * * *", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH)
     after = case.seed().cron("s", due=4, cron=b"30 2 * * *", zone=b"Europe/Berlin", skipped=b"skip", repeated=b"both")
-    call = told(case, replace(text, trigger=timing), -1, 4)
+    call = register_cron(case, replace(hourly_cron, trigger=trigger), -1, 4)
     case.assert_step(call, ScheduleRegistered("s", CREATED, 4), after.wake_tokens(1))
 
 
 @pytest.mark.parametrize(("after", "tick"), [(1, 4), (-5, -1)], ids=["ahead", "behind"])
-def test_instants_of_a_clock_that_is_wrong_are_told_the_servers_now(case: Case, after: int, tick: int) -> None:
-    """A clock ahead may miss a tick in between, and one behind names a tick that is past."""
-    case.assert_no_change(told(case, text, after, tick), StaleReferenceTime("s", 0))
-    reply = case.body.reply(told(case, text, after, tick))
+def test_skewed_client_clock_gets_server_time(case: Case, after: int, tick: int) -> None:
+    """A fast clock could skip a tick, and a slow one would supply a tick in the past."""
+    case.assert_no_change(register_cron(case, hourly_cron, after, tick), StaleReferenceTime("s", 0))
+    reply = case.body.reply(register_cron(case, hourly_cron, after, tick))
     assert isinstance(reply, list)
     assert reply[0] == b"now"
     now = int(reply[1])
-    assert isinstance(case.body.run(register_schedule(case.keys, text, after_ms=now)), ScheduleRegistered)
+    assert isinstance(case.body.run(register_schedule(case.keys, hourly_cron, after_ms=now)), ScheduleRegistered)
 
 
-def test_a_cron_text_that_is_declared_again_keeps_its_next_run(case: Case) -> None:
+def test_unchanged_cron_keeps_next_run(case: Case) -> None:
     case.given(case.seed().cron("s", due=4))
-    case.assert_no_change(told(case, text, -1, 4), ScheduleRegistered("s", KEPT, 4))
+    case.assert_no_change(register_cron(case, hourly_cron, -1, 4), ScheduleRegistered("s", KEPT, 4))
     case.body.advance(5)
     case.assert_no_change(
-        told(case, text, 2, 3), ScheduleRegistered("s", KEPT, 4)
-    )  # it is due, whatever the instants are
+        register_cron(case, hourly_cron, 2, 3), ScheduleRegistered("s", KEPT, 4)
+    )  # Already due, so the hint is ignored.
 
 
-def test_case_59_a_run_that_is_other_by_newer_rules_of_the_zone_is_moved(case: Case) -> None:
+def test_changed_timezone_rules_move_next_run(case: Case) -> None:
     case.given(case.seed().cron("s", due=4))
     after = case.seed().cron("s", due=3).wake_tokens(1)
-    case.assert_step(told(case, text, -1, 3), ScheduleRegistered("s", RETIMED, 3), after)
-    case.assert_no_change(told(case, text, 1, 3), StaleReferenceTime("s", 0))
+    case.assert_step(register_cron(case, hourly_cron, -1, 3), ScheduleRegistered("s", RETIMED, 3), after)
+    case.assert_no_change(register_cron(case, hourly_cron, 1, 3), StaleReferenceTime("s", 0))
 
 
-def test_another_text_zone_or_policy_is_another_timing(case: Case) -> None:
-    for timing in (
+def test_new_expression_timezone_or_dst_policy_retimes(case: Case) -> None:
+    for trigger in (
         Cron("1 * * * *"),
         Cron("0 * * * *", "Europe/Berlin"),
         Cron("0 * * * *", dst_gap=DstGapPolicy.SKIP),
         Cron("0 * * * *", dst_fold=DstFoldPolicy.BOTH),
     ):
         case.given(case.seed().cron("s", due=-1))
-        answer = case.body.run(told(case, replace(text, trigger=timing), -1, 6))
-        assert answer == ScheduleRegistered("s", RETIMED, 6)
+        verdict = case.body.run(register_cron(case, replace(hourly_cron, trigger=trigger), -1, 6))
+        assert verdict == ScheduleRegistered("s", RETIMED, 6)
 
 
-def test_a_period_takes_the_place_of_a_text_and_a_text_that_of_a_period(case: Case) -> None:
+def test_switches_between_cron_and_interval(case: Case) -> None:
     case.given(case.seed().cron("s", due=4))
     case.assert_step(
         register_schedule(case.keys, hourly),
@@ -189,14 +189,16 @@ def test_a_period_takes_the_place_of_a_text_and_a_text_that_of_a_period(case: Ca
         case.seed().schedule("s", due=1, phase_ms=1).wake_tokens(1),
     )
     case.assert_step(
-        told(case, text, -1, 3), ScheduleRegistered("s", RETIMED, 3), case.seed().cron("s", due=3).wake_tokens(1)
+        register_cron(case, hourly_cron, -1, 3),
+        ScheduleRegistered("s", RETIMED, 3),
+        case.seed().cron("s", due=3).wake_tokens(1),
     )
 
 
-# --- paused ones ------------------------------------------------------------------------------------------------------
+# --- paused schedules -------------------------------------------------------------------------------------------------
 
 
-def test_a_pause_outlives_whatever_is_declared(case: Case) -> None:
+def test_pause_survives_registration(case: Case) -> None:
     seed = case.seed().schedule("s", due=NEVER, phase_ms=1, paused=b"1")
     case.given(seed)
     case.assert_no_change(register_schedule(case.keys, hourly), ScheduleRegistered("s", KEPT, None))
@@ -208,32 +210,29 @@ def test_a_pause_outlives_whatever_is_declared(case: Case) -> None:
     after = seed.copy().schedule("s", due=NEVER, every_ms=3 * HOUR, phase_ms=3)
     case.assert_step(register_schedule(case.keys, other), ScheduleRegistered("s", RETIMED, None), after)
     after = case.seed().cron("s", due=NEVER, paused=b"1")
-    case.assert_step(told(case, text, 5, 3), ScheduleRegistered("s", RETIMED, None), after)
+    case.assert_step(register_cron(case, hourly_cron, 5, 3), ScheduleRegistered("s", RETIMED, None), after)
 
 
-# --- waking -----------------------------------------------------------------------------------------------------------
+# --- wake-ups ---------------------------------------------------------------------------------------------------------
 
 
-def test_one_that_is_not_the_first_wakes_nobody(case: Case) -> None:
+def test_no_wakeup_unless_schedule_is_earliest(case: Case) -> None:
     case.given(case.seed().schedule("r", due=1))
     after = case.seed().schedule("r", due=1).schedule("s", due=2, every_ms=2 * HOUR, phase_ms=2)
     new = replace(hourly, trigger=Every(2 * HOUR))
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", CREATED, 2), after)
 
 
-def test_a_token_that_lies_there_is_enough(case: Case) -> None:
+def test_no_wakeup_if_token_is_queued(case: Case) -> None:
     case.given(case.seed().wake_tokens(1))
     after = case.seed().schedule("s", due=1, phase_ms=1).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, hourly), ScheduleRegistered("s", CREATED, 1), after)
 
 
-# --- what is no schedule ----------------------------------------------------------------------------------------------
+# --- source and validation --------------------------------------------------------------------------------------------
 
 
-# --- declared by code -------------------------------------------------------------------------------------------------
-
-
-def test_which_code_declares_it_stands_there_and_when_it_did_so_last(case: Case) -> None:
+def test_stores_source_and_declaration_time(case: Case) -> None:
     declared = replace(hourly, source="myapp.tasks")
     after = case.seed().schedule("s", due=1, phase_ms=1, source=b"myapp.tasks", declared_at=0).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, declared), ScheduleRegistered("s", CREATED, 1), after)
@@ -246,75 +245,75 @@ def test_which_code_declares_it_stands_there_and_when_it_did_so_last(case: Case)
     )
 
 
-def test_what_somebody_registers_by_hand_is_declared_by_no_code_any_more(case: Case) -> None:
+def test_manual_registration_clears_source(case: Case) -> None:
     case.given(case.seed().schedule("s", due=1, source=b"myapp.tasks", declared_at=-5))
     after = case.seed().schedule("s", due=1)
     case.assert_step(register_schedule(case.keys, hourly), ScheduleRegistered("s", UPDATED, 1), after)
 
 
 @pytest.mark.parametrize("source", ["", "my app", "a" * 129, "é", "a\n", 7])
-def test_a_source_is_printable_text(case: Case, source: object) -> None:
+def test_rejects_invalid_source(case: Case, source: object) -> None:
     with pytest.raises(ValidationError):
-        register_schedule(case.keys, replace(hourly, source=source))  # type: ignore[arg-type]  # that is the point
+        register_schedule(case.keys, replace(hourly, source=source))  # type: ignore[arg-type]  # deliberately invalid
 
 
 @pytest.mark.parametrize("name", ["", "a b", "a{b}", "x" * 129, "a/b", None])
-def test_a_name_has_its_characters(case: Case, name: str) -> None:
+def test_rejects_invalid_name(case: Case, name: str) -> None:
     with pytest.raises(InvalidNameError, match="schedule"):
         register_schedule(case.keys, replace(hourly, name=name))
 
 
-def test_what_cannot_be_is_refused_before_the_wire(case: Case) -> None:
+def test_rejects_invalid_arguments(case: Case) -> None:
     with pytest.raises(InvalidNameError):
         register_schedule(case.keys, replace(hourly, lane="a b"))
     for wrong in ({"max_attempts": 0}, {"payload": "text"}):
         with pytest.raises(ValidationError):
             register_schedule(case.keys, replace(hourly, **wrong))
     with pytest.raises(ValidationError):
-        register_schedule(case.keys, text, after_ms=-1)
+        register_schedule(case.keys, hourly_cron, after_ms=-1)
 
 
-@pytest.mark.parametrize("body", ["lua", "module"], indirect=True)  # other languages call the scripts
+@pytest.mark.parametrize("body", ["lua", "module"], indirect=True)  # Other clients can send any arguments.
 @pytest.mark.parametrize(
-    ("place", "value"),
+    ("index", "value"),
     [(1, b""), (3, b"0 * * * *"), (4, b"UTC"), (10, b"often"), (13, b"never"), (12, b"1001"), (2, b"9" * 15)],
 )
-def test_a_declaration_that_is_none_is_refused_by_the_script(case: Case, place: int, value: bytes) -> None:
+def test_server_rejects_invalid_definition(case: Case, index: int, value: bytes) -> None:
     call = register_schedule(case.keys, hourly)
     args = [*call.args]
-    args[place] = value
+    args[index] = value
     reply = case.body.reply(with_args(call, *args))
     assert isinstance(reply, ErrorReply)
     assert reply.code == "ERR"
     case.assert_state({})
 
 
-def test_a_record_of_another_type_refuses(case: Case) -> None:
-    case.given(case.seed().string(case.keys.schedule_record("s"), b"another program's"))
+def test_record_of_wrong_type_raises(case: Case) -> None:
+    case.given(case.seed().string(case.keys.schedule_record("s"), b"foreign data"))
     case.assert_wrong_type(register_schedule(case.keys, hourly))
 
 
 # --- remove_schedule --------------------------------------------------------------------------------------------------
 
 
-def test_a_schedule_is_removed_with_all_it_has_and_its_jobs_stay(case: Case) -> None:
+def test_remove_deletes_schedule_but_keeps_jobs(case: Case) -> None:
     case.given(case.seed().schedule("s", due=1, last_id=J1, fires=1).schedule("t", due=2).pending(J1))
     after = case.seed().schedule("t", due=2).pending(J1)
     case.assert_step(remove_schedule(case.keys, "s"), ScheduleRemoved("s"), after)
     case.assert_no_change(remove_schedule(case.keys, "s"), ScheduleGone("s"))
 
 
-def test_what_is_left_of_a_schedule_is_removed(case: Case) -> None:
+def test_remove_deletes_partial_schedule(case: Case) -> None:
     record = case.keys.schedule_record("s")
     for seed in (
         case.seed().schedule("s", due=None),
         case.seed().member(case.keys.schedules, b"s", 4),
-        case.seed().string(record, b"another program's"),
+        case.seed().string(record, b"foreign data"),
     ):
         case.given(seed)
         case.assert_step(remove_schedule(case.keys, "s"), ScheduleRemoved("s"), case.seed())
 
 
-def test_a_set_of_another_type_keeps_the_record(case: Case) -> None:
-    case.given(case.seed().schedule("s", due=None).string(case.keys.schedules, b"another program's"))
+def test_remove_fails_atomically_on_corrupt_index(case: Case) -> None:
+    case.given(case.seed().schedule("s", due=None).string(case.keys.schedules, b"foreign data"))
     case.assert_raises(remove_schedule(case.keys, "s"), ServerError)

@@ -59,7 +59,7 @@ class Stall:
     limit: int = 0
     act: int = 0
     parked: bool = False
-    is_damaged: bool = False
+    is_corrupt: bool = False
     owes: bool = False
     number: int = 0
     starts: list[tuple[int, int]] = field(default_factory=list)
@@ -114,7 +114,7 @@ def by_module(policy: ctypes.CDLL, told: Told) -> dict[str, object]:
                 s.limit,
                 s.act,
                 s.parked,
-                s.is_damaged,
+                s.is_corrupt,
                 s.owes,
                 bool(told.left) and n == told.turn,
             )

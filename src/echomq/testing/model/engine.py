@@ -57,14 +57,15 @@ BODIES: Final[Bodies] = {
     **schedules.BODIES,
     **firing.BODIES,
 }
-"""Every transition that the model knows, by name."""
+"""The implementation of every transition, by name."""
 
 
 class Model:
-    """Interprets calls over a keyspace, exactly as a server with the scripts would.
+    """Executes calls against a keyspace, with the same results as a real server.
 
-    With `audit`, each call that is answered with an error is checked to have changed nothing, at the cost of two
-    pictures of the whole keyspace: a body that writes before it has judged everything fails with `AssertionError`.
+    Args:
+        keyspace: The database to operate on.
+        audit: Assert that calls that reply with an error change nothing. Slow: it snapshots the whole keyspace.
     """
 
     def __init__(self, keyspace: Keyspace, *, audit: bool = False) -> None:
@@ -72,17 +73,15 @@ class Model:
         self._audit = audit
 
     def run(self, call: Call[T]) -> T:
-        """Interpret a call and return its answer. Raises what the call's decoder raises for a refusal."""
+        """Execute a call and return its decoded verdict. Raises whatever the call's decoder raises."""
         return call.decode(self.reply(call))
 
     def reply(self, call: Call[T]) -> Reply:
-        """Interpret a call and return the reply as a server sends it; an error reply is a value."""
+        """Execute a call and return the raw reply. Errors are returned as `ErrorReply`, not raised."""
         before = self.keyspace.dump() if self._audit else None
         reply = self._reply(call)
         if before is not None and isinstance(reply, ErrorReply):
-            assert self.keyspace.dump() == before, (
-                f"{call.description} was refused ({reply.text}) and has changed something"
-            )
+            assert self.keyspace.dump() == before, f"{call.description} failed ({reply.text}) but changed the keyspace"
         return reply
 
     def _reply(self, call: Call[T]) -> Reply:
@@ -90,8 +89,8 @@ class Model:
         assert body is not None, f"the model has no transition {call.transition.name}"
         if not call.transition.accepts(len(call.keys), len(call.args)):
             return ErrorReply(f"ERR {call.transition.usage}")
-        given = CallArgs.of(call.transition, tuple(call.keys), tuple(call.args))
+        call_args = CallArgs.of(call.transition, tuple(call.keys), tuple(call.args))
         try:
-            return body(self.keyspace, given)
-        except CorruptDataError as damage:
-            return ErrorReply(damage.text.decode("utf-8", "replace"))
+            return body(self.keyspace, call_args)
+        except CorruptDataError as error:
+            return ErrorReply(error.text.decode("utf-8", "replace"))

@@ -4,5 +4,5 @@ from tests.unit.testing.model.raw_client import RawModelClient
 
 
 @pytest.fixture
-def q() -> RawModelClient:
+def client() -> RawModelClient:
     return RawModelClient()

@@ -1,4 +1,4 @@
-"""Speaks to the model in raw replies, so that its bodies are tested without the handles."""
+"""Sends raw calls to the model, bypassing the protocol layer's validation and decoding."""
 
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
 from echomq.protocol.ids import JobId
@@ -22,7 +22,7 @@ class RawModelClient:
     def job(self, number: int) -> JobId:
         return JobId.from_snowflake(JobId.smallest_at(MINTED_MS).snowflake + number)
 
-    def say(
+    def send(
         self,
         name: str,
         keys: dict[str, bytes],
@@ -44,14 +44,14 @@ class RawModelClient:
         reply = self._model.run(call)
         return reply.text if isinstance(reply, ErrorReply) else reply
 
-    # --- the verbs most tests need ---
+    # --- common transitions -------------------------------------------------------------------------------------------
 
     def enqueue(self, job: JobId, payload: bytes = b"p", *, max_attempts: Arg = b"") -> Reply:
         keys = {"job": self.keys.job(job), "pending": self.keys.pending}
-        return self.say("enqueue", keys, {"id": job, "payload": payload, "max_attempts": max_attempts})
+        return self.send("enqueue", keys, {"id": job, "payload": payload, "max_attempts": max_attempts})
 
     def enqueue_grouped(self, job: JobId, group: str = "g") -> None:
-        """What another speaker's genqueue leaves behind, but for the ring."""
+        """Add a job to a lane like a foreign `genqueue`, without updating the ring."""
         row = self.space.hash(self.keys.job(job))
         for name, value in (
             (b"state", b"pending"),
@@ -64,10 +64,10 @@ class RawModelClient:
 
     def claim(self, *, lease_ms: int = 1000) -> Reply:
         keys = {"pending": self.keys.pending, "active": self.keys.active, "base": self.keys.base}
-        return self.say("claim", keys, {"lease_ms": lease_ms})
+        return self.send("claim", keys, {"lease_ms": lease_ms})
 
     def lease_grouped(self, job: JobId, group: str = "g", *, lease_ms: int = 1000) -> None:
-        """What another speaker's gclaim leaves behind, but for the ring."""
+        """Lease a lane's job like a foreign `gclaim`, without updating the ring."""
         row = self.space.hash(self.keys.job(job))
         self.space.zset(self.keys.lane(group)).remove(job)
         row.increment(b"attempts", 1)
@@ -78,22 +78,22 @@ class RawModelClient:
     def complete(self, job: JobId, token: Arg = 1, *, result: bytes = b"", result_ttl_ms: Arg = b"") -> Reply:
         keys = {"active": self.keys.active, "job": self.keys.job(job)}
         args = {"id": job, "token": token, "base": self.keys.base, "result_ttl_ms": result_ttl_ms, "result": result}
-        return self.say("complete", keys, args)
+        return self.send("complete", keys, args)
 
     def retry(self, job: JobId, token: Arg = 1, *, max_attempts: int = 3, error: bytes = b"boom") -> Reply:
         keys = {"active": self.keys.active, "schedule": self.keys.schedule, "dead": self.keys.dead}
         args: dict[str, Arg] = {"id": job, "token": token, "delay_ms": 500, "max_attempts": max_attempts}
-        return self.say("retry", keys | {"job": self.keys.job(job)}, args | {"reason": error, "base": self.keys.base})
+        return self.send("retry", keys | {"job": self.keys.job(job)}, args | {"reason": error, "base": self.keys.base})
 
     def reap(self, *, limit: Arg = b"", max_attempts: Arg = b"", ids: bytes = b"ids") -> Reply:
         args = {"base": self.keys.base, "limit": limit, "max_attempts": max_attempts, "naming": ids}
-        return self.say("reap", {"active": self.keys.active, "pending": self.keys.pending}, args)
+        return self.send("reap", {"active": self.keys.active, "pending": self.keys.pending}, args)
 
     def promote(self, *, limit: Arg = b"") -> Reply:
         keys = {"schedule": self.keys.schedule, "pending": self.keys.pending}
-        return self.say("promote", keys, {"base": self.keys.base, "limit": limit})
+        return self.send("promote", keys, {"base": self.keys.base, "limit": limit})
 
-    # --- what is there ---
+    # --- inspection ---------------------------------------------------------------------------------------------------
 
     def row(self, job: JobId) -> dict[bytes, bytes]:
         return dict(self.space.hash(self.keys.job(job)).pairs())

@@ -1,4 +1,4 @@
-"""Each weakness of the published behaviour that docs/wire.md closes, on the model, named for the rule."""
+"""Edge cases in which echomq is stricter than the base protocol, tested directly on the model."""
 
 import pytest
 
@@ -6,382 +6,386 @@ from echomq.protocol.ids import JobId
 from tests.unit.testing.model.raw_client import MINTED_MS, RawModelClient
 
 
-def child_of(q: RawModelClient, child: JobId, parent: JobId, *, policy: bytes = b"", queue: bytes = b"") -> None:
-    """Add a child that is ready, as a flow leaves it, and hold its parent."""
-    q.enqueue(child)
-    row, held = q.space.hash(q.keys.job(child)), q.space.hash(q.keys.job(parent))
+def add_child(client: RawModelClient, child: JobId, parent: JobId, *, policy: bytes = b"", queue: bytes = b"") -> None:
+    """Enqueue a flow child and create its waiting parent."""
+    client.enqueue(child)
+    row, parent_row = client.space.hash(client.keys.job(child)), client.space.hash(client.keys.job(parent))
     row.set(b"parent", bytes(parent))
     if policy:
         row.set(b"parent_policy", policy)
     if queue:
         row.set(b"parent_queue", queue)
         return
-    held.set(b"state", b"awaiting_children")
-    held.set(b"attempts", 0)
-    q.space.string(q.keys.job(parent) + b":dependencies").increment(1)
+    parent_row.set(b"state", b"awaiting_children")
+    parent_row.set(b"attempts", 0)
+    client.space.string(client.keys.job(parent) + b":dependencies").increment(1)
 
 
-def test_w1_two_owners_never_hold_a_node_for_the_same_instant(q: RawModelClient) -> None:
+def test_node_leases_never_overlap(client: RawModelClient) -> None:
     keys = {"nodes": b"{emq}:nodes", "owners": b"{emq}:node_owners"}
 
     def lease(owner: bytes, node: bytes = b"", mark: int = 5000) -> object:
-        return q.say("lease_node", keys, {"owner": owner, "node": node, "mark_ms": mark, "lease_ms": 100})
+        return client.send("lease_node", keys, {"owner": owner, "node": node, "mark_ms": mark, "lease_ms": 100})
 
     assert lease(b"a") == [b"leased", b"0", b"0", b"5000"]
     assert lease(b"a", b"0", 4000) == [b"leased", b"0", b"5000", b"5000"]
     for number in range(1, 1024):
         assert lease(b"b")[1] == b"%d" % number  # type: ignore[index]  # a list
-    q.space.advance(40)
+    client.space.advance(40)
     assert lease(b"c") == [b"exhausted", b"60"]
-    q.space.advance(60)
+    client.space.advance(60)
     assert lease(b"c", b"0", 1) == [b"leased", b"0", b"5000", b"5100"]
-    returned = q.say("return_node", keys, {"owner": b"c", "node": b"0", "last_ms": 5050})
+    returned = client.send("return_node", keys, {"owner": b"c", "node": b"0", "last_ms": 5050})
     assert returned == [b"returned"]
-    assert q.space.hash(keys["owners"]).get(b"0") == b"c 5050"
-    assert q.say("return_node", keys, {"owner": b"a", "node": b"0", "last_ms": 9}) == [b"not_held"]
+    assert client.space.hash(keys["owners"]).get(b"0") == b"c 5050"
+    assert client.send("return_node", keys, {"owner": b"a", "node": b"0", "last_ms": 9}) == [b"not_held"]
 
 
-def test_w2_a_broken_row_is_refused_before_anything_is_consumed(q: RawModelClient) -> None:
-    q.space.zset(q.keys.pending).add(q.job(1), 0)
-    q.space.string(q.keys.job(q.job(2))).set(b"x")
-    q.space.zset(q.keys.pending).add(q.job(2), 0)
-    q.enqueue(q.job(3))
-    assert q.claim() == f"WRONGTYPE the row of {q.job(2)} is not a hash"
-    assert q.members(q.keys.pending) == [q.job(1), q.job(2), q.job(3)]
+def test_claim_rejects_corrupt_row_without_consuming_jobs(client: RawModelClient) -> None:
+    client.space.zset(client.keys.pending).add(client.job(1), 0)
+    client.space.string(client.keys.job(client.job(2))).set(b"x")
+    client.space.zset(client.keys.pending).add(client.job(2), 0)
+    client.enqueue(client.job(3))
+    assert client.claim() == f"WRONGTYPE the row of {client.job(2)} is not a hash"
+    assert client.members(client.keys.pending) == [client.job(1), client.job(2), client.job(3)]
 
 
-def test_w2_a_broken_row_does_not_stop_a_batch_and_does_not_vanish(q: RawModelClient) -> None:
-    q.space.string(q.keys.job(q.job(1))).set(b"x")
-    q.space.zset(q.keys.pending).add(q.job(1), 0)
-    q.enqueue(q.job(2))
-    q.enqueue(q.job(3))
-    keys = {name: getattr(q.keys, name) for name in ("pending", "active", "meta", "dead", "base")}
-    served = [[q.job(2), b"p", 1]]
-    assert q.say("claim_many", keys, {"lease_ms": 9, "size": 1}) == [b"claimed", 1, [q.job(1)], served]
-    assert q.members(q.keys.dead) == [q.job(1)]
+def test_claim_many_dead_letters_corrupt_row(client: RawModelClient) -> None:
+    client.space.string(client.keys.job(client.job(1))).set(b"x")
+    client.space.zset(client.keys.pending).add(client.job(1), 0)
+    client.enqueue(client.job(2))
+    client.enqueue(client.job(3))
+    keys = {name: getattr(client.keys, name) for name in ("pending", "active", "meta", "dead", "base")}
+    served = [[client.job(2), b"p", 1]]
+    assert client.send("claim_many", keys, {"lease_ms": 9, "size": 1}) == [b"claimed", 1, [client.job(1)], served]
+    assert client.members(client.keys.dead) == [client.job(1)]
 
 
-def test_w3_a_child_that_completes_after_its_lapse_still_counts(q: RawModelClient) -> None:
-    child_of(q, q.job(1), q.job(9))
-    q.claim()
-    q.space.advance(1000)
-    q.reap()
-    assert q.complete(q.job(1), result=b"r") == 1
-    assert q.members(q.keys.pending) == [q.job(9)]
-    assert q.space.hash(q.keys.job(q.job(9)) + b":processed").pairs() == ((bytes(q.job(1)), b"r"),)
+def test_child_completed_after_reap_counts_for_parent(client: RawModelClient) -> None:
+    add_child(client, client.job(1), client.job(9))
+    client.claim()
+    client.space.advance(1000)
+    client.reap()
+    assert client.complete(client.job(1), result=b"r") == 1
+    assert client.members(client.keys.pending) == [client.job(9)]
+    assert client.space.hash(client.keys.job(client.job(9)) + b":processed").pairs() == ((bytes(client.job(1)), b"r"),)
 
 
-def test_w4_ghosts_are_dropped_and_never_written_to(q: RawModelClient) -> None:
-    for key in (q.keys.pending, q.keys.active, q.keys.schedule):
-        q.space.zset(key).add(q.job(1), 0)
-    assert q.promote() == 1
-    assert q.reap() == [b"reaped", 1, [], [], [q.job(1)]]
-    assert q.claim() == []
-    assert q.space.dump() == {}
+def test_ghosts_are_dropped_without_creating_rows(client: RawModelClient) -> None:
+    for key in (client.keys.pending, client.keys.active, client.keys.schedule):
+        client.space.zset(key).add(client.job(1), 0)
+    assert client.promote() == 1
+    assert client.reap() == [b"reaped", 1, [], [], [client.job(1)]]
+    assert client.claim() == []
+    assert client.space.dump() == {}
 
 
-def test_w5_what_is_not_leased_is_not_extended(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    q.claim()
-    q.space.advance(1000)
-    q.reap()
-    keys = {"active": q.keys.active, "job": q.keys.job(q.job(1))}
-    assert str(q.say("extend", keys, {"id": q.job(1), "token": 1, "lease_ms": 9})).startswith("EMQSTALE")
-    many: dict[str, bytes | int] = {"base": q.keys.base, "lease_ms": 9}
-    refused = q.say("extend_many", {"active": q.keys.active}, many, more_args=(q.job(1), 1), width=2)
-    assert refused == [q.job(1)]
-    assert q.members(q.keys.active) == []
+def test_reaped_job_cannot_be_extended(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    client.claim()
+    client.space.advance(1000)
+    client.reap()
+    keys = {"active": client.keys.active, "job": client.keys.job(client.job(1))}
+    assert str(client.send("extend", keys, {"id": client.job(1), "token": 1, "lease_ms": 9})).startswith("EMQSTALE")
+    many: dict[str, bytes | int] = {"base": client.keys.base, "lease_ms": 9}
+    refused = client.send("extend_many", {"active": client.keys.active}, many, more_args=(client.job(1), 1), width=2)
+    assert refused == [client.job(1)]
+    assert client.members(client.keys.active) == []
 
 
-def test_w6_a_postponed_job_frees_its_groups_seat(q: RawModelClient) -> None:
-    q.space.hash(q.keys.group_limit).set(b"g", 1)
-    q.enqueue_grouped(q.job(1))
-    q.enqueue_grouped(q.job(2))
-    q.lease_grouped(q.job(1))
-    keys = {"job": q.keys.job(q.job(1)), "active": q.keys.active, "schedule": q.keys.schedule}
-    args: dict[str, bytes | int] = {"id": q.job(1), "token": 1, "mode": b"in", "value": 5}
+def test_delay_frees_lane_slot(client: RawModelClient) -> None:
+    client.space.hash(client.keys.group_limit).set(b"g", 1)
+    client.enqueue_grouped(client.job(1))
+    client.enqueue_grouped(client.job(2))
+    client.lease_grouped(client.job(1))
+    keys = {"job": client.keys.job(client.job(1)), "active": client.keys.active, "schedule": client.keys.schedule}
+    args: dict[str, bytes | int] = {"id": client.job(1), "token": 1, "mode": b"in", "value": 5}
     args |= {"unspent": b"1", "unknown": b""}
-    assert q.say("delay", keys, args) == 1
-    assert list(q.space.list(q.keys.ring)) == [b"g"]
-    assert q.space.hash(q.keys.group_active).pairs() == ()
-    assert q.row(q.job(1))[b"unspent"] == b"1"
+    assert client.send("delay", keys, args) == 1
+    assert list(client.space.list(client.keys.ring)) == [b"g"]
+    assert client.space.hash(client.keys.group_active).pairs() == ()
+    assert client.row(client.job(1))[b"unspent"] == b"1"
 
 
-def remove(q: RawModelClient, job: JobId, did: str = "") -> object:
-    sets = {name: getattr(q.keys, name) for name in ("pending", "active", "schedule", "dead")}
-    keys = {"job": q.keys.job(job), **sets, "dedup": q.keys.base + b"de:" + did.encode()}
-    return q.say("remove", keys, {"id": job, "did": did.encode()})
+def remove(client: RawModelClient, job: JobId, did: str = "") -> object:
+    sets = {name: getattr(client.keys, name) for name in ("pending", "active", "schedule", "dead")}
+    keys = {"job": client.keys.job(job), **sets, "dedup": client.keys.base + b"de:" + did.encode()}
+    return client.send("remove", keys, {"id": job, "did": did.encode()})
 
 
 @pytest.mark.parametrize("leased", [False, True])
-def test_w7_a_removed_grouped_job_leaves_nothing_behind(q: RawModelClient, *, leased: bool) -> None:
-    q.enqueue_grouped(q.job(1))
-    q.space.list(q.keys.ring).push(b"g")
+def test_removing_lane_job_leaves_no_keys(client: RawModelClient, *, leased: bool) -> None:
+    client.enqueue_grouped(client.job(1))
+    client.space.list(client.keys.ring).push(b"g")
     if leased:
-        q.lease_grouped(q.job(1))
-        q.space.list(q.keys.ring).remove_all(b"g")
-    assert remove(q, q.job(1)) == 1
-    assert q.space.dump() == {}
+        client.lease_grouped(client.job(1))
+        client.space.list(client.keys.ring).remove_all(b"g")
+    assert remove(client, client.job(1)) == 1
+    assert client.space.dump() == {}
 
 
-def test_w8_a_dead_grouped_job_goes_back_to_its_lane(q: RawModelClient) -> None:
-    q.enqueue_grouped(q.job(1))
-    q.lease_grouped(q.job(1))
-    assert q.retry(q.job(1), max_attempts=1) == b"dead"
-    keys = {"job": q.keys.job(q.job(1)), "dead": q.keys.dead, "pending": q.keys.pending}
-    assert q.say("reprocess", keys, {"id": q.job(1), "fresh": b"1"}) == 1
-    assert q.members(q.keys.lane("g")) == [q.job(1)]
-    assert list(q.space.list(q.keys.ring)) == [b"g"]
-    assert q.row(q.job(1)).keys() == {b"state", b"attempts", b"payload", b"group", b"unspent"}
+def test_reprocess_returns_job_to_its_lane(client: RawModelClient) -> None:
+    client.enqueue_grouped(client.job(1))
+    client.lease_grouped(client.job(1))
+    assert client.retry(client.job(1), max_attempts=1) == b"dead"
+    keys = {"job": client.keys.job(client.job(1)), "dead": client.keys.dead, "pending": client.keys.pending}
+    assert client.send("reprocess", keys, {"id": client.job(1), "fresh": b"1"}) == 1
+    assert client.members(client.keys.lane("g")) == [client.job(1)]
+    assert list(client.space.list(client.keys.ring)) == [b"g"]
+    assert client.row(client.job(1)).keys() == {b"state", b"attempts", b"payload", b"group", b"unspent"}
 
 
-def test_w9_a_right_token_is_not_enough(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    assert str(q.complete(q.job(1), 0)).startswith("EMQSTALE")
-    q.claim()
-    assert q.retry(q.job(1)) == b"scheduled"
-    assert str(q.complete(q.job(1))).startswith("EMQSTALE")
+def test_matching_token_is_stale_without_a_claim(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    assert str(client.complete(client.job(1), 0)).startswith("EMQSTALE")
+    client.claim()
+    assert client.retry(client.job(1)) == b"scheduled"
+    assert str(client.complete(client.job(1))).startswith("EMQSTALE")
 
 
-def test_w10_a_repeated_last_retry_counts_once(q: RawModelClient) -> None:
-    child_of(q, q.job(1), q.job(9), policy=b"id")
-    child_of(q, q.job(2), q.job(9), policy=b"id")
-    q.claim()
-    assert q.retry(q.job(1), max_attempts=0) == b"dead"
-    assert str(q.retry(q.job(1), max_attempts=9)).startswith("EMQSTALE")
-    assert q.space.string(q.keys.job(q.job(9)) + b":dependencies").get() == b"1"
-    assert q.space.hash(q.keys.metrics_failed).get(b"count") == b"1"
+def test_repeated_final_retry_counts_once(client: RawModelClient) -> None:
+    add_child(client, client.job(1), client.job(9), policy=b"id")
+    add_child(client, client.job(2), client.job(9), policy=b"id")
+    client.claim()
+    assert client.retry(client.job(1), max_attempts=0) == b"dead"
+    assert str(client.retry(client.job(1), max_attempts=9)).startswith("EMQSTALE")
+    assert client.space.string(client.keys.job(client.job(9)) + b":dependencies").get() == b"1"
+    assert client.space.hash(client.keys.metrics_failed).get(b"count") == b"1"
 
 
-def test_w14_a_job_killed_by_reap_tells_its_parent(q: RawModelClient) -> None:
-    child_of(q, q.job(1), q.job(9))
-    q.claim()
-    q.space.advance(1000)
-    assert q.reap(max_attempts=1) == [b"reaped", 1, [], [q.job(1)], []]
-    assert q.members(q.keys.dead) == [q.job(1), q.job(9)]
-    assert q.row(q.job(1))[b"last_error"] == b"lease lapsed on attempt 1, and no attempt is left"
+def test_child_dead_lettered_by_reap_fails_parent(client: RawModelClient) -> None:
+    add_child(client, client.job(1), client.job(9))
+    client.claim()
+    client.space.advance(1000)
+    assert client.reap(max_attempts=1) == [b"reaped", 1, [], [client.job(1)], []]
+    assert client.members(client.keys.dead) == [client.job(1), client.job(9)]
+    assert client.row(client.job(1))[b"last_error"] == b"lease lapsed on attempt 1, and no attempt is left"
 
 
-def test_w15_a_death_climbs_in_the_step_that_made_it_and_once(q: RawModelClient) -> None:
-    child_of(q, q.job(1), q.job(8))
-    child_of(q, q.job(2), q.job(8))
-    parent = q.space.hash(q.keys.job(q.job(8)))
-    parent.set(b"parent", bytes(q.job(9)))
+def test_failure_propagates_to_grandparent_once(client: RawModelClient) -> None:
+    add_child(client, client.job(1), client.job(8))
+    add_child(client, client.job(2), client.job(8))
+    parent = client.space.hash(client.keys.job(client.job(8)))
+    parent.set(b"parent", bytes(client.job(9)))
     parent.set(b"parent_policy", b"id")
     for number in (1, 2):
-        q.claim()
-        assert q.retry(q.job(number), max_attempts=1) == b"dead"
-    entry = b"\0".join((b"", b"fail", b"q", q.job(9), q.job(8), b"id", b"boom"))
-    assert list(q.space.list(q.keys.flow_outbox)) == [entry]
+        client.claim()
+        assert client.retry(client.job(number), max_attempts=1) == b"dead"
+    entry = b"\0".join((b"", b"fail", b"q", client.job(9), client.job(8), b"id", b"boom"))
+    assert list(client.space.list(client.keys.flow_outbox)) == [entry]
 
 
-def test_a_parent_elsewhere_is_told_through_the_outbox(q: RawModelClient) -> None:
-    child_of(q, q.job(1), q.job(9), queue=b"other")
-    child_of(q, q.job(2), q.job(9), queue=b"other", policy=b"id")
-    q.claim()
-    q.claim()
-    q.complete(q.job(1))
-    q.retry(q.job(2), max_attempts=1)
-    done = b"\0".join((b"other", q.job(9), q.job(1), q.job(1)))
-    failed = b"\0".join((b"", b"fail", b"other", q.job(9), q.job(2), b"id", b"boom"))
-    assert list(q.space.list(q.keys.flow_outbox)) == [done, failed]
+def test_remote_parent_is_notified_through_outbox(client: RawModelClient) -> None:
+    add_child(client, client.job(1), client.job(9), queue=b"other")
+    add_child(client, client.job(2), client.job(9), queue=b"other", policy=b"id")
+    client.claim()
+    client.claim()
+    client.complete(client.job(1))
+    client.retry(client.job(2), max_attempts=1)
+    done = b"\0".join((b"other", client.job(9), client.job(1), client.job(1)))
+    failed = b"\0".join((b"", b"fail", b"other", client.job(9), client.job(2), b"id", b"boom"))
+    assert list(client.space.list(client.keys.flow_outbox)) == [done, failed]
 
 
-def test_w20_a_job_that_kills_its_workers_dies_at_its_own_cap(q: RawModelClient) -> None:
-    q.enqueue(q.job(1), max_attempts=2)
-    for died in ([], [q.job(1)]):
-        q.claim()
-        q.space.advance(1000)
-        assert q.reap() == [b"reaped", 1, [] if died else [q.job(1)], died, []]
-    assert q.row(q.job(1))[b"died_at"] == b"%d" % q.space.now_ms
+def test_poison_job_dies_at_its_max_attempts(client: RawModelClient) -> None:
+    client.enqueue(client.job(1), max_attempts=2)
+    for died in ([], [client.job(1)]):
+        client.claim()
+        client.space.advance(1000)
+        assert client.reap() == [b"reaped", 1, [] if died else [client.job(1)], died, []]
+    assert client.row(client.job(1))[b"died_at"] == b"%d" % client.space.now_ms
 
 
-def test_w22_a_vanished_parent_is_not_resurrected(q: RawModelClient) -> None:
-    child_of(q, q.job(1), q.job(9))
-    q.space.delete(q.keys.job(q.job(9)))
-    q.space.delete(q.keys.job(q.job(9)) + b":dependencies")
-    q.claim()
-    assert q.complete(q.job(1)) == 1
-    assert set(q.space.dump()) == {q.keys.metrics_completed}
+def test_deleted_parent_is_not_recreated(client: RawModelClient) -> None:
+    add_child(client, client.job(1), client.job(9))
+    client.space.delete(client.keys.job(client.job(9)))
+    client.space.delete(client.keys.job(client.job(9)) + b":dependencies")
+    client.claim()
+    assert client.complete(client.job(1)) == 1
+    assert set(client.space.dump()) == {client.keys.metrics_completed}
 
 
-def test_w22_a_dead_parent_is_not_made_ready(q: RawModelClient) -> None:
-    child_of(q, q.job(1), q.job(9))
-    q.claim()
-    q.retry(q.job(1), max_attempts=1)
-    q.say(
+def test_dead_parent_is_not_made_ready(client: RawModelClient) -> None:
+    add_child(client, client.job(1), client.job(9))
+    client.claim()
+    client.retry(client.job(1), max_attempts=1)
+    client.send(
         "reprocess",
-        {"job": q.keys.job(q.job(1)), "dead": q.keys.dead, "pending": q.keys.pending},
-        {"id": q.job(1), "fresh": b""},
+        {"job": client.keys.job(client.job(1)), "dead": client.keys.dead, "pending": client.keys.pending},
+        {"id": client.job(1), "fresh": b""},
     )
-    q.claim()
-    assert q.complete(q.job(1), 2) == 1
-    assert q.members(q.keys.dead) == [q.job(9)]
-    assert q.members(q.keys.pending) == []
+    client.claim()
+    assert client.complete(client.job(1), 2) == 1
+    assert client.members(client.keys.dead) == [client.job(9)]
+    assert client.members(client.keys.pending) == []
 
 
-def test_w26_empty_means_that_nothing_is_there(q: RawModelClient) -> None:
+def test_claim_skips_ghosts(client: RawModelClient) -> None:
     for number in range(99):
-        q.space.zset(q.keys.pending).add(q.job(number), 0)
-    q.enqueue(q.job(99))
-    assert q.claim() == [q.job(99), b"p", 1]
+        client.space.zset(client.keys.pending).add(client.job(number), 0)
+    client.enqueue(client.job(99))
+    assert client.claim() == [client.job(99), b"p", 1]
 
 
-def test_w33_a_paused_queue_gives_nothing_out_in_a_batch(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    assert q.say("pause", {"meta": q.keys.meta}, {}) == 1
-    before = q.space.dump()
-    keys = {name: getattr(q.keys, name) for name in ("pending", "active", "meta", "dead", "base")}
-    assert q.say("claim_many", keys, {"lease_ms": 9, "size": 1}) == [b"paused"]
-    assert q.say("is_paused", {"meta": q.keys.meta}, {}) == b"1"
-    assert q.space.dump() == before
+def test_claim_many_respects_pause(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    assert client.send("pause", {"meta": client.keys.meta}, {}) == 1
+    before = client.space.dump()
+    keys = {name: getattr(client.keys, name) for name in ("pending", "active", "meta", "dead", "base")}
+    assert client.send("claim_many", keys, {"lease_ms": 9, "size": 1}) == [b"paused"]
+    assert client.send("is_paused", {"meta": client.keys.meta}, {}) == b"1"
+    assert client.space.dump() == before
 
 
 @pytest.mark.parametrize("lock", ["string", "field with a TTL", "field without one, leased"])
-def test_w36_a_held_job_is_not_removed(q: RawModelClient, lock: str) -> None:
-    q.enqueue(q.job(1))
-    row = q.space.hash(q.keys.job(q.job(1)))
+def test_locked_job_is_not_removed(client: RawModelClient, lock: str) -> None:
+    client.enqueue(client.job(1))
+    row = client.space.hash(client.keys.job(client.job(1)))
     if lock == "string":
-        q.space.string(q.keys.job_lock(q.job(1))).set(b"1")
+        client.space.string(client.keys.job_lock(client.job(1))).set(b"1")
     else:
         row.set(b"lock", b"1")
     if lock == "field with a TTL":
         row.expire_field_in(b"lock", 50)
     if lock == "field without one, leased":
-        q.claim()
-    assert str(remove(q, q.job(1))).startswith("EMQLOCK")
-    q.space.delete(q.keys.job_lock(q.job(1)))
-    q.space.advance(1000)
-    assert remove(q, q.job(1)) == 1
+        client.claim()
+    assert str(remove(client, client.job(1))).startswith("EMQLOCK")
+    client.space.delete(client.keys.job_lock(client.job(1)))
+    client.space.advance(1000)
+    assert remove(client, client.job(1)) == 1
 
 
-def test_w36_a_skeleton_does_not_make_its_id_a_duplicate(q: RawModelClient) -> None:
-    q.space.hash(q.keys.job(q.job(1))).set(b"lock", b"1")
-    assert q.enqueue(q.job(1)) == 1
-    assert q.row(q.job(1)) == {b"state": b"pending", b"attempts": b"0", b"payload": b"p"}
+def test_partial_row_is_not_a_duplicate(client: RawModelClient) -> None:
+    client.space.hash(client.keys.job(client.job(1))).set(b"lock", b"1")
+    assert client.enqueue(client.job(1)) == 1
+    assert client.row(client.job(1)) == {b"state": b"pending", b"attempts": b"0", b"payload": b"p"}
 
 
-def test_w37_a_superseded_worker_writes_nothing(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    q.claim()
-    row = {"job": q.keys.job(q.job(1))}
+def test_stale_token_cannot_write_job_data(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    client.claim()
+    row = {"job": client.keys.job(client.job(1))}
     writes = [
-        q.say("update_data", row, {"payload": b"x", "token": 2}),
-        q.say("update_progress", row, {"progress": b"x", "id": q.job(1), "base": q.keys.base, "token": 2}),
-        q.say("add_log", row | {"logs": q.keys.job_logs(q.job(1))}, {"line": b"x", "keep": b"", "token": 2}),
+        client.send("update_data", row, {"payload": b"x", "token": 2}),
+        client.send(
+            "update_progress", row, {"progress": b"x", "id": client.job(1), "base": client.keys.base, "token": 2}
+        ),
+        client.send(
+            "add_log", row | {"logs": client.keys.job_logs(client.job(1))}, {"line": b"x", "keep": b"", "token": 2}
+        ),
     ]
     assert all(str(reply).startswith("EMQSTALE") for reply in writes)
-    assert not q.space.published
+    assert not client.space.published
 
 
-def test_w39_a_completion_leaves_nothing_of_the_job(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    q.claim()
-    for what in (b"logs", b"lock", b"dependencies", b"processed", b"failed", b"unsuccessful"):
-        q.space.string(q.keys.job(q.job(1)) + b":" + what).set(b"x")
-    assert q.complete(q.job(1), result=b"r", result_ttl_ms=10) == 1
-    assert set(q.space.dump()) == {q.keys.metrics_completed, q.keys.job_result(q.job(1))}
-    q.space.advance(10)
-    assert set(q.space.dump()) == {q.keys.metrics_completed}
+def test_complete_deletes_subkeys(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    client.claim()
+    for suffix in (b"logs", b"lock", b"dependencies", b"processed", b"failed", b"unsuccessful"):
+        client.space.string(client.keys.job(client.job(1)) + b":" + suffix).set(b"x")
+    assert client.complete(client.job(1), result=b"r", result_ttl_ms=10) == 1
+    assert set(client.space.dump()) == {client.keys.metrics_completed, client.keys.job_result(client.job(1))}
+    client.space.advance(10)
+    assert set(client.space.dump()) == {client.keys.metrics_completed}
 
 
-def test_w40_what_died_long_ago_is_purged_in_slices(q: RawModelClient) -> None:
+def test_purge_deletes_old_jobs_in_batches(client: RawModelClient) -> None:
     for number in range(3):
-        q.enqueue(q.job(number))
-        q.claim()
-        q.retry(q.job(number), max_attempts=1)
-        q.space.advance(100)
-    keys = {"dead": q.keys.dead, "base": q.keys.base}
-    first = q.say("purge", keys, {"age_ms": 150, "limit": 2, "after": b""})
-    assert first == [b"purged", 2, q.job(1)]
-    assert q.say("purge", keys, {"age_ms": 150, "limit": 2, "after": q.job(1)}) == [b"purged", 0, b""]
-    assert q.members(q.keys.dead) == [q.job(2)]
+        client.enqueue(client.job(number))
+        client.claim()
+        client.retry(client.job(number), max_attempts=1)
+        client.space.advance(100)
+    keys = {"dead": client.keys.dead, "base": client.keys.base}
+    first = client.send("purge", keys, {"age_ms": 150, "limit": 2, "after": b""})
+    assert first == [b"purged", 2, client.job(1)]
+    assert client.send("purge", keys, {"age_ms": 150, "limit": 2, "after": client.job(1)}) == [b"purged", 0, b""]
+    assert client.members(client.keys.dead) == [client.job(2)]
 
 
-def test_w40_the_purge_ends_at_the_first_id_minted_too_late(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    q.claim()
-    q.retry(q.job(1), max_attempts=1)
+def test_purge_stops_at_first_id_after_cutoff(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    client.claim()
+    client.retry(client.job(1), max_attempts=1)
     late = JobId.smallest_at(MINTED_MS + 1)
-    q.space.zset(q.keys.dead).add(late, 0)
-    keys = {"dead": q.keys.dead, "base": q.keys.base}
-    assert q.say("purge", keys, {"age_ms": 0, "limit": 10, "after": b""}) == [b"purged", 1, b""]
-    assert q.members(q.keys.dead) == [late]
+    client.space.zset(client.keys.dead).add(late, 0)
+    keys = {"dead": client.keys.dead, "base": client.keys.base}
+    assert client.send("purge", keys, {"age_ms": 0, "limit": 10, "after": b""}) == [b"purged", 1, b""]
+    assert client.members(client.keys.dead) == [late]
 
 
-def test_w41_obliterate_misses_nothing(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    q.enqueue_grouped(q.job(2))
+def test_obliterate_deletes_every_key(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    client.enqueue_grouped(client.job(2))
     for suffix in (b"gweight", b"flow:outbox", b"de:x", b"stream:s", b"job:x:processed"):
-        q.space.string(q.keys.base + suffix).set(b"x")
-    q.space.string(b"emq:{qq}:meta").set(b"x")
-    keys = {"meta": q.keys.meta, "base": q.keys.base}
+        client.space.string(client.keys.base + suffix).set(b"x")
+    client.space.string(b"emq:{qq}:meta").set(b"x")
+    keys = {"meta": client.keys.meta, "base": client.keys.base}
 
     def obliterate(cursor: bytes) -> object:
-        return q.say("obliterate", keys, {"force": b"", "budget": 3, "cursor": cursor})
+        return client.send("obliterate", keys, {"force": b"", "budget": 3, "cursor": cursor})
 
     assert obliterate(b"0") == "EMQSTATE not paused"
-    q.say("pause", {"meta": q.keys.meta}, {})
+    client.send("pause", {"meta": client.keys.meta}, {})
     cursor: object = b"0"
     for _slice in range(9):
         assert isinstance(cursor, bytes)
         cursor = obliterate(cursor)
         if cursor == 0:
             break
-        assert q.space.exists(q.keys.meta)
-    assert set(q.space.dump()) == {b"emq:{qq}:meta"}
+        assert client.space.exists(client.keys.meta)
+    assert set(client.space.dump()) == {b"emq:{qq}:meta"}
 
 
-def test_w44_drain_takes_the_oldest_first_within_its_limit(q: RawModelClient) -> None:
+def test_drain_deletes_oldest_first_up_to_limit(client: RawModelClient) -> None:
     for number in range(3):
-        q.enqueue(q.job(number))
-    keys = {"base": q.keys.base, "pending": q.keys.pending}
-    assert q.say("drain", keys, {"limit": 2}) == 2
-    assert q.members(q.keys.pending) == [q.job(2)]
-    assert q.say("drain", keys, {"limit": b""}) == 1
-    assert q.space.dump() == {}
+        client.enqueue(client.job(number))
+    keys = {"base": client.keys.base, "pending": client.keys.pending}
+    assert client.send("drain", keys, {"limit": 2}) == 2
+    assert client.members(client.keys.pending) == [client.job(2)]
+    assert client.send("drain", keys, {"limit": b""}) == 1
+    assert client.space.dump() == {}
 
 
-def test_d11_a_waiting_grouped_job_reads_pending(q: RawModelClient) -> None:
-    q.enqueue_grouped(q.job(1))
-    sets = {name: getattr(q.keys, name) for name in ("pending", "active", "schedule", "dead")}
-    keys = {**sets, "job": q.keys.job(q.job(1))}
-    assert q.say("get_state", keys, {"id": q.job(1)}) == b"pending"
+def test_job_waiting_in_lane_is_pending(client: RawModelClient) -> None:
+    client.enqueue_grouped(client.job(1))
+    sets = {name: getattr(client.keys, name) for name in ("pending", "active", "schedule", "dead")}
+    keys = {**sets, "job": client.keys.job(client.job(1))}
+    assert client.send("get_state", keys, {"id": client.job(1)}) == b"pending"
 
 
-def test_repair_puts_lost_jobs_back_and_leaves_the_others(q: RawModelClient) -> None:
+def test_repair_restores_only_orphaned_jobs(client: RawModelClient) -> None:
     for number in range(1, 4):
-        q.enqueue(q.job(number))
-    q.space.zset(q.keys.pending).remove(q.job(1))
-    q.space.zset(q.keys.pending).remove(q.job(2))
-    q.space.hash(q.keys.job(q.job(2))).set(b"state", b"dead")
-    child_of(q, q.job(4), q.job(9))
-    reply = q.say("repair", {"base": q.keys.base}, {"cursor": b"0", "budget": 1000})
-    assert reply == [b"repaired", b"0", [q.job(1), q.job(2)]]
-    assert q.members(q.keys.pending) == [q.job(1), q.job(3), q.job(4)]
-    assert q.members(q.keys.dead) == [q.job(2)]
+        client.enqueue(client.job(number))
+    client.space.zset(client.keys.pending).remove(client.job(1))
+    client.space.zset(client.keys.pending).remove(client.job(2))
+    client.space.hash(client.keys.job(client.job(2))).set(b"state", b"dead")
+    add_child(client, client.job(4), client.job(9))
+    reply = client.send("repair", {"base": client.keys.base}, {"cursor": b"0", "budget": 1000})
+    assert reply == [b"repaired", b"0", [client.job(1), client.job(2)]]
+    assert client.members(client.keys.pending) == [client.job(1), client.job(3), client.job(4)]
+    assert client.members(client.keys.dead) == [client.job(2)]
 
 
-def test_remove_drops_the_id_of_a_ghost_and_says_gone(q: RawModelClient) -> None:
-    q.space.zset(q.keys.schedule).add(q.job(1), 5)
-    assert remove(q, q.job(1)) == -1
-    assert q.space.dump() == {}
+def test_remove_drops_ghost_and_reports_gone(client: RawModelClient) -> None:
+    client.space.zset(client.keys.schedule).add(client.job(1), 5)
+    assert remove(client, client.job(1)) == -1
+    assert client.space.dump() == {}
 
 
-def test_remove_takes_a_kept_result_away(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    q.claim()
-    q.complete(q.job(1), result=b"r", result_ttl_ms=10)
-    assert remove(q, q.job(1)) == 1
-    assert remove(q, q.job(1)) == -1
-    assert set(q.space.dump()) == {q.keys.metrics_completed}
+def test_remove_deletes_stored_result(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    client.claim()
+    client.complete(client.job(1), result=b"r", result_ttl_ms=10)
+    assert remove(client, client.job(1)) == 1
+    assert remove(client, client.job(1)) == -1
+    assert set(client.space.dump()) == {client.keys.metrics_completed}
 
 
-def test_a_refusal_needs_no_more_than_the_row(q: RawModelClient) -> None:
-    q.enqueue(q.job(1))
-    q.claim()
-    q.space.string(q.keys.schedule).set(b"another program's")
-    q.space.string(q.keys.dead).set(b"another program's")
-    assert str(q.retry(q.job(1), 7)).startswith("EMQSTALE")
-    assert str(q.retry(q.job(1))).startswith("WRONGTYPE")
-    assert q.complete(q.job(1)) == 1
+def test_stale_token_is_reported_before_corruption(client: RawModelClient) -> None:
+    client.enqueue(client.job(1))
+    client.claim()
+    client.space.string(client.keys.schedule).set(b"foreign data")
+    client.space.string(client.keys.dead).set(b"foreign data")
+    assert str(client.retry(client.job(1), 7)).startswith("EMQSTALE")
+    assert str(client.retry(client.job(1))).startswith("WRONGTYPE")
+    assert client.complete(client.job(1)) == 1

@@ -1,4 +1,4 @@
-"""The model as a server: answers, refusals, and the audit that a refusal changes nothing."""
+"""Call dispatch, argument binding and the audit mode of `Model`."""
 
 import pytest
 
@@ -16,38 +16,38 @@ from tests.unit.testing.model.raw_client import RawModelClient
 TRANSITION = Transition(name="probe", keys=("job",), args=("id", "cap"), more_args=("a", "b"), idempotent=True)
 
 
-def test_a_call_is_answered_by_its_own_decoder(q: RawModelClient) -> None:
+def test_run_decodes_reply(client: RawModelClient) -> None:
     model, keys = Model(Keyspace()), QueueKeys("q")
-    assert model.run(enqueue(keys, q.job(1), b"x", max_attempts=3)) == Enqueued(q.job(1))
-    assert model.run(enqueue(keys, q.job(1), b"y")) == Duplicate(q.job(1))
-    assert model.keyspace.hash(keys.job(q.job(1))).get(b"payload") == b"x"
+    assert model.run(enqueue(keys, client.job(1), b"x", max_attempts=3)) == Enqueued(client.job(1))
+    assert model.run(enqueue(keys, client.job(1), b"y")) == Duplicate(client.job(1))
+    assert model.keyspace.hash(keys.job(client.job(1))).get(b"payload") == b"x"
 
 
-def test_a_key_of_another_kind_is_an_error_reply_naming_it(q: RawModelClient) -> None:
+def test_wrong_type_error_names_key(client: RawModelClient) -> None:
     model, keys = Model(Keyspace(), audit=True), QueueKeys("q")
-    model.keyspace.string(keys.job(q.job(1))).set(b"x")
-    with pytest.raises(WrongTypeError, match=str(q.job(1))):
-        model.run(enqueue(keys, q.job(1), b"x"))
+    model.keyspace.string(keys.job(client.job(1))).set(b"x")
+    with pytest.raises(WrongTypeError, match=str(client.job(1))):
+        model.run(enqueue(keys, client.job(1), b"x"))
 
 
-def test_what_is_given_has_the_declared_names_and_numbers_are_text() -> None:
-    given = CallArgs.of(TRANSITION, (b"row",), (b"J", 7, b"x", 1, b"y", 2))
-    assert given.keys == {"job": b"row"}
-    assert given.args == {"id": b"J", "cap": b"7"}
-    assert given.more_args == ((b"x", b"1"), (b"y", b"2"))
+def test_call_args_are_bound_by_name_as_bytes() -> None:
+    call_args = CallArgs.of(TRANSITION, (b"row",), (b"J", 7, b"x", 1, b"y", 2))
+    assert call_args.keys == {"job": b"row"}
+    assert call_args.args == {"id": b"J", "cap": b"7"}
+    assert call_args.more_args == ((b"x", b"1"), (b"y", b"2"))
 
 
-def test_an_argument_left_out_is_empty() -> None:
+def test_omitted_argument_is_empty() -> None:
     assert CallArgs.of(TRANSITION, (b"row",), (b"J",)).args == {"id": b"J", "cap": b""}
 
 
-def test_the_audit_finds_a_body_that_writes_and_then_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
-    def careless(space: Keyspace, given: CallArgs) -> Reply:
-        space.string(given.keys["job"]).set(b"x")
+def test_audit_detects_write_before_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    def writes_then_fails(space: Keyspace, call_args: CallArgs) -> Reply:
+        space.string(call_args.keys["job"]).set(b"x")
         return ErrorReply("EMQSTALE too late")
 
-    monkeypatch.setattr(engine, "BODIES", {"probe": careless})
+    monkeypatch.setattr(engine, "BODIES", {"probe": writes_then_fails})
     call: Call[Reply] = Call(TRANSITION, (b"k",), (b"J", 1), lambda reply: reply, "probe")
-    with pytest.raises(AssertionError, match="probe of probe was refused"):
+    with pytest.raises(AssertionError, match="probe of probe failed"):
         Model(Keyspace(), audit=True).run(call)
     assert isinstance(Model(Keyspace()).run(call), ErrorReply)

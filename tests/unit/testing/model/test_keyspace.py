@@ -1,4 +1,4 @@
-"""The keyspace behaves as a server's database does: order, expiry, kinds, pictures."""
+"""The in-memory keyspace matches a server's ordering, expiry and type checks."""
 
 import pytest
 from hypothesis import given
@@ -11,9 +11,7 @@ MEMBERS = st.binary(min_size=1, max_size=3)
 
 
 @given(st.lists(st.tuples(MEMBERS, st.integers(0, 3))), st.lists(MEMBERS))
-def test_a_sorted_set_is_ordered_by_score_and_then_by_bytes(
-    added: list[tuple[bytes, int]], removed: list[bytes]
-) -> None:
+def test_sorted_set_orders_by_score_then_member(added: list[tuple[bytes, int]], removed: list[bytes]) -> None:
     zset, expected = Keyspace().zset(b"z"), dict(added)
     for member, score in added:
         zset.add(member, score)
@@ -24,7 +22,7 @@ def test_a_sorted_set_is_ordered_by_score_and_then_by_bytes(
     assert list(zset.up_to(1, 2)) == [member for member, score in in_order if score <= 1][:2]
 
 
-def test_a_set_of_one_score_is_walked_from_after_a_member() -> None:
+def test_sorted_set_pages_after_member() -> None:
     zset = Keyspace().zset(b"z")
     for member in (b"a", b"c", b"d"):
         zset.add(member, 0)
@@ -33,7 +31,7 @@ def test_a_set_of_one_score_is_walked_from_after_a_member() -> None:
     assert zset.after(b"d", 2) == ()
 
 
-def test_a_key_appears_with_its_first_member_and_goes_with_its_last() -> None:
+def test_empty_collections_do_not_exist() -> None:
     space = Keyspace()
     zset, row, items, members = space.zset(b"z"), space.hash(b"h"), space.list(b"l"), space.set(b"s")
     assert space.dump() == {}
@@ -50,7 +48,7 @@ def test_a_key_appears_with_its_first_member_and_goes_with_its_last() -> None:
 
 
 @pytest.mark.parametrize("kind", ["zset", "hash", "list", "set", "string"])
-def test_a_key_of_another_kind_is_refused(kind: str) -> None:
+def test_wrong_key_type_raises(kind: str) -> None:
     space = Keyspace()
     if kind == "string":
         space.list(b"k").push(b"x")
@@ -60,7 +58,7 @@ def test_a_key_of_another_kind_is_refused(kind: str) -> None:
         getattr(space, kind)(b"k")
 
 
-def test_a_key_vanishes_when_its_time_has_passed() -> None:
+def test_key_expires() -> None:
     space = Keyspace()
     space.hash(b"h").set(b"f", b"v")
     space.expire_in(b"h", 10)
@@ -71,7 +69,7 @@ def test_a_key_vanishes_when_its_time_has_passed() -> None:
     assert space.dump() == {}
 
 
-def test_a_field_vanishes_alone_and_takes_an_empty_hash_with_it() -> None:
+def test_field_expires_and_empty_hash_is_deleted() -> None:
     space = Keyspace()
     row = space.hash(b"h")
     row.set(b"lock", b"1")
@@ -89,7 +87,7 @@ def test_a_field_vanishes_alone_and_takes_an_empty_hash_with_it() -> None:
     assert not space.exists(b"h")
 
 
-def test_counting_what_is_no_number_is_refused() -> None:
+def test_incrementing_non_integer_raises() -> None:
     space = Keyspace()
     space.hash(b"h").set(b"f", b"many")
     with pytest.raises(NotAnIntegerError):
@@ -97,7 +95,7 @@ def test_counting_what_is_no_number_is_refused() -> None:
     assert space.hash(b"h").get(b"f") == b"many"
 
 
-def test_a_picture_shows_every_kind_in_one_canonical_form() -> None:
+def test_dump_is_canonical_for_every_type() -> None:
     space = Keyspace()
     space.zset(b"z").add(b"b", 2.0)
     space.zset(b"z").add(b"a", 2)
@@ -117,7 +115,7 @@ def test_a_picture_shows_every_kind_in_one_canonical_form() -> None:
     }
 
 
-def test_a_loaded_picture_is_the_same_and_alive() -> None:
+def test_load_restores_values_and_ttls() -> None:
     space, other = Keyspace(), Keyspace(now_ms=5)
     space.zset(b"z").add(b"a", 2)
     space.hash(b"h").set(b"lock", b"1")
@@ -136,18 +134,18 @@ def test_a_loaded_picture_is_the_same_and_alive() -> None:
 
 
 @given(st.integers(1, 7), st.integers(0, 20))
-def test_a_scan_meets_every_key_once_while_the_visitor_deletes(budget: int, keys: int) -> None:
+def test_scan_returns_each_key_once_despite_deletes(budget: int, keys: int) -> None:
     space, cursor = Keyspace(), 0
-    met: list[bytes] = []
+    seen: list[bytes] = []
     for at in range(keys):
         space.string(b"k%d" % at).set(b"v")
     space.string(b"other").set(b"v")
     for _slice in range(keys + 2):
         cursor, found = space.scan(b"k", cursor, budget)
-        met.extend(found)
+        seen.extend(found)
         for key in found[::2]:
             space.delete(key)
         if not cursor:
             break
     assert cursor == 0
-    assert sorted(met) == sorted(b"k%d" % at for at in range(keys))
+    assert sorted(seen) == sorted(b"k%d" % at for at in range(keys))

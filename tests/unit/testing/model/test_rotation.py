@@ -1,18 +1,18 @@
-"""The walk along the rota, on plain numbers: docs/wire.md, `take`, 2 and 3, and what is promised of fairness."""
+"""Fairness and turn handling of the weighted round-robin rotation."""
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.testing.model.lib.rotation import LaneName, PartialTurn, ReadBudget, Rotation, flat_position, rotate
-from tests.unit.testing.model.fake_lanes import PlainLane, Town
+from tests.unit.testing.model.fake_lanes import FakeLane, FakeQueue
 
 A, B, C = b"a", b"b", b"c"
 SIZES = pytest.mark.parametrize("size", [1, 7, 100])
 
 
 def jain(counts: list[int]) -> float:
-    """Return Jain's index of fairness: 1 when all have as much, 1/n when one has everything."""
+    """Return Jain's fairness index: 1 for equal counts, 1/n if one lane gets everything."""
     total = sum(counts)
     return total * total / (len(counts) * sum(count * count for count in counts)) if total else 1.0
 
@@ -26,28 +26,28 @@ def letters(names: list[LaneName]) -> str:
 
 @pytest.mark.parametrize("first", [A, B, C])
 @SIZES
-def test_one_job_beside_a_hundred_thousand_starts_within_three_turns(size: int, first: bytes) -> None:
+def test_small_lane_is_served_within_one_round(size: int, first: bytes) -> None:
     backlog = {A: 100_000, B: 100, C: 1}
     order = [first, *(name for name in backlog if name != first)]
-    town = Town({name: PlainLane(backlog[name]) for name in order})
-    assert town.take_all(size, 300).index(C) < 3
+    queue = FakeQueue({name: FakeLane(backlog[name]) for name in order})
+    assert queue.take_all(size, 300).index(C) < 3
 
 
 @SIZES
-def test_it_does_so_when_it_comes_in_the_middle_of_the_flood(size: int) -> None:
-    town = Town({A: PlainLane(100_000), B: PlainLane(100), C: PlainLane(0)}, ring=[A, B])
-    town.take(size)
-    town.lanes[C].waiting = 1
-    before = len(town.starts)
-    town.rota = Rotation((*town.rota.ring, C), None, town.rota.partial_turn)
-    town.take_all(size, before + 10)
-    assert town.starts.index(C) - before < 3
+def test_late_lane_is_served_within_one_round(size: int) -> None:
+    queue = FakeQueue({A: FakeLane(100_000), B: FakeLane(100), C: FakeLane(0)}, ring=[A, B])
+    queue.take(size)
+    queue.lanes[C].waiting = 1
+    before = len(queue.starts)
+    queue.rotation = Rotation((*queue.rotation.ring, C), None, queue.rotation.partial_turn)
+    queue.take_all(size, before + 10)
+    assert queue.starts.index(C) - before < 3
 
 
 @SIZES
-def test_weights_of_three_to_one_are_kept_within_two_percent(size: int) -> None:
-    town = Town({A: PlainLane(10_000, weight=3), B: PlainLane(10_000)})
-    starts = town.take_all(size, 4_000)
+def test_weight_ratio_holds_within_two_percent(size: int) -> None:
+    queue = FakeQueue({A: FakeLane(10_000, weight=3), B: FakeLane(10_000)})
+    starts = queue.take_all(size, 4_000)
     assert len(starts) == 4_000
     assert abs(starts.count(A) / starts.count(B) - 3) <= 0.06
     for at in range(len(starts) - 4):
@@ -55,18 +55,18 @@ def test_weights_of_three_to_one_are_kept_within_two_percent(size: int) -> None:
 
 
 @SIZES
-def test_the_flat_set_is_one_lane_more(size: int) -> None:
-    town = Town({A: PlainLane(5_000), B: PlainLane(5_000), None: PlainLane(5_000)})
-    starts = town.take_all(size, 3_000)
+def test_flat_set_is_served_like_a_lane(size: int) -> None:
+    queue = FakeQueue({A: FakeLane(5_000), B: FakeLane(5_000), None: FakeLane(5_000)})
+    starts = queue.take_all(size, 3_000)
     assert {name: starts.count(name) for name in (A, B, None)} == {A: 1_000, B: 1_000, None: 1_000}
     assert letters(starts[:9]) == "ab-" * 3
 
 
 @SIZES
-def test_fifty_lanes_have_as_much_in_each_window_of_five_hundred_starts(size: int) -> None:
-    lanes: dict[LaneName, PlainLane] = {b"%02d" % at: PlainLane(200 + (at * at * 37) % 20_000) for at in range(50)}
-    town = Town(lanes)
-    starts = town.take_all(size, 5_000)
+def test_fifty_lanes_are_fair_in_every_window(size: int) -> None:
+    lanes: dict[LaneName, FakeLane] = {b"%02d" % at: FakeLane(200 + (at * at * 37) % 20_000) for at in range(50)}
+    queue = FakeQueue(lanes)
+    starts = queue.take_all(size, 5_000)
     assert len(starts) == 5_000
     counts = {name: starts[:500].count(name) for name in lanes}
     for at in range(500, len(starts)):
@@ -78,111 +78,109 @@ def test_fifty_lanes_have_as_much_in_each_window_of_five_hundred_starts(size: in
 # --- turns ------------------------------------------------------------------------------------------------------------
 
 
-def test_turns_go_round_until_the_room_is_used() -> None:
-    town = Town({A: PlainLane(9), B: PlainLane(1), None: PlainLane(2)})
-    assert letters(town.take(20)) == "ab-a-aaaaaaa"
-    assert town.rota == Rotation((), None, None)
-    assert town.take(20) == []
+def test_rotation_continues_over_several_rounds() -> None:
+    queue = FakeQueue({A: FakeLane(9), B: FakeLane(1), None: FakeLane(2)})
+    assert letters(queue.take(20)) == "ab-a-aaaaaaa"
+    assert queue.rotation == Rotation((), None, None)
+    assert queue.take(20) == []
 
 
-def test_a_turn_that_the_room_cuts_short_goes_on() -> None:
-    town = Town({A: PlainLane(9, weight=4), B: PlainLane(9), None: PlainLane(9)})
-    assert letters(town.take(3)) == "aaa"
-    assert town.rota == Rotation((A, B), 2, PartialTurn(A, 1))
-    assert letters(town.take(2)) == "ab"
-    assert town.rota == Rotation((A, B), 0, None)
-    assert letters(town.take(6)) == "-aaaab"
+def test_partial_turn_resumes() -> None:
+    queue = FakeQueue({A: FakeLane(9, weight=4), B: FakeLane(9), None: FakeLane(9)})
+    assert letters(queue.take(3)) == "aaa"
+    assert queue.rotation == Rotation((A, B), 2, PartialTurn(A, 1))
+    assert letters(queue.take(2)) == "ab"
+    assert queue.rotation == Rotation((A, B), 0, None)
+    assert letters(queue.take(6)) == "-aaaab"
 
 
-def test_a_turn_cut_short_in_a_later_round_goes_on_too() -> None:
-    town = Town({A: PlainLane(9, weight=2), B: PlainLane(9)})
-    assert letters(town.take(4)) == "aaba"
-    assert town.rota == Rotation((A, B), None, PartialTurn(A, 1))
-    assert letters(town.take(3)) == "aba"
+def test_partial_turn_from_later_round_resumes() -> None:
+    queue = FakeQueue({A: FakeLane(9, weight=2), B: FakeLane(9)})
+    assert letters(queue.take(4)) == "aaba"
+    assert queue.rotation == Rotation((A, B), None, PartialTurn(A, 1))
+    assert letters(queue.take(3)) == "aba"
 
 
-def test_an_unfinished_turn_is_forgotten_when_its_lane_is_not_the_head() -> None:
-    town = Town({A: PlainLane(9, weight=4), B: PlainLane(9)})
-    town.rota = Rotation((B, A), None, PartialTurn(A, 1))
-    assert letters(town.take(6)) == "baaaab"
-    assert town.rota.partial_turn is None
+def test_partial_turn_is_discarded_unless_lane_is_first() -> None:
+    queue = FakeQueue({A: FakeLane(9, weight=4), B: FakeLane(9)})
+    queue.rotation = Rotation((B, A), None, PartialTurn(A, 1))
+    assert letters(queue.take(6)) == "baaaab"
+    assert queue.rotation.partial_turn is None
 
 
-def test_a_limit_is_kept_over_the_rounds_and_a_full_lane_leaves() -> None:
-    town = Town({A: PlainLane(9, limit=2), B: PlainLane(4)})
-    assert letters(town.take(20)) == "ababbb"
-    assert town.rota.ring == ()
+def test_lane_leaves_ring_at_its_limit() -> None:
+    queue = FakeQueue({A: FakeLane(9, limit=2), B: FakeLane(4)})
+    assert letters(queue.take(20)) == "ababbb"
+    assert queue.rotation.ring == ()
 
 
-def test_a_lane_that_cannot_be_served_is_dropped_and_is_no_turn() -> None:
-    town = Town({A: PlainLane(0), B: PlainLane(3), None: PlainLane(3)})
-    assert letters(town.take(1)) == "b"
-    assert town.rota == Rotation((B,), 0, None)
+def test_unserviceable_lane_is_dropped() -> None:
+    queue = FakeQueue({A: FakeLane(0), B: FakeLane(3), None: FakeLane(3)})
+    assert letters(queue.take(1)) == "b"
+    assert queue.rotation == Rotation((B,), 0, None)
 
 
-def test_the_second_entry_of_a_group_is_dropped_when_it_is_met() -> None:
-    town = Town({A: PlainLane(3), B: PlainLane(3)}, ring=[A, A, B, A])
-    assert letters(town.take(1)) == "a"
-    assert list(town.rota.ring) == [A, B, A, A], "it was not met yet"
-    assert letters(town.take(4)) == "abab"
-    assert list(town.rota.ring) == [B]
+def test_duplicate_ring_entry_is_dropped_when_reached() -> None:
+    queue = FakeQueue({A: FakeLane(3), B: FakeLane(3)}, ring=[A, A, B, A])
+    assert letters(queue.take(1)) == "a"
+    assert list(queue.rotation.ring) == [A, B, A, A], "the duplicates have not been reached yet"
+    assert letters(queue.take(4)) == "abab"
+    assert list(queue.rotation.ring) == [B]
 
 
-def test_a_damaged_lane_goes_to_the_tail_once_and_ends_nothing() -> None:
-    town = Town({A: PlainLane(9, is_damaged=True), B: PlainLane(9), C: PlainLane(9)})
-    assert letters(town.take(5)) == "bcbcb"
-    assert town.rota.ring == (A, C, B)
-    alone = Town({A: PlainLane(9, is_damaged=True)})
+def test_corrupt_lane_moves_to_tail_once() -> None:
+    queue = FakeQueue({A: FakeLane(9, is_corrupt=True), B: FakeLane(9), C: FakeLane(9)})
+    assert letters(queue.take(5)) == "bcbcb"
+    assert queue.rotation.ring == (A, C, B)
+    alone = FakeQueue({A: FakeLane(9, is_corrupt=True)})
     assert alone.take(5) == []
-    assert alone.rota.ring == (A,)
+    assert alone.rotation.ring == (A,)
 
 
-def test_the_window_is_the_room_and_a_hundred_entries_and_the_turns_end_with_it() -> None:
+def test_scan_window_is_capacity_plus_margin() -> None:
     stale = [b"s%03d" % at for at in range(150)]
-    lanes: dict[LaneName, PlainLane] = {name: PlainLane(0) for name in stale}
-    town = Town({**lanes, A: PlainLane(2), None: PlainLane(1)}, ring=[*stale, A])
-    assert town.take(1) == []
-    assert town.rota == Rotation((*stale[101:], A), 50, None)
-    assert letters(town.take(1)) == "a"
-    assert town.rota == Rotation((A,), 0, None)
+    lanes: dict[LaneName, FakeLane] = {name: FakeLane(0) for name in stale}
+    queue = FakeQueue({**lanes, A: FakeLane(2), None: FakeLane(1)}, ring=[*stale, A])
+    assert queue.take(1) == []
+    assert queue.rotation == Rotation((*stale[101:], A), 50, None)
+    assert letters(queue.take(1)) == "a"
+    assert queue.rotation == Rotation((A,), 0, None)
 
 
-def test_lanes_served_in_a_window_that_is_not_the_ring_are_not_served_twice() -> None:
-    town = Town({b"%03d" % at: PlainLane(9) for at in range(300)})
-    assert len(town.take(100)) == 100
-    assert town.rota.ring[0] == b"100"
-    assert len(set(town.starts)) == 100
+def test_partial_window_serves_each_lane_once() -> None:
+    queue = FakeQueue({b"%03d" % at: FakeLane(9) for at in range(300)})
+    assert len(queue.take(100)) == 100
+    assert queue.rotation.ring[0] == b"100"
+    assert len(set(queue.starts)) == 100
 
 
-def test_turns_end_when_no_more_rows_may_be_read() -> None:
-    town = Town({A: PlainLane(9, weight=9), B: PlainLane(9)})
-    walked = rotate(town.rota, lambda name: town.lanes[name], capacity=9, budget=ReadBudget(4))
-    assert letters(town.starts) == "aaaa"
-    assert walked.rotation == Rotation((A, B), None, PartialTurn(A, 5))
+def test_rotation_stops_when_read_budget_is_exhausted() -> None:
+    queue = FakeQueue({A: FakeLane(9, weight=9), B: FakeLane(9)})
+    result = rotate(queue.rotation, lambda name: queue.lanes[name], capacity=9, budget=ReadBudget(4))
+    assert letters(queue.starts) == "aaaa"
+    assert result.rotation == Rotation((A, B), None, PartialTurn(A, 5))
 
 
-@pytest.mark.parametrize(("flat", "place"), [(None, 4), (0, 0), (3, 3), (4, 4), (9, 4), (-1, 4)])
-def test_the_flat_set_stands_where_the_rota_says_and_at_most_behind_all(flat: int | None, place: int) -> None:
-    assert flat_position(flat, 4) == place
+@pytest.mark.parametrize(("flat", "position"), [(None, 4), (0, 0), (3, 3), (4, 4), (9, 4), (-1, 4)])
+def test_flat_position_is_clamped_to_ring(flat: int | None, position: int) -> None:
+    assert flat_position(flat, 4) == position
 
 
 LANES = st.lists(
-    st.builds(PlainLane, st.integers(0, 30), st.integers(1, 4), st.none() | st.integers(0, 20)), min_size=1, max_size=6
+    st.builds(FakeLane, st.integers(0, 30), st.integers(1, 4), st.none() | st.integers(0, 20)), min_size=1, max_size=6
 )
 
 
 @given(LANES, st.lists(st.integers(1, 12), min_size=1, max_size=30), st.booleans())
-def test_many_small_takes_serve_in_the_order_of_one_great_one(
-    lanes: list[PlainLane], sizes: list[int], has_flat: bool
-) -> None:
-    def town() -> Town:
-        named: dict[LaneName, PlainLane] = {
-            bytes([97 + at]): PlainLane(lane.waiting, lane.weight, lane.limit) for at, lane in enumerate(lanes)
+def test_serving_order_is_independent_of_batch_size(lanes: list[FakeLane], sizes: list[int], has_flat: bool) -> None:
+    def queue() -> FakeQueue:
+        named: dict[LaneName, FakeLane] = {
+            bytes([97 + at]): FakeLane(lane.waiting, lane.weight, lane.limit) for at, lane in enumerate(lanes)
         }
-        return Town({**named, None: PlainLane(7)} if has_flat else named)
+        return FakeQueue({**named, None: FakeLane(7)} if has_flat else named)
 
-    many, one = town(), town()
+    many, one = queue(), queue()
     for size in sizes:
         many.take(size)
     assert many.starts == one.take(sum(sizes))
-    assert many.rota == one.rota
+    assert many.rotation == one.rotation

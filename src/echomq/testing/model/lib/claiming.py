@@ -47,10 +47,12 @@ __all__ = [
 
 @dataclass(slots=True)
 class SkippedJobs:
-    """What a claim passed over.
+    """Ids that a claim removed from a ready set without serving them. Ghosts are simply dropped.
 
-    `broken` are all ids that go to dead, in the order in which they were met; those whose row is sound are in `damaged`
-    with the reason. `home` are jobs that stood in a set that is not theirs (W8). Ghosts are not kept.
+    Attributes:
+        corrupt_ids: Every id to dead-letter, in the order encountered.
+        corrupt_jobs: Those of them whose row is writable, with the error to record.
+        misplaced: Jobs that belong in a different lane or in the flat set.
     """
 
     corrupt_ids: list[bytes] = field(default_factory=list)
@@ -58,7 +60,7 @@ class SkippedJobs:
     misplaced: list[Job] = field(default_factory=list)
 
     def relocate(self, script: Script) -> None:
-        """Send each where it belongs."""
+        """Dead-letter the corrupt jobs and move the misplaced ones to their own ready sets."""
         for job_id in self.corrupt_ids:
             script.zset(b"dead").add(job_id, 0)
         for job, reason in self.corrupt_jobs:
@@ -67,37 +69,37 @@ class SkippedJobs:
             make_ready(job)
 
 
-def check_candidate(script: Script, job_id: bytes, group: bytes | None, passed: SkippedJobs) -> Job | None:
-    """Return the job if it is one of the group's that can be served; else None, and `passed` has it.
+def check_candidate(script: Script, job_id: bytes, group: bytes | None, skipped: SkippedJobs) -> Job | None:
+    """Return the job if it can be served from this lane. Otherwise record it in `skipped` and return None.
 
-    Raises `KeyTypeError` when the flat set, `wake` or dead, which it has to go to, is of another kind.
+    Raises `KeyTypeError` if a key needed to relocate the job has the wrong type.
     """
     found = inspect_job(script, job_id)
     if found is NoJob.GHOST:
         return None
     if found is NoJob.CORRUPT:
         script.zset(b"dead")
-        passed.corrupt_ids.append(job_id)
+        skipped.corrupt_ids.append(job_id)
         return None
     assert isinstance(found, Job)
-    damage = _damage(script, found, group)
-    if damage is not None:
+    error = _find_corruption(script, found, group)
+    if error is not None:
         script.zset(b"dead")
-        passed.corrupt_ids.append(job_id)
-        passed.corrupt_jobs.append((found, damage))
+        skipped.corrupt_ids.append(job_id)
+        skipped.corrupt_jobs.append((found, error))
         return None
     if found.group != group:
-        passed.misplaced.append(found)
+        skipped.misplaced.append(found)
         return None
     return found
 
 
-def _damage(script: Script, job: Job, group: bytes | None) -> CorruptDataError | None:
+def _find_corruption(script: Script, job: Job, group: bytes | None) -> CorruptDataError | None:
     if job.group == group:
         try:
             job.row.require_int(b"attempts")
-        except NotAnIntegerError as damage:
-            return damage
+        except NotAnIntegerError as error:
+            return error
     elif job.group is None:
         script.ready_set_for_insert(None)
     else:
@@ -106,18 +108,18 @@ def _damage(script: Script, job: Job, group: bytes | None) -> CorruptDataError |
 
 
 def is_fresh(job: Job) -> bool:
-    """Whether none of a job's attempts counts. A counter that is no number counts as 0."""
+    """Return whether the job has no counted attempts. Invalid counters read as 0."""
     return (parse_int(job.token) or 0) <= (parse_int(job.row.get(b"unspent") or b"") or 0)
 
 
 def peek_is_fresh(script: Script, job_id: bytes) -> bool:
-    """Whether an id is taken for a fresh job in a search: what is no job is as well, and is met and passed over."""
+    """Like `is_fresh`, but true for ghosts and corrupt rows, so that the claim reaches and removes them."""
     found = inspect_job(script, job_id)
     return is_fresh(found) if isinstance(found, Job) else True
 
 
 def lease(active: ZSet, job: Job, until_ms: int) -> list[Reply]:
-    """Put a job that has left its ready set in flight: [id, payload, token]."""
+    """Lease a job that was removed from its ready set, and return [id, payload, token]."""
     token = job.row.increment(b"attempts", 1)
     job.row.set(b"state", b"active")
     active.add(job.id, until_ms)
@@ -125,101 +127,104 @@ def lease(active: ZSet, job: Job, until_ms: int) -> list[Reply]:
 
 
 def is_queue_paused(script: Script) -> bool:
-    """Whether the queue is paused: the pause gate inside a claim (W33)."""
+    """Return whether the queue is paused."""
     return b"paused" in script.space.hash(script.names.key(b"meta"))
 
 
 MAX_WEIGHT: Final = 1000
-"""The greatest weight, and the most that is left of a turn, whatever another program wrote."""
+"""Stored weights and partial turns are clamped to this value."""
 
 
 @dataclass(slots=True)
 class ReadySetCursor:
-    """See `rota.Stall`. `served` are the jobs that it has served so far; `log` has those of all stalls, in order."""
+    """A `LaneCursor` over a lane or the flat set. `serve` only selects jobs; `commit` writes.
+
+    `served` holds this cursor's jobs. `log` is shared by all cursors of the call and records the serving order.
+    """
 
     script: Script
     group: LaneName
     ready: ZSet
     lane: Lane | None
     weight: int
-    passed: SkippedJobs
+    skipped: SkippedJobs
     log: list[tuple[LaneName, Job]]
-    line: RetryInterleaver = field(init=False)
+    interleaver: RetryInterleaver = field(init=False)
     served: list[Job] = field(init=False, default_factory=list)
     _ids: tuple[bytes, ...] = field(init=False)
     _jobs: dict[int, Job] = field(init=False, default_factory=dict)
-    _gone: list[bytes] = field(init=False, default_factory=list)
-    """What is no job of this lane."""
+    _discarded: list[bytes] = field(init=False, default_factory=list)
+    """Ids to remove without serving them."""
 
     def __post_init__(self) -> None:
-        self._ids = self.ready.heads(len(self.ready))
-        self.line = RetryInterleaver(
-            len(self._ids), self._look, lambda place: peek_is_fresh(self.script, self._ids[place])
+        self._ids = self.ready.first_members(len(self.ready))
+        self.interleaver = RetryInterleaver(
+            len(self._ids), self._classify, lambda position: peek_is_fresh(self.script, self._ids[position])
         )
 
     @property
-    def is_damaged(self) -> bool:
-        """A damaged lane has no stall of this kind."""
+    def is_corrupt(self) -> bool:
+        """Always false; see `CorruptLaneCursor`."""
         return False
 
     @property
     def servable(self) -> int:
-        """How many it could serve on."""
-        seats = self.line.waiting
+        """The number of further jobs that the lane's depth and limit allow."""
+        slots = self.interleaver.waiting
         if self.lane is not None and self.lane.limit is not None:
-            seats = min(seats, self.lane.limit - self.lane.before.in_flight - len(self.served))
-        return 0 if self.lane is not None and self.lane.paused else max(seats, 0)
+            slots = min(slots, self.lane.limit - self.lane.before.in_flight - len(self.served))
+        return 0 if self.lane is not None and self.lane.paused else max(slots, 0)
 
-    def serve(self, most: int, reads: ReadBudget) -> int:
-        """Plan up to so many jobs more, and say how many."""
-        jobs = [self._jobs[place] for place in self.line.serve(min(most, self.servable), reads)]
+    def serve(self, maximum: int, budget: ReadBudget) -> int:
+        """Select up to `maximum` more jobs and return how many."""
+        jobs = [self._jobs[position] for position in self.interleaver.serve(min(maximum, self.servable), budget)]
         self.served += jobs
         self.log += ((self.group, job) for job in jobs)
         return len(jobs)
 
-    def leave(self) -> None:
-        """Write that what was served and what was passed over is not here any more, and what is in flight."""
-        for job_id in (*self._gone, *(job.id for job in self.served)):
+    def commit(self) -> None:
+        """Remove the served and skipped ids from the set and update the in-flight counter."""
+        for job_id in (*self._discarded, *(job.id for job in self.served)):
             self.ready.remove(job_id)
         if self.lane is not None and self.served:
-            self.lane.fly(len(self.served))
+            self.lane.adjust_in_flight(len(self.served))
 
-    def _look(self, place: int) -> EntryKind:
-        job = check_candidate(self.script, self._ids[place], self.group, self.passed)
+    def _classify(self, position: int) -> EntryKind:
+        job = check_candidate(self.script, self._ids[position], self.group, self.skipped)
         if job is None:
-            self._gone.append(self._ids[place])
+            self._discarded.append(self._ids[position])
             return EntryKind.INVALID
-        self._jobs[place] = job
+        self._jobs[position] = job
         return EntryKind.FRESH if is_fresh(job) else EntryKind.RETRY
 
 
 @dataclass(frozen=True, slots=True)
 class CorruptLaneCursor:
-    """The stall of a damaged lane: it serves nothing."""
+    """A `LaneCursor` over a corrupt lane."""
 
-    is_damaged: bool = True
+    is_corrupt: bool = True
     weight: int = 1
     servable: int = 0
 
-    def serve(self, most: int, reads: ReadBudget) -> int:
+    def serve(self, maximum: int, budget: ReadBudget) -> int:
         """Serve nothing."""
         return 0
 
 
 def open_cursor(
-    script: Script, group: LaneName, passed: SkippedJobs, log: list[tuple[LaneName, Job]]
+    script: Script, group: LaneName, skipped: SkippedJobs, log: list[tuple[LaneName, Job]]
 ) -> ReadySetCursor | CorruptLaneCursor:
-    """Open the stall of a lane that a claim meets on the ring, or of the flat set. It adds to `passed` and `log`."""
+    """Open a cursor over a lane or the flat set. The cursor appends to `skipped` and `log`."""
     if group is None:
-        return ReadySetCursor(script, None, script.zset(b"pending"), None, 1, passed, log)
+        return ReadySetCursor(script, None, script.zset(b"pending"), None, 1, skipped, log)
     lane = script.visit_lane(group)
     if lane.ready is None or lane.error is not None:
         return CorruptLaneCursor()
-    return ReadySetCursor(script, group, lane.ready, lane, lane_weight(script, group), passed, log)
+    return ReadySetCursor(script, group, lane.ready, lane, lane_weight(script, group), skipped, log)
 
 
 def lane_weight(script: Script, group: bytes) -> int:
-    """Return how many jobs a lane serves in one turn, 1 to 1000: a weight that is no number of at least 1 is 1."""
+    """Return a lane's weight, from 1 to 1000. A missing or invalid weight is 1."""
     try:
         weight = parse_int(script.space.hash(script.names.key(b"gweight")).get(group) or b"")
     except CorruptDataError:
@@ -227,68 +232,73 @@ def lane_weight(script: Script, group: bytes) -> int:
     return min(weight, MAX_WEIGHT) if weight is not None and weight >= 1 else 1
 
 
-REPEATS_MS: Final = 60_000
-"""How long what repeats counts as due: what nobody could fire until then keeps nobody from parking."""
+OVERDUE_SCHEDULE_MS: Final = 60_000
+"""Schedules overdue by more than this are ignored, so that one that no worker can fire does not prevent parking."""
 
-GRACE_MS: Final = 1000
-"""How long a watch outlives its instant."""
+WATCH_GRACE_MS: Final = 1000
+"""How long the `watch` key outlives its deadline."""
 
 _WATCH: Final = re.compile(rb"(\S+) ([0-9]+)")
-"""Who watches, and until which instant in ms."""
+"""The value of the `watch` key: a worker's name and its deadline in Unix ms."""
 
 
 def prepare_park(space: Keyspace, names: KeyNames, watcher: bytes) -> float:
-    """Return when something is due or lapses next, in ms, infinity for never; before anything is written.
+    """Validate the keys that `park` uses, and return the next deadline in Unix ms (infinity if there is none).
 
-    Raises `KeyTypeError` for a key that `park` reads or writes.
+    Raises `KeyTypeError`.
     """
     if watcher:
         space.string(names.key(b"watch"))
-    return _next_instant(space, names)
+    return _next_deadline(space, names)
 
 
-def park(space: Keyspace, names: KeyNames, watcher: bytes, instant: float, park_ms: int) -> tuple[int, int]:
-    """Return whether something is due now, 1 or 0, and for how long the caller may park in ms.
+def park(space: Keyspace, names: KeyNames, watcher: bytes, deadline_ms: float, park_ms: int) -> tuple[int, int]:
+    """Return whether something is due now (1 or 0), and how many ms the caller may park.
 
-    `instant` is when something is due or lapses next. The caller may have become the watcher, if it has a name.
+    `deadline_ms` is the next due time or lease expiry. Only one parked worker, the watcher, wakes up for it; the others
+    park for their full `park_ms`. A caller that passes its name may become the watcher.
     """
     now_ms = space.now_ms
-    if instant <= now_ms:
+    if deadline_ms <= now_ms:
         return 1, 0
-    if instant - now_ms > park_ms:
+    if deadline_ms - now_ms > park_ms:
         return 0, park_ms
-    until_ms = ceil(instant)
+    until_ms = ceil(deadline_ms)
     if watcher:
         key = space.string(names.key(b"watch"))
-        # What stands there in another form, or for an instant that is past, is nobody's watch.
+        # A malformed or outdated watch is taken over.
         found = _WATCH.fullmatch(key.get() or b"")
         if found is not None and found[1] != watcher and now_ms < int(found[2]) <= until_ms:
             return 0, park_ms
         key.set(b"%b %d" % (watcher, until_ms))
-        key.expire_in(until_ms + GRACE_MS - now_ms)
+        key.expire_in(until_ms + WATCH_GRACE_MS - now_ms)
     return 0, until_ms - now_ms
 
 
 def owned_watch(space: Keyspace, names: KeyNames, watcher: bytes) -> String | None:
-    """Return the watch if it is this watcher's. Raises `KeyTypeError`."""
+    """Return the `watch` key if `watcher` owns it. Raises `KeyTypeError`."""
     key = space.string(names.key(b"watch"))
     return key if (key.get() or b"").startswith(watcher + b" ") else None
 
 
 def has_deadlines(space: Keyspace, names: KeyNames) -> bool:
-    """Whether anything is due or lapses at some time, or repeats. Raises `KeyTypeError`."""
-    return bool(space.zset(names.key(b"schedule"))) | bool(space.zset(names.key(b"active"))) | bool(_runs(space, names))
+    """Return whether the queue has any scheduled job, lease or schedule. Raises `KeyTypeError`."""
+    return (
+        bool(space.zset(names.key(b"schedule")))
+        | bool(space.zset(names.key(b"active")))
+        | bool(_next_runs(space, names))
+    )
 
 
-def _next_instant(space: Keyspace, names: KeyNames) -> float:
-    """Return when something is due or lapses next, in ms; infinity when nothing ever does."""
+def _next_deadline(space: Keyspace, names: KeyNames) -> float:
+    """Return the next due time or lease expiry in Unix ms, or infinity."""
     firsts = [space.zset(names.key(name)).pairs()[:1] for name in (b"schedule", b"active")]
-    runs = [run for run in _runs(space, names) if run >= space.now_ms - REPEATS_MS]
+    runs = [run for run in _next_runs(space, names) if run >= space.now_ms - OVERDUE_SCHEDULE_MS]
     return min([score for first in firsts for _, score in first] + runs, default=inf)
 
 
-def _runs(space: Keyspace, names: KeyNames) -> list[float]:
-    """Return the next runs of what repeats, ours and other speakers', never of a key of another kind."""
+def _next_runs(space: Keyspace, names: KeyNames) -> list[float]:
+    """Return the next runs of all schedules and repeatable jobs, ignoring keys of the wrong type."""
     runs: list[float] = []
     for name in (b"schedules", b"repeat"):
         with suppress(KeyTypeError):

@@ -18,31 +18,31 @@ from echomq.testing.model.store.types import Hash, List, String, ZSet
 __all__ = ["LocalParent", "Parent", "RemoteParent", "load_parent"]
 
 IGNORED: Final = b"id"
-"""The policy of a child whose death its parent survives. Any other, and none, fails the parent (`fp`)."""
+"""The "ignore dependency" policy. Under any other policy a dead child fails its parent."""
 
 AWAITING: Final = b"awaiting_children"
 
 
 @dataclass(frozen=True, slots=True)
 class RemoteParent:
-    """A parent in another queue, told by an entry in this queue's outbox."""
+    """A parent in another queue, notified through this queue's outbox."""
 
     outbox: List
     queue: bytes
     parent: bytes
 
     def completed(self, child: Job, result: bytes) -> None:
-        """Tell that the child is done: an outbox entry (protocol 4.17.6)."""
+        """Add a completion entry to the outbox."""
         self.outbox.push(b"\0".join((self.queue, self.parent, child.id, result)))
 
     def died(self, child: Job, error: bytes, *, now_ms: int) -> None:
-        """Tell that the child is dead: an outbox entry (protocol 4.17.6)."""
+        """Add a failure entry to the outbox."""
         self.outbox.push(_failure_entry(self.queue, self.parent, child, error))
 
 
 @dataclass(frozen=True, slots=True)
 class LocalParent:
-    """A parent in the child's own queue, in hand with all that may be written for it."""
+    """A parent in the child's queue, with validated views of every key that notifying it may write."""
 
     parent: Job
     dependencies: String
@@ -54,41 +54,41 @@ class LocalParent:
     outbox: List
 
     def completed(self, child: Job, result: bytes) -> None:
-        """Record the child's result; the last child makes the parent ready.
+        """Record the child's result, and make the parent ready if this was its last child.
 
-        A child whose death was ignored has been counted then, and is not counted again when it runs once more.
+        A child whose failure was ignored has already been counted, so rerunning it does not count again.
         """
-        if self._is_job() and self.processed.set_if_absent(child.id, result) and child.id not in self.unsuccessful:
-            self._one_child_less()
+        if self._exists() and self.processed.set_if_absent(child.id, result) and child.id not in self.unsuccessful:
+            self._child_finished()
 
     def died(self, child: Job, error: bytes, *, now_ms: int) -> None:
-        """Record the child's death: it counts as one less to wait for, or fails the parent, by the child's policy."""
-        if not self._is_job():
+        """Record the child's failure. Depending on its policy, count it as finished or fail the parent."""
+        if not self._exists():
             return
         if child.row.get(b"parent_policy") == IGNORED:
             if self.unsuccessful.set_if_absent(child.id, error):
-                self._one_child_less()
+                self._child_finished()
         elif self.failed.set_if_absent(child.id, error):
             self._fail(error, now_ms)
 
-    def _is_job(self) -> bool:
-        """Whether the parent is a job still: another step of the same batch may have ended it."""
+    def _exists(self) -> bool:
+        """Return whether the parent still exists; an earlier item of the same batch may have completed it."""
         return b"attempts" in self.parent.row
 
-    def _one_child_less(self) -> None:
+    def _child_finished(self) -> None:
         if self.dependencies.increment(-1) <= 0 and self.parent.state == AWAITING:
             make_ready(self.parent)
 
     def _fail(self, error: bytes, now_ms: int) -> None:
-        """Move the parent to dead, and tell its own parent in the same step (W15), through the outbox."""
+        """Dead-letter the parent and propagate the failure to the grandparent through the outbox."""
         if self.parent.state not in (AWAITING, b"pending"):
             return
-        self.parent.ready_set.take_out(self.parent.id)
-        self.pending.remove(self.parent.id)  # another speaker releases a parent to the flat set, grouped or not
+        self.parent.ready_set.discard(self.parent.id)
+        self.pending.remove(self.parent.id)  # Other clients put even grouped parents in the flat set.
         self.dead.add(self.parent.id, 0)
         self.parent.row.set(b"state", b"dead")
         self.parent.row.set(b"died_at", now_ms)
-        Watchers(self.parent).told_of_death(self.parent.row.get(b"last_error") or b"")
+        Watchers(self.parent).notify_dead(self.parent.row.get(b"last_error") or b"")
         grandparent = self.parent.row.get(b"parent")
         if grandparent:
             queue = self.parent.row.get(b"parent_queue")
@@ -100,7 +100,7 @@ Parent: TypeAlias = RemoteParent | LocalParent
 
 
 def load_parent(child: Job) -> Parent | None:
-    """Take a child's parent in hand: None when it has none, or one that is no job any more. Raises `Damage`."""
+    """Load and validate a job's parent, or return None if there is none. Raises `CorruptDataError`."""
     parent, names = child.row.get(b"parent"), child.names
     if not parent:
         return None
@@ -108,12 +108,12 @@ def load_parent(child: Job) -> Parent | None:
     if queue is not None and queue != names.queue:
         return RemoteParent(child.space.list(names.key(b"flow:outbox")), queue, parent)
     found = inspect_job(child.script, parent)
-    return None if isinstance(found, NoJob) else _here(found)
+    return None if isinstance(found, NoJob) else _load_local_parent(found)
 
 
-def _here(parent: Job) -> LocalParent:
+def _load_local_parent(parent: Job) -> LocalParent:
     space, names = parent.space, parent.names
-    here = LocalParent(
+    local = LocalParent(
         processed=space.hash(names.subkey(parent.id, b"processed")),
         failed=space.hash(names.subkey(parent.id, b"failed")),
         unsuccessful=space.hash(names.subkey(parent.id, b"unsuccessful")),
@@ -123,8 +123,8 @@ def _here(parent: Job) -> LocalParent:
         outbox=space.list(names.key(b"flow:outbox")),
         parent=parent.validate_ready_set(),
     )
-    here.dependencies.require_int()
-    return here
+    local.dependencies.require_int()
+    return local
 
 
 def _failure_entry(queue: bytes, parent: bytes, child: Job, error: bytes) -> bytes:

@@ -39,24 +39,24 @@ __all__ = [
 
 
 JOB_SUBKEYS: Final = (b"logs", b"lock", b"dependencies", b"processed", b"failed", b"unsuccessful")
-"""The keys beside a row that live and die with the job (docs/wire.md, rule 8)."""
+"""Suffixes of the keys that are deleted together with a job's row."""
 
 MAX_FREE_EXPIRIES: Final = 12
-"""For so many attempts after the lapse that left a job its last one, a lapse before `begin` spends nothing."""
+"""How often the lease of a final attempt may expire before `begin` without the attempt being counted."""
 
 STALE: Final = "EMQSTALE the token is not that of a current holder"
 
 
 class NoJob(Enum):
-    """What an id in a set can be instead of a job."""
+    """Why an id does not refer to a usable job."""
 
     GHOST = "the row is absent, or lacks `attempts`"
-    CORRUPT = "the row is a key of another kind than hash"
+    CORRUPT = "the row is not a hash"
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job in hand: its row, and the script that has it in hand."""
+    """A job's row, loaded for the duration of one transition."""
 
     id: bytes
     row: Hash
@@ -69,39 +69,39 @@ class Job:
 
     @property
     def names(self) -> KeyNames:
-        """The keys of its queue."""
+        """The key names of the job's queue."""
         return self.script.names
 
     @property
     def ready_set(self) -> ReadySet:
-        """Where it waits when it is ready. Raises `CorruptDataError`."""
+        """The lane or flat set in which the job waits when ready. Raises `CorruptDataError`."""
         return self.script.ready_set(self.group)
 
     def validate_ready_set(self) -> Self:
-        """Return the job once all that taking it out of its place may write is judged. Raises `CorruptDataError`."""
+        """Validate the keys needed to remove the job from its ready set. Raises `CorruptDataError`."""
         self.script.ready_set(self.group)
         return self
 
     def validate_requeue(self) -> Self:
-        """Return the job once all that making it ready may write is judged. Raises `CorruptDataError`."""
+        """Validate the keys needed to make the job ready. Raises `CorruptDataError`."""
         self.script.ready_set_for_insert(self.group)
         return self
 
     @property
     def is_ready(self) -> bool:
-        """Whether it waits to be served. Raises `CorruptDataError`."""
+        """Whether the job is in its ready set. Raises `CorruptDataError`."""
         ready = self.ready_set.ready
         return ready is not None and self.id in ready
 
     @property
     def token(self) -> bytes:
-        """The current attempt's number, as the text that a holder has to show."""
-        made = self.row.get(b"attempts")
-        return b"0" if made is None else made
+        """The current fencing token, which is the attempt number."""
+        attempts = self.row.get(b"attempts")
+        return b"0" if attempts is None else attempts
 
     @property
     def state(self) -> bytes:
-        """The state that the row says."""
+        """The row's `state` field."""
         return self.row.get(b"state") or b""
 
     @property
@@ -111,44 +111,44 @@ class Job:
 
     @property
     def counted_attempts(self) -> int:
-        """How many attempts count against a cap (docs/wire.md, rule 5)."""
+        """The number of attempts that count toward `max_attempts`."""
         return self.row.require_int(b"attempts") - self.row.require_int(b"unspent")
 
-    def is_exhausted(self, otherwise: int | None, *, after: int = 0) -> bool:
-        """Whether no attempt is left, or none `after` so many more, under the job's own cap, or else the caller's.
+    def is_exhausted(self, default_max: int | None, *, after: int = 0) -> bool:
+        """Return whether the job has no attempts left, or would have none `after` that many more.
 
-        Without any cap there is always one. Raises `NotAnIntegerError`.
+        The job's own limit overrides `default_max`. With neither, attempts are unlimited. Raises `NotAnIntegerError`.
         """
-        spent = self.counted_attempts + after
-        cap = self.row.require_int(b"max_attempts") if b"max_attempts" in self.row else otherwise
-        return cap is not None and spent >= cap
+        counted = self.counted_attempts + after
+        max_attempts = self.row.require_int(b"max_attempts") if b"max_attempts" in self.row else default_max
+        return max_attempts is not None and counted >= max_attempts
 
     @property
     def is_expiry_free(self) -> bool:
-        """Whether a lapse spends nothing, since the last attempt was to come and has not begun."""
+        """Whether this is a final attempt that has not started, so that a lease expiry does not count."""
         marked = parse_int(self.row.get(b"lapsed") or b"0") or 0
         return 0 < marked < self.row.require_int(b"attempts") <= marked + MAX_FREE_EXPIRIES
 
     def has_token(self, token: bytes) -> bool:
-        """Whether this is the current attempt's token (docs/wire.md, rule 4). 0 is no attempt: nobody has claimed."""
+        """Return whether `token` is the current fencing token. 0 never is: it means the job was never claimed."""
         return token == self.token and token != b"0"
 
 
 def load_job(script: Script, job: bytes) -> Job | None:
-    """Take a job in hand; None when there is none (rule 2). Raises `KeyTypeError` for a broken row (rule 3)."""
+    """Load a job, or return None if it does not exist. Raises `KeyTypeError` if its row is not a hash."""
     row = script.space.hash(script.names.row(job))
     return Job(job, row, script) if b"attempts" in row else None
 
 
 def inspect_job(script: Script, job: bytes) -> Job | NoJob:
-    """Take a job in hand for a bulk transition, which a broken row must not stop (rule 3)."""
+    """Load a job without raising, for batch transitions that must continue past a corrupt row."""
     if has_corrupt_row(script, job):
         return NoJob.CORRUPT
     return load_job(script, job) or NoJob.GHOST
 
 
 def has_corrupt_row(script: Script, job: bytes) -> bool:
-    """Whether the key of the row holds something that is no hash."""
+    """Return whether the job's key holds something other than a hash."""
     try:
         script.space.hash(script.names.row(job))
     except KeyTypeError:
@@ -157,66 +157,69 @@ def has_corrupt_row(script: Script, job: bytes) -> bool:
 
 
 def corrupt_row_error(job: bytes) -> ErrorReply:
-    """Return the refusal of a transition that met a broken row."""
+    """Return the error reply for a corrupt row. Workers parse its prefix."""
     return ErrorReply(f"WRONGTYPE the row of {job.decode('utf-8', 'replace')} is not a hash")
 
 
-def bury_corrupt_rows(script: Script, broken: Iterable[bytes]) -> None:
-    """Put ids whose row is broken to dead, and write nothing to the row (rule 3)."""
-    for job in broken:
+def bury_corrupt_rows(script: Script, corrupt: Iterable[bytes]) -> None:
+    """Add ids to `dead` without writing to their rows."""
+    for job in corrupt:
         script.zset(b"dead").add(job, 0)
 
 
 def lane_error(job: Job) -> CorruptDataError | None:
-    """Return what keeps a job's lane from being written, None for a sound lane and for an ungrouped job."""
+    """Return the error that makes the job's lane unwritable, if any."""
     return None if job.group is None else job.script.lane(job.group).error
 
 
-def bury_as_corrupt(job: Job, damage: CorruptDataError) -> None:
-    """Put a job that cannot be served to dead with the reason (rule 3). Nothing is counted, and no parent is told."""
+def bury_as_corrupt(job: Job, error: CorruptDataError) -> None:
+    """Dead-letter a job that cannot be served, without updating metrics or notifying its parent."""
     job.script.zset(b"dead").add(job.id, 0)
-    job.row.set(b"last_error", damage.text)
+    job.row.set(b"last_error", error.text)
     job.row.set(b"state", b"dead")
     job.row.set(b"died_at", job.space.now_ms)
 
 
 def leave_active(active: ZSet, job: Job) -> None:
-    """Step `L(id, g)`: take a job out of flight, or out of its ready set when its lease lapsed (protocol 0)."""
+    """Remove a job from `active`, or from its ready set if it was already reaped."""
     place = job.ready_set
     if active.remove(job.id):
-        place.fly(-1)
+        place.adjust_in_flight(-1)
     else:
-        place.take_out(job.id)
+        place.discard(job.id)
 
 
 def make_ready(job: Job) -> None:
-    """Put a job where it waits to be served (rule 7: W8)."""
+    """Put a job in its lane or in the flat set."""
     job.ready_set.put(job.id)
     job.row.set(b"state", b"pending")
 
 
 def delete_job(space: Keyspace, names: KeyNames, job: bytes) -> None:
-    """Delete a row, of whatever kind, and all that belongs to it (rule 8: W39)."""
+    """Delete a job's row, whatever its type, and its subkeys."""
     space.delete(names.row(job))
-    for what in JOB_SUBKEYS:
-        space.delete(names.subkey(job, what))
+    for suffix in JOB_SUBKEYS:
+        space.delete(names.subkey(job, suffix))
 
 
 MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
-"""How many bytes that were read a reply ends behind."""
+"""A batch reply is truncated once this many bytes have been read."""
 
 
-def describe_jobs(space: Keyspace, given: CallArgs, tell: Callable[[Job], tuple[Reply, int]]) -> Reply:
-    """Return of each of the first ids what is told, gone or broken. `tell` also says how many bytes it has read."""
-    script, answers, weight = Script(space, given.names), list[Reply](), 0
-    for (job_id,) in given.more_args:
+def describe_jobs(space: Keyspace, call: CallArgs, describe: Callable[[Job], tuple[Reply, int]]) -> Reply:
+    """Reply with a description of each requested job, or `gone` or `broken`.
+
+    `describe` returns the description and the number of bytes it read.
+    """
+    script, replies, total_bytes = Script(space, call.names), list[Reply](), 0
+    for (job_id,) in call.more_args:
         found = inspect_job(script, job_id)
         if isinstance(found, NoJob):
-            answers.append(b"gone" if found is NoJob.GHOST else b"broken")
+            replies.append(b"gone" if found is NoJob.GHOST else b"broken")
             continue
-        answer, read_bytes = tell(found)
-        answers.append(answer)
-        weight += read_bytes
-        if weight > MAX_REPLY_BYTES:
+        reply, read_bytes = describe(found)
+        replies.append(reply)
+        total_bytes += read_bytes
+        if total_bytes > MAX_REPLY_BYTES:
             break
-    return answers
+    return replies

@@ -22,7 +22,7 @@ __all__ = ["FlatSet", "KeyNames", "Lane", "LaneStatus", "ReadySet", "RingMove", 
 
 @dataclass(frozen=True, slots=True)
 class LaneStatus:
-    """All that decides about a lane's place: how many wait, how many are in flight, the limit, and the parking."""
+    """The values that determine whether a lane can be served."""
 
     depth: int
     in_flight: int
@@ -31,32 +31,32 @@ class LaneStatus:
 
     @property
     def servable(self) -> int:
-        """How many jobs could be served now: those that wait, as far as seats are free below the limit."""
+        """The number of waiting jobs that the lane's limit allows to start now."""
         if self.paused:
             return 0
         return self.depth if self.limit is None else max(min(self.depth, self.limit - self.in_flight), 0)
 
     @property
     def serviceable(self) -> bool:
-        """Whether the group belongs on the ring (rule 10)."""
+        """Whether the lane belongs on the ring."""
         return self.servable > 0
 
     @property
     def live(self) -> bool:
-        """Whether the lane belongs in `lanes`: jobs of it wait or are in flight (rule 11)."""
+        """Whether the lane has waiting or active jobs, and so belongs in the `lanes` index."""
         return self.depth > 0 or self.in_flight > 0
 
 
 class RingMove(Enum):
-    """What becomes of a group's place on the ring."""
+    """A change to a lane's ring membership."""
 
-    ENTER = "to the tail, for it can be served now"
-    LEAVE = "off the ring, for it cannot be served any more"
-    STAY = "where it is, on the ring or off it"
+    ENTER = "append to the ring"
+    LEAVE = "remove from the ring"
+    STAY = "no change"
 
 
 def ring_move(*, on_ring: bool, serviceable: bool) -> RingMove:
-    """Return what becomes of a group that stands on the ring or not, and can be served afterwards or not (rule 10)."""
+    """Return the change that makes ring membership match serviceability."""
     if on_ring == serviceable:
         return RingMove.STAY
     return RingMove.ENTER if serviceable else RingMove.LEAVE
@@ -64,33 +64,37 @@ def ring_move(*, on_ring: bool, serviceable: bool) -> RingMove:
 
 @dataclass(slots=True)
 class FlatSet:
-    """The flat set of a queue, `pending`, where jobs without a group wait. `arrived` is how many joined it."""
+    """The `pending` set, where jobs without a lane wait. `arrived` counts the jobs added by this transition."""
 
     ready: ZSet
     arrived: int = 0
 
     def put(self, job: bytes) -> None:
-        """Let the job wait here, at its mint place: all scores are 0, so the order is that of the ids."""
+        """Add a job. All scores are 0, so jobs are ordered by id."""
         self.ready.add(job, 0)
         self.arrived += 1
 
-    def take_out(self, job: bytes) -> bool:
-        """Take the job out unserved; say whether it was here."""
+    def discard(self, job: bytes) -> bool:
+        """Remove a job and return whether it was present."""
         return self.ready.remove(job)
 
-    def fly(self, jobs: int) -> None:
-        """Nothing is counted for the flat set."""
+    def adjust_in_flight(self, jobs: int) -> None:
+        """Do nothing: the flat set has no in-flight counter."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Lane:
-    """The lane of one group, as a script found it (`before`) and as it is now.
+    """One lane, loaded for the duration of a transition. If it is corrupt, only its valid parts are written.
 
-    `stands` says whether the group is on the ring: by rule 10 whether the lane was serviceable. `listed` says whether
-    it is in `lanes`. `taken_from` says whether a job left the lane.
-
-    `trouble` is what keeps the lane from being kept in order, None for a sound one. Of a damaged lane only what is
-    sound is written: `ready` is None when the set is of another kind, `in_flight` when the count is no number.
+    Attributes:
+        ready: The waiting jobs, or None if the key has the wrong type.
+        counts: The hash of in-flight counters, or None if the key has the wrong type.
+        in_flight: The number of active jobs, or None if the counter is invalid.
+        error: The first corruption found while loading, if any.
+        before: The status at load time.
+        on_ring: Whether the lane is on the ring; initially inferred from `before`.
+        listed: Whether the lane is in the `lanes` index.
+        taken_from: Whether this transition removed a job from the lane.
     """
 
     group: bytes
@@ -111,24 +115,24 @@ class Lane:
 
     @property
     def status(self) -> LaneStatus:
-        """How it stands at this moment."""
+        """The lane's current status."""
         depth = 0 if self.ready is None else len(self.ready)
         return LaneStatus(depth, self.in_flight or 0, self.limit, self.paused)
 
     def put(self, job: bytes) -> None:
-        """Let the job wait here, at its mint place."""
+        """Add a job, ordered by id."""
         if self.ready is not None:
             self.ready.add(job, 0)
 
-    def take_out(self, job: bytes) -> bool:
-        """Take the job out; say whether it was here."""
+    def discard(self, job: bytes) -> bool:
+        """Remove a job and return whether it was present."""
         if self.ready is None or not self.ready.remove(job):
             return False
         self.taken_from = True
         return True
 
-    def fly(self, jobs: int) -> None:
-        """Count so many jobs more in flight, or fewer. The count is never negative, and absent at 0."""
+    def adjust_in_flight(self, jobs: int) -> None:
+        """Add `jobs` to the in-flight counter. The counter never goes negative and is deleted at 0."""
         if self.counts is None or self.in_flight is None:
             return
         self.in_flight = max(self.in_flight + jobs, 0)
@@ -139,18 +143,21 @@ class Lane:
 
 
 ReadySet: TypeAlias = FlatSet | Lane
-"""Where a job waits when it is ready: the flat set, or the lane of its group (docs/wire.md, rule 7)."""
+"""Where a ready job waits: its lane, or the flat set."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyNames:
-    """The keys of the queue whose base, ``emq:{q}:``, this is."""
+    """Builds the keys of one queue from its base, ``emq:{q}:``.
+
+    Unlike `QueueKeys` it does not validate names, because other clients may have stored any bytes.
+    """
 
     base: bytes
 
     @classmethod
     def from_row(cls, row_key: bytes) -> "KeyNames":
-        """Return the names of the queue that a row's key belongs to."""
+        """Derive the queue's base from a job key."""
         return cls(row_key[: row_key.rindex(b"job:")])
 
     @property
@@ -160,25 +167,25 @@ class KeyNames:
 
     @property
     def rows(self) -> bytes:
-        """What the key of every row, and of every row's companion, begins with."""
+        """The prefix of every job row and job subkey."""
         return self.base + b"job:"
 
     def row(self, job: bytes) -> bytes:
-        """Return ``row(id)``."""
+        """Return the key of a job's row."""
         return self.rows + job
 
-    def subkey(self, job: bytes, what: bytes) -> bytes:
-        """Return the key of a row's companion: ``:logs``, ``:processed`` and so on."""
-        return b"%b%b:%b" % (self.rows, job, what)
+    def subkey(self, job: bytes, suffix: bytes) -> bytes:
+        """Return a job subkey such as ``:logs`` or ``:processed``."""
+        return b"%b%b:%b" % (self.rows, job, suffix)
 
     def lane(self, group: bytes) -> bytes:
-        """Return ``lane(g)``."""
+        """Return the key of a lane's ready set."""
         return b"%bg:%b:pending" % (self.base, group)
 
     def is_lane(self, key: bytes) -> bool:
-        """Whether a key is some group's lane."""
+        """Return whether a key is the ready set of a lane."""
         return key.startswith(self.base + b"g:") and key.endswith(b":pending")
 
     def key(self, suffix: bytes) -> bytes:
-        """Return a key that the queue has once: ``pending``, ``ring`` and so on."""
+        """Return a queue-level key such as ``pending`` or ``ring``."""
         return self.base + suffix

@@ -38,33 +38,33 @@ __all__ = [
 
 
 LINEAR_SEARCH_WINDOW: Final = 50
-"""How many jobs behind the oldest are looked at one by one."""
+"""Number of jobs after the oldest that are checked one by one before switching to binary search."""
 
 
 class EntryKind(Enum):
-    """What lies at a place."""
+    """The classification of one entry in a ready set."""
 
-    FRESH = "a job none of whose attempts counts"
+    FRESH = "a job with no counted attempts"
     RETRY = "a job that was tried before"
-    INVALID = "no job of this lane: it leaves the lane unserved"
+    INVALID = "a ghost, corrupt or misplaced job, removed without being served"
 
 
 @dataclass(slots=True)
 class ReadBudget:
-    """How many rows a call may still read."""
+    """The number of rows that a call may still read."""
 
     left: int
 
 
 def first_fresh(oldest: int, newest: int, is_fresh: Callable[[int], bool]) -> int | None:
-    """Find the first fresh job behind the oldest, which is none: the first among the next 50, if one is fresh.
+    """Return the position of the first fresh job after `oldest`, or None.
 
-    Else, and if the newest is fresh, by halving: as if all behind the first fresh one were fresh. Where fresh and tried
-    jobs are mixed that far behind, it is one that has a tried job before it. None when nothing is found.
+    The next 50 positions are searched linearly. Beyond them, if the newest job is fresh, a binary search assumes that
+    all retries precede all fresh jobs. If they are mixed, it finds some fresh job that directly follows a retry.
     """
-    for place in range(oldest + 1, min(oldest + LINEAR_SEARCH_WINDOW, newest) + 1):
-        if is_fresh(place):
-            return place
+    for position in range(oldest + 1, min(oldest + LINEAR_SEARCH_WINDOW, newest) + 1):
+        if is_fresh(position):
+            return position
     if oldest == newest or not is_fresh(newest):
         return None
     low, high = oldest, newest
@@ -79,12 +79,17 @@ def first_fresh(oldest: int, newest: int, is_fresh: Callable[[int], bool]) -> in
 
 @dataclass(slots=True)
 class RetryInterleaver:
-    """The jobs of one lane as a call found them, and how far it has served them.
+    """Chooses the order in which one call serves the entries of a ready set.
 
-    `size` is how many there were, `waiting` how many are left. `look` judges what lies at a place, once for each;
-    `peek` says whether that is a fresh job, for the search. `owes` says whether the next place is a fresh job's.
+    Two pointers advance through the set: `_oldest`, and `_run_next` within a run of fresh jobs served out of order.
 
-    Two pointers: `_oldest`, and `_run` behind the fresh jobs that were served out of order, which began at `_began`.
+    Attributes:
+        size: The number of entries at the start of the call.
+        classify: Classifies the entry at a position. Called at most once per position.
+        peek: Returns whether the entry at a position is fresh, without side effects.
+        fresh_next: Whether the next job served should be a fresh one.
+        enabled: If false, jobs are served strictly in id order.
+        waiting: The number of entries left.
     """
 
     size: int
@@ -94,100 +99,100 @@ class RetryInterleaver:
     enabled: bool = True
     waiting: int = field(init=False)
     _oldest: int = field(init=False, default=0)
-    _began: int | None = field(init=False, default=None)
-    _run: int = field(init=False, default=0)
-    _runs: bool = field(init=False, default=False)
+    _run_start: int | None = field(init=False, default=None)
+    _run_next: int = field(init=False, default=0)
+    _in_run: bool = field(init=False, default=False)
     _searched: bool = field(init=False, default=False)
-    _held: set[int] = field(init=False, default_factory=set)
-    """Places whose jobs were looked at and are not served yet; all were tried before."""
+    _seen_retries: set[int] = field(init=False, default_factory=set)
+    """Positions that were classified as retries but not served yet."""
 
     def __post_init__(self) -> None:
         self.waiting = self.size
 
-    def serve(self, most: int, reads: ReadBudget) -> list[int]:
-        """Return the places of the next jobs, at most `most`, in the order in which they are served."""
-        places: list[int] = []
-        while len(places) < most and self.waiting and reads.left:
-            place = self._next(reads)
-            if place is None:
+    def serve(self, maximum: int, budget: ReadBudget) -> list[int]:
+        """Return the positions of up to `maximum` jobs, in serving order."""
+        positions: list[int] = []
+        while len(positions) < maximum and self.waiting and budget.left:
+            position = self._next(budget)
+            if position is None:
                 break
-            if place >= 0:
-                places.append(place)
-        return places
+            if position >= 0:
+                positions.append(position)
+        return positions
 
-    def _next(self, reads: ReadBudget) -> int | None:
-        """Return the place of the next job, -1 when what lay there was none, None when no more rows may be read."""
-        self._pass_the_run()
+    def _next(self, budget: ReadBudget) -> int | None:
+        """Return the next position, -1 if an invalid entry was skipped, or None if the read budget is exhausted."""
+        self._skip_run()
         oldest = self._oldest
-        head = self._look(oldest, reads)
-        if head is EntryKind.RETRY and self.fresh_next and self.enabled:
-            if not reads.left:
+        entry = self._classify_once(oldest, budget)
+        if entry is EntryKind.RETRY and self.fresh_next and self.enabled:
+            if not budget.left:
                 return None
-            instead = self._next_of_the_run(reads)
-            if instead is not None:
+            fresh = self._next_fresh(budget)
+            if fresh is not None:
                 self.fresh_next = False
-                return instead
-            if self._runs:
+                return fresh
+            if self._in_run:
                 return None
-        if head is None:
+        if entry is None:
             return None
         self._oldest += 1
-        self._held.discard(oldest)
+        self._seen_retries.discard(oldest)
         self.waiting -= 1
-        if head is EntryKind.INVALID:
+        if entry is EntryKind.INVALID:
             return -1
-        self.fresh_next = self.enabled and head is EntryKind.RETRY
+        self.fresh_next = self.enabled and entry is EntryKind.RETRY
         return oldest
 
-    def _pass_the_run(self) -> None:
-        """Go on behind the run when the oldest job is the one with which it began."""
-        if self._oldest == self._began:
-            self._oldest, self._began, self._runs = self._run, None, False
+    def _skip_run(self) -> None:
+        """Skip the fresh jobs that were already served, once `_oldest` reaches them."""
+        if self._oldest == self._run_start:
+            self._oldest, self._run_start, self._in_run = self._run_next, None, False
 
-    def _next_of_the_run(self, reads: ReadBudget) -> int | None:
-        """Return the place of the next fresh job behind the oldest, None when there is none, or no more may be read."""
+    def _next_fresh(self, budget: ReadBudget) -> int | None:
+        """Return the position of the next fresh job, or None if there is none or the read budget is exhausted."""
         if not self._searched:
             self._searched = True
-            self._began = first_fresh(self._oldest, self.size - 1, self.peek)
-            self._run, self._runs = self._began or 0, self._began is not None
-        while self._runs and reads.left:
-            place = self._run
-            head = None if place == self.size else self._look(place, reads)
-            if head is None or head is EntryKind.RETRY:
-                self._runs = False
+            self._run_start = first_fresh(self._oldest, self.size - 1, self.peek)
+            self._run_next, self._in_run = self._run_start or 0, self._run_start is not None
+        while self._in_run and budget.left:
+            position = self._run_next
+            entry = None if position == self.size else self._classify_once(position, budget)
+            if entry is None or entry is EntryKind.RETRY:
+                self._in_run = False
                 return None
-            self._run += 1
+            self._run_next += 1
             self.waiting -= 1
-            if head is EntryKind.FRESH:
-                return place
+            if entry is EntryKind.FRESH:
+                return position
         return None
 
-    def _look(self, place: int, reads: ReadBudget) -> EntryKind | None:
-        """Return what lies at a place, None when no more rows may be read."""
-        if place in self._held:
+    def _classify_once(self, position: int, budget: ReadBudget) -> EntryKind | None:
+        """Classify the entry at a position, or return None if the read budget is exhausted."""
+        if position in self._seen_retries:
             return EntryKind.RETRY
-        if not reads.left:
+        if not budget.left:
             return None
-        reads.left -= 1
-        head = self.classify(place)
-        if head is EntryKind.RETRY:
-            self._held.add(place)
-        return head
+        budget.left -= 1
+        entry = self.classify(position)
+        if entry is EntryKind.RETRY:
+            self._seen_retries.add(position)
+        return entry
 
 
 LaneName: TypeAlias = bytes | None
-"""A lane by its group; None is the flat set."""
+"""A lane's name, or None for the flat set."""
 
 SCAN_MARGIN: Final = 100
-"""How many entries of the ring, and how many rows, a walk may look at beyond its room."""
+"""Number of ring entries, and of rows, that a call may examine beyond its capacity."""
 
 
 class LaneCursor(Protocol):
-    """One lane at its turn."""
+    """What the rotation needs from a lane during its turn."""
 
     @property
-    def is_damaged(self) -> bool:
-        """Whether its keys cannot be kept in order: it is not served, and keeps its place."""
+    def is_corrupt(self) -> bool:
+        """Whether the lane is corrupt. A corrupt lane is skipped but stays on the ring."""
         ...
 
     @property
@@ -197,17 +202,17 @@ class LaneCursor(Protocol):
 
     @property
     def servable(self) -> int:
-        """How many jobs it could serve on: those that wait, as far as its limit allows."""
+        """The number of further jobs that the lane's depth and limit allow."""
         ...
 
-    def serve(self, most: int, reads: ReadBudget) -> int:
-        """Serve up to so many jobs within the rows that may be read; say how many."""
+    def serve(self, maximum: int, budget: ReadBudget) -> int:
+        """Serve up to `maximum` jobs within the read budget, and return how many."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class PartialTurn:
-    """A turn that the end of a call's room cut short: whose it is, and how much of its weight is left."""
+    """A turn cut short by the caller's capacity: the lane, and how much of its weight remains."""
 
     group: bytes
     left: int
@@ -215,10 +220,12 @@ class PartialTurn:
 
 @dataclass(frozen=True, slots=True)
 class Rotation:
-    """Where the rota stands.
+    """The state of the rotation between calls.
 
-    `flat` is how many entries of the ring are ahead of the flat set, None when nothing waits there. `unfinished` is the
-    turn that the last call left.
+    Attributes:
+        ring: The serviceable lanes, next first.
+        flat: The number of ring entries ahead of the flat set, or None if the flat set is empty.
+        partial_turn: The turn that the previous call did not finish.
     """
 
     ring: Sequence[bytes]
@@ -228,7 +235,7 @@ class Rotation:
 
 @dataclass(frozen=True, slots=True)
 class RotationResult:
-    """What a walk has made of the rota. `met` are the lanes that it met, in order, `damaged` those of them that are."""
+    """The new rotation, the lanes visited in order, and which of them were corrupt."""
 
     rotation: Rotation
     visited: tuple[bytes, ...]
@@ -236,109 +243,112 @@ class RotationResult:
 
 
 def flat_position(flat: int | None, ring_length: int) -> int:
-    """Return how many entries are ahead of the flat set: as the rota says, at most all; all when it says nothing."""
+    """Clamp the flat set's stored position to the ring. A missing or negative position means the tail."""
     return ring_length if flat is None or flat < 0 else min(flat, ring_length)
 
 
 def rotate(
-    rota: Rotation, stalls: Callable[[LaneName], LaneCursor], *, capacity: int, budget: ReadBudget
+    rotation: Rotation, cursor_for: Callable[[LaneName], LaneCursor], *, capacity: int, budget: ReadBudget
 ) -> RotationResult:
-    """Give lanes their turns until the room is used, or `budget` is, or nothing is left that can be served."""
-    the = _Rotator(rota, stalls, window=min(len(rota.ring), capacity + SCAN_MARGIN))
+    """Serve lanes in turn until the capacity, the read budget or the servable jobs run out."""
+    rotator = _Rotator(rotation, cursor_for, window=min(len(rotation.ring), capacity + SCAN_MARGIN))
     while capacity > 0 and budget.left > 0:
-        head = the.next_head()
-        if head is None:
+        entry = rotator.next_lane()
+        if entry is None:
             break
-        capacity -= the.give_turn(head[0], capacity, budget, in_front=head[1])
-    return the.result()
+        capacity -= rotator.give_turn(entry[0], capacity, budget, in_front=entry[1])
+    return rotator.result()
 
 
 @dataclass(slots=True)
 class _Rotator:
-    """The entries in front, `passed` of which are done with; the flat set; and those that have gone to the tail.
+    """The working state of `rotate`.
 
-    `window` is how many entries in front are looked at. `held` are damaged lanes that have come round again: they go to
-    the tail once.
+    Attributes:
+        window: The number of ring entries that may be examined.
+        consumed: The number of entries already taken from the front of the ring.
+        tail: Lanes that had their turn and wait for the next round.
+        deferred: Corrupt lanes that came up a second time and take no part in further rounds.
     """
 
-    rota: Rotation
-    stalls: Callable[[LaneName], LaneCursor]
+    rotation: Rotation
+    cursor_for: Callable[[LaneName], LaneCursor]
     window: int
-    passed: int = 0
+    consumed: int = 0
     flat_at: int | None = field(init=False)
     tail: deque[LaneName] = field(default_factory=deque)
-    held: list[bytes] = field(default_factory=list)
-    met: list[bytes] = field(default_factory=list)
-    damaged: set[bytes] = field(default_factory=set)
-    unfinished: PartialTurn | None = None
+    deferred: list[bytes] = field(default_factory=list)
+    visited: list[bytes] = field(default_factory=list)
+    corrupt: set[bytes] = field(default_factory=set)
+    partial_turn: PartialTurn | None = None
 
     def __post_init__(self) -> None:
-        self.flat_at = self.rota.flat
+        self.flat_at = self.rotation.flat
 
-    def next_head(self) -> tuple[LaneName, bool] | None:
-        """Take the next off the rota, and say whether it stood in front; None at the end of the turns.
+    def next_lane(self) -> tuple[LaneName, bool] | None:
+        """Pop the next lane, with whether it came from the front of the ring. Returns None when finished.
 
-        They go round when the window is the whole ring, and else end with it.
+        Further rounds are served only if the window covers the whole ring.
         """
-        if self.flat_at == self.passed:
+        if self.flat_at == self.consumed:
             self.flat_at = None
             return None, True
-        if self.passed < self.window:
-            self.passed += 1
-            return self.rota.ring[self.passed - 1], True
-        if self.window == len(self.rota.ring) and self.tail:
+        if self.consumed < self.window:
+            self.consumed += 1
+            return self.rotation.ring[self.consumed - 1], True
+        if self.window == len(self.rotation.ring) and self.tail:
             return self.tail.popleft(), False
         return None
 
-    def give_turn(self, name: LaneName, room: int, reads: ReadBudget, *, in_front: bool) -> int:
-        """Let a lane have its turn, and put it where it belongs then: how many jobs it served."""
-        again = name in self.met
+    def give_turn(self, name: LaneName, capacity: int, budget: ReadBudget, *, in_front: bool) -> int:
+        """Serve one turn, requeue the lane if it has more to serve, and return the number of jobs served."""
+        again = name in self.visited
         if again and in_front:
-            return 0  # the second entry of a group is dropped
-        share = self._share(name, again=again)
-        stall = self.stalls(name)
+            return 0  # Drop a duplicate ring entry.
+        share = self._resumed_share(name, again=again)
+        cursor = self.cursor_for(name)
         if name is not None and not again:
-            self.met.append(name)
-        if name is not None and stall.is_damaged:
-            self.damaged.add(name)
+            self.visited.append(name)
+        if name is not None and cursor.is_corrupt:
+            self.corrupt.add(name)
             if again:
-                self.held.append(name)
+                self.deferred.append(name)
             else:
                 self.tail.append(name)
             return 0
-        if not stall.servable:
-            return 0  # it is dropped, and this was no turn
-        share = stall.weight if share is None else share
-        served = stall.serve(min(share, room), reads)
-        if stall.servable and served < share:
-            self._stay(name, served, share, in_front=in_front)
-        elif stall.servable:
+        if not cursor.servable:
+            return 0  # Drop a stale ring entry.
+        share = cursor.weight if share is None else share
+        served = cursor.serve(min(share, capacity), budget)
+        if cursor.servable and served < share:
+            self._keep_in_front(name, served, share, in_front=in_front)
+        elif cursor.servable:
             self.tail.append(name)
         return served
 
-    def _share(self, name: LaneName, *, again: bool) -> int | None:
-        """Return what is left of the turn that the last call left, if this is its lane and still the head."""
-        turn = self.rota.partial_turn
-        goes_on = turn is not None and name == turn.group and self.passed == 1 and not again
-        return turn.left if turn is not None and goes_on else None
+    def _resumed_share(self, name: LaneName, *, again: bool) -> int | None:
+        """Return the remainder of the previous call's partial turn, if its lane is this one and is still first."""
+        turn = self.rotation.partial_turn
+        resumes = turn is not None and name == turn.group and self.consumed == 1 and not again
+        return turn.left if turn is not None and resumes else None
 
-    def _stay(self, name: LaneName, served: int, share: int, *, in_front: bool) -> None:
-        """Leave a lane where it stood: the room ended in its turn, or no more rows may be read."""
-        goes_on = served > 0 or self._share(name, again=not in_front) is not None
+    def _keep_in_front(self, name: LaneName, served: int, share: int, *, in_front: bool) -> None:
+        """Keep a lane at the front because the capacity or the read budget ran out during its turn."""
+        resumes = served > 0 or self._resumed_share(name, again=not in_front) is not None
         if not in_front:
             self.tail.appendleft(name)
         elif name is None:
-            self.flat_at = self.passed
+            self.flat_at = self.consumed
         else:
-            self.passed -= 1
-        if name is not None and goes_on:
-            self.unfinished = PartialTurn(name, share - served)
+            self.consumed -= 1
+        if name is not None and resumes:
+            self.partial_turn = PartialTurn(name, share - served)
 
     def result(self) -> RotationResult:
-        """Return where the rota stands now."""
-        front = self.rota.ring[self.passed :]
-        flat = None if self.flat_at is None else self.flat_at - self.passed
+        """Return the resulting rotation."""
+        front = self.rotation.ring[self.consumed :]
+        flat = None if self.flat_at is None else self.flat_at - self.consumed
         if None in self.tail:
-            flat = len(front) + len(self.held) + self.tail.index(None)
-        ring = (*front, *self.held, *(name for name in self.tail if name is not None))
-        return RotationResult(Rotation(ring, flat, self.unfinished), tuple(self.met), frozenset(self.damaged))
+            flat = len(front) + len(self.deferred) + self.tail.index(None)
+        ring = (*front, *self.deferred, *(name for name in self.tail if name is not None))
+        return RotationResult(Rotation(ring, flat, self.partial_turn), tuple(self.visited), frozenset(self.corrupt))

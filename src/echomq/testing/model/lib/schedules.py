@@ -18,9 +18,9 @@ from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash
 
 __all__ = [
-    "DECLARED",
+    "DECLARED_FIELDS",
     "FIELDS",
-    "TIMING",
+    "TRIGGER_FIELDS",
     "OccurrenceTarget",
     "ScheduleRecord",
     "format_next_run",
@@ -29,11 +29,11 @@ __all__ = [
 ]
 
 
-TIMING: Final = (b"every_ms", b"phase_ms", b"cron", b"zone", b"skipped", b"repeated")
-"""The fields that say when it is due."""
+TRIGGER_FIELDS: Final = (b"every_ms", b"phase_ms", b"cron", b"zone", b"skipped", b"repeated")
+"""The fields that define a schedule's trigger."""
 
-DECLARED: Final = (
-    *TIMING,
+DECLARED_FIELDS: Final = (
+    *TRIGGER_FIELDS,
     b"template",
     b"group",
     b"max_attempts",
@@ -43,17 +43,26 @@ DECLARED: Final = (
     b"overlap",
     b"source",
 )
-"""The fields that a program declares."""
+"""The fields set by `register_schedule`."""
 
-FIELDS: Final = (*DECLARED, b"paused", b"fires", b"dropped", b"last_id", b"last_tick", b"last_at", b"declared_at")
-"""All fields, in the order of the page."""
+FIELDS: Final = (
+    *DECLARED_FIELDS,
+    b"paused",
+    b"fires",
+    b"dropped",
+    b"last_id",
+    b"last_tick",
+    b"last_at",
+    b"declared_at",
+)
+"""All fields, in reply order."""
 
 MAX_ATTEMPTS_LIMIT: Final = 10**15 - 1
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRecord:
-    """A sound record. `timing` is None for a cron text, whose ticks no script knows."""
+    """A validated schedule record. `timing` is None for cron schedules, whose ticks the client computes."""
 
     row: Hash
     timing: Every | None
@@ -61,78 +70,78 @@ class ScheduleRecord:
 
     @property
     def group(self) -> bytes | None:
-        """The group of its occurrences, None for the flat set."""
+        """The lane of the schedule's jobs, or None for the flat set."""
         return self.row.get(b"group")
 
     @property
     def overlaps(self) -> bool:
-        """Whether an occurrence is inserted while the last one waits or runs."""
+        """Whether to enqueue an occurrence while the previous one is unfinished."""
         return self.row.get(b"overlap") != b"skip"
 
     def count(self, field: bytes, by: int) -> None:
-        """Count a field up; what is no number is 0."""
+        """Increment a counter field, treating an invalid value as 0."""
         self.row.set(field, self.row.get_int(field) + by)
 
 
 def load_schedule(space: Keyspace, key: bytes) -> ScheduleRecord | None:
-    """Take a record in hand; None when there is none. Raises `CorruptDataError` for a broken one."""
+    """Load a schedule record, or return None if it does not exist. Raises `CorruptDataError` if it is invalid."""
     row = space.hash(key)
     if not any(field in row for field in FIELDS):
         return None
-    period = _number(row, key, b"every_ms", 1, MAX_PERIOD_MS)
-    phase = _number(row, key, b"phase_ms", 0, MAX_PHASE_MS, needed=period is not None)
-    _number(row, key, b"max_attempts", 1, MAX_ATTEMPTS_LIMIT)
-    grace = _number(row, key, b"grace_ms", 0, MAX_GRACE_MS, needed=True)
-    most = _number(row, key, b"most", 1, MAX_CATCH_UP, needed=True)
-    word, overlap = row.get(b"missed") or b"", row.get(b"overlap")
-    if word.decode("utf-8", "replace") not in list(MisfireMode) or overlap not in (b"allow", b"skip"):
+    period = _read_int(row, key, b"every_ms", 1, MAX_PERIOD_MS)
+    phase = _read_int(row, key, b"phase_ms", 0, MAX_PHASE_MS, required=period is not None)
+    _read_int(row, key, b"max_attempts", 1, MAX_ATTEMPTS_LIMIT)
+    grace = _read_int(row, key, b"grace_ms", 0, MAX_GRACE_MS, required=True)
+    maximum = _read_int(row, key, b"most", 1, MAX_CATCH_UP, required=True)
+    mode, overlap = row.get(b"missed") or b"", row.get(b"overlap")
+    if mode.decode("utf-8", "replace") not in list(MisfireMode) or overlap not in (b"allow", b"skip"):
         raise CorruptDataError(b"ERR a field of %b is none of its words" % key)
     if b"template" not in row or (period is None and (b"cron" not in row or b"zone" not in row)):
         raise CorruptDataError(b"ERR the record %b has no template, or no timing" % key)
     assert grace is not None
-    assert most is not None
+    assert maximum is not None
     return ScheduleRecord(
         row=row,
         timing=None if period is None else Every(period, phase),
-        missed=MisfirePolicy(MisfireMode(word.decode()), grace, most),
+        missed=MisfirePolicy(MisfireMode(mode.decode()), grace, maximum),
     )
 
 
 def format_next_run(tick: float) -> bytes:
-    """Return a next run as it is told: decimal text, empty for none."""
+    """Format a next run for a reply: decimal ms, or empty if there is none."""
     return b"" if tick == inf else b"%d" % tick
 
 
-def _number(row: Hash, key: bytes, field: bytes, least: int, most: int, *, needed: bool = False) -> int | None:
+def _read_int(row: Hash, key: bytes, field: bytes, minimum: int, maximum: int, *, required: bool = False) -> int | None:
     text = row.get(field)
-    if text is None and not needed:
+    if text is None and not required:
         return None
     value = parse_int(text or b"")
-    if value is None or not least <= value <= most:
+    if value is None or not minimum <= value <= maximum:
         raise NotAnIntegerError(b"the field %b of %b" % (field, key))
     return value
 
 
 @dataclass(frozen=True, slots=True)
 class OccurrenceTarget:
-    """Where jobs go: a place, None for the flat set, or dead when the lane has a damage (docs/wire.md, rule 3)."""
+    """Where occurrences go: `ready_set` (None means the flat set), or `dead` if `error` is set."""
 
     ready_set: ReadySet | None
     error: CorruptDataError | None = None
 
     def validate(self, script: Script) -> None:
-        """Look at what is going to be written. Raises `KeyTypeError`."""
+        """Check the keys that `insert` writes. Raises `KeyTypeError`."""
         if self.error is not None:
             script.zset(b"dead")
         elif self.ready_set is None:
             script.ready_set_for_insert(None)
 
     def insert(
-        self, script: Script, job: bytes, payload: bytes, group: bytes | None = None, cap: bytes | None = None
+        self, script: Script, job: bytes, payload: bytes, group: bytes | None = None, max_attempts: bytes | None = None
     ) -> None:
         """Insert a job that is ready to run, or dead."""
         row = script.space.hash(script.names.row(job))
-        row.delete()  # a skeleton is no job (rule 2)
+        row.delete()  # Discard any partial row left by another client.
         if self.error is None:
             (self.ready_set or script.ready_set(None)).put(job)
         else:
@@ -142,8 +151,8 @@ class OccurrenceTarget:
         row.set(b"payload", payload)
         if group is not None:
             row.set(b"group", group)
-        if cap is not None:
-            row.set(b"max_attempts", cap)
+        if max_attempts is not None:
+            row.set(b"max_attempts", max_attempts)
         if self.error is not None:
             row.set(b"last_error", self.error.text)
             row.set(b"state", b"dead")
@@ -153,7 +162,7 @@ class OccurrenceTarget:
 def insert_occurrences(
     script: Script, name: bytes, record: ScheduleRecord, target: OccurrenceTarget, jobs: Sequence[tuple[bytes, int]]
 ) -> None:
-    """Insert occurrences, each an id and its tick, and note them in the record. The script has judged everything."""
+    """Insert (id, tick) occurrences and update the schedule's statistics. The target must be validated first."""
     for job, tick in jobs:
         payload = record.row.get(b"template")
         assert payload is not None

@@ -37,71 +37,71 @@ __all__ = [
 
 
 MAX_WAKE_TOKENS: Final = 64
-"""The most tokens that are kept (protocol 0, rule R, step 5)."""
+"""Maximum length of the `wake` list."""
 
 MAX_WAKEUPS_PER_TOKEN: Final = 1000
-"""The most wake-ups that one token stands for."""
+"""Maximum count written into one wake-up token."""
 
 MAX_PARSED_WAKEUPS: Final = 1_000_000
-"""The most that a token is believed to be worth."""
+"""Tokens with a larger count are treated as invalid."""
 
 
-def tokens_to_push(*, lying: int, entered: int, worth: int) -> tuple[bytes, ...]:
-    """Return the tokens that a script pushes at the head, in this order, when so many lay there before.
+def tokens_to_push(*, queued: int, entered: int, wakeups: int) -> tuple[bytes, ...]:
+    """Return the wake-up tokens to push, in push order.
 
-    One of worth 1 for each lane that entered the ring is published (rule R). What these do not cover of `worth`, and
-    those for which the list has no room, is one token more, if none lay there: it is popped first.
+    The base protocol requires a token `1` for each lane that `entered` the ring. One more token carries the rest of
+    `wakeups`. It is omitted if tokens are already `queued`, because that means no worker is parked.
     """
     ones = min(entered, MAX_WAKE_TOKENS)
-    if lying or worth <= ones:
+    if queued or wakeups <= ones:
         return (b"1",) * ones
     ones = min(ones, MAX_WAKE_TOKENS - 1)
-    return (*(b"1",) * ones, b"%d" % min(worth - ones, MAX_WAKEUPS_PER_TOKEN))
+    return (*(b"1",) * ones, b"%d" % min(wakeups - ones, MAX_WAKEUPS_PER_TOKEN))
 
 
-def split_wakeups(worth: int) -> tuple[bytes, ...]:
-    """Return so many wake-ups as two tokens, the greater half first; one for a single wake-up, none for none."""
-    lesser = worth // 2
-    return tuple(b"%d" % half for half in (worth - lesser, lesser) if half > 0)
+def split_wakeups(wakeups: int) -> tuple[bytes, ...]:
+    """Split a wake-up count into at most two tokens, the larger first."""
+    smaller = wakeups // 2
+    return tuple(b"%d" % half for half in (wakeups - smaller, smaller) if half > 0)
 
 
 def wakeup_count(token: bytes) -> int:
-    """Return how many wake-ups a token is worth: what is no number is the token of another speaker, worth one."""
-    worth = parse_int(token)
-    return worth if worth is not None and 1 <= worth <= MAX_PARSED_WAKEUPS else 1
+    """Return a token's wake-up count. Other clients may push arbitrary tokens; those count as 1."""
+    wakeups = parse_int(token)
+    return wakeups if wakeups is not None and 1 <= wakeups <= MAX_PARSED_WAKEUPS else 1
 
 
 T = TypeVar("T")
 
 
 class Script:
-    """One run of a transition over one queue."""
+    """The state of one transition call; the counterpart of one Lua script execution."""
 
     def __init__(self, space: Keyspace, names: KeyNames) -> None:
         self.space = space
         self.names = names
         self._lanes: dict[bytes, Lane] = {}
         self._flat: FlatSet | None = None
-        self._ceiling: tuple[ZSet, int, int] | None = None
+        self._slots_before: tuple[ZSet, int, int] | None = None
 
-    # --- looking ----------------------------------------------------------------------------------------------------
+    # --- loading ------------------------------------------------------------------------------------------------------
 
     def lane(self, group: bytes) -> Lane:
-        """Take a lane in hand, damaged or not: the same one throughout the script. The first look counts."""
+        """Load a lane, even a corrupt one, and cache it for the rest of the call."""
         found = self._lanes.get(group)
         if found is None:
-            found = self._lanes[group] = self._look(group)
+            found = self._lanes[group] = self._load_lane(group)
         return found
 
     def visit_lane(self, group: bytes) -> Lane:
-        """As `lane`, for a claim, which meets it on the ring: what other speakers did to it is listed as well."""
+        """Load a lane found on the ring, and check the `lanes` index, which other clients do not maintain."""
         lane = self.lane(group)
         if lane.error is None:
             lane.listed = group in self.zset(b"lanes")
         return lane
 
     def ready_set(self, group: bytes | None) -> ReadySet:
-        """Take in hand where a job of this group, or of none, waits when it is ready. Raises `CorruptDataError`."""
+        """Load a lane, or the flat set if `group` is None. Raises `CorruptDataError`."""
         if group is None:
             if self._flat is None:
                 self._flat = FlatSet(self.zset(b"pending"))
@@ -112,64 +112,72 @@ class Script:
         return lane
 
     def ready_set_for_insert(self, group: bytes | None) -> ReadySet:
-        """As `place`, for a job that is going to be put there, which wakes somebody. Raises `CorruptDataError`."""
+        """Like `ready_set`, but also validate `wake`, which an insert may write. Raises `CorruptDataError`."""
         place = self.ready_set(group)
         self.space.list(self.names.key(b"wake"))
         return place
 
     def track_freed_slots(self, active: ZSet) -> None:
-        """Note how many were in flight before leases end under a ceiling: somebody may wait for their seats.
+        """Record the active count before ending leases, so that `flush` can wake workers for the freed slots.
 
-        Raises `KeyTypeError` when wake-ups could not be left for them.
+        Only applies if the queue has a concurrency limit. Raises `KeyTypeError` if `wake` is not a list.
         """
-        most = concurrency_limit(self.space, self.names)
-        if most is not None:
-            self._ceiling = active, most, len(active)
+        maximum = concurrency_limit(self.space, self.names)
+        if maximum is not None:
+            self._slots_before = active, maximum, len(active)
             self.space.list(self.names.key(b"wake"))
 
     def zset(self, suffix: bytes) -> ZSet:
-        """Return a sorted set that the queue has once. Raises `KeyTypeError`."""
+        """Return a queue-level sorted set. Raises `KeyTypeError`."""
         return self.space.zset(self.names.key(suffix))
 
-    def _look(self, group: bytes) -> Lane:
+    def _load_lane(self, group: bytes) -> Lane:
         space, names = self.space, self.names
-        counts, no_counts = try_read(lambda: space.hash(names.key(b"gactive")))
-        in_flight, no_number = (None, no_counts) if counts is None else try_read(lambda: counts.require_int(group))
-        limits, no_limits = try_read(lambda: space.hash(names.key(b"glimit")))
-        parked, no_parking = try_read(lambda: space.set(names.key(b"paused")))
-        ready, no_lane = try_read(lambda: space.zset(names.lane(group)))
-        _, no_ring = try_read(lambda: space.list(names.key(b"ring")))
-        _, no_wake = try_read(lambda: space.list(names.key(b"wake")))
-        _, no_list = try_read(lambda: space.zset(names.key(b"lanes")))
+        counts, counts_error = try_read(lambda: space.hash(names.key(b"gactive")))
+        in_flight, counter_error = (
+            (None, counts_error) if counts is None else try_read(lambda: counts.require_int(group))
+        )
+        limits, limits_error = try_read(lambda: space.hash(names.key(b"glimit")))
+        paused, paused_error = try_read(lambda: space.set(names.key(b"paused")))
+        ready, ready_error = try_read(lambda: space.zset(names.lane(group)))
+        _, ring_error = try_read(lambda: space.list(names.key(b"ring")))
+        _, wake_error = try_read(lambda: space.list(names.key(b"wake")))
+        _, index_error = try_read(lambda: space.zset(names.key(b"lanes")))
         return Lane(
             group=group,
             ready=ready,
             counts=counts,
             in_flight=in_flight,
             limit=None if limits is None else parse_int(limits.get(group) or b""),
-            paused=parked is not None and group in parked,
-            error=no_number or no_limits or no_parking or no_lane or no_ring or no_wake or no_list,
+            paused=paused is not None and group in paused,
+            error=counter_error
+            or limits_error
+            or paused_error
+            or ready_error
+            or ring_error
+            or wake_error
+            or index_error,
         )
 
-    # --- closing ----------------------------------------------------------------------------------------------------
+    # --- flushing -----------------------------------------------------------------------------------------------------
 
     def flush_first(self, groups: Iterable[bytes]) -> None:
-        """Close these, which a claim met on the ring, before those that jobs go home to."""
+        """Flush these lanes before the others, such as lanes that receive misplaced jobs."""
         self._lanes = {**{group: self.lane(group) for group in groups}, **self._lanes}
 
-    def flush(self, *, published: bool = False) -> None:
-        """Close the lanes in the order of their first looks, then leave wake-ups: once, at the end of a script.
+    def flush(self, *, base_protocol: bool = False) -> None:
+        """Update the ring and the `lanes` index in load order, then push wake-up tokens. Call once, at the end.
 
-        With `published` only what protocol 4.16.1 says: no list of live lanes, and the tokens `1` alone.
+        With `base_protocol`, skip the index and push only one token per lane that entered the ring.
         """
-        entered, worth = 0, 0 if self._flat is None else self._flat.arrived
+        entered, wakeups = 0, 0 if self._flat is None else self._flat.arrived
         for lane in self._lanes.values():
             entered += self._move_on_ring(lane) is RingMove.ENTER
             if lane.error is None:
-                worth += max(lane.status.servable - lane.before.servable, 0)
-            if not published:
-                self._keep_list(lane)
-        self.push_wakeups(entered=entered, worth=entered if published else max(worth, self._free_seats()))
+                wakeups += max(lane.status.servable - lane.before.servable, 0)
+            if not base_protocol:
+                self._update_index(lane)
+        self.push_wakeups(entered=entered, wakeups=entered if base_protocol else max(wakeups, self._freed_slots()))
 
     def _move_on_ring(self, lane: Lane) -> RingMove:
         ring_key = self.names.key(b"ring")
@@ -185,7 +193,7 @@ class Script:
             self.space.list(ring_key).remove_last(lane.group)
         return move
 
-    def _keep_list(self, lane: Lane) -> None:
+    def _update_index(self, lane: Lane) -> None:
         listed, _ = try_read(lambda: self.zset(b"lanes"))
         if listed is None or lane.ready is None or lane.in_flight is None or lane.status.live == lane.listed:
             return
@@ -193,27 +201,27 @@ class Script:
             listed.add(lane.group, 0)
         else:
             listed.remove(lane.group)
-            owing, _ = try_read(lambda: self.space.set(self.names.key(b"fresh_next")))
-            if owing is not None:
-                owing.remove(lane.group)
+            fresh_next, _ = try_read(lambda: self.space.set(self.names.key(b"fresh_next")))
+            if fresh_next is not None:
+                fresh_next.remove(lane.group)
 
-    def _free_seats(self) -> int:
-        """Return how many seats are free under the ceiling since leases ended, if there is something to serve."""
-        if self._ceiling is None or not self.has_work():
+    def _freed_slots(self) -> int:
+        """Return how many slots this call freed under the concurrency limit, or 0 if no job can use them."""
+        if self._slots_before is None or not self.has_work():
             return 0
-        active, most, before = self._ceiling
-        return max(min(before - len(active), most - len(active)), 0)
+        active, maximum, before = self._slots_before
+        return max(min(before - len(active), maximum - len(active)), 0)
 
     def has_work(self) -> bool:
-        """Whether the flat set or the ring is not empty. What cannot be read counts for nothing."""
+        """Return whether the flat set or the ring has entries. Corrupt keys count as empty."""
         pending, _ = try_read(lambda: self.zset(b"pending"))
         ring, _ = try_read(lambda: self.space.list(self.names.key(b"ring")))
         return bool(pending) or bool(ring)
 
-    def push_wakeups(self, *, entered: int = 0, worth: int) -> None:
-        """Push the tokens that are due; nothing when the list is of another kind."""
+    def push_wakeups(self, *, entered: int = 0, wakeups: int) -> None:
+        """Push wake-up tokens, unless `wake` has the wrong type."""
         wake, _ = try_read(lambda: self.space.list(self.names.key(b"wake")))
-        tokens = () if wake is None else tokens_to_push(lying=len(wake), entered=entered, worth=worth)
+        tokens = () if wake is None else tokens_to_push(queued=len(wake), entered=entered, wakeups=wakeups)
         if wake is not None and tokens:
             for token in tokens:
                 wake.push_head(token)
@@ -221,27 +229,29 @@ class Script:
 
 
 def concurrency_limit(space: Keyspace, names: KeyNames) -> int | None:
-    """Return the most jobs of the queue in flight, None without a ceiling; what is no number of at least 1 is none."""
+    """Return the queue's concurrency limit, or None if it is unset or not a positive integer."""
     meta, _ = try_read(lambda: space.hash(names.key(b"meta")))
-    most = parse_int((meta.get(b"concurrency") if meta is not None else None) or b"")
-    return most if most is not None and most >= 1 else None
+    maximum = parse_int((meta.get(b"concurrency") if meta is not None else None) or b"")
+    return maximum if maximum is not None and maximum >= 1 else None
 
 
-def try_read(look: Callable[[], T]) -> tuple[T | None, CorruptDataError | None]:
-    """Look at what may be damaged: what is there, or why it cannot be read."""
+def try_read(read: Callable[[], T]) -> tuple[T | None, CorruptDataError | None]:
+    """Call `read` and return (value, None), or (None, error) if the data is corrupt."""
     try:
-        return look(), None
-    except CorruptDataError as damage:
-        return None, damage
+        return read(), None
+    except CorruptDataError as error:
+        return None, error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallArgs:
-    """Keys and arguments by name, as bytes: numbers are decimal text, as on the wire.
+    """The keys and arguments of a call, by their declared names. Numbers are decimal bytes, as on the wire.
 
-    An argument that was left out is empty, which means the same for every optional one (docs/wire.md). A key that was
-    left out is missing. `more_keys` and `more_args` are what follows the named ones, the latter in groups of the
-    declared width.
+    Attributes:
+        keys: Named keys. Omitted keys are absent.
+        args: Named arguments. Omitted arguments are empty.
+        more_keys: Variadic keys that follow the named ones.
+        more_args: Variadic arguments, in groups of the declared width.
     """
 
     keys: Mapping[str, bytes]
@@ -251,10 +261,10 @@ class CallArgs:
 
     @classmethod
     def of(cls, transition: Transition, keys: tuple[bytes, ...], args: tuple[Arg, ...]) -> Self:
-        """Name what a call carries, which is as much as the transition takes."""
-        texts = tuple(b"%d" % arg if isinstance(arg, int) else bytes(arg) for arg in args)
-        named = dict.fromkeys(transition.args, b"") | dict(zip(transition.args, texts, strict=False))
-        rest, width = texts[len(transition.args) :], len(transition.more_args)
+        """Bind positional keys and arguments to their names. The arity must already be valid."""
+        values = tuple(b"%d" % arg if isinstance(arg, int) else bytes(arg) for arg in args)
+        named = dict.fromkeys(transition.args, b"") | dict(zip(transition.args, values, strict=False))
+        rest, width = values[len(transition.args) :], len(transition.more_args)
         return cls(
             keys=dict(zip(transition.keys, keys, strict=False)),
             args=named,
@@ -264,21 +274,21 @@ class CallArgs:
 
     @property
     def names(self) -> KeyNames:
-        """The names of the queue: its base is a key or an argument, or can be read off the row's key (protocol 4)."""
+        """The queue's key names, derived from the `base` key or argument, or else from the job's key."""
         base = self.keys.get("base") or self.args.get("base")
         return KeyNames(base) if base else KeyNames.from_row(self.keys["job"])
 
-    def number(self, name: str, default: int = 0) -> int:
-        """Return an argument as a whole number, `default` when it is empty."""
+    def integer(self, name: str, default: int = 0) -> int:
+        """Return an integer argument, or `default` if it is empty."""
         text = self.args[name]
         return int(text) if text else default
 
-    def limit(self, name: str, *, default: int = 1000, most: int = 1000) -> int:
-        """Return the bound of a loop: the argument when given, and never more than `most` (docs/wire.md, rule 6)."""
-        return min(self.number(name, default), most)
+    def limit(self, name: str, *, default: int = 1000, maximum: int = 1000) -> int:
+        """Return a batch size argument, clamped to `maximum`."""
+        return min(self.number(name, default), maximum)
 
 
 Body: TypeAlias = Callable[[Keyspace, CallArgs], Reply]
-"""One transition in the model: it reads and writes the keyspace and returns the reply that a server would give."""
+"""The implementation of one transition: it updates the keyspace and returns the server's reply."""
 
 Bodies: TypeAlias = Mapping[str, Body]

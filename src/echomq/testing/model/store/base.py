@@ -44,7 +44,7 @@ __all__ = [
 
 
 class ScoreTable:
-    """What a sorted set holds: each member once, in the order of (score, bytes)."""
+    """The contents of a sorted set: unique members, ordered by score and then by bytes."""
 
     __slots__ = ("order", "scores")
 
@@ -53,13 +53,13 @@ class ScoreTable:
         self.order: list[tuple[float, bytes]] = []
 
     def put(self, member: bytes, score: float) -> None:
-        """Place a member, wherever it was before."""
+        """Insert a member or update its score."""
         self.drop(member)
         self.scores[member] = score
         insort(self.order, (score, member))
 
     def drop(self, member: bytes) -> bool:
-        """Take a member out; say whether it was there."""
+        """Remove a member and return whether it was present."""
         score = self.scores.pop(member, None)
         if score is None:
             return False
@@ -71,7 +71,7 @@ class ScoreTable:
 
 
 class KeyType(StrEnum):
-    """The kinds of value, in the words of the server's ``TYPE``."""
+    """Key types, as reported by the ``TYPE`` command."""
 
     ZSET = "zset"
     HASH = "hash"
@@ -85,11 +85,13 @@ Value: TypeAlias = bytes | tuple[bytes, ...] | tuple[tuple[bytes, bytes], ...] |
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyDump:
-    """One key.
+    """A comparable snapshot of one key.
 
-    `value` is, by kind: zset, pairs (member, score) in set order; hash, pairs (field, value) sorted by field; list, its
-    items; set, its members sorted; string, its bytes. `ttl_ms` is the time left, None for no expiry. `field_ttls` are
-    pairs (field, ms left), sorted, of those fields of a hash that expire by themselves.
+    Attributes:
+        kind: The key's type.
+        value: (member, score) pairs in set order, sorted (field, value) pairs, list items, sorted members, or bytes.
+        ttl_ms: Remaining time to live, or None if the key does not expire.
+        field_ttls: Sorted (field, remaining ms) pairs for hash fields that expire.
     """
 
     kind: KeyType
@@ -113,7 +115,7 @@ T = TypeVar("T", bound=Data)
 
 
 class CorruptDataError(Exception):
-    """What another program left behind makes a step impossible. `text` is the error that a server answers."""
+    """Stored data is not valid for the operation. `text` is the error reply that a server would send."""
 
     def __init__(self, text: bytes) -> None:
         super().__init__(text)
@@ -121,7 +123,7 @@ class CorruptDataError(Exception):
 
 
 class KeyTypeError(CorruptDataError):
-    """A key holds a value of another kind than the one asked for."""
+    """A key holds a value of the wrong type."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(b"WRONGTYPE the key %b holds a value of another type" % key)
@@ -129,7 +131,7 @@ class KeyTypeError(CorruptDataError):
 
 @dataclass(slots=True)
 class StoredValue:
-    """A value, its place in the order of creation, and when it or its fields vanish, in ms of the clock."""
+    """A key's data, its creation order, and the expiry times of the key and its fields in Unix ms."""
 
     data: Data
     serial: int
@@ -142,131 +144,132 @@ class Store:
 
     def __init__(self, *, now_ms: int) -> None:
         self.now_ms = now_ms
-        self._held: dict[bytes, StoredValue] = {}
+        self._values: dict[bytes, StoredValue] = {}
         self._serial = 0
 
-    # --- keys of any kind ---
+    # --- generic key commands -----------------------------------------------------------------------------------------
 
     def kind(self, key: bytes) -> KeyType | None:
-        """Return what a key holds, None when it is absent (TYPE)."""
-        held = self._alive(key)
-        return None if held is None else KEY_TYPES[type(held.data)]
+        """Return a key's type, or None if it does not exist (TYPE)."""
+        stored = self._lookup(key)
+        return None if stored is None else KEY_TYPES[type(stored.data)]
 
     def exists(self, key: bytes) -> bool:
-        """Whether the key is there (EXISTS)."""
-        return self._alive(key) is not None
+        """Return whether the key exists (EXISTS)."""
+        return self._lookup(key) is not None
 
     def delete(self, key: bytes) -> bool:
-        """Delete a key of any kind; say whether it was there (DEL)."""
+        """Delete a key and return whether it existed (DEL)."""
         present = self.exists(key)
-        self._held.pop(key, None)
+        self._values.pop(key, None)
         return present
 
     def expire_in(self, key: bytes, ttl_ms: int) -> None:
-        """Let a key vanish in so many ms (PEXPIRE)."""
-        held = self._alive(key)
-        if held is not None:
-            held.expires_at = self.now_ms + ttl_ms
+        """Set a key's time to live (PEXPIRE)."""
+        stored = self._lookup(key)
+        if stored is not None:
+            stored.expires_at = self.now_ms + ttl_ms
 
     def expire_field_in(self, key: bytes, field: bytes, ttl_ms: int) -> None:
-        """Let one field of a hash vanish in so many ms (HPEXPIRE)."""
-        held = self._alive(key)
-        if held is not None and isinstance(held.data, dict) and field in held.data:
-            held.field_expiry[field] = self.now_ms + ttl_ms
+        """Set a hash field's time to live (HPEXPIRE)."""
+        stored = self._lookup(key)
+        if stored is not None and isinstance(stored.data, dict) and field in stored.data:
+            stored.field_expiry[field] = self.now_ms + ttl_ms
 
     def field_expires(self, key: bytes, field: bytes) -> bool:
-        """Whether a field of a hash will vanish by itself (HPTTL)."""
-        held = self._alive(key)
-        return held is not None and field in held.field_expiry
+        """Return whether a hash field has a time to live (HPTTL)."""
+        stored = self._lookup(key)
+        return stored is not None and field in stored.field_expiry
 
-    def keep_field(self, key: bytes, field: bytes) -> None:
-        """Forget that a field expires: it was written anew, or removed."""
-        held = self._alive(key)
-        if held is not None:
-            held.field_expiry.pop(field, None)
+    def persist_field(self, key: bytes, field: bytes) -> None:
+        """Clear a hash field's time to live (HPERSIST)."""
+        stored = self._lookup(key)
+        if stored is not None:
+            stored.field_expiry.pop(field, None)
 
     def scan(self, prefix: bytes, cursor: int, budget: int) -> tuple[int, tuple[bytes, ...]]:
-        """Return the next cursor and the keys of one slice: those with the prefix among `budget` keys looked at (SCAN).
+        """Examine `budget` keys, and return the next cursor and the keys that have the prefix (SCAN).
 
-        The first cursor is 0, and a next cursor of 0 ends the walk. A key that is there all the time is met once.
+        Iteration starts and ends at cursor 0. Keys are visited in creation order, so a key that exists throughout is
+        returned exactly once, even if the caller deletes others.
         """
-        serials = {held.serial: key for key, held in tuple(self._held.items()) if held.serial > cursor}
-        slice_of = sorted(serials)[: max(budget, 1)]
-        found = tuple(serials[at] for at in slice_of if serials[at].startswith(prefix) and self.exists(serials[at]))
-        return (slice_of[-1] if len(slice_of) < len(serials) else 0), found
+        serials = {stored.serial: key for key, stored in tuple(self._values.items()) if stored.serial > cursor}
+        batch = sorted(serials)[: max(budget, 1)]
+        found = tuple(serials[at] for at in batch if serials[at].startswith(prefix) and self.exists(serials[at]))
+        return (batch[-1] if len(batch) < len(serials) else 0), found
 
-    # --- for the views ---
+    # --- access for typed views ---------------------------------------------------------------------------------------
 
     def for_reading(self, key: bytes, kind: type[T]) -> T | None:
-        """Return what a key holds, None when it is absent. Raises `KeyTypeError`."""
-        held = self._alive(key)
-        if held is None:
+        """Return a key's data, or None if it does not exist. Raises `KeyTypeError`."""
+        stored = self._lookup(key)
+        if stored is None:
             return None
-        if not isinstance(held.data, kind):
+        if not isinstance(stored.data, kind):
             raise KeyTypeError(key)
-        return held.data
+        return stored.data
 
     def for_writing(self, key: bytes, kind: type[T]) -> T:
-        """Return what a key holds, making it when it is absent. Raises `KeyTypeError`."""
+        """Return a key's data, creating the key if necessary. Raises `KeyTypeError`."""
         data = self.for_reading(key, kind)
         if data is None:
             data = kind()
             self._serial += 1
-            self._held[key] = StoredValue(data, self._serial)
+            self._values[key] = StoredValue(data, self._serial)
         return data
 
-    def tidy(self, key: bytes) -> None:
-        """Delete a key whose last member was taken out."""
-        held = self._held.get(key)
-        if held is not None and not held.data:
-            del self._held[key]
+    def delete_if_empty(self, key: bytes) -> None:
+        """Delete a key if its collection is empty."""
+        stored = self._values.get(key)
+        if stored is not None and not stored.data:
+            del self._values[key]
 
-    def _alive(self, key: bytes) -> StoredValue | None:
-        held = self._held.get(key)
-        if held is None:
+    def _lookup(self, key: bytes) -> StoredValue | None:
+        stored = self._values.get(key)
+        if stored is None:
             return None
-        if self._gone(held):
-            del self._held[key]
+        if self._expire(stored):
+            del self._values[key]
             return None
-        return held
+        return stored
 
-    def _gone(self, held: StoredValue) -> bool:
-        """Drop the fields whose time is over, and say whether the whole key's is."""
-        lapsed = [name for name, at in held.field_expiry.items() if at <= self.now_ms]
-        for name in lapsed:
-            del held.field_expiry[name]
-            if isinstance(held.data, dict):
-                del held.data[name]
-        return bool(lapsed and not held.data) or (held.expires_at is not None and held.expires_at <= self.now_ms)
+    def _expire(self, stored: StoredValue) -> bool:
+        """Delete expired fields and return whether the key itself has expired."""
+        expired = [name for name, at in stored.field_expiry.items() if at <= self.now_ms]
+        for name in expired:
+            del stored.field_expiry[name]
+            if isinstance(stored.data, dict):
+                del stored.data[name]
+        return bool(expired and not stored.data) or (stored.expires_at is not None and stored.expires_at <= self.now_ms)
 
 
 class NotAnIntegerError(CorruptDataError):
-    """A text was to be counted up and is no whole number. A server says the same and changes nothing."""
+    """A stored counter is not a valid integer."""
 
-    def __init__(self, what: bytes) -> None:
-        super().__init__(b"ERR %b is not a whole number" % what)
+    def __init__(self, label: bytes) -> None:
+        super().__init__(b"ERR %b is not a whole number" % label)
 
 
 def parse_int(text: bytes) -> int | None:
-    """Return the whole number that a counter's text stands for, None for what a server could not count up."""
-    return int(text) if len(text) <= _LENGTH_MAX and _DECIMAL.fullmatch(text) else None
+    """Parse a stored counter, or return None if it is not a canonical decimal integer."""
+    return int(text) if len(text) <= _MAX_DIGITS and _DECIMAL.fullmatch(text) else None
 
 
-def require_int(text: bytes, what: bytes) -> int:
-    """Return the whole number that a counter's text stands for. Raises `NotAnIntegerError` saying what it is the text of."""
+def require_int(text: bytes, label: bytes) -> int:
+    """Parse a stored counter, or raise `NotAnIntegerError` naming `label`."""
     value = parse_int(text)
     if value is None:
-        raise NotAnIntegerError(what)
+        raise NotAnIntegerError(label)
     return value
 
 
 _DECIMAL: Final = re.compile(rb"0|-?[1-9][0-9]*")
-_LENGTH_MAX: Final = 15
-"""The longest text of a counter: exact as a double, and far from the end of 64 bits (docs/wire.md, rule 1)."""
+_MAX_DIGITS: Final = 15
+"""Longer counters are rejected, so that every value is exact as a Lua double and cannot overflow 64 bits."""
 
 
 class KeyView:
-    """One key of a keyspace."""
+    """Base class of the typed views of a single key."""
 
     __slots__ = ("_key", "_space")
 
@@ -275,13 +278,13 @@ class KeyView:
         self._key = key
 
     def exists(self) -> bool:
-        """Whether the key is there at all."""
+        """Return whether the key exists (EXISTS)."""
         return self._space.exists(self._key)
 
     def delete(self) -> bool:
-        """Delete the key; say whether it was there."""
+        """Delete the key and return whether it existed (DEL)."""
         return self._space.delete(self._key)
 
     def expire_in(self, ttl_ms: int) -> None:
-        """Let the key vanish in so many ms (PEXPIRE)."""
+        """Set the key's time to live (PEXPIRE)."""
         self._space.expire_in(self._key, ttl_ms)

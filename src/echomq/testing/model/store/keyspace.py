@@ -22,16 +22,18 @@ from echomq.testing.model.store.types import Hash, List, MemberSet, String, ZSet
 __all__ = ["START_MS", "CorruptDataError", "KeyTypeError", "Keyspace"]
 
 START_MS: Final = 1_767_225_600_000
-"""The instant at which a new keyspace stands unless told: 2026-01-01T00:00:00Z, in Unix ms."""
+"""The default clock of a new keyspace: 2026-01-01T00:00:00Z, in Unix ms."""
 
 PUBLISHED_MAX: Final = 10_000
-"""How many published messages are remembered."""
+"""Number of published messages to retain."""
 
 
 class Keyspace(Store):
-    """A database.
+    """An in-memory database.
 
-    `now_ms` is the server's clock in Unix ms. `published` are the last messages sent, each with its channel before it.
+    Attributes:
+        now_ms: The server clock, in Unix ms.
+        published: The most recent (channel, message) pairs.
     """
 
     def __init__(self, *, now_ms: int = START_MS) -> None:
@@ -46,7 +48,7 @@ class Keyspace(Store):
         """Send a message to a channel (PUBLISH). It is recorded in `published`."""
         self.published.append((channel, message))
 
-    # --- views: each raises `KeyTypeError` when the key holds something else ---
+    # --- typed views --------------------------------------------------------------------------------------------------
 
     def zset(self, key: bytes) -> ZSet:
         """Return the sorted set at a key. Raises `KeyTypeError`."""
@@ -73,28 +75,28 @@ class Keyspace(Store):
         self.for_reading(key, bytearray)
         return String(self, key)
 
-    # --- pictures ---
+    # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def dump(self) -> dict[bytes, KeyDump]:
-        """Return a picture of everything, comparable with that of another keyspace or of a server."""
-        alive = ((key, self._alive(key)) for key in tuple(self._held))
-        return {key: self._picture(held) for key, held in alive if held is not None}
+        """Return a snapshot of all keys."""
+        alive = ((key, self._lookup(key)) for key in tuple(self._values))
+        return {key: self._dump_key(stored) for key, stored in alive if stored is not None}
 
     def load(self, dump: Dump) -> None:
-        """Replace everything by what a picture shows. The clock and `published` stay."""
-        self._held.clear()
+        """Replace all keys with a snapshot. The clock and `published` are unchanged."""
+        self._values.clear()
         for key, dumped in dump.items():
             self._serial += 1
             expires_at = None if dumped.ttl_ms is None else self.now_ms + dumped.ttl_ms
             fields = {name: self.now_ms + ttl_ms for name, ttl_ms in dumped.field_ttls}
-            self._held[key] = StoredValue(_data_of(dumped), self._serial, expires_at, fields)
+            self._values[key] = StoredValue(_data_of(dumped), self._serial, expires_at, fields)
 
-    def _picture(self, held: StoredValue) -> KeyDump:
+    def _dump_key(self, stored: StoredValue) -> KeyDump:
         return KeyDump(
-            kind=KEY_TYPES[type(held.data)],
-            value=_value_of(held.data),
-            ttl_ms=None if held.expires_at is None else held.expires_at - self.now_ms,
-            field_ttls=tuple(sorted((name, at - self.now_ms) for name, at in held.field_expiry.items())),
+            kind=KEY_TYPES[type(stored.data)],
+            value=_value_of(stored.data),
+            ttl_ms=None if stored.expires_at is None else stored.expires_at - self.now_ms,
+            field_ttls=tuple(sorted((name, at - self.now_ms) for name, at in stored.field_expiry.items())),
         )
 
 

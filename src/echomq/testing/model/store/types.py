@@ -17,60 +17,60 @@ class Hash(KeyView):
     __slots__ = ()
 
     def get(self, field: bytes) -> bytes | None:
-        """Return a field's value, None without it (HGET)."""
+        """Return a field's value, or None (HGET)."""
         return self._fields().get(field)
 
     def require_int(self, field: bytes, default: int = 0) -> int:
-        """Return a field as a whole number, `default` without it. Raises `NotAnIntegerError`."""
+        """Return a field as an integer, or `default` if it is missing. Raises `NotAnIntegerError`."""
         value = self.get(field)
         return default if value is None else require_int(value, b"the field %b of %b" % (field, self._key))
 
     def get_int(self, field: bytes, default: int = 0) -> int:
-        """Return a field as a whole number for reading only, `default` also for what is none."""
+        """Return a field as an integer, or `default` if it is missing or invalid."""
         value = parse_int(self.get(field) or b"")
         return default if value is None else value
 
     def get_int_or_none(self, field: bytes) -> int | None:
-        """Return a field as a whole number for reading only, None without it or for what is none."""
+        """Return a field as an integer, or None if it is missing or invalid."""
         return parse_int(self.get(field) or b"")
 
     def set(self, field: bytes, value: bytes | int) -> None:
-        """Write a field; numbers as decimal text (HSET). A TTL that the field had is gone."""
+        """Set a field and clear its time to live (HSET)."""
         text = value if isinstance(value, bytes) else b"%d" % value
         self._space.for_writing(self._key, dict)[field] = text
-        self._space.keep_field(self._key, field)
+        self._space.persist_field(self._key, field)
 
     def set_if_absent(self, field: bytes, value: bytes) -> bool:
-        """Write a field unless it is there; say whether it was written (HSETNX)."""
+        """Set a field unless it exists, and return whether it was set (HSETNX)."""
         if self.get(field) is not None:
             return False
         self.set(field, value)
         return True
 
     def increment(self, field: bytes, by: int) -> int:
-        """Count a field up and return what it is then (HINCRBY)."""
+        """Increment a field and return the new value (HINCRBY)."""
         value = self.require_int(field) + by
         self.set(field, value)
         return value
 
     def remove(self, *fields: bytes) -> None:
-        """Take fields out (HDEL)."""
-        held = self._space.for_reading(self._key, dict)
+        """Delete fields (HDEL)."""
+        data = self._space.for_reading(self._key, dict)
         for field in fields:
-            if held is not None and held.pop(field, None) is not None:
-                self._space.keep_field(self._key, field)
-        self._space.tidy(self._key)
+            if data is not None and data.pop(field, None) is not None:
+                self._space.persist_field(self._key, field)
+        self._space.delete_if_empty(self._key)
 
     def pairs(self) -> tuple[tuple[bytes, bytes], ...]:
         """Return all fields and values, in the order they were written."""
         return tuple(self._fields().items())
 
     def expire_field_in(self, field: bytes, ttl_ms: int) -> None:
-        """Let one field vanish in so many ms (HPEXPIRE)."""
+        """Set a field's time to live (HPEXPIRE)."""
         self._space.expire_field_in(self._key, field, ttl_ms)
 
     def field_expires(self, field: bytes) -> bool:
-        """Whether the field will vanish by itself (HPTTL)."""
+        """Return whether a field has a time to live (HPTTL)."""
         return self._space.field_expires(self._key, field)
 
     def __contains__(self, field: bytes) -> bool:
@@ -89,7 +89,7 @@ class List(KeyView):
     __slots__ = ()
 
     def push(self, item: bytes) -> int:
-        """Append at the tail and return the length then (RPUSH)."""
+        """Append an item and return the new length (RPUSH)."""
         items = self._space.for_writing(self._key, list)
         items.append(item)
         return len(items)
@@ -99,59 +99,59 @@ class List(KeyView):
         self._space.for_writing(self._key, list).insert(0, item)
 
     def keep_first(self, count: int) -> None:
-        """Cut the tail off behind `count` items (LTRIM)."""
-        del self._held()[count:]
-        self._space.tidy(self._key)
+        """Keep only the first `count` items (LTRIM)."""
+        del self._items()[count:]
+        self._space.delete_if_empty(self._key)
 
     def keep_last(self, count: int) -> None:
-        """Cut the head off before the last `count` items (LTRIM)."""
-        held = self._held()
-        del held[: max(len(held) - count, 0)]
-        self._space.tidy(self._key)
+        """Keep only the last `count` items (LTRIM)."""
+        data = self._items()
+        del data[: max(len(data) - count, 0)]
+        self._space.delete_if_empty(self._key)
 
     def remove_all(self, item: bytes) -> None:
-        """Take out every item equal to this (LREM 0)."""
-        held = self._held()
-        held[:] = [other for other in held if other != item]
-        self._space.tidy(self._key)
+        """Remove all occurrences of an item (LREM 0)."""
+        data = self._items()
+        data[:] = [other for other in data if other != item]
+        self._space.delete_if_empty(self._key)
 
     def remove_last(self, item: bytes, count: int = 1) -> None:
-        """Take out the last items equal to this, `count` of them at most (LREM -count)."""
-        held = self._held()
-        for _ in range(min(count, held.count(item))):
-            del held[len(held) - 1 - held[::-1].index(item)]
-        self._space.tidy(self._key)
+        """Remove the last `count` occurrences of an item (LREM -count)."""
+        data = self._items()
+        for _ in range(min(count, data.count(item))):
+            del data[len(data) - 1 - data[::-1].index(item)]
+        self._space.delete_if_empty(self._key)
 
     def drop_first(self, count: int) -> None:
-        """Cut `count` items off at the head (LTRIM)."""
-        del self._held()[:count]
-        self._space.tidy(self._key)
+        """Remove the first `count` items (LTRIM)."""
+        del self._items()[:count]
+        self._space.delete_if_empty(self._key)
 
     def replace(self, items: Iterable[bytes]) -> None:
-        """Hold these items and no others, in this order."""
+        """Replace the list's contents."""
         self._space.for_writing(self._key, list)[:] = items
-        self._space.tidy(self._key)
+        self._space.delete_if_empty(self._key)
 
     def count(self, item: bytes) -> int:
-        """Return how often an item stands in the list."""
-        return self._held().count(item)
+        """Return the number of occurrences of an item."""
+        return self._items().count(item)
 
     def slice(self, start: int, count: int) -> tuple[bytes, ...]:
-        """Return at most `count` items from the position `start` on."""
-        return tuple(self._held()[start : start + count])
+        """Return up to `count` items, starting at index `start`."""
+        return tuple(self._items()[start : start + count])
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(tuple(self._held()))
+        return iter(tuple(self._items()))
 
     def __contains__(self, item: bytes) -> bool:
-        return item in self._held()
+        return item in self._items()
 
     def __len__(self) -> int:
-        return len(self._held())
+        return len(self._items())
 
-    def _held(self) -> list[bytes]:
-        held = self._space.for_reading(self._key, list)
-        return [] if held is None else held
+    def _items(self) -> list[bytes]:
+        data = self._space.for_reading(self._key, list)
+        return [] if data is None else data
 
 
 class MemberSet(KeyView):
@@ -160,15 +160,15 @@ class MemberSet(KeyView):
     __slots__ = ()
 
     def add(self, member: bytes) -> None:
-        """Put a member in (SADD)."""
+        """Add a member (SADD)."""
         self._space.for_writing(self._key, set).add(member)
 
     def remove(self, member: bytes) -> None:
-        """Take a member out (SREM)."""
-        held = self._space.for_reading(self._key, set)
-        if held is not None:
-            held.discard(member)
-        self._space.tidy(self._key)
+        """Remove a member (SREM)."""
+        data = self._space.for_reading(self._key, set)
+        if data is not None:
+            data.discard(member)
+        self._space.delete_if_empty(self._key)
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(tuple(self._space.for_reading(self._key, set) or ()))
@@ -178,30 +178,30 @@ class MemberSet(KeyView):
 
 
 class String(KeyView):
-    """One value of bytes."""
+    """A byte string."""
 
     __slots__ = ()
 
     def get(self) -> bytes | None:
-        """Return the bytes, None without the key (GET)."""
-        held = self._space.for_reading(self._key, bytearray)
-        return None if held is None else bytes(held)
+        """Return the value, or None (GET)."""
+        data = self._space.for_reading(self._key, bytearray)
+        return None if data is None else bytes(data)
 
     def set(self, value: bytes | int) -> None:
-        """Write the value; numbers as decimal text (SET). A TTL that the key had is gone."""
+        """Set the value and clear its time to live (SET)."""
         self._space.delete(self._key)
         self._store(value)
 
     def increment(self, by: int) -> int:
-        """Count the value up and return what it is then (INCRBY). The key's TTL stays."""
+        """Increment the value, keeping its time to live, and return the result (INCRBY)."""
         value = self.require_int() + by
         self._store(value)
         return value
 
     def require_int(self) -> int:
-        """Return the value as a whole number, 0 without the key. Raises `NotAnIntegerError`."""
-        held = self.get()
-        return 0 if held is None else require_int(held, self._key)
+        """Return the value as an integer, or 0 if the key is missing. Raises `NotAnIntegerError`."""
+        data = self.get()
+        return 0 if data is None else require_int(data, self._key)
 
     def _store(self, value: bytes | int) -> None:
         text = value if isinstance(value, bytes) else b"%d" % value
@@ -209,22 +209,22 @@ class String(KeyView):
 
 
 class ZSet(KeyView):
-    """A sorted set. Scores are whole ms or 0, except where another speaker wrote something else."""
+    """A sorted set. Scores are integer timestamps or 0, unless another client wrote them."""
 
     __slots__ = ()
 
     def add(self, member: bytes, score: float) -> None:
-        """Put a member at a score, whether or not it is there (ZADD)."""
-        whole = int(score) if isfinite(score) and score == int(score) else score
-        self._space.for_writing(self._key, ScoreTable).put(member, whole)
+        """Insert a member or update its score (ZADD)."""
+        normalized = int(score) if isfinite(score) and score == int(score) else score
+        self._space.for_writing(self._key, ScoreTable).put(member, normalized)
 
     def remove(self, member: bytes) -> bool:
-        """Take a member out; say whether it was there (ZREM)."""
+        """Remove a member and return whether it was present (ZREM)."""
         table = self._table()
         if table is None:
             return False
         removed = table.drop(member)
-        self._space.tidy(self._key)
+        self._space.delete_if_empty(self._key)
         return removed
 
     def score(self, member: bytes) -> float | None:
@@ -244,18 +244,18 @@ class ZSet(KeyView):
         table = self._table()
         return () if table is None else tuple((member, score) for score, member in table.order)
 
-    def heads(self, limit: int) -> tuple[bytes, ...]:
+    def first_members(self, limit: int) -> tuple[bytes, ...]:
         """Return the first members in set order, at most `limit`."""
         table = self._table()
         return () if table is None else tuple(member for _, member in table.order[: max(limit, 0)])
 
     def up_to(self, score: float, limit: int) -> tuple[bytes, ...]:
-        """Return the members whose score is at most this, lowest first, at most `limit` (ZRANGEBYSCORE)."""
+        """Return up to `limit` members with at most this score, lowest first (ZRANGEBYSCORE)."""
         table = self._table()
         return () if table is None else tuple(m for s, m in table.order[: max(limit, 0)] if s <= score)
 
     def after(self, member: bytes, limit: int) -> tuple[bytes, ...]:
-        """Return the members of a set whose scores are all 0 from after `member` on; from the start when empty."""
+        """Return up to `limit` members after `member`, or from the start if it is empty. All scores must be equal."""
         table = self._table()
         if table is None:
             return ()

@@ -14,90 +14,93 @@ from echomq.testing.model.store.types import Hash, ZSet
 __all__ = ["BODIES", "due_at", "is_job_id"]
 
 
-def enqueue(space: Keyspace, given: CallArgs) -> Reply:
-    """Admit one job that is ready to run. 1, 0 for a duplicate, or EMQKIND: policy, then existence, then write.
+def enqueue(space: Keyspace, call: CallArgs) -> Reply:
+    """Add a ready job. Replies 1, 0 for a duplicate, or EMQKIND.
 
-    With the key `wake`, one wake-up is left when no token lies there (rule 12).
+    If the call includes the `wake` key and that list is empty, one wake-up token is pushed.
     """
-    script = Script(space, given.names)
-    answer = _admit_one(script, given, lambda: _ready_place(script, given), b"pending", None)
-    if answer == 1 and "wake" in given.keys:
+    script = Script(space, call.names)
+    reply = _enqueue_one(script, call, lambda: _flat_set(script, call), b"pending", None)
+    if reply == 1 and "wake" in call.keys:
         script.flush()
-    return answer
+    return reply
 
 
-def genqueue(space: Keyspace, given: CallArgs) -> Reply:
-    """Admit one job that is ready to run into a lane. As `enqueue`; without the key `lanes` just what is published."""
-    script, group = Script(space, given.names), given.args["group"]
-    answer = _admit_one(script, given, lambda: script.ready_set(group), b"pending", group)
-    if answer == 1:
-        script.flush(published="lanes" not in given.keys)
-    return answer
+def genqueue(space: Keyspace, call: CallArgs) -> Reply:
+    """Add a ready job to a lane. Replies like `enqueue`.
 
-
-def schedule(space: Keyspace, given: CallArgs) -> Reply:
-    """Admit one job that waits for an instant, for its lane when it has a group. As `enqueue`, at the due ms.
-
-    With the key `wake`, a job that is the first of all leaves one wake-up, so that somebody watches for it.
+    Without the `lanes` key, only the writes of the base protocol are performed.
     """
-    script, due, wakes = Script(space, given.names), due_at(space, given), "wake" in given.keys
+    script, group = Script(space, call.names), call.args["group"]
+    reply = _enqueue_one(script, call, lambda: script.ready_set(group), b"pending", group)
+    if reply == 1:
+        script.flush(base_protocol="lanes" not in call.keys)
+    return reply
 
-    def place() -> "_Schedule":
+
+def schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Add a job that becomes ready later. Replies like `enqueue`.
+
+    If the job is now the earliest scheduled one, a parked worker is woken so that it can shorten its wait.
+    """
+    script, due, wakes = Script(space, call.names), due_at(space, call), "wake" in call.keys
+
+    def target() -> "_ScheduledSet":
         if wakes:
-            space.list(given.keys["wake"])
-        return _Schedule(space.zset(given.keys["schedule"]), due)
+            space.list(call.keys["wake"])
+        return _ScheduledSet(space.zset(call.keys["schedule"]), due)
 
-    answer = _admit_one(script, given, place, b"scheduled", given.args["group"] or None)
-    if answer == 1 and wakes and space.zset(given.keys["schedule"]).heads(1) == (given.args["id"],):
-        script.push_wakeups(worth=1)
-    return answer
+    reply = _enqueue_one(script, call, target, b"scheduled", call.args["group"] or None)
+    if reply == 1 and wakes and space.zset(call.keys["schedule"]).first_members(1) == (call.args["id"],):
+        script.push_wakeups(wakeups=1)
+    return reply
 
 
-def enqueue_many(space: Keyspace, given: CallArgs) -> Reply:
-    """Admit jobs in one step: 1 or 0 for each in order. One foreign id refuses them all, and nothing is written.
+def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
+    """Add several jobs atomically. Replies 1 (added) or 0 (duplicate) for each, in order.
 
-    So does one broken row, and one damaged lane of a job that is to be admitted.
+    An invalid id, a corrupt row or a corrupt target lane rejects the whole batch.
     """
-    script = Script(space, given.names)
-    fresh: set[bytes] = set()
-    for job, _payload, _cap, group in given.more_args:
+    script = Script(space, call.names)
+    new_ids: set[bytes] = set()
+    for job, _payload, _max_attempts, group in call.more_args:
         if not is_job_id(job):
             return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} is no job id")
         if has_corrupt_row(script, job):
             return corrupt_row_error(job)
-        if b"attempts" not in space.hash(given.names.row(job)) and job not in fresh:
+        if b"attempts" not in space.hash(call.names.row(job)) and job not in new_ids:
             script.ready_set_for_insert(group or None)
-            fresh.add(job)
-    answers: list[Reply] = []
-    for job, payload, cap, group in given.more_args:
-        row = space.hash(given.names.row(job))
-        answers.append(0 if b"attempts" in row else 1)
+            new_ids.add(job)
+    replies: list[Reply] = []
+    for job, payload, max_attempts, group in call.more_args:
+        row = space.hash(call.names.row(job))
+        replies.append(0 if b"attempts" in row else 1)
         if b"attempts" not in row:
-            _admit(row, script.ready_set(group or None), job, b"pending", payload, cap, group or None)
+            _write_job(row, script.ready_set(group or None), job, b"pending", payload, max_attempts, group or None)
     script.flush()
-    return answers
+    return replies
 
 
 def is_job_id(job: bytes) -> bool:
-    """Whether a server takes the id for a job's: the first three bytes decide (protocol 1.4)."""
+    """Return whether the id is in the job namespace. The server checks only the prefix."""
     return job.startswith(b"JOB")
 
 
-def due_at(space: Keyspace, given: CallArgs) -> int:
-    """Return the instant that `mode` and `value` name: ``in`` counts from the server's clock, ``at`` is absolute."""
-    value = given.number("value")
-    return space.now_ms + value if given.args["mode"] == b"in" else value
+def due_at(space: Keyspace, call: CallArgs) -> int:
+    """Return the due time in Unix ms. Mode ``in`` is relative to the server clock; ``at`` is absolute."""
+    value = call.integer("value")
+    return space.now_ms + value if call.args["mode"] == b"in" else value
 
 
 class _Target(Protocol):
-    """Where an admitted job is put."""
+    """The set that receives a new job."""
 
     def put(self, job: bytes) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
-class _Schedule:
-    """The set `schedule` at one instant."""
+class _ScheduledSet:
+    """Inserts jobs into the `schedule` set with a fixed due time."""
 
     waiting: ZSet
     due_ms: int
@@ -106,38 +109,38 @@ class _Schedule:
         self.waiting.add(job, self.due_ms)
 
 
-def _ready_place(script: Script, given: CallArgs) -> ReadySet:
-    return script.ready_set_for_insert(None) if "wake" in given.keys else script.ready_set(None)
+def _flat_set(script: Script, call: CallArgs) -> ReadySet:
+    return script.ready_set_for_insert(None) if "wake" in call.keys else script.ready_set(None)
 
 
-def _admit_one(
-    script: Script, given: CallArgs, target: Callable[[], _Target], state: bytes, group: bytes | None
+def _enqueue_one(
+    script: Script, call: CallArgs, target: Callable[[], _Target], state: bytes, group: bytes | None
 ) -> Reply:
-    """Admit one job where `target` says, which is asked, and may raise `Damage`, when there is something to write."""
-    job = given.args["id"]
+    """Add one job. `target` is resolved lazily, so that a duplicate is reported even if the target is corrupt."""
+    job = call.args["id"]
     if not is_job_id(job):
         return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
     if has_corrupt_row(script, job):
         return corrupt_row_error(job)
-    row = script.space.hash(given.keys["job"])
+    row = script.space.hash(call.keys["job"])
     if b"attempts" in row:
         return 0
-    _admit(row, target(), job, state, given.args["payload"], given.args["max_attempts"], group)
+    _write_job(row, target(), job, state, call.args["payload"], call.args["max_attempts"], group)
     return 1
 
 
-def _admit(
-    row: Hash, target: _Target, job: bytes, state: bytes, payload: bytes, cap: bytes, group: bytes | None
+def _write_job(
+    row: Hash, target: _Target, job: bytes, state: bytes, payload: bytes, max_attempts: bytes, group: bytes | None
 ) -> None:
-    row.delete()  # a skeleton is no job, and must not make its id a duplicate for ever (rule 2: W4, W36)
+    row.delete()  # Discard any partial row left by another client.
     target.put(job)
     row.set(b"state", state)
     row.set(b"attempts", 0)
     row.set(b"payload", payload)
     if group is not None:
         row.set(b"group", group)
-    if cap:
-        row.set(b"max_attempts", cap)
+    if max_attempts:
+        row.set(b"max_attempts", max_attempts)
 
 
 BODIES: Final[Bodies] = {

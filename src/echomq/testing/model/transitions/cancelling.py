@@ -16,38 +16,41 @@ from echomq.testing.model.transitions.data import as_text
 __all__ = ["BODIES", "is_locked"]
 
 
-def cancel(space: Keyspace, given: CallArgs) -> Reply:
-    """Delete a job that waits, ask the holder of one that runs: [cancelled], [asked], [dead], [gone] or [locked]."""
-    reason = given.args["reason"]
+def cancel(space: Keyspace, call: CallArgs) -> Reply:
+    """Delete a waiting job, or request cancellation of an active one.
+
+    Replies [cancelled], [asked], [dead], [gone] or [locked].
+    """
+    reason = call.args["reason"]
     if len(reason) > MAX_REASON_BYTES:
         return ErrorReply(f"ERR the reason has {len(reason)} bytes and the limit is {MAX_REASON_BYTES}")
-    script = Script(space, given.names)
-    job = load_job(script, given.args["id"])
+    script = Script(space, call.names)
+    job = load_job(script, call.args["id"])
     if job is None:
         return [b"gone"]
-    active = space.zset(given.keys["active"])
+    active = space.zset(call.keys["active"])
     if job.id in active:
-        _ask(job, reason)
+        _request_cancellation(job, reason)
         return [b"asked"]
-    if job.id in space.zset(given.keys["dead"]):
+    if job.id in space.zset(call.keys["dead"]):
         return [b"dead"]
     if is_locked(script, job.id, active):
         return [b"locked"]
-    sets = [space.zset(given.keys[name]) for name in ("schedule", "pending")]
-    place, parent = script.ready_set(job.group), load_parent(job)
+    sets = [space.zset(call.keys[name]) for name in ("schedule", "pending")]
+    ready_set, parent = script.ready_set(job.group), load_parent(job)
     for zset in sets:
         zset.remove(job.id)
-    place.take_out(job.id)
+    ready_set.discard(job.id)
     if parent is not None and not (isinstance(parent, LocalParent) and parent.parent.id == job.id):
         parent.died(job, b"cancelled: " + reason, now_ms=space.now_ms)
     watchers = Watchers(job)
-    delete_job(space, given.names, job.id)
-    watchers.told_of_removal()
+    delete_job(space, call.names, job.id)
+    watchers.notify_removed()
     script.flush()
     return [b"cancelled"]
 
 
-def _ask(job: Job, reason: bytes) -> None:
+def _request_cancellation(job: Job, reason: bytes) -> None:
     job.row.set(b"cancel", reason)
     event = {"event": "cancel", "job": as_text(job.id), "reason": as_text(reason)}
     message = json.dumps(event, ensure_ascii=False, separators=(",", ":"))
@@ -55,11 +58,11 @@ def _ask(job: Job, reason: bytes) -> None:
 
 
 def is_locked(script: Script, job_id: bytes, active: ZSet) -> bool:
-    """Whether the lock plane of another speaker holds the job.
+    """Return whether another client implementation has locked the job.
 
-    The string `:lock` always has a TTL. The field `lock` has none on servers without field TTLs, or after a crash
-    between the two commands; without one it counts only while the lease runs, or the job of a dead worker could never
-    be removed (W36).
+    The `:lock` key always has a TTL. The `lock` field has none if the server lacks field TTLs or the client crashed
+    before setting it. Such a field counts only while the lease is valid; otherwise a crashed worker's job could never
+    be removed.
     """
     space, names = script.space, script.names
     if not space.exists(names.row(job_id)):
@@ -71,8 +74,8 @@ def is_locked(script: Script, job_id: bytes, active: ZSet) -> bool:
     row = space.hash(names.row(job_id))
     if b"lock" not in row:
         return False
-    lease_ends = active.score(job_id)
-    return row.field_expires(b"lock") or (lease_ends is not None and lease_ends > space.now_ms)
+    deadline = active.score(job_id)
+    return row.field_expires(b"lock") or (deadline is not None and deadline > space.now_ms)
 
 
 BODIES: Final[Bodies] = {"cancel": cancel}

@@ -16,72 +16,72 @@ from echomq.testing.model.store.types import ZSet
 
 __all__ = ["BODIES"]
 
-HEADS_MAX: Final = 1000
-"""How many heads one claim looks at."""
+MAX_CANDIDATES: Final = 1000
+"""Maximum number of ids that `claim` examines."""
 
-SPARE_HEADS: Final = 100
-"""How many heads claim_many looks at beyond those it may serve, for what cannot be served."""
-
-
-def is_paused(space: Keyspace, given: CallArgs) -> Reply:
-    """Return the field `paused`, or null: the pause gate as a beat of its own (protocol 0)."""
-    return space.hash(given.keys["meta"]).get(b"paused")
+EXTRA_CANDIDATES: Final = 100
+"""Extra ids that `claim_many` may examine, to get past ones that cannot be served."""
 
 
-def claim(space: Keyspace, given: CallArgs) -> Reply:
-    """Lease the first job: [id, payload, token], or [] when nothing is ready."""
-    script = Script(space, given.names)
-    pending, active = space.zset(given.keys["pending"]), space.zset(given.keys["active"])
-    passed, gone = SkippedJobs(), list[bytes]()
+def is_paused(space: Keyspace, call: CallArgs) -> Reply:
+    """Return the queue's `paused` field, or null."""
+    return space.hash(call.keys["meta"]).get(b"paused")
+
+
+def claim(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease the oldest job of the flat set. Replies [id, payload, token], or [] if none is ready."""
+    script = Script(space, call.names)
+    pending, active = space.zset(call.keys["pending"]), space.zset(call.keys["active"])
+    skipped, consumed = SkippedJobs(), list[bytes]()
     served: Job | None = None
-    for head in pending.heads(HEADS_MAX):
-        gone.append(head)
-        match inspect_job(script, head):
+    for job_id in pending.first_members(MAX_CANDIDATES):
+        consumed.append(job_id)
+        match inspect_job(script, job_id):
             case NoJob.CORRUPT:
-                return corrupt_row_error(head)
+                return corrupt_row_error(job_id)
             case Job() as job if job.group is None:
                 job.row.require_int(b"attempts")
                 served = job
                 break
             case Job() as job:
-                passed.misplaced.append(job.validate_requeue())
-    _leave(pending, gone)
-    reply: Reply = [] if served is None else lease(active, served, space.now_ms + given.number("lease_ms"))
-    passed.relocate(script)
+                skipped.misplaced.append(job.validate_requeue())
+    _remove_all(pending, consumed)
+    reply: Reply = [] if served is None else lease(active, served, space.now_ms + call.integer("lease_ms"))
+    skipped.relocate(script)
     script.flush()
     return reply
 
 
-def claim_many(space: Keyspace, given: CallArgs) -> Reply:
-    """Lease up to `size` jobs on one deadline, unless the queue is paused; the gate is part of the step (W33).
+def claim_many(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease up to `size` jobs of the flat set with a common deadline.
 
-    [word, left, [broken ids], [[id, payload, token]…]] with `claimed`, or `empty` and no jobs; or [paused].
+    Replies [paused], or [status, remaining, [corrupt ids], [[id, payload, token]…]] with status `claimed` or `empty`.
     """
-    script, size = Script(space, given.names), given.limit("size")
+    script, size = Script(space, call.names), call.limit("size")
     if is_queue_paused(script):
         return [b"paused"]
-    pending, active = space.zset(given.keys["pending"]), space.zset(given.keys["active"])
-    most = concurrency_limit(space, given.names)
-    room = size if most is None else min(size, most - len(active))
-    passed, gone = SkippedJobs(), list[bytes]()
+    pending, active = space.zset(call.keys["pending"]), space.zset(call.keys["active"])
+    maximum = concurrency_limit(space, call.names)
+    capacity = size if maximum is None else min(size, maximum - len(active))
+    skipped, consumed = SkippedJobs(), list[bytes]()
     jobs: list[Job] = []
-    for head in pending.heads(size + SPARE_HEADS):
-        if len(jobs) >= room:
+    for job_id in pending.first_members(size + EXTRA_CANDIDATES):
+        if len(jobs) >= capacity:
             break
-        gone.append(head)
-        job = check_candidate(script, head, None, passed)
+        consumed.append(job_id)
+        job = check_candidate(script, job_id, None, skipped)
         if job is not None:
             jobs.append(job)
-    _leave(pending, gone)
-    until_ms = space.now_ms + given.number("lease_ms")
+    _remove_all(pending, consumed)
+    until_ms = space.now_ms + call.integer("lease_ms")
     served: list[Reply] = [lease(active, job, until_ms) for job in jobs]
-    passed.relocate(script)
+    skipped.relocate(script)
     script.flush()
-    return [b"claimed" if served else b"empty", len(pending), [*passed.corrupt_ids], served]
+    return [b"claimed" if served else b"empty", len(pending), [*skipped.corrupt_ids], served]
 
 
-def _leave(pending: ZSet, gone: list[bytes]) -> None:
-    for job_id in gone:
+def _remove_all(pending: ZSet, consumed: list[bytes]) -> None:
+    for job_id in consumed:
         pending.remove(job_id)
 
 

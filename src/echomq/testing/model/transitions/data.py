@@ -14,81 +14,82 @@ from echomq.testing.model.lib.script import Bodies, CallArgs
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash
 
-__all__ = ["BODIES", "LINE_TOLD_BYTES_MAX", "as_text"]
+__all__ = ["BODIES", "MAX_PUBLISHED_LINE_BYTES", "as_text"]
 
-LINE_TOLD_BYTES_MAX: Final = 4096
-"""A line longer than this is not told to listeners, only that there is one."""
+MAX_PUBLISHED_LINE_BYTES: Final = 4096
+"""Longer log lines are stored, but left out of the published event."""
 
 
-def update_data(space: Keyspace, given: CallArgs) -> Reply:
-    """Replace the payload: 1, -1 when the job is gone, or EMQSTALE."""
-    row = space.hash(given.keys["job"])
-    refusal = _refusal(row, given)
-    if refusal is not None:
-        return refusal
-    row.set(b"payload", given.args["payload"])
+def update_data(space: Keyspace, call: CallArgs) -> Reply:
+    """Replace a job's payload. Replies 1, -1 if the job is gone, or EMQSTALE."""
+    row = space.hash(call.keys["job"])
+    rejection = check_write_access(row, call)
+    if rejection is not None:
+        return rejection
+    row.set(b"payload", call.args["payload"])
     return 1
 
 
-def update_progress(space: Keyspace, given: CallArgs) -> Reply:
-    """Write the progress and publish it on the queue's channel: 1, -1 when the job is gone, or EMQSTALE."""
-    job, progress = given.args["id"], given.args["progress"]
+def update_progress(space: Keyspace, call: CallArgs) -> Reply:
+    """Store and publish a job's progress. Replies 1, -1 if the job is gone, or EMQSTALE."""
+    job, progress = call.args["id"], call.args["progress"]
     if len(progress) > MAX_PROGRESS_BYTES:
         return ErrorReply(f"ERR the progress has {len(progress)} bytes and the limit is {MAX_PROGRESS_BYTES}")
-    row = space.hash(given.keys["job"])
-    refusal = _refusal(row, given)
-    if refusal is not None:
-        return refusal
+    row = space.hash(call.keys["job"])
+    rejection = check_write_access(row, call)
+    if rejection is not None:
+        return rejection
     row.set(b"progress", progress)
-    _publish(space, given, {"event": "progress", "job": as_text(job), "progress": as_text(progress)})
+    _publish(space, call, {"event": "progress", "job": as_text(job), "progress": as_text(progress)})
     return 1
 
 
-def add_log(space: Keyspace, given: CallArgs) -> Reply:
-    """Append a line, keep the last `keep`, and publish it: how many are kept, -1 when the job is gone, or EMQSTALE."""
-    row, lines = space.hash(given.keys["job"]), space.list(given.keys["logs"])
-    refusal = _refusal(row, given)
-    if refusal is not None:
-        return refusal
-    line = given.args["line"]
+def add_log(space: Keyspace, call: CallArgs) -> Reply:
+    """Append and publish a log line, keeping the last `keep`. Replies the line count, -1 if gone, or EMQSTALE."""
+    row, lines = space.hash(call.keys["job"]), space.list(call.keys["logs"])
+    rejection = check_write_access(row, call)
+    if rejection is not None:
+        return rejection
+    line = call.args["line"]
     length = lines.push(line)
-    if given.args["keep"]:
-        keep = given.number("keep")
+    if call.args["keep"]:
+        keep = call.integer("keep")
         lines.keep_last(keep)
         length = min(keep, length)
-    job = given.keys["job"].removeprefix(given.names.row(b""))
-    told = {"line": as_text(line)} if len(line) <= LINE_TOLD_BYTES_MAX else {}
-    _publish(space, given, {"event": "log", "job": as_text(job), **told})
+    job = call.keys["job"].removeprefix(call.names.row(b""))
+    extra = {"line": as_text(line)} if len(line) <= MAX_PUBLISHED_LINE_BYTES else {}
+    _publish(space, call, {"event": "log", "job": as_text(job), **extra})
     return length
 
 
-def logs(space: Keyspace, given: CallArgs) -> Reply:
-    """Return a slice of the log and its whole length in one step (W38): [logs, total, [lines]] or [gone]."""
-    row, lines = space.hash(given.keys["job"]), space.list(given.keys["logs"])
+def logs(space: Keyspace, call: CallArgs) -> Reply:
+    """Return a range of a job's log. Replies [logs, total, [lines]] or [gone]."""
+    row, lines = space.hash(call.keys["job"]), space.list(call.keys["logs"])
     if b"attempts" not in row:
         return [b"gone"]
-    return [b"logs", len(lines), list(lines.slice(given.number("start"), given.limit("count")))]
+    return [b"logs", len(lines), list(lines.slice(call.integer("start"), call.limit("count")))]
 
 
-def _publish(space: Keyspace, given: CallArgs, event: dict[str, str]) -> None:
+def _publish(space: Keyspace, call: CallArgs, event: dict[str, str]) -> None:
     message = json.dumps(event, ensure_ascii=False, separators=(",", ":"))
-    space.publish(given.names.key(b"events"), message.encode())
+    space.publish(call.names.key(b"events"), message.encode())
 
 
-def _refusal(row: Hash, given: CallArgs) -> Reply:
+def check_write_access(row: Hash, call: CallArgs) -> Reply:
+    """Return the reply that rejects a write to job data, or None to allow it. The fencing token is optional."""
     token = row.get(b"attempts")
     if token is None:
         return -1
-    shown = given.args["token"]
-    return ErrorReply(STALE) if shown and (shown != token or shown == b"0") else None
+    supplied = call.args["token"]
+    return ErrorReply(STALE) if supplied and (supplied != token or supplied == b"0") else None
 
 
 def as_text(value: bytes) -> str:
-    """Return bytes as JSON can say them: each byte of what is no UTF-8 becomes U+FFFD. The row keeps the bytes."""
-    return _NO_UTF8.sub("\ufffd", value.decode("utf-8", "surrogateescape"))
+    """Decode bytes for a JSON event, replacing each invalid UTF-8 byte with U+FFFD."""
+    return _INVALID_UTF8.sub("\ufffd", value.decode("utf-8", "surrogateescape"))
 
 
-_NO_UTF8: Final = re.compile("[\udc80-\udcff]")
+_INVALID_UTF8: Final = re.compile("[\udc80-\udcff]")
 
 
 BODIES: Final[Bodies] = {

@@ -9,7 +9,7 @@ from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.timing import MAX_PERIOD_MS, Every, plan_firing
 from echomq.testing.model.lib.jobs import corrupt_row_error, has_corrupt_row
 from echomq.testing.model.lib.schedules import (
-    TIMING,
+    TRIGGER_FIELDS,
     OccurrenceTarget,
     ScheduleRecord,
     format_next_run,
@@ -23,192 +23,200 @@ from echomq.testing.model.transitions.admission import is_job_id
 
 __all__ = ["BODIES"]
 
-PASSED_OVER_MAX: Final = 100
-"""How many repeatables that cannot be fired are passed over."""
+MAX_SKIPPED_REPEATABLES: Final = 100
+"""Maximum number of invalid repeatable jobs that one call skips."""
 
 
-def run_schedule(space: Keyspace, given: CallArgs) -> Reply:
-    """Insert an occurrence now: [enqueued, tick], [duplicate], [gone], or EMQKIND."""
-    script, name, job = Script(space, given.names), given.args["name"], given.args["id"]
-    record = load_schedule(space, given.keys["record"])
+def run_schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Enqueue an occurrence immediately. Replies [enqueued, tick], [duplicate], [gone] or EMQKIND."""
+    script, name, job = Script(space, call.names), call.args["name"], call.args["id"]
+    record = load_schedule(space, call.keys["record"])
     if not is_job_id(job):
         return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
     if has_corrupt_row(script, job):
         return corrupt_row_error(job)
     if record is None:
         return [b"gone"]
-    if b"attempts" in space.hash(given.keys["job"]):
+    if b"attempts" in space.hash(call.keys["job"]):
         return [b"duplicate"]
-    place = script.ready_set_for_insert(record.group)
-    tick = given.number("tick", space.now_ms)
-    insert_occurrences(script, name, record, OccurrenceTarget(place), [(job, tick)])
+    cursor = script.ready_set_for_insert(record.group)
+    tick = call.integer("tick", space.now_ms)
+    insert_occurrences(script, name, record, OccurrenceTarget(cursor), [(job, tick)])
     script.flush()
     return [b"enqueued", b"%d" % tick]
 
 
-def due_schedules(space: Keyspace, given: CallArgs) -> Reply:
-    """Tell what is due: [due, now, next, [[name, score, …]…], [broken], repeats]. A place without a record goes."""
-    places, records = space.zset(given.keys["schedules"]), given.keys["schedules"] + b":"
-    left = places.pairs()
-    if given.args["after_score"]:
-        place = (float(given.args["after_score"]), given.args["after_name"])
-        left = tuple(pair for pair in left if (pair[1], pair[0]) > place)
-    heads = [(name, score) for name, score in left[: given.limit("limit")] if score <= space.now_ms]
-    after = left[len(heads) : len(heads) + 1]
+def due_schedules(space: Keyspace, call: CallArgs) -> Reply:
+    """List due schedules and drop index entries that have no record.
+
+    Replies [due, now, next, [[name, score, …]…], [corrupt names], due repeatables].
+    """
+    index, records = space.zset(call.keys["schedules"]), call.keys["schedules"] + b":"
+    remaining = index.pairs()
+    if call.args["after_score"]:
+        cursor = (float(call.args["after_score"]), call.args["after_name"])
+        remaining = tuple(pair for pair in remaining if (pair[1], pair[0]) > cursor)
+    candidates = [(name, score) for name, score in remaining[: call.limit("limit")] if score <= space.now_ms]
+    after = remaining[len(candidates) : len(candidates) + 1]
     due: list[Reply] = []
-    broken: list[Reply] = []
-    for name, score in heads:
-        record, damage = try_read(partial(load_schedule, space, records + name))
+    corrupt: list[Reply] = []
+    for name, score in candidates:
+        record, error = try_read(partial(load_schedule, space, records + name))
         if record is not None:
-            fields = (*TIMING, b"missed", b"grace_ms", b"most")
+            fields = (*TRIGGER_FIELDS, b"missed", b"grace_ms", b"most")
             due.append([name, format_next_run(score), *(record.row.get(field) or b"" for field in fields)])
-        elif damage is None:
-            places.remove(name)
+        elif error is None:
+            index.remove(name)
         else:
-            places.add(name, inf)
-            broken.append(name)
+            index.add(name, inf)
+            corrupt.append(name)
     after_text = format_next_run(after[0][1]) if after else b""
-    return [b"due", b"%d" % space.now_ms, after_text, due, broken, _repeats_due(space, given.keys["repeat"])]
+    return [b"due", b"%d" % space.now_ms, after_text, due, corrupt, _repeats_due(space, call.keys["repeat"])]
 
 
 def _repeats_due(space: Keyspace, key: bytes) -> int:
-    repeats, damage = try_read(partial(space.zset, key))
-    return 1 if damage is not None or repeats is None else sum(score <= space.now_ms for _, score in repeats.pairs())
+    repeats, error = try_read(partial(space.zset, key))
+    return 1 if error is not None or repeats is None else sum(score <= space.now_ms for _, score in repeats.pairs())
 
 
-def fire_schedule(space: Keyspace, given: CallArgs) -> Reply:
-    """Insert what is due and move on: [fired, next, dropped, [[id, tick, word]…]], or why nothing was done."""
-    script, name, seen = Script(space, given.names), given.args["name"], given.number("due_ms")
-    record, places = load_schedule(space, given.keys["record"]), space.zset(given.keys["schedules"])
+def fire_schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Enqueue a schedule's due occurrences and advance its next run.
+
+    Replies [fired, next, dropped, [[id, tick, outcome]…]], [gone], [moved] or [early, now].
+    """
+    script, name, due_ms = Script(space, call.names), call.args["name"], call.integer("due_ms")
+    record, index = load_schedule(space, call.keys["record"]), space.zset(call.keys["schedules"])
     if record is None:
-        places.remove(name)
+        index.remove(name)
         return [b"gone"]
-    if places.score(name) != seen:
+    if index.score(name) != due_ms:
         return [b"moved"]
-    if seen > space.now_ms:
+    if due_ms > space.now_ms:
         return [b"early", b"%d" % space.now_ms]
-    judged = _ticks_of_text(given) if record.timing is None else _ticks_of_period(space, given, record, record.timing)
-    if isinstance(judged, ErrorReply):
-        return judged
-    ticks, next_ms, misses = judged
+    planned = _cron_ticks(call) if record.timing is None else _interval_ticks(space, call, record, record.timing)
+    if isinstance(planned, ErrorReply):
+        return planned
+    ticks, next_ms, misses = planned
     if any(tick > space.now_ms for tick in ticks):
         return [b"early", b"%d" % space.now_ms]
-    pairs = [(job, tick) for (job, _), tick in zip(given.more_args, ticks, strict=False)]
+    pairs = [(job, tick) for (job, _), tick in zip(call.more_args, ticks, strict=False)]
     for job, _ in pairs:
         if not is_job_id(job):
             return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
     target = _target(script, record)
-    words = _words(script, record, pairs, target)
-    inserted = [pair for pair, word in zip(pairs, words, strict=True) if word in (b"enqueued", b"dead")]
+    outcomes = _outcomes(script, record, pairs, target)
+    inserted = [pair for pair, outcome in zip(pairs, outcomes, strict=True) if outcome in (b"enqueued", b"dead")]
     if inserted:
         target.validate(script)
     insert_occurrences(script, name, record, target, inserted)
-    places.add(name, next_ms)
-    without = misses + len(pairs) - len(inserted)
-    if without:
-        record.count(b"dropped", without)
+    index.add(name, next_ms)
+    dropped = misses + len(pairs) - len(inserted)
+    if dropped:
+        record.count(b"dropped", dropped)
     script.flush()
-    told: list[Reply] = [[job, b"%d" % tick, word] for (job, tick), word in zip(pairs, words, strict=True)]
-    return [b"fired", b"%d" % next_ms, b"%d" % misses, told]
+    occurrences: list[Reply] = [
+        [job, b"%d" % tick, outcome] for (job, tick), outcome in zip(pairs, outcomes, strict=True)
+    ]
+    return [b"fired", b"%d" % next_ms, b"%d" % misses, occurrences]
 
 
-def _ticks_of_period(
-    space: Keyspace, given: CallArgs, record: ScheduleRecord, timing: Every
+def _interval_ticks(
+    space: Keyspace, call: CallArgs, record: ScheduleRecord, timing: Every
 ) -> tuple[list[int], int, int] | ErrorReply:
-    """Return the ticks to fire as far as there are ids, the next run, and how many ticks are dropped."""
-    if given.args["next_ms"] or given.args["dropped"]:
+    """Return an interval schedule's ticks (at most one per supplied id), next run and dropped tick count."""
+    if call.args["next_ms"] or call.args["dropped"]:
         return ErrorReply("ERR next_ms and dropped must be empty for a period")
-    made = plan_firing(timing, record.missed, due_ms=given.number("due_ms"), now_ms=space.now_ms)
-    count = len(given.more_args)
-    next_ms = made.ticks[count] if count < len(made.ticks) else made.next_ms
-    return list(made.ticks[:count]), next_ms, made.dropped
+    plan = plan_firing(timing, record.missed, due_ms=call.integer("due_ms"), now_ms=space.now_ms)
+    count = len(call.more_args)
+    next_ms = plan.ticks[count] if count < len(plan.ticks) else plan.next_ms
+    return list(plan.ticks[:count]), next_ms, plan.dropped
 
 
-def _ticks_of_text(given: CallArgs) -> tuple[list[int], int, int] | ErrorReply:
-    """Return what the caller has judged, if its instants can be."""
-    ticks = [int(tick) for _, tick in given.more_args]
-    seen, next_ms, misses = given.number("due_ms"), given.number("next_ms"), given.number("dropped")
-    if any(later <= earlier for earlier, later in zip([seen - 1, *ticks], ticks, strict=False)):
+def _cron_ticks(call: CallArgs) -> tuple[list[int], int, int] | ErrorReply:
+    """Validate and return the ticks, next run and dropped count that the caller computed from a cron expression."""
+    ticks = [int(tick) for _, tick in call.more_args]
+    due_ms, next_ms, misses = call.integer("due_ms"), call.integer("next_ms"), call.integer("dropped")
+    if any(later <= earlier for earlier, later in zip([due_ms - 1, *ticks], ticks, strict=False)):
         return ErrorReply("ERR ticks must ascend from due_ms on")
-    if next_ms <= max([seen, *ticks]):
+    if next_ms <= max([due_ms, *ticks]):
         return ErrorReply("ERR next_ms must be later than due_ms and each tick")
     return ticks, next_ms, misses
 
 
 def _target(script: Script, record: ScheduleRecord) -> OccurrenceTarget:
-    """Return where occurrences go: the flat set, the lane, or dead when the lane is damaged (rule 3)."""
+    """Return the destination of occurrences: the flat set, the lane, or `dead` if the lane is corrupt."""
     if record.group is None:
         return OccurrenceTarget(None)
     lane = script.lane(record.group)
     return OccurrenceTarget(None if lane.error else lane, lane.error)
 
 
-def _words(
+def _outcomes(
     script: Script, record: ScheduleRecord, pairs: list[tuple[bytes, int]], target: OccurrenceTarget
 ) -> list[bytes]:
-    """Return what becomes of each occurrence, in order: one that does not overlap waits for the one before it."""
+    """Return the outcome of each occurrence, applying the overlap policy."""
     last = record.row.get(b"last_id")
-    is_held = not record.overlaps and last is not None and _runs_still(script, last)
-    words: list[bytes] = []
+    is_blocked = not record.overlaps and last is not None and _is_unfinished(script, last)
+    outcomes: list[bytes] = []
     taken: set[bytes] = set()
     for job, _ in pairs:
-        if is_held:
-            words.append(b"overlap")
+        if is_blocked:
+            outcomes.append(b"overlap")
         elif job in taken or has_corrupt_row(script, job) or b"attempts" in script.space.hash(script.names.row(job)):
-            words.append(b"duplicate")
+            outcomes.append(b"duplicate")
         else:
-            words.append(b"enqueued" if target.error is None else b"dead")
+            outcomes.append(b"enqueued" if target.error is None else b"dead")
             taken.add(job)
-            is_held = not record.overlaps and target.error is None
-    return words
+            is_blocked = not record.overlaps and target.error is None
+    return outcomes
 
 
-def _runs_still(script: Script, job: bytes) -> bool:
-    """Whether a job waits or runs: it is one, and it is not dead."""
+def _is_unfinished(script: Script, job: bytes) -> bool:
+    """Return whether the job exists and is not dead."""
     if has_corrupt_row(script, job):
         return False
     row = script.space.hash(script.names.row(job))
     return b"attempts" in row and row.get(b"state") != b"dead"
 
 
-# --- other speakers' repeatables ------------------------------------------------------------------------------------
+# --- repeatable jobs of the base protocol -----------------------------------------------------------------------------
 
 
-def fire_repeats(space: Keyspace, given: CallArgs) -> Reply:
-    """Fire what is due of the published repeatables: [fired, more, [[name, id]…], [broken]]."""
-    script, places = Script(space, given.names), space.zset(given.keys["repeat"])
-    ids = [job for (job,) in given.more_args]
+def fire_repeats(space: Keyspace, call: CallArgs) -> Reply:
+    """Fire due repeatable jobs registered by other clients. Replies [fired, more, [[name, id]…], [corrupt names]]."""
+    script, index = Script(space, call.names), space.zset(call.keys["repeat"])
+    ids = [job for (job,) in call.more_args]
     for job in ids:
         if not is_job_id(job):
             return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
     free = [job for job in dict.fromkeys(ids) if _is_free(script, job)]
-    window = len(free) + PASSED_OVER_MAX
-    found = places.up_to(space.now_ms, window)
-    due = {name: _repeatable(space, given.keys["repeat"] + b":" + name, places.score(name)) for name in found}
-    sound = [name for name, what in due.items() if isinstance(what, _Repeatable)]
-    # The first sound one that has no id ends the walk.
-    end = found.index(sound[len(free)]) if len(sound) > len(free) else len(found)
+    window = len(free) + MAX_SKIPPED_REPEATABLES
+    found = index.up_to(space.now_ms, window)
+    due = {name: _repeatable(space, call.keys["repeat"] + b":" + name, index.score(name)) for name in found}
+    valid = [name for name, entry in due.items() if isinstance(entry, _Repeatable)]
+    # Stop at the first valid entry for which no id is left.
+    end = found.index(valid[len(free)]) if len(valid) > len(free) else len(found)
     gone = [name for name in found[:end] if due[name] is None]
-    broken: list[Reply] = [name for name in found[:end] if due[name] is _BROKEN]
-    pairs = list(zip(sound, free, strict=False))
+    corrupt: list[Reply] = [name for name in found[:end] if due[name] is _CORRUPT]
+    pairs = list(zip(valid, free, strict=False))
     target = OccurrenceTarget(None)
     if pairs:
         target.validate(script)
     for name, job in pairs:
-        what = due[name]
-        assert isinstance(what, _Repeatable)
-        target.insert(script, job, what.template)
-        places.add(name, what.next_ms(space.now_ms))
+        entry = due[name]
+        assert isinstance(entry, _Repeatable)
+        target.insert(script, job, entry.template)
+        index.add(name, entry.next_ms(space.now_ms))
     for name in gone:
-        places.remove(name)
+        index.remove(name)
     script.flush()
     more = end < len(found) or (len(found) == window and bool(pairs or gone))
-    return [b"fired", int(more), [[name, job] for name, job in pairs], broken]
+    return [b"fired", int(more), [[name, job] for name, job in pairs], corrupt]
 
 
 @dataclass(frozen=True, slots=True)
 class _Repeatable:
-    """A repeatable that can be fired. Another speaker can have given it any score."""
+    """A valid repeatable job. Its score was written by another client and may be fractional."""
 
     score: float
     every_ms: int
@@ -218,20 +226,20 @@ class _Repeatable:
         return round(self.score + ((now_ms - self.score) // self.every_ms + 1) * self.every_ms)
 
 
-_BROKEN: Final = "its record is no hash, has no template, or no period that is one"
+_CORRUPT: Final = "the record is not a hash, or lacks a template or a valid interval"
 
 
 def _repeatable(space: Keyspace, key: bytes, score: float | None) -> _Repeatable | str | None:
-    """Return what a name of `repeat` stands for: None when it has no record, `_BROKEN` when it cannot be fired."""
-    record, damage = try_read(partial(space.hash, key))
-    if record is None or damage is not None:
-        return _BROKEN
+    """Load a repeatable job. Returns None if it has no record and `_CORRUPT` if the record is invalid."""
+    record, error = try_read(partial(space.hash, key))
+    if record is None or error is not None:
+        return _CORRUPT
     every, template = record.get(b"every_ms"), record.get(b"template")
     if every is None and template is None:
         return None
     period = parse_int(every or b"")
     if period is None or not 1 <= period <= MAX_PERIOD_MS or template is None or score is None or not isfinite(score):
-        return _BROKEN
+        return _CORRUPT
     return _Repeatable(score, period, template)
 
 

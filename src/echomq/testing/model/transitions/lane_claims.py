@@ -13,90 +13,90 @@ from echomq.testing.model.store.keyspace import Keyspace
 
 __all__ = ["BODIES"]
 
-ENTRIES_MAX: Final = 100
-"""How many entries of the ring one claim tries."""
+MAX_RING_ENTRIES: Final = 100
+"""Maximum number of ring entries that a lane claim tries."""
 
-ROWS_MAX: Final = 1000
-"""How many rows it reads."""
+MAX_ROWS_READ: Final = 1000
+"""Maximum number of rows that a lane claim reads."""
 
-CAP: Final = 100
-"""How many jobs gbclaim takes at most unless told."""
+DEFAULT_LANE_BATCH: Final = 100
+"""Default batch size of `gbclaim`."""
 
 
-def gclaim(space: Keyspace, given: CallArgs) -> Reply:
-    """Lease the oldest job of the lane whose turn it is: [id, payload, token, group], or [], or [paused]."""
-    if _is_paused(space, given):
+def gclaim(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease the oldest job of the next lane. Replies [id, payload, token, group], [] or [paused]."""
+    if _pause_applies(space, call):
         return [b"paused"]
-    jobs = _turn(space, given, lambda _: 1)
+    jobs = _serve_turn(space, call, lambda _: 1)
     return jobs[0] if jobs else []
 
 
-def gwclaim(space: Keyspace, given: CallArgs) -> Reply:
-    """Lease as many jobs as the lane whose turn it is weighs: [[id, payload, token, group]…], or [paused]."""
-    return [b"paused"] if _is_paused(space, given) else _turn(space, given, lambda stall: stall.weight)
+def gwclaim(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease jobs of the next lane, up to its weight. Replies [[id, payload, token, group]…] or [paused]."""
+    return [b"paused"] if _pause_applies(space, call) else _serve_turn(space, call, lambda cursor: cursor.weight)
 
 
-def gbclaim(space: Keyspace, given: CallArgs) -> Reply:
-    """Lease all jobs of the lane whose turn it is, up to a cap: [[id, payload, token, group]…], or [paused]."""
-    cap = given.limit("cap", default=CAP)
-    return [b"paused"] if _is_paused(space, given) else _turn(space, given, lambda _: cap)
+def gbclaim(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease jobs of the next lane, up to `cap`. Replies [[id, payload, token, group]…] or [paused]."""
+    cap = call.limit("cap", default=DEFAULT_LANE_BATCH)
+    return [b"paused"] if _pause_applies(space, call) else _serve_turn(space, call, lambda _: cap)
 
 
-def _is_paused(space: Keyspace, given: CallArgs) -> bool:
-    return "meta" in given.keys and b"paused" in space.hash(given.keys["meta"])
+def _pause_applies(space: Keyspace, call: CallArgs) -> bool:
+    return "meta" in call.keys and b"paused" in space.hash(call.keys["meta"])
 
 
-def _turn(space: Keyspace, given: CallArgs, share: Callable[[ReadySetCursor], int]) -> list[Reply]:
-    script, ring, active = Script(space, given.names), space.list(given.keys["ring"]), space.zset(given.keys["active"])
-    walk = _Walk(script, share)
-    for group in ring.slice(0, ENTRIES_MAX):
-        if walk.log or not walk.reads.left:
+def _serve_turn(space: Keyspace, call: CallArgs, share: Callable[[ReadySetCursor], int]) -> list[Reply]:
+    script, ring, active = Script(space, call.names), space.list(call.keys["ring"]), space.zset(call.keys["active"])
+    search = _RingSearch(script, share)
+    for group in ring.slice(0, MAX_RING_ENTRIES):
+        if search.log or not search.budget.left:
             break
-        walk.try_entry(group)
-    ring.drop_first(walk.tried)
-    for group in walk.back:
+        search.try_entry(group)
+    ring.drop_first(search.tried)
+    for group in search.requeued:
         ring.push(group)
-    for group, stall in walk.met.items():
-        if stall is not None:
-            stall.leave()
+    for group, cursor in search.visited.items():
+        if cursor is not None:
+            cursor.commit()
             script.lane(group).on_ring = script.lane(group).status.serviceable
-    until_ms = space.now_ms + given.number("lease_ms")
-    jobs: list[Reply] = [[*lease(active, job, until_ms), group] for group, job in walk.log]
-    script.flush_first(walk.met)
-    walk.passed.relocate(script)
+    until_ms = space.now_ms + call.integer("lease_ms")
+    jobs: list[Reply] = [[*lease(active, job, until_ms), group] for group, job in search.log]
+    script.flush_first(search.visited)
+    search.skipped.relocate(script)
     script.flush()
     return jobs
 
 
 @dataclass(slots=True)
-class _Walk:
-    """The search for the first lane that can be served. `tried` entries are done with, `back` go to the tail."""
+class _RingSearch:
+    """Finds the first serviceable lane. Afterwards `tried` entries leave the ring and `requeued` ones rejoin it."""
 
     script: Script
     share: Callable[[ReadySetCursor], int]
-    reads: ReadBudget = field(default_factory=lambda: ReadBudget(ROWS_MAX))
-    passed: SkippedJobs = field(default_factory=SkippedJobs)
-    met: dict[bytes, ReadySetCursor | None] = field(default_factory=dict)
+    budget: ReadBudget = field(default_factory=lambda: ReadBudget(MAX_ROWS_READ))
+    skipped: SkippedJobs = field(default_factory=SkippedJobs)
+    visited: dict[bytes, ReadySetCursor | None] = field(default_factory=dict)
     log: list[tuple[LaneName, Job]] = field(default_factory=list)
-    back: list[bytes] = field(default_factory=list)
+    requeued: list[bytes] = field(default_factory=list)
     tried: int = 0
 
     def try_entry(self, group: bytes) -> None:
-        """Let a lane serve, if it can; one that stands on the ring twice does so once."""
+        """Serve from a lane if possible. Duplicate ring entries are dropped."""
         self.tried += 1
-        if group in self.met:
+        if group in self.visited:
             return
-        stall = open_cursor(self.script, group, self.passed, self.log)
-        self.met[group] = stall if isinstance(stall, ReadySetCursor) else None
-        if not isinstance(stall, ReadySetCursor):
-            self.back.append(group)  # a damaged lane keeps its place
-        elif stall.servable:
-            stall.line.enabled = False
-            served = stall.serve(self.share(stall), self.reads)
-            if stall.servable and served:
-                self.back.append(group)
-            elif stall.servable:
-                self.tried -= 1  # all rows that may be read were no jobs: the next claim goes on with this lane
+        cursor = open_cursor(self.script, group, self.skipped, self.log)
+        self.visited[group] = cursor if isinstance(cursor, ReadySetCursor) else None
+        if not isinstance(cursor, ReadySetCursor):
+            self.requeued.append(group)  # A corrupt lane stays on the ring.
+        elif cursor.servable:
+            cursor.interleaver.enabled = False
+            served = cursor.serve(self.share(cursor), self.budget)
+            if cursor.servable and served:
+                self.requeued.append(group)
+            elif cursor.servable:
+                self.tried -= 1  # The read budget ran out on ghosts; the next claim resumes with this lane.
 
 
 BODIES: Final[Bodies] = {"gclaim": gclaim, "gwclaim": gwclaim, "gbclaim": gbclaim}

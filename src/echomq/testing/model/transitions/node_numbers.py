@@ -20,14 +20,14 @@ __all__ = ["BODIES"]
 
 @dataclass(frozen=True, slots=True)
 class _Registry:
-    """Which numbers were ever leased, until when, and to whom with which mark."""
+    """The lease deadline, owner and high-water mark of every node id that was ever leased."""
 
-    ends: ZSet
+    deadlines: ZSet
     owners: Hash
 
     @classmethod
-    def of(cls, space: Keyspace, given: CallArgs) -> "_Registry":
-        return cls(space.zset(given.keys["nodes"]), space.hash(given.keys["owners"]))
+    def of(cls, space: Keyspace, call: CallArgs) -> "_Registry":
+        return cls(space.zset(call.keys["nodes"]), space.hash(call.keys["owners"]))
 
     def mark_of(self, node: bytes) -> int:
         return require_int(self._owner_and_mark(node)[1], b"the mark of node %b" % node)
@@ -35,47 +35,47 @@ class _Registry:
     def is_held(self, node: bytes, owner: bytes) -> bool:
         return bool(node) and self._owner_and_mark(node)[0] == owner
 
-    def write(self, node: bytes, owner: bytes, *, mark_ms: int, ends_at: int) -> None:
+    def write(self, node: bytes, owner: bytes, *, mark_ms: int, expires_at: int) -> None:
         self.owners.set(node, b"%b %d" % (owner, mark_ms))
-        self.ends.add(node, ends_at)
+        self.deadlines.add(node, expires_at)
 
-    def never_leased(self, wish: int) -> bytes | None:
-        """Return the first number from the wish upwards, around, that was never leased."""
-        numbers = (b"%d" % ((wish + step) % (MAX_NODE_ID + 1)) for step in range(MAX_NODE_ID + 1))
-        return next((node for node in numbers if node not in self.ends), None)
+    def never_leased(self, preferred: int) -> bytes | None:
+        """Return the first unused node id at or after the preferred one, wrapping around."""
+        numbers = (b"%d" % ((preferred + step) % (MAX_NODE_ID + 1)) for step in range(MAX_NODE_ID + 1))
+        return next((node for node in numbers if node not in self.deadlines), None)
 
     def _owner_and_mark(self, node: bytes) -> tuple[bytes, bytes]:
         owner, _, mark = (self.owners.get(node) or b" 0").rpartition(b" ")
         return owner, mark
 
 
-def lease_node(space: Keyspace, given: CallArgs) -> Reply:
-    """Lease a number, or renew the one held: [leased, node, after, mark], or [exhausted, ms until a lease ends]."""
-    registry, owner, asked = _Registry.of(space, given), given.args["owner"], given.number("mark_ms")
-    lease_ms = given.number("lease_ms")
-    held, unused = given.args["node"], registry.never_leased(int(given.args.get("wish") or 0))
+def lease_node(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease or renew a node id. Replies [leased, node, after, mark] or [exhausted, ms until a lease expires]."""
+    registry, owner, requested_mark = _Registry.of(space, call), call.args["owner"], call.integer("mark_ms")
+    lease_ms = call.integer("lease_ms")
+    held, unused = call.args["node"], registry.never_leased(int(call.args.get("wish") or 0))
     if registry.is_held(held, owner):
         node, after = held, registry.mark_of(held)
-        mark = max(asked, after)
+        mark = max(requested_mark, after)
     elif unused is not None:
-        node, after, mark = unused, 0, asked
+        node, after, mark = unused, 0, requested_mark
     else:
-        (node, ended), *_ = registry.ends.pairs()
-        if ended > space.now_ms:
-            return [b"exhausted", b"%d" % (ended - space.now_ms)]
+        (node, deadline), *_ = registry.deadlines.pairs()
+        if deadline > space.now_ms:
+            return [b"exhausted", b"%d" % (deadline - space.now_ms)]
         after = registry.mark_of(node)
-        mark = max(asked, after + lease_ms)
-    registry.write(node, owner, mark_ms=mark, ends_at=space.now_ms + lease_ms)
+        mark = max(requested_mark, after + lease_ms)
+    registry.write(node, owner, mark_ms=mark, expires_at=space.now_ms + lease_ms)
     return [b"leased", node, b"%d" % after, b"%d" % mark]
 
 
-def return_node(space: Keyspace, given: CallArgs) -> Reply:
-    """Give a number back with the last instant minted for: [returned], or [not_held] with nothing changed."""
-    registry, owner, node = _Registry.of(space, given), given.args["owner"], given.args["node"]
+def return_node(space: Keyspace, call: CallArgs) -> Reply:
+    """Release a node id and lower its mark to the last timestamp used. Replies [returned] or [not_held]."""
+    registry, owner, node = _Registry.of(space, call), call.args["owner"], call.args["node"]
     if not registry.is_held(node, owner):
         return [b"not_held"]
-    mark = min(registry.mark_of(node), given.number("last_ms"))
-    registry.write(node, owner, mark_ms=mark, ends_at=space.now_ms)
+    mark = min(registry.mark_of(node), call.integer("last_ms"))
+    registry.write(node, owner, mark_ms=mark, expires_at=space.now_ms)
     return [b"returned"]
 
 

@@ -6,182 +6,186 @@ from typing import Final
 
 from echomq.protocol.call import Reply
 from echomq.protocol.timing import Every
-from echomq.testing.model.lib.schedules import DECLARED, FIELDS, TIMING, format_next_run, load_schedule
+from echomq.testing.model.lib.schedules import DECLARED_FIELDS, FIELDS, TRIGGER_FIELDS, format_next_run, load_schedule
 from echomq.testing.model.lib.script import Bodies, CallArgs, try_read
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 
 __all__ = ["BODIES"]
 
-TEMPLATE_BYTES_MAX: Final = 1 << 20
-"""How many bytes of templates one page tells."""
+MAX_PAGE_TEMPLATE_BYTES: Final = 1 << 20
+"""A page of `list_schedules` ends once its payload templates exceed this size."""
 
 
 # --- declaring ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class _Instants:
-    """What the caller knows of the ticks of a cron text: the first one after an instant that it took for now."""
+class _CronHint:
+    """The first cron tick after `after_ms`, as computed by the client. The server cannot evaluate cron expressions."""
 
     after_ms: int | None
     next_ms: int | None
 
     @classmethod
-    def of(cls, given: CallArgs) -> "_Instants":
-        after, tick = given.args["after_ms"], given.args["next_ms"]
+    def of(cls, call: CallArgs) -> "_CronHint":
+        after, tick = call.args["after_ms"], call.args["next_ms"]
         return cls(int(after) if after else None, int(tick) if tick else None)
 
     def tick(self, now_ms: int) -> int | None:
-        """Return the first tick after now, None when the caller does not know it."""
+        """Return the first tick after `now_ms`, or None if the client's reference time was too far off."""
         if self.after_ms is None or self.next_ms is None:
             return None
         return self.next_ms if self.after_ms <= now_ms < self.next_ms else None
 
 
-def register_schedule(space: Keyspace, given: CallArgs) -> Reply:
-    """Make a schedule what is declared: [created, kept, updated or retimed, next], or [now, now]."""
-    name, row = given.args["name"], space.hash(given.keys["record"])
-    places = space.zset(given.keys["schedules"])
-    space.list(given.keys["wake"])
-    was = {field: row.get(field) or b"" for field in DECLARED}
-    is_there, stands, paused = (
-        any(field in row for field in (*DECLARED, b"paused")),
-        places.score(name),
+def register_schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Create or update a schedule.
+
+    Replies [change, next run] with change `created`, `kept`, `updated` or `retimed`, or [now, server time] if the
+    client must recompute the next cron tick.
+    """
+    name, row = call.args["name"], space.hash(call.keys["record"])
+    index = space.zset(call.keys["schedules"])
+    space.list(call.keys["wake"])
+    old = {field: row.get(field) or b"" for field in DECLARED_FIELDS}
+    exists, current_run, paused = (
+        any(field in row for field in (*DECLARED_FIELDS, b"paused")),
+        index.score(name),
         b"paused" in row,
     )
-    new = _declared(given, was)
-    anew, tick = _next(space.now_ms, given, new, was, stands if is_there else None, paused=paused)
+    new = _new_fields(call, old)
+    retimed, tick = _compute_next_run(space.now_ms, call, new, old, current_run if exists else None, paused=paused)
     if tick is None:
         return [b"now", b"%d" % space.now_ms]
     if new[b"every_ms"] and not new[b"phase_ms"]:
         new[b"phase_ms"] = b"%d" % (space.now_ms + int(new[b"every_ms"]) if paused else tick)
-    is_kept = not anew and new == was and b"template" in row
+    is_unchanged = not retimed and new == old and b"template" in row
     if new[b"source"]:
         row.set(b"declared_at", b"%d" % space.now_ms)
-    elif not is_kept:
+    elif not is_unchanged:
         row.remove(b"declared_at")
-    if is_kept:
+    if is_unchanged:
         return [b"kept", format_next_run(tick)]
     for field, value in new.items():
         if value or field == b"template":
             row.set(field, value)
         else:
             row.remove(field)
-    if anew:
-        _place(space, given, tick)
-    return [b"created" if not is_there else b"retimed" if anew else b"updated", format_next_run(tick)]
+    if retimed:
+        _set_next_run(space, call, tick)
+    return [b"created" if not exists else b"retimed" if retimed else b"updated", format_next_run(tick)]
 
 
-def _declared(given: CallArgs, was: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    """Return the fields as they are to be. Without a phase, a period that is the same keeps the one it has."""
-    new = {field: given.args[field.decode()] for field in DECLARED}
-    if new[b"every_ms"] and not new[b"phase_ms"] and new[b"every_ms"] == was[b"every_ms"]:
-        new[b"phase_ms"] = was[b"phase_ms"] if parse_int(was[b"phase_ms"]) is not None else b""
+def _new_fields(call: CallArgs, old: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return the new field values. An unchanged interval keeps its phase unless one is given."""
+    new = {field: call.args[field.decode()] for field in DECLARED_FIELDS}
+    if new[b"every_ms"] and not new[b"phase_ms"] and new[b"every_ms"] == old[b"every_ms"]:
+        new[b"phase_ms"] = old[b"phase_ms"] if parse_int(old[b"phase_ms"]) is not None else b""
     return new
 
 
-def _next(
+def _compute_next_run(
     now_ms: int,
-    given: CallArgs,
+    call: CallArgs,
     new: dict[bytes, bytes],
-    was: dict[bytes, bytes],
-    stands: float | None,
+    old: dict[bytes, bytes],
+    current_run: float | None,
     *,
     paused: bool,
 ) -> tuple[bool, float | None]:
-    """Return whether the next run is computed anew, and what it is; None when the caller has to tell it."""
-    anew = stands is None or any(new[field] != was[field] for field in TIMING)
+    """Return whether the next run changes, and its value (None if the client must recompute it)."""
+    retimed = current_run is None or any(new[field] != old[field] for field in TRIGGER_FIELDS)
     if paused:
-        return anew or stands != inf, inf
+        return retimed or current_run != inf, inf
     if new[b"every_ms"]:
         period_ms = int(new[b"every_ms"])
-        if anew or stands is None or stands - now_ms > period_ms:
+        if retimed or current_run is None or current_run - now_ms > period_ms:
             return True, _first_tick(now_ms, period_ms, parse_int(new[b"phase_ms"]))
-        return False, stands
-    if not anew and stands is not None and stands <= now_ms:
-        return False, stands
-    tick = _Instants.of(given).tick(now_ms)
-    return anew or stands != tick, tick
+        return False, current_run
+    if not retimed and current_run is not None and current_run <= now_ms:
+        return False, current_run
+    tick = _CronHint.of(call).tick(now_ms)
+    return retimed or current_run != tick, tick
 
 
 def _first_tick(now_ms: int, period_ms: int, phase_ms: int | None) -> int:
     return now_ms + period_ms if phase_ms is None else next(Every(period_ms, phase_ms).runs_after(now_ms))
 
 
-def _place(space: Keyspace, given: CallArgs, tick: float) -> None:
-    """Give a schedule its next run; one that is the first now leaves a wake-up, so that somebody watches for it."""
-    places = space.zset(given.keys["schedules"])
-    places.add(given.args["name"], tick)
-    if tick != inf and places.heads(1) == (given.args["name"],):
-        wake = space.list(given.keys["wake"])
+def _set_next_run(space: Keyspace, call: CallArgs, tick: float) -> None:
+    """Store a schedule's next run. If it is now the earliest, wake a parked worker so that it shortens its wait."""
+    index = space.zset(call.keys["schedules"])
+    index.add(call.args["name"], tick)
+    if tick != inf and index.first_members(1) == (call.args["name"],):
+        wake = space.list(call.keys["wake"])
         if not len(wake):
             wake.push_head(b"1")
 
 
-def remove_schedule(space: Keyspace, given: CallArgs) -> Reply:
-    """Delete a schedule, whatever its record holds: [removed] or [gone]."""
-    stood = space.zset(given.keys["schedules"]).remove(given.args["name"])
-    was_there = space.delete(given.keys["record"])
-    return [b"removed" if stood or was_there else b"gone"]
+def remove_schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Delete a schedule, even if its record is corrupt. Replies [removed] or [gone]."""
+    was_indexed = space.zset(call.keys["schedules"]).remove(call.args["name"])
+    had_record = space.delete(call.keys["record"])
+    return [b"removed" if was_indexed or had_record else b"gone"]
 
 
-def pause_schedule(space: Keyspace, given: CallArgs) -> Reply:
-    """Take the next run away until it is resumed: [paused] or [gone]."""
-    row, places = space.hash(given.keys["record"]), space.zset(given.keys["schedules"])
+def pause_schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Pause a schedule by clearing its next run. Replies [paused] or [gone]."""
+    row, index = space.hash(call.keys["record"]), space.zset(call.keys["schedules"])
     if not len(row):
         return [b"gone"]
     row.set(b"paused", b"1")
-    places.add(given.args["name"], inf)
+    index.add(call.args["name"], inf)
     return [b"paused"]
 
 
-def resume_schedule(space: Keyspace, given: CallArgs) -> Reply:
-    """Go on with the first tick after now: [resumed, next], [gone] or [now, now]."""
-    record, places = load_schedule(space, given.keys["record"]), space.zset(given.keys["schedules"])
-    space.list(given.keys["wake"])
+def resume_schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Resume a schedule from its next future tick. Replies [resumed, next run], [gone] or [now, server time]."""
+    record, index = load_schedule(space, call.keys["record"]), space.zset(call.keys["schedules"])
+    space.list(call.keys["wake"])
     if record is None:
         return [b"gone"]
-    score = places.score(given.args["name"])
+    score = index.score(call.args["name"])
     if b"paused" not in record.row and score is not None and score != inf:
         return [b"resumed", format_next_run(score)]
     if isinstance(record.timing, Every):
         tick: int | None = next(record.timing.runs_after(space.now_ms))
     else:
-        tick = _Instants.of(given).tick(space.now_ms)
+        tick = _CronHint.of(call).tick(space.now_ms)
     if tick is None:
         return [b"now", b"%d" % space.now_ms]
     record.row.remove(b"paused")
-    _place(space, given, tick)
+    _set_next_run(space, call, tick)
     return [b"resumed", b"%d" % tick]
 
 
 # --- reading --------------------------------------------------------------------------------------------------------
 
 
-def list_schedules(space: Keyspace, given: CallArgs) -> Reply:
-    """Tell a page of the schedules, or one: [schedules, now, more, [[name, score, [field, value…]]…]]."""
-    places, records, now = space.zset(given.keys["schedules"]), given.keys["schedules"] + b":", b"%d" % space.now_ms
-    if name := given.args["name"]:
-        score = places.score(name)
-        told = [name, _score_text(inf if score is None else score), _told(space, records + name)]
-        return [b"schedules", now, 0, [told] if space.exists(records + name) else []]
-    left = places.pairs()
-    if given.args["after_score"]:
-        place = (float(given.args["after_score"]), given.args["after_name"])
-        left = tuple(pair for pair in left if (pair[1], pair[0]) > place)
+def list_schedules(space: Keyspace, call: CallArgs) -> Reply:
+    """List a page of schedules, or one by name. Replies [schedules, now, more, [[name, score, [field, value…]]…]]."""
+    index, records, now = space.zset(call.keys["schedules"]), call.keys["schedules"] + b":", b"%d" % space.now_ms
+    if name := call.args["name"]:
+        score = index.score(name)
+        entry = [name, _score_text(inf if score is None else score), _read_fields(space, records + name)]
+        return [b"schedules", now, 0, [entry] if space.exists(records + name) else []]
+    remaining = index.pairs()
+    if call.args["after_score"]:
+        cursor = (float(call.args["after_score"]), call.args["after_name"])
+        remaining = tuple(pair for pair in remaining if (pair[1], pair[0]) > cursor)
     page: list[Reply] = []
-    told_bytes = 0
-    for name, score in left[: given.limit("limit")]:
-        fields = _told(space, records + name)
-        told_bytes += len(fields[fields.index(b"template") + 1]) if b"template" in fields[::2] else 0
-        if page and told_bytes > TEMPLATE_BYTES_MAX:
+    template_bytes = 0
+    for name, score in remaining[: call.limit("limit")]:
+        fields = _read_fields(space, records + name)
+        template_bytes += len(fields[fields.index(b"template") + 1]) if b"template" in fields[::2] else 0
+        if page and template_bytes > MAX_PAGE_TEMPLATE_BYTES:
             break
         page.append([name, _score_text(score), [*fields]])
-    return [b"schedules", now, int(len(page) < len(left)), page]
+    return [b"schedules", now, int(len(page) < len(remaining)), page]
 
 
-def _told(space: Keyspace, key: bytes) -> list[bytes]:
+def _read_fields(space: Keyspace, key: bytes) -> list[bytes]:
     row, _ = try_read(lambda: space.hash(key))
     fields = {} if row is None else {field: row.get(field) for field in FIELDS}
     return [part for field, value in fields.items() if value is not None for part in (field, value)]

@@ -43,187 +43,194 @@ from echomq.testing.model.store.keyspace import Keyspace
 
 __all__ = ["BODIES"]
 
-PARK_MS: Final = 1000
-"""How long a caller offers to park unless it says so."""
+DEFAULT_PARK_MS: Final = 1000
+"""How long a caller may park if it passes no `park_ms`."""
 
 
-def take(space: Keyspace, given: CallArgs) -> Reply:
-    """Lease jobs for a worker's free slots, lanes and flat set in turn.
+def take(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease up to `size` jobs, rotating through the lanes and the flat set.
 
-    [word, more, due, wait_ms, [broken ids], [[id, payload, token, group or empty]…]] with `taken`, `empty` or `full`;
-    or [paused].
+    Replies [paused], or [status, more, due, wait_ms, [corrupt ids], [[id, payload, token, group or empty]…]] with
+    status `taken`, `empty` or `full`.
     """
-    script, size = Script(space, given.names), given.limit("size")
+    script, size = Script(space, call.names), call.limit("size")
     if is_queue_paused(script):
         return [b"paused"]
-    the = _Take(script, size)
-    the.plan()
-    watcher = given.args["watcher"]
-    deadline = space.now_ms + given.number("lease_ms")
-    instant = prepare_park(space, given.names, watcher) if the.may_park else inf
-    jobs = the.write(deadline)
-    more, due, wait_ms = the.more(), 0, 0
+    operation = _Take(script, size)
+    operation.plan()
+    watcher = call.args["watcher"]
+    deadline = space.now_ms + call.integer("lease_ms")
+    next_deadline = prepare_park(space, call.names, watcher) if operation.may_park else inf
+    jobs = operation.write(deadline)
+    more, due, wait_ms = operation.more(), 0, 0
     if more:
-        the.hand_on(given.args["worth"])
+        operation.forward_wakeups(call.args["worth"])
     else:
-        space.delete(given.keys["wake"])
+        space.delete(call.keys["wake"])
         if len(jobs) < size:
-            instant = min(instant, deadline) if jobs else instant
-            due, wait_ms = park(space, given.names, watcher, instant, given.number("park_ms", PARK_MS))
-    word = b"full" if the.room <= 0 else b"taken" if jobs else b"empty"
-    return [word, int(more), due, wait_ms, [*the.passed.corrupt_ids], jobs]
+            next_deadline = min(next_deadline, deadline) if jobs else next_deadline
+            due, wait_ms = park(space, call.names, watcher, next_deadline, call.integer("park_ms", DEFAULT_PARK_MS))
+    status = b"full" if operation.capacity <= 0 else b"taken" if jobs else b"empty"
+    return [status, int(more), due, wait_ms, [*operation.skipped.corrupt_ids], jobs]
 
 
 @dataclass
 class _Take:
-    """One take: what it plans, then what it writes, then what it says."""
+    """One `take` call: plan without writing, then write, then report what is left."""
 
     script: Script
     size: int
-    room: int = field(init=False)
-    passed: SkippedJobs = field(default_factory=SkippedJobs)
+    capacity: int = field(init=False)
+    skipped: SkippedJobs = field(default_factory=SkippedJobs)
     served: list[tuple[LaneName, Job]] = field(default_factory=list)
-    walked: RotationResult | None = None
-    _seats: int | None = field(init=False, default=None)
-    _stalls: dict[LaneName, LaneCursor] = field(init=False, default_factory=dict)
+    result: RotationResult | None = None
+    _free_slots: int | None = field(init=False, default=None)
+    _cursors: dict[LaneName, LaneCursor] = field(init=False, default_factory=dict)
     _had_lanes: bool = field(init=False, default=False)
     _is_written: bool = field(init=False, default=False)
 
     def __post_init__(self) -> None:
         space, names = self.script.space, self.script.names
         self._wake, self._active = space.list(names.key(b"wake")), space.zset(names.key(b"active"))
-        most = concurrency_limit(space, names)
-        if most is not None:
-            self._seats = most - len(self._active)
-        self.room = self.size if self._seats is None else min(self.size, self._seats)
+        maximum = concurrency_limit(space, names)
+        if maximum is not None:
+            self._free_slots = maximum - len(self._active)
+        self.capacity = self.size if self._free_slots is None else min(self.size, self._free_slots)
 
-    # --- 1 to 4: looking --------------------------------------------------------------------------------------------
+    # --- planning -----------------------------------------------------------------------------------------------------
 
     def plan(self) -> None:
-        """Walk the rota and decide who is served. Nothing is written yet. Raises `Damage`.
-
-        At the ceiling no set is looked at.
-        """
-        if self.room > 0:
+        """Select the jobs to serve, without writing. Reads no sets if the queue is at its concurrency limit."""
+        if self.capacity > 0:
             space, names = self.script.space, self.script.names
             self._ring, self._pending = space.list(names.key(b"ring")), space.zset(names.key(b"pending"))
-            self._told, self._owing = space.hash(names.key(b"rota")), space.set(names.key(b"fresh_next"))
+            self._stored_rotation, self._fresh_next = (
+                space.hash(names.key(b"rota")),
+                space.set(names.key(b"fresh_next")),
+            )
             self._had_lanes = len(self._ring) > 0
-            self.walked = rotate(
-                self._rota(), self._stall, capacity=self.room, budget=ReadBudget(self.room + SCAN_MARGIN)
+            self.result = rotate(
+                self._load_rotation(),
+                self._cursor,
+                capacity=self.capacity,
+                budget=ReadBudget(self.capacity + SCAN_MARGIN),
             )
 
-    def _rota(self) -> Rotation:
-        told, ring = self._told, tuple(self._ring)
-        flat = flat_position(parse_int(told.get(b"flat") or b""), len(ring)) if len(self._pending) else None
-        turn, left = told.get(b"turn"), parse_int(told.get(b"left") or b"")
+    def _load_rotation(self) -> Rotation:
+        stored, ring = self._stored_rotation, tuple(self._ring)
+        flat = flat_position(parse_int(stored.get(b"flat") or b""), len(ring)) if len(self._pending) else None
+        turn, left = stored.get(b"turn"), parse_int(stored.get(b"left") or b"")
         if turn is None or left is None or left < 1:
             return Rotation(ring, flat)
         return Rotation(ring, flat, PartialTurn(turn, min(left, MAX_WEIGHT)))
 
-    def _stall(self, name: LaneName) -> LaneCursor:
-        if name not in self._stalls:
-            stall = open_cursor(self.script, name, self.passed, self.served)
-            if isinstance(stall, ReadySetCursor):
-                stall.line.fresh_next = (name or b"") in self._owing
-            self._stalls[name] = stall
-        return self._stalls[name]
+    def _cursor(self, name: LaneName) -> LaneCursor:
+        if name not in self._cursors:
+            cursor = open_cursor(self.script, name, self.skipped, self.served)
+            if isinstance(cursor, ReadySetCursor):
+                cursor.interleaver.fresh_next = (name or b"") in self._fresh_next
+            self._cursors[name] = cursor
+        return self._cursors[name]
 
     @property
     def may_park(self) -> bool:
-        """Whether the caller may have to park: it gets less than it asked for, and would not find more at once."""
+        """Whether the caller gets fewer jobs than requested and an immediate retry would find none."""
         return len(self.served) < self.size and not self.more()
 
-    # --- 5: writing -------------------------------------------------------------------------------------------------
+    # --- writing ------------------------------------------------------------------------------------------------------
 
     def write(self, until_ms: int) -> list[Reply]:
-        """Write what was planned, and return the jobs as replies tell them."""
-        if self.walked is None:
+        """Apply the plan and return the leased jobs in reply format."""
+        if self.result is None:
             return []
-        script, rota = self.script, self.walked.rotation
-        stalls = [stall for stall in self._stalls.values() if isinstance(stall, ReadySetCursor)]
-        for stall in stalls:
-            stall.leave()
-        self._ring.replace(rota.ring)
-        for group in self.walked.visited:
+        script, rotation = self.script, self.result.rotation
+        cursors = [cursor for cursor in self._cursors.values() if isinstance(cursor, ReadySetCursor)]
+        for cursor in cursors:
+            cursor.commit()
+        self._ring.replace(rotation.ring)
+        for group in self.result.visited:
             lane = script.lane(group)
             lane.on_ring = lane.error is None and lane.status.serviceable
-        self._write_owing(stalls)
-        self._write_rota(rota)
+        self._write_fresh_next(cursors)
+        self._write_rotation(rotation)
         jobs: list[Reply] = [[*lease(self._active, job, until_ms), name or b""] for name, job in self.served]
-        script.flush_first(self.walked.visited)
-        self.passed.relocate(script)
+        script.flush_first(self.result.visited)
+        self.skipped.relocate(script)
         script.flush()
         self._is_written = True
         return jobs
 
-    def _write_owing(self, stalls: list[ReadySetCursor]) -> None:
-        for stall in stalls:
-            if stall.line.fresh_next and stall.line.waiting:
-                self._owing.add(stall.group or b"")
+    def _write_fresh_next(self, cursors: list[ReadySetCursor]) -> None:
+        for cursor in cursors:
+            if cursor.interleaver.fresh_next and cursor.interleaver.waiting:
+                self._fresh_next.add(cursor.group or b"")
             else:
-                self._owing.remove(stall.group or b"")
+                self._fresh_next.remove(cursor.group or b"")
         if not len(self._pending):
-            self._owing.remove(b"")
+            self._fresh_next.remove(b"")
 
-    def _write_rota(self, rota: Rotation) -> None:
-        told, turn = self._told, rota.partial_turn
-        if rota.flat is None or not len(self._pending):
-            told.remove(b"flat")
-        elif self._had_lanes or b"flat" in told:
-            told.set(b"flat", rota.flat)
+    def _write_rotation(self, rotation: Rotation) -> None:
+        stored, turn = self._stored_rotation, rotation.partial_turn
+        if rotation.flat is None or not len(self._pending):
+            stored.remove(b"flat")
+        elif self._had_lanes or b"flat" in stored:
+            stored.set(b"flat", rotation.flat)
         if turn is None:
-            told.remove(b"turn", b"left")
+            stored.remove(b"turn", b"left")
         else:
-            told.set(b"turn", turn.group)
-            told.set(b"left", turn.left)
+            stored.set(b"turn", turn.group)
+            stored.set(b"left", turn.left)
 
-    # --- 6 and 7: what is left --------------------------------------------------------------------------------------
+    # --- remaining work -----------------------------------------------------------------------------------------------
 
     def more(self) -> bool:
-        """Whether a further take would find something, with room and ceiling left as they are."""
-        if self.walked is None or (self._seats is not None and len(self.served) >= self._seats):
+        """Return whether another `take` would find a job right now."""
+        if self.result is None or (self._free_slots is not None and len(self.served) >= self._free_slots):
             return False
-        return self._flat_left() > 0 or self._ring_left() > len(self.walked.corrupt)
+        return self._flat_left() > 0 or self._ring_left() > len(self.result.corrupt)
 
-    def hand_on(self, worth: bytes) -> None:
-        """Pass on what is left of the worth that woke the caller, if no token lies there."""
-        rest = self._rest_of(worth)
+    def forward_wakeups(self, token_value: bytes) -> None:
+        """Forward the unused part of the caller's wake-up token, unless tokens are already queued."""
+        rest = self._unused_wakeups(token_value)
         if not len(self._wake):
             for token in split_wakeups(rest):
                 self._wake.push_head(token)
 
-    def _rest_of(self, worth: bytes) -> int:
-        got = len(self.served)
-        if worth == b"beat":
-            return self._known_left() if got else 0
-        return wakeup_count(worth) - max(got, 1) if worth else 0
+    def _unused_wakeups(self, token_value: bytes) -> int:
+        served = len(self.served)
+        if token_value == b"beat":
+            return self._estimate_backlog() if served else 0
+        return wakeup_count(token_value) - max(served, 1) if token_value else 0
 
-    def _known_left(self) -> int:
-        """Return how many jobs are known to be left: the flat set, the lanes that had a turn, one for each other."""
-        turns = [s for s in self._stalls.values() if isinstance(s, ReadySetCursor) and s.lane is not None and s.served]
-        left = [stall.lane.status.servable for stall in turns if stall.lane is not None and stall.lane.status.servable]
+    def _estimate_backlog(self) -> int:
+        """Estimate the remaining jobs: exact for the flat set and served lanes, one for every other lane."""
+        turns = [s for s in self._cursors.values() if isinstance(s, ReadySetCursor) and s.lane is not None and s.served]
+        left = [
+            cursor.lane.status.servable for cursor in turns if cursor.lane is not None and cursor.lane.status.servable
+        ]
         return min(self._flat_left() + sum(left) + self._ring_left() - len(left), MAX_WAKEUPS_PER_TOKEN)
 
     def _flat_left(self) -> int:
-        flat = self._stalls.get(None)
-        return len(self._pending) if self._is_written or not isinstance(flat, ReadySetCursor) else flat.line.waiting
+        flat = self._cursors.get(None)
+        return (
+            len(self._pending) if self._is_written or not isinstance(flat, ReadySetCursor) else flat.interleaver.waiting
+        )
 
     def _ring_left(self) -> int:
-        return len(self._ring) if self._is_written or self.walked is None else len(self.walked.rotation.ring)
+        return len(self._ring) if self._is_written or self.result is None else len(self.result.rotation.ring)
 
 
-def wake(space: Keyspace, given: CallArgs) -> Reply:
-    """Pass on the token that a worker may have got that parks no more, and end its watch: 1 if it was, else 0."""
-    tokens = space.list(given.keys["wake"])
-    servable, watcher = space.list(given.keys["ring"]) or space.zset(given.keys["pending"]), given.args["watcher"]
-    watch = owned_watch(space, given.names, watcher) if watcher else None
-    pushes = not tokens and (bool(servable) or (watch is not None and has_deadlines(space, given.names)))
+def wake(space: Keyspace, call: CallArgs) -> Reply:
+    """Forward the wake-up token of a worker that stops parking, and release its watch. Replies 1 if pushed."""
+    tokens = space.list(call.keys["wake"])
+    servable, watcher = space.list(call.keys["ring"]) or space.zset(call.keys["pending"]), call.args["watcher"]
+    watch = owned_watch(space, call.names, watcher) if watcher else None
+    pushes = not tokens and (bool(servable) or (watch is not None and has_deadlines(space, call.names)))
     if watch is not None:
         watch.delete()
     if not pushes:
         return 0
-    tokens.push_head(b"%d" % (min(given.number("worth"), MAX_WAKEUPS_PER_TOKEN) if servable else 1))
+    tokens.push_head(b"%d" % (min(call.integer("worth"), MAX_WAKEUPS_PER_TOKEN) if servable else 1))
     return 1
 
 
