@@ -1,6 +1,5 @@
 """A common interface over echomq and the foreign client, so that either can play any role in a scenario."""
 
-from collections.abc import Callable
 from typing import Protocol
 
 from echomq.protocol.call import ErrorReply, Reply
@@ -16,7 +15,7 @@ from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.state import HOUR
 
-__all__ = ["EchoMQAdapter", "ClaimedJob", "ForeignAdapter", "LaneClient"]
+__all__ = ["ClaimedJob", "EchoMQAdapter", "ForeignAdapter", "LaneClient"]
 
 ClaimedJob = tuple[bytes, int, str]
 """A claimed job: id, token, group."""

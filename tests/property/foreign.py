@@ -12,21 +12,21 @@ from tests.support.state import Entry, State, Value
 
 __all__ = [
     "CORRUPTION_TARGETS",
-    "corrupt_row",
+    "add_flow",
     "complete",
+    "corrupt_lane",
     "corrupt_parent",
+    "corrupt_row",
+    "delete_row",
     "gclaim",
     "genqueue",
-    "add_flow",
     "lock",
-    "remove_corruption",
     "pause_lane",
+    "remove_corruption",
     "reprocess",
+    "resume_lane",
     "set_limit",
     "write_partial_row",
-    "corrupt_lane",
-    "resume_lane",
-    "delete_row",
 ]
 
 

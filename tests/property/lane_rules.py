@@ -16,7 +16,7 @@ from echomq.protocol.transitions.maintenance import greap_group, promote
 from echomq.protocol.transitions.queues import set_concurrency
 from tests.property import foreign
 from tests.property.invariants import QueueView
-from tests.property.machine import GROUPS, PARENTS, POOL, Machine, run_or_reject, leases, limits, picks
+from tests.property.machine import GROUPS, PARENTS, POOL, Machine, leases, limits, picks, run_or_reject
 from tests.property.take_oracle import check_take, is_predictable
 from tests.support.body import Body
 from tests.support.state import HOUR, State
@@ -240,12 +240,12 @@ class LaneRules(Machine):
 
     # --- external changes ---------------------------------------------------------------------------------------------
 
-    @rule(target=st.sampled_from([*foreign.CORRUPTION_TARGETS, *["restore"] * 5]), lane=groups)
-    def corrupt_lane(self, target: str, lane: str) -> None:
+    @rule(part=st.sampled_from([*foreign.CORRUPTION_TARGETS, *["restore"] * 5]), lane=groups)
+    def corrupt_lane(self, part: str, lane: str) -> None:
         """Corrupt a lane key if this run allows it, or remove the corruption and run `repair`."""
-        if target != "restore" and self.allow_corruption:
+        if part != "restore" and self.allow_corruption:
             self.corrupted = True
-            self.apply_external_change(foreign.corrupt_lane(self.keys, self.state, lane, target))
+            self.apply_external_change(foreign.corrupt_lane(self.keys, self.state, lane, part))
         elif self.corrupted:
             self.apply_external_change(foreign.remove_corruption(self.keys, self.state))
             self.repair()

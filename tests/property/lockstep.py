@@ -42,7 +42,7 @@ from echomq.protocol.transitions.queues import drain, pause, resume
 from echomq.protocol.transitions.results import get_result, watch_many
 from tests.property import foreign
 from tests.property.invariants import QueueView
-from tests.property.machine import GROUPS, PARENTS, POOL, run_or_reject, holders, leases, limits, picks
+from tests.property.machine import GROUPS, PARENTS, POOL, holders, leases, limits, picks, run_or_reject
 from tests.property.schedule_rules import ScheduleRules
 from tests.support.features import has_feature
 from tests.support.state import HOUR, State

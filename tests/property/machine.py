@@ -22,7 +22,7 @@ from tests.property.lane_invariants import check_counts, check_lanes, check_ring
 from tests.support.body import Body
 from tests.support.state import State, make_job_id
 
-__all__ = ["GROUPS", "PARENTS", "POOL", "Machine", "Rejected", "run_or_reject", "holders", "leases", "limits", "picks"]
+__all__ = ["GROUPS", "PARENTS", "POOL", "Machine", "Rejected", "holders", "leases", "limits", "picks", "run_or_reject"]
 
 Verdict = TypeVar("Verdict")
 Lease = tuple[JobId, Token]

@@ -1,7 +1,5 @@
 """Sizes state machine runs for the active Hypothesis profile."""
 
-from collections.abc import Callable
-
 import hypothesis
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
@@ -11,12 +9,12 @@ _SOAK_ROUNDS = 10  # Separate runs, because Hypothesis would need gigabytes to t
 
 
 def run_machine(
-    machine: Callable[[], RuleBasedStateMachine], *, default: int, extended: int, steps: int, soak: bool = False
+    machine: type[RuleBasedStateMachine], *, default: int, extended: int, steps: int, soak: bool = False
 ) -> None:
     """Run a state machine as a test.
 
     Args:
-        machine: Creates the state machine.
+        machine: The state machine class.
         default: Number of examples under the `default` profile.
         extended: Number of examples under the other profiles.
         steps: Maximum number of steps per example.

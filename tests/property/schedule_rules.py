@@ -70,8 +70,15 @@ class ScheduleRules(LaneRules):
     ) -> None:
         def call_for(body: Body) -> Call[object]:
             trigger = Every(period * HOUR, None if phase is None else body.at_ms(self.now + phase))
-            new = NewSchedule(name=name, trigger=trigger, payload=b"t", lane=lane, misfire=misfire, overlaps=overlaps,
-                              source=None if phase is None else f"code{phase}")  # fmt: skip
+            new = NewSchedule(
+                name=name,
+                trigger=trigger,
+                payload=b"t",
+                lane=lane,
+                misfire=misfire,
+                overlaps=overlaps,
+                source=None if phase is None else f"code{phase}",
+            )
             return register_schedule(self.keys, new)
 
         self.step_per_body(call_for)
@@ -82,8 +89,13 @@ class ScheduleRules(LaneRules):
             call = register_schedule(self.keys, NewSchedule(name=name, trigger=hourly, payload=b"c"))
             assert REGISTER.args[-2:] == ("after_ms", "next_ms")
             at = self.now + after
-            return Call(call.transition, call.keys, [*call.args[:-2], body.at_ms(at), body.at_ms(at + span)],
-                        call.decode, call.subject)  # fmt: skip
+            return Call(
+                call.transition,
+                call.keys,
+                [*call.args[:-2], body.at_ms(at), body.at_ms(at + span)],
+                call.decode,
+                call.subject,
+            )
 
         self.step_per_body(call_for)
 
@@ -132,9 +144,15 @@ class ScheduleRules(LaneRules):
                 schedule = seen[self.bodies.index(body)].schedules[index]
                 jobs = ids if cron_plan is None else ids[: len(cron_plan.ticks)]
                 start = schedule.due_at_ms
-                plan = None if cron_plan is None else FiringPlan(
-                    tuple(start + tick * HOUR for tick in cron_plan.ticks), cron_plan.dropped, start + cron_plan.next_ms * HOUR
-                )  # fmt: skip
+                plan = (
+                    None
+                    if cron_plan is None
+                    else FiringPlan(
+                        tuple(start + tick * HOUR for tick in cron_plan.ticks),
+                        cron_plan.dropped,
+                        start + cron_plan.next_ms * HOUR,
+                    )
+                )
                 return fire_schedule(self.keys, schedule.name, due_ms=start, jobs=jobs, plan=plan)
 
             self.check_fired(item.trigger, due, self.step_per_body(call_for), len(ids))
@@ -174,14 +192,14 @@ class ScheduleRules(LaneRules):
             self.step(fire_repeats(self.keys, ids))
         assert NEVER not in self.members_of(self.keys.repeat).values()
 
-    @rule(name=names, target=st.sampled_from(["record", "index", "garble"]))
-    def corrupt_schedule(self, name: str, target: str) -> None:
+    @rule(name=names, part=st.sampled_from(["record", "index", "garble"]))
+    def corrupt_schedule(self, name: str, part: str) -> None:
         """Delete a schedule's record or index entry, or corrupt one of its fields."""
         state: State = dict(self.state)
         record = self.keys.schedule_record(name)
         if record not in state:
             return
-        match target:
+        match part:
             case "record":
                 del state[record]
             case "index":

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from echomq.protocol.records import Taken
 from tests.property.invariants import QueueView
 
-__all__ = ["Prediction", "check_take", "predict", "is_predictable"]
+__all__ = ["Prediction", "check_take", "is_predictable", "predict"]
 
 LINEAR_SEARCH_WINDOW = 50
 """Number of jobs that retry interleaving searches one by one."""

@@ -1,5 +1,8 @@
-"""The executable specification: every transition in plain Python on plain values.
+"""An in-memory reference implementation of the protocol.
 
-Start reading at `queue`, then `lanes` and `settling`. The words of the protocol are used as they stand: `row`, `lane`,
-the ring, step L, rule R. Nothing here does I/O and no clock moves by itself.
+It backs `echomq.testing`, and the contract tests compare the Lua scripts and the C module with it. It performs no I/O,
+and its clock only moves when advanced. `engine` dispatches calls to `transitions`, which use the helpers in `lib` to
+operate on the keyspace in `store`.
+
+Error replies are part of the wire format and match those of the other implementations.
 """

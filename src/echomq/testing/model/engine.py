@@ -1,38 +1,30 @@
-"""The model of a server with every transition on it: a call goes in, an answer comes out.
+"""Dispatches calls to the in-memory transitions.
 
-    space = Keyspace()
-    model = Model(space)
-    model.run(enqueue(QueueKeys("mail"), job, b"hello"))
-
-Each transition is a function under its name in the file of its subject: `admission`, `claims`, `lane_claims`,
-`taking`, `settling`, `attempts`, `cancelling`, `watching`, `moving`, `data`, `reading`, `queues`, `lane_verbs`,
-`schedules`, `firing`, `node_numbers`. What they share is in `script`, `lanes`, `heads`, `flows`, `jobs`, `occurrences`
-and `schedule_records`; whose turn it is, in `rota` and `manners`.
+Example:
+    model = Model(Keyspace())
+    model.run(enqueue(QueueKeys("mail"), job_id, b"hello"))
 """
 
 from typing import Final, TypeVar
 
 from echomq.protocol.call import Call, ErrorReply, Reply
-from echomq.testing.model.lib import watchers
 from echomq.testing.model.lib.script import Bodies, CallArgs
 from echomq.testing.model.store.base import CorruptDataError
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.transitions import (
-    admission,
-    attempts,
-    cancelling,
-    claims,
-    data,
+    ack,
+    attempt,
+    claim,
+    enqueue,
     firing,
-    lane_claims,
-    lane_verbs,
-    moving,
-    node_numbers,
+    jobs,
+    lanes,
+    maintenance,
+    nodes,
+    queries,
     queues,
-    reading,
+    results,
     schedules,
-    settling,
-    taking,
 )
 
 __all__ = ["BODIES", "Model"]
@@ -40,22 +32,19 @@ __all__ = ["BODIES", "Model"]
 T = TypeVar("T")
 
 BODIES: Final[Bodies] = {
-    **admission.BODIES,
-    **claims.BODIES,
-    **lane_claims.BODIES,
-    **taking.BODIES,
-    **settling.BODIES,
-    **attempts.BODIES,
-    **cancelling.BODIES,
-    **watchers.BODIES,
-    **moving.BODIES,
-    **data.BODIES,
-    **reading.BODIES,
+    **enqueue.BODIES,
+    **claim.BODIES,
+    **ack.BODIES,
+    **attempt.BODIES,
+    **maintenance.BODIES,
+    **jobs.BODIES,
+    **queries.BODIES,
+    **results.BODIES,
     **queues.BODIES,
-    **lane_verbs.BODIES,
-    **node_numbers.BODIES,
+    **lanes.BODIES,
     **schedules.BODIES,
     **firing.BODIES,
+    **nodes.BODIES,
 }
 """The implementation of every transition, by name."""
 

@@ -1,1 +1,1 @@
-"""Logic shared by the model transitions."""
+"""Logic shared by several transitions."""

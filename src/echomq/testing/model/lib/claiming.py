@@ -1,15 +1,4 @@
-"""What becomes of the ids at the head of a ready set when a claim walks them (docs/wire.md, rules 2, 3 and 7).
-
-Judging comes before taking, so that a refusal consumes nothing (W2). What is not served is collected meanwhile, and
-sent where it belongs after the set has been left.
-
-A lane, or the flat set, at its turn in a claim: what it serves is planned here and written afterwards.
-
-How long a worker may park, and who watches for what is due meanwhile (docs/wire.md, `take`, 8).
-
-One parked worker watches for the next instant at which something is due or lapses. The others may park for as long as
-they offer, so that an idle queue costs one early riser, not all of them.
-"""
+"""Helpers for claims: checking candidates, iterating over ready sets, and deciding how long a worker may park."""
 
 import re
 from contextlib import suppress
@@ -43,6 +32,18 @@ __all__ = [
     "peek_is_fresh",
     "prepare_park",
 ]
+
+MAX_WEIGHT: Final = 1000
+"""Stored weights and partial turns are clamped to this value."""
+
+OVERDUE_SCHEDULE_MS: Final = 60_000
+"""Schedules overdue by more than this are ignored, so that one that no worker can fire does not prevent parking."""
+
+WATCH_GRACE_MS: Final = 1000
+"""How long the `watch` key outlives its deadline."""
+
+_WATCH: Final = re.compile(rb"(\S+) ([0-9]+)")
+"""The value of the `watch` key: a worker's name and its deadline in Unix ms."""
 
 
 @dataclass(slots=True)
@@ -129,10 +130,6 @@ def lease(active: ZSet, job: Job, until_ms: int) -> list[Reply]:
 def is_queue_paused(script: Script) -> bool:
     """Return whether the queue is paused."""
     return b"paused" in script.space.hash(script.names.key(b"meta"))
-
-
-MAX_WEIGHT: Final = 1000
-"""Stored weights and partial turns are clamped to this value."""
 
 
 @dataclass(slots=True)
@@ -230,16 +227,6 @@ def lane_weight(script: Script, group: bytes) -> int:
     except CorruptDataError:
         return 1
     return min(weight, MAX_WEIGHT) if weight is not None and weight >= 1 else 1
-
-
-OVERDUE_SCHEDULE_MS: Final = 60_000
-"""Schedules overdue by more than this are ignored, so that one that no worker can fire does not prevent parking."""
-
-WATCH_GRACE_MS: Final = 1000
-"""How long the `watch` key outlives its deadline."""
-
-_WATCH: Final = re.compile(rb"(\S+) ([0-9]+)")
-"""The value of the `watch` key: a worker's name and its deadline in Unix ms."""
 
 
 def prepare_park(space: Keyspace, names: KeyNames, watcher: bytes) -> float:

@@ -1,11 +1,8 @@
-"""What a flow's child tells its parent when it ends (docs/wire.md, rule 9; protocol 4.6, 4.7, 4.17).
+"""Notifies a flow's parent when a child completes or dies.
 
-A parent in the same queue is told inside the step that ends the child, and counted once: what a child has to say is
-recorded under its id in the parent's `:processed`, `:failed` or `:unsuccessful`, and only a new record moves the parent
-(W3, W10, W13). A parent of another queue is told through the outbox, whose entries a pump delivers.
-
-A parent that is no job any more is left alone: nothing is resurrected (W22). One that no longer waits for its children
-keeps the record and stays where it is.
+A parent in the same queue is updated in the same transition. The outcome is recorded under the child's id in the
+parent's `:processed`, `:failed` or `:unsuccessful` hash, and only a new record counts, so no child counts twice. A
+parent in another queue is notified through the outbox. A deleted parent is never recreated.
 """
 
 from dataclasses import dataclass

@@ -1,12 +1,12 @@
-"""What an id stands for, and the moves that many transitions share (docs/wire.md, rules 2 to 5, 7, 8).
+"""Loading jobs, and the state changes that several transitions share.
 
-Taking a job in hand reads its row and judges its numbers. What else a move will write is taken in hand by the body that
-makes it: a key that a call has no need of does not disturb it, whatever it holds.
-
-What a call tells of each job that it names, and where such a reply ends.
+Loading a job reads only its row. Each transition validates the other keys it needs, so a corrupt key does not affect
+calls that do not use it.
 """
 
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Self
@@ -19,22 +19,30 @@ from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash, ZSet
 
 __all__ = [
+    "DEFAULT_BATCH_SIZE",
     "JOB_SUBKEYS",
     "MAX_REPLY_BYTES",
     "STALE",
     "Job",
     "NoJob",
+    "as_text",
     "bury_as_corrupt",
     "bury_corrupt_rows",
+    "check_write_access",
     "corrupt_row_error",
     "delete_job",
     "describe_jobs",
+    "due_at",
     "has_corrupt_row",
+    "ids_with_status",
+    "increment_metric",
     "inspect_job",
+    "is_job_id",
     "lane_error",
     "leave_active",
     "load_job",
     "make_ready",
+    "next_cursor",
 ]
 
 
@@ -42,9 +50,17 @@ JOB_SUBKEYS: Final = (b"logs", b"lock", b"dependencies", b"processed", b"failed"
 """Suffixes of the keys that are deleted together with a job's row."""
 
 MAX_FREE_EXPIRIES: Final = 12
-"""How often the lease of a final attempt may expire before `begin` without the attempt being counted."""
+"""How often the lease of a final attempt may expire before `mark_started` without the attempt being counted."""
 
 STALE: Final = "EMQSTALE the token is not that of a current holder"
+
+MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
+"""A batch reply is truncated once this many bytes have been read."""
+
+DEFAULT_BATCH_SIZE: Final = 100
+"""Default number of ids processed by one call of a batch transition."""
+
+_INVALID_UTF8: Final = re.compile("[\udc80-\udcff]")
 
 
 class NoJob(Enum):
@@ -202,10 +218,6 @@ def delete_job(space: Keyspace, names: KeyNames, job: bytes) -> None:
         space.delete(names.subkey(job, suffix))
 
 
-MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
-"""A batch reply is truncated once this many bytes have been read."""
-
-
 def describe_jobs(space: Keyspace, call: CallArgs, describe: Callable[[Job], tuple[Reply, int]]) -> Reply:
     """Reply with a description of each requested job, or `gone` or `broken`.
 
@@ -223,3 +235,44 @@ def describe_jobs(space: Keyspace, call: CallArgs, describe: Callable[[Job], tup
         if total_bytes > MAX_REPLY_BYTES:
             break
     return replies
+
+
+def is_job_id(job: bytes) -> bool:
+    """Return whether the id is in the job namespace. The server checks only the prefix."""
+    return job.startswith(b"JOB")
+
+
+def due_at(space: Keyspace, call: CallArgs) -> int:
+    """Return the due time in Unix ms. Mode ``in`` is relative to the server clock; ``at`` is absolute."""
+    value = call.integer("value")
+    return space.now_ms + value if call.args["mode"] == b"in" else value
+
+
+def check_write_access(row: Hash, call: CallArgs) -> Reply:
+    """Return the reply that rejects a write to job data, or None to allow it. The fencing token is optional."""
+    token = row.get(b"attempts")
+    if token is None:
+        return -1
+    supplied = call.args["token"]
+    return ErrorReply(STALE) if supplied and (supplied != token or supplied == b"0") else None
+
+
+def ids_with_status(status: NoJob, job_ids: Sequence[bytes], found: Sequence[Job | NoJob]) -> list[bytes]:
+    """Return the ids for which `inspect_job` returned this status."""
+    return [job_id for job_id, item in zip(job_ids, found, strict=True) if item is status]
+
+
+def increment_metric(space: Keyspace, names: KeyNames, metric: bytes) -> None:
+    """Increment a metric, ignoring a corrupt counter."""
+    with suppress(CorruptDataError):
+        space.hash(names.key(b"metrics:" + metric)).increment(b"count", 1)
+
+
+def next_cursor(scanned: Sequence[bytes], limit: int) -> bytes:
+    """Return the cursor for the next batch, or an empty one at the end."""
+    return scanned[-1] if scanned and len(scanned) == limit else b""
+
+
+def as_text(value: bytes) -> str:
+    """Decode bytes for a JSON event, replacing each invalid UTF-8 byte with U+FFFD."""
+    return _INVALID_UTF8.sub("\ufffd", value.decode("utf-8", "surrogateescape"))

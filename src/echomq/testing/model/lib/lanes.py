@@ -1,13 +1,8 @@
-"""The policy of fair lanes, and one lane in hand (protocol 0, 2.3; docs/wire.md, rules 10 and 11).
+"""Key names, lanes and the flat set.
 
-A lane is *serviceable* when jobs wait in it, its group is not parked, and fewer of its jobs are in flight than its
-limit allows. A group stands on the ring exactly once while its lane is serviceable, and not at all otherwise. So
-nothing looks for it there: how a lane stands before a script and after it says what becomes of its place on the ring.
-
-The keys of a queue, from its base, for what a body derives by itself (protocol 0, 2).
-
-`echomq.protocol.keys` is the grammar for callers and checks names. A body meets names as another speaker wrote them, and only
-puts them together.
+A lane is *serviceable* if it has waiting jobs, is not paused and is below its limit. The ring contains each serviceable
+lane exactly once. Transitions therefore never search the ring: comparing the status of a lane before and after a call
+shows whether it must enter or leave.
 """
 
 from dataclasses import dataclass

@@ -1,18 +1,9 @@
-"""Whose turn it is: one walk along the rota (docs/wire.md, `take`, 2 and 3).
+"""The two scheduling policies of `take`, independent of the keyspace.
 
-The rota is the ring with the flat set among its lanes. Whoever has its turn serves as much as its weight, its limit and
-the caller's room allow, and goes to the tail. So nobody waits longer than the others' turns, however much work they
-have.
+`rotate` chooses the lane: weighted round-robin over the ring, with the flat set as one more lane.
 
-Pure: lanes are names, and what a lane can do is asked of a `LaneCursor`.
-
-Which job of a lane is served next: retries keep their manners (W32; docs/wire.md, `take`, 4).
-
-A lane serves in mint order, which is the order of its set. But after a job that was tried before, the next place is a
-fresh job's: one that was never tried. So old failures cannot keep fresh jobs from running, and where nothing is retried
-the order is the published one.
-
-Pure: the places of a lane are numbers from 0, and what lies at a place is asked of two functions.
+`RetryInterleaver` chooses the job within a lane. Jobs are served in id order, except that a retry is followed by a
+fresh job (one with no counted attempts), so that old failures cannot starve new work.
 """
 
 from collections import deque
@@ -39,6 +30,9 @@ __all__ = [
 
 LINEAR_SEARCH_WINDOW: Final = 50
 """Number of jobs after the oldest that are checked one by one before switching to binary search."""
+
+SCAN_MARGIN: Final = 100
+"""Number of ring entries, and of rows, that a call may examine beyond its capacity."""
 
 
 class EntryKind(Enum):
@@ -182,9 +176,6 @@ class RetryInterleaver:
 
 LaneName: TypeAlias = bytes | None
 """A lane's name, or None for the flat set."""
-
-SCAN_MARGIN: Final = 100
-"""Number of ring entries, and of rows, that a call may examine beyond its capacity."""
 
 
 class LaneCursor(Protocol):

@@ -1,7 +1,4 @@
-"""A schedule's record in hand, judged (docs/wire.md, Schedules).
-
-How occurrences of a schedule are inserted: jobs like any others, with two fields more.
-"""
+"""Loading schedule records and inserting their occurrences."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,14 +1,8 @@
-"""What one script has in hand: the queue's keys, the lanes it has looked at, and what follows from their moves.
+"""Per-call state: bound arguments, loaded lanes and wake-up tokens.
 
-A body makes one `Script`, takes in hand what it is going to write, makes its moves, and closes the lanes once at the
-end: their places on the ring, the list of live lanes, and the wake-ups (docs/wire.md, rules 10 to 12).
-
-What a body is given: the keys and arguments of a call by the names that its transition declares.
-
-How many wake-ups are left for parked workers, and as which tokens (docs/wire.md, rule 12).
-
-A parked worker waits in ``BLPOP wake``. A token's text is its worth: how many wake-ups it stands for. A token that lies
-there says that nobody is parked, so that nothing needs to be added to it.
+A transition creates a `Script`, loads and validates everything it will write, makes its changes, and calls `flush` once
+to update the ring, the lane index and the `wake` list. Parked workers block on that list; the value of a token is the
+number of workers to wake.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -45,6 +39,8 @@ MAX_WAKEUPS_PER_TOKEN: Final = 1000
 MAX_PARSED_WAKEUPS: Final = 1_000_000
 """Tokens with a larger count are treated as invalid."""
 
+T = TypeVar("T")
+
 
 def tokens_to_push(*, queued: int, entered: int, wakeups: int) -> tuple[bytes, ...]:
     """Return the wake-up tokens to push, in push order.
@@ -69,9 +65,6 @@ def wakeup_count(token: bytes) -> int:
     """Return a token's wake-up count. Other clients may push arbitrary tokens; those count as 1."""
     wakeups = parse_int(token)
     return wakeups if wakeups is not None and 1 <= wakeups <= MAX_PARSED_WAKEUPS else 1
-
-
-T = TypeVar("T")
 
 
 class Script:
@@ -285,7 +278,7 @@ class CallArgs:
 
     def limit(self, name: str, *, default: int = 1000, maximum: int = 1000) -> int:
         """Return a batch size argument, clamped to `maximum`."""
-        return min(self.number(name, default), maximum)
+        return min(self.integer(name, default), maximum)
 
 
 Body: TypeAlias = Callable[[Keyspace, CallArgs], Reply]

@@ -1,17 +1,14 @@
-"""Who waits for the end of a job, and how it is told ("Watchers" in docs/wire.md)."""
+"""Registers listeners on jobs and notifies them when a job finishes."""
 
 import json
 import re
 from typing import Final
 
-from echomq.protocol.call import ErrorReply, Reply
-from echomq.testing.model.lib.jobs import MAX_REPLY_BYTES, Job, NoJob, inspect_job
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script, try_read
+from echomq.testing.model.lib.jobs import Job
 from echomq.testing.model.store.base import parse_int
-from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash
 
-__all__ = ["BODIES", "Watchers"]
+__all__ = ["Watchers", "add_listener"]
 
 MAX_LISTENERS: Final = 8
 """Maximum number of listeners per job."""
@@ -20,7 +17,7 @@ MAX_LISTENER_BYTES: Final = 64
 MAX_NOTIFICATION_BYTES: Final = 64 * 1024
 """Larger results and errors are left out of the notification."""
 
-_LISTENER: Final = re.compile(rb"[!-~]{1,64}")
+
 _ALPHANUMERIC: Final = re.compile(rb"[0-9A-Za-z]*")
 
 
@@ -61,40 +58,6 @@ class Watchers:
                 self._job.space.publish(self._job.names.key(b"done:" + name), message)
 
 
-def watch_many(space: Keyspace, call: CallArgs) -> Reply:
-    """Return the outcome of each job, and register the listener on those that have not finished."""
-    listener = call.args["listener"]
-    if _LISTENER.fullmatch(listener) is None:
-        return ErrorReply("ERR the listener must be 1 to 64 printable characters without a blank")
-    script, replies, total_bytes = Script(space, call.names), list[Reply](), 0
-    for (job_id,) in call.more_args:
-        reply = _read_outcome(script, job_id)
-        if reply[0] == b"waiting":
-            add_listener(space.hash(script.names.row(job_id)), listener)
-        elif len(reply) > 2:
-            total_bytes += len(reply[1])
-        replies.append([*reply])
-        if total_bytes > MAX_REPLY_BYTES:
-            break
-    return replies
-
-
-def _read_outcome(script: Script, job_id: bytes) -> list[bytes]:
-    """Return [completed, …], [dead, …], [waiting, …], [gone] or [broken]."""
-    found = inspect_job(script, job_id)
-    if isinstance(found, Job):
-        if found.state == b"dead":
-            return [b"dead", found.row.get(b"last_error") or b"", found.token]
-        return [b"waiting", found.state, found.token]
-    stored, _ = try_read(lambda: script.space.hash(script.names.subkey(job_id, b"result")))
-    if stored is None or found is NoJob.CORRUPT:
-        return [b"broken"]
-    fields = [stored.get(field) for field in (b"result", b"attempts", b"completed_at")]
-    if fields[0] is None:
-        return [b"gone"]
-    return [b"completed", *(text or b"" for text in fields)]
-
-
 def add_listener(row: Hash, listener: bytes) -> None:
     """Register a listener on a job, evicting the oldest one if there are too many."""
     names = _split_listeners(row.get(b"watchers") or b"")
@@ -104,6 +67,3 @@ def add_listener(row: Hash, listener: bytes) -> None:
 
 def _split_listeners(field: bytes) -> list[bytes]:
     return [name for name in field.split(b" ") if name]
-
-
-BODIES: Final[Bodies] = {"watch_many": watch_many}

@@ -1,1 +1,1 @@
-"""The in-memory keyspace."""
+"""An in-memory key-value store with the data types and expiry rules of a server."""

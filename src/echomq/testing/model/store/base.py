@@ -1,21 +1,4 @@
-"""Where the model keeps its keys: values of five kinds with their expiries, and a clock that moves only when told.
-
-Keys are visited in the order of their creation, which lets `scan` hand out slices that miss nothing while the visitor
-deletes. Expired keys and fields vanish when they are looked at.
-
-A view of one key, and numbers as the text that they are stored as.
-
-A view is taken with `Keyspace.zset`, `.hash` and so on, which is where a key's kind is judged: taking every view a body
-is going to write, before the first write, is "look, then write" (docs/wire.md, rule 1). Reading a missing key gives
-nothing; the first write creates it; a collection that becomes empty is deleted, as on a server.
-
-What a sorted set holds: each member once, in the order of (score, bytes) on which the whole protocol rests (1.7).
-
-A comparable picture of a database: what a transition left behind, whole.
-
-The model makes one of itself, and the tests make the very same of a real server, so that two bodies of one transition
-can be held to the same keys, values and expiries with a plain ``==``.
-"""
+"""Untyped key storage with lazy expiry, and the errors raised for corrupt data."""
 
 import re
 from bisect import bisect_left, insort
@@ -41,6 +24,11 @@ __all__ = [
     "parse_int",
     "require_int",
 ]
+
+_DECIMAL: Final = re.compile(rb"0|-?[1-9][0-9]*")
+
+_MAX_DIGITS: Final = 15
+"""Longer counters are rejected, so that every value is exact as a Lua double and cannot overflow 64 bits."""
 
 
 class ScoreTable:
@@ -261,11 +249,6 @@ def require_int(text: bytes, label: bytes) -> int:
     if value is None:
         raise NotAnIntegerError(label)
     return value
-
-
-_DECIMAL: Final = re.compile(rb"0|-?[1-9][0-9]*")
-_MAX_DIGITS: Final = 15
-"""Longer counters are rejected, so that every value is exact as a Lua double and cannot overflow 64 bits."""
 
 
 class KeyView:

@@ -1,4 +1,4 @@
-"""What a server's database is to a transition: views of keys of five kinds, pub/sub, and a picture of everything."""
+"""The in-memory database: typed views of keys, pub/sub and snapshots."""
 
 from collections import deque
 from collections.abc import Iterator

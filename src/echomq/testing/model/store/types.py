@@ -1,6 +1,8 @@
-"""Hash, list, set and string, as views of one key each (see `view`).
+"""Typed views of a single key: hash, list, set, string and sorted set.
 
-The sorted set, the one kind of value whose order the whole protocol rests on (protocol 1.7).
+Obtaining a view from `Keyspace` checks the key's type. Transitions cannot roll back, so they obtain every view they
+need before their first write, sometimes only for that check. As on a server, a missing key reads as empty, the first
+write creates it, and an empty collection is deleted.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,1 +1,1 @@
-"""Model implementations of the transitions."""
+"""One function per transition, grouped like `echomq.protocol.transitions`."""

@@ -1,4 +1,4 @@
-"""Schedules that are due: told, fired, and run by hand; and the repeatables of other speakers (docs/wire.md)."""
+"""Transitions that turn due schedules and repeatable jobs into jobs."""
 
 from dataclasses import dataclass
 from functools import partial
@@ -7,7 +7,7 @@ from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.timing import MAX_PERIOD_MS, Every, plan_firing
-from echomq.testing.model.lib.jobs import corrupt_row_error, has_corrupt_row
+from echomq.testing.model.lib.jobs import corrupt_row_error, has_corrupt_row, is_job_id
 from echomq.testing.model.lib.schedules import (
     TRIGGER_FIELDS,
     OccurrenceTarget,
@@ -19,31 +19,13 @@ from echomq.testing.model.lib.schedules import (
 from echomq.testing.model.lib.script import Bodies, CallArgs, Script, try_read
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
-from echomq.testing.model.transitions.admission import is_job_id
 
 __all__ = ["BODIES"]
 
 MAX_SKIPPED_REPEATABLES: Final = 100
 """Maximum number of invalid repeatable jobs that one call skips."""
 
-
-def run_schedule(space: Keyspace, call: CallArgs) -> Reply:
-    """Enqueue an occurrence immediately. Replies [enqueued, tick], [duplicate], [gone] or EMQKIND."""
-    script, name, job = Script(space, call.names), call.args["name"], call.args["id"]
-    record = load_schedule(space, call.keys["record"])
-    if not is_job_id(job):
-        return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
-    if has_corrupt_row(script, job):
-        return corrupt_row_error(job)
-    if record is None:
-        return [b"gone"]
-    if b"attempts" in space.hash(call.keys["job"]):
-        return [b"duplicate"]
-    cursor = script.ready_set_for_insert(record.group)
-    tick = call.integer("tick", space.now_ms)
-    insert_occurrences(script, name, record, OccurrenceTarget(cursor), [(job, tick)])
-    script.flush()
-    return [b"enqueued", b"%d" % tick]
+_CORRUPT: Final = "the record is not a hash, or lacks a template or a valid interval"
 
 
 def due_schedules(space: Keyspace, call: CallArgs) -> Reply:
@@ -179,7 +161,23 @@ def _is_unfinished(script: Script, job: bytes) -> bool:
     return b"attempts" in row and row.get(b"state") != b"dead"
 
 
-# --- repeatable jobs of the base protocol -----------------------------------------------------------------------------
+def run_schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Enqueue an occurrence immediately. Replies [enqueued, tick], [duplicate], [gone] or EMQKIND."""
+    script, name, job = Script(space, call.names), call.args["name"], call.args["id"]
+    record = load_schedule(space, call.keys["record"])
+    if not is_job_id(job):
+        return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
+    if has_corrupt_row(script, job):
+        return corrupt_row_error(job)
+    if record is None:
+        return [b"gone"]
+    if b"attempts" in space.hash(call.keys["job"]):
+        return [b"duplicate"]
+    cursor = script.ready_set_for_insert(record.group)
+    tick = call.integer("tick", space.now_ms)
+    insert_occurrences(script, name, record, OccurrenceTarget(cursor), [(job, tick)])
+    script.flush()
+    return [b"enqueued", b"%d" % tick]
 
 
 def fire_repeats(space: Keyspace, call: CallArgs) -> Reply:
@@ -226,9 +224,6 @@ class _Repeatable:
         return round(self.score + ((now_ms - self.score) // self.every_ms + 1) * self.every_ms)
 
 
-_CORRUPT: Final = "the record is not a hash, or lacks a template or a valid interval"
-
-
 def _repeatable(space: Keyspace, key: bytes, score: float | None) -> _Repeatable | str | None:
     """Load a repeatable job. Returns None if it has no record and `_CORRUPT` if the record is invalid."""
     record, error = try_read(partial(space.hash, key))
@@ -248,8 +243,8 @@ def _is_free(script: Script, job: bytes) -> bool:
 
 
 BODIES: Final[Bodies] = {
-    "run_schedule": run_schedule,
     "due_schedules": due_schedules,
     "fire_schedule": fire_schedule,
+    "run_schedule": run_schedule,
     "fire_repeats": fire_repeats,
 }

@@ -1,17 +1,18 @@
-"""Verbs for a queue as a whole: pause, drain, obliterate, repair (protocol 4.18; docs/wire.md)."""
+"""Administrative transitions on an entire queue."""
 
 from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.testing.model.lib.jobs import Job, delete_job, inspect_job, lane_error, make_ready
-from echomq.testing.model.lib.lanes import KeyNames, Lane
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script
+from echomq.testing.model.lib.jobs import delete_job
+from echomq.testing.model.lib.lanes import KeyNames
+from echomq.testing.model.lib.script import Bodies, CallArgs, Script, concurrency_limit, try_read
 from echomq.testing.model.store.base import KeyTypeError
 from echomq.testing.model.store.keyspace import Keyspace
-from echomq.testing.model.store.types import ZSet
 
 __all__ = ["BODIES"]
 
+RING_SAMPLE_SIZE: Final = 64
+"""Number of ring entries sampled to estimate how many jobs can be served."""
 
 _SETS: Final = (b"active", b"pending", b"schedule", b"dead")
 
@@ -19,6 +20,53 @@ _SETS: Final = (b"active", b"pending", b"schedule", b"dead")
 def pause(space: Keyspace, call: CallArgs) -> Reply:
     """Pause the queue. Active jobs keep running. Replies 1."""
     space.hash(call.keys["meta"]).set(b"paused", b"1")
+    return 1
+
+
+def resume(space: Keyspace, call: CallArgs) -> Reply:
+    """Resume a paused queue. With the `base` key, also wake workers for the jobs that can run. Replies 1."""
+    meta = space.hash(call.keys["meta"])
+    if "base" not in call.keys:
+        meta.remove(b"paused")
+    elif b"paused" in meta:
+        script = Script(space, call.names)
+        servable = _estimate_servable(script, concurrency_limit(space, call.names))
+        meta.remove(b"paused")
+        script.push_wakeups(wakeups=servable)
+    return 1
+
+
+def _estimate_servable(script: Script, maximum: int | None) -> int:
+    """Estimate how many jobs can be served, from the flat set and the first lanes of the ring.
+
+    Raises `KeyTypeError` if `wake` is not a list.
+    """
+    space, names = script.space, script.names
+    space.list(names.key(b"wake"))
+    pending, _ = try_read(lambda: script.zset(b"pending"))
+    active, _ = try_read(lambda: script.zset(b"active"))
+    ring, _ = try_read(lambda: space.list(names.key(b"ring")))
+    groups = dict.fromkeys(() if ring is None else ring.slice(0, RING_SAMPLE_SIZE))
+    found = [script.lane(group) for group in groups]
+    jobs = sum(lane.status.servable for lane in found if lane.error is None) + (0 if pending is None else len(pending))
+    return jobs if maximum is None else max(min(jobs, maximum - (0 if active is None else len(active))), 0)
+
+
+def is_paused(space: Keyspace, call: CallArgs) -> Reply:
+    """Return the queue's `paused` field, or null."""
+    return space.hash(call.keys["meta"]).get(b"paused")
+
+
+def set_concurrency(space: Keyspace, call: CallArgs) -> Reply:
+    """Set or clear the queue's concurrency limit, and wake workers for the jobs that can now run. Replies 1."""
+    script, meta = Script(space, call.names), space.hash(call.keys["meta"])
+    maximum = call.integer("most") or None
+    servable = 0 if b"paused" in meta else _estimate_servable(script, maximum)
+    if maximum is None:
+        meta.remove(b"concurrency")
+    else:
+        meta.set(b"concurrency", maximum)
+    script.push_wakeups(wakeups=servable)
     return 1
 
 
@@ -89,45 +137,11 @@ def _delete_jobs(space: Keyspace, names: KeyNames, key: bytes, budget: int) -> i
     return len(candidates)
 
 
-def repair(space: Keyspace, call: CallArgs) -> Reply:
-    """Scan one batch of rows and restore jobs that are in no set. Replies [repaired, next cursor or 0, [ids]].
-
-    Also corrects the ring and the `lanes` index for the lanes of the scanned jobs.
-    """
-    script, names = Script(space, call.names), call.names
-    cursor, found = space.scan(names.rows, call.integer("cursor"), call.limit("budget"))
-    candidates = [key[len(names.rows) :] for key in found if b":" not in key[len(names.rows) :]]
-    jobs = [job for job in (inspect_job(script, job_id) for job_id in candidates) if isinstance(job, Job)]
-    sets = [script.zset(name) for name in (b"pending", b"active", b"schedule", b"dead")]
-    valid = [job for job in jobs if lane_error(job) is None]
-    orphans = [job for job in valid if job.state != b"awaiting_children" and not _is_in_a_set(job, sets)]
-    for group in dict.fromkeys(job.group for job in valid if job.group is not None):
-        _read_membership(script, script.lane(group))
-    dead = sets[-1]
-    for job in orphans:
-        if job.state == b"dead":
-            dead.add(job.id, 0)
-        else:
-            make_ready(job)
-    script.flush()
-    return [b"repaired", b"%d" % cursor, [job.id for job in orphans]]
-
-
-def _read_membership(script: Script, lane: Lane) -> None:
-    """Read a lane's actual ring and index membership, so that flushing corrects it. Drops duplicate ring entries."""
-    ring = script.space.list(script.names.key(b"ring"))
-    times = ring.count(lane.group)
-    ring.remove_last(lane.group, times - 1)
-    lane.on_ring, lane.listed = times > 0, lane.group in script.zset(b"lanes")
-
-
-def _is_in_a_set(job: Job, sets: list[ZSet]) -> bool:
-    return any(job.id in zset for zset in sets) or job.is_ready
-
-
 BODIES: Final[Bodies] = {
     "pause": pause,
+    "resume": resume,
+    "is_paused": is_paused,
+    "set_concurrency": set_concurrency,
     "drain": drain,
     "obliterate": obliterate,
-    "repair": repair,
 }

@@ -1,4 +1,4 @@
-"""Schedules: declared, paused, resumed, removed, told (docs/wire.md, Schedules). Firing them is in `firing`."""
+"""Transitions that register, pause, resume, remove and list schedules."""
 
 from dataclasses import dataclass
 from math import inf
@@ -15,28 +15,6 @@ __all__ = ["BODIES"]
 
 MAX_PAGE_TEMPLATE_BYTES: Final = 1 << 20
 """A page of `list_schedules` ends once its payload templates exceed this size."""
-
-
-# --- declaring ------------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class _CronHint:
-    """The first cron tick after `after_ms`, as computed by the client. The server cannot evaluate cron expressions."""
-
-    after_ms: int | None
-    next_ms: int | None
-
-    @classmethod
-    def of(cls, call: CallArgs) -> "_CronHint":
-        after, tick = call.args["after_ms"], call.args["next_ms"]
-        return cls(int(after) if after else None, int(tick) if tick else None)
-
-    def tick(self, now_ms: int) -> int | None:
-        """Return the first tick after `now_ms`, or None if the client's reference time was too far off."""
-        if self.after_ms is None or self.next_ms is None:
-            return None
-        return self.next_ms if self.after_ms <= now_ms < self.next_ms else None
 
 
 def register_schedule(space: Keyspace, call: CallArgs) -> Reply:
@@ -75,6 +53,25 @@ def register_schedule(space: Keyspace, call: CallArgs) -> Reply:
     if retimed:
         _set_next_run(space, call, tick)
     return [b"created" if not exists else b"retimed" if retimed else b"updated", format_next_run(tick)]
+
+
+@dataclass(frozen=True, slots=True)
+class _CronHint:
+    """The first cron tick after `after_ms`, as computed by the client. The server cannot evaluate cron expressions."""
+
+    after_ms: int | None
+    next_ms: int | None
+
+    @classmethod
+    def of(cls, call: CallArgs) -> "_CronHint":
+        after, tick = call.args["after_ms"], call.args["next_ms"]
+        return cls(int(after) if after else None, int(tick) if tick else None)
+
+    def tick(self, now_ms: int) -> int | None:
+        """Return the first tick after `now_ms`, or None if the client's reference time was too far off."""
+        if self.after_ms is None or self.next_ms is None:
+            return None
+        return self.next_ms if self.after_ms <= now_ms < self.next_ms else None
 
 
 def _new_fields(call: CallArgs, old: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -158,9 +155,6 @@ def resume_schedule(space: Keyspace, call: CallArgs) -> Reply:
     record.row.remove(b"paused")
     _set_next_run(space, call, tick)
     return [b"resumed", b"%d" % tick]
-
-
-# --- reading --------------------------------------------------------------------------------------------------------
 
 
 def list_schedules(space: Keyspace, call: CallArgs) -> Reply:

@@ -1,8 +1,7 @@
-"""Leases of node numbers, so that no two minters make the same id: lease_node, return_node (docs/wire.md; W1).
+"""Leases on node ids, which keep job ids unique across processes.
 
-What keeps two holders of one number apart is its *mark*: an instant up to which ids may have been minted with it. A new
-holder mints only for instants after the old mark, so no clock needs to be right. The lease only says when somebody else
-may have the number.
+Each node id has a high-water mark: the latest timestamp for which its holder may mint ids. The next holder starts after
+that mark, so uniqueness does not depend on synchronized clocks. The lease only decides when the node id can be reused.
 """
 
 from dataclasses import dataclass
@@ -16,6 +15,26 @@ from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash, ZSet
 
 __all__ = ["BODIES"]
+
+
+def lease_node(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease or renew a node id. Replies [leased, node, after, mark] or [exhausted, ms until a lease expires]."""
+    registry, owner, requested_mark = _Registry.of(space, call), call.args["owner"], call.integer("mark_ms")
+    lease_ms = call.integer("lease_ms")
+    held, unused = call.args["node"], registry.never_leased(int(call.args.get("wish") or 0))
+    if registry.is_held(held, owner):
+        node, after = held, registry.mark_of(held)
+        mark = max(requested_mark, after)
+    elif unused is not None:
+        node, after, mark = unused, 0, requested_mark
+    else:
+        (node, deadline), *_ = registry.deadlines.pairs()
+        if deadline > space.now_ms:
+            return [b"exhausted", b"%d" % (deadline - space.now_ms)]
+        after = registry.mark_of(node)
+        mark = max(requested_mark, after + lease_ms)
+    registry.write(node, owner, mark_ms=mark, expires_at=space.now_ms + lease_ms)
+    return [b"leased", node, b"%d" % after, b"%d" % mark]
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,26 +66,6 @@ class _Registry:
     def _owner_and_mark(self, node: bytes) -> tuple[bytes, bytes]:
         owner, _, mark = (self.owners.get(node) or b" 0").rpartition(b" ")
         return owner, mark
-
-
-def lease_node(space: Keyspace, call: CallArgs) -> Reply:
-    """Lease or renew a node id. Replies [leased, node, after, mark] or [exhausted, ms until a lease expires]."""
-    registry, owner, requested_mark = _Registry.of(space, call), call.args["owner"], call.integer("mark_ms")
-    lease_ms = call.integer("lease_ms")
-    held, unused = call.args["node"], registry.never_leased(int(call.args.get("wish") or 0))
-    if registry.is_held(held, owner):
-        node, after = held, registry.mark_of(held)
-        mark = max(requested_mark, after)
-    elif unused is not None:
-        node, after, mark = unused, 0, requested_mark
-    else:
-        (node, deadline), *_ = registry.deadlines.pairs()
-        if deadline > space.now_ms:
-            return [b"exhausted", b"%d" % (deadline - space.now_ms)]
-        after = registry.mark_of(node)
-        mark = max(requested_mark, after + lease_ms)
-    registry.write(node, owner, mark_ms=mark, expires_at=space.now_ms + lease_ms)
-    return [b"leased", node, b"%d" % after, b"%d" % mark]
 
 
 def return_node(space: Keyspace, call: CallArgs) -> Reply:

@@ -1,17 +1,17 @@
-"""Admission: enqueue, genqueue, enqueue_many, schedule (protocol 4.1, 4.2, 4.16.1; docs/wire.md)."""
+"""Transitions that add jobs."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.testing.model.lib.jobs import corrupt_row_error, has_corrupt_row
+from echomq.testing.model.lib.jobs import corrupt_row_error, due_at, has_corrupt_row, is_job_id
 from echomq.testing.model.lib.lanes import ReadySet
 from echomq.testing.model.lib.script import Bodies, CallArgs, Script
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash, ZSet
 
-__all__ = ["BODIES", "due_at", "is_job_id"]
+__all__ = ["BODIES"]
 
 
 def enqueue(space: Keyspace, call: CallArgs) -> Reply:
@@ -26,87 +26,10 @@ def enqueue(space: Keyspace, call: CallArgs) -> Reply:
     return reply
 
 
-def genqueue(space: Keyspace, call: CallArgs) -> Reply:
-    """Add a ready job to a lane. Replies like `enqueue`.
-
-    Without the `lanes` key, only the writes of the base protocol are performed.
-    """
-    script, group = Script(space, call.names), call.args["group"]
-    reply = _enqueue_one(script, call, lambda: script.ready_set(group), b"pending", group)
-    if reply == 1:
-        script.flush(base_protocol="lanes" not in call.keys)
-    return reply
-
-
-def schedule(space: Keyspace, call: CallArgs) -> Reply:
-    """Add a job that becomes ready later. Replies like `enqueue`.
-
-    If the job is now the earliest scheduled one, a parked worker is woken so that it can shorten its wait.
-    """
-    script, due, wakes = Script(space, call.names), due_at(space, call), "wake" in call.keys
-
-    def target() -> "_ScheduledSet":
-        if wakes:
-            space.list(call.keys["wake"])
-        return _ScheduledSet(space.zset(call.keys["schedule"]), due)
-
-    reply = _enqueue_one(script, call, target, b"scheduled", call.args["group"] or None)
-    if reply == 1 and wakes and space.zset(call.keys["schedule"]).first_members(1) == (call.args["id"],):
-        script.push_wakeups(wakeups=1)
-    return reply
-
-
-def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
-    """Add several jobs atomically. Replies 1 (added) or 0 (duplicate) for each, in order.
-
-    An invalid id, a corrupt row or a corrupt target lane rejects the whole batch.
-    """
-    script = Script(space, call.names)
-    new_ids: set[bytes] = set()
-    for job, _payload, _max_attempts, group in call.more_args:
-        if not is_job_id(job):
-            return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} is no job id")
-        if has_corrupt_row(script, job):
-            return corrupt_row_error(job)
-        if b"attempts" not in space.hash(call.names.row(job)) and job not in new_ids:
-            script.ready_set_for_insert(group or None)
-            new_ids.add(job)
-    replies: list[Reply] = []
-    for job, payload, max_attempts, group in call.more_args:
-        row = space.hash(call.names.row(job))
-        replies.append(0 if b"attempts" in row else 1)
-        if b"attempts" not in row:
-            _write_job(row, script.ready_set(group or None), job, b"pending", payload, max_attempts, group or None)
-    script.flush()
-    return replies
-
-
-def is_job_id(job: bytes) -> bool:
-    """Return whether the id is in the job namespace. The server checks only the prefix."""
-    return job.startswith(b"JOB")
-
-
-def due_at(space: Keyspace, call: CallArgs) -> int:
-    """Return the due time in Unix ms. Mode ``in`` is relative to the server clock; ``at`` is absolute."""
-    value = call.integer("value")
-    return space.now_ms + value if call.args["mode"] == b"in" else value
-
-
 class _Target(Protocol):
     """The set that receives a new job."""
 
     def put(self, job: bytes) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class _ScheduledSet:
-    """Inserts jobs into the `schedule` set with a fixed due time."""
-
-    waiting: ZSet
-    due_ms: int
-
-    def put(self, job: bytes) -> None:
-        self.waiting.add(job, self.due_ms)
 
 
 def _flat_set(script: Script, call: CallArgs) -> ReadySet:
@@ -143,9 +66,70 @@ def _write_job(
         row.set(b"max_attempts", max_attempts)
 
 
-BODIES: Final[Bodies] = {
-    "enqueue": enqueue,
-    "genqueue": genqueue,
-    "enqueue_many": enqueue_many,
-    "schedule": schedule,
-}
+def genqueue(space: Keyspace, call: CallArgs) -> Reply:
+    """Add a ready job to a lane. Replies like `enqueue`.
+
+    Without the `lanes` key, only the writes of the base protocol are performed.
+    """
+    script, group = Script(space, call.names), call.args["group"]
+    reply = _enqueue_one(script, call, lambda: script.ready_set(group), b"pending", group)
+    if reply == 1:
+        script.flush(base_protocol="lanes" not in call.keys)
+    return reply
+
+
+def schedule(space: Keyspace, call: CallArgs) -> Reply:
+    """Add a job that becomes ready later. Replies like `enqueue`.
+
+    If the job is now the earliest scheduled one, a parked worker is woken so that it can shorten its wait.
+    """
+    script, due, wakes = Script(space, call.names), due_at(space, call), "wake" in call.keys
+
+    def target() -> "_ScheduledSet":
+        if wakes:
+            space.list(call.keys["wake"])
+        return _ScheduledSet(space.zset(call.keys["schedule"]), due)
+
+    reply = _enqueue_one(script, call, target, b"scheduled", call.args["group"] or None)
+    if reply == 1 and wakes and space.zset(call.keys["schedule"]).first_members(1) == (call.args["id"],):
+        script.push_wakeups(wakeups=1)
+    return reply
+
+
+@dataclass(frozen=True, slots=True)
+class _ScheduledSet:
+    """Inserts jobs into the `schedule` set with a fixed due time."""
+
+    waiting: ZSet
+    due_ms: int
+
+    def put(self, job: bytes) -> None:
+        self.waiting.add(job, self.due_ms)
+
+
+def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
+    """Add several jobs atomically. Replies 1 (added) or 0 (duplicate) for each, in order.
+
+    An invalid id, a corrupt row or a corrupt target lane rejects the whole batch.
+    """
+    script = Script(space, call.names)
+    new_ids: set[bytes] = set()
+    for job, _payload, _max_attempts, group in call.more_args:
+        if not is_job_id(job):
+            return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} is no job id")
+        if has_corrupt_row(script, job):
+            return corrupt_row_error(job)
+        if b"attempts" not in space.hash(call.names.row(job)) and job not in new_ids:
+            script.ready_set_for_insert(group or None)
+            new_ids.add(job)
+    replies: list[Reply] = []
+    for job, payload, max_attempts, group in call.more_args:
+        row = space.hash(call.names.row(job))
+        replies.append(0 if b"attempts" in row else 1)
+        if b"attempts" not in row:
+            _write_job(row, script.ready_set(group or None), job, b"pending", payload, max_attempts, group or None)
+    script.flush()
+    return replies
+
+
+BODIES: Final[Bodies] = {"enqueue": enqueue, "genqueue": genqueue, "schedule": schedule, "enqueue_many": enqueue_many}

@@ -1,5 +1,11 @@
-"""The worker's own claim: take, and wake for who parks no more (docs/wire.md)."""
+"""Transitions that lease ready jobs.
 
+Workers use `take`, which serves the lanes and the flat set in rotation. `claim` and `claim_many` serve only the flat
+set; `gclaim`, `gwclaim` and `gbclaim` serve one turn of one lane. All of them select jobs before writing, so an error
+consumes nothing.
+"""
+
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final
@@ -9,6 +15,7 @@ from echomq.testing.model.lib.claiming import (
     MAX_WEIGHT,
     ReadySetCursor,
     SkippedJobs,
+    check_candidate,
     has_deadlines,
     is_queue_paused,
     lease,
@@ -17,7 +24,7 @@ from echomq.testing.model.lib.claiming import (
     park,
     prepare_park,
 )
-from echomq.testing.model.lib.jobs import Job
+from echomq.testing.model.lib.jobs import Job, NoJob, corrupt_row_error, inspect_job
 from echomq.testing.model.lib.rotation import (
     SCAN_MARGIN,
     LaneCursor,
@@ -40,11 +47,160 @@ from echomq.testing.model.lib.script import (
 )
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
+from echomq.testing.model.store.types import ZSet
 
 __all__ = ["BODIES"]
 
+MAX_CANDIDATES: Final = 1000
+"""Maximum number of ids that `claim` examines."""
+
+EXTRA_CANDIDATES: Final = 100
+"""Extra ids that `claim_many` may examine, to get past ones that cannot be served."""
+
+MAX_RING_ENTRIES: Final = 100
+"""Maximum number of ring entries that a lane claim tries."""
+
+MAX_ROWS_READ: Final = 1000
+"""Maximum number of rows that a lane claim reads."""
+
+DEFAULT_LANE_BATCH: Final = 100
+"""Default batch size of `gbclaim`."""
+
 DEFAULT_PARK_MS: Final = 1000
 """How long a caller may park if it passes no `park_ms`."""
+
+
+def claim(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease the oldest job of the flat set. Replies [id, payload, token], or [] if none is ready."""
+    script = Script(space, call.names)
+    pending, active = space.zset(call.keys["pending"]), space.zset(call.keys["active"])
+    skipped, consumed = SkippedJobs(), list[bytes]()
+    served: Job | None = None
+    for job_id in pending.first_members(MAX_CANDIDATES):
+        consumed.append(job_id)
+        match inspect_job(script, job_id):
+            case NoJob.CORRUPT:
+                return corrupt_row_error(job_id)
+            case Job() as job if job.group is None:
+                job.row.require_int(b"attempts")
+                served = job
+                break
+            case Job() as job:
+                skipped.misplaced.append(job.validate_requeue())
+    _remove_all(pending, consumed)
+    reply: Reply = [] if served is None else lease(active, served, space.now_ms + call.integer("lease_ms"))
+    skipped.relocate(script)
+    script.flush()
+    return reply
+
+
+def _remove_all(pending: ZSet, consumed: list[bytes]) -> None:
+    for job_id in consumed:
+        pending.remove(job_id)
+
+
+def claim_many(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease up to `size` jobs of the flat set with a common deadline.
+
+    Replies [paused], or [status, remaining, [corrupt ids], [[id, payload, token]…]] with status `claimed` or `empty`.
+    """
+    script, size = Script(space, call.names), call.limit("size")
+    if is_queue_paused(script):
+        return [b"paused"]
+    pending, active = space.zset(call.keys["pending"]), space.zset(call.keys["active"])
+    maximum = concurrency_limit(space, call.names)
+    capacity = size if maximum is None else min(size, maximum - len(active))
+    skipped, consumed = SkippedJobs(), list[bytes]()
+    jobs: list[Job] = []
+    for job_id in pending.first_members(size + EXTRA_CANDIDATES):
+        if len(jobs) >= capacity:
+            break
+        consumed.append(job_id)
+        job = check_candidate(script, job_id, None, skipped)
+        if job is not None:
+            jobs.append(job)
+    _remove_all(pending, consumed)
+    until_ms = space.now_ms + call.integer("lease_ms")
+    served: list[Reply] = [lease(active, job, until_ms) for job in jobs]
+    skipped.relocate(script)
+    script.flush()
+    return [b"claimed" if served else b"empty", len(pending), [*skipped.corrupt_ids], served]
+
+
+def gclaim(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease the oldest job of the next lane. Replies [id, payload, token, group], [] or [paused]."""
+    if _pause_applies(space, call):
+        return [b"paused"]
+    jobs = _serve_turn(space, call, lambda _: 1)
+    return jobs[0] if jobs else []
+
+
+def _pause_applies(space: Keyspace, call: CallArgs) -> bool:
+    return "meta" in call.keys and b"paused" in space.hash(call.keys["meta"])
+
+
+def _serve_turn(space: Keyspace, call: CallArgs, share: Callable[[ReadySetCursor], int]) -> list[Reply]:
+    script, ring, active = Script(space, call.names), space.list(call.keys["ring"]), space.zset(call.keys["active"])
+    search = _RingSearch(script, share)
+    for group in ring.slice(0, MAX_RING_ENTRIES):
+        if search.log or not search.budget.left:
+            break
+        search.try_entry(group)
+    ring.drop_first(search.tried)
+    for group in search.requeued:
+        ring.push(group)
+    for group, cursor in search.visited.items():
+        if cursor is not None:
+            cursor.commit()
+            script.lane(group).on_ring = script.lane(group).status.serviceable
+    until_ms = space.now_ms + call.integer("lease_ms")
+    jobs: list[Reply] = [[*lease(active, job, until_ms), group] for group, job in search.log]
+    script.flush_first(search.visited)
+    search.skipped.relocate(script)
+    script.flush()
+    return jobs
+
+
+@dataclass(slots=True)
+class _RingSearch:
+    """Finds the first serviceable lane. Afterwards `tried` entries leave the ring and `requeued` ones rejoin it."""
+
+    script: Script
+    share: Callable[[ReadySetCursor], int]
+    budget: ReadBudget = field(default_factory=lambda: ReadBudget(MAX_ROWS_READ))
+    skipped: SkippedJobs = field(default_factory=SkippedJobs)
+    visited: dict[bytes, ReadySetCursor | None] = field(default_factory=dict)
+    log: list[tuple[LaneName, Job]] = field(default_factory=list)
+    requeued: list[bytes] = field(default_factory=list)
+    tried: int = 0
+
+    def try_entry(self, group: bytes) -> None:
+        """Serve from a lane if possible. Duplicate ring entries are dropped."""
+        self.tried += 1
+        if group in self.visited:
+            return
+        cursor = open_cursor(self.script, group, self.skipped, self.log)
+        self.visited[group] = cursor if isinstance(cursor, ReadySetCursor) else None
+        if not isinstance(cursor, ReadySetCursor):
+            self.requeued.append(group)  # A corrupt lane stays on the ring.
+        elif cursor.servable:
+            cursor.interleaver.enabled = False
+            served = cursor.serve(self.share(cursor), self.budget)
+            if cursor.servable and served:
+                self.requeued.append(group)
+            elif cursor.servable:
+                self.tried -= 1  # The read budget ran out on ghosts; the next claim resumes with this lane.
+
+
+def gwclaim(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease jobs of the next lane, up to its weight. Replies [[id, payload, token, group]…] or [paused]."""
+    return [b"paused"] if _pause_applies(space, call) else _serve_turn(space, call, lambda cursor: cursor.weight)
+
+
+def gbclaim(space: Keyspace, call: CallArgs) -> Reply:
+    """Lease jobs of the next lane, up to `cap`. Replies [[id, payload, token, group]…] or [paused]."""
+    cap = call.limit("cap", default=DEFAULT_LANE_BATCH)
+    return [b"paused"] if _pause_applies(space, call) else _serve_turn(space, call, lambda _: cap)
 
 
 def take(space: Keyspace, call: CallArgs) -> Reply:
@@ -234,4 +390,12 @@ def wake(space: Keyspace, call: CallArgs) -> Reply:
     return 1
 
 
-BODIES: Final[Bodies] = {"take": take, "wake": wake}
+BODIES: Final[Bodies] = {
+    "claim": claim,
+    "claim_many": claim_many,
+    "gclaim": gclaim,
+    "gwclaim": gwclaim,
+    "gbclaim": gbclaim,
+    "take": take,
+    "wake": wake,
+}

@@ -1,4 +1,4 @@
-"""Looking without touching (protocol 4.11, 4.18.6 to 4.18.8; docs/wire.md)."""
+"""Read-only transitions on jobs and counters."""
 
 from math import isfinite
 from typing import Final
@@ -25,6 +25,11 @@ def browse(space: Keyspace, call: CallArgs) -> Reply:
         cursor = (float(call.args["after_score"]), call.args["after_id"])
         pairs = [pair for pair in pairs if (pair < cursor if newest_first else pair > cursor)]
     return [[member, _score_text(score)] for score, member in pairs[: call.limit("limit")]]
+
+
+def _score_text(score: float) -> bytes:
+    """Format a score like the server; 17 digits represent any double exactly."""
+    return b"%d" % int(score) if isfinite(score) and score == int(score) else b"%.17g" % score
 
 
 def counts(space: Keyspace, call: CallArgs) -> Reply:
@@ -54,25 +59,6 @@ def get_state(space: Keyspace, call: CallArgs) -> Reply:
     return row_state if row_state == b"awaiting_children" else b"unknown"
 
 
-def metrics(space: Keyspace, call: CallArgs) -> Reply:
-    """Return a metric's counter and the length of its time series."""
-    return [space.hash(call.keys["metrics"]).get_int(b"count"), len(space.list(call.keys["data"]))]
-
-
-def get_result(space: Keyspace, call: CallArgs) -> Reply:
-    """Return a job's outcome. Replies [completed, …], [dead, …], [waiting, …] or [gone]."""
-    row, stored = space.hash(call.keys["job"]), space.hash(call.keys["result"])
-    attempts = row.get(b"attempts")
-    if attempts is not None:
-        state = row.get(b"state") or b""
-        if state == b"dead":
-            return [b"dead", row.get(b"last_error") or b"", attempts]
-        return [b"waiting", state, attempts]
-    if len(stored):
-        return [b"completed", *(stored.get(name) for name in (b"result", b"attempts", b"completed_at"))]
-    return [b"gone"]
-
-
 def get_summaries(space: Keyspace, call: CallArgs) -> Reply:
     """Return a size-limited summary of each job, for listings."""
     error_bytes, payload_bytes = call.integer("error_bytes"), call.integer("payload_bytes")
@@ -93,9 +79,17 @@ def get_summaries(space: Keyspace, call: CallArgs) -> Reply:
     return describe_jobs(space, call, describe)
 
 
-def _score_text(score: float) -> bytes:
-    """Format a score like the server; 17 digits represent any double exactly."""
-    return b"%d" % int(score) if isfinite(score) and score == int(score) else b"%.17g" % score
+def logs(space: Keyspace, call: CallArgs) -> Reply:
+    """Return a range of a job's log. Replies [logs, total, [lines]] or [gone]."""
+    row, lines = space.hash(call.keys["job"]), space.list(call.keys["logs"])
+    if b"attempts" not in row:
+        return [b"gone"]
+    return [b"logs", len(lines), list(lines.slice(call.integer("start"), call.limit("count")))]
+
+
+def metrics(space: Keyspace, call: CallArgs) -> Reply:
+    """Return a metric's counter and the length of its time series."""
+    return [space.hash(call.keys["metrics"]).get_int(b"count"), len(space.list(call.keys["data"]))]
 
 
 BODIES: Final[Bodies] = {
@@ -103,7 +97,7 @@ BODIES: Final[Bodies] = {
     "counts": counts,
     "get_job": get_job,
     "get_state": get_state,
-    "metrics": metrics,
-    "get_result": get_result,
     "get_summaries": get_summaries,
+    "logs": logs,
+    "metrics": metrics,
 }

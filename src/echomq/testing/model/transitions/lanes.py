@@ -1,0 +1,190 @@
+"""Transitions that list and administer lanes."""
+
+from functools import partial
+from typing import Final
+
+from echomq.protocol.call import ErrorReply, Reply
+from echomq.testing.model.lib.jobs import corrupt_row_error, delete_job, has_corrupt_row
+from echomq.testing.model.lib.lanes import Lane
+from echomq.testing.model.lib.script import Bodies, CallArgs, Script, try_read
+from echomq.testing.model.store.keyspace import Keyspace
+
+__all__ = ["BODIES"]
+
+
+def lanes(space: Keyspace, call: CallArgs) -> Reply:
+    """List lanes. Replies [lanes, next cursor, [[group, depth, in flight, limit, weight, paused, oldest]…]].
+
+    Live lanes come first, then lanes that only have settings or a ring entry, each in byte order. The cursor holds the
+    section and the last name returned. With a `group` argument, only that lane is returned.
+    """
+    script, cursor = Script(space, call.names), call.args["cursor"]
+    if group := call.args["group"]:
+        return [b"lanes", b"", [_describe_lane(script, group)] if _is_known(script, group) else []]
+    if cursor and not cursor.startswith((b"live ", b"rest ")):
+        return ErrorReply("ERR the cursor must be empty, or the one of the page before")
+    live = _live_lanes(script)
+    positions = [b"live " + group for group in live] + [b"rest " + group for group in _other_lanes(script, set(live))]
+    remaining = [position for position in positions if position > cursor]
+    page = remaining[: call.limit("limit")]
+    return [
+        b"lanes",
+        page[-1] if len(page) < len(remaining) else b"",
+        [_describe_lane(script, position[5:]) for position in page],
+    ]
+
+
+def _live_lanes(script: Script) -> list[bytes]:
+    """Return the lanes that have waiting or active jobs, in byte order."""
+    listed, _ = try_read(lambda: script.zset(b"lanes"))
+    return [] if listed is None else sorted(group for group, _ in listed.pairs())
+
+
+def _other_lanes(script: Script, live: set[bytes]) -> list[bytes]:
+    """Return the lanes that have settings or a ring entry but are not live."""
+    ring, _ = try_read(lambda: script.space.list(script.names.key(b"ring")))
+    return sorted({*_configured_lanes(script), *(() if ring is None else ring)} - live)
+
+
+def _is_known(script: Script, group: bytes) -> bool:
+    """Return whether a lane has jobs or settings. A ring entry alone does not count."""
+    return script.lane(group).status.depth > 0 or group in _live_lanes(script) or group in _configured_lanes(script)
+
+
+def _configured_lanes(script: Script) -> set[bytes]:
+    """Return the lanes that have an in-flight count, a limit or a weight, or are paused."""
+    space, names = script.space, script.names
+    found: set[bytes] = set()
+    for key in (names.key(b"gactive"), names.key(b"glimit"), names.key(b"gweight")):
+        fields, _ = try_read(partial(space.hash, key))
+        found.update(group for group, _ in (() if fields is None else fields.pairs()))
+    paused, _ = try_read(lambda: space.set(names.key(b"paused")))
+    found.update(() if paused is None else paused)
+    return found
+
+
+def _describe_lane(script: Script, group: bytes) -> Reply:
+    lane = script.lane(group)
+    weights, _ = try_read(lambda: script.space.hash(script.names.key(b"gweight")))
+    weight = None if weights is None else weights.get_int_or_none(group)
+    oldest = () if lane.ready is None else lane.ready.first_members(1)
+    return [
+        group,
+        lane.status.depth,
+        lane.status.in_flight,
+        b"" if lane.limit is None else lane.limit,
+        b"" if weight is None else weight,
+        int(lane.paused),
+        oldest[0] if oldest else b"",
+    ]
+
+
+def depth(space: Keyspace, call: CallArgs) -> Reply:
+    """Return how many jobs wait in a lane."""
+    return len(space.zset(call.keys["lane"]))
+
+
+def waiting(space: Keyspace, call: CallArgs) -> Reply:
+    """Count the jobs waiting in the next batch of live lanes. Replies [waiting, count, cursor or empty]."""
+    script, maximum = Script(space, call.names), call.limit("limit")
+    groups = [group for group in _live_lanes(script) if group > call.args["after"]][:maximum]
+    jobs = sum(script.lane(group).status.depth for group in groups)
+    return [b"waiting", jobs, groups[-1] if len(groups) == maximum else b""]
+
+
+def gpause(space: Keyspace, call: CallArgs) -> Reply:
+    """Pause a lane without affecting its jobs. Replies 1."""
+    paused, ring = space.set(call.keys["paused"]), space.list(call.keys["ring"])
+    ring.remove_all(call.args["group"])
+    paused.add(call.args["group"])
+    return 1
+
+
+def gresume(space: Keyspace, call: CallArgs) -> Reply:
+    """Resume a paused lane. Replies 1."""
+    script = Script(space, call.names)
+    lane = _require_lane(script, call.args["group"])
+    if lane.paused:
+        space.set(call.keys["paused"]).remove(lane.group)
+        lane.paused = False
+        script.flush()
+    return 1
+
+
+def _require_lane(script: Script, group: bytes) -> Lane:
+    """Load a lane, raising `CorruptDataError` if it is corrupt."""
+    lane = script.lane(group)
+    if lane.error is not None:
+        raise lane.error
+    return lane
+
+
+def glimit(space: Keyspace, call: CallArgs) -> Reply:
+    """Set or clear a lane's concurrency limit. Active jobs above the limit keep running. Replies 1."""
+    script = Script(space, call.names)
+    lane, limits = _require_lane(script, call.args["group"]), space.hash(call.keys["glimit"])
+    lane.limit = call.integer("most") or None
+    if lane.limit is None:
+        limits.remove(lane.group)
+    else:
+        limits.set(lane.group, lane.limit)
+    script.flush()
+    return 1
+
+
+def gweight(space: Keyspace, call: CallArgs) -> Reply:
+    """Set or clear the number of jobs that a lane serves per turn. Replies 1."""
+    weights, group, weight = space.hash(call.keys["gweight"]), call.args["group"], call.args["weight"]
+    if weight:
+        weights.set(group, weight)
+    else:
+        weights.remove(group)
+    return 1
+
+
+def greassign(space: Keyspace, call: CallArgs) -> Reply:
+    """Move a waiting job to another lane.
+
+    Replies 1, 0 if it is already in that lane, -1 if it is gone or has no lane, or -2 if it is not waiting.
+    """
+    script, job_id, destination = Script(space, call.names), call.args["id"], call.args["destination"]
+    if has_corrupt_row(script, job_id):
+        return corrupt_row_error(job_id)
+    row = space.hash(call.keys["job"])
+    group = row.get(b"group")
+    if b"attempts" not in row or group is None:
+        return -1
+    if group == destination:
+        return 0
+    source, target = _require_lane(script, group), _require_lane(script, destination)
+    if not source.discard(job_id):
+        return -2
+    row.set(b"group", destination)
+    target.put(job_id)
+    script.flush()
+    return 1
+
+
+def gdrain(space: Keyspace, call: CallArgs) -> Reply:
+    """Delete up to `limit` waiting jobs of a lane, oldest first, and return how many."""
+    script, names = Script(space, call.names), call.names
+    lane = _require_lane(script, call.args["group"])
+    candidates = () if lane.ready is None else lane.ready.first_members(call.limit("limit"))
+    for job_id in candidates:
+        lane.discard(job_id)
+        delete_job(space, names, job_id)
+    script.flush()
+    return len(candidates)
+
+
+BODIES: Final[Bodies] = {
+    "lanes": lanes,
+    "depth": depth,
+    "waiting": waiting,
+    "gpause": gpause,
+    "gresume": gresume,
+    "glimit": glimit,
+    "gweight": gweight,
+    "greassign": greassign,
+    "gdrain": gdrain,
+}
