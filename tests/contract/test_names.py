@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Never
 
 import pytest
@@ -50,7 +51,7 @@ class FailingConnector:
 
 
 def make_client(queue: str) -> SyncJobs:
-    return SyncJobs(queue, FailingConnector(), NodeIdLease(node_id=1), max_payload_bytes=1 << 20)
+    return SyncJobs(queue, FailingConnector(), cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=1 << 20)
 
 
 def methods_with_a_job() -> list[str]:

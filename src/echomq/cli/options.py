@@ -113,7 +113,7 @@ def on_app(url: str | None, command: Callable[[EchoMQ, Asker], int]) -> NoReturn
 
     def run() -> int:
         with EchoMQ(url) as app:
-            client = app.new_blocking_client()
+            client = app.session.create_sync_connector()
             try:
                 return command(app, _Client(client, server_of(url, os.environ)))
             finally:

@@ -1,1 +1,13 @@
-"""Clients for jobs, lanes and schedules."""
+"""Low-level clients for jobs, lanes and schedules.
+
+Get instances from the application, for example with `app.jobs(queue)` or `app.jobs_sync(queue)`.
+"""
+
+from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.lanes import AsyncLanes
+from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.schedules import SyncSchedules
+
+__all__ = ["AsyncJobs", "AsyncLanes", "AsyncSchedules", "SyncJobs", "SyncLanes", "SyncSchedules"]

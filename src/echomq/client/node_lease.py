@@ -17,9 +17,8 @@ whoever begins anew hardly ever meets a number in use.
 import os
 import secrets
 import threading
-from collections.abc import Iterator
 from concurrent.futures import Future, InvalidStateError
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, assert_never
 
@@ -165,18 +164,6 @@ class NodeIdLease:
         held = self._state
         given_up = held.drop(held.node_id)
         return None if given_up is None else return_node(held.owner, given_up[0], last_ms=given_up[1])
-
-    @contextmanager
-    def replaced(self, clock: Clock) -> Iterator[None]:
-        """Mint by another clock in the block, with a number of another server. What is held now is held afterwards."""
-        before = self._clock, self._by_pid
-        node = self.node_id if self._fixed else None
-        minter = Minter.unleased(clock=clock) if node is None else Minter(node, clock=clock)
-        self._clock, self._by_pid = clock, {os.getpid(): _ProcessState(minter, node)}
-        try:
-            yield
-        finally:
-            self._clock, self._by_pid = before
 
     @property
     def _state(self) -> "_ProcessState":

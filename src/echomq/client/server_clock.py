@@ -1,11 +1,9 @@
-"""The server's clock, as a program sees it between two looks at it.
+"""An estimate of the server's clock.
 
-Instants that the server judges, such as when a job expires, are made on its clock and never on this machine's. Asking
-for each would cost a round trip, so the answer is carried on by the local monotonic clock for a minute.
+Timestamps such as job expiry must use the server's clock. To avoid a round trip for each one, a `TIME` reading is
+extrapolated with the local monotonic clock.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,15 +15,15 @@ from echomq.protocol.call import Reply
 __all__ = ["MAX_READING_AGE_MS", "ServerClock"]
 
 MAX_READING_AGE_MS: Final = 60_000
-"""How long the answer of the server is carried on, in ms. Two good clocks drift apart by a few ms in that time."""
+"""How long a reading is reused. Healthy clocks drift by only a few milliseconds in this time."""
 
-# The monotonic clock stands still while a machine sleeps, and the wall clock does not: by so much they may differ.
+# The monotonic clock stops during system suspend. A larger gap to the wall clock invalidates the reading.
 _MAX_CLOCK_JUMP_MS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
-    """What the server's clock showed, and what both local clocks showed then."""
+    """The server clock and both local clocks at one moment."""
 
     server_ms: int
     monotonic_ms: int
@@ -33,20 +31,20 @@ class _Reading:
 
 
 class ServerClock:
-    """Tells the server's time, in Unix ms. Safe to use from several threads and event loops."""
+    """Reports the server's time in Unix milliseconds. Safe to share between threads and event loops."""
 
-    __slots__ = ("_aio", "_blocking", "_clock", "_reading")
+    __slots__ = ("_aio", "_clock", "_reading", "_sync")
 
     def __init__(
-        self, aio: AsyncConnectionManager, blocking: SyncConnectionManager, *, clock: Clock = SYSTEM_CLOCK
+        self, aio: AsyncConnectionManager, sync: SyncConnectionManager, *, clock: Clock = SYSTEM_CLOCK
     ) -> None:
         self._aio = aio
-        self._blocking = blocking
+        self._sync = sync
         self._clock = clock
-        self._reading: _Reading | None = None  # replaced as a whole, so that no lock is needed
+        self._reading: _Reading | None = None  # Replaced atomically, so no lock is needed.
 
     def cached_ms(self) -> int | None:
-        """Return the server's time without asking, or None when it has to be asked: at first, and once a minute."""
+        """Return the estimated server time, or None if there is no recent reading."""
         reading = self._reading
         if reading is None:
             return None
@@ -57,39 +55,29 @@ class ServerClock:
         return reading.server_ms + age_ms
 
     async def now_ms(self) -> int:
-        """Return the server's time; ask when it has to be asked. Raises what a call can raise."""
-        known_ms = self.cached_ms()
-        if known_ms is not None:
-            return known_ms
-        asked_ms = self._clock.monotonic_ms()
-        return self._store_reading(await self._aio.command("TIME"), asked_ms)
+        """Return the server time, querying the server if there is no recent reading."""
+        cached_ms = self.cached_ms()
+        if cached_ms is not None:
+            return cached_ms
+        sent_at_ms = self._clock.monotonic_ms()
+        return self._store_reading(await self._aio.command("TIME"), sent_at_ms)
 
     def now_ms_sync(self) -> int:
-        """As `now_ms`, for plain code."""
-        known_ms = self.cached_ms()
-        if known_ms is not None:
-            return known_ms
-        asked_ms = self._clock.monotonic_ms()
-        return self._store_reading(self._blocking.command("TIME"), asked_ms)
+        """Synchronous version of `now_ms`."""
+        cached_ms = self.cached_ms()
+        if cached_ms is not None:
+            return cached_ms
+        sent_at_ms = self._clock.monotonic_ms()
+        return self._store_reading(self._sync.command("TIME"), sent_at_ms)
 
-    @contextmanager
-    def replaced(self, clock: Clock) -> Iterator[None]:
-        """Tell the time of another server in the block, carried on by another clock."""
-        before = self._clock, self._reading
-        self._clock, self._reading = clock, None
-        try:
-            yield
-        finally:
-            self._clock, self._reading = before
-
-    def _store_reading(self, reply: Reply, asked_ms: int) -> int:
-        """Take an answer. The server looked at its clock on the way: half-way, as far as anybody can tell."""
+    def _store_reading(self, reply: Reply, sent_at_ms: int) -> int:
+        """Store a `TIME` reply, assuming the server read its clock halfway through the round trip."""
         match reply:
             case [bytes(seconds), bytes(micros)] if seconds.isdigit() and micros.isdigit():
-                told_ms = int(seconds) * 1000 + int(micros) // 1000
+                server_ms = int(seconds) * 1000 + int(micros) // 1000
             case _:
                 raise UnexpectedReplyError("TIME", reply)
         monotonic_ms = self._clock.monotonic_ms()
-        now_ms = told_ms + (monotonic_ms - asked_ms) // 2
+        now_ms = server_ms + (monotonic_ms - sent_at_ms) // 2
         self._reading = _Reading(now_ms, monotonic_ms, self._clock.unix_ms())
         return now_ms

@@ -1,91 +1,332 @@
-"""Counts the blocks that use an application (`with app:`), whose last one closes it as it ends.
+"""The connection lifecycle of an application.
 
-A web request, a thread or a task enters for itself, and ends nobody else's. Who enters while the last one closes waits
-until that is done, and opens it again.
+A `Session` holds all state tied to one server and cannot be reopened. The `SessionManager` replaces it when the
+application is reopened or overridden by a test. Tasks, job handles and queue clients outlive sessions, so they look up
+the current one on every call.
 """
 
+import asyncio
+import os
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Final
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final, TypeVar
 
 from echomq._utils.aio import run_in_thread
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.locks import ForkSafeLock
+from echomq.client.connections import AsyncConnectionManager, ServerAddress, SyncConnectionManager
+from echomq.client.isolation import block_real_servers
+from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture, NodeIdLease
+from echomq.client.results.async_waiter import AsyncResultWaiter
+from echomq.client.results.sync_waiter import SyncResultWaiter
+from echomq.client.server_clock import ServerClock
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.connector.aio.long_poll import LongPollConnection
+from echomq.connector.aio.pubsub import AsyncPubSub
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
+from echomq.errors import EchoMQError
+from echomq.protocol.call import Call
+from echomq.protocol.keys import QueueKeys
 
-__all__ = ["ScopeCounter", "keep_sessions_open"]
+__all__ = ["Session", "SessionManager", "keep_sessions_open"]
 
-_PATIENCE_S: Final = 10.0
-"""So long a block waits for a closing, which never ends where the thread has interrupted it, or a fork cut it off."""
+T = TypeVar("T")
 
-_kept = False
+# Limits the wait for a close in progress, which never finishes if this thread interrupted it or the process forked.
+_CLOSE_WAIT_S: Final = 10.0
+
+_keep_open = False
 
 
 def keep_sessions_open() -> None:
-    """Have no block of this process be a last one: for a process whose next task may need what this one has left."""
-    global _kept  # noqa: PLW0603 - of a process there is one
-    _kept = True
+    """Stop `with app:` from closing any application in this process. Used by processes that run job after job."""
+    global _keep_open  # noqa: PLW0603 - process-wide by design
+    _keep_open = True
 
 
-class ScopeCounter:
-    """The blocks of one application, from whatever threads and loops."""
+class Session:
+    """The connections, node id lease, server clock and result waiters for one server. Connects lazily."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        address: ServerAddress,
+        options: ConnectionOptions,
+        node_lease: NodeIdLease,
+        *,
+        clock: Clock = SYSTEM_CLOCK,
+        fakes: tuple[AsyncConnector, SyncConnector] | None = None,
+    ) -> None:
+        async_fake, sync_fake = fakes or (None, None)
+        self.address = address
+        self.node_lease = node_lease
+        self.aio = AsyncConnectionManager(address, options, async_fake)
+        self.sync = SyncConnectionManager(address, options, sync_fake)
+        self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
+        self.is_closed = False
+        self._waiters_by_loop: dict[asyncio.AbstractEventLoop, AsyncResultWaiter] = {}
+        self._waiters_by_pid: dict[int, SyncResultWaiter] = {}
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the running event loop has a live connection."""
+        connector = self.aio.existing_connector
+        return connector is not None and connector.is_connected
+
+    def create_sync_connector(self) -> SyncConnector:
+        """Return a synchronous connector with its own connection. The caller must close it."""
+        return self.sync.create_connector()
+
+    async def create_long_poll(self, queue: str) -> LongPollConnection:
+        """Return a dedicated connection that waits for jobs in `queue`. The caller must close it."""
+        return (await self.aio.connector()).long_poll(QueueKeys(queue).wake)
+
+    async def create_pubsub(self) -> AsyncPubSub:
+        """Return a dedicated pub/sub connection. The caller must close it."""
+        return (await self.aio.connector()).pubsub()
+
+    async def result_waiter(self) -> AsyncResultWaiter:
+        """Return the result waiter of the running event loop."""
+        loop = asyncio.get_running_loop()
+        waiters = self._waiters_by_loop
+        if loop not in waiters or waiters[loop].pubsub.is_closed:
+            connector = await self.aio.connector()
+            for other_loop, waiter in tuple(waiters.items()):
+                if other_loop.is_closed() or (other_loop is loop and waiter.pubsub.is_closed):
+                    waiters.pop(other_loop, None)
+            if loop not in waiters:  # Another task may have created it during the await.
+                waiters[loop] = AsyncResultWaiter(self.aio, connector.pubsub())
+        return waiters[loop]
+
+    def result_waiter_sync(self) -> SyncResultWaiter:
+        """Return the result waiter shared by the threads of this process."""
+        pid = os.getpid()
+        return self._waiters_by_pid.get(pid) or self._waiters_by_pid.setdefault(pid, SyncResultWaiter(self.sync))
+
+    async def aclose(self) -> None:
+        """Release the node id, wait for in-flight calls and disconnect. Idempotent."""
+        try:
+            if (release := self.node_lease.release()) is not None:
+                with suppress(EchoMQError):  # The lease expires by itself.
+                    if self.aio.existing_connector is not None:
+                        await self.aio.run(release)
+                    else:
+                        await run_in_thread(partial(self.sync.run, release))
+            await self.aio.close()
+        finally:
+            # Finish even if cancelled: a half-closed session rejects calls but would not be replaced.
+            await run_in_thread(self.disconnect, defer_cancel=True)
+
+    def close(self) -> None:
+        """Release the node id and disconnect. Idempotent."""
+        if (release := self.node_lease.release()) is not None:
+            with suppress(EchoMQError):
+                self.sync.run(release)
+        self.disconnect()
+
+    def disconnect(self) -> None:
+        """Close all connections without releasing the node id. May block."""
+        self.aio.close_nowait()
+        self.result_waiter_sync().close()
+        self.sync.close()
+        self.address.close()
+        self.is_closed = True
+
+
+class SessionManager:
+    """Holds the current session and reference-counts `with app:` scopes across threads and event loops.
+
+    The last scope to exit closes the session. A scope entered during that close waits for it and opens a new session.
+    """
+
+    def __init__(
+        self, address_factory: Callable[[], ServerAddress], options: ConnectionOptions, *, node_id: int | None
+    ) -> None:
+        self.current = Session(address_factory(), options, NodeIdLease(node_id=node_id))
+        self.async_executor = _AsyncSessionExecutor(self)
+        self.sync_executor = _SyncSessionExecutor(self)
+        self._address_factory = address_factory
+        self._options = options
+        self._node_id = node_id
+        self._is_overridden = False
         self._lock = ForkSafeLock()
-        self._count = 0
-        self._closing: threading.Event | None = None
+        self._scopes = 0
+        self._close_done: threading.Event | None = None  # Present while the last scope is closing the session.
 
-    def enter(self) -> None:
-        """Count a block that begins."""
-        closing = self._entered()
-        if closing is not None:
-            closing.wait(_PATIENCE_S)
+    def node_lease(self) -> NodeIdLease:
+        """Return the node id lease of the current session."""
+        return self.current.node_lease
 
-    async def enter_aio(self) -> None:
-        """As `enter`, without holding the loop up. Who is cancelled in it is not counted, and has nothing to close."""
-        closing = self._entered()
-        if closing is not None:
+    def describe_server(self) -> str:
+        """Describe the current server for logs and error messages."""
+        return "the test server" if self._is_overridden else str(self.current.address)
+
+    async def open(self) -> None:
+        """Connect the running event loop, starting a new session if the current one is closed."""
+        await self._ensure_session().aio.connector(connect=True)
+
+    def open_sync(self) -> None:
+        """Synchronous version of `open`."""
+        self._ensure_session().sync.connector(connect=True)
+
+    async def aclose(self) -> None:
+        """Close the session regardless of open scopes."""
+        self._reset_scopes()
+        if not self._is_overridden:
+            await self.current.aclose()
+
+    def close(self) -> None:
+        """Synchronous version of `aclose`."""
+        self._reset_scopes()
+        if not self._is_overridden:
+            self.current.close()
+
+    async def enter(self) -> None:
+        """Enter a scope and connect."""
+        if (close_done := self._add_scope()) is not None:
             try:
-                await run_in_thread(lambda: closing.wait(_PATIENCE_S))
+                await run_in_thread(partial(close_done.wait, _CLOSE_WAIT_S))
             except BaseException:
-                self._left()
+                self._remove_scope()  # Do not start a second close while the first is running.
                 raise
+        try:
+            await self.open()
+        except BaseException:
+            await self.exit()
+            raise
+
+    def enter_sync(self) -> None:
+        """Synchronous version of `enter`."""
+        try:
+            if (close_done := self._add_scope()) is not None:
+                close_done.wait(_CLOSE_WAIT_S)
+            self.open_sync()
+        except BaseException:
+            self.exit_sync()
+            raise
+
+    async def exit(self) -> None:
+        """Exit a scope, and close the session if it was the last one."""
+        with self._exit_scope() as should_close:
+            if should_close:
+                await self.current.aclose()
+
+    def exit_sync(self) -> None:
+        """Synchronous version of `exit`."""
+        with self._exit_scope() as should_close:
+            if should_close:
+                self.current.close()
 
     @contextmanager
-    def held(self) -> Iterator[None]:
-        """Have no other block be the last one, and close nothing as this one ends."""
-        self._entered()
+    def keep_open(self) -> Iterator[None]:
+        """Prevent other scopes from closing the session, without closing it on exit.
+
+        Workers use this because a task may run `with app:` itself.
+        """
+        self._add_scope()
         try:
             yield
         finally:
-            self._left()
+            self._remove_scope()
 
     @contextmanager
-    def leaving(self) -> Iterator[bool]:
-        """Count a block that ends, and give whether it is to close the application, in this block."""
-        closing = self._left(threading.Event())
+    def override(
+        self,
+        url: str | None = None,
+        *,
+        fakes: tuple[AsyncConnector, SyncConnector] | None = None,
+        clock: Clock = SYSTEM_CLOCK,
+    ) -> Iterator[None]:
+        """Temporarily use a test server or fake connectors. The previous session stays open and is restored on exit.
+
+        Closing the application has no effect meanwhile, because the code under test may do so before the test has made
+        its assertions. Applications that are not overridden raise `NotUnderTestError`.
+        """
+        address = ServerAddress(url, home=None, environ={})
+        node_lease = NodeIdLease(node_id=self._node_id, clock=clock)
+        session = Session(address, ConnectionOptions(), node_lease, clock=clock, fakes=fakes)
+        previous = self.current, self._is_overridden
+        self.current, self._is_overridden = session, True
         try:
-            yield closing is not None
+            with block_real_servers():
+                yield
         finally:
-            if closing is not None:
-                closing.set()
-                with self._lock:
-                    if self._closing is closing:
-                        self._closing = None
+            self.current, self._is_overridden = previous
+            session.disconnect()
 
-    def forget(self) -> None:
-        """Count anew: it was closed for all."""
+    def _ensure_session(self) -> Session:
         with self._lock:
-            self._count = 0
+            if self.current.is_closed:
+                # The lease object remembers the last id it minted, which keeps ids unique with a fixed node id.
+                self.current = Session(self._address_factory(), self._options, self.current.node_lease)
+            return self.current
 
-    def _entered(self) -> threading.Event | None:
+    def _add_scope(self) -> threading.Event | None:
         with self._lock:
-            self._count += 1
-            return self._closing
+            self._scopes += 1
+            return self._close_done
 
-    def _left(self, closing: threading.Event | None = None) -> threading.Event | None:
+    def _remove_scope(self) -> None:
         with self._lock:
-            self._count = max(0, self._count - 1)
-            if self._count or _kept or closing is None:
-                return None
-            self._closing = closing
-            return closing
+            self._scopes = max(0, self._scopes - 1)
+
+    def _reset_scopes(self) -> None:
+        with self._lock:
+            self._scopes = 0
+
+    @contextmanager
+    def _exit_scope(self) -> Iterator[bool]:
+        """Yield whether the caller must close the session. New scopes wait until it has."""
+        done = threading.Event()
+        with self._lock:
+            self._scopes = max(0, self._scopes - 1)
+            should_close = not (self._scopes or _keep_open or self._is_overridden)
+            if should_close:
+                self._close_done = done
+        try:
+            yield should_close
+        finally:
+            done.set()
+            with self._lock:
+                if self._close_done is done:
+                    self._close_done = None
+
+
+class _AsyncSessionExecutor:
+    """An `AsyncCallExecutor` for the current session. Returns coroutines directly to avoid wrapping each call."""
+
+    def __init__(self, sessions: SessionManager) -> None:
+        self._sessions = sessions
+
+    def run(self, call: Call[T]) -> Coroutine[Any, Any, T]:
+        return self._sessions.current.aio.run(call)
+
+    def run_all(self, calls: Sequence[Call[T]]) -> Coroutine[Any, Any, list[T | EchoMQError]]:
+        return self._sessions.current.aio.run_all(calls)
+
+    async def wait(self, future: "Future[None]") -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.wrap_future(future), LEASE_WAIT_MS / 1000)
+
+
+class _SyncSessionExecutor:
+    """A `SyncCallExecutor` for the current session."""
+
+    def __init__(self, sessions: SessionManager) -> None:
+        self._sessions = sessions
+
+    def run(self, call: Call[T]) -> T:
+        return self._sessions.current.sync.run(call)
+
+    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        return self._sessions.current.sync.run_all(calls)
+
+    def wait(self, future: "Future[None]") -> None:
+        if isinstance(future, LeaseFuture) and future.thread == threading.get_ident():
+            future.is_abandoned = True  # Waiting for our own thread would deadlock.
+            return
+        with suppress(TimeoutError):
+            future.result(LEASE_WAIT_MS / 1000)

@@ -37,6 +37,7 @@ A batch has four parts for each job, so packing it shows at a hundred thousand j
 what stands before it costs two thirds of filling a template or of hiredis, and keeps no template of a thousand holes.
 """
 
+import logging
 import re
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol, TypeAlias
@@ -58,6 +59,8 @@ __all__ = [
     "pack_large",
 ]
 
+_log: Final = logging.getLogger("echomq.connector")
+
 
 AnyCall: TypeAlias = Call[object]
 
@@ -71,10 +74,6 @@ class Dispatcher(Protocol):
 
     def supports(self, transition: Transition) -> bool:
         """Say whether it can carry calls of a transition: each that does not wait, and that where a command does."""
-        ...
-
-    def way(self, transition: Transition) -> str:
-        """Return by what calls of a transition go, as words for a person."""
         ...
 
     def prepare(self, transition: Transition) -> bytes | None:
@@ -145,10 +144,6 @@ class LuaDispatcher:
     def supports(self, transition: Transition) -> bool:
         """No script can wait."""
         return not transition.blocking
-
-    def way(self, transition: Transition) -> str:
-        """Return the only way that it knows."""
-        return "scripts"
 
     def prepare(self, transition: Transition) -> bytes | None:
         """Return SCRIPT LOAD for a transition that was not loaded on this connection."""
@@ -265,27 +260,26 @@ _MAX_COMMAND_TEMPLATES: Final = 256
 class ModuleDispatcher:
     """Carries calls on one connection by commands of the module, as far as the server has them."""
 
-    __slots__ = ("_can_block", "_lua", "_native", "_templates", "_version")
+    __slots__ = (
+        "_can_block",
+        "_lua",
+        "_native",
+        "_templates",
+    )
 
     def __init__(self) -> None:
         self._lua = LuaDispatcher()
-        self._version: int | None = None
         self._native: frozenset[str] = frozenset()
         self._can_block = True
         self._templates: dict[tuple[str, int], bytes] = {}
 
     def on_handshake(self, found: ServerInfo) -> None:
         """Use the commands if the server has the module."""
-        self._version = found.module_version
         self._native = NATIVE_COMMANDS if found.module_version is not None else frozenset()
 
     def supports(self, transition: Transition) -> bool:
         """Say whether it can carry calls of a transition: one that waits, as long as the server did not refuse it."""
         return not transition.blocking or (self._can_block and transition.name in self._native)
-
-    def way(self, transition: Transition) -> str:
-        """Return the module, as far as the server has it and did not refuse this command; else scripts."""
-        return f"the module (version {self._version})" if transition.name in self._native else self._lua.way(transition)
 
     def prepare(self, transition: Transition) -> bytes | None:
         """Return SCRIPT LOAD for a transition that goes by its script and was not loaded on this connection."""
@@ -319,6 +313,8 @@ class ModuleDispatcher:
                 self._can_block = False
             return None
         if transition.name in NATIVE_COMMANDS and _COMMAND_UNAVAILABLE.match(reply.text):
+            if transition.name in self._native:
+                _log.info("EMQ.%s is unavailable, falling back to Lua: %s", transition.name.upper(), reply.text)
             self._native -= {transition.name}
             return self._lua.encode_eval(call)
         return self._lua.fallback(call, reply)

@@ -15,8 +15,7 @@ from typing import Any, Final, ParamSpec, TypeVar, overload
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
-from echomq.client.connections import AsyncConnectionManager, ServerAddress, SyncConnectionManager, allow_test_server
-from echomq.connector.options import ConnectionOptions
+from echomq.client.isolation import allow_test_server
 from echomq.errors import InvalidTaskError, NotUnderTestError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
@@ -152,7 +151,7 @@ class AppUnderTest:
         __tracebackhide__ = True
         self._check_own(task)
         matcher = JobMatcher(
-            task, args, kwargs, now_ms=self.app.server_clock.now_ms_sync(), tolerance_ms=self._tolerance_ms
+            task, args, kwargs, now_ms=self.app.session.server_clock.now_ms_sync(), tolerance_ms=self._tolerance_ms
         )
         jobs = list_enqueued(self.app, task.definition.queue)
         matches = [job for job in jobs if matcher.matches(job)]
@@ -252,7 +251,7 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
     app = EchoMQ() if app is None else app
     clock = ManualClock() if clock is None else clock
     server = MemoryServer(clock)
-    with app.replaced(MemoryAsyncConnector(server), MemorySyncConnector(server), clock):
+    with app.session_manager.override(fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock):
         _declare(app)
         yield MemoryApp(app, clock)
 
@@ -261,17 +260,8 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
 def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
     """Have an application use another server within the block; all is as for `memory_app`, but for the clock."""
     app = EchoMQ() if app is None else app
-    address = ServerAddress(url, home=None, environ={})
-    aio, blocking = (
-        AsyncConnectionManager(address, ConnectionOptions()),
-        SyncConnectionManager(address, ConnectionOptions()),
-    )
-    try:
-        with allow_test_server(url), app.replaced(aio, blocking, SYSTEM_CLOCK):
-            yield AppUnderTest(app, SYSTEM_CLOCK, SYSTEM_RANDOM)
-    finally:
-        aio.refuse()
-        blocking.close()
+    with allow_test_server(url), app.session_manager.override(url):
+        yield AppUnderTest(app, SYSTEM_CLOCK, SYSTEM_RANDOM)
 
 
 def _declare(app: EchoMQ) -> None:

@@ -289,7 +289,7 @@ class Drain:
         if not queues:
             yield
             return
-        cancels = CancellationListener([line.wishes for line in self._lines], lambda: self._app.new_cancels(queues))
+        cancels = CancellationListener([line.wishes for line in self._lines], self._app.session.create_pubsub)
         cancels.start()
         try:
             yield
@@ -315,7 +315,7 @@ class Drain:
             registry=self._app.registry,
             threads=InlinePool(),
             processes=None,
-            server_clock=self._app.server_clock,
+            server_clock=self._app.session.server_clock,
             counts=WorkerStats(),
             backoff=self._options.backoff,
             grace_ms=self._options.cancel_timeout_ms,

@@ -12,26 +12,25 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from types import TracebackType
 from typing import Self, TypeVar
 
+from echomq.connector.address import Address
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
-from echomq.connector.aio.pubsub import AioSubscription, AsyncPubSub
+from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage
 from echomq.connector.sync.connector import SyncConnector
 from echomq.connector.sync.pubsub import SyncPubSub
-from echomq.errors import ClosedError, EchoMQError
-from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition
+from echomq.errors import EchoMQError
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply
 from echomq.testing.clock import ManualClock
 from echomq.testing.errors import RequiresServerError
 from echomq.testing.model.engine import Model
 from echomq.testing.model.store.keyspace import Keyspace
 
 __all__ = [
-    "MemoryAioSubscription",
     "MemoryAsyncConnector",
     "MemoryAsyncPubSub",
     "MemoryServer",
@@ -115,87 +114,28 @@ class _PublishingKeyspace(Keyspace):
         self._on_publish(channel, message)
 
 
-class MemoryAioSubscription(AioSubscription):
-    """Yields `PubSubMessage`s until it is closed. One task may read it."""
-
-    def __init__(self, server: MemoryServer, channels: Iterable[bytes]) -> None:
-        self.reconnects = 0
-        self._server = server
-        self._wanted = tuple(channels)
-        self._messages: deque[PubSubMessage] = deque()
-        self._news = asyncio.Event()
-        self._loop = asyncio.get_running_loop()
-        self._is_closed = False
-        server.subscribe(self._deliver, self._wanted)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.close()
-
-    async def __anext__(self) -> PubSubMessage:
-        """Return the next message."""
-        while not self._messages:
-            if self._is_closed:
-                raise StopAsyncIteration
-            self._news.clear()
-            await self._news.wait()
-        return self._messages.popleft()
-
-    async def close(self) -> None:
-        """Stop. May be repeated."""
-        self._server.unsubscribe(self._deliver)
-        self._is_closed = True
-        self._news.set()
-
-    def _deliver(self, message: PubSubMessage) -> None:
-        if self._loop.is_closed():  # nobody can read it any more
-            self._server.unsubscribe(self._deliver)
-        else:
-            self._loop.call_soon_threadsafe(self._keep, message)
-
-    def _keep(self, message: PubSubMessage) -> None:
-        self._messages.append(message)
-        self._news.set()
-
-
 class MemoryAsyncPubSub(AsyncPubSub):
-    """Hands each message to `on_message`, in the event loop that it was made in."""
+    """Delivers the messages of a `MemoryServer` on the event loop that created this object."""
 
-    def __init__(
-        self, server: MemoryServer, on_message: Callable[[PubSubMessage], None], on_lost: Callable[[], None]
-    ) -> None:
+    def __init__(self, server: MemoryServer) -> None:
+        super().__init__(Address(), ConnectionOptions(), on_close=lambda _: server.unsubscribe(self._deliver))
         self._server = server
-        self._on_message = on_message
-        self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
-        self._is_closed = False
 
-    async def listen(self, channels: Iterable[bytes]) -> int:
-        """Listen to these channels too. The answer is the number of the link, and always the same."""
-        if self._is_closed:
-            raise ClosedError("this listening was closed")
-        self._server.subscribe(self._deliver, channels)
+    async def subscribe(self) -> int:
+        """Subscribe to every channel that has a handler. The generation never changes."""
+        self._check_open()
+        self._server.subscribe(self._deliver, self._handlers)
         return 1
 
-    def leave(self, channels: Iterable[bytes]) -> None:
-        """Listen to these channels no more."""
-        self._server.unsubscribe(self._deliver, channels)
-
-    async def close(self) -> None:
-        """Stop. May be repeated."""
-        self._is_closed = True
-        self._server.unsubscribe(self._deliver)
-        self._on_lost()
+    def _unsubscribe(self, channel: bytes) -> None:
+        self._server.unsubscribe(self._deliver, [channel])
 
     def _deliver(self, message: PubSubMessage) -> None:
-        if self._loop.is_closed():  # nobody can hear it any more
+        if self._loop.is_closed():
             self._server.unsubscribe(self._deliver)
         else:
-            self._loop.call_soon_threadsafe(self._on_message, message)
+            self._loop.call_soon_threadsafe(self._dispatch, message)
 
 
 class MemorySyncPubSub(SyncPubSub):
@@ -245,11 +185,6 @@ class MemoryAsyncConnector(AsyncConnector):
         super().__init__(ConnectionOptions())
         self._server = server
 
-    async def connector(self, *, connected: bool = False) -> AsyncConnector:
-        """Return this one."""
-        del connected
-        return self
-
     async def run(self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
         """Interpret one call and return its answer."""
         del reply_timeout_ms
@@ -268,18 +203,9 @@ class MemoryAsyncConnector(AsyncConnector):
         call = command_call(parts)
         return call.decode(self._server.command(call.args))
 
-    def way(self, transition: Transition) -> str | None:
-        """Return by what calls go."""
-        del transition
-        return "the model, in memory"
-
-    def subscribe(self, *channels: bytes | str) -> MemoryAioSubscription:
-        """Return the messages of channels."""
-        return MemoryAioSubscription(self._server, _encoded(channels))
-
-    def pubsub(self, on_message: Callable[[PubSubMessage], None], on_lost: Callable[[], None]) -> MemoryAsyncPubSub:
-        """Return what hands on messages of changing channels."""
-        return MemoryAsyncPubSub(self._server, on_message, on_lost)
+    def pubsub(self) -> MemoryAsyncPubSub:
+        """Return an in-memory pub/sub connection."""
+        return MemoryAsyncPubSub(self._server)
 
     def long_poll(self, key: bytes) -> LongPollConnection:
         """Refuse. A worker that runs on it all the same asks in short intervals, and says so."""
@@ -295,15 +221,6 @@ class MemorySyncConnector(SyncConnector):
     def __init__(self, server: MemoryServer) -> None:
         super().__init__(ConnectionOptions())
         self._server = server
-
-    def connector(self, *, connected: bool = False) -> SyncConnector:
-        """Return this one."""
-        del connected
-        return self
-
-    def create_connector(self) -> SyncConnector:
-        """Return one more."""
-        return MemorySyncConnector(self._server)
 
     def run(self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
         """Interpret one call and return its answer."""

@@ -11,15 +11,15 @@ And it may cross the ending of a run that put its job off: that job is made read
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
+from echomq._utils.aio import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.jobs import AsyncJobs
-from echomq.connector.aio.pubsub import AioSubscription
-from echomq.connector.resp import PubSubMessage
-from echomq.errors import ClosedError, EchoMQError, RequiresResp3Error, ServerError
+from echomq.connector.aio.pubsub import AsyncPubSub
+from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import AttemptInfo
 from echomq.worker.job import ActiveJob
@@ -153,18 +153,18 @@ class CancellationListener(Service):
     """Listens for all queues of a worker. `new_subscription` connects."""
 
     def __init__(
-        self, wishes: Iterable[CancellationTracker], new_subscription: Callable[[], Awaitable[AioSubscription]]
+        self, wishes: Iterable[CancellationTracker], create_pubsub: Callable[[], Awaitable[AsyncPubSub]]
     ) -> None:
         super().__init__("cancels")
         self._by_channel = {each.channel: each for each in wishes}
-        self._new_subscription = new_subscription
+        self._create_pubsub = create_pubsub
         self._repeats = LogThrottle()
 
     async def _serve(self) -> None:
         while not self.is_stopping:
             try:
-                async with await self._new_subscription() as messages:
-                    await self._listen(messages)
+                async with await self._create_pubsub() as pubsub:
+                    await self._listen_until_stopped(pubsub)
             except (RequiresResp3Error, ServerError) as error:
                 self._tell("running jobs are asked about instead, since messages cannot be had", error)
                 await self._look_again_and_again()
@@ -177,31 +177,34 @@ class CancellationListener(Service):
                 LOG.exception("listening for wishes that jobs end has failed, and begins again")
                 await self._sleep(_POLL_INTERVAL_MS)
 
-    async def _listen(self, messages: AioSubscription) -> None:
-        """Hand on messages until told to stop, and ask about what may have been missed."""
-        seen = -1
+    async def _listen_until_stopped(self, pubsub: AsyncPubSub) -> None:
+        # A separate task, so that shutdown does not wait for a reconnect.
+        listen = asyncio.create_task(self._listen(pubsub))
         stop = asyncio.create_task(self._stopping.wait())
-        message: asyncio.Task[PubSubMessage] | None = None
         try:
-            while not self.is_stopping:
-                if messages.reconnects != seen and await self._ask(CancellationTracker.poll):
-                    seen = messages.reconnects
-                message = message or asyncio.create_task(_next(messages))
-                waits: set[asyncio.Task[Any]] = {message, stop}
-                await asyncio.wait(waits, timeout=_CHECK_INTERVAL_MS / 1000, return_when=asyncio.FIRST_COMPLETED)
-                if message.done():
-                    heard, message = message.result(), None
-                    if heard.channel in self._by_channel:
-                        self._by_channel[heard.channel].handle_message(heard.payload)
-                if any(each.has_missed for each in self._by_channel.values()):
-                    await self._ask(CancellationTracker.promote_missed)
-        except ClosedError:
-            return
+            await asyncio.wait([listen, stop], return_when=asyncio.FIRST_COMPLETED)
+            if listen.done():
+                listen.result()
         finally:
-            waiting = [each for each in (stop, message) if each is not None]
-            for each in waiting:
-                each.cancel()
-            await asyncio.gather(*waiting, return_exceptions=True)
+            listen.cancel()
+            stop.cancel()
+            await asyncio.gather(listen, stop, return_exceptions=True)
+
+    async def _listen(self, pubsub: AsyncPubSub) -> None:
+        """Stay subscribed, and poll after each reconnect for requests that were published in between."""
+        for channel, tracker in self._by_channel.items():
+            pubsub.add_handler(channel, tracker.handle_message)
+        disconnected = asyncio.Event()
+        pubsub.add_disconnect_handler(disconnected.set)
+        polled_generation = 0
+        while True:
+            disconnected.clear()
+            generation = await pubsub.subscribe()
+            if generation != polled_generation and await self._ask(CancellationTracker.poll):
+                polled_generation = generation
+            if any(tracker.has_missed for tracker in self._by_channel.values()):
+                await self._ask(CancellationTracker.promote_missed)
+            await wait_event(disconnected, _CHECK_INTERVAL_MS / 1000)
 
     async def _look_again_and_again(self) -> None:
         until_s = asyncio.get_running_loop().time() + 60  # then the server may have become another
@@ -224,10 +227,3 @@ class CancellationListener(Service):
     def _tell(self, what: str, error: EchoMQError) -> None:
         level = logging.WARNING if self._repeats.should_log(f"{type(error).__name__} {error}") else logging.DEBUG
         LOG.log(level, "%s: %s", what, error)
-
-
-async def _next(messages: AioSubscription) -> PubSubMessage:
-    """Return the next message. Raises `ClosedError`: a StopAsyncIteration cannot leave a task."""
-    async for message in messages:
-        return message
-    raise ClosedError("this subscription was closed")

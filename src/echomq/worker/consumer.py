@@ -154,8 +154,7 @@ class QueueConsumer(Served):
             self._upkeep,
             clock=clock,
             rng=rng,
-            way=app.way,
-            new_long_poll=lambda: app.new_parking(queue),
+            new_long_poll=lambda: app.session.create_long_poll(queue),
             slots=self._share,
             outage=outage,
             free=self._free,
@@ -166,7 +165,7 @@ class QueueConsumer(Served):
             self._holds,
             options,
             clock=clock,
-            new_connector=app.new_blocking_client,
+            new_connector=app.session.create_sync_connector,
             on_lost=self._lost,
             on_error=self._lease_failed,
         )
@@ -212,10 +211,8 @@ class QueueConsumer(Served):
         services = self._services
         for service in services:
             service.start()
-        way, slots = self._fetch.ways.at_start(), self._options.concurrency
-        LOG.info(
-            "queue %s: the worker has started on %s, %d slots%s%s", self._queue, self._server, slots, way, self._knows
-        )
+        slots = self._options.concurrency
+        LOG.info("queue %s: the worker has started on %s, %d slots%s", self._queue, self._server, slots, self._knows)
         crash: BaseException | None = None
         try:
             crash = await self._until_stopped(services)

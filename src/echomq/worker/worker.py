@@ -302,7 +302,7 @@ class Worker(Runnable):
         weights = self._weights or _weights_of(sorted(app.registry.queues))
         check_cpu_tasks(app.registry)
         async with contextlib.AsyncExitStack() as stack:
-            stack.enter_context(app.held())  # a task may enter it for itself
+            stack.enter_context(app.session_manager.keep_open())  # a task may enter it for itself
             given = await enter_lifespans(self._lifespans(), stack)
             threads = ThreadPoolExecutor(self._options.concurrency, thread_name_prefix="echomq-job")
             stack.callback(threads.shutdown, wait=False, cancel_futures=True)
@@ -316,7 +316,7 @@ class Worker(Runnable):
                 self._new_shift, options, new_runner, OutageLogger(self._clock), ctrl_c_raises=ctrl_c_raises
             )
             shifts = ConsumerSet(weights, new_shift, concurrency=self._options.concurrency, strict=self._strict)
-            await stack.enter_async_context(_listening(CancellationListener(wishes, lambda: app.new_cancels(weights))))
+            await stack.enter_async_context(_listening(CancellationListener(wishes, app.session.create_pubsub)))
             yield shifts
 
     def _lifespans(self) -> Sequence[Lifespan]:
@@ -335,7 +335,7 @@ class Worker(Runnable):
             registry=self._app.registry,
             threads=threads,
             processes=processes,
-            server_clock=self._app.server_clock,
+            server_clock=self._app.session.server_clock,
             counts=self._counts,
             backoff=self._options.backoff,
             grace_ms=self._options.cancel_timeout_ms,
@@ -452,7 +452,7 @@ class RawWorker(Runnable):
 
     @contextlib.asynccontextmanager
     async def _begun(self, *, ctrl_c_raises: bool) -> AsyncIterator[Served]:
-        with self._app.held():  # a handler may enter it for itself
+        with self._app.session_manager.keep_open():  # a handler may enter it for itself
             yield QueueConsumer(
                 self._app,
                 self._queue,

@@ -18,6 +18,6 @@ def factory(request: pytest.FixtureRequest) -> ConnectorFactory:
 @pytest.fixture
 async def client(server: RealServer) -> AsyncIterator[AsyncConnector]:
     """A client of an empty server, which is back at once after a break."""
-    async with AsyncConnector(ConnectionOptions(url=server.url, reconnect_first_ms=1)) as opened:
+    async with AsyncConnector(ConnectionOptions(url=server.url, reconnect_delay=0.001)) as opened:
         await opened.command("FLUSHALL")
         yield opened

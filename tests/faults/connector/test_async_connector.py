@@ -21,7 +21,7 @@ from tests.support.servers import RealServer, valkey_server
 
 
 def options(url: str, **more: int) -> ConnectionOptions:
-    return ConnectionOptions(url=url, reconnect_first_ms=1, reconnect_last_ms=20, **more)  # type: ignore[arg-type]
+    return ConnectionOptions(url=url, reconnect_delay=0.001, max_reconnect_delay=0.02, **more)  # type: ignore[arg-type]
 
 
 async def outcome(task: "asyncio.Future[object]") -> object:
@@ -96,7 +96,7 @@ async def test_calls_of_one_turn_leave_in_one_write() -> None:
 
 async def test_a_silent_peer_is_noticed_with_many_calls_in_flight() -> None:
     with scripted_server(ScriptedConnection.stop_replying) as peer:
-        async with await AsyncConnector.connect(options(peer.url, reply_timeout_ms=100)) as client:
+        async with await AsyncConnector.connect(options(peer.url, reply_timeout=0.1)) as client:
             slow = [asyncio.create_task(client.command("BLPOP", "a", reply_timeout_ms=60_000))]
             await asyncio.sleep(0)
             first = [asyncio.create_task(client.command("PING")) for _ in range(50)]
@@ -119,7 +119,7 @@ async def test_unsent_calls_of_a_stuffed_link_are_not_called_unknown() -> None:
         gone.wait(20)
 
     with scripted_server(read_nothing, refuse) as peer:
-        async with await AsyncConnector.connect(options(peer.url, reply_timeout_ms=1_000)) as client:
+        async with await AsyncConnector.connect(options(peer.url, reply_timeout=1)) as client:
             sent = [asyncio.create_task(client.command("ECHO", b"x" * 1_000_000)) for _ in range(3)]
             link = next(iter(client._nodes.values())).connection
             assert link is not None
@@ -146,14 +146,14 @@ async def test_one_call_too_many_is_refused_and_the_others_are_answered(server: 
 
 
 async def test_callers_without_a_link_are_bounded_too() -> None:
-    async with AsyncConnector(options("unix:///nowhere", max_in_flight=5, reply_timeout_ms=100)) as client:
+    async with AsyncConnector(options("unix:///nowhere", max_in_flight=5, reply_timeout=0.1)) as client:
         got = await asyncio.gather(*(client.command("PING") for _ in range(8)), return_exceptions=True)
     assert sorted(type(error).__name__ for error in got) == ["Disconnected"] * 5 + ["Overloaded"] * 3
 
 
 async def test_connect_says_at_once_that_nobody_is_there() -> None:
     with pytest.raises(DisconnectedError, match="nowhere"):
-        await AsyncConnector.connect(options("unix:///nowhere", reply_timeout_ms=60_000))
+        await AsyncConnector.connect(options("unix:///nowhere", reply_timeout=60))
 
 
 async def test_a_link_that_ends_as_it_becomes_ready_is_never_used(
@@ -198,7 +198,7 @@ async def test_a_link_to_a_replica_is_kept_until_its_last_reply_came() -> None:
 
 
 async def test_closing_releases_those_who_wait_for_a_link() -> None:
-    client = AsyncConnector(options("unix:///nowhere", reply_timeout_ms=60_000))
+    client = AsyncConnector(options("unix:///nowhere", reply_timeout=60))
     task = asyncio.create_task(client.command("PING"))
     await asyncio.sleep(0)
     await client.close()
@@ -208,7 +208,7 @@ async def test_closing_releases_those_who_wait_for_a_link() -> None:
 
 async def test_closing_does_not_wait_for_a_silent_peer_for_ever() -> None:
     with scripted_server(ScriptedConnection.stop_replying) as peer:
-        client = await AsyncConnector.connect(options(peer.url, reply_timeout_ms=100))
+        client = await AsyncConnector.connect(options(peer.url, reply_timeout=0.1))
         task = asyncio.create_task(client.command("PING"))
         await asyncio.sleep(0)
         await client.close()
@@ -238,7 +238,7 @@ async def test_an_idle_link_that_died_in_silence_is_found_by_ping() -> None:
         talk.serve()
 
     with scripted_server(lambda talk: talk.stop_replying(b"PING"), serve) as peer:
-        async with await AsyncConnector.connect(options(peer.url, ping_interval_ms=20, reply_timeout_ms=50)) as client:
+        async with await AsyncConnector.connect(options(peer.url, ping_interval=0.02, reply_timeout=0.05)) as client:
             assert await asyncio.to_thread(again.wait, 10)
             assert await client.command("ECHO", "a", reply_timeout_ms=10_000) == b"a"
 

@@ -140,7 +140,7 @@ class TestSilence:
             talk.wait_closed()
 
         with scripted_server(fall_silent, serve) as peer:
-            async with open_connector(factory, peer.url, reply_timeout_ms=50) as client:
+            async with open_connector(factory, peer.url, reply_timeout=0.05) as client:
                 await client.command("PING", reply_timeout_ms=10_000)
                 with pytest.raises(ReplyTimeoutError) as caught:
                     await client.run(CALLS[0])
@@ -156,7 +156,7 @@ class TestSilence:
             talk.wait_closed()
 
         with scripted_server(fall_silent, serve) as peer:
-            async with open_connector(factory, peer.url, reply_timeout_ms=1_000) as client:
+            async with open_connector(factory, peer.url, reply_timeout=1) as client:
                 answers = await client.run_all(CALLS)
         assert answers[:2] == [Enqueued(JOBS[0]), Enqueued(JOBS[1])]
         assert [type(answer) for answer in answers[2:]] == [ReplyTimeoutError] * 3
@@ -166,7 +166,7 @@ class TestSilence:
             talk.wait_closed()
 
         with scripted_server(say_nothing) as peer:
-            async with open_connector(factory, peer.url, reply_timeout_ms=400, connect_timeout_ms=20) as client:
+            async with open_connector(factory, peer.url, reply_timeout=0.4, connect_timeout=0.02) as client:
                 with pytest.raises(DisconnectedError) as caught:
                     await client.command("PING")
         assert isinstance(caught.value.__cause__, ConnectTimeoutError)

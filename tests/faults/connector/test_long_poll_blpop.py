@@ -131,7 +131,7 @@ async def test_a_cut_link_is_a_time_out_and_the_next_wait_has_a_new_one(client: 
 
 async def test_a_server_that_restarts_is_parked_at_again() -> None:
     with valkey_server() as server:
-        async with AsyncConnector(ConnectionOptions(url=server.url, reconnect_first_ms=1)) as client:
+        async with AsyncConnector(ConnectionOptions(url=server.url, reconnect_delay=0.001)) as client:
             parking = client.long_poll(KEY)
             waiting = await parked(client, parking)
             await asyncio.to_thread(server.stop)
@@ -158,9 +158,7 @@ async def test_a_silent_server_is_given_up_after_the_wait_and_the_patience() -> 
         talk.wait_closed()
 
     with scripted_server(silent, at_hand) as peer:
-        async with AsyncConnector(
-            ConnectionOptions(url=peer.url, reply_timeout_ms=500, reconnect_first_ms=1)
-        ) as client:
+        async with AsyncConnector(ConnectionOptions(url=peer.url, reply_timeout=0.5, reconnect_delay=0.001)) as client:
             parking = client.long_poll(KEY)
             await leave_one_behind(parking, is_asked)
             assert await parking.park(HOUR_MS) is None  # the BLPOP of the first wait is never answered

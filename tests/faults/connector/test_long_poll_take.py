@@ -321,7 +321,7 @@ async def test_a_silent_server_is_given_up_after_the_wait_and_the_patience(monke
         talk.wait_closed()
 
     with scripted_server(silent) as peer:
-        async with AsyncConnector(ConnectionOptions(url=peer.url, reply_timeout_ms=300)) as client:
+        async with AsyncConnector(ConnectionOptions(url=peer.url, reply_timeout=0.3)) as client:
             parking = client.long_poll(KEYS.wake)
             assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
             loop = asyncio.get_running_loop()

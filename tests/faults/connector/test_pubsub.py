@@ -25,7 +25,7 @@ def channel() -> bytes:
 
 
 def options(url: str, **more: int) -> ConnectionOptions:
-    return ConnectionOptions(url=url, reconnect_first_ms=1, reconnect_last_ms=20, **more)  # type: ignore[arg-type]
+    return ConnectionOptions(url=url, reconnect_delay=0.001, max_reconnect_delay=0.02, **more)  # type: ignore[arg-type]
 
 
 class Ear:
@@ -119,7 +119,7 @@ async def test_a_link_that_is_lost_under_subscribing_is_made_again(server: RealS
 async def test_whoever_is_cancelled_while_it_subscribes_disturbs_nobody(channel: bytes) -> None:
     """Confirmations carry no number: the next one would take the first's for its own."""
     with valkey_server() as own:
-        async with listening(own.url, reply_timeout_ms=60_000) as (client, ears, ear):
+        async with listening(own.url, reply_timeout=60) as (client, ears, ear):
             await ears.listen([channel])
             own.freeze()
             taking = asyncio.ensure_future(ears.listen([channel + b"b"]))
@@ -159,7 +159,7 @@ async def test_resp2_cannot_listen(server: RealServer, channel: bytes) -> None:
 
 async def test_without_a_server_it_says_so_in_time_and_goes_on_with_the_next(channel: bytes) -> None:
     with valkey_server() as own:
-        async with listening(own.url, reply_timeout_ms=200) as (client, ears, ear):
+        async with listening(own.url, reply_timeout=0.2) as (client, ears, ear):
             await ears.listen([channel])
             own.kill()
             await ear.until(losses=1)

@@ -47,7 +47,7 @@ def test_a_call_behind_a_long_one_waits_no_longer_than_its_own_time(server: Real
 
 
 def test_an_idle_link_that_died_in_silence_is_found_by_ping_before_the_call() -> None:
-    options: dict[str, Any] = {"ping_interval_ms": 1, "reply_timeout_ms": 100, "reconnect_first_ms": 1}
+    options: dict[str, Any] = {"ping_interval": 0.001, "reply_timeout": 0.1, "reconnect_delay": 0.001}
     with scripted_server(lambda talk: talk.stop_replying(b"PING"), ScriptedConnection.serve) as peer:
         with SyncConnector.connect(ConnectionOptions(url=peer.url, **options)) as client:
             time.sleep(0.002)  # the idle time itself is what is tested
@@ -62,7 +62,7 @@ def test_the_pauses_between_two_connects_grow() -> None:
         def fraction(self) -> float:
             return 0.0
 
-    options = ConnectionOptions(url="unix:///nowhere", reply_timeout_ms=10_000)
+    options = ConnectionOptions(url="unix:///nowhere", reply_timeout=10)
     client = SyncConnector(options, rng=Still(), sleep=pauses.append)
 
     def stop_after_seven(seconds: float) -> None:
@@ -141,7 +141,7 @@ def test_a_server_that_had_answered_before_the_first_look_is_slept_for_when_it_h
 
 
 def test_a_call_gives_up_connecting_to_a_silent_server_when_its_own_time_is_over(server: RealServer) -> None:
-    options = ConnectionOptions(url=server.url, connect_timeout_ms=60_000, reply_timeout_ms=60_000)
+    options = ConnectionOptions(url=server.url, connect_timeout=60, reply_timeout=60)
     with SyncConnector(options) as client:
         server.freeze()
         try:

@@ -153,7 +153,7 @@ async def test_a_worker_that_stands_still_for_longer_than_its_lease_runs_nothing
 async def test_where_nobody_may_wait_any_more_workers_park_and_the_module_can_be_unloaded(
     queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "echomq.worker")
+    caplog.set_level(logging.INFO, "echomq.connector")
     module, started = built_module(), Started()
     assert module is not None
     with valkey_server("--loadmodule", module, "--enable-module-command", "yes") as server:
@@ -179,17 +179,7 @@ async def test_where_nobody_may_wait_any_more_workers_park_and_the_module_can_be
                 await jobs.enqueue(b"")
                 await started.one()
             await wait_for_counts(jobs, completed=6)
-    assert [line for line in caplog.messages if "calls go by" in line or "while it is idle" in line] == [
-        f"queue {queue}: {what}"
-        for what in (
-            f"the worker has started on {app.server}, 10 slots; calls go by the module (version 1)",
-            "while it is idle, the server hands new jobs to the worker as they come",
-            "while it is idle, the worker is woken when jobs come, and asks for them then",
-            "calls go by scripts, and no longer by the module (version 1)",
-            "calls go by the module (version 1), and no longer by scripts",
-            "while it is idle, the server hands new jobs to the worker as they come",
-        )
-    ]
+    assert "EMQ.TAKE is unavailable, falling back to Lua" in caplog.text
 
 
 async def waits_with(probe: ServerProbe, command: str) -> None:

@@ -49,7 +49,7 @@ async def test_all_of_a_hundred_jobs_of_a_killed_worker_run_again_and_each_compl
         await doomed.wait_for_line("start", times=100)
         async with task_worker_process(server.url, queue, **options) as other:
             doomed.kill()
-            killed_ms = await app.server_clock.now_ms()
+            killed_ms = await app.session.server_clock.now_ms()
             await other.wait_for_line("end", times=100)
             await wait_for_counts(jobs, completed=100, pending=0, active=0, schedule=0, dead=0)
             assert runs(other, "end") == Counter(map(str, ids))

@@ -132,7 +132,7 @@ def test_the_embedded_server_is_joined_again(tmp_path: Path) -> None:
 
 def test_how_long_a_call_waits_for_an_absent_server_is_a_setting() -> None:
     with valkey_server(persistent=True) as server:
-        app = EchoMQ(server.url, connection=ConnectionOptions(reply_timeout_ms=300))
+        app = EchoMQ(server.url, connection=ConnectionOptions(reply_timeout=0.3))
 
         @app.task(queue="absent")
         def task() -> None: ...
@@ -219,7 +219,7 @@ def test_a_node_that_cannot_be_is_refused_where_it_is_given(node: int) -> None:
 
 def test_a_wait_longer_than_a_week_is_refused() -> None:
     with pytest.raises(InvalidOptionError, match="connect_timeout_ms"):
-        ConnectionOptions(connect_timeout_ms=10**15)
+        ConnectionOptions(connect_timeout=1e12)
 
 
 @pytest.mark.parametrize("url", ["", "http://x", "localhost:6379", "valkey://x/abc", 5, b"valkey://x"])
@@ -229,11 +229,11 @@ def test_an_address_that_cannot_be_is_refused_where_it_is_given(url: str) -> Non
 
 
 def test_a_lone_program_gets_its_embedded_server_back_after_keeper_and_server_were_killed(tmp_path: Path) -> None:
-    quick = ConnectionOptions(reply_timeout_ms=500, reconnect_last_ms=100)
+    quick = ConnectionOptions(reply_timeout=0.5, max_reconnect_delay=0.1)
     with EchoMQ(connection=quick, home=tmp_path, environ={}) as app:
         jobs = app.jobs_sync("q")
         jobs.enqueue(b"before")
-        with app.new_blocking_client() as client:
+        with app.session.create_sync_connector() as client:
             assert client.command("WAITAOF", 1, 0, 5000) == [1, 0]
         _kill_everybody(tmp_path)
         assert isinstance(jobs.enqueue(b"after"), Enqueued)

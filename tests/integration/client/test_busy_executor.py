@@ -36,7 +36,7 @@ async def test_a_host_is_found_by_its_name() -> None:
 
 
 async def test_a_call_without_a_server_ends_in_its_time() -> None:
-    app = EchoMQ("unix:///nowhere", connection=ConnectionOptions(reply_timeout_ms=50))
+    app = EchoMQ("unix:///nowhere", connection=ConnectionOptions(reply_timeout=0.05))
     async with saturated_executor():
         for call in (app.jobs("busy").counts(), app.jobs("busy").enqueue(b"x")):
             with pytest.raises(DisconnectedError):

@@ -1,6 +1,7 @@
 """The lanes of one queue through the application: both faces on a real server, and mistakes that are never sent."""
 
 import asyncio
+from functools import cache
 
 import pytest
 
@@ -104,8 +105,8 @@ class Twice(NodeIdLease):
 @pytest.mark.parametrize("lane", ["acme", None])
 def test_an_id_that_was_minted_twice_is_minted_anew_in_a_lane_too(app: EchoMQ, lane: str | None) -> None:
     theirs = app.jobs_sync("mail").enqueue(b"theirs", lane="zoo").job_id
-    ours = SyncJobs("mail", app._blocking, Twice(theirs), max_payload_bytes=10)
-    many = SyncJobs("mail", app._blocking, Twice(theirs), max_payload_bytes=10)
+    ours = SyncJobs("mail", app.session_manager.sync_executor, cache(lambda: Twice(theirs)), max_payload_bytes=10)
+    many = SyncJobs("mail", app.session_manager.sync_executor, cache(lambda: Twice(theirs)), max_payload_bytes=10)
 
     one = ours.enqueue(b"ours", lane=lane)
     others = many.enqueue_many([b"ours", b"ours"], lane=lane)
@@ -173,7 +174,7 @@ def test_a_lane_takes_back_its_own_lapsed_jobs_only(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     mail.enqueue(b"x", lane="acme")
     mail.enqueue(b"x", lane="zoo")
-    with app.new_blocking_client() as client:
+    with app.session.create_sync_connector() as client:
         for _ in range(2):
             claimed = lanes.claim(lease_ms=60_000)
             assert isinstance(claimed, Claimed)
@@ -235,7 +236,7 @@ async def test_the_face_for_asyncio_walks_more_lanes_than_a_slice_has(server: Re
 def test_settings_without_jobs_and_lanes_of_other_speakers_are_listed_once_each(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     mail.enqueue(b"x", lane="t0007")
-    with app.new_blocking_client() as client:
+    with app.session.create_sync_connector() as client:
         for name in (f"t{n:04}" for n in range(1200)):
             client.command("HSET", mail.keys.group_weight, name, 2)
             client.command("SADD", mail.keys.paused, name)
@@ -252,7 +253,7 @@ def test_settings_without_jobs_and_lanes_of_other_speakers_are_listed_once_each(
 
 def test_pages_of_different_sizes_tell_each_setting_once(app: EchoMQ) -> None:
     lanes, names = app.lanes_sync("mail"), [f"t{n:04}" for n in range(3000)]
-    with app.new_blocking_client() as client:
+    with app.session.create_sync_connector() as client:
         client.command("SADD", app.jobs_sync("mail").keys.paused, *names)
     pages = [lanes.list()]
     while pages[-1].cursor is not None:
@@ -289,7 +290,7 @@ def test_a_wake_up_is_passed_on_where_something_waits_and_none_lies_there(app: E
     mail = app.jobs_sync("mail")
     assert mail.wake(wakeups=3) is False, "nothing waits"
     mail.enqueue_many([b"x"] * 3, lane="acme")
-    with app.new_blocking_client() as client:
+    with app.session.create_sync_connector() as client:
         client.command("DEL", mail.keys.wake)
         assert mail.wake(wakeups=3, watcher="w") is True
         assert mail.wake(wakeups=3) is False, "one lies there already"

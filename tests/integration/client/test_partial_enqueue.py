@@ -17,7 +17,7 @@ from tests.faults.connector.scripted_server import Script, ScriptedConnection, s
 from tests.support.servers import RealServer
 
 TOTAL = 3_000  # steps of equal size, whichever comes first
-PATIENT = ConnectionOptions(reply_timeout_ms=60_000)  # each command takes its time on its way through the relay
+PATIENT = ConnectionOptions(reply_timeout=60)  # each command takes its time on its way through the relay
 MARK = b'"note"'  # stands in the payload of each job
 
 

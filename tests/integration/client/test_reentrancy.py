@@ -93,7 +93,7 @@ async def test_plain_code_in_a_loop_does_not_wait_for_a_coroutine_of_the_loop(
     monkeypatch.setattr(echomq.client.connections, "LEASE_WAIT_MS", 1)
     async with EchoMQ(server.url) as app:
         leasing = asyncio.create_task(app.jobs("interrupted").enqueue(b"x"))
-        while app._nodes._state._in_flight is None:  # noqa: ASYNC110 - nobody tells
+        while app.session.node_lease._state._in_flight is None:  # noqa: ASYNC110 - nobody tells
             await asyncio.sleep(0)
         assert isinstance(app.jobs_sync("interrupted").enqueue(b"x"), Enqueued)
         assert isinstance(await leasing, Enqueued)

@@ -363,7 +363,7 @@ def test_plain_code_asks_a_silent_server_no_more_once_its_time_is_up(
         connections.append(arguments)
         return connected(*arguments)
 
-    hasty = ConnectionOptions(connect_timeout_ms=100, reply_timeout_ms=100)
+    hasty = ConnectionOptions(connect_timeout=0.1, reply_timeout=0.1)
     with valkey_server() as server, closing(EchoMQ(server.url, connection=hasty)) as app:
         handle = define_double(app, queue).handle("JOB0NgWefAEJfs")
         handle = JobHandle(handle.job_id, handle.definition, is_new, handle.backend)

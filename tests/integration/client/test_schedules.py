@@ -143,7 +143,13 @@ def test_case_65_a_host_whose_clock_is_wrong_declares_and_resumes_by_the_servers
     app: EchoMQ, time: LuaBody, off_ms: int
 ) -> None:
     jobs = app.jobs_sync("mail")
-    schedules = SyncSchedules(jobs, app._blocking, app._nodes, max_payload_bytes=10, clock=WrongClock(off_ms, time))
+    schedules = SyncSchedules(
+        jobs,
+        app.session_manager.sync_executor,
+        lambda: app.session.node_lease,
+        max_payload_bytes=10,
+        clock=WrongClock(off_ms, time),
+    )
     made = schedules.register("quarters", QUARTERS, b"")
     assert made.next_at_ms is not None
     assert 0 <= made.next_at_ms - server_now(time) <= 15 * MINUTE
@@ -259,7 +265,7 @@ def test_one_that_cannot_be_fired_keeps_nobody_from_it(app: EchoMQ, schedules: S
     schedules.register("flat", Every(HOUR), b"")
     schedules.register("lane", Every(HOUR), b"", lane="acme")
     schedules.register("broken", Every(HOUR), b"")
-    with app.new_blocking_client() as client:
+    with app.session.create_sync_connector() as client:
         client.command("SET", schedules.keys.pending, "another program's")
         client.command("HSET", schedules.keys.schedule_record("broken"), "every_ms", "often")
         time.advance(1)
@@ -282,8 +288,8 @@ def test_an_id_that_was_minted_twice_costs_no_tick(app: EchoMQ, schedules: SyncS
 
     fresh: list[JobId] = []
     nodes = NodeIdLease(node_id=7)
-    twice = Minting("mail", app._blocking, nodes, max_payload_bytes=10)
-    other = SyncSchedules(twice, app._blocking, nodes, max_payload_bytes=10)
+    twice = Minting("mail", app.session_manager.sync_executor, lambda: nodes, max_payload_bytes=10)
+    other = SyncSchedules(twice, app.session_manager.sync_executor, lambda: nodes, max_payload_bytes=10)
     other.register("hourly", Every(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired
@@ -297,7 +303,7 @@ def test_an_id_that_was_minted_twice_costs_no_tick(app: EchoMQ, schedules: SyncS
 
 def test_what_other_speakers_have_registered_is_fired_too(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
     keys = schedules.keys
-    with app.new_blocking_client() as client:
+    with app.session.create_sync_connector() as client:
         client.command("HSET", keys.repeatable(b"theirs"), "every_ms", HOUR, "template", "x")
         client.command("ZADD", keys.repeat, server_now(time) - 1, "theirs")
     done = schedules.fire_repeats()
@@ -336,7 +342,7 @@ def fifty() -> list[NewSchedule]:
 
 async def test_w35_each_occurrence_is_inserted_exactly_once_however_many_fire(url: str, time: LuaBody) -> None:
     """Twenty programs fire the same fifty schedules while the clock jumps forth and back: none twice, none missed."""
-    patient = ConnectionOptions(url=url, reply_timeout_ms=120_000)  # each waits behind the calls of all others
+    patient = ConnectionOptions(url=url, reply_timeout=120)  # each waits behind the calls of all others
     apps = [await EchoMQ(connection=patient).open() for _ in range(WORKERS)]
     dice = random.Random(1)
     try:
@@ -392,7 +398,7 @@ async def test_w35_each_occurrence_is_inserted_exactly_once_however_many_fire(ur
 
 
 async def test_w35_of_twenty_who_have_seen_the_same_ticks_one_fires_each(url: str, time: LuaBody) -> None:
-    patient = ConnectionOptions(url=url, reply_timeout_ms=120_000)  # each waits behind the calls of all others
+    patient = ConnectionOptions(url=url, reply_timeout=120)  # each waits behind the calls of all others
     apps = [await EchoMQ(connection=patient).open() for _ in range(WORKERS)]
     try:
         await apps[0].schedules("mail").register_many(fifty())
@@ -419,7 +425,7 @@ async def fire_all(app: EchoMQ, schedules: Sequence[DueSchedule], now_ms: int) -
         ids = [await mail.mint() for _ in made.ticks]
         told = made if isinstance(one.trigger, Cron) else None
         calls.append(fire_schedule(mail.keys, one.name, due_ms=one.due_at_ms, jobs=ids, plan=told))
-    return [isinstance(answer, ScheduleFired) for answer in await app._aio.run_all(calls)]
+    return [isinstance(answer, ScheduleFired) for answer in await app.session.aio.run_all(calls)]
 
 
 async def waiting(app: EchoMQ) -> AsyncIterator[StoredJob]:

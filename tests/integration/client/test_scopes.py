@@ -85,7 +85,7 @@ async def test_a_loop_enters_again_after_a_block_of_plain_code_was_the_last(app:
     async with app:
         for _ in range(3):
             await app.jobs(queue).enqueue(b"after")
-            assert app.way() is not None
+            assert app.session.is_connected
 
 
 def test_a_close_is_for_all_and_later_blocks_count_anew(app: EchoMQ, queue: str) -> None:

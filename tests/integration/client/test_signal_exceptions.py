@@ -53,8 +53,8 @@ def test_whoever_led_the_waiting_threads_wakes_another(
     double, keys = define_double(app, queue), app.jobs_sync(queue).keys
     done = double.enqueue_sync(1)
     run_ready_jobs(app, queue)
-    results = BlockingResults(app._blocking)
-    threads = results._by_process[os.getpid()] = SyncResultWaiter(app._blocking)
+    results = BlockingResults(app.session_manager.sync_executor)
+    threads = results._by_process[os.getpid()] = SyncResultWaiter(app.session_manager.sync_executor)
     other = WaitingThread(keys, double.enqueue_sync(2).job_id, time.monotonic() + 3_600)
     threads._register(other)
     for _ in interrupt_at_every_point(lambda: results.wait(keys, done.job_id, deadline=time.monotonic() + 60)):

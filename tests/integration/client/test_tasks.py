@@ -66,7 +66,7 @@ def test_options_of_a_call_reach_the_server(app: EchoMQ, queue: str) -> None:
 def test_a_job_for_later_waits_for_its_time(app: EchoMQ, queue: str) -> None:
     task = welcoming(app, queue)
     asked_s = time.monotonic()
-    begun_ms = app.server_clock.now_ms_sync()
+    begun_ms = app.session.server_clock.now_ms_sync()
     trip_ms = 1_000 * (time.monotonic() - asked_s) + 1  # nobody can tell when in this time the server looked
     at = datetime.fromtimestamp(begun_ms // 1000 + 7_200, UTC)
     after, until = task.options(delay=3_600).enqueue_sync(1), task.options(at=at).enqueue_sync(2)
@@ -88,7 +88,7 @@ def test_an_id_of_the_callers_own_makes_enqueuing_repeatable(app: EchoMQ, queue:
 
 def test_expiry_is_an_instant_of_the_servers_clock_counted_from_when_the_job_is_due(app: EchoMQ, queue: str) -> None:
     task = welcoming(app, queue)
-    now_ms = app.server_clock.now_ms_sync()
+    now_ms = app.session.server_clock.now_ms_sync()
     handles = [
         task.options(expires_in=60).enqueue_sync(1),
         task.options(expires_in=60, delay=3_600).enqueue_sync(1),

@@ -18,7 +18,7 @@ from echomq.protocol.call import Call, Reply
 T = TypeVar("T")
 Result = TypeVar("Result")
 
-OPTIONS: dict[str, Any] = {"reconnect_first_ms": 1, "reconnect_last_ms": 20}
+OPTIONS: dict[str, Any] = {"reconnect_delay": 0.001, "max_reconnect_delay": 0.02}
 
 
 class Connector(Protocol):

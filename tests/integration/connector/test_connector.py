@@ -248,7 +248,7 @@ class TestLosses:
             yield running
 
     async def test_nobody_there_is_disconnected_after_the_time_of_the_call(self, factory: ConnectorFactory) -> None:
-        async with open_connector(factory, "unix:///nowhere/s.sock", reply_timeout_ms=50) as client:
+        async with open_connector(factory, "unix:///nowhere/s.sock", reply_timeout=0.05) as client:
             with pytest.raises(DisconnectedError, match="nowhere"):
                 await client.command("PING")
 
@@ -267,7 +267,7 @@ class TestLosses:
             assert await waiting == b"back"
 
     async def test_a_silent_server_is_noticed_and_found_again(self, factory: ConnectorFactory, own: RealServer) -> None:
-        async with open_connector(factory, own.url, reply_timeout_ms=200) as client:
+        async with open_connector(factory, own.url, reply_timeout=0.2) as client:
             await client.command("PING", reply_timeout_ms=10_000)
             own.freeze()
             try:
@@ -280,7 +280,7 @@ class TestLosses:
     async def test_a_blocking_command_may_have_a_time_of_its_own(
         self, factory: ConnectorFactory, own: RealServer
     ) -> None:
-        async with open_connector(factory, own.url, reply_timeout_ms=50) as client:
+        async with open_connector(factory, own.url, reply_timeout=0.05) as client:
             assert await client.command("BLPOP", "nothing", "0.2", reply_timeout_ms=5_000) is None
 
     async def test_a_replica_refuses_and_the_link_is_made_anew(

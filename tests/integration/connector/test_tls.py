@@ -77,7 +77,7 @@ async def test_tls_on_one_side_only_is_said_to_be_that(
     with pytest.raises(
         ConnectTimeoutError, match=r"perhaps that port speaks no TLS: then the address begins with valkey://"
     ):
-        raise await connect_error(factory, f"valkeys://127.0.0.1:{server.port}?verify=none", connect_timeout_ms=100)
+        raise await connect_error(factory, f"valkeys://127.0.0.1:{server.port}?verify=none", connect_timeout=0.1)
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def test_an_application_that_is_not_replaced_enqueues_nothing(program: EchoMQ, s
             ):
                 call()
         with pytest.raises(NotUnderTestError):
-            program.new_blocking_client()
+            program.session.create_sync_connector()
     asyncio.run(in_asyncio())
     assert program.jobs_sync(QUEUE).counts()["pending"] == 2, "and after the block it enqueues again"
 

@@ -54,11 +54,11 @@ def test_plain_code_is_on_the_server_again(program: Program) -> None:
         test.drain_sync()
         assert inside.result_sync(timeout=1) == 4
         test.clock.advance(10**9)
-        assert program.app.server_clock.now_ms_sync() == test.clock.unix_ms()
+        assert program.app.session.server_clock.now_ms_sync() == test.clock.unix_ms()
     assert outside.status_sync().state is JobState.PENDING
     assert inside.status_sync().state is JobState.ABSENT
     assert program.jobs.mint().node == held
-    assert abs(program.app.server_clock.now_ms_sync() - outside.job_id.minted_at_ms) < 3_600_000
+    assert abs(program.app.session.server_clock.now_ms_sync() - outside.job_id.minted_at_ms) < 3_600_000
 
 
 async def test_one_event_loop_goes_from_one_to_the_other_and_back(program: Program) -> None:

@@ -150,10 +150,10 @@ async def test_a_plain_function_that_looks_ends_by_itself_when_it_is_cancelled(
 async def test_a_cancel_that_nobody_heard_is_found_by_asking(
     app: EchoMQ, queue: str, worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refused(_: object) -> Any:
+    async def refused() -> Any:
         raise ServerError("NOPERM no channel for you", operation="subscribe")
 
-    monkeypatch.setattr(app, "new_cancels", refused)
+    monkeypatch.setattr(app.session, "create_pubsub", refused)
     monkeypatch.setattr(cancellation, "_POLL_INTERVAL_MS", 10)
     async with running_worker(worker):
         job = await enqueued(app, queue, samples.act, "wait")

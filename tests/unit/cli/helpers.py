@@ -5,6 +5,7 @@ import json
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import cache
 from typing import TypeVar
 
 from echomq.cli.output import View
@@ -54,12 +55,12 @@ class Memory:
         future.result(0)
 
     def jobs(self, queue: str = "mail") -> SyncJobs:
-        return SyncJobs(queue, self, NodeIdLease(node_id=1), max_payload_bytes=MAX_PAYLOAD_BYTES)
+        return SyncJobs(queue, self, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=MAX_PAYLOAD_BYTES)
 
     def schedules(self, queue: str = "mail") -> SyncSchedules:
         nodes = NodeIdLease(node_id=1)
-        jobs = SyncJobs(queue, self, nodes, max_payload_bytes=MAX_PAYLOAD_BYTES)
-        return SyncSchedules(jobs, self, nodes, max_payload_bytes=MAX_PAYLOAD_BYTES)
+        jobs = SyncJobs(queue, self, lambda: nodes, max_payload_bytes=MAX_PAYLOAD_BYTES)
+        return SyncSchedules(jobs, self, lambda: nodes, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
     def lanes(self, queue: str = "mail") -> SyncLanes:
         return SyncLanes(queue, self)

@@ -1,6 +1,7 @@
 """`echomq job …` over a queue in memory."""
 
 import re
+from functools import cache
 
 import pytest
 
@@ -58,7 +59,7 @@ def test_an_add_whose_answer_was_lost_tells_the_id_that_adds_it_once() -> None:
 
 
 def test_an_add_that_lost_the_link_before_it_had_an_id_says_that_no_job_was_sent() -> None:
-    jobs = SyncJobs("mail", Lossy("lease_node"), NodeIdLease(), max_payload_bytes=1)
+    jobs = SyncJobs("mail", Lossy("lease_node"), cache(NodeIdLease), max_payload_bytes=1)
     with pytest.raises(DisconnectedError, match=r"the job that needed the id was not sent: try again$"):
         verbs.add(jobs, Said().view, b"x")
     assert jobs.counts()["pending"] == 0

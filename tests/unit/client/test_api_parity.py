@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from concurrent.futures import Future
+from functools import cache
 from typing import TypeVar
 
 import pytest
@@ -54,7 +55,7 @@ class Told:
 
 
 def jobs_of(told: Told) -> SyncJobs:
-    return SyncJobs("mail", told, NodeIdLease(node_id=1), max_payload_bytes=10)
+    return SyncJobs("mail", told, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=10)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +121,7 @@ def test_the_first_refusal_is_raised_and_no_more_is_sent() -> None:
 
 def test_a_face_says_which_queue_it_speaks_of() -> None:
     told, jobs = Told(), jobs_of(Told())
-    schedules = SyncSchedules(jobs, told, NodeIdLease(node_id=1), max_payload_bytes=10)
+    schedules = SyncSchedules(jobs, told, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=10)
     for face in (jobs, SyncLanes("mail", told), schedules):
         assert (face.queue, face.keys.queue) == ("mail", "mail")
         assert repr(face) == f"{type(face).__name__}('mail')"

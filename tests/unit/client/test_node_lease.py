@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -406,5 +407,5 @@ def test_jobs_mints_over_the_model_as_over_a_server(model: Model) -> None:
         def run_all(calls: object) -> list[object]:
             raise AssertionError(calls)
 
-    jobs = SyncJobs("q", OverModel(), NodeIdLease(), max_payload_bytes=MAX_PAYLOAD_BYTES)  # type: ignore[arg-type]  # a stand-in
+    jobs = SyncJobs("q", OverModel(), cache(NodeIdLease), max_payload_bytes=MAX_PAYLOAD_BYTES)  # type: ignore[arg-type]  # a stand-in
     assert jobs.mint() < jobs.mint()

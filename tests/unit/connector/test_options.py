@@ -9,13 +9,13 @@ from echomq.errors import InvalidOptionError
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"reply_timeout_ms": 0},
-        {"connect_timeout_ms": -1},
-        {"ping_interval_ms": 1.5},
+        {"reply_timeout": 0},
+        {"connect_timeout": -0.001},
+        {"ping_interval": 0.0015},
         {"max_in_flight": True},
         {"spin_us": -1},
         {"resp": 4},
-        {"reconnect_first_ms": 500, "reconnect_last_ms": 100},
+        {"reconnect_delay": 0.5, "max_reconnect_delay": 0.1},
         {"accepted_versions": ()},
         {"accepted_versions": ("",)},
     ],

@@ -142,7 +142,7 @@ def test_ids_and_times_are_those_of_the_clock(test: MemoryApp) -> None:
     assert handle.job_id.minted_at_ms == NOON.timestamp() * 1000
     test.clock.advance(timedelta(days=3))
     assert welcome.enqueue_sync(1).job_id.minted_at_ms == (NOON + timedelta(days=3)).timestamp() * 1000
-    assert app.server_clock.now_ms_sync() == test.clock.unix_ms()
+    assert app.session.server_clock.now_ms_sync() == test.clock.unix_ms()
 
 
 def test_more_jobs_than_an_id_has_numbers_for_in_one_ms_have_ids_of_their_own(test: MemoryApp) -> None:
@@ -169,11 +169,11 @@ def test_closing_has_no_effect_in_the_block_and_the_object_serves_again(test: Me
 
 def test_what_another_block_has_left_in_the_object_is_restored() -> None:
     own = EchoMQ(NOWHERE)
-    held = own._nodes._by_pid  # nothing else shows what a server had leased to it before
+    held = own.session.node_lease._by_pid  # nothing else shows what a server had leased to it before
     with memory_app(own):
         own.jobs_sync("mail").mint()
-    assert own._nodes._by_pid is held
-    assert own.server_clock.cached_ms() is None
+    assert own.session.node_lease._by_pid is held
+    assert own.session.server_clock.cached_ms() is None
 
 
 def test_a_new_application_is_made_where_none_is_given() -> None:
@@ -190,7 +190,7 @@ def test_a_new_application_is_made_where_none_is_given() -> None:
 
 async def test_there_is_nothing_for_a_worker_to_wait_on(test: MemoryApp) -> None:
     with pytest.raises(RequiresServerError, match=r"no wake-ups of .* to wait for: its jobs are run by `drain`"):
-        await test.app.new_parking("mail")
+        await test.app.session.create_long_poll("mail")
 
 
 def test_progress_logs_and_a_checkpoint_are_kept_as_on_a_server(test: MemoryApp) -> None:

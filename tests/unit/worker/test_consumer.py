@@ -60,13 +60,13 @@ class Queue:
     def jobs(self, _queue: str) -> "Queue":
         return self
 
-    def held(self) -> contextlib.AbstractContextManager[None]:
+    def keep_open(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
     def schedules(self, _queue: str) -> "Queue":
         return self
 
-    def new_blocking_client(self) -> "Queue":
+    def create_sync_connector(self) -> "Queue":
         return self
 
     def run(self, _call: object, *, reply_timeout_ms: int) -> NotExtended:
@@ -74,10 +74,13 @@ class Queue:
 
     def close(self) -> None: ...
 
-    def way(self) -> str:
-        return "what the test says"
+    @property
+    def session(self) -> "Queue":
+        return self
 
-    async def new_parking(self, _queue: str) -> FakeLongPoll:
+    session_manager = session
+
+    async def create_long_poll(self, _queue: str) -> FakeLongPoll:
         self.parkings.append(FakeLongPoll())
         return self.parkings[-1]
 

@@ -98,9 +98,11 @@ class AsyncQueueBase:
 class Part(AsyncQueueBase):
     """A part of the methods of `AsyncJobs`, which are all its parts together."""
 
-    def __init__(self, queue: str, executor: AsyncCallExecutor, nodes: NodeIdLease, *, max_payload_bytes: int) -> None:
+    def __init__(
+        self, queue: str, executor: AsyncCallExecutor, node_lease: Callable[[], NodeIdLease], *, max_payload_bytes: int
+    ) -> None:
         super().__init__(queue, executor)
-        self._nodes = nodes
+        self._node_lease = node_lease
         self._max_payload_bytes = max_payload_bytes
 
     async def _told(
@@ -130,11 +132,11 @@ class Minting(Part):
         all 1024 numbers of the deployment are leased.
         """
         for _ in range(_LEASES_MAX):
-            due = self._nodes.prepare()
+            due = self._node_lease().prepare()
             if due is not None:
                 await self._lease(due)
             try:
-                return self._nodes.mint()
+                return self._node_lease().mint()
             except NodeLeaseExpiredError:  # the clock jumped, or another thread returned the number
                 continue
         raise NodeLeaseExpiredError
@@ -151,18 +153,18 @@ class Minting(Part):
 
     async def _mint_some(self, count: int) -> list[JobId]:
         for _ in range(_LEASES_MAX):
-            due = self._nodes.prepare()
+            due = self._node_lease().prepare()
             if due is not None:
                 await self._lease(due)
             try:
-                return self._nodes.mint_many(count)
+                return self._node_lease().mint_many(count)
             except NodeLeaseExpiredError:
                 continue
         raise NodeLeaseExpiredError
 
     async def _mint_after_collision(self, job_id: JobId) -> JobId:
         """Give up the node number that made an id twice, and mint with another."""
-        self._nodes.report_collision(job_id)
+        self._node_lease().report_collision(job_id)
         return await self.mint()
 
     async def _lease(self, due: "LeaseRequest | Future[None]") -> None:
@@ -171,7 +173,7 @@ class Minting(Part):
             await self._executor.wait(due)
             return
         try:
-            self._nodes.accept(due, await self._executor.run(due.call))
+            self._node_lease().accept(due, await self._executor.run(due.call))
         except (
             OutcomeUnknownError
         ) as error:  # a number that nobody knows of lapses, so nothing is in doubt for the caller
@@ -179,8 +181,8 @@ class Minting(Part):
                 f"no id could be minted, since {error.reason} while a node number was asked for; the job that needed"
                 " the id was not sent: try again"
             )
-            self._nodes.fail(due, unsent)
+            self._node_lease().fail(due, unsent)
             raise unsent from error
         except BaseException as error:
-            self._nodes.fail(due, error)
+            self._node_lease().fail(due, error)
             raise

@@ -45,7 +45,7 @@ class Admission(Minting):
         worker's applies. Raises `InvalidNameError` for what is no name of a lane.
         """
         check_size("payload", payload, self._max_payload_bytes)
-        new = self._nodes.try_mint() or await self.mint() if job_id is None else JobId.parse(job_id)
+        new = self._node_lease().try_mint() or await self.mint() if job_id is None else JobId.parse(job_id)
         answer = await self._executor.run(self._ready(new, payload, lane, max_attempts))
         if job_id is not None or type(answer) is Enqueued:
             return answer

@@ -3,15 +3,18 @@
 `blocking_statuses.py` is made from this file by `tools/blocking.py`; change this one.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
+from echomq.errors import NoPermissionError
+from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Absent, BrowsedJob, Failed, Finished, Gone, JobSummary, StoredJob, Waiting
+from echomq.protocol.records import Absent, BrowsedJob, Failed, Finished, StoredJob
 from echomq.protocol.states import CountName, JobState, SetName
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task
@@ -21,9 +24,6 @@ __all__ = ["AsyncStatusReader"]
 # A job that has been due for so long should have been made ready by a worker.
 _OVERDUE_MS: Final = 3_000
 
-# So much of an error is read to tell its headline.
-_HEADLINE_BYTES: Final = 1_000
-
 
 class AsyncStatusReader:
     """Looks at jobs. A few round trips for each: for people, and for whoever asks now and then."""
@@ -32,13 +32,13 @@ class AsyncStatusReader:
         self,
         jobs_of: Callable[[str], AsyncJobs],
         lanes_of: Callable[[str], AsyncLanes],
-        listeners: Callable[[bytes], Awaitable[int | None]],
+        numsub: Callable[[bytes], Awaitable[Reply]],
         now_ms: Callable[[], Awaitable[int]],
         server: Callable[[], str],
     ) -> None:
         self._jobs_of = jobs_of
         self._lanes_of = lanes_of
-        self._listeners = listeners
+        self._numsub = numsub
         self._now_ms = now_ms
         self._server = server
 
@@ -62,31 +62,6 @@ class AsyncStatusReader:
                 return await self._scheduled(jobs, status)
             case _:
                 return status
-
-    async def outlines(self, queue: str, waiting: Sequence[Waiting]) -> list[JobStatus]:
-        """Return where many jobs of a queue stand that had not ended, in order, as far as that is cheap to tell.
-
-        That leaves out the instant that a job is due, what is ahead of it, and whether its lane is paused.
-        """
-        jobs = self._jobs_of(queue)
-        pauses = (f"the queue {queue}",) if await jobs.is_paused() else ()
-        counts = await jobs.counts([CountName.ACTIVE])
-        workers = await self._listeners(jobs.keys.cancels)
-        rows = await jobs.get_summaries([each.job_id for each in waiting], error_bytes=_HEADLINE_BYTES)
-        return [
-            JobStatus(
-                job_id=each.job_id,
-                state=JobState.ABSENT if isinstance(row, Gone) else each.state,
-                queue=queue,
-                attempts=each.attempts,
-                lane=row.lane if isinstance(row, JobSummary) else None,
-                pauses=pauses,
-                active_jobs=None if pauses else counts[CountName.ACTIVE],
-                workers=None if pauses else workers,
-                error=row.error if isinstance(row, JobSummary) else None,
-            )
-            for each, row in zip(waiting, rows, strict=True)
-        ]
 
     async def _ended(self, jobs: AsyncJobs, job_id: JobId) -> JobStatus:
         match await jobs.get_result(job_id):
@@ -115,9 +90,17 @@ class AsyncStatusReader:
         return replace(
             status,
             active_jobs=counts[CountName.ACTIVE],
-            workers=await self._listeners(jobs.keys.cancels),
+            workers=await self._count_workers(jobs),
             server=self._server(),
         )
+
+    async def _count_workers(self, jobs: AsyncJobs) -> int | None:
+        """Count the subscribers of the cancellation channel, one per worker. None if the ACL forbids it."""
+        with suppress(NoPermissionError):
+            match await self._numsub(jobs.keys.cancels):
+                case [_, int(count)]:
+                    return count
+        return None
 
     async def _waiting(self, queue: str, status: JobStatus) -> JobStatus:
         """Say what a job waits for: pauses, and those ahead of it, as far as the first thousand."""

@@ -97,9 +97,11 @@ class SyncQueueBase:
 class Part(SyncQueueBase):
     """A part of the methods of `AsyncJobs`, which are all its parts together."""
 
-    def __init__(self, queue: str, executor: SyncCallExecutor, nodes: NodeIdLease, *, max_payload_bytes: int) -> None:
+    def __init__(
+        self, queue: str, executor: SyncCallExecutor, node_lease: Callable[[], NodeIdLease], *, max_payload_bytes: int
+    ) -> None:
         super().__init__(queue, executor)
-        self._nodes = nodes
+        self._node_lease = node_lease
         self._max_payload_bytes = max_payload_bytes
 
     def _told(self, jobs: Sequence[JobId | str], call_for: Callable[[list[JobId]], Call[tuple[A, ...]]]) -> list[A]:
@@ -127,11 +129,11 @@ class Minting(Part):
         all 1024 numbers of the deployment are leased.
         """
         for _ in range(_LEASES_MAX):
-            due = self._nodes.prepare()
+            due = self._node_lease().prepare()
             if due is not None:
                 self._lease(due)
             try:
-                return self._nodes.mint()
+                return self._node_lease().mint()
             except NodeLeaseExpiredError:  # the clock jumped, or another thread returned the number
                 continue
         raise NodeLeaseExpiredError
@@ -148,18 +150,18 @@ class Minting(Part):
 
     def _mint_some(self, count: int) -> list[JobId]:
         for _ in range(_LEASES_MAX):
-            due = self._nodes.prepare()
+            due = self._node_lease().prepare()
             if due is not None:
                 self._lease(due)
             try:
-                return self._nodes.mint_many(count)
+                return self._node_lease().mint_many(count)
             except NodeLeaseExpiredError:
                 continue
         raise NodeLeaseExpiredError
 
     def _mint_after_collision(self, job_id: JobId) -> JobId:
         """Give up the node number that made an id twice, and mint with another."""
-        self._nodes.report_collision(job_id)
+        self._node_lease().report_collision(job_id)
         return self.mint()
 
     def _lease(self, due: "LeaseRequest | Future[None]") -> None:
@@ -168,7 +170,7 @@ class Minting(Part):
             self._executor.wait(due)
             return
         try:
-            self._nodes.accept(due, self._executor.run(due.call))
+            self._node_lease().accept(due, self._executor.run(due.call))
         except (
             OutcomeUnknownError
         ) as error:  # a number that nobody knows of lapses, so nothing is in doubt for the caller
@@ -176,8 +178,8 @@ class Minting(Part):
                 f"no id could be minted, since {error.reason} while a node number was asked for; the job that needed"
                 " the id was not sent: try again"
             )
-            self._nodes.fail(due, unsent)
+            self._node_lease().fail(due, unsent)
             raise unsent from error
         except BaseException as error:
-            self._nodes.fail(due, error)
+            self._node_lease().fail(due, error)
             raise

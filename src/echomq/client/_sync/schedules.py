@@ -78,14 +78,14 @@ class SyncSchedules(SyncQueueBase):
         self,
         jobs: SyncJobs,
         executor: SyncCallExecutor,
-        nodes: NodeIdLease,
+        node_lease: Callable[[], NodeIdLease],
         *,
         max_payload_bytes: int,
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         super().__init__(jobs.queue, executor)
         self._jobs = jobs
-        self._nodes = nodes
+        self._node_lease = node_lease
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
 
@@ -205,7 +205,7 @@ class SyncSchedules(SyncQueueBase):
         for _ in range(_COLLISIONS_MAX):
             if not isinstance(answer, Duplicate):
                 break
-            self._nodes.report_collision(new)
+            self._node_lease().report_collision(new)
             new = self._jobs.mint()
             answer = self._executor.run(run_schedule(self._keys, name, new, tick_ms=tick_ms))
         return answer
@@ -293,7 +293,7 @@ class SyncSchedules(SyncQueueBase):
         occurrences = list(fired.occurrences)
         for at, one in enumerate(occurrences):
             if one.outcome is OccurrenceOutcome.DUPLICATE:
-                self._nodes.report_collision(one.job_id)
+                self._node_lease().report_collision(one.job_id)
                 answer = self.run_now(fired.name, tick_ms=one.tick_ms)
                 occurrences[at] = answer if isinstance(answer, Occurrence) else one
         return replace(fired, occurrences=tuple(occurrences))

@@ -4,15 +4,18 @@
 `blocking_statuses.py` is made from this file by `tools/blocking.py`; change this one.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
+from echomq.errors import NoPermissionError
+from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Absent, BrowsedJob, Failed, Finished, Gone, JobSummary, StoredJob, Waiting
+from echomq.protocol.records import Absent, BrowsedJob, Failed, Finished, StoredJob
 from echomq.protocol.states import CountName, JobState, SetName
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task
@@ -22,9 +25,6 @@ __all__ = ["SyncStatusReader"]
 # A job that has been due for so long should have been made ready by a worker.
 _OVERDUE_MS: Final = 3_000
 
-# So much of an error is read to tell its headline.
-_HEADLINE_BYTES: Final = 1_000
-
 
 class SyncStatusReader:
     """Looks at jobs. A few round trips for each: for people, and for whoever asks now and then."""
@@ -33,13 +33,13 @@ class SyncStatusReader:
         self,
         jobs_of: Callable[[str], SyncJobs],
         lanes_of: Callable[[str], SyncLanes],
-        listeners: Callable[[bytes], int | None],
+        numsub: Callable[[bytes], Reply],
         now_ms: Callable[[], int],
         server: Callable[[], str],
     ) -> None:
         self._jobs_of = jobs_of
         self._lanes_of = lanes_of
-        self._listeners = listeners
+        self._numsub = numsub
         self._now_ms = now_ms
         self._server = server
 
@@ -63,31 +63,6 @@ class SyncStatusReader:
                 return self._scheduled(jobs, status)
             case _:
                 return status
-
-    def outlines(self, queue: str, waiting: Sequence[Waiting]) -> list[JobStatus]:
-        """Return where many jobs of a queue stand that had not ended, in order, as far as that is cheap to tell.
-
-        That leaves out the instant that a job is due, what is ahead of it, and whether its lane is paused.
-        """
-        jobs = self._jobs_of(queue)
-        pauses = (f"the queue {queue}",) if jobs.is_paused() else ()
-        counts = jobs.counts([CountName.ACTIVE])
-        workers = self._listeners(jobs.keys.cancels)
-        rows = jobs.get_summaries([each.job_id for each in waiting], error_bytes=_HEADLINE_BYTES)
-        return [
-            JobStatus(
-                job_id=each.job_id,
-                state=JobState.ABSENT if isinstance(row, Gone) else each.state,
-                queue=queue,
-                attempts=each.attempts,
-                lane=row.lane if isinstance(row, JobSummary) else None,
-                pauses=pauses,
-                active_jobs=None if pauses else counts[CountName.ACTIVE],
-                workers=None if pauses else workers,
-                error=row.error if isinstance(row, JobSummary) else None,
-            )
-            for each, row in zip(waiting, rows, strict=True)
-        ]
 
     def _ended(self, jobs: SyncJobs, job_id: JobId) -> JobStatus:
         match jobs.get_result(job_id):
@@ -116,9 +91,17 @@ class SyncStatusReader:
         return replace(
             status,
             active_jobs=counts[CountName.ACTIVE],
-            workers=self._listeners(jobs.keys.cancels),
+            workers=self._count_workers(jobs),
             server=self._server(),
         )
+
+    def _count_workers(self, jobs: SyncJobs) -> int | None:
+        """Count the subscribers of the cancellation channel, one per worker. None if the ACL forbids it."""
+        with suppress(NoPermissionError):
+            match self._numsub(jobs.keys.cancels):
+                case [_, int(count)]:
+                    return count
+        return None
 
     def _waiting(self, queue: str, status: JobStatus) -> JobStatus:
         """Say what a job waits for: pauses, and those ahead of it, as far as the first thousand."""

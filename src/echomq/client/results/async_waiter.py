@@ -1,16 +1,13 @@
-"""Waiting for the ends of jobs in asyncio: one hub for each event loop, and one connection that it hears over.
+"""Wait for job results on an event loop.
 
-Waiting for the ends of jobs in one event loop: all that are awaited there are asked about together.
+One background task serves all callers and runs only while there are any:
 
-    end_of ──► asked about with all that came in the same turn (watch_many), which leaves our name in the jobs' rows
-           ◄── a message to our channel when the job ends, or the answer itself
+1. It subscribes to a private channel. This comes first so that no completion is missed.
+2. It calls `watch_many` in batches, which returns finished jobs and registers the channel with the others.
+3. The server publishes to the channel when a watched job finishes.
 
-The channel is listened to before the question is asked, so that no end falls in between. A link that was lost may have
-lost messages: then all are asked about again. So they are every half minute, since a message can be lost otherwise:
-another speaker ends a job without a word. Where no messages can be had, for want of RESP3 or of a right, asking goes on
-in short intervals instead.
-
-One task of the loop does this. It lives as long as somebody waits.
+All jobs are checked again after a reconnect, and periodically because other client implementations may finish a job
+without publishing. If pub/sub is unavailable (RESP2 or missing ACL permissions), the task polls instead.
 """
 
 import asyncio
@@ -18,12 +15,11 @@ import contextvars
 import logging
 import secrets
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from echomq.client._async.base import AsyncCallExecutor
+from echomq._utils.aio import wait_event
 from echomq.client.connections import AsyncConnectionManager
 from echomq.client.results.common import (
     MAX_PIPELINED_CALLS,
@@ -35,7 +31,7 @@ from echomq.client.results.common import (
     is_transient,
     parse_notification,
 )
-from echomq.connector.aio.pubsub import Ears, OnMessage
+from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -43,14 +39,16 @@ from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Corrupt, Waiting
 from echomq.protocol.transitions.results import get_result, watch_many
 
-__all__ = ["AioResults", "AsyncResultWaiter"]
-
+__all__ = ["AsyncResultWaiter"]
 
 _log: Final = logging.getLogger("echomq.results")
 
+# Keeps thousands of simultaneous timeouts from exceeding the connection's in-flight limit.
+_MAX_CONCURRENT_CHECKS: Final = 256
+
 
 class _WatchedJob:
-    """One job, and who waits for its end."""
+    """A job and the futures waiting for it."""
 
     __slots__ = ("futures", "job_id", "keys")
 
@@ -59,10 +57,10 @@ class _WatchedJob:
         self.job_id = job_id
         self.futures: list[asyncio.Future[TerminalState]] = []
 
-    def resolve(self, end: TerminalState) -> None:
+    def resolve(self, state: TerminalState) -> None:
         for future in self.futures:
             if not future.done():
-                future.set_result(end)
+                future.set_result(state)
 
     def fail(self, error: BaseException) -> None:
         for future in self.futures:
@@ -78,15 +76,16 @@ _JobKey = tuple[str, JobId]
 
 
 class AsyncResultWaiter:
-    """Those who wait in one event loop."""
+    """Waits for jobs on behalf of all tasks on one event loop."""
 
-    def __init__(self, executor: AsyncCallExecutor, ears: Ears) -> None:
-        self._executor = executor
-        self._ears = ears
+    def __init__(self, connections: AsyncConnectionManager, pubsub: AsyncPubSub) -> None:
+        self.pubsub = pubsub
+        self._connections = connections
+        self._check_slots = asyncio.Semaphore(_MAX_CONCURRENT_CHECKS)
         self._listener = secrets.token_urlsafe(12)
         self._watched: dict[_JobKey, _WatchedJob] = {}
         self._unchecked: dict[_JobKey, _WatchedJob] = {}
-        self._channels: dict[str, tuple[bytes, OnMessage]] = {}
+        self._queues: set[str] = set()
         self._generation = 0
         self._use_polling = False
         self._recheck_at = 0.0
@@ -94,60 +93,63 @@ class AsyncResultWaiter:
         self._task: asyncio.Task[None] | None = None
 
     async def wait(self, keys: QueueKeys, job_id: JobId) -> TerminalState:
-        """Wait until a job has ended. Raises what asking can raise, but for what will pass."""
-        place = (keys.queue, job_id)
-        awaited = self._watched.get(place)
-        if awaited is None:
-            awaited = self._watched[place] = self._unchecked[place] = _WatchedJob(keys, job_id)
+        """Wait for a job to finish, retrying transient errors. Cancelling one caller does not affect the others."""
+        key = (keys.queue, job_id)
+        watched = self._watched.get(key)
+        if watched is None:
+            watched = self._watched[key] = self._unchecked[key] = _WatchedJob(keys, job_id)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[TerminalState] = loop.create_future()
-        awaited.futures.append(future)
+        watched.futures.append(future)
         self._changed.set()
         if self._task is None:
-            # In a context of its own: it serves all who wait, and not only who came first.
+            # The task is shared, so it must not inherit the first caller's context variables.
             self._task = loop.create_task(self._run(), name="echomq results", context=contextvars.Context())
         try:
             return await future
         finally:
-            self._remove_waiter(place, awaited, future)
+            self._remove_waiter(key, watched, future)
 
-    def _remove_waiter(self, place: _JobKey, awaited: _WatchedJob, future: "asyncio.Future[TerminalState]") -> None:
-        awaited.futures.remove(future)
-        if not awaited.futures and self._watched.get(place) is awaited:
-            del self._watched[place]
-            self._unchecked.pop(place, None)
+    async def check(self, keys: QueueKeys, job_id: JobId) -> TerminalState | Waiting:
+        """Read a job's result without waiting for it. Concurrent checks are pipelined in bounded batches."""
+        async with self._check_slots:
+            return await self._connections.run(get_result(keys, job_id))
+
+    def _remove_waiter(self, key: _JobKey, watched: _WatchedJob, future: "asyncio.Future[TerminalState]") -> None:
+        watched.futures.remove(future)
+        if not watched.futures and self._watched.get(key) is watched:
+            del self._watched[key]
+            self._unchecked.pop(key, None)
             if not self._watched:
                 self._changed.set()
 
-    # --- the task ---------------------------------------------------------------------------------------------------
-
     async def _run(self) -> None:
-        self._ears.add_on_lost(self._changed.set)
+        self.pubsub.add_disconnect_handler(self._changed.set)
         try:
-            pause_s = MIN_POLL_INTERVAL_S
+            delay_s = MIN_POLL_INTERVAL_S
             while self._watched:
-                is_news = self._changed.is_set()
+                has_changed = self._changed.is_set()
                 self._changed.clear()
-                is_well = await self._refresh()
-                pause_s = (
+                succeeded = await self._refresh()
+                delay_s = (
                     MIN_POLL_INTERVAL_S
-                    if is_well and (is_news or not self._use_polling)
-                    else min(pause_s * 2, MAX_POLL_INTERVAL_S)
+                    if succeeded and (has_changed or not self._use_polling)
+                    else min(delay_s * 2, MAX_POLL_INTERVAL_S)
                 )
-                await self._sleep(pause_s, is_well=is_well)
+                await self._sleep(delay_s, succeeded=succeeded)
         except asyncio.CancelledError:
-            for awaited in list(self._watched.values()):
-                awaited.cancel()
+            for watched in list(self._watched.values()):
+                watched.cancel()
             raise
         except Exception as error:
-            for awaited in list(self._watched.values()):
-                awaited.fail(error)
+            for watched in list(self._watched.values()):
+                watched.fail(error)
         finally:
-            self._ears.drop_on_lost(self._changed.set)
+            self.pubsub.remove_disconnect_handler(self._changed.set)
             self._task = None
 
     async def _refresh(self) -> bool:
-        """Listen, and ask about whatever is due; False when the link failed us and it is to be tried again."""
+        """Subscribe and check all unchecked jobs. Return False after a transient error."""
         try:
             await self._subscribe()
             now = asyncio.get_running_loop().time()
@@ -162,161 +164,106 @@ class AsyncResultWaiter:
             return False
         return True
 
-    async def _sleep(self, pause_s: float, *, is_well: bool) -> None:
-        """Wait for news, or until it is time to ask again. After a failure wait a little whatever comes."""
-        if not is_well:
-            await asyncio.sleep(pause_s)
-            return
-        until = asyncio.get_running_loop().time() + pause_s if self._use_polling else self._recheck_at
-        try:
-            async with asyncio.timeout_at(until):
-                await self._changed.wait()
-        except TimeoutError:
-            pass
+    async def _sleep(self, delay_s: float, *, succeeded: bool) -> None:
+        """Wait for a change or the next check. After a failure, always wait for the full delay."""
+        if not succeeded:
+            await asyncio.sleep(delay_s)
+        elif self._use_polling:
+            await wait_event(self._changed, delay_s)
+        else:
+            await wait_event(self._changed, self._recheck_at - asyncio.get_running_loop().time())
 
     async def _subscribe(self) -> None:
-        """Hear of all queues that somebody waits for a job of. What a new link may have missed becomes due."""
+        """Subscribe for every watched queue. After a reconnect, mark all jobs as unchecked."""
         if self._use_polling:
             return
-        for awaited in self._unchecked.values():
-            keys = awaited.keys
-            if keys.queue not in self._channels:
-                channel = self._channels[keys.queue] = (
-                    keys.done(self._listener),
-                    partial(self._handle_message, keys.queue),
-                )
-                self._ears.add(*channel)
+        for watched in self._unchecked.values():
+            keys = watched.keys
+            if keys.queue not in self._queues:
+                self._queues.add(keys.queue)
+                self.pubsub.add_handler(keys.done(self._listener), partial(self._handle_message, keys.queue))
         try:
-            link = await self._ears.listen()
+            generation = await self.pubsub.subscribe()
         except (RequiresResp3Error, ServerError) as error:
             if is_transient(error):
                 raise
             self._use_polling = True
-            _log.warning("results are asked for in short intervals, since the server tells of none: %s", error)
+            _log.warning("Pub/sub is unavailable, polling for results instead: %s", error)
             return
-        if link != self._generation:
-            self._generation = link
+        if generation != self._generation:
+            self._generation = generation
             self._unchecked.update(self._watched)
 
     async def _check_jobs(self) -> None:
-        """Ask about those that are due, as many as fit into one round trip."""
-        asked = self._next_batches()
+        """Check as many unchecked jobs as fit in one round trip."""
+        batches = self._next_batches()
         if self._use_polling:
-            answers = await self._executor.run_all([get_result(each.keys, each.job_id) for (each,) in asked])
+            results = await self._connections.run_all([get_result(job.keys, job.job_id) for (job,) in batches])
             self._apply_verdicts(
-                asked, [answer if isinstance(answer, EchoMQError) else (answer,) for answer in answers]
+                batches, [result if isinstance(result, EchoMQError) else (result,) for result in results]
             )
             return
-        calls = [watch_many(part[0].keys, self._listener, [each.job_id for each in part]) for part in asked]
-        self._apply_verdicts(asked, await self._executor.run_all(calls))
+        calls = [watch_many(batch[0].keys, self._listener, [job.job_id for job in batch]) for batch in batches]
+        self._apply_verdicts(batches, await self._connections.run_all(calls))
 
     def _next_batches(self) -> list[list[_WatchedJob]]:
-        """Return what is due, by the calls that ask about it."""
+        """Group unchecked jobs into one batch per call."""
         by_queue: defaultdict[str, list[_WatchedJob]] = defaultdict(list)
-        for (queue, _), awaited in self._unchecked.items():
-            by_queue[queue].append(awaited)
+        for (queue, _), watched in self._unchecked.items():
+            by_queue[queue].append(watched)
         size = 1 if self._use_polling else MAX_BATCH_SIZE
-        parts = [some[at : at + size] for some in by_queue.values() for at in range(0, len(some), size)]
-        return parts[: MAX_BATCH_SIZE if self._use_polling else MAX_PIPELINED_CALLS]
+        batches = [jobs[start : start + size] for jobs in by_queue.values() for start in range(0, len(jobs), size)]
+        return batches[: MAX_BATCH_SIZE if self._use_polling else MAX_PIPELINED_CALLS]
 
     def _apply_verdicts(
         self,
-        asked: Sequence[Sequence[_WatchedJob]],
-        answers: Sequence[Sequence[TerminalState | Waiting | Corrupt] | EchoMQError],
+        batches: Sequence[Sequence[_WatchedJob]],
+        results: Sequence[Sequence[TerminalState | Waiting | Corrupt] | EchoMQError],
     ) -> None:
-        """Tell the answers. What was not answered stays due. Raises an error that will pass."""
-        passing: EchoMQError | None = None
-        for part, answer in zip(asked, answers, strict=True):
-            if not isinstance(answer, EchoMQError):
-                for awaited, said in zip(part, answer, strict=False):
-                    self._apply_verdict(awaited, said)
-            elif is_transient(answer):
-                passing = answer
+        """Resolve finished jobs. Jobs without a verdict stay unchecked, and a transient error is raised at the end."""
+        transient_error: EchoMQError | None = None
+        for batch, result in zip(batches, results, strict=True):
+            if not isinstance(result, EchoMQError):
+                for watched, verdict in zip(batch, result, strict=False):
+                    self._apply_verdict(watched, verdict)
+            elif is_transient(result):
+                transient_error = result
             else:
-                for awaited in part:
-                    self._unwatch(awaited).fail(answer)
-        if passing is not None:
-            raise passing
+                for watched in batch:
+                    self._unwatch(watched).fail(result)
+        if transient_error is not None:
+            raise transient_error
 
-    def _apply_verdict(self, awaited: _WatchedJob, said: TerminalState | Waiting | Corrupt) -> None:
-        if isinstance(said, Waiting):
-            place = (awaited.keys.queue, awaited.job_id)
-            if self._unchecked.get(place) is awaited:
-                del self._unchecked[place]
-        elif isinstance(said, Corrupt):
-            self._unwatch(awaited).fail(corrupt_job_error(awaited.keys, awaited.job_id))
+    def _apply_verdict(self, watched: _WatchedJob, verdict: TerminalState | Waiting | Corrupt) -> None:
+        if isinstance(verdict, Waiting):
+            key = (watched.keys.queue, watched.job_id)
+            if self._unchecked.get(key) is watched:
+                del self._unchecked[key]
+        elif isinstance(verdict, Corrupt):
+            self._unwatch(watched).fail(corrupt_job_error(watched.keys, watched.job_id))
         else:
-            self._unwatch(awaited).resolve(said)
+            self._unwatch(watched).resolve(verdict)
 
-    def _unwatch(self, awaited: _WatchedJob) -> _WatchedJob:
-        """Forget a job whose waiters are told now: who comes from here on asks anew, since nobody tells it twice."""
-        place = (awaited.keys.queue, awaited.job_id)
-        for known in (self._watched, self._unchecked):
-            if known.get(place) is awaited:
-                del known[place]
+    def _unwatch(self, watched: _WatchedJob) -> _WatchedJob:
+        """Stop watching a job. It is only announced once, so later callers must start a new check."""
+        key = (watched.keys.queue, watched.job_id)
+        for index in (self._watched, self._unchecked):
+            if index.get(key) is watched:
+                del index[key]
         if not self._watched:
             self._changed.set()
-        return awaited
+        return watched
 
     def _handle_message(self, queue: str, message: bytes) -> None:
-        """Take a message: how a job ended, or that it did, and has to be asked about."""
-        told = parse_notification(message)
-        if told is None:
+        notification = parse_notification(message)
+        if notification is None:
             return
-        place = (queue, told if isinstance(told, JobId) else told.job_id)
-        awaited = self._watched.get(place)
-        if awaited is None:
+        key = (queue, notification if isinstance(notification, JobId) else notification.job_id)
+        watched = self._watched.get(key)
+        if watched is None:
             return
-        if isinstance(told, JobId):
-            self._unchecked[place] = awaited
+        if isinstance(notification, JobId):
+            self._unchecked[key] = watched
             self._changed.set()
         else:
-            self._unwatch(awaited).resolve(told)
-
-
-class AioResults:
-    """Waits for ends of jobs, in any number of event loops."""
-
-    def __init__(self, link: AsyncConnectionManager) -> None:
-        self._link = link
-        self._by_loop: dict[asyncio.AbstractEventLoop, tuple[Ears, AsyncResultWaiter]] = {}
-
-    async def wait(self, keys: QueueKeys, job_id: JobId) -> TerminalState:
-        """Wait until a job has ended. A lost link is waited out; raises whatever else asking can raise.
-
-        A caller that is cancelled leaves the others waiting.
-        """
-        _, hub = self._of_loop()
-        return await hub.wait(keys, job_id)
-
-    async def looked_at(self, keys: QueueKeys, jobs: Sequence[JobId]) -> list[TerminalState | Waiting | EchoMQError]:
-        """Return how jobs of a queue have ended, or that they have not, in one round trip; one answer for each."""
-        return await self._link.run_all([get_result(keys, job) for job in jobs])
-
-    def ears(self) -> Ears:
-        """Return what the running loop hears with."""
-        ears, _ = self._of_loop()
-        return ears
-
-    def reopen(self) -> None:
-        """Begin anew, after the link was closed and opened again."""
-        self._by_loop = {}
-
-    @contextmanager
-    def replaced(self) -> Iterator[None]:
-        """Begin anew in the block, with another server, and go on afterwards as before it."""
-        before, self._by_loop = self._by_loop, {}
-        try:
-            yield
-        finally:
-            self._by_loop = before
-
-    def _of_loop(self) -> tuple[Ears, AsyncResultWaiter]:
-        loop = asyncio.get_running_loop()
-        found = self._by_loop.get(loop)
-        if found is not None:
-            return found
-        for ended in [each for each in tuple(self._by_loop) if each.is_closed()]:
-            self._by_loop.pop(ended, None)
-        ears = Ears(self._link.listening)
-        return self._by_loop.setdefault(loop, (ears, AsyncResultWaiter(self._link, ears)))
+            self._unwatch(watched).resolve(notification)

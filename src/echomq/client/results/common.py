@@ -1,4 +1,4 @@
-"""What is asked about jobs whose ends are awaited, and what an answer, a message, or the lack of one means."""
+"""Constants and helpers shared by the async and sync result waiters."""
 
 from typing import Final
 
@@ -29,16 +29,16 @@ __all__ = [
 ]
 
 TerminalState = Finished | Failed | Gone | Removed
-"""How a job ended. `Gone` is what is found afterwards, `Removed` what was seen."""
+"""How a job ended. `Removed` means the removal was observed; `Gone` means the job was already missing when checked."""
 
 RECHECK_INTERVAL_S: Final = 30.0
-"""So often all that are awaited are asked about, in seconds: a message can be lost without the link being lost."""
+"""How often all watched jobs are checked again. Notifications can be missed even on a healthy connection."""
 
 MAX_PIPELINED_CALLS: Final = 16
-"""So many calls, of a thousand jobs at most, go out together."""
+"""The number of `watch_many` calls sent in one round trip."""
 
 MIN_POLL_INTERVAL_S: Final = 0.02
-"""The first wait before the next question, in seconds, where no messages come; it doubles up to `MAX_POLL_INTERVAL_S`."""
+"""The initial polling interval when pub/sub is unavailable. Doubles up to `MAX_POLL_INTERVAL_S`."""
 
 MAX_POLL_INTERVAL_S: Final = 1.0
 
@@ -53,18 +53,18 @@ _TRANSIENT_ERRORS: Final = (
 
 
 def is_transient(error: EchoMQError) -> bool:
-    """Say whether asking again may help: the link was lost, or the server is about to be there again."""
+    """Return whether retrying may succeed."""
     return isinstance(error, _TRANSIENT_ERRORS)
 
 
 def parse_notification(message: bytes) -> TerminalState | JobId | None:
-    """Return what a message tells: an end; an id, of a job that is to be asked about; or None for any other message."""
-    told = decode_notification(message)
-    return Removed(told.job_id) if isinstance(told, Gone) else told
+    """Return the terminal state, the job id if the state must be fetched separately, or None for unrelated messages."""
+    notification = decode_notification(message)
+    return Removed(notification.job_id) if isinstance(notification, Gone) else notification
 
 
 def corrupt_job_error(keys: QueueKeys, job_id: JobId) -> EchoMQError:
-    """Return what whoever waits for a job gets whose row, or kept result, is no hash."""
+    """Return the error for a job whose row or stored result has the wrong type."""
     return WrongTypeError(
-        f"WRONGTYPE {keys.job(job_id).decode()} or its result is no hash", operation=f"watch_many of {job_id}"
+        f"WRONGTYPE {keys.job(job_id).decode()} or its result is not a hash", operation=f"watch_many of {job_id}"
     )

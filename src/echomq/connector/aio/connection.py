@@ -171,8 +171,8 @@ class AsyncConnection(asyncio.Protocol):
         self._on_disconnect: Callable[[AsyncConnection], None] | None = on_disconnect
         self._on_error = on_error
         self._on_push = on_push
-        self._reply_timeout = settings.options.reply_timeout_ms / 1000
-        self._ping_interval = settings.options.ping_interval_ms / 1000
+        self._reply_timeout = settings.options.reply_timeout_s
+        self._ping_interval = settings.options.ping_interval_s
         self._flush_scheduled = False
         self._is_paused = False
         self._is_write_closed = False
@@ -188,10 +188,6 @@ class AsyncConnection(asyncio.Protocol):
     def supports(self, transition: Transition) -> bool:
         """Say whether calls of a transition can be submitted: one that waits can not to every server."""
         return self._dispatcher.supports(transition)
-
-    def way(self, transition: Transition) -> str:
-        """Return by what calls of a transition go, as words for a person."""
-        return self._dispatcher.way(transition)
 
     def submit(self, pending: PendingCall | PendingBatchItem) -> None:
         """Queue one call. Raises, with nothing queued, when the link takes none."""

@@ -9,7 +9,7 @@ that its parent used makes connections of its own.
 
 import asyncio
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
@@ -17,15 +17,14 @@ from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
 from echomq.connector.address import Address, parse_address
 from echomq.connector.aio.connection import AsyncConnection, NotSentError, PendingBatch, PendingCall
 from echomq.connector.aio.long_poll import LongPollConnection
-from echomq.connector.aio.pubsub import AioSubscription, AsyncPubSub
+from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.aio.reconnect import ReconnectingConnection
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
 from echomq.connector.dispatch import AnyCall, DispatcherFactory, ModuleDispatcher
 from echomq.connector.options import DEFAULT_URL, ConnectionOptions
-from echomq.connector.resp import PubSubMessage
 from echomq.connector.topology.base import Standalone, Topology
 from echomq.errors import ClosedError, EchoMQError
-from echomq.protocol.call import Call, ErrorReply, Reply, Transition
+from echomq.protocol.call import Call, ErrorReply, Reply
 
 __all__ = ["AsyncConnector"]
 
@@ -55,15 +54,13 @@ class AsyncConnector:
         self._dispatcher_factory = dispatcher_factory
         self._topology = Standalone(parse_address(options.url or DEFAULT_URL)) if topology is None else topology
         self._rng = rng
-        self._reply_timeout = options.reply_timeout_ms / 1000
+        self._reply_timeout = options.reply_timeout_s
         self._nodes: dict[Address, ReconnectingConnection] = {}
         self._recent: tuple[Address, ReconnectingConnection] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
         self._inherited: list[AsyncConnection] = []
-        self._subscriptions: set[AioSubscription] = set()
-        self._parkings: set[LongPollConnection] = set()
-        self._listenings: set[AsyncPubSub] = set()
+        self._dedicated: set[AsyncPubSub | LongPollConnection] = set()
         self._is_closed = False
 
     @classmethod
@@ -127,41 +124,20 @@ class AsyncConnector:
         deadline = node.loop.time() + (self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000)
         return call.decode(await self._send(call, node, deadline, is_raw=True))
 
-    def way(self, transition: Transition) -> str | None:
-        """Return by what calls of a transition go now, for a log: ``scripts`` for instance. None: there is no link."""
-        link = None if self._recent is None else self._recent[1].connection
-        return None if link is None else link.way(transition)
+    @property
+    def is_connected(self) -> bool:
+        """Whether the most recently used node has a live connection."""
+        return self._recent is not None and self._recent[1].connection is not None
 
-    def subscribe(self, *channels: bytes | str) -> AioSubscription:
-        """Return the messages of channels, over a connection of their own; see `AioSubscription`."""
+    def pubsub(self) -> AsyncPubSub:
+        """Return a dedicated pub/sub connection, which is closed with this connector."""
         self._check_open()
         self._check_loop()
-        subscription = AioSubscription(
-            self._topology.node_for(None),
-            self._options,
-            [channel if isinstance(channel, bytes) else channel.encode() for channel in channels],
-            dispatcher_factory=self._dispatcher_factory,
-            rng=self._rng,
-            on_close=self._subscriptions.discard,
+        pubsub = AsyncPubSub(
+            self._topology.node_for(None), self._options, rng=self._rng, on_close=self._dedicated.discard
         )
-        self._subscriptions.add(subscription)
-        return subscription
-
-    def pubsub(self, on_message: Callable[[PubSubMessage], None], on_lost: Callable[[], None]) -> AsyncPubSub:
-        """Return what hands on messages of changing channels, over a connection of their own; see `AsyncPubSub`."""
-        self._check_open()
-        self._check_loop()
-        listening = AsyncPubSub(
-            self._topology.node_for(None),
-            self._options,
-            dispatcher_factory=self._dispatcher_factory,
-            rng=self._rng,
-            on_message=on_message,
-            on_lost=on_lost,
-            on_close=self._listenings.discard,
-        )
-        self._listenings.add(listening)
-        return listening
+        self._dedicated.add(pubsub)
+        return pubsub
 
     def long_poll(self, key: bytes) -> LongPollConnection:
         """Return what waits for tokens of a list, over a connection of its own; see `LongPollConnection`."""
@@ -174,10 +150,10 @@ class AsyncConnector:
             dispatcher_factory=self._dispatcher_factory,
             rng=self._rng,
             on_error=self._handle_error_reply,
-            on_close=self._parkings.discard,
+            on_close=self._dedicated.discard,
             unblock=self._unblock,
         )
-        self._parkings.add(parking)
+        self._dedicated.add(parking)
         return parking
 
     async def close(self) -> None:
@@ -185,12 +161,8 @@ class AsyncConnector:
         self._is_closed = True
         if self._pid != os.getpid():
             return
-        for subscription in list(self._subscriptions):
-            await subscription.close()
-        for parking in list(self._parkings):
+        for parking in list(self._dedicated):
             await parking.close()
-        for listening in list(self._listenings):
-            await listening.close()
         for node in list(self._nodes.values()):
             await node.close()
 
@@ -276,15 +248,11 @@ class AsyncConnector:
         """
         for node in self._nodes.values():
             self._inherited += node.detach()
-        for parking in self._parkings:
+        for parking in self._dedicated:
             self._inherited += parking.detach()
-        for listening in self._listenings:
-            self._inherited += listening.detach()
         self._nodes = {}
         self._recent = None
-        self._subscriptions = set()
-        self._parkings = set()
-        self._listenings = set()
+        self._dedicated = set()
         self._pid = os.getpid()
 
 

@@ -115,7 +115,7 @@ class LongPollConnection:
         self._blocked_call: tuple[AsyncConnection, asyncio.Future[Reply]] | None = None
         self._interrupt_task: asyncio.Task[None] | None = None
         self._blpop_only_connection: AsyncConnection | None = None
-        self._reply_timeout = options.reply_timeout_ms / 1000
+        self._reply_timeout = options.reply_timeout_s
         self._on_close = on_close
         self._on_token: Callable[[], None] | None = None
         self._token: bytes | None = None
@@ -168,11 +168,6 @@ class LongPollConnection:
             raise error
         self._check_open()
         return self.take_token()
-
-    def supports(self, transition: Transition) -> bool | None:
-        """Say whether calls of this transition can wait on the link that stands. None: there is none."""
-        link = self._node.connection
-        return None if link is None else link is not self._blpop_only_connection and link.supports(transition)
 
     async def wait_until_supported(self, transition: Transition, wait_ms: float) -> bool:
         """Wait for a link, `wait_ms` at most or until `wake`, and say whether calls of this transition can wait there.

@@ -6,6 +6,7 @@ An event loop of asyncio would look the host's name up in the program's own pool
 """
 
 import asyncio
+import logging
 import socket
 import ssl
 from collections.abc import Callable
@@ -13,7 +14,6 @@ from functools import partial
 from typing import Final
 
 from echomq._utils.aio import run_in_thread
-from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
 from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_context, tls_error_hint
 from echomq.connector.aio.connection import AsyncConnection
@@ -32,6 +32,8 @@ from echomq.errors import (
 from echomq.protocol.call import ErrorReply, Reply
 
 __all__ = ["ReconnectingConnection", "is_fatal", "open_tcp_socket"]
+
+_log: Final = logging.getLogger("echomq.connector")
 
 
 async def open_tcp_socket(address: Address) -> socket.socket:
@@ -86,7 +88,6 @@ class ReconnectingConnection:
         self.connection: AsyncConnection | None = None
         self._options = options
         self._dispatcher_factory = dispatcher_factory
-        self._rng = rng
         self._on_error = partial(on_error, address)
         self._on_push = on_push
         self._on_disconnect = on_disconnect
@@ -94,7 +95,7 @@ class ReconnectingConnection:
         self._tls: ssl.SSLContext | None = None if address.tls is None else tls_context(address.tls)
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._connecting: asyncio.Task[None] | None = None
-        self._attempt = 0
+        self._backoff = options.reconnect_backoff(rng)
         self._fatal_error: EchoMQError | None = None
         self._last_error: EchoMQError | None = None
         self._open_connections: set[AsyncConnection] = set()
@@ -176,11 +177,7 @@ class ReconnectingConnection:
                 self._fatal_error = error
 
     async def _back_off(self) -> None:
-        options = self._options
-        wait_ms = backoff_delay_ms(
-            self._attempt, self._rng, initial_ms=options.reconnect_first_ms, max_ms=options.reconnect_last_ms
-        )
-        self._attempt += 1
+        wait_ms = self._backoff.next_delay_ms()
         await asyncio.sleep(wait_ms / 1000)
 
     async def _connect_once(self) -> AsyncConnection:
@@ -193,16 +190,16 @@ class ReconnectingConnection:
             on_error=self._on_error,
             on_push=self._on_push,
         )
-        timeout_ms = self._options.connect_timeout_ms
+        timeout_s = self._options.connect_timeout_s
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with asyncio.timeout(timeout_s):
                 await self._open(link)
                 self._open_connections.add(link)
                 link.closed.add_done_callback(lambda _: self._open_connections.discard(link))
                 await asyncio.shield(link.ready)
         except TimeoutError:
             guess = "" if link.transport is not None else timeout_hint(self.address)
-            late = ConnectTimeoutError(f"no connection to {self.address} within {timeout_ms} ms{guess}")
+            late = ConnectTimeoutError(f"no connection to {self.address} within {timeout_s:g}s{guess}")
             link.abort(late)
             raise late from None
         except (OSError, UnicodeError) as error:
@@ -220,6 +217,7 @@ class ReconnectingConnection:
         if not link.protocol.is_ready:
             # It ended between its greeting and this turn of the loop, and nobody was told since nobody had it.
             raise DisconnectedError(f"the connection to {self.address} was lost as it was made ({link.protocol.error})")
+        _log.debug("Connected to %s: %s", self.address, link.protocol.server_info)
         return link
 
     async def _open(self, link: AsyncConnection) -> None:
@@ -237,7 +235,7 @@ class ReconnectingConnection:
         self.connection = None
         self._last_error = link.protocol.error
         if link.has_replied:
-            self._attempt = 0
+            self._backoff.reset()
         self._start_reconnecting(delayed=True)
         if self._on_disconnect is not None:
             self._on_disconnect()
@@ -245,7 +243,7 @@ class ReconnectingConnection:
     async def _wait_closed(self, link: AsyncConnection) -> None:
         """Wait for a link that drains; its own deadlines end that, with a moment to do so. Then wait for the socket."""
         options = self._options
-        for seconds in (options.reply_timeout_ms / 1000 + _CLOSE_TIMEOUT_S, _CLOSE_TIMEOUT_S):
+        for seconds in (options.reply_timeout_s + _CLOSE_TIMEOUT_S, _CLOSE_TIMEOUT_S):
             await asyncio.wait([link.closed], timeout=seconds)
             if link.closed.done():
                 return

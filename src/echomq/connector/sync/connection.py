@@ -79,12 +79,12 @@ class SyncConnection:
         self._keeps_pushes = False
         self._pushes: list[Reply] = []
         self._timeout_s = 0.0
-        self._ping_s = options.ping_interval_ms / 1000
+        self._ping_s = options.ping_interval_s
         self._spin_s = options.spin_us / 1e6
         self._failed_spins = 0
         self._spins_to_skip = 0
         self._shared_core_skips = 0
-        deadline = time.monotonic() + options.connect_timeout_ms / 1000
+        deadline = time.monotonic() + options.connect_timeout_s
         self._socket = self._open_socket(deadline, tls)
         self._is_plaintext = tls is None
         poll = select.poll()
@@ -395,7 +395,7 @@ class SyncConnection:
         self._raise_if_failed(None)
 
     def _ping(self) -> None:
-        self._set_timeout(self._options.reply_timeout_ms / 1000)
+        self._set_timeout(self._options.reply_timeout_s)
         self._protocol.send_internal(_INTERNAL, _PING)
         self._write(self._protocol.data_to_send(), is_first=False)
         while self._protocol.in_flight:
@@ -420,7 +420,7 @@ class SyncConnection:
 
     def _connect_timeout_error(self, guess: str = "") -> ConnectTimeoutError:
         return ConnectTimeoutError(
-            f"no connection to {self.address} within {self._options.connect_timeout_ms} ms{guess}"
+            f"no connection to {self.address} within {self._options.connect_timeout_s:g}s{guess}"
         )
 
 

@@ -16,7 +16,6 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Self, TypeVar
 
-from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.address import Address, parse_address, tls_context
@@ -69,13 +68,13 @@ class SyncConnector:
         self._topology = Standalone(parse_address(options.url or DEFAULT_URL)) if topology is None else topology
         self._rng = rng
         self._sleep = sleep
-        self._reply_timeout = options.reply_timeout_ms / 1000
+        self._reply_timeout = options.reply_timeout_s
         self._lock = NonReentrantLock()
         self._pid = os.getpid()
         self._connections: dict[Address, SyncConnection] = {}
         self._last: SyncConnection | None = None
         self._tls: dict[Address, ssl.SSLContext] = {}
-        self._attempt = 0
+        self._backoff = options.reconnect_backoff(rng)
         self._is_closed = False
 
     @classmethod
@@ -195,7 +194,7 @@ class SyncConnector:
                 raise
             else:
                 self._last = link
-                self._attempt = 0
+                self._backoff.failures = 0
                 if link.error_replies:
                     self._handle_error_replies(address, link)
                 return results
@@ -222,11 +221,7 @@ class SyncConnector:
                 return link
 
     def _back_off(self, address: Address, deadline: float, error: ConnectionFailedError) -> None:
-        options = self._options
-        wait_ms = backoff_delay_ms(
-            self._attempt, self._rng, initial_ms=options.reconnect_first_ms, max_ms=options.reconnect_last_ms
-        )
-        self._attempt += 1
+        wait_ms = self._backoff.next_delay_ms()
         left = deadline - time.monotonic()
         if left <= wait_ms / 1000:
             raise DisconnectedError(f"no connection to {address} within the time of this call ({error})") from error
@@ -238,9 +233,9 @@ class SyncConnector:
             self._tls[address] = tls_context(address.tls)
         options = self._options
         if deadline is not None:
-            left_ms = max(round((deadline - time.monotonic()) * 1000), 1)
-            if left_ms < options.connect_timeout_ms:
-                options = replace(options, connect_timeout_ms=left_ms)
+            remaining_s = max(deadline - time.monotonic(), 0.001)
+            if remaining_s < options.connect_timeout_s:
+                options = replace(options, connect_timeout=remaining_s)
         return SyncConnection(address, options, self._dispatcher_factory(), self._tls.get(address))
 
     def _close_connections(self) -> None:

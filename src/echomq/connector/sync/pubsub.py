@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Final, Self
 
-from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage, parse_push
@@ -54,10 +53,9 @@ class SyncPubSub:
         self._connect = connect
         self._options = options
         self._channels = channels
-        self._rng = rng
         self._connection: SyncConnection | None = None
         self._messages: deque[PubSubMessage] = deque()
-        self._attempt = 0
+        self._backoff = options.reconnect_backoff(rng)
         self._retry_at = 0.0
         self._is_closed = False
         self._was_subscribed = False
@@ -133,7 +131,7 @@ class SyncPubSub:
             self._subscribe()
             return
         link = self._connection
-        has_come = self._buffer(link.read_pushes(min(left_s, self._options.ping_interval_ms / 1000)))
+        has_come = self._buffer(link.read_pushes(min(left_s, self._options.ping_interval_s)))
         link.is_clean = True
         if not has_come and not link.is_usable():
             raise DisconnectedError("the link of this subscription was lost")
@@ -151,13 +149,13 @@ class SyncPubSub:
             raise
         self.reconnects += self._was_subscribed
         self._was_subscribed = True
-        self._attempt = 0
+        self._backoff.reset()
         self._connection = link
 
     def _subscribe_on(self, link: SyncConnection, channels: list[bytes]) -> None:
         if link.resp != 3:
             raise RequiresResp3Error(f"{link.address} speaks RESP2 only, and messages need RESP3")
-        reply = link.subscribe(channels, time.monotonic() + self._options.reply_timeout_ms / 1000)
+        reply = link.subscribe(channels, time.monotonic() + self._options.reply_timeout_s)
         if isinstance(reply, ErrorReply):
             raise ServerError(reply.text, operation=f"subscribe to {len(channels)} channels")
 
@@ -172,9 +170,5 @@ class SyncPubSub:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
-        options = self._options
-        wait_ms = backoff_delay_ms(
-            self._attempt, self._rng, initial_ms=options.reconnect_first_ms, max_ms=options.reconnect_last_ms
-        )
-        self._attempt += 1
+        wait_ms = self._backoff.next_delay_ms()
         self._retry_at = time.monotonic() + wait_ms / 1000

@@ -50,7 +50,7 @@ from echomq.worker.service import OutageLogger, Service, is_fatal
 from echomq.worker.slots import SlotAllocation
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["FetchClient", "FetchRequest", "Fetcher", "HeldUp", "Ways"]
+__all__ = ["FetchClient", "FetchRequest", "Fetcher", "HeldUp"]
 
 
 # Work that is left behind for so long is told to whoever may be parked: a worker that was killed on its way from a
@@ -237,46 +237,6 @@ class HeldUp:
         self._repeats.reset()
 
 
-# EMQ.TAKE … BLOCK, and the list `wake` (docs/wire.md).
-_HANDED: Final = "the server hands new jobs to the worker as they come"
-_WOKEN: Final = "the worker is woken when jobs come, and asks for them then"
-
-
-class Ways:
-    """Tells what has changed. Looking is cheap, so it is done after each answer.
-
-    `calls` says by what asks for work go, None while there is no connection; `waits` whether the server keeps the ask
-    of an idle worker, None while that is not known.
-    """
-
-    __slots__ = ("_calls", "_queue", "_told", "_told_waits", "_waits")
-
-    def __init__(self, queue: str, *, calls: Callable[[], str | None], waits: Callable[[], bool | None]) -> None:
-        self._queue = queue
-        self._calls = calls
-        self._waits = waits
-        self._told: str | None = None
-        self._told_waits = False
-
-    def at_start(self) -> str:
-        """Return the end of the sentence that the worker has started; empty while there is no connection."""
-        self._told = self._calls()
-        return "" if self._told is None else f"; calls go by {self._told}"
-
-    def look(self) -> None:
-        """Say what has changed since it was told last."""
-        calls = self._calls()
-        if calls is not None and calls != self._told:
-            before = "" if self._told is None else f", and no longer by {self._told}"
-            LOG.info("queue %s: calls go by %s%s", self._queue, calls, before)
-            self._told = calls
-        waits = self._waits()
-        if waits is not None and waits is not self._told_waits:
-            how = _HANDED if waits else _WOKEN
-            LOG.info("queue %s: while it is idle, %s", self._queue, how)
-            self._told_waits = waits
-
-
 _WAIT_MAX_MS: Final = 2_000
 
 # So many rounds in a row that brought nothing are followed at once: other workers may have been quicker.
@@ -300,7 +260,6 @@ class Fetcher(Service):
         clock: Clock,
         rng: RandomSource,
         new_long_poll: Callable[[], Awaitable[LongPollConnection]],
-        way: Callable[[], str | None],
         slots: SlotAllocation,
         outage: OutageLogger,
         free: Callable[[], int],
@@ -317,7 +276,6 @@ class Fetcher(Service):
         self._room = Capacity(free, slots=options.concurrency, batch_window_ms=options.batch_window_ms)
         self._asking = FetchClient(jobs, options, counts, clock, outage)
         self._idle = IdleWaiter(jobs.queue, counts, new_long_poll=new_long_poll, on_wakeup=self._room.look)
-        self.ways = Ways(jobs.queue, calls=way, waits=self._idle.is_kept)
         self._failures = 0
         dues, empties, untold = [
             ExponentialBackoff(
@@ -363,7 +321,6 @@ class Fetcher(Service):
             while (size := await self._enough_room()) > 0:
                 try:
                     await self._ask(min(size, self._room.portion))
-                    self.ways.look()
                 except EchoMQError as error:
                     if is_fatal(error):
                         raise

@@ -84,10 +84,6 @@ class IdleWaiter:
         """Whether a token came while nobody waited."""
         return self._parking is not None and self._parking.has_token
 
-    def is_kept(self) -> bool | None:
-        """Say whether the server keeps the asks of an idle worker. None: that is not known yet, or not now."""
-        return None if self._parking is None else self._parking.supports(TAKE_BLOCKING)
-
     def take_buffered_wakeup(self) -> bytes:
         """Return the worth of the token that is held, empty when there is none, and hold it no longer."""
         token = None if self._parking is None else self._parking.take_token()

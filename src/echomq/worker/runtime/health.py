@@ -215,6 +215,6 @@ class Checkup:
             return "the worker is stopping"
         if not self._worker.health():
             return "the worker has ended" if self._has_begun else "the worker has not begun yet"
-        if self._app.way() is None:
+        if not self._app.session.is_connected:
             return "there is no connection to the server"
         return ""

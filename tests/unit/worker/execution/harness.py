@@ -46,7 +46,7 @@ class ExecutorHarness:
                 registry=self.app.registry,
                 threads=self.pool,
                 processes=self.processes,
-                server_clock=self.app.server_clock,
+                server_clock=self.app.session.server_clock,
                 counts=self.counts,
                 backoff=Backoff.fixed(7),
                 grace_ms=grace_ms,

@@ -107,7 +107,6 @@ class FetchHarness:
             cast("maintenance.Maintenance", self.maintenance),
             clock=self.clock,
             rng=FixedRandom(0.0),
-            way=lambda: None,
             new_long_poll=self._new_parking,
             slots=ExclusiveSlots(slots),
             outage=OutageLogger(self.clock),
