@@ -43,7 +43,7 @@ def long_shutdown_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stopping worker from mistaking a busy machine for an unresponsive server."""
     monkeypatch.setattr(consumer, "LAST_WORDS_MS", int(PATIENCE_S * 1000))
     monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr(fetcher, "_WAKE_S", PATIENCE_S)
+    monkeypatch.setattr(fetcher, "_FORWARD_TIMEOUT_S", PATIENCE_S)
 
 
 @pytest.fixture

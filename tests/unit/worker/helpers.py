@@ -1,4 +1,4 @@
-"""Small parts for the worker's tests: ids, holds, time that passes when told, a link that parks when told."""
+"""Factories and fakes shared by the worker unit tests."""
 
 import asyncio
 from collections.abc import Callable
@@ -28,7 +28,7 @@ __all__ = [
 
 
 class ManualLoopTime:
-    """The time of the running loop, which moves when told: timers fire by it, and nothing takes any of it."""
+    """Freezes the running event loop's clock, so that timers fire only when the test calls `advance`."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         loop = asyncio.get_running_loop()
@@ -36,90 +36,82 @@ class ManualLoopTime:
         patch.setattr(loop, "time", lambda: self._now_s)
 
     async def advance(self, ms: float) -> None:
-        """Let so much time pass, and everybody act on it."""
+        """Move the clock forward and run the tasks that become ready."""
         self._now_s += ms / 1000
         for _ in range(20):
             await asyncio.sleep(0)
 
 
 class FakeLongPoll:
-    """Parks until it is told how the wait ends: by a token, by the time, by an error.
-
-    With `keeps_asks` its server keeps asks, until it is told what the answer is; None refuses them.
-    """
+    """A `LongPollConnection` that blocks until the test supplies a result. Set `can_block` to simulate the module."""
 
     def __init__(self) -> None:
         self.can_block = False
         self.calls: list[Call[LongPollResult]] = []
-        self._answering: asyncio.Future[LongPollResult | None] | None = None
+        self._poll_result: asyncio.Future[LongPollResult | None] | None = None
         self.waits_ms: list[float] = []
         self.last_token: bytes | None = None
         self.is_closed = False
-        self._held: bytes | None = None
-        self._on_held: Callable[[], None] = lambda: None
-        self._ending: asyncio.Future[bytes | None] | None = None
-
-    def supports(self, _transition: Transition) -> bool:
-        return self.can_block
+        self._token: bytes | None = None
+        self._on_token: Callable[[], None] = lambda: None
+        self._park_result: asyncio.Future[bytes | None] | None = None
 
     @property
     def is_parked(self) -> bool:
-        return self._ending is not None
+        return self._park_result is not None
 
-    def end_park(self, how: bytes | EchoMQError | None = None) -> None:
-        """End the wait of who is parked: with a token, None for the time, or an error."""
-        assert self._ending is not None
-        if isinstance(how, EchoMQError):
-            self._ending.set_exception(how)
+    def end_park(self, result: bytes | EchoMQError | None = None) -> None:
+        """End the current `park` with a token, an error, or None for a timeout."""
+        assert self._park_result is not None
+        if isinstance(result, EchoMQError):
+            self._park_result.set_exception(result)
         else:
-            self._ending.set_result(how)
+            self._park_result.set_result(result)
 
     @property
     def is_polling(self) -> bool:
-        return self._answering is not None
+        return self._poll_result is not None
 
-    def reply(self, answer: Taken | Paused | EchoMQError | None, waited_ms: int = 1, *, may_wait: bool = True) -> None:
-        """Answer the ask that is kept; None: its time is over."""
-        assert self._answering is not None
-        if isinstance(answer, EchoMQError):
-            self._answering.set_exception(answer)
+    def reply(
+        self, verdict: Taken | Paused | EchoMQError | None, waited_ms: int = 1, *, can_block: bool = True
+    ) -> None:
+        """End the current long poll with a verdict, an error, or None for a timeout."""
+        assert self._poll_result is not None
+        if isinstance(verdict, EchoMQError):
+            self._poll_result.set_exception(verdict)
         else:
-            self._answering.set_result(LongPollResult(answer, waited_ms, may_wait))
+            self._poll_result.set_result(LongPollResult(verdict, waited_ms, can_block))
 
     def reject(self) -> None:
-        """Say that the server keeps no asks after all."""
-        assert self._answering is not None
+        """Reject the current long poll as an unsupported command."""
+        assert self._poll_result is not None
         self.can_block = False
-        self._answering.set_result(None)
+        self._poll_result.set_result(None)
 
     def deliver_wakeup(self, token: bytes) -> None:
-        """Bring a token while nobody is parked."""
-        assert self._ending is None
-        self._held = token
-        self._on_held()
+        """Deliver a token while the worker is not parked."""
+        assert self._park_result is None
+        self._token = token
+        self._on_token()
 
-    # --- what the worker sees ---
+    # The LongPollConnection interface
 
-    @property
-    def has_token(self) -> bool:
-        return self._held is not None
-
-    def set_token_callback(self, on_held: Callable[[], None]) -> None:
-        self._on_held = on_held
+    def set_token_callback(self, on_token: Callable[[], None]) -> None:
+        self._on_token = on_token
 
     def take_token(self) -> bytes | None:
-        token, self._held = self._held, None
+        token, self._token = self._token, None
         return token
 
     async def park(self, wait_ms: float) -> bytes | None:
         self.waits_ms.append(wait_ms)
-        if self._held is not None:
+        if self._token is not None:
             return self.take_token()
-        self._ending = asyncio.get_running_loop().create_future()
+        self._park_result = asyncio.get_running_loop().create_future()
         try:
-            return await self._ending
+            return await self._park_result
         finally:
-            self._ending = None
+            self._park_result = None
 
     async def wait_until_supported(self, transition: Transition, wait_ms: float) -> bool:
         assert transition is TAKE_BLOCKING
@@ -128,20 +120,20 @@ class FakeLongPoll:
     async def run_blocking(self, call: Call[LongPollResult], block_ms: int) -> LongPollResult | None:
         assert call.args[-1] == block_ms
         self.calls.append(call)
-        self._answering = asyncio.get_running_loop().create_future()
+        self._poll_result = asyncio.get_running_loop().create_future()
         try:
-            return await self._answering
+            return await self._poll_result
         finally:
-            self._answering = None
+            self._poll_result = None
 
     def disable_blocking_calls(self) -> None:
         self.can_block = False
 
     def wake(self) -> None:
-        if self._ending is not None and not self._ending.done():
-            self._ending.set_result(None)
-        if self._answering is not None and not self._answering.done():
-            self._answering.set_result(LongPollResult(None, 1))
+        if self._park_result is not None and not self._park_result.done():
+            self._park_result.set_result(None)
+        if self._poll_result is not None and not self._poll_result.done():
+            self._poll_result.set_result(LongPollResult(None, 1))
 
     async def close(self) -> bytes | None:
         self.is_closed = True
@@ -166,7 +158,7 @@ def make_resources(jobs: object = None) -> QueueResources:
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:
-    """Let the loop turn until the condition holds; the test's own time-out is the bound."""
+    """Run the event loop until the condition is true."""
     async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - any condition, so that no event would do
+        while not condition():  # noqa: ASYNC110 - arbitrary conditions have no event to wait for
             await asyncio.sleep(0)

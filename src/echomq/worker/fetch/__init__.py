@@ -1,1 +1,5 @@
-"""Job fetching."""
+"""Claims jobs from the server.
+
+`fetcher` contains the fetch loop. It uses `batching` to decide when and how much to fetch, and `idle` to wait while the
+queue is empty.
+"""

@@ -1,163 +1,160 @@
-"""How many more jobs fit into a worker, and when that is worth an ask.
+"""Delays fetches briefly so that each round trip claims more jobs.
 
-Lets the jobs of a stream gather before an idle worker asks, instead of parking and asking for each of them.
-
-- It begins when the ends of waits say that more than three jobs come in the time of a gathering, `MAX_LINGER_MS` at most
-  whatever `batch_window_ms` is: while this worker waits, others may be parked, and nothing wakes them for these jobs.
-- The worker then waits for that time, asks, and goes on so, without parking, while jobs come about as fast as before.
-- It ends when they do not: the stream is over, or it is a chain, each of whose jobs enqueues the next, and waiting only
-  slows it. After each such end twice as many occasions to begin are left out.
-
-A job that comes when the worker has been parked for longer than a gathering is asked for at once.
+`Capacity` lets free slots accumulate when the queue has a backlog. `Linger` lets jobs accumulate when they arrive in a
+fast stream and the worker has slots to spare.
 """
 
 import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from echomq._utils.aio import wait_event
 from echomq.protocol.limits import MAX_BATCH_SIZE
 
 __all__ = ["MAX_LINGER_MS", "Capacity", "Linger"]
 
+MAX_LINGER_MS: Final = 2
+"""Upper bound on lingering, regardless of `batch_window`. Other workers are not woken for the delayed jobs."""
 
-# So few slots are asked for together: half of them would be too small a batch.
-_FEW: Final = 64
+# With fewer slots than this, fetching half of them at a time would make the batches too small.
+_MIN_SLOTS_TO_SPLIT: Final = 64
+
+# Lingering is worth its latency only if more jobs than this arrive per window.
+_MIN_JOBS_PER_WINDOW: Final = 3
+# Replies of this size show that jobs already accumulate during the round trip, so lingering would gain nothing.
+_NATURAL_BATCH_SIZE: Final = 4
+# Lingering stops when the arrival rate drops below this fraction of the rate measured before it started.
+_MIN_RATE_RATIO: Final = 0.75
+_MAX_SKIPS: Final = 256
 
 
 class Capacity:
-    """The free slots. An ask is worth it when a quarter of them is free, when nothing runs, or after `batch_window_ms`.
+    """Waits until enough slots are free to make a fetch worthwhile.
 
-    One ask is for `portion` jobs at most: half of many slots, so that the other half is asked for while these jobs run.
+    Attributes:
+        free: Returns how many more jobs the consumer can accept.
+        min_batch: The number of free slots at which to fetch without delay.
+        max_batch: The maximum size of a fetch. A large worker requests half of its slots at a time, so that the server
+            processes the second fetch while the worker runs the jobs of the first.
     """
 
-    def __init__(self, free: Callable[[], int], *, slots: int, batch_window_ms: int) -> None:
+    def __init__(self, free: Callable[[], int], *, concurrency: int, batch_window_ms: int) -> None:
         self.free = free
-        self.batch = max(1, slots // 4)
-        self.portion = min(MAX_BATCH_SIZE, slots if slots < _FEW else slots // 2)
-        self._gather_ms = batch_window_ms
-        self._news = asyncio.Event()
-        self._plenty = asyncio.Event()
-        self._is_awaited = False
+        self.min_batch = max(1, concurrency // 4)
+        self.max_batch = min(MAX_BATCH_SIZE, concurrency if concurrency < _MIN_SLOTS_TO_SPLIT else concurrency // 2)
+        self._batch_window_s = batch_window_ms / 1000
+        self._changed = asyncio.Event()
+        self._batch_ready = asyncio.Event()
+        self._is_collecting = False
 
-    def freed(self, *, is_last: bool) -> None:
-        """Say that a slot has become free. `is_last`: nothing else runs."""
-        if not self._is_awaited:
+    def slot_freed(self, *, is_last: bool) -> None:
+        """Record a freed slot. `is_last` means that no job is running, so no more slots will follow."""
+        if not self._is_collecting:
             return
-        self._news.set()
-        if is_last or self.free() >= self.batch:
-            self._plenty.set()
+        self._changed.set()
+        if is_last or self.free() >= self.min_batch:
+            self._batch_ready.set()
 
-    def look(self) -> None:
-        """Have whoever waits for a slot look at what else there is."""
-        self._news.set()
+    def notify(self) -> None:
+        """Make `wait_for_change` return."""
+        self._changed.set()
 
-    def hurry(self) -> None:
-        """End both waits."""
-        self._news.set()
-        self._plenty.set()
+    def interrupt(self) -> None:
+        """Make both `wait_for_change` and `wait_for_batch` return."""
+        self._changed.set()
+        self._batch_ready.set()
 
-    def begin(self) -> None:
-        """Say that a wait for room begins: what became free before may be gone."""
-        self._plenty.clear()
-        self._is_awaited = True
+    def start_batch(self) -> None:
+        """Start collecting free slots. Must be called before waiting."""
+        self._batch_ready.clear()
+        self._is_collecting = True
 
-    async def until_news(self) -> None:
-        """Wait until a slot becomes free, or `look`."""
-        self._news.clear()
-        await self._news.wait()
+    async def wait_for_change(self) -> None:
+        """Wait until a slot is freed or `notify` is called."""
+        self._changed.clear()
+        await self._changed.wait()
 
-    async def until_plenty(self) -> None:
-        """Let free slots gather, and end the wait for room."""
-        try:
-            if self._gather_ms and not self._plenty.is_set():
-                async with asyncio.timeout(self._gather_ms / 1000):
-                    await self._plenty.wait()
-        except TimeoutError:
-            pass
-        finally:
-            self._is_awaited = False
-
-
-MAX_LINGER_MS: Final = 2
-"""No job is held back for longer."""
-
-# No more jobs than this in the time of a gathering are not worth its delay.
-_FEWEST: Final = 3
-
-# So many jobs in one answer have gathered while an ask was on its way: there is nothing to gain.
-_COMPANY: Final = 4
-
-# Lingering goes on while jobs come at this part of the rate at which they came before, or more.
-_PAYS: Final = 0.75
-
-_LEFT_OUT_MAX: Final = 256
+    async def wait_for_batch(self) -> None:
+        """Wait until `min_batch` slots are free, no job is running, or the batch window has elapsed."""
+        if self._batch_window_s:
+            await wait_event(self._batch_ready, self._batch_window_s)
+        self._is_collecting = False
 
 
 class Linger:
-    """Knows whether to linger before the next ask (`is_on`), and does. The fetch tells it what happens."""
+    """Detects a fast stream of jobs, for which sleeping between fetches is cheaper than being woken for each job.
+
+    Lingering starts when wake-ups arrive in quick succession and stops when the arrival rate drops. A drop means that
+    the stream has ended, or that each job enqueues the next one and the delay is slowing them down. To protect such
+    chains, every consecutive unsuccessful trial doubles the number of opportunities skipped before the next one.
+
+    Attributes:
+        is_active: Whether the fetcher should call `wait` instead of blocking on the server.
+    """
 
     def __init__(self, batch_window_ms: int) -> None:
-        self._span_s = min(batch_window_ms, MAX_LINGER_MS) / 1000
+        self._window_s = min(batch_window_ms, MAX_LINGER_MS) / 1000
         self._loop = asyncio.get_running_loop()
-        self._hurry = asyncio.Event()
-        self._since: float | None = None  # the end of the last wait, or the last ask while it is on
-        self._found = 0  # jobs since the last wait ended
-        # The time from one end of a wait to the next, and the jobs that came then: running means. Not the mean of their
-        # quotients, since jobs that come in bursts look rare to the first wait of each.
-        self._took, self._came = self._span_s, 1.0
-        self._score: float | None = None  # jobs that came while it is on, in parts of those expected, a running mean
-        self._penalty = 0
-        self._left_out = 0
+        self._interrupted = asyncio.Event()
+        self._last_sample_s: float | None = None  # the last wake-up, or the last fetch while active
+        self._jobs_since_wakeup = 0
+        # Moving averages per wake-up. Averaging their ratio instead would underestimate the rate of bursty arrivals.
+        self._mean_interval_s = self._window_s
+        self._mean_jobs = 1.0
+        self._rate_ratio: float | None = None  # moving average of actual to expected arrivals while active
+        self._skip_penalty = 0
+        self._skips_remaining = 0
         self.is_active = False
 
     def record_wakeup(self, jobs: int = 0) -> None:
-        """Note that a token, or these jobs, ended a wait: from here on `is_on` says whether to linger."""
-        now, last, found = self._loop.time(), self._since, self._found
-        self.is_active, self._since, self._found, self._score = False, now, jobs, None
-        if last is None or not found:
+        """Record a wake-up, or a long poll that returned `jobs` jobs, and decide whether to start lingering."""
+        now_s = self._loop.time()
+        previous_s, self._last_sample_s = self._last_sample_s, now_s
+        previous_jobs, self._jobs_since_wakeup = self._jobs_since_wakeup, jobs
+        self._rate_ratio = None
+        self.is_active = False
+        if previous_s is None or not previous_jobs:
             return
-        took = min(now - last, self._span_s)
-        self._took += (took - self._took) / 4
-        self._came += (found - self._came) / 4
-        is_stream = took < self._span_s and self._one_takes * _FEWEST < self._span_s
-        if not is_stream or max(found, jobs) >= _COMPANY:
-            return
-        self.is_active = self._left_out == 0
-        self._left_out = max(0, self._left_out - 1)
+        interval_s = min(now_s - previous_s, self._window_s)
+        self._mean_interval_s += (interval_s - self._mean_interval_s) / 4
+        self._mean_jobs += (previous_jobs - self._mean_jobs) / 4
+        is_stream = interval_s < self._window_s and self._seconds_per_job * _MIN_JOBS_PER_WINDOW < self._window_s
+        if is_stream and max(previous_jobs, jobs) < _NATURAL_BATCH_SIZE:
+            self.is_active = self._skips_remaining == 0
+            self._skips_remaining = max(0, self._skips_remaining - 1)
 
-    def record_fetch(self, found: int) -> None:
-        """Note that an ask was answered with so many jobs: it goes on while that pays."""
-        self._found += found
-        if not self.is_active or self._since is None:
+    def record_fetch(self, jobs: int) -> None:
+        """Record a non-blocking fetch that returned `jobs` jobs, and decide whether to keep lingering."""
+        self._jobs_since_wakeup += jobs
+        if not self.is_active or self._last_sample_s is None:
             return
-        now = self._loop.time()
-        score = found * self._one_takes / max(now - self._since, self._one_takes)
-        self._score = score if self._score is None else (self._score + score) / 2
-        self._since = now
-        if found and self._score >= _PAYS:
-            self._penalty = 0
-            return
-        self._penalty = min(self._penalty * 2 or 1, _LEFT_OUT_MAX)
-        self.is_active, self._since, self._left_out = False, None, self._penalty
+        now_s = self._loop.time()
+        ratio = jobs * self._seconds_per_job / max(now_s - self._last_sample_s, self._seconds_per_job)
+        self._rate_ratio = ratio if self._rate_ratio is None else (self._rate_ratio + ratio) / 2
+        if jobs and self._rate_ratio >= _MIN_RATE_RATIO:
+            self._last_sample_s = now_s
+            self._skip_penalty = 0
+        else:
+            self.is_active = False
+            self._last_sample_s = None
+            self._skips_remaining = self._skip_penalty = min(self._skip_penalty * 2 or 1, _MAX_SKIPS)
 
     def reset(self) -> None:
-        """Note that the stream is over: a wait ended since its time was."""
-        self.is_active, self._since, self._took, self._came = False, None, self._span_s, 1.0
+        """Discard the rate estimate after a wait has timed out."""
+        self.is_active = False
+        self._last_sample_s = None
+        self._mean_interval_s = self._window_s
+        self._mean_jobs = 1.0
 
-    @property
-    def _one_takes(self) -> float:
-        """The time in which one job comes."""
-        return self._took / self._came
+    async def wait(self, max_ms: float) -> None:
+        """Sleep for one window, but no longer than `max_ms`."""
+        self._interrupted.clear()
+        await wait_event(self._interrupted, min(self._window_s, max_ms / 1000))
 
     def interrupt(self) -> None:
-        """End the wait."""
-        self._hurry.set()
+        """End the current `wait` early."""
+        self._interrupted.set()
 
-    async def wait(self, most_ms: float) -> None:
-        """Wait for the time of a gathering, `most_ms` at most, or until `hurry`."""
-        self._hurry.clear()
-        try:
-            async with asyncio.timeout(min(self._span_s, most_ms / 1000)):
-                await self._hurry.wait()
-        except TimeoutError:
-            pass
+    @property
+    def _seconds_per_job(self) -> float:
+        return self._mean_interval_s / self._mean_jobs

@@ -1,47 +1,38 @@
-"""Asks for work when there is room, for as many jobs as there is room for, in one call.
+"""The fetch loop of one queue.
 
-While the server has more, the next ask follows as soon as a quarter of the slots is free, or nothing runs, or a free
-slot has waited `batch_window_ms`: jobs of any length are claimed in batches, and no slot stays empty beside long jobs. Where
-there are many slots an ask is for half of them: the next one is on its way before these jobs begin, and the server
-serves it while they run.
+Each iteration waits for free slots and claims a batch of jobs. The reply determines the next step:
 
-While the server has nothing, the worker waits there for two beats: where the server has the module the ask itself does,
-else the worker parks, and its parking and asking together cost one command in each. It looks after due and lapsed jobs
-itself then, at the instant that the server names: a slice, then it asks again. While the server keeps an ask nothing
-else may claim, since the slots are promised to it: then upkeep does what is due, and what becomes ready answers the
-ask. Between the jobs of a stream it does not wait there but lingers for a moment and asks for what has gathered.
+    more jobs are pending        fetch again
+    maintenance is due           run one batch of it, then fetch again
+    empty, but jobs stream in    linger, then fetch again
+    empty or paused              long poll; without the native module, park and then fetch
+    error or no progress         back off, then fetch again
 
-What cannot be done, since another program damaged the keys, is tried again after a wait that grows up to a beat.
-
-What a worker tells the server with each ask, what it learns from the answers beside the jobs, and how it leaves.
-
-A token that woke the worker is an obligation: its worth goes with the next ask, which hands on what is left of it, or,
-when there is no room for an ask, back to the server. A worker whose asks leave work behind for a while says so like
-one that found it without having been woken: whoever is parked then is woken, however its own wake-up was lost.
-
-Jobs that the server says are there, and gives to nobody: another program damaged the keys of their lanes.
-
-Tells the log by what a worker's calls go, and where it waits when it is idle: at first, and when that changes.
+A wake-up token reaches only one worker, so it must never be dropped. Its count is sent with the next fetch, and the
+server wakes other workers for the jobs that remain. A worker that has no free slots or is shutting down returns the
+token instead. If a token is lost anyway, for example in a crash, `poll_interval` bounds the delay.
 """
 
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final, assert_never
+from enum import Enum, auto
+from functools import partial
+from typing import Final
 
-from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
+from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.jobs import AsyncJobs
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError, OutcomeUnknownError
-from echomq.protocol.call import Call
-from echomq.protocol.records import LongPollResult, Paused, Taken
+from echomq.protocol.records import Paused, Taken
 from echomq.protocol.transitions.claim import MAX_PARK_MS, take_blocking
-from echomq.worker.fetch.batching import Capacity
-from echomq.worker.fetch.idle import BEAT, IdleWaiter, Wait, Waiting, parse_wakeup_count
+from echomq.worker.fetch.batching import Capacity, Linger
+from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, parse_wakeup_count
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
 from echomq.worker.maintenance import Maintenance
@@ -50,211 +41,63 @@ from echomq.worker.service import OutageLogger, Service, is_fatal
 from echomq.worker.slots import SlotAllocation
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["FetchClient", "FetchRequest", "Fetcher", "HeldUp"]
+__all__ = ["Fetcher"]
+
+_MAX_BACKOFF_MS: Final = 2_000
+_FORWARD_TIMEOUT_S: Final = 1.0
+
+# How often a worker with a backlog has the server wake parked workers. This recovers from a lost token, and from
+# clients that push a single token for many jobs.
+_BACKLOG_WAKEUP_INTERVAL_MS: Final = 100
+
+# The server may end a blocking call this much too late, so a long poll requests due times this much further ahead.
+_SERVER_TIMER_RESOLUTION_MS: Final = 100
 
 
-# Work that is left behind for so long is told to whoever may be parked: a worker that was killed on its way from a
-# wake-up to its ask, or a program that leaves one token for a flood (W27), strands nobody for longer.
-_LEFT_MS: Final = 100
-_WAKE_S: Final = 1.0
+class _State(Enum):
+    """What the loop is waiting for. This determines how `Fetcher._on_due` reacts to the due timer."""
 
-# A server may end a wait so late. Whoever waits offers so much more, so that it is told of what is due until then.
-_SERVER_LATE_MS: Final = 100
+    FETCHING = auto()
+    WAITING_FOR_SLOTS = auto()
+    CONNECTING = auto()
+    LONG_POLLING = auto()
+    PARKED = auto()
+    LINGERING = auto()
+    BACKING_OFF = auto()
 
 
 @dataclass(frozen=True, slots=True)
-class FetchRequest:
-    """One ask: for how many jobs, with which worth, offering to park for how long, and the local instant before it."""
-
+class _FetchRequest:
     size: int
-    worth: bytes
-    park_ms: int
-    at_ms: int
-
-    @property
-    def is_woken(self) -> bool:
-        """Whether a token led to it."""
-        return self.worth not in (b"", BEAT)
+    wakeups: bytes
+    park_ms: int  # how long the worker intends to wait if the queue is empty
+    sent_ms: int
 
 
-class FetchClient:
-    """Makes the asks of one worker. `park_ms` is how long it offers to park. `worth` is what the next ask tells."""
-
-    def __init__(
-        self, jobs: AsyncJobs, options: WorkerOptions, counts: WorkerStats, clock: Clock, outage: OutageLogger
-    ) -> None:
-        self._jobs = jobs
-        self._outage = outage
-        self._lease_ms = options.lease_ms
-        self._counts = counts
-        self._clock = clock
-        self._watcher = secrets.token_hex(8)
-        self._left_since_ms: int | None = None
-        self._repeats = LogThrottle()
-        self.park_ms = min(options.poll_interval_ms, MAX_PARK_MS)
-        self.worth = b""
-
-    # --- asks -------------------------------------------------------------------------------------------------------
-
-    def begin(self, size: int, held: bytes, *, waits: bool = False) -> FetchRequest:
-        """Return an ask that is about to be sent. `held` is the worth of a token that came while nobody waited."""
-        now_ms = self._clock.monotonic_ms()
-        self.worth = self.worth or held or self._of_what_is_left(now_ms)
-        park_ms = min(self.park_ms + _SERVER_LATE_MS, MAX_PARK_MS) if waits else self.park_ms
-        return FetchRequest(size, self.worth, park_ms, now_ms)
-
-    async def take(self, sent: FetchRequest) -> Taken | Paused:
-        """Ask, and have the answer at once."""
-        return await self._jobs.take(
-            lease_ms=self._lease_ms,
-            size=sent.size,
-            wakeups=sent.worth,
-            watcher=self._watcher,
-            park_ms=sent.park_ms,
-        )
-
-    def blocking(self, sent: FetchRequest) -> tuple[Call[LongPollResult], int]:
-        """Return an ask that waits on the server, and for how long at most, in ms."""
-        block_ms = max(1, sent.park_ms - _SERVER_LATE_MS)
-        call = take_blocking(
-            self._jobs.keys,
-            lease_ms=self._lease_ms,
-            size=sent.size,
-            wakeups=sent.worth,
-            watcher=self._watcher,
-            park_ms=sent.park_ms,
-            block_ms=block_ms,
-        )
-        return call, block_ms
-
-    def deadline_ms(self, sent: FetchRequest, waited_ms: int = 0) -> int:
-        """Return the local instant at which the leases of an answer end, never later than the server's.
-
-        The server counts whole ms of its clock, so a wait that it calls n ms may have lasted a little less.
-        """
-        return sent.at_ms + max(0, waited_ms - 1) + self._lease_ms
-
-    # --- answers ----------------------------------------------------------------------------------------------------
-
-    def answered(self, answer: Taken | Paused | None) -> None:
-        """Note an answer: the worth was told, and there may be work that was left behind."""
-        self.worth = b""
-        self._repeats.reset()
-        self._outage.recovered()
-        if not isinstance(answer, Taken) or not answer.more:
-            self._left_since_ms = None
-        elif self._left_since_ms is None:
-            self._left_since_ms = self._clock.monotonic_ms()
-
-    def count(self, answer: Taken, sent: FetchRequest, waited_ms: int) -> None:
-        """Count what came. `waited_ms`: for how long the server kept the ask."""
-        self._counts.claimed += len(answer.jobs)
-        if waited_ms:
-            self._counts.woken += 1
-        if (sent.is_woken or waited_ms) and not answer.jobs:
-            self._counts.spurious_wakeups += 1
-        if answer.corrupt:
-            self._counts.corrupt += len(answer.corrupt)
-            LOG.error(
-                "queue %s: the rows or keys of %s are damaged, another program wrote to them: they were moved to dead",
-                self._jobs.queue,
-                ", ".join(map(str, answer.corrupt)),
-            )
-
-    def failed(self, error: EchoMQError) -> None:
-        """Count and tell that an ask failed."""
-        self._counts.errors += 1
-        if self._outage.report(f"asking for work of the queue {self._jobs.queue}", error):
-            return
-        level = logging.WARNING if self._repeats.should_log(f"{type(error).__name__} {error}") else logging.DEBUG
-        if isinstance(error, OutcomeUnknownError):
-            LOG.log(
-                level,
-                "queue %s: jobs may have been claimed, and nobody runs them until their lease of %d ms lapses: %s",
-                self._jobs.queue,
-                self._lease_ms,
-                error,
-            )
-        else:
-            LOG.log(level, "queue %s: asking for work failed and is tried again: %s", self._jobs.queue, error)
-
-    def _of_what_is_left(self, now_ms: int) -> bytes:
-        """Return the worth to tell when our asks have left work behind for a while: that of one who was not woken."""
-        since_ms = self._left_since_ms
-        if since_ms is None or now_ms - since_ms < _LEFT_MS:
-            return b""
-        self._left_since_ms = now_ms
-        return BEAT
-
-    # --- tokens -----------------------------------------------------------------------------------------------------
-
-    async def pass_on(self, worth: bytes) -> None:
-        """Give a token to somebody who has room. A failure costs the others a beat."""
-        self.worth = b""
-        if worth not in (b"", BEAT):
-            await self._wake(parse_wakeup_count(worth), watcher=None)
-
-    async def leave(self) -> None:
-        """Pass on the token that came last, or may have come, and let somebody else watch for due jobs."""
-        await self._wake(1 if self.worth in (b"", BEAT) else parse_wakeup_count(self.worth), watcher=self._watcher)
-
-    async def _wake(self, worth: int, *, watcher: str | None) -> None:
-        try:
-            async with asyncio.timeout(_WAKE_S):
-                await self._jobs.wake(wakeups=worth, watcher=watcher)
-        except (EchoMQError, TimeoutError) as error:
-            LOG.debug("queue %s: a wake-up could not be passed on: %r", self._jobs.queue, error)
-
-
-class HeldUp:
-    """Asks in a row that brought nothing though there is more: how long to wait before the next one."""
-
-    def __init__(self, queue: str, counts: WorkerStats, vain: ExponentialBackoff) -> None:
-        self._queue = queue
-        self._counts = counts
-        self._vain = vain
-        self._repeats = LogThrottle()
-
-    def wait_ms(self) -> float:
-        """Note one more and return how long to wait, 0 for not at all. A wait is an error, counted and told.
-
-        It is no parking: a wake-up that cannot be used is handed on, and would come back to us.
-        """
-        wait_ms = self._vain.next_delay_ms()
-        if wait_ms:
-            self._counts.errors += 1
-            LOG.log(
-                logging.ERROR if self._repeats.should_log("held up") else logging.DEBUG,
-                "queue %s: jobs wait in lanes that cannot be served, because their keys are damaged: another program"
-                " wrote to them",
-                self._queue,
-            )
-        return wait_ms
-
-    def over(self) -> None:
-        """Note that an ask brought something, or that there is nothing more."""
-        self._vain.reset()
-        self._repeats.reset()
-
-
-_WAIT_MAX_MS: Final = 2_000
-
-# So many rounds in a row that brought nothing are followed at once: other workers may have been quicker.
-_VAIN_AT_ONCE: Final = 3
+@dataclass(frozen=True, slots=True)
+class _IdleWait:
+    timeout_ms: float
+    park_only: bool = False  # set if a long poll would return immediately and make the loop spin
 
 
 class Fetcher(Service):
-    """Claims jobs and hands them to `on_claimed`. `free` says how many more fit now.
+    """Claims as many jobs as `free` allows and passes them to `on_claimed`.
 
-    When it is told to stop, an ask on its way is waited for, since its jobs are leased already: `on_claimed` gets them
-    all the same and has to hand them back.
+    `stop` does not abandon a fetch in flight, because its jobs are already leased. They are still passed to
+    `on_claimed`, which must release them.
+
+    Attributes:
+        is_idle: Whether the fetcher has caught up and is tracking due times, so periodic maintenance can be suspended.
+        is_queue_empty: Whether the last successful fetch found no claimable or due jobs.
+        last_fetch_ms: When the latest fetch was sent, on the monotonic clock.
+        last_successful_fetch_ms: When the latest fetch that received a reply was sent.
     """
 
     def __init__(
         self,
         jobs: AsyncJobs,
         options: WorkerOptions,
-        counts: WorkerStats,
+        stats: WorkerStats,
         maintenance: Maintenance,
         *,
         clock: Clock,
@@ -265,217 +108,351 @@ class Fetcher(Service):
         free: Callable[[], int],
         on_claimed: Callable[[Sequence[ActiveJob]], None],
     ) -> None:
-        super().__init__("fetch")
+        super().__init__("fetcher")
+        self._jobs = jobs
         self._queue = jobs.queue
-        self._counts = counts
+        self._stats = stats
+        self._maintenance = maintenance
         self._clock = clock
-        self._upkeep = maintenance
-        self._dice = rng
+        self._slots = slots
+        self._outage = outage
         self._on_claimed = on_claimed
-        self._share = slots
-        self._room = Capacity(free, slots=options.concurrency, batch_window_ms=options.batch_window_ms)
-        self._asking = FetchClient(jobs, options, counts, clock, outage)
-        self._idle = IdleWaiter(jobs.queue, counts, new_long_poll=new_long_poll, on_wakeup=self._room.look)
-        self._failures = 0
-        dues, empties, untold = [
-            ExponentialBackoff(
-                rng,
-                initial_ms=20,
-                immediate_retries=_VAIN_AT_ONCE,
-                max_ms=min(options.poll_interval_ms // 2 or 1, _WAIT_MAX_MS),
-            )
-            for _ in range(3)
-        ]
-        self._dues = dues
-        self._held_up = HeldUp(jobs.queue, counts, empties)
-        self._waiting = Waiting(
-            self._idle, batch_window_ms=options.batch_window_ms, nudge=maintenance.trigger, vain=untold
-        )
-        self._watch = self._waiting.watch
-        self._wait: Wait | None = None
-        self._asks_at_once = False
+        self._lease_ms = options.lease_ms
+        self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
+        # The server assigns the next due time to one idle worker, the watcher, which it identifies by this id.
+        self._watcher_id = secrets.token_hex(8)
+
+        self._capacity = Capacity(free, concurrency=options.concurrency, batch_window_ms=options.batch_window_ms)
+        self._linger = Linger(options.batch_window_ms)
+        self._waiter = IdleWaiter(jobs.queue, stats, new_long_poll=new_long_poll, on_wakeup=self._capacity.notify)
+        self._due_timer = DueTimer(self._on_due)
+
+        # A few rounds without progress are normal, since another worker may have been faster.
+        max_ms = min(max(1, options.poll_interval_ms // 2), _MAX_BACKOFF_MS)
+        no_progress_backoff = partial(ExponentialBackoff, rng, initial_ms=20, max_ms=max_ms, immediate_retries=3)
+        self._maintenance_backoff = no_progress_backoff()
+        self._corrupt_lane_backoff = no_progress_backoff()
+        self._empty_poll_backoff = no_progress_backoff()
+        self._error_backoff = ExponentialBackoff(rng, initial_ms=50, max_ms=_MAX_BACKOFF_MS)
+        self._corrupt_lane_throttle = LogThrottle()
+        self._error_throttle = LogThrottle()
+
+        self._state = _State.FETCHING
+        self._next_wait: _IdleWait | None = None
+        self._skip_batching = False  # whether one free slot is enough for the next iteration
+        self._is_due = False  # whether the due timer has fired and has not been acted on
+        self._wakeups = b""  # sent with the next fetch: a wake-up count, NOT_WOKEN or nothing
+        self._backlog_since_ms: int | None = None
         self.is_idle = False
-        """Whether the last answer was that there is nothing to do: upkeep rests, since asking and waiting do it."""
-        self.last_fetch_ms = self.last_successful_fetch_ms = 0
-        """When the last ask was sent, and the last of those that were answered."""
         self.is_queue_empty = False
-        """Whether there was nothing to take or to make ready when the last ask that was answered was made."""
+        self.last_fetch_ms = 0
+        self.last_successful_fetch_ms = 0
 
     def slot_freed(self, *, is_last: bool) -> None:
-        """Say that a slot has become free. `is_last`: nothing else runs."""
-        self._room.freed(is_last=is_last)
+        """Report that a slot has become free. `is_last` means that no job is running."""
+        self._capacity.slot_freed(is_last=is_last)
 
     def job_scheduled(self, delay_ms: int) -> None:
-        """Say that a job of ours was put into `schedule`, due after this time: nobody else is told of it."""
+        """Report that this worker has rescheduled a job. Other workers are not notified of its due time."""
         if not self.is_stopping:
-            self._watch.alarm.add(delay_ms)
+            self._due_timer.add(delay_ms)
 
     def stop(self) -> None:
-        """Ask no more."""
+        """Stop fetching and interrupt any wait."""
         super().stop()
-        self._waiting.stop()
-        self._room.hurry()
+        self._waiter.interrupt()
+        self._linger.interrupt()
+        self._capacity.interrupt()
 
     async def _serve(self) -> None:
         try:
-            while (size := await self._enough_room()) > 0:
+            while (free := await self._wait_for_slots()) > 0:
+                size = min(free, self._capacity.max_batch)
+                wait, self._next_wait = self._next_wait, None
                 try:
-                    await self._ask(min(size, self._room.portion))
+                    if wait is None:
+                        await self._fetch(size)
+                    else:
+                        await self._wait_for_jobs(size, wait)
                 except EchoMQError as error:
                     if is_fatal(error):
                         raise
-                    self.is_idle = False
-                    await self._failed(error)
+                    await self._handle_error(error)
         finally:
-            self._watch.alarm.cancel()
-            self._asking.worth = await self._idle.close() or self._asking.worth
-        if self._idle.has_waited and not self._failures:
-            await self._asking.leave()
+            self._due_timer.cancel()
+            self._wakeups = await self._waiter.close() or self._wakeups
+        if self._waiter.has_waited and not self._error_backoff.failures:
+            # Always wake another worker: a token may have been lost while closing, and the watcher role is now vacant.
+            await self._forward_wakeups(self._wakeups, watcher=self._watcher_id)
 
-    # --- room -------------------------------------------------------------------------------------------------------
+    # States and the due timer
 
-    async def _enough_room(self) -> int:
-        """Wait until it is worth asking and return how many jobs fit; 0 when it is time to stop."""
-        at_once, self._asks_at_once = self._asks_at_once, False
+    @contextmanager
+    def _in_state(self, state: _State) -> Iterator[None]:
+        self._state = state
+        if self._is_due and state in (_State.WAITING_FOR_SLOTS, _State.BACKING_OFF):
+            self._on_due()  # the timer fired during a fetch, and no other fetch is about to follow
+        try:
+            yield
+        finally:
+            self._state = _State.FETCHING
+
+    def _on_due(self) -> None:
+        self._is_due = True
+        match self._state:
+            case _State.FETCHING:
+                pass  # the reply reports what is due
+            case _State.CONNECTING | _State.PARKED:
+                self._waiter.interrupt()
+            case _State.LINGERING:
+                self._linger.interrupt()
+            case _State.WAITING_FOR_SLOTS | _State.BACKING_OFF | _State.LONG_POLLING:
+                # The loop cannot fetch now. An open long poll receives the jobs that maintenance makes pending.
+                self._is_due = False
+                self._maintenance.trigger()
+
+    # Waiting
+
+    async def _wait_for_slots(self) -> int:
+        """Wait until a fetch is worthwhile and return the number of free slots, or 0 when stopping."""
+        capacity = self._capacity
+        needed = 1 if self._skip_batching else capacity.min_batch
+        self._skip_batching = False
         if self.is_stopping:
             return 0
-        if self._room.free() >= (1 if at_once else self._room.batch):
-            return self._room.free()
-        self._wait = None  # what the last answer said is old by then
-        with self._watch.is_upkeeps():
-            return await self._until_room()
+        if (free := capacity.free()) >= needed:
+            return free
+        self._next_wait = None  # the last reply will be outdated by the time a slot is free
+        with self._in_state(_State.WAITING_FOR_SLOTS):
+            return await self._collect_slots()
 
-    async def _until_room(self) -> int:
-        """Wait until there is room, and return it; 0 when it is time to stop. What was free may be another queue's."""
+    async def _collect_slots(self) -> int:
         while not self.is_stopping:
-            self._room.begin()
-            await self._until_some_room()
-            await self._room.until_plenty()
-            if self._room.free() > 0 and not self.is_stopping:
-                return self._room.free()
+            self._capacity.start_batch()
+            await self._wait_for_first_slot()
+            await self._capacity.wait_for_batch()
+            # Another queue may have taken the slots in the meantime.
+            if (free := self._capacity.free()) > 0 and not self.is_stopping:
+                return free
         return 0
 
-    async def _until_some_room(self) -> None:
-        while self._room.free() <= 0 and not self.is_stopping:
-            if self._asking.worth or self._idle.has_buffered_wakeup:
-                await self._asking.pass_on(self._asking.worth or self._idle.take_buffered_wakeup())
+    async def _wait_for_first_slot(self) -> None:
+        while self._capacity.free() <= 0 and not self.is_stopping:
+            wakeups, self._wakeups = self._wakeups or self._waiter.take_buffered_wakeup(), b""
+            if wakeups:
+                if wakeups != NOT_WOKEN:
+                    await self._forward_wakeups(wakeups)
                 continue
-            if self._share.free() > 0:
-                self._share.yield_share()  # what stops us is no lack of slots: too many endings wait to be told
-            await self._room.until_news()
+            if self._slots.free() > 0:
+                self._slots.yield_share()  # this queue is limited by pending acks, not by slots
+            await self._capacity.wait_for_change()
 
-    # --- asking -----------------------------------------------------------------------------------------------------
+    async def _wait_for_jobs(self, size: int, wait: _IdleWait) -> None:
+        deadline_ms = self._clock.monotonic_ms() + wait.timeout_ms
+        if wait.park_only or not await self._long_poll(size, wait.timeout_ms):
+            await self._park(max(0, deadline_ms - self._clock.monotonic_ms()))
 
-    async def _ask(self, size: int) -> None:
-        """Ask, at once or by waiting as the last answer said, and act on the answer."""
-        wait, self._wait = self._wait, None
-        if wait is None:
-            sent = self._begin(size, waits=False)
-            self._share.reserve(sent.size)
-            await self._act_on(await self._asking.take(sent), sent)
+    async def _park(self, timeout_ms: float) -> None:
+        with self._in_state(_State.PARKED):
+            self._wakeups = await self._waiter.park(self._due_timer.cap(timeout_ms))
+        self._skip_batching = True
+        if self._wakeups == NOT_WOKEN:
+            self._linger.reset()
             return
-        until_ms = self._clock.monotonic_ms() + wait.ms
-        if wait.by_tokens or not await self._ask_and_wait(size, wait.ms):
-            left_ms = max(0, until_ms - self._clock.monotonic_ms())
-            self._asking.worth = await self._waiting.park(left_ms, room=self._room.free, batch=self._room.batch)
-            self._asks_at_once = True
+        self._linger.record_wakeup()
+        if self._linger.is_active:
+            # Do not delay a token that already stands for a full batch. Other workers may be needed for it too.
+            full_batch = min(self._capacity.free(), max(2, self._capacity.min_batch))
+            if parse_wakeup_count(self._wakeups) < full_batch:
+                await self._linger_for(timeout_ms)
 
-    async def _ask_and_wait(self, size: int, most_ms: float) -> bool:
-        """Ask so that the server keeps the ask until there is work, and act on the answer. False: it cannot be."""
-        sent: list[FetchRequest] = []
-        size = min(size, self._share.max_long_poll_size)
+    async def _linger_for(self, max_ms: float) -> None:
+        if not self._is_due and not self.is_stopping:
+            with self._in_state(_State.LINGERING):
+                await self._linger.wait(max_ms)
 
-        def new_ask() -> tuple[Call[LongPollResult], int]:
-            sent.append(self._begin(size, waits=True))
-            return self._asking.blocking(sent[0])
+    async def _back_off(self, delay_ms: float) -> None:
+        with self._in_state(_State.BACKING_OFF):
+            await self._sleep(delay_ms)
 
-        awaited = await self._waiting.keep(new_ask, most_ms)
-        if awaited is None:
+    # Requests
+
+    async def _fetch(self, size: int) -> None:
+        request = self._new_request(size, self._poll_interval_ms)
+        self._slots.reserve(size)
+        verdict = await self._jobs.take(
+            lease_ms=self._lease_ms, size=size, wakeups=request.wakeups, watcher=self._watcher_id, park_ms=request.park_ms
+        )
+        await self._handle_reply(verdict, request, waited_ms=None)
+
+    async def _long_poll(self, size: int, connect_timeout_ms: float) -> bool:
+        """Send a blocking fetch and handle its reply. Return False if long polling is unavailable."""
+        with self._in_state(_State.CONNECTING):
+            if not await self._waiter.prepare_long_poll(self._due_timer.cap(connect_timeout_ms)):
+                return False
+            self._state = _State.LONG_POLLING
+            park_ms = min(self._poll_interval_ms + _SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
+            block_ms = park_ms - _SERVER_TIMER_RESOLUTION_MS
+            request = self._new_request(min(size, self._slots.max_long_poll_size), park_ms)
+            call = take_blocking(
+                self._jobs.keys,
+                lease_ms=self._lease_ms,
+                size=request.size,
+                wakeups=request.wakeups,
+                watcher=self._watcher_id,
+                park_ms=park_ms,
+                block_ms=block_ms,
+            )
+            result = await self._waiter.long_poll(call, block_ms)
+        if result is None:
             return False
-        if awaited.verdict is None:
-            self._failures = 0
-            self.is_queue_empty = True
-            self.last_successful_fetch_ms = self.last_fetch_ms
-            self._asking.answered(None)
-            self._asking.worth = BEAT
-            self._wait_next(Wait(self._asking.park_ms))
-        else:
-            await self._act_on(awaited.verdict, sent[0], waited_ms=awaited.waited_ms)
+        await self._handle_reply(result.verdict, request, result.waited_ms)
         return True
 
-    def _begin(self, size: int, *, waits: bool) -> FetchRequest:
-        self._watch.alarm.fetch_started()
-        self.last_fetch_ms = self._clock.monotonic_ms()
-        return self._asking.begin(size, self._idle.take_buffered_wakeup(), waits=waits)
+    def _new_request(self, size: int, park_ms: int) -> _FetchRequest:
+        self._due_timer.fetch_started()
+        now_ms = self.last_fetch_ms = self._clock.monotonic_ms()
+        buffered = self._waiter.take_buffered_wakeup()
+        self._wakeups = self._wakeups or buffered  # cleared by the reply, so a retry sends it again
+        since_ms = self._backlog_since_ms
+        if not self._wakeups and since_ms is not None and now_ms - since_ms >= _BACKLOG_WAKEUP_INTERVAL_MS:
+            # If a worker finds a backlog without having been woken, the server wakes the parked workers.
+            self._wakeups = NOT_WOKEN
+            self._backlog_since_ms = now_ms
+        return _FetchRequest(size, self._wakeups, park_ms, now_ms)
 
-    async def _act_on(self, answer: Taken | Paused, sent: FetchRequest, *, waited_ms: int | None = None) -> None:
-        """Act on an answer. `waited_ms`: for how long the server kept the ask, None if it was not to."""
-        self._failures = 0
-        self.last_successful_fetch_ms = self.last_fetch_ms
-        self.is_queue_empty = isinstance(answer, Paused)
-        self._asking.answered(answer)
-        match answer:
-            case Paused():
-                self.is_idle = False
-                self._share.fetch_finished(is_backlogged=False)
-                self._wait_next(self._waiting.after(self._asking.park_ms, waited_ms))
-            case Taken():
-                self._waiting.came(len(answer.jobs), waited_ms)
-                self._take(answer, sent, waited_ms or 0)
-                self.is_idle = len(answer.jobs) < sent.size and not answer.more
-                self._share.fetch_finished(is_backlogged=not self.is_idle and not answer.full)
-                if answer.jobs and not (answer.more and self._room.free() >= self._room.batch):
-                    await asyncio.sleep(0)  # the handlers begin before the next ask is made
-                if self.is_idle:
-                    await self._rest(answer, sent, waited_ms)
-                elif not answer.jobs and not answer.corrupt and (wait_ms := self._held_up.wait_ms()):
-                    self._share.yield_share()
-                    with self._watch.is_upkeeps():
-                        await self._sleep(wait_ms)
-            case _:
-                assert_never(answer)
+    async def _forward_wakeups(self, wakeups: bytes, *, watcher: str | None = None) -> None:
+        """Push a token for another worker. A failure delays jobs by at most one poll interval."""
+        try:
+            async with asyncio.timeout(_FORWARD_TIMEOUT_S):
+                await self._jobs.wake(wakeups=parse_wakeup_count(wakeups), watcher=watcher)
+        except (EchoMQError, TimeoutError) as error:
+            LOG.debug("queue %s: failed to forward a wake-up: %r", self._queue, error)
 
-    def _take(self, answer: Taken, sent: FetchRequest, waited_ms: int) -> None:
-        jobs = answer.jobs
-        self._asking.count(answer, sent, waited_ms)
-        if jobs:
-            deadline_ms = self._asking.deadline_ms(sent, waited_ms)
-            queue = self._queue
-            self._on_claimed(
-                [ActiveJob(job.job_id, job.token, job.payload, job.lane, deadline_ms, queue) for job in jobs]
-            )
-        if jobs or answer.corrupt:
-            self._dues.reset()
-        if jobs or answer.corrupt or not answer.more:
-            self._held_up.over()
+    # Replies. `waited_ms` is how long a long poll blocked on the server, and None for a non-blocking fetch.
 
-    async def _rest(self, answer: Taken, sent: FetchRequest, waited_ms: int | None) -> None:
-        """Do what is due, or have the next ask wait until something is, or somebody wakes us."""
-        self._watch.rests()
-        self._asks_at_once = True
-        if not answer.due:
-            self.is_queue_empty = not answer.jobs
-            self._dues.reset()
-            watches = answer.wait_ms < sent.park_ms
-            self._watch.alarm.fetch_finished(answer.wait_ms if watches else None)
-            if self._waiting.linger.is_active:
-                await self._waiting.gather(answer.wait_ms)
+    async def _handle_reply(self, verdict: Taken | Paused | None, request: _FetchRequest, waited_ms: int | None) -> None:
+        self._record_success(has_backlog=isinstance(verdict, Taken) and verdict.more)
+        self.is_queue_empty = not isinstance(verdict, Taken)
+        if verdict is None:  # the long poll timed out
+            self._linger.reset()
+            self._wakeups = NOT_WOKEN
+            self._plan_wait(self._poll_interval_ms, waited_ms=None)
+            return
+        if isinstance(verdict, Paused):
+            self.is_idle = False
+            self._slots.fetch_finished(is_backlogged=False)
+            self._plan_wait(self._poll_interval_ms, waited_ms)
+            return
+
+        self._update_stats(verdict, request, waited_ms)
+        self._update_pacing(verdict, waited_ms)
+        if verdict.jobs:
+            self._deliver(verdict, request, waited_ms)
+        self.is_idle = len(verdict.jobs) < request.size and not verdict.more
+        self._slots.fetch_finished(is_backlogged=not self.is_idle and not verdict.full)
+        if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
+            await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
+        if self.is_idle:
+            await self._handle_caught_up(verdict, request, waited_ms)
+        elif not verdict.jobs and not verdict.corrupt:
+            await self._handle_corrupt_lanes()
+
+    def _deliver(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
+        # The local deadline must not be later than the server's, and `waited_ms` may have been rounded up.
+        deadline_ms = request.sent_ms + (waited_ms - 1 if waited_ms else 0) + self._lease_ms
+        queue = self._queue
+        self._on_claimed(
+            [ActiveJob(job.job_id, job.token, job.payload, job.lane, deadline_ms, queue) for job in verdict.jobs]
+        )
+
+    async def _handle_caught_up(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
+        """Run due maintenance or prepare to wait, after a fetch that left no claimable jobs."""
+        self._is_due = False  # superseded by `verdict.due`
+        self._skip_batching = True
+        if not verdict.due:
+            self.is_queue_empty = not verdict.jobs
+            self._maintenance_backoff.reset()
+            is_watcher = verdict.wait_ms < request.park_ms
+            self._due_timer.fetch_finished(verdict.wait_ms if is_watcher else None)
+            if self._linger.is_active:
+                await self._linger_for(verdict.wait_ms)
             else:
-                self._wait_next(self._waiting.after(answer.wait_ms, waited_ms))
-        elif await self._upkeep.catch_up():
-            self._dues.reset()
-        elif wait_ms := self._dues.next_delay_ms():
-            self.is_idle = False  # nobody can promise to watch meanwhile, so upkeep goes by its own clock
-            self._wait_next(Wait(wait_ms, by_tokens=True))
+                self._plan_wait(verdict.wait_ms, waited_ms)
+        elif await self._maintenance.catch_up():
+            self._maintenance_backoff.reset()
+        elif delay_ms := self._maintenance_backoff.next_delay_ms():
+            # Something is due but cannot be moved. It hides later due times, so periodic maintenance has to resume.
+            self.is_idle = False
+            self._next_wait = _IdleWait(delay_ms, park_only=True)
 
-    def _wait_next(self, wait: Wait) -> None:
-        self._asks_at_once = True
-        self._wait = wait
+    def _plan_wait(self, timeout_ms: float, waited_ms: int | None) -> None:
+        """Make the next iteration wait for jobs."""
+        self._skip_batching = True
+        self._next_wait = _IdleWait(timeout_ms)
+        if waited_ms:
+            self._empty_poll_backoff.reset()
+        elif waited_ms == 0 and (delay_ms := self._empty_poll_backoff.next_delay_ms()):
+            # Long polls keep returning immediately, for example because the `watch` key is evicted or overwritten.
+            self._next_wait = _IdleWait(min(timeout_ms, delay_ms), park_only=True)
 
-    async def _failed(self, error: EchoMQError) -> None:
-        self._asking.failed(error)
-        self._share.fetch_finished(is_backlogged=False)
-        wait_ms = backoff_delay_ms(self._failures, self._dice, initial_ms=50, max_ms=_WAIT_MAX_MS)
-        if not self.is_stopping:  # what is lost by the stop itself says nothing about the server
-            self._failures += 1
-        await self._sleep(wait_ms)
+    async def _handle_corrupt_lanes(self) -> None:
+        """Back off if the server repeatedly reports pending jobs without returning any."""
+        if delay_ms := self._corrupt_lane_backoff.next_delay_ms():
+            self._stats.errors += 1
+            level = logging.ERROR if self._corrupt_lane_throttle.should_log() else logging.DEBUG
+            LOG.log(level, "queue %s: cannot claim pending jobs because their lane keys are corrupt", self._queue)
+            self._slots.yield_share()
+            # Parking would spin: the server pushes the unused token again, and this worker would receive it.
+            await self._back_off(delay_ms)
+
+    async def _handle_error(self, error: EchoMQError) -> None:
+        self.is_idle = False
+        self._stats.errors += 1
+        if not self._outage.report(f"fetch on queue {self._queue}", error):
+            if isinstance(error, OutcomeUnknownError):
+                problem = "fetch reply lost, any jobs it claimed will run after their lease expires"
+            else:
+                problem = "fetch failed, retrying"
+            LOG.log(self._error_throttle.level(error), "queue %s: %s: %s", self._queue, problem, error)
+        self._slots.fetch_finished(is_backlogged=False)
+        if not self.is_stopping:  # an error caused by the shutdown itself must not count as a server failure
+            await self._back_off(self._error_backoff.next_delay_ms())
+
+    # Bookkeeping
+
+    def _record_success(self, *, has_backlog: bool) -> None:
+        self.last_successful_fetch_ms = self.last_fetch_ms
+        self._wakeups = b""
+        self._outage.recovered()
+        if self._error_backoff.failures:
+            self._error_backoff.reset()
+            self._error_throttle.reset()
+        if not has_backlog:
+            self._backlog_since_ms = None
+        elif self._backlog_since_ms is None:
+            self._backlog_since_ms = self._clock.monotonic_ms()
+
+    def _update_stats(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
+        self._stats.claimed += len(verdict.jobs)
+        if waited_ms:
+            self._stats.woken += 1
+        if not verdict.jobs and (waited_ms or request.wakeups not in (b"", NOT_WOKEN)):
+            self._stats.spurious_wakeups += 1
+        if verdict.corrupt:
+            self._stats.corrupt += len(verdict.corrupt)
+            LOG.error("queue %s: dead-lettered corrupt jobs: %s", self._queue, ", ".join(map(str, verdict.corrupt)))
+
+    def _update_pacing(self, verdict: Taken, waited_ms: int | None) -> None:
+        """Update the arrival rate estimate and reset the backoffs whose cause has gone away."""
+        if waited_ms is None:
+            self._linger.record_fetch(len(verdict.jobs))
+        elif verdict.jobs or waited_ms:
+            self._linger.record_wakeup(len(verdict.jobs))
+        if verdict.jobs:
+            self._empty_poll_backoff.reset()
+        if verdict.jobs or verdict.corrupt:
+            self._maintenance_backoff.reset()
+        if verdict.jobs or verdict.corrupt or not verdict.more:
+            self._corrupt_lane_backoff.reset()
+            self._corrupt_lane_throttle.reset()

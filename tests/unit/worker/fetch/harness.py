@@ -1,4 +1,4 @@
-"""Fetching from a queue that answers as it is told: what the tests of asking, parking and waiting share."""
+"""Runs a `Fetcher` against a fake queue and a fake blocking connection."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -27,7 +27,7 @@ HOUR_MS: Final = 3_600_000
 
 
 class FakeQueue:
-    """Answers each ask with as many jobs as `ready` and `size` allow, or with the next of `instead`."""
+    """Returns the `scripted` replies first, then jobs from a backlog of size `ready`. Clear `gate` to delay replies."""
 
     queue = "q"
     keys = QueueKeys("q")
@@ -43,30 +43,30 @@ class FakeQueue:
         self.gate = asyncio.Event()
         self.gate.set()
 
-    async def take(self, *, lease_ms: int, size: int, worth: bytes, watcher: str, park_ms: int) -> Taken | Paused:
+    async def take(self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int) -> Taken | Paused:
         self.sizes.append(size)
-        self.wakeups.append(worth)
+        self.wakeups.append(wakeups)
         self.watchers.add(watcher)
         self.park_ms = park_ms
         await self.gate.wait()
         if self.scripted:
-            answer = self.scripted.pop(0)
-            if isinstance(answer, EchoMQError):
-                raise answer
-            return answer
+            reply = self.scripted.pop(0)
+            if isinstance(reply, EchoMQError):
+                raise reply
+            return reply
         count = min(self.ready, size)
         self.ready -= count
         return taken(*[make_claimed(self.ready + n) for n in range(count)], more=self.ready > 0, wait_ms=park_ms)
 
-    async def wake(self, *, worth: int, watcher: str | None) -> bool:
-        self.wake_calls.append((worth, watcher))
+    async def wake(self, *, wakeups: int, watcher: str | None) -> bool:
+        self.wake_calls.append((wakeups, watcher))
         return True
 
 
 def taken(
-    *jobs: Claimed, more: bool = False, due: bool = False, wait_ms: int = 0, broken: tuple[JobId, ...] = ()
+    *jobs: Claimed, more: bool = False, due: bool = False, wait_ms: int = 0, corrupt: tuple[JobId, ...] = ()
 ) -> Taken:
-    return Taken(jobs, more=more, full=False, due=due, wait_ms=wait_ms, corrupt=broken)
+    return Taken(jobs, more=more, full=False, due=due, wait_ms=wait_ms, corrupt=corrupt)
 
 
 class FakeMaintenance:
@@ -86,7 +86,13 @@ class FakeMaintenance:
 
 class FetchHarness:
     def __init__(
-        self, *, ready: int, slots: int, batch_window_ms: int = HOUR_MS, beat_ms: int = 1_000, can_block: bool = False
+        self,
+        *,
+        ready: int,
+        slots: int,
+        batch_window_ms: int = HOUR_MS,
+        poll_interval: float = 2,
+        can_block: bool = False,
     ) -> None:
         self.queue = FakeQueue(ready)
         self.clock = FakeClock(1_000)
@@ -95,42 +101,41 @@ class FetchHarness:
         self.connection.can_block = can_block
         self.slots = slots
         self.running = 0
-        self.counts = WorkerStats()
+        self.stats = WorkerStats()
         self.claimed: list[ActiveJob] = []
         self.on_claimed: Callable[[], object] = lambda: None
         self.fetcher = Fetcher(
             cast("AsyncJobs", self.queue),
-            WorkerOptions(
-                concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=2 * beat_ms / 1000, lease=5
-            ),
-            self.counts,
+            WorkerOptions(concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=poll_interval, lease=5),
+            self.stats,
             cast("maintenance.Maintenance", self.maintenance),
             clock=self.clock,
             rng=FixedRandom(0.0),
-            new_long_poll=self._new_parking,
+            new_long_poll=self._new_long_poll,
             slots=ExclusiveSlots(slots),
             outage=OutageLogger(self.clock),
             free=lambda: self.slots - self.running,
             on_claimed=self._on_claimed,
         )
 
-    async def _new_parking(self) -> LongPollConnection:
+    async def _new_long_poll(self) -> LongPollConnection:
         return cast("LongPollConnection", self.connection)
 
     async def wait_for_long_poll(self) -> Call[LongPollResult]:
-        """Wait until the server keeps an ask, and return it."""
+        """Wait until a long poll is open and return its call."""
         await wait_until(lambda: self.connection.is_polling)
         return self.connection.calls[-1]
 
     async def wait_until_parked(self) -> None:
         await wait_until(lambda: self.connection.is_parked)
 
-    def _on_claimed(self, holds: Sequence[ActiveJob]) -> None:
-        self.running += len(holds)
-        self.claimed += holds
+    def _on_claimed(self, jobs: Sequence[ActiveJob]) -> None:
+        self.running += len(jobs)
+        self.claimed += jobs
         self.on_claimed()
 
     def free(self, count: int) -> None:
+        """Simulate `count` jobs finishing."""
         for _ in range(count):
             self.running -= 1
             self.fetcher.slot_freed(is_last=self.running == 0)

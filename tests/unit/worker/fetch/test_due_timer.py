@@ -1,93 +1,95 @@
-"""The alarm, on the loop's own clock: it says how long is left, and rings are waited for."""
+"""Tests for the timer that tracks the next due time."""
 
 import asyncio
 
 import pytest
 
 from echomq.worker.fetch.idle import DueTimer
+from tests.unit.worker.helpers import ManualLoopTime
 
 HOUR_MS = 3_600_000
 
 
-def left_s(alarm: DueTimer) -> int:
-    assert alarm.remaining_ms is not None
-    return round(alarm.remaining_ms / 1000)
+def remaining_s(timer: DueTimer) -> int:
+    assert timer.remaining_ms is not None
+    return round(timer.remaining_ms / 1000)
 
 
 @pytest.fixture
-async def alarm() -> DueTimer:
+async def alarm(monkeypatch: pytest.MonkeyPatch) -> DueTimer:
+    ManualLoopTime(monkeypatch)
     return DueTimer(lambda: None)
 
 
-async def test_without_a_note_it_never_rings(alarm: DueTimer) -> None:
-    assert alarm.remaining_ms is None
+async def test_is_initially_unset(timer: DueTimer) -> None:
+    assert timer.remaining_ms is None
 
 
-async def test_the_earliest_of_our_jobs_counts(alarm: DueTimer) -> None:
+async def test_keeps_earliest_due_time(timer: DueTimer) -> None:
     for seconds in (500, 300, 400):
-        alarm.add(seconds * 1000)
-    assert left_s(alarm) == 300
-    alarm.cancel()
-    assert alarm.remaining_ms is None
+        timer.add(seconds * 1000)
+    assert remaining_s(timer) == 300
+    timer.cancel()
+    assert timer.remaining_ms is None
 
 
-async def test_an_answer_replaces_what_was_known_when_it_was_asked_for(alarm: DueTimer) -> None:
-    alarm.add(100_000)
-    alarm.fetch_started()
-    alarm.fetch_finished(700_000)
-    assert left_s(alarm) == 700
-    alarm.fetch_started()
-    alarm.fetch_finished(None)
-    assert alarm.remaining_ms is None
+async def test_reply_supersedes_times_known_before_fetch(timer: DueTimer) -> None:
+    timer.add(100_000)
+    timer.fetch_started()
+    timer.fetch_finished(700_000)
+    assert remaining_s(timer) == 700
+    timer.fetch_started()
+    timer.fetch_finished(None)
+    assert timer.remaining_ms is None
 
 
-async def test_what_is_noted_while_an_ask_is_on_its_way_outlives_the_answer(alarm: DueTimer) -> None:
-    alarm.fetch_started()
-    alarm.add(100_000)
-    alarm.fetch_finished(700_000)
-    assert left_s(alarm) == 100
-    alarm.fetch_started()
-    alarm.fetch_finished(700_000)
-    assert left_s(alarm) == 700
-    alarm.cancel()
+async def test_time_added_during_fetch_survives_reply(timer: DueTimer) -> None:
+    timer.fetch_started()
+    timer.add(100_000)
+    timer.fetch_finished(700_000)
+    assert remaining_s(timer) == 100
+    timer.fetch_started()
+    timer.fetch_finished(700_000)
+    assert remaining_s(timer) == 700
+    timer.cancel()
 
 
-async def test_an_ask_without_an_answer_forgets_nothing(alarm: DueTimer) -> None:
-    alarm.add(100_000)
-    alarm.fetch_started()
-    alarm.add(200_000)
-    alarm.fetch_started()
-    assert left_s(alarm) == 100
-    alarm.cancel()
+async def test_failed_fetch_keeps_due_times(timer: DueTimer) -> None:
+    timer.add(100_000)
+    timer.fetch_started()
+    timer.add(200_000)
+    timer.fetch_started()
+    assert remaining_s(timer) == 100
+    timer.cancel()
 
 
-async def test_it_rings_once_and_later_notes_are_forgotten_with_it() -> None:
-    rung = asyncio.Event()
-    rings: list[None] = []
+async def test_fires_once_and_forgets_later_times() -> None:
+    fired = asyncio.Event()
+    calls: list[None] = []
 
-    def ring() -> None:
-        rings.append(None)
-        rung.set()
+    def on_due() -> None:
+        calls.append(None)
+        fired.set()
 
-    alarm = DueTimer(ring)
-    alarm.fetch_started()
-    alarm.fetch_finished(1)
-    alarm.add(HOUR_MS)
+    timer = DueTimer(on_due)
+    timer.fetch_started()
+    timer.fetch_finished(1)
+    timer.add(HOUR_MS)
     async with asyncio.timeout(60):
-        await rung.wait()
-    assert len(rings) == 1
-    assert alarm.remaining_ms is None
+        await fired.wait()
+    assert len(calls) == 1
+    assert timer.remaining_ms is None
 
 
-async def test_it_knows_the_instant_itself_where_the_loop_gives_a_plain_handle(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As uvloop does for what is due at once."""
+async def test_supports_handles_without_when(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For callbacks that are already due, uvloop returns a `Handle` instead of a `TimerHandle`."""
     loop = asyncio.get_running_loop()
-    monkeypatch.setattr(loop, "call_at", lambda _at, act: loop.call_soon(act))
-    rung = asyncio.Event()
-    alarm = DueTimer(rung.set)
-    alarm.add(0)
+    monkeypatch.setattr(loop, "call_at", lambda _at, callback: loop.call_soon(callback))
+    fired = asyncio.Event()
+    timer = DueTimer(fired.set)
+    timer.add(0)
     monkeypatch.undo()
-    assert alarm.remaining_ms == 0
+    assert timer.remaining_ms == 0
     async with asyncio.timeout(60):
-        await rung.wait()
-    assert alarm.remaining_ms is None
+        await fired.wait()
+    assert timer.remaining_ms is None

@@ -1,4 +1,4 @@
-"""Lingering: when it begins, when it ends, and what a fetch does meanwhile, by a time that moves when told."""
+"""Tests for lingering, using a manually advanced event loop clock."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from echomq.worker.fetch.batching import MAX_LINGER_MS, Linger
 from tests.unit.worker.fetch.harness import FetchHarness, taken
 from tests.unit.worker.helpers import ManualLoopTime, make_claimed
 
-GATHER_MS = 2
+WINDOW_MS = 2
 
 
 @pytest.fixture
@@ -19,11 +19,11 @@ async def time(monkeypatch: pytest.MonkeyPatch) -> ManualLoopTime:
 
 @pytest.fixture
 async def linger(time: ManualLoopTime) -> Linger:
-    return Linger(GATHER_MS)
+    return Linger(WINDOW_MS)
 
 
-async def token(linger: Linger, time: ManualLoopTime, *, after_ms: float, found: int = 1) -> bool:
-    """Have a token come after this time, and say whether to linger; else the ask finds so many jobs at once."""
+async def wake_up(linger: Linger, time: ManualLoopTime, *, after_ms: float, found: int = 1) -> bool:
+    """Simulate a wake-up and return whether lingering starts. If it does not, fetch `found` jobs immediately."""
     await time.advance(after_ms)
     linger.record_wakeup()
     if not linger.is_active:
@@ -31,158 +31,149 @@ async def token(linger: Linger, time: ManualLoopTime, *, after_ms: float, found:
     return linger.is_active
 
 
-async def lingered(linger: Linger, time: ManualLoopTime, *, found: int, ms: float = 2.5) -> bool:
+async def linger_once(linger: Linger, time: ManualLoopTime, *, found: int, ms: float = 2.5) -> bool:
+    """Simulate one linger window and a fetch, and return whether lingering continues."""
     await time.advance(ms)
     linger.record_fetch(found)
     return linger.is_active
 
 
-async def began(linger: Linger, time: ManualLoopTime, *, after_ms: float = 0.5, found: int = 1) -> bool:
-    """Have tokens come at this rate until it lingers; False: it does not."""
+async def start_stream(linger: Linger, time: ManualLoopTime, *, after_ms: float = 0.5, found: int = 1) -> bool:
+    """Simulate regular wake-ups and return whether lingering starts."""
     for _ in range(50):
-        if await token(linger, time, after_ms=after_ms, found=found):
+        if await wake_up(linger, time, after_ms=after_ms, found=found):
             return True
     return False
 
 
-# --- the judgement --------------------------------------------------------------------------------------------------
+# Stream detection
 
 
-async def test_jobs_at_a_moderate_rate_are_no_stream(linger: Linger, time: ManualLoopTime) -> None:
-    assert not await began(linger, time, after_ms=GATHER_MS / 3)
+async def test_moderate_rate_does_not_start_lingering(linger: Linger, time: ManualLoopTime) -> None:
+    assert not await start_stream(linger, time, after_ms=WINDOW_MS / 3)
 
 
-async def test_more_than_three_jobs_in_the_time_of_a_gathering_are_a_stream(
-    linger: Linger, time: ManualLoopTime
-) -> None:
-    assert await began(linger, time, after_ms=GATHER_MS / 3.2)
+async def test_more_than_three_jobs_per_window_start_lingering(linger: Linger, time: ManualLoopTime) -> None:
+    assert await start_stream(linger, time, after_ms=WINDOW_MS / 3.2)
 
 
-async def test_a_few_jobs_in_a_row_are_no_stream_yet(linger: Linger, time: ManualLoopTime) -> None:
-    assert not any([await token(linger, time, after_ms=0) for _ in range(4)])
-    assert await began(linger, time, after_ms=0)
+async def test_short_burst_does_not_start_lingering(linger: Linger, time: ManualLoopTime) -> None:
+    assert not any([await wake_up(linger, time, after_ms=0) for _ in range(4)])
+    assert await start_stream(linger, time, after_ms=0)
 
 
-async def test_after_a_wait_as_long_as_a_gathering_no_job_is_kept_waiting(linger: Linger, time: ManualLoopTime) -> None:
+async def test_job_after_idle_window_is_not_delayed(linger: Linger, time: ManualLoopTime) -> None:
     for _ in range(3):
-        await began(linger, time, after_ms=0)
-        assert not await token(linger, time, after_ms=GATHER_MS + 0.001)
+        await start_stream(linger, time, after_ms=0)
+        assert not await wake_up(linger, time, after_ms=WINDOW_MS + 0.001)
 
 
-async def test_without_time_to_gather_nobody_lingers(time: ManualLoopTime) -> None:
-    assert not await began(Linger(0), time, after_ms=0)
+async def test_zero_batch_window_disables_lingering(time: ManualLoopTime) -> None:
+    assert not await start_stream(Linger(0), time, after_ms=0)
 
 
-async def test_no_job_is_held_back_for_longer_than_two_ms_however_long_others_gather(time: ManualLoopTime) -> None:
+async def test_window_is_capped_regardless_of_batch_window(time: ManualLoopTime) -> None:
     linger = Linger(500)
-    assert not await began(linger, time, after_ms=MAX_LINGER_MS / 3)
-    assert await began(linger, time, after_ms=0.5)
+    assert not await start_stream(linger, time, after_ms=MAX_LINGER_MS / 3)
+    assert await start_stream(linger, time, after_ms=0.5)
     waiting = asyncio.ensure_future(linger.wait(100))
     await time.advance(0)
     await time.advance(MAX_LINGER_MS + 0.01)
     assert waiting.done()
 
 
-async def test_a_wait_that_no_token_ended_ends_a_stream(linger: Linger, time: ManualLoopTime) -> None:
+async def test_reset_discards_rate_estimate(linger: Linger, time: ManualLoopTime) -> None:
     for _ in range(3):
         for _ in range(4):
-            assert not await token(linger, time, after_ms=0.1)
+            assert not await wake_up(linger, time, after_ms=0.1)
         linger.reset()
-    assert await began(linger, time)
+    assert await start_stream(linger, time)
 
 
-async def test_tokens_whose_jobs_others_took_are_no_stream(linger: Linger, time: ManualLoopTime) -> None:
-    assert not await began(linger, time, found=0)
+async def test_spurious_wakeups_do_not_start_lingering(linger: Linger, time: ManualLoopTime) -> None:
+    assert not await start_stream(linger, time, found=0)
 
 
-async def test_it_goes_on_while_jobs_come_as_fast_as_before_and_ends_when_none_does(
-    linger: Linger, time: ManualLoopTime
-) -> None:
-    await began(linger, time)
+async def test_continues_at_steady_rate_and_stops_on_empty_fetch(linger: Linger, time: ManualLoopTime) -> None:
+    await start_stream(linger, time)
     for _ in range(100):
-        assert await lingered(linger, time, found=5)
-    assert not await lingered(linger, time, found=0)
+        assert await linger_once(linger, time, found=5)
+    assert not await linger_once(linger, time, found=0)
 
 
-async def test_one_slow_round_does_not_end_a_stream_and_a_row_of_them_does(
-    linger: Linger, time: ManualLoopTime
-) -> None:
-    await began(linger, time)
+async def test_tolerates_one_slow_round_but_not_several(linger: Linger, time: ManualLoopTime) -> None:
+    await start_stream(linger, time)
     for _ in range(10):
-        await lingered(linger, time, found=6)
-    rounds = [await lingered(linger, time, found=2) for _ in range(6)]
+        await linger_once(linger, time, found=6)
+    rounds = [await linger_once(linger, time, found=2) for _ in range(6)]
     assert rounds[0]
     assert not rounds[-1]
 
 
-async def test_jobs_that_gather_by_themselves_are_left_alone(linger: Linger, time: ManualLoopTime) -> None:
-    assert not await began(linger, time, found=4)
-    assert await began(linger, time, found=3)
+async def test_does_not_start_when_batches_form_naturally(linger: Linger, time: ManualLoopTime) -> None:
+    assert not await start_stream(linger, time, found=4)
+    assert await start_stream(linger, time, found=3)
 
 
-@pytest.mark.parametrize("at_once", [1, 2, 3])
-async def test_chains_are_slowed_ever_less(linger: Linger, time: ManualLoopTime, at_once: int) -> None:
-    """Each job enqueues the next: as many come in a gathering as without one, in a fifth of its time."""
-    slowed, rounds = 0, 2_000
+@pytest.mark.parametrize("chains", [1, 2, 3])
+async def test_job_chains_are_rarely_delayed(linger: Linger, time: ManualLoopTime, chains: int) -> None:
+    """When each job enqueues the next, waiting longer does not produce a larger batch."""
+    delayed, rounds = 0, 2_000
     for _ in range(rounds):
-        if await token(linger, time, after_ms=0.5, found=at_once):
-            slowed += 1
-            assert not await lingered(linger, time, found=at_once)
-    assert 0 < slowed <= 20
+        if await wake_up(linger, time, after_ms=0.5, found=chains):
+            delayed += 1
+            assert not await linger_once(linger, time, found=chains)
+    assert 0 < delayed <= 20
 
 
-async def test_a_stream_after_a_chain_is_noticed_and_makes_good_for_it(linger: Linger, time: ManualLoopTime) -> None:
+async def test_stream_after_chain_resets_penalty(linger: Linger, time: ManualLoopTime) -> None:
     for _ in range(500):
-        if await token(linger, time, after_ms=0.5):
-            await lingered(linger, time, found=1)
-    left_out = 0
-    while not await token(linger, time, after_ms=0.5):
-        left_out += 1
-    assert 3 < left_out <= 257
-    assert await lingered(linger, time, found=5)
-    assert not await lingered(linger, time, found=0)
-    assert [await token(linger, time, after_ms=0.5) for _ in range(3)] == [False, False, True]
+        if await wake_up(linger, time, after_ms=0.5):
+            await linger_once(linger, time, found=1)
+    skipped = 0
+    while not await wake_up(linger, time, after_ms=0.5):
+        skipped += 1
+    assert 3 < skipped <= 257
+    assert await linger_once(linger, time, found=5)
+    assert not await linger_once(linger, time, found=0)
+    assert [await wake_up(linger, time, after_ms=0.5) for _ in range(3)] == [False, False, True]
 
 
-async def test_jobs_that_a_wait_brings_with_its_end_tell_the_pace_as_tokens_do(
-    linger: Linger, time: ManualLoopTime
-) -> None:
+async def test_long_poll_replies_count_toward_rate(linger: Linger, time: ManualLoopTime) -> None:
     for _ in range(50):
         await time.advance(0.5)
         linger.record_wakeup(1)
         if linger.is_active:
             break
     assert linger.is_active
-    assert await lingered(linger, time, found=5)
-    assert not await lingered(linger, time, found=0)
+    assert await linger_once(linger, time, found=5)
+    assert not await linger_once(linger, time, found=0)
 
 
-async def test_a_wait_that_one_job_of_a_burst_ends_is_no_occasion_to_linger(
-    linger: Linger, time: ManualLoopTime
-) -> None:
-    """Twenty chains: the first of their jobs ends the wait, and the others come while the next ask is on its way."""
+async def test_first_job_of_burst_does_not_start_lingering(linger: Linger, time: ManualLoopTime) -> None:
+    """With 20 parallel chains, one job ends the long poll and 19 arrive during the next round trip."""
     for number in range(200):
         await time.advance(0.15)
         linger.record_wakeup(19 if number % 2 else 1)
         assert not linger.is_active
 
 
-# --- the wait -------------------------------------------------------------------------------------------------------
+# Sleeping
 
 
-@pytest.mark.parametrize(("most_ms", "lasts_ms"), [(100, GATHER_MS), (1, 1)])
-async def test_a_wait_lasts_as_long_as_a_gathering_and_no_longer_than_told(
-    linger: Linger, time: ManualLoopTime, most_ms: float, lasts_ms: float
+@pytest.mark.parametrize(("max_ms", "expected_ms"), [(100, WINDOW_MS), (1, 1)])
+async def test_wait_lasts_one_window_or_given_maximum(
+    linger: Linger, time: ManualLoopTime, max_ms: float, expected_ms: float
 ) -> None:
-    waiting = asyncio.ensure_future(linger.wait(most_ms))
+    waiting = asyncio.ensure_future(linger.wait(max_ms))
     await time.advance(0)
-    await time.advance(lasts_ms - 0.01)
+    await time.advance(expected_ms - 0.01)
     assert not waiting.done()
     await time.advance(0.02)
     assert waiting.done()
 
 
-async def test_hurrying_ends_the_wait_and_not_the_next(linger: Linger, time: ManualLoopTime) -> None:
+async def test_interrupt_affects_only_current_wait(linger: Linger, time: ManualLoopTime) -> None:
     for _ in range(2):
         waiting = asyncio.ensure_future(linger.wait(100))
         await time.advance(0)
@@ -192,204 +183,203 @@ async def test_hurrying_ends_the_wait_and_not_the_next(linger: Linger, time: Man
         assert waiting.done()
 
 
-# --- the fetch ------------------------------------------------------------------------------------------------------
+# A fetcher that parks
 
 
 class Stream:
-    """A fetch with ten slots in a stream of jobs, where the next token, half a millisecond later, makes it linger."""
+    """A fetcher with ten slots, primed so that the next wake-up starts lingering."""
 
     def __init__(self, time: ManualLoopTime) -> None:
         self.time = time
-        self.bench = FetchHarness(ready=0, slots=10, batch_window_ms=GATHER_MS)
-        self.queue, self.parking = self.bench.queue, self.bench.connection
+        self.harness = FetchHarness(ready=0, slots=10, batch_window_ms=WINDOW_MS)
+        self.queue, self.connection = self.harness.queue, self.harness.connection
 
-    async def begin(self) -> None:
-        self.bench.fetcher.start()
+    async def start(self) -> None:
+        self.harness.fetcher.start()
         for number in range(8):
             await self.time.advance(0)
-            assert self.parking.is_parked
-            await self.token(after_ms=0.5)
+            assert self.connection.is_parked
+            await self.wake_up(after_ms=0.5)
             assert len(self.queue.sizes) == 2 + number
         await self.time.advance(0.5)
         self.queue.sizes.clear()
         self.queue.wakeups.clear()
-        self.bench.counts.claimed = 0
+        self.harness.stats.claimed = 0
 
     @property
-    def asked(self) -> list[tuple[int, bytes]]:
+    def fetches(self) -> list[tuple[int, bytes]]:
         return list(zip(self.queue.sizes, self.queue.wakeups, strict=True))
 
-    async def token(self, *, after_ms: float = 0, worth: bytes = b"1", ready: int = 1) -> None:
+    async def wake_up(self, *, after_ms: float = 0, count: bytes = b"1", ready: int = 1) -> None:
         await self.time.advance(after_ms)
         self.queue.ready += ready
-        self.parking.end_park(worth)
+        self.connection.end_park(count)
         await self.time.advance(0)
-        self.run_all()
+        self.finish_jobs()
 
-    def run_all(self) -> None:
-        """Have all handlers end."""
-        self.bench.free(self.bench.running)
+    def finish_jobs(self) -> None:
+        self.harness.free(self.harness.running)
 
 
 @pytest.fixture
 async def stream(time: ManualLoopTime) -> Stream:
     stream = Stream(time)
-    await stream.begin()
+    await stream.start()
     return stream
 
 
-async def test_a_job_at_an_idle_worker_is_asked_for_at_once(stream: Stream) -> None:
+async def test_idle_worker_fetches_without_delay(stream: Stream) -> None:
     for _ in range(3):
-        await stream.token(after_ms=50)
-        assert stream.asked[-1] == (10, b"1")
-        assert stream.parking.is_parked
-    assert len(stream.asked) == 3
-    await stream.bench.stop()
+        await stream.wake_up(after_ms=50)
+        assert stream.fetches[-1] == (10, b"1")
+        assert stream.connection.is_parked
+    assert len(stream.fetches) == 3
+    await stream.harness.stop()
 
 
-async def test_the_jobs_of_a_stream_gather_and_the_token_goes_with_the_ask(stream: Stream) -> None:
-    await stream.token()
+async def test_stream_is_batched_and_wakeup_is_sent_with_fetch(stream: Stream) -> None:
+    await stream.wake_up()
     stream.queue.ready += 5
-    await stream.time.advance(GATHER_MS - 0.01)
-    assert stream.asked == []
+    await stream.time.advance(WINDOW_MS - 0.01)
+    assert stream.fetches == []
     await stream.time.advance(0.02)
-    assert stream.asked == [(10, b"1")]
-    assert stream.bench.counts.claimed == 6
-    await stream.bench.stop()
+    assert stream.fetches == [(10, b"1")]
+    assert stream.harness.stats.claimed == 6
+    await stream.harness.stop()
 
 
-async def test_it_goes_on_without_parking_until_an_ask_finds_nothing(stream: Stream) -> None:
-    parked = len(stream.parking.waits_ms)
-    await stream.token()
+async def test_does_not_park_until_fetch_is_empty(stream: Stream) -> None:
+    parked = len(stream.connection.waits_ms)
+    await stream.wake_up()
     for found in (4, 5, 6):
         stream.queue.ready += found
-        await stream.time.advance(GATHER_MS + 0.01)
-        stream.run_all()
-    assert stream.asked == [(10, b"1"), (10, b""), (10, b"")]
-    assert len(stream.parking.waits_ms) == parked
-    assert stream.bench.fetcher.is_idle  # so that upkeep rests: each ask is told what is due
-    await stream.time.advance(GATHER_MS + 0.01)
-    assert (len(stream.asked), len(stream.parking.waits_ms)) == (4, parked + 1)
-    assert stream.parking.is_parked
-    assert stream.bench.counts.spurious_wakeups == 0
-    await stream.bench.stop()
+        await stream.time.advance(WINDOW_MS + 0.01)
+        stream.finish_jobs()
+    assert stream.fetches == [(10, b"1"), (10, b""), (10, b"")]
+    assert len(stream.connection.waits_ms) == parked
+    assert stream.harness.fetcher.is_idle  # each reply reports due times, so maintenance stays suspended
+    await stream.time.advance(WINDOW_MS + 0.01)
+    assert (len(stream.fetches), len(stream.connection.waits_ms)) == (4, parked + 1)
+    assert stream.connection.is_parked
+    assert stream.harness.stats.spurious_wakeups == 0
+    await stream.harness.stop()
 
 
-async def test_while_there_is_more_than_slots_nothing_is_waited_for(stream: Stream) -> None:
-    await stream.token()
+async def test_does_not_linger_with_backlog(stream: Stream) -> None:
+    await stream.wake_up()
     stream.queue.ready = 25
-    await stream.time.advance(GATHER_MS + 0.01)
+    await stream.time.advance(WINDOW_MS + 0.01)
     for claimed_so_far in (10, 20, 25):
-        assert stream.bench.counts.claimed == claimed_so_far
-        stream.run_all()
+        assert stream.harness.stats.claimed == claimed_so_far
+        stream.finish_jobs()
         await stream.time.advance(0)
-    assert not stream.parking.is_parked
-    await stream.bench.stop()
+    assert not stream.connection.is_parked
+    await stream.harness.stop()
 
 
-@pytest.mark.parametrize("worth", [b"2", b"10", b"1000"])
-async def test_a_token_that_is_worth_a_batch_is_not_held_back(stream: Stream, worth: bytes) -> None:
-    await stream.token(worth=worth, ready=2)
-    assert stream.asked == [(10, worth)]
-    await stream.bench.stop()
+@pytest.mark.parametrize("count", [b"2", b"10", b"1000"])
+async def test_wakeup_for_full_batch_is_not_delayed(stream: Stream, count: bytes) -> None:
+    await stream.wake_up(count=count, ready=2)
+    assert stream.fetches == [(10, count)]
+    await stream.harness.stop()
 
 
-async def test_a_token_for_the_last_free_slot_is_not_held_back(stream: Stream) -> None:
-    stream.bench.running = 9
+async def test_wakeup_for_last_free_slot_is_not_delayed(stream: Stream) -> None:
+    stream.harness.running = 9
     stream.queue.ready = 1
-    stream.parking.end_park(b"1")
+    stream.connection.end_park(b"1")
     await stream.time.advance(0)
-    assert stream.asked == [(1, b"1")]
-    assert stream.bench.running == 10
-    await stream.bench.stop()
+    assert stream.fetches == [(1, b"1")]
+    assert stream.harness.running == 10
+    await stream.harness.stop()
 
 
-async def test_a_stop_while_lingering_is_prompt_and_passes_the_token_on(stream: Stream) -> None:
-    await stream.token()
-    stream.bench.fetcher.stop()
+async def test_stop_interrupts_lingering_and_forwards_wakeup(stream: Stream) -> None:
+    await stream.wake_up()
+    stream.harness.fetcher.stop()
     await stream.time.advance(0)
-    await stream.bench.stop()
-    assert stream.asked == []
+    await stream.harness.stop()
+    assert stream.fetches == []
     assert stream.queue.wake_calls == [(1, *stream.queue.watchers)]
 
 
-async def test_what_is_due_is_not_kept_waiting(stream: Stream) -> None:
-    await stream.token()
-    stream.bench.fetcher.job_scheduled(1)
+async def test_due_timer_interrupts_lingering(stream: Stream) -> None:
+    await stream.wake_up()
+    stream.harness.fetcher.job_scheduled(1)
     await stream.time.advance(1.01)
-    assert stream.asked == [(10, b"1")]
-    await stream.bench.stop()
+    assert stream.fetches == [(10, b"1")]
+    await stream.harness.stop()
 
 
-async def test_what_the_server_says_is_due_sooner_ends_the_lingering_sooner(stream: Stream) -> None:
+async def test_due_time_in_reply_shortens_lingering(stream: Stream) -> None:
     stream.queue.scripted = [taken(*[make_claimed(n) for n in range(5)], wait_ms=1)]
-    await stream.token(ready=0)
-    await stream.time.advance(GATHER_MS + 0.01)
-    assert len(stream.asked) == 1
+    await stream.wake_up(ready=0)
+    await stream.time.advance(WINDOW_MS + 0.01)
+    assert len(stream.fetches) == 1
     await stream.time.advance(1.01)
-    assert len(stream.asked) == 2
-    await stream.bench.stop()
+    assert len(stream.fetches) == 2
+    await stream.harness.stop()
 
 
-async def test_a_queue_that_is_paused_meanwhile_is_parked_for(stream: Stream) -> None:
-    await stream.token()
+async def test_parks_if_queue_is_paused_while_lingering(stream: Stream) -> None:
+    await stream.wake_up()
     stream.queue.scripted = [Paused()]
-    await stream.time.advance(GATHER_MS + 0.01)
-    assert stream.parking.is_parked
-    await stream.bench.stop()
+    await stream.time.advance(WINDOW_MS + 0.01)
+    assert stream.connection.is_parked
+    await stream.harness.stop()
 
 
-# --- a fetch whose asks are kept ------------------------------------------------------------------------------------
+# A fetcher that long polls
 
 
-class Kept:
-    """A fetch with ten slots whose asks the server keeps until a job comes. Each runs at once."""
+class LongPollStream:
+    """A long-polling fetcher with ten slots whose jobs finish instantly."""
 
     def __init__(self, time: ManualLoopTime) -> None:
         self.time = time
-        self.bench = FetchHarness(ready=0, slots=10, batch_window_ms=GATHER_MS, can_block=True)
+        self.harness = FetchHarness(ready=0, slots=10, batch_window_ms=WINDOW_MS, can_block=True)
 
-    async def begin(self) -> None:
-        self.bench.fetcher.start()
+    async def start(self) -> None:
+        self.harness.fetcher.start()
         await self.time.advance(0)
-        assert self.bench.connection.is_polling
+        assert self.harness.connection.is_polling
 
-    async def job(self, number: int) -> bool:
-        """Have a job come while an ask is kept, and say whether the worker lingers then."""
-        self.bench.connection.reply(taken(make_claimed(number), wait_ms=2_000), waited_ms=0)
+    async def deliver_job(self, number: int) -> bool:
+        """Return one job from the long poll, and report whether the fetcher then lingers."""
+        self.harness.connection.reply(taken(make_claimed(number), wait_ms=2_000), waited_ms=0)
         await self.time.advance(0)
-        self.bench.free(self.bench.running)
-        return not self.bench.connection.is_polling
+        self.harness.free(self.harness.running)
+        return not self.harness.connection.is_polling
 
 
-async def test_a_stream_whose_first_jobs_end_waits_is_lingered_for(time: ManualLoopTime) -> None:
-    kept = Kept(time)
-    await kept.begin()
+async def test_long_polling_fetcher_lingers_on_stream(time: ManualLoopTime) -> None:
+    stream = LongPollStream(time)
+    await stream.start()
     for number in range(50):
         await time.advance(0.5)
-        if await kept.job(number):
+        if await stream.deliver_job(number):
             break
     else:
-        pytest.fail("it never lingered")
+        pytest.fail("lingering never started")
     for rounds in range(2, 10):
-        kept.bench.queue.ready = 4
-        await time.advance(GATHER_MS + 0.1)
-        kept.bench.free(kept.bench.running)
-        assert len(kept.bench.queue.sizes) == rounds, "one ask for all that gathered"
-    await time.advance(GATHER_MS + 0.1)
-    assert kept.bench.connection.is_polling, "it ended"
-    await kept.bench.stop()
+        stream.harness.queue.ready = 4
+        await time.advance(WINDOW_MS + 0.1)
+        stream.harness.free(stream.harness.running)
+        assert len(stream.harness.queue.sizes) == rounds, "one fetch per window"
+    await time.advance(WINDOW_MS + 0.1)
+    assert stream.harness.connection.is_polling, "lingering should have stopped"
+    await stream.harness.stop()
 
 
-async def test_a_chain_whose_jobs_end_waits_is_slowed_ever_less(time: ManualLoopTime) -> None:
-    kept = Kept(time)
-    await kept.begin()
-    slowed, rounds = 0, 500
+async def test_long_polling_fetcher_rarely_delays_chain(time: ManualLoopTime) -> None:
+    stream = LongPollStream(time)
+    await stream.start()
+    delayed, rounds = 0, 500
     for number in range(rounds):
         await time.advance(0.5)
-        if await kept.job(number):
-            slowed += 1
-            await time.advance(GATHER_MS + 0.1)  # the next one is enqueued by the one that runs, so none comes
-        assert kept.bench.connection.is_polling
-    assert 0 < slowed <= 20
-    await kept.bench.stop()
+        if await stream.deliver_job(number):
+            delayed += 1
+            await time.advance(WINDOW_MS + 0.1)  # in a chain, no additional jobs arrive during the window
+        assert stream.harness.connection.is_polling
+    assert 0 < delayed <= 20
+    await stream.harness.stop()
