@@ -1,4 +1,4 @@
-"""Looking at a server from beside: who waits there, and what clients send."""
+"""Helpers for observing a server's clients and the commands they send."""
 
 import asyncio
 import contextlib
@@ -15,25 +15,25 @@ __all__ = ["ServerProbe", "open_probe", "record_commands"]
 
 
 class ServerProbe:
-    """Looks at the server from beside."""
+    """Inspects a server over a separate connection."""
 
     def __init__(self, client: AsyncConnector) -> None:
         self.client = client
 
     async def wait_for_blocked(self, count: int) -> None:
-        """Wait until so many workers are parked."""
+        """Wait until exactly `count` connections are blocked, which is one per idle worker and queue."""
 
-        async def are_they() -> bool:
+        async def count_matches() -> bool:
             return len(await self.blocked_client_ids()) == count
 
-        await eventually(are_they)
+        await eventually(count_matches)
 
     async def blocked_client_ids(self) -> list[str]:
-        """Return the ids of the connections that wait on the server."""
-        return [link["id"] for link in await self.list_clients() if "b" in link["flags"]]
+        """Return the ids of the connections that are parked or long polling."""
+        return [client["id"] for client in await self.list_clients() if "b" in client["flags"]]
 
     async def list_clients(self) -> list[dict[str, str]]:
-        """Return what the server says of each connection."""
+        """Return the parsed output of `CLIENT LIST`."""
         listed = await self.client.command("CLIENT", "LIST")
         assert isinstance(listed, bytes)
         return [dict(field.split("=", 1) for field in line.split()) for line in listed.decode().splitlines()]
@@ -47,10 +47,10 @@ async def open_probe(server: RealServer) -> AsyncIterator[ServerProbe]:
 
 @contextlib.asynccontextmanager
 async def record_commands(server: RealServer, probe: ServerProbe) -> AsyncIterator[list[str]]:
-    """Give the transitions and commands that clients send while the block runs, as the server tells them at its end.
+    """Record client commands with `MONITOR`. The yielded list is filled when the block exits.
 
-    A take that waits on the server is `take_blocking`. What scripts call does not count, and neither does what the
-    probe sends.
+    Transitions are listed by name, and a long poll as `take_blocking`. Commands sent by scripts or the probe are
+    omitted.
     """
     by_sha1 = {load_script(transition).sha1: transition.name for transition in TRANSITIONS}
     names: list[str] = []
@@ -61,18 +61,18 @@ async def record_commands(server: RealServer, probe: ServerProbe) -> AsyncIterat
         yield names
         await probe.client.command("ECHO", "the end")
         while (line := (await reader.readline()).decode()) and '"ECHO" "the end"' not in line:
-            words = line.split('"')[1::2]
-            # Whoever empties the script cache meanwhile (SCRIPT) makes a client repeat its call (EVAL).
-            if " lua]" not in line and words[0] not in {"CLIENT", "ECHO", "SCRIPT", "EVAL"}:
-                names.append(_name_of(words, by_sha1))
+            args = line.split('"')[1::2]
+            # With --script-flush-hz, SCRIPT FLUSH makes clients repeat their calls with EVAL.
+            if " lua]" not in line and args[0] not in {"CLIENT", "ECHO", "SCRIPT", "EVAL"}:
+                names.append(_command_name(args, by_sha1))
     finally:
         writer.close()
         await writer.wait_closed()
 
 
-def _name_of(words: list[str], by_sha1: dict[bytes, str]) -> str:
-    if words[0] == "EVALSHA":
-        return by_sha1[words[1].encode()]
-    if words[0].startswith("EMQ."):
-        return words[0].removeprefix("EMQ.").lower() + ("_blocking" if words[-2] == "BLOCK" else "")
-    return words[0]
+def _command_name(args: list[str], by_sha1: dict[bytes, str]) -> str:
+    if args[0] == "EVALSHA":
+        return by_sha1[args[1].encode()]
+    if args[0].startswith("EMQ."):
+        return args[0].removeprefix("EMQ.").lower() + ("_blocking" if args[-2] == "BLOCK" else "")
+    return args[0]

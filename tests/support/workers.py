@@ -1,4 +1,4 @@
-"""What the tests of running workers share: a worker in this process, a worker in a process of its own, and waiting."""
+"""Helpers for running workers in the test process or in a subprocess."""
 
 import asyncio
 import contextlib
@@ -33,34 +33,34 @@ FAST_INTERVALS: Final = {"reap_interval": 0.05, "promote_interval": 0.05, "poll_
 _ROOT = Path(__file__).parents[2]
 
 repeated = pytest.mark.parametrize("time_number", range(int(os.environ.get("ECHOMQ_KILLS", "3"))))
-"""Has a test run again and again: three times, and by `make soak` twenty times."""
+"""Repeats a timing-dependent test. `make soak` raises the count through ECHOMQ_KILLS."""
 
 
 def fast_options(**options: Any) -> WorkerOptions:
-    """Return options of a worker that looks after its queue often."""
+    """Return worker options with short polling and maintenance intervals."""
     return WorkerOptions(**{**FAST_INTERVALS, **options})
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Ask the server until the condition holds: a queue gives no signal that could be waited for."""
+    """Poll until the condition is true."""
     async with asyncio.timeout(PATIENCE_S):
-        while not await condition():  # noqa: ASYNC110 - see above
+        while not await condition():  # noqa: ASYNC110 - server state has no event to wait for
             await asyncio.sleep(0.01)
 
 
 async def wait_for_counts(jobs: AsyncJobs, **expected: int) -> None:
-    """Wait until the queue's counts are these."""
+    """Wait until the queue has the expected job counts."""
 
-    async def is_so() -> bool:
+    async def counts_match() -> bool:
         counts = await jobs.counts(tuple(expected))
         return all(counts[name] == count for name, count in expected.items())
 
-    await eventually(is_so)
+    await eventually(counts_match)
 
 
 @contextlib.asynccontextmanager
 async def running_worker(worker: Runnable) -> AsyncIterator["asyncio.Task[ShutdownReport]"]:
-    """Run the worker while the block runs, then stop it. A crash of the worker is raised at the end."""
+    """Run the worker for the duration of the block. If it crashes, the error is raised on exit."""
     task = asyncio.ensure_future(worker.run())
     await asyncio.sleep(0)
     try:
@@ -72,30 +72,30 @@ async def running_worker(worker: Runnable) -> AsyncIterator["asyncio.Task[Shutdo
 
 
 class WorkerProcess(Subprocess):
-    """A running `program.py`."""
+    """A worker subprocess that reports events on standard output."""
 
-    async def wait_for_line(self, beginning: str, *, times: int = 1) -> str:
-        """Wait until so many lines began so, and return the last of them."""
-        return await self.wait_for_match(self.out, lambda line: line.startswith(beginning), beginning, times=times)
+    async def wait_for_line(self, prefix: str, *, times: int = 1) -> str:
+        """Wait until `times` lines start with `prefix`, and return the last one."""
+        return await self.wait_for_match(self.out, lambda line: line.startswith(prefix), prefix, times=times)
 
     async def report(self) -> dict[str, list[str]]:
-        """Return its stop report, by name."""
+        """Wait for the worker's shutdown report."""
         report: dict[str, list[str]] = json.loads((await self.wait_for_line("report "))[len("report ") :])
         return report
 
-    def count(self, beginning: str) -> int:
-        return sum(line.startswith(beginning) for line in self.out)
+    def count(self, prefix: str) -> int:
+        return sum(line.startswith(prefix) for line in self.out)
 
 
 def worker_process(url: str, queue: str, **options: float) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
-    """Start `program.py` in a process of its own and wait until it serves. It is killed at the end at the latest."""
+    """Start a raw worker (`tests/faults/worker/program.py`), wait until it is ready, and kill it on exit."""
     return _worker_process("program", url, queue, options)
 
 
 def task_worker_process(
     url: str, queue: str, **options: float
 ) -> contextlib.AbstractAsyncContextManager[WorkerProcess]:
-    """As `worker_process`, for `task_samples.py`."""
+    """Like `worker_process`, but run the tasks in `tests/faults/worker/task_samples.py`."""
     return _worker_process("task_samples", url, queue, options)
 
 
@@ -114,11 +114,11 @@ async def _worker_process(
         stdout=asyncio.subprocess.PIPE,
         limit=2**24,
     )
-    started = WorkerProcess(process)
+    worker = WorkerProcess(process)
     try:
-        await started.wait_for_line("ready")
-        yield started
+        await worker.wait_for_line("ready")
+        yield worker
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
-        await started.exit_code()
+        await worker.exit_code()

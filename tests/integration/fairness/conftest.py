@@ -1,4 +1,4 @@
-"""A queue of tenants on each body in turn, and one on a server that is looked at from outside."""
+"""Queue fixtures for the fairness tests."""
 
 import contextlib
 from collections.abc import Iterator
@@ -14,42 +14,42 @@ from tests.support.servers import RealServer
 
 @pytest.fixture(params=BODIES)
 def tenants(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[TenantQueue]:
-    """A queue of its own, on each body."""
+    """An empty queue on each implementation: Lua, the native module and the model."""
     if request.param == "model":
         yield TenantQueue(ModelRunner(), keys)
     else:
         server = request.getfixturevalue("module_server" if request.param == "module" else "real_server")
-        with on_server(server, keys, by_module=request.param == "module") as tenants:
+        with server_queue(server, keys, use_module=request.param == "module") as tenants:
             yield tenants
 
 
 @pytest.fixture
-def served(real_server: RealServer, keys: QueueKeys) -> Iterator[TenantQueue]:
-    """A queue of its own on the server."""
-    with on_server(real_server, keys) as tenants:
+def lua_queue(real_server: RealServer, keys: QueueKeys) -> Iterator[TenantQueue]:
+    """An empty queue on a real server, where `observer` can inspect it."""
+    with server_queue(real_server, keys) as tenants:
         yield tenants
 
 
 @pytest.fixture
 def observer(real_server: RealServer, keys: QueueKeys) -> Iterator[LimitObserver]:
-    """Looks at that queue over a connection of its own."""
-    watching = LimitObserver(real_server.unix_path, keys)
-    yield watching
-    watching.close()
+    """Checks the concurrency limits of `lua_queue`."""
+    limit_observer = LimitObserver(real_server.unix_path, keys)
+    yield limit_observer
+    limit_observer.close()
 
 
 @contextlib.contextmanager
-def on_server(server: RealServer, keys: QueueKeys, *, by_module: bool = False) -> Iterator[TenantQueue]:
-    """A queue on the server; what is left of it is deleted afterwards."""
-    lua = ModuleRunner(server.unix_path) if by_module else LuaRunner(server.unix_path)
+def server_queue(server: RealServer, keys: QueueKeys, *, use_module: bool = False) -> Iterator[TenantQueue]:
+    """Yield a queue on the server and delete its keys afterwards."""
+    runner = ModuleRunner(server.unix_path) if use_module else LuaRunner(server.unix_path)
     try:
-        yield TenantQueue(lua, keys)
+        yield TenantQueue(runner, keys)
     finally:
-        lua.wire.execute("EVAL", _DELETE, 0, keys.base)
-        lua.wire.close()
+        runner.connection.execute("EVAL", _DELETE_BY_PREFIX, 0, keys.base)
+        runner.connection.close()
 
 
-_DELETE = """
+_DELETE_BY_PREFIX = """
 for _, key in ipairs(redis.call('KEYS', '*')) do
   if key:sub(1, #ARGV[1]) == ARGV[1] then redis.call('UNLINK', key) end
 end

@@ -1,6 +1,6 @@
-"""A queue of tenants on one body, driven call by call without waiting, and what was started, in order.
+"""Drives a multi-tenant queue with direct protocol calls and records the order in which jobs start.
 
-The bodies here are not those of `tests/harness`: nothing compares whole states, so calls may follow at full speed.
+These runners are faster than those of the contract tests because they do not compare the state after each call.
 """
 
 import itertools
@@ -25,63 +25,62 @@ from tests.support.state import HOUR, make_job_id
 
 __all__ = ["CallRunner", "LuaRunner", "ModelRunner", "ModuleRunner", "TenantQueue", "batched"]
 
-Answer = TypeVar("Answer")
+Verdict = TypeVar("Verdict")
 Item = TypeVar("Item")
 
 UNLIMITED_ATTEMPTS = 10**9
-"""A cap that no job of a test reaches."""
 
 
 class CallRunner(Protocol):
-    """One body over a database of its own."""
+    """Runs protocol calls against one implementation."""
 
-    def run(self, call: Call[Answer]) -> Answer:
-        """Run the call and return its answer. Raises what the handle raises."""
+    def run(self, call: Call[Verdict]) -> Verdict:
+        """Run the call and return its verdict."""
         ...
 
 
 class LuaRunner:
-    """The Lua bodies on a real server."""
+    """Runs calls as Lua scripts on a real server."""
 
     def __init__(self, unix_path: str) -> None:
-        self.wire = RawConnection(unix_path)
+        self.connection = RawConnection(unix_path)
 
-    def run(self, call: Call[Answer]) -> Answer:
-        body = load_script(call.transition)
-        rest = (len(call.keys), *call.keys, *call.args)
-        reply = self.wire.execute(b"EVALSHA", body.sha1, *rest)
+    def run(self, call: Call[Verdict]) -> Verdict:
+        script = load_script(call.transition)
+        arguments = (len(call.keys), *call.keys, *call.args)
+        reply = self.connection.execute(b"EVALSHA", script.sha1, *arguments)
         if isinstance(reply, ErrorReply) and reply.code == "NOSCRIPT":
-            reply = self.wire.execute(b"EVAL", body.text, *rest)
+            reply = self.connection.execute(b"EVAL", script.text, *arguments)
         return call.decode(reply)
 
 
 class ModuleRunner(LuaRunner):
-    """The commands of the module on a real server that has it loaded; what it lacks runs by its script."""
+    """Runs calls as native commands where the module has them, and as Lua scripts otherwise."""
 
     def __init__(self, unix_path: str) -> None:
         super().__init__(unix_path)
-        self.commands = native_commands(self.wire)
+        self.commands = native_commands(self.connection)
 
-    def run(self, call: Call[Answer]) -> Answer:
+    def run(self, call: Call[Verdict]) -> Verdict:
         if not runs_natively(self.commands, call):
             return super().run(call)
-        return call.decode(self.wire.execute(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args))
+        return call.decode(self.connection.execute(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args))
 
 
 class ModelRunner:
-    """The model. Each call takes a millisecond."""
+    """Runs calls against the in-memory model, advancing its clock by one millisecond per call."""
 
     def __init__(self) -> None:
         self.keyspace = Keyspace()
         self._model = Model(self.keyspace)
 
-    def run(self, call: Call[Answer]) -> Answer:
+    def run(self, call: Call[Verdict]) -> Verdict:
         self.keyspace.advance(1)
         return self._model.run(call)
 
 
 class TenantQueue:
-    """Lanes with jobs, and claimers that take them. `starts` are the lanes of all jobs taken so far, in order."""
+    """Acts as both producer and worker for a queue. `starts` lists the lane of every claimed job, in order."""
 
     def __init__(self, runner: CallRunner, keys: QueueKeys) -> None:
         self.runner = runner
@@ -91,45 +90,43 @@ class TenantQueue:
         self.completed = 0
         self._numbers = itertools.count(1)
 
-    def run(self, call: Call[Answer]) -> Answer:
+    def run(self, call: Call[Verdict]) -> Verdict:
         return self.runner.run(call)
 
     def enqueue(self, lane: str | None, count: int) -> list[JobId]:
-        """Let so many new jobs wait in the lane, minted after all others."""
+        """Enqueue `count` jobs with increasing ids."""
         ids = [make_job_id(next(self._numbers)) for _ in range(count)]
         for batch in batched(ids, MAX_BATCH_SIZE):
             self.run(enqueue_many(self.keys, [NewJob(job, b"", lane=lane) for job in batch]))
         return ids
 
     def take(self, size: int, *, lease_ms: int = HOUR) -> tuple[Claimed, ...]:
-        """Claim as a worker does, and note what was started."""
+        """Claim up to `size` jobs and record them."""
         taken = self.run(take(self.keys, lease_ms=lease_ms, size=size))
         assert isinstance(taken, Taken), taken
-        self.starts += [one.lane for one in taken.jobs]
+        self.starts += [job.lane for job in taken.jobs]
         self.attempts += taken.jobs
         return taken.jobs
 
     def complete(self, jobs: Iterable[Claimed]) -> None:
-        """The jobs are done."""
         for batch in batched(list(jobs), MAX_BATCH_SIZE):
-            answers = self.run(complete_many(self.keys, [Completion(one.job_id, one.token) for one in batch]))
-            assert all(isinstance(answer, Completed) for answer in answers), answers
+            verdicts = self.run(complete_many(self.keys, [Completion(job.job_id, job.token) for job in batch]))
+            assert all(isinstance(verdict, Completed) for verdict in verdicts), verdicts
             self.completed += len(batch)
 
     def fail(self, jobs: Iterable[Claimed]) -> None:
-        """The jobs fail, and return to their lanes at once."""
+        """Fail the jobs and make them pending again immediately."""
         failed = list(jobs)
-        for one in failed:
-            call = retry(self.keys, one.job_id, one.token, delay_ms=0, max_attempts=UNLIMITED_ATTEMPTS, error="boom")
+        for job in failed:
+            call = retry(self.keys, job.job_id, job.token, delay_ms=0, max_attempts=UNLIMITED_ATTEMPTS, error="boom")
             assert isinstance(self.run(call), Scheduled)
         for _ in batched(failed, MAX_BATCH_SIZE):
             self.run(promote(self.keys, limit=MAX_BATCH_SIZE))
 
     def reap(self) -> int:
-        """Take back what claimers that died held, as far as their leases have lapsed. Return how many."""
+        """Requeue the jobs whose lease has expired and return how many there were."""
         return len(self.run(reap(self.keys, limit=MAX_BATCH_SIZE, max_attempts=UNLIMITED_ATTEMPTS)).recovered)
 
 
 def batched(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
-    """Return the items in slices of at most `size`."""
-    return (items[at : at + size] for at in range(0, len(items), size))
+    return (items[start : start + size] for start in range(0, len(items), size))

@@ -1,4 +1,4 @@
-"""Fairness while jobs fail and return, and while claimers die and their jobs are taken back."""
+"""Fairness when jobs are retried and when workers die."""
 
 import itertools
 import random
@@ -9,70 +9,68 @@ from echomq.protocol.records import Claimed
 from echomq.protocol.transitions.ack import release
 from tests.integration.fairness.harness import TenantQueue
 from tests.integration.fairness.metrics import worst_jain
-from tests.integration.fairness.test_rotation import FIFTY, unequal
+from tests.integration.fairness.test_rotation import LANES, enqueue_skewed_backlogs
 
-LEAST = 30
-STARTS = 50 * LEAST
+MIN_BACKLOG = 30
+STARTS = 50 * MIN_BACKLOG
 
 
-def split(jobs: tuple[Claimed, ...], dice: random.Random) -> tuple[list[Claimed], list[Claimed]]:
-    """Return the jobs that end well, and about every tenth, which fails."""
-    failing = {one.job_id for one in jobs if dice.random() < 0.1}
-    return [one for one in jobs if one.job_id not in failing], [one for one in jobs if one.job_id in failing]
+def split(jobs: tuple[Claimed, ...], rng: random.Random) -> tuple[list[Claimed], list[Claimed]]:
+    """Split the jobs into those that succeed and the 10% that fail."""
+    failing = {job.job_id for job in jobs if rng.random() < 0.1}
+    return [job for job in jobs if job.job_id not in failing], [job for job in jobs if job.job_id in failing]
 
 
 @pytest.mark.parametrize("size", [1, 100])
-def test_lanes_start_alike_while_jobs_fail_and_return(tenants: TenantQueue, size: int) -> None:
-    dice = random.Random(3)
-    unequal(tenants, least=LEAST)
+def test_lanes_stay_fair_with_retries(tenants: TenantQueue, size: int) -> None:
+    rng = random.Random(3)
+    unequal(tenants, minimum=MIN_BACKLOG)
     while len(tenants.starts) < STARTS:
-        good, bad = split(tenants.take(size), dice)
-        tenants.complete(good)
-        tenants.fail(bad)
-    assert any(one.token > 1 for one in tenants.attempts), "no job has failed and run again"
+        succeeded, failed = split(tenants.take(size), rng)
+        tenants.complete(succeeded)
+        tenants.fail(failed)
+    assert any(job.token > 1 for job in tenants.attempts), "no job was retried"
     assert worst_jain(tenants.starts[:STARTS], FIFTY, window=500) >= 0.99
 
 
 @pytest.mark.parametrize("size", [1, 100])
-def test_lanes_start_alike_while_claimers_die(tenants: TenantQueue, size: int) -> None:
-    dice = random.Random(4)
-    unequal(tenants, least=LEAST)
+def test_lanes_stay_fair_when_workers_die(tenants: TenantQueue, size: int) -> None:
+    rng = random.Random(4)
+    unequal(tenants, minimum=MIN_BACKLOG)
     while len(tenants.starts) < STARTS:
-        if dice.random() < 0.2:
-            tenants.take(size, lease_ms=1)  # and it never hears of them again
+        if rng.random() < 0.2:
+            tenants.take(size, lease_ms=1)  # simulates a worker that dies after claiming
         else:
-            good, bad = split(tenants.take(size), dice)
-            tenants.complete(good)
-            tenants.fail(bad)
+            succeeded, failed = split(tenants.take(size), rng)
+            tenants.complete(succeeded)
+            tenants.fail(failed)
         tenants.reap()
-    assert any(one.token > 1 for one in tenants.attempts), "no job of a claimer that died has run again"
+    assert any(job.token > 1 for job in tenants.attempts), "no job was recovered"
     assert worst_jain(tenants.starts[:STARTS], FIFTY, window=500) >= 0.99
 
 
 @pytest.mark.parametrize("size", [1, 100])
-def test_nothing_is_lost_or_done_twice_until_all_lanes_are_empty(tenants: TenantQueue, size: int) -> None:
-    dice = random.Random(5)
+def test_every_job_completes_exactly_once_despite_failures(tenants: TenantQueue, size: int) -> None:
+    rng = random.Random(5)
     lanes: list[str | None] = [None, *FIFTY[:9]]
     ids = {job for number, lane in enumerate(lanes) for job in tenants.enqueue(lane, 5 * (number + 1))}
-    ended: list[Claimed] = []
-    while len(ended) < len(ids):
-        if dice.random() < 0.2:
+    completed: list[Claimed] = []
+    while len(completed) < len(ids):
+        if rng.random() < 0.2:
             tenants.take(size, lease_ms=1)
         else:
-            good, bad = split(tenants.take(size), dice)
-            tenants.complete(good)
-            tenants.fail(bad)
-            ended += good
+            succeeded, failed = split(tenants.take(size), rng)
+            tenants.complete(succeeded)
+            tenants.fail(failed)
+            completed += succeeded
         tenants.reap()
-    assert sorted(one.job_id for one in ended) == sorted(ids)
+    assert sorted(job.job_id for job in completed) == sorted(ids)
     assert tenants.take(size) == ()
 
 
 @pytest.mark.parametrize("lane", ["mail", None])
 @pytest.mark.parametrize("size", [1, 2, 5, 100])
-def test_old_jobs_that_fail_again_and_again_leave_every_second_place_to_fresh_ones(
-    tenants: TenantQueue, size: int, lane: str | None
-) -> None:
+def test_failing_jobs_alternate_with_first_attempts(tenants: TenantQueue, size: int, lane: str | None) -> None:
     old = set(tenants.enqueue(lane, 120))
     tenants.fail(tenants.take(120))
     fresh = tenants.enqueue(lane, 100)
@@ -80,22 +78,20 @@ def test_old_jobs_that_fail_again_and_again_leave_every_second_place_to_fresh_on
     waiting = set(fresh)
     while waiting:
         jobs = tenants.take(size)
-        tenants.complete(one for one in jobs if one.job_id not in old)
-        tenants.fail(one for one in jobs if one.job_id in old)
-        waiting -= {one.job_id for one in jobs}
-    places = [one.job_id in old for one in tenants.attempts]
-    last = max(place for place, is_old in enumerate(places) if not is_old)
-    pairs = list(itertools.pairwise(places[: last + 1]))
-    assert (True, True) not in pairs, "two retries ran in a row while fresh jobs waited"
-    assert [one.job_id for one in tenants.attempts if one.job_id not in old] == fresh, "the fresh ones ran out of order"
-    assert (False, False) not in pairs, "the retries do not get the places between"
+        tenants.complete(job for job in jobs if job.job_id not in old)
+        tenants.fail(job for job in jobs if job.job_id in old)
+        waiting -= {job.job_id for job in jobs}
+    is_retry = [job.job_id in old for job in tenants.attempts]
+    last = max(index for index, is_old in enumerate(is_retry) if not is_old)
+    pairs = list(itertools.pairwise(is_retry[: last + 1]))
+    assert (True, True) not in pairs, "two retries ran in a row while first attempts were waiting"
+    assert [job.job_id for job in tenants.attempts if job.job_id not in old] == fresh, "first attempts out of order"
+    assert (False, False) not in pairs, "two first attempts ran in a row while retries were waiting"
 
 
 @pytest.mark.parametrize("lane", ["mail", None])
 @pytest.mark.parametrize("size", [1, 4])
-def test_fresh_jobs_that_keep_coming_leave_every_second_place_to_retries(
-    tenants: TenantQueue, size: int, lane: str | None
-) -> None:
+def test_stream_of_new_jobs_does_not_starve_retries(tenants: TenantQueue, size: int, lane: str | None) -> None:
     old = set(tenants.enqueue(lane, 20))
     tenants.fail(tenants.take(20))
     del tenants.attempts[:]
@@ -104,32 +100,32 @@ def test_fresh_jobs_that_keep_coming_leave_every_second_place_to_retries(
         tenants.enqueue(lane, 2 * size)
         jobs = tenants.take(size)
         tenants.complete(jobs)
-        retried |= {one.job_id for one in jobs} & old
+        retried |= {job.job_id for job in jobs} & old
     assert len(retried) == min(20, 20 * size // 2)
 
 
 @pytest.mark.parametrize("lane", ["mail", None])
 @pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize("newest", ["a retry", "fresh ones"])
-def test_fresh_jobs_between_retries_start_whatever_comes_behind_them(
-    tenants: TenantQueue, newest: str, size: int, lane: str | None
+@pytest.mark.parametrize("keep_enqueuing", [False, True])
+def test_first_attempts_between_retries_are_not_starved(
+    tenants: TenantQueue, keep_enqueuing: bool, size: int, lane: str | None
 ) -> None:
-    """Four old jobs that fail for ever, five that were handed back and are fresh, four that fail, and what comes."""
+    """The lane holds four jobs that always fail, five released jobs, and four more that always fail."""
     ids = tenants.enqueue(lane, 13)
     between = ids[4:9]
     jobs = tenants.take(13)
-    for one in jobs:
-        if one.job_id in between:
-            tenants.run(release(tenants.keys, one.job_id, one.token))
-    tenants.fail(one for one in jobs if one.job_id not in between)
-    failing = {one.job_id for one in jobs} - set(between)
+    for job in jobs:
+        if job.job_id in between:
+            tenants.run(release(tenants.keys, job.job_id, job.token))
+    tenants.fail(job for job in jobs if job.job_id not in between)
+    failing = {job.job_id for job in jobs} - set(between)
     del tenants.attempts[:]
     while len(tenants.attempts) < 30:
-        if newest == "fresh ones":
+        if keep_enqueuing:
             tenants.enqueue(lane, size)
         jobs = tenants.take(size)
-        tenants.complete(one for one in jobs if one.job_id not in failing)
-        tenants.fail(one for one in jobs if one.job_id in failing)
-    started = [one.job_id for one in tenants.attempts]
-    assert [job for job in started if job not in failing][:5] == between, "the fresh ones run in the order of minting"
+        tenants.complete(job for job in jobs if job.job_id not in failing)
+        tenants.fail(job for job in jobs if job.job_id in failing)
+    started = [job.job_id for job in tenants.attempts]
+    assert [job for job in started if job not in failing][:5] == between, "first attempts run in id order"
     assert started.index(between[-1]) < 20, started

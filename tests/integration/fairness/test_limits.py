@@ -1,4 +1,4 @@
-"""No limit and no ceiling is exceeded for an instant, whoever claims: looked at after each step, from outside."""
+"""Lane and queue concurrency limits hold after every step of a random workload."""
 
 import random
 
@@ -17,79 +17,83 @@ MINUTE_MS = 60_000
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("ceiling", [None, 6])
-def test_an_observer_sees_no_limit_exceeded_after_any_step(
-    served: TenantQueue, observer: LimitObserver, ceiling: int | None, seed: int
+@pytest.mark.parametrize("queue_limit", [None, 6])
+def test_limits_are_never_exceeded(
+    lua_queue: TenantQueue, observer: LimitObserver, queue_limit: int | None, seed: int
 ) -> None:
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     lanes: list[str | None] = [None, "free", *LIMITS]
-    for lane, most in LIMITS.items():
-        served.run(glimit(served.keys, lane, most))
-        served.run(gweight(served.keys, lane, dice.randint(1, 4)))
-    served.run(set_concurrency(served.keys, ceiling))
-    total = sum(len(served.enqueue(lane, 60)) for lane in lanes)
+    for lane, limit in LIMITS.items():
+        lua_queue.run(glimit(lua_queue.keys, lane, limit))
+        lua_queue.run(gweight(lua_queue.keys, lane, rng.randint(1, 4)))
+    lua_queue.run(set_concurrency(lua_queue.keys, queue_limit))
+    total = sum(len(lua_queue.enqueue(lane, 60)) for lane in lanes)
     held: list[Claimed] = []
     for _ in range(1_000):
-        held += act(served, dice, held, ceiled=ceiling is not None)
+        held += random_step(lua_queue, rng, held, has_queue_limit=queue_limit is not None)
         observer.check()
-    # Each bound was reached, else nothing was tried; under a low ceiling five jobs of one lane rarely run at once.
-    assert ceiling is None or observer.peak_active == ceiling
-    reached = {lane for lane, most in LIMITS.items() if observer.peak_by_lane[lane] == most}
-    assert reached >= (LIMITS.keys() if ceiling is None else {"one", "two"})
-    served.complete(held)
-    finish(served, observer, total)
-    assert served.completed == total, "jobs were lost"
-    assert served.take(100) == ()
+    # The workload must reach the limits to prove anything. Under the queue limit, lane "five" rarely does.
+    assert queue_limit is None or observer.peak_active == queue_limit
+    reached = {lane for lane, limit in LIMITS.items() if observer.peak_by_lane[lane] == limit}
+    assert reached >= (LIMITS.keys() if queue_limit is None else {"one", "two"})
+    lua_queue.complete(held)
+    drain(lua_queue, observer, total)
+    assert lua_queue.completed == total, "jobs were lost"
+    assert lua_queue.take(100) == ()
 
 
-def act(served: TenantQueue, dice: random.Random, held: list[Claimed], *, ceiled: bool) -> tuple[Claimed, ...]:
-    """Do one thing, and return what was claimed by somebody who lives. What has ended leaves `held`."""
-    what = dice.choice(["take", "take", "die", "claim", "end", "end", "fail", "release", "reap", "park"])
-    match what:
+def random_step(
+    lua_queue: TenantQueue, rng: random.Random, held: list[Claimed], *, has_queue_limit: bool
+) -> tuple[Claimed, ...]:
+    """Perform a random operation, remove finished jobs from `held`, and return the newly held jobs."""
+    action = rng.choice(["take", "take", "die", "claim", "complete", "complete", "fail", "release", "reap", "pause"])
+    match action:
         case "take":
-            return served.take(dice.choice([1, 3, 100]))
+            return lua_queue.take(rng.choice([1, 3, 100]))
         case "die":
-            served.take(dice.choice([1, 3]), lease_ms=1)
-        case "claim" if not ceiled:  # the published claims do not know the ceiling
-            return published(served, dice)
-        case "park":
-            verb = dice.choice([gpause, gresume, gresume])
-            served.run(verb(served.keys, dice.choice(["free", *LIMITS])))
+            lua_queue.take(rng.choice([1, 3]), lease_ms=1)
+        case "claim" if not has_queue_limit:  # the base protocol's claims ignore the queue limit
+            return claim_with_base_protocol(lua_queue, rng)
+        case "pause":
+            transition = rng.choice([gpause, gresume, gresume])
+            lua_queue.run(transition(lua_queue.keys, rng.choice(["free", *LIMITS])))
         case "reap":
-            served.reap()
-        case "end" | "fail" | "release" if held:
-            settle(served, what, [held.pop(dice.randrange(len(held))) for _ in range(dice.randint(1, len(held)))])
+            lua_queue.reap()
+        case "complete" | "fail" | "release" if held:
+            acknowledge(
+                lua_queue, action, [held.pop(rng.randrange(len(held))) for _ in range(rng.randint(1, len(held)))]
+            )
         case _:
             pass
     return ()
 
 
-def settle(served: TenantQueue, what: str, jobs: list[Claimed]) -> None:
-    match what:
-        case "end":
-            served.complete(jobs)
+def acknowledge(lua_queue: TenantQueue, action: str, jobs: list[Claimed]) -> None:
+    match action:
+        case "complete":
+            lua_queue.complete(jobs)
         case "fail":
-            served.fail(jobs)
+            lua_queue.fail(jobs)
         case _:
-            for one in jobs:
-                served.run(release(served.keys, one.job_id, one.token))
+            for job in jobs:
+                lua_queue.run(release(lua_queue.keys, job.job_id, job.token))
 
 
-def published(served: TenantQueue, dice: random.Random) -> tuple[Claimed, ...]:
-    if dice.random() < 0.5:
-        one = served.run(gclaim(served.keys, lease_ms=MINUTE_MS))
-        return (one,) if isinstance(one, Claimed) else ()
-    many = served.run(dice.choice([gwclaim, gbclaim])(served.keys, lease_ms=MINUTE_MS))
-    return many if isinstance(many, tuple) else ()
+def claim_with_base_protocol(lua_queue: TenantQueue, rng: random.Random) -> tuple[Claimed, ...]:
+    if rng.random() < 0.5:
+        job = lua_queue.run(gclaim(lua_queue.keys, lease_ms=MINUTE_MS))
+        return (job,) if isinstance(job, Claimed) else ()
+    jobs = lua_queue.run(rng.choice([gwclaim, gbclaim])(lua_queue.keys, lease_ms=MINUTE_MS))
+    return jobs if isinstance(jobs, tuple) else ()
 
 
-def finish(served: TenantQueue, observer: LimitObserver, total: int) -> None:
-    """Take and end all that is left, under the same eyes."""
+def drain(lua_queue: TenantQueue, observer: LimitObserver, total: int) -> None:
+    """Complete all remaining jobs while still checking the limits."""
     for lane in ("free", *LIMITS):
-        served.run(gresume(served.keys, lane))
+        lua_queue.run(gresume(lua_queue.keys, lane))
     for _ in range(1_000):
-        served.complete(served.take(100))
+        lua_queue.complete(lua_queue.take(100))
         observer.check()
-        served.reap()
-        if served.completed == total:
+        lua_queue.reap()
+        if lua_queue.completed == total:
             break

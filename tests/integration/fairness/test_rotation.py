@@ -1,4 +1,4 @@
-"""Whose turn it is: sizes of backlogs, weights, the flat set and limits decide nothing that they should not."""
+"""Round-robin order across lanes with different backlogs, weights and limits."""
 
 from collections import Counter
 
@@ -10,58 +10,60 @@ from echomq.protocol.transitions.lanes import glimit, gweight
 from tests.integration.fairness.harness import ModelRunner, TenantQueue
 from tests.integration.fairness.metrics import longest_wait, worst_jain
 
-FIFTY = [f"tenant-{number}" for number in range(50)]
+LANES = [f"tenant-{number}" for number in range(50)]
 
 
-def unequal(tenants: TenantQueue, least: int) -> None:
-    """Give fifty lanes backlogs from `least` jobs up, the first lane thirty times as many as the last one."""
-    for number, lane in enumerate(FIFTY):
-        tenants.enqueue(lane, max(least, 30 * least // (number + 1)))
+def enqueue_skewed_backlogs(tenants: TenantQueue, minimum: int) -> None:
+    """Fill 50 lanes with between `minimum` and `30 * minimum` jobs each."""
+    for number, lane in enumerate(LANES):
+        tenants.enqueue(lane, max(minimum, 30 * minimum // (number + 1)))
 
 
-@pytest.mark.parametrize("size", [1, 3, 100])
-def test_the_single_job_of_a_tenant_starts_within_three_turns_beside_100_000(tenants: TenantQueue, size: int) -> None:
-    many = 10_000 if isinstance(tenants.runner, ModelRunner) else 100_000
-    tenants.enqueue("large", many)
+@pytest.mark.parametrize(
+    "size", [pytest.param(1, marks=pytest.mark.extended), 3, pytest.param(100, marks=pytest.mark.extended)]
+)
+def test_single_job_starts_within_three_turns_despite_huge_backlog(tenants: TenantQueue, size: int) -> None:
+    backlog = 10_000 if isinstance(tenants.runner, ModelRunner) else 100_000
+    tenants.enqueue("large", backlog)
     tenants.enqueue("middle", 100)
     tenants.enqueue("small", 1)
     while len(tenants.starts) < 3:
         tenants.complete(tenants.take(size))
     assert "small" in tenants.starts[:3]
-    # The rota is under way now; a tenant that comes later waits no longer.
+    # The same bound applies to a lane that joins in the middle of the rotation.
     (late,) = tenants.enqueue("small", 1)
     before = len(tenants.starts)
     while len(tenants.starts) < before + 3:
         tenants.complete(tenants.take(size))
-    place = [one.job_id for one in tenants.attempts].index(late)
-    assert place < before + 3
+    position = [job.job_id for job in tenants.attempts].index(late)
+    assert position < before + 3
 
 
-@pytest.mark.parametrize("size", [1, 7, 100])
-def test_weights_of_three_to_one_give_three_to_one(tenants: TenantQueue, size: int) -> None:
-    weighed(tenants)
+@pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.extended), 7, 100])
+def test_take_respects_lane_weights(tenants: TenantQueue, size: int) -> None:
+    enqueue_weighted_lanes(tenants)
     while len(tenants.starts) < 4_000:
         tenants.complete(tenants.take(size))
-    check_three_to_one(tenants)
+    assert_three_to_one(tenants)
 
 
-def test_the_published_weighted_claim_gives_three_to_one(tenants: TenantQueue) -> None:
-    weighed(tenants)
+def test_gwclaim_respects_lane_weights(tenants: TenantQueue) -> None:
+    enqueue_weighted_lanes(tenants)
     while len(tenants.starts) < 4_000:
         jobs = tenants.run(gwclaim(tenants.keys, lease_ms=60_000))
         assert isinstance(jobs, tuple)
-        tenants.starts += [one.lane for one in jobs]
+        tenants.starts += [job.lane for job in jobs]
         tenants.complete(jobs)
-    check_three_to_one(tenants)
+    assert_three_to_one(tenants)
 
 
-def weighed(tenants: TenantQueue) -> None:
+def enqueue_weighted_lanes(tenants: TenantQueue) -> None:
     tenants.enqueue("heavy", 5_000)
     tenants.enqueue("light", 5_000)
     assert tenants.run(gweight(tenants.keys, "heavy", 3)) == LaneUpdated("heavy")
 
 
-def check_three_to_one(tenants: TenantQueue) -> None:
+def assert_three_to_one(tenants: TenantQueue) -> None:
     starts = tenants.starts[:4_000]
     counts = Counter(starts)
     assert 3 * 0.98 <= counts["heavy"] / counts["light"] <= 3 * 1.02, counts
@@ -70,17 +72,17 @@ def check_three_to_one(tenants: TenantQueue) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 100])
-def test_fifty_lanes_with_very_unequal_backlogs_start_alike(tenants: TenantQueue, size: int) -> None:
-    unequal(tenants, least=40)
+def test_skewed_backlogs_get_equal_shares(tenants: TenantQueue, size: int) -> None:
+    enqueue_skewed_backlogs(tenants, minimum=40)
     while len(tenants.starts) < 50 * 40:
         tenants.complete(tenants.take(size))
-    assert worst_jain(tenants.starts[: 50 * 40], FIFTY, window=500) >= 0.99
+    assert worst_jain(tenants.starts[: 50 * 40], LANES, window=500) >= 0.99
 
 
 @pytest.mark.parametrize("size", [1, 7, 100])
 @pytest.mark.parametrize("flat", [200, 5_000])
-def test_the_flat_set_is_one_lane_among_others(tenants: TenantQueue, size: int, flat: int) -> None:
-    # Its jobs are the oldest of all; and there are as many as in a lane, or far more.
+def test_jobs_without_lane_rotate_like_one_lane(tenants: TenantQueue, size: int, flat: int) -> None:
+    # Neither being the oldest nor being the most numerous gives the jobs without a lane an advantage.
     lanes: list[str | None] = [None, "a", "b", "c", "d"]
     tenants.enqueue(None, flat)
     for lane in lanes[1:]:
@@ -92,7 +94,7 @@ def test_the_flat_set_is_one_lane_among_others(tenants: TenantQueue, size: int, 
 
 
 @pytest.mark.parametrize("size", [1, 10])
-def test_a_lane_at_its_limit_is_skipped_and_the_ring_moves_on(tenants: TenantQueue, size: int) -> None:
+def test_lane_at_its_limit_does_not_block_others(tenants: TenantQueue, size: int) -> None:
     tenants.run(glimit(tenants.keys, "limited", 3))
     tenants.enqueue("limited", 10_000)
     held: list[Claimed] = []
@@ -100,17 +102,17 @@ def test_a_lane_at_its_limit_is_skipped_and_the_ring_moves_on(tenants: TenantQue
         held += jobs
     assert len(held) == 3
     tenants.enqueue("other", 1)
-    (one,) = tenants.take(size)
-    assert one.lane == "other"
+    (job,) = tenants.take(size)
+    assert job.lane == "other"
     assert tenants.take(size) == ()
-    # A seat that becomes free is taken at once, and one only.
+    # Completing one job lets exactly one more start.
     tenants.complete([held.pop()])
-    assert [one.lane for one in tenants.take(size)] == ["limited"]
+    assert [job.lane for job in tenants.take(size)] == ["limited"]
     assert tenants.take(size) == ()
 
 
-def work_on(tenants: TenantQueue, size: int, starts: int, *, chained: bool) -> None:
-    """Be a worker with so many slots: when one is free it takes again. Handlers of a chain enqueue its next job."""
+def simulate_worker(tenants: TenantQueue, size: int, starts: int, *, chained: bool) -> None:
+    """Simulate a worker with `size` slots. If `chained`, each job in a lane enqueues a successor."""
     held = list(tenants.take(size))
     while held and len(tenants.starts) < starts:
         done = held.pop(0)
@@ -123,33 +125,31 @@ def work_on(tenants: TenantQueue, size: int, starts: int, *, chained: bool) -> N
 
 @pytest.mark.parametrize("count", [1, 8])
 @pytest.mark.parametrize("size", [1, 8])
-def test_lanes_that_empty_with_each_take_and_enter_again_leave_the_flat_set_its_turns(
-    tenants: TenantQueue, size: int, count: int
-) -> None:
-    lanes = FIFTY[:count]
+def test_lanes_that_keep_emptying_do_not_starve_jobs_without_lane(tenants: TenantQueue, size: int, count: int) -> None:
+    lanes = LANES[:count]
     for lane in lanes:
         tenants.enqueue(lane, 1)
     tenants.enqueue(None, 300)
-    work_on(tenants, size, 300, chained=True)
-    check_that_all_go_on(tenants, lanes, size)
+    simulate_worker(tenants, size, 300, chained=True)
+    assert_no_starvation(tenants, lanes, size)
 
 
 @pytest.mark.parametrize("count", [1, 8])
 @pytest.mark.parametrize("size", [1, 8])
-def test_lanes_that_fill_to_their_limits_with_each_take_leave_the_flat_set_its_turns(
+def test_lanes_that_keep_hitting_limit_do_not_starve_jobs_without_lane(
     tenants: TenantQueue, size: int, count: int
 ) -> None:
-    lanes = FIFTY[:count]
+    lanes = LANES[:count]
     for lane in lanes:
         tenants.run(glimit(tenants.keys, lane, 1))
         tenants.enqueue(lane, 400)
     tenants.enqueue(None, 300)
-    work_on(tenants, size, 300, chained=False)
-    check_that_all_go_on(tenants, lanes, size)
+    simulate_worker(tenants, size, 300, chained=False)
+    assert_no_starvation(tenants, lanes, size)
 
 
-def check_that_all_go_on(tenants: TenantQueue, lanes: list[str], size: int) -> None:
-    """The flat set starts once in a round; and so does a lane, once its job of the round before has ended."""
+def assert_no_starvation(tenants: TenantQueue, lanes: list[str], size: int) -> None:
+    """Jobs without a lane get one turn per round. So does each lane, once its previous job has finished."""
     starts = tenants.starts[:300]
     assert longest_wait(starts, None) <= len(lanes)
     for lane in lanes:

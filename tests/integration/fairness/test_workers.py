@@ -1,4 +1,4 @@
-"""Worker processes on a real server, two of them killed in the middle: what is fair stays so, and nothing is lost."""
+"""Fairness and limits with real worker processes, two of which are killed."""
 
 import contextlib
 import json
@@ -21,69 +21,73 @@ from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, built_module, valkey_server
 
 ROOT = Path(__file__).parents[3]
-PATIENCE_S = 120.0  # only a test that fails waits so long
+PATIENCE_S = 120.0  # only reached if the test fails
 OPTIONS = {"lease": 2, "reap_interval": 0.1, "poll_interval": 0.4, "concurrency": 10, "max_attempts": 100}
-LEAST = 180
-BACKLOGS = {"tenant-0": 1_500, **{f"tenant-{number}": LEAST for number in range(1, 10)}}
+MIN_BACKLOG = 180
+BACKLOGS = {"tenant-0": 1_500, **{f"tenant-{number}": MIN_BACKLOG for number in range(1, 10)}}
 LIMITS = {"one": 1, "three": 3}
-CEILING = 24
+QUEUE_LIMIT = 24
 
 
 @pytest.fixture(params=["scripts", "module"])
 def server(request: pytest.FixtureRequest) -> Iterator[RealServer]:
     module = built_module() if request.param == "module" else None
     if request.param == "module" and module is None:
-        pytest.skip("no C compiler, so there is no module")
+        pytest.skip("the native module needs a C compiler")
     with valkey_server(*(("--loadmodule", module) if module else ())) as started:
         yield started
 
 
-def test_killed_workers_disturb_neither_limits_nor_fairness_and_lose_nothing(
-    server: RealServer, keys: QueueKeys
-) -> None:
-    ids = fill(server, keys.queue)
+def test_killing_workers_preserves_jobs_limits_and_fairness(server: RealServer, keys: QueueKeys) -> None:
+    ids = prepare_queue(server, keys.queue)
     with contextlib.ExitStack() as stack:
-        wire = stack.enter_context(RawConnection(server.unix_path))
+        connection = stack.enter_context(RawConnection(server.unix_path))
         observer = LimitObserver(server.unix_path, keys)
         stack.callback(observer.close)
-        doomed = [stack.enter_context(worker(server, keys.queue)) for _ in range(2)]
-        stack.enter_context(worker(server, keys.queue))
-        watch(observer, lambda: number(wire, b"LLEN", STARTS) >= 300)
-        doomed[0].kill()
-        watch(observer, lambda: number(wire, b"LLEN", STARTS) >= 900)
-        doomed[1].kill()
-        stack.enter_context(worker(server, keys.queue))
-        watch(observer, lambda: number(wire, b"HGET", keys.metrics_completed, b"count") >= len(ids))
+        victims = [stack.enter_context(worker_process(server, keys.queue)) for _ in range(2)]
+        stack.enter_context(worker_process(server, keys.queue))
+        # Hold the jobs back until all workers are up, or the fastest one could finish them alone.
+        observe_until(observer, lambda: b"blocked_clients:3" in cast("bytes", connection.execute(b"INFO", b"clients")))
+        with EchoMQ(server.url) as app:
+            app.jobs_sync(keys.queue).resume()
+        observe_until(observer, lambda: read_int(connection, b"LLEN", STARTS) >= 300)
+        victims[0].kill()
+        observe_until(observer, lambda: read_int(connection, b"LLEN", STARTS) >= 900)
+        victims[1].kill()
+        stack.enter_context(worker_process(server, keys.queue))
+        observe_until(observer, lambda: read_int(connection, b"HGET", keys.metrics_completed, b"count") >= len(ids))
         started = [
-            tuple(entry.decode().split(" ")) for entry in cast("list[bytes]", wire.execute(b"LRANGE", STARTS, 0, -1))
+            tuple(entry.decode().split(" "))
+            for entry in cast("list[bytes]", connection.execute(b"LRANGE", STARTS, 0, -1))
         ]
-        assert number(wire, b"HGET", keys.metrics_completed, b"count") == len(ids)
-        assert number(wire, b"ZCARD", keys.active) == 0
+        assert read_int(connection, b"HGET", keys.metrics_completed, b"count") == len(ids)
+        assert read_int(connection, b"ZCARD", keys.active) == 0
     assert {job for _, job, _ in started} == ids, "jobs were lost"
-    assert any(int(attempt) > 1 for _, _, attempt in started), "nobody was killed with a job in hand"
+    assert any(int(attempt) > 1 for _, _, attempt in started), "no worker was killed while running a job"
     assert {lane: observer.peak_by_lane[lane] for lane in LIMITS} == LIMITS, "a limit was never reached"
-    tenants = [lane for lane, _, _ in started if lane in BACKLOGS][: 9 * LEAST]
+    tenants = [lane for lane, _, _ in started if lane in BACKLOGS][: 9 * MIN_BACKLOG]
     assert worst_jain(tenants, list(BACKLOGS), window=500) >= 0.99
 
 
-def fill(server: RealServer, queue: str) -> set[str]:
-    """Let jobs wait in all lanes, set the limits and the ceiling, and return the ids."""
-    answers: list[object] = []
+def prepare_queue(server: RealServer, queue: str) -> set[str]:
+    """Pause the queue, set its limits, fill all lanes and return the job ids."""
+    verdicts: list[object] = []
     with EchoMQ(server.url) as app:
         jobs, lanes = app.jobs_sync(queue), app.lanes_sync(queue)
-        jobs.set_concurrency(CEILING)
-        for lane, most in LIMITS.items():
-            lanes.set_limit(lane, most)
+        jobs.pause()
+        jobs.set_concurrency(QUEUE_LIMIT)
+        for lane, limit in LIMITS.items():
+            lanes.set_limit(lane, limit)
         for lane, count in BACKLOGS.items():
-            answers += jobs.enqueue_many([b"0.001"] * count, lane=lane)
+            verdicts += jobs.enqueue_many([b"0.001"] * count, lane=lane)
         for lane in LIMITS:
-            answers += jobs.enqueue_many([b"0.01"] * 60, lane=lane)
-    return {str(answer.job_id) for answer in answers if isinstance(answer, Enqueued)}
+            verdicts += jobs.enqueue_many([b"0.01"] * 60, lane=lane)
+    return {str(verdict.job_id) for verdict in verdicts if isinstance(verdict, Enqueued)}
 
 
 @contextlib.contextmanager
-def worker(server: RealServer, queue: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Start a worker in a process of its own. It is killed at the end at the latest."""
+def worker_process(server: RealServer, queue: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a worker process and kill it on exit."""
     command = [
         sys.executable,
         "-m",
@@ -101,14 +105,14 @@ def worker(server: RealServer, queue: str) -> Iterator[subprocess.Popen[bytes]]:
         process.wait()
 
 
-def watch(observer: LimitObserver, until: Callable[[], bool]) -> None:
-    """Look again and again until the condition holds. The observer waits for nothing: it looks at every instant."""
+def observe_until(observer: LimitObserver, condition: Callable[[], bool]) -> None:
+    """Check the limits in a tight loop until the condition is true."""
     deadline = time.monotonic() + PATIENCE_S
-    while not until():
+    while not condition():
         for _ in range(20):
             observer.check()
-        assert time.monotonic() < deadline, f"it does not come to pass; in flight were at most {observer.peak_by_lane}"
+        assert time.monotonic() < deadline, f"timed out; peak active jobs: {observer.peak_by_lane}"
 
 
-def number(wire: RawConnection, *command: bytes) -> int:
-    return int(cast("bytes | int | None", wire.execute(*command)) or 0)
+def read_int(connection: RawConnection, *command: bytes) -> int:
+    return int(cast("bytes | int | None", connection.execute(*command)) or 0)

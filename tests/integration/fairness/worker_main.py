@@ -1,7 +1,6 @@
-"""A worker process of the fairness tests: ``python -m tests.integration.fairness.worker_main URL UNIX_PATH QUEUE OPTIONS``.
+"""Worker process for the fairness tests. Arguments: URL, socket path, queue and options as JSON.
 
-Each start of a job is one entry of a list on the server, ``<lane> <job> <attempt>``, so that the starts of all
-processes stand in one order.
+Each job appends `<lane> <job id> <attempt>` to a list on the server, which orders the starts of all processes.
 """
 
 import asyncio
@@ -16,15 +15,15 @@ STARTS = b"tests:starts"
 
 
 async def main(url: str, unix_path: str, queue: str, options: dict[str, int]) -> None:
-    wire = RawConnection(unix_path)
+    connection = RawConnection(unix_path)
 
     async def handle(run: RawContext) -> None:
-        wire.execute(b"RPUSH", STARTS, f"{run.lane or ''} {run.job_id} {run.attempt}")
+        connection.execute(b"RPUSH", STARTS, f"{run.lane or ''} {run.job_id} {run.attempt}")
         await asyncio.sleep(float(run.payload or b"0"))
 
     async with EchoMQ(url) as app:
         await run_until_signal(RawWorker(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]  # whole numbers
-    wire.close()
+    connection.close()
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Rounds in vain: some at once, then ever longer waits."""
+"""Tests for the stateful backoff used by internal retry loops."""
 
 from echomq._utils.backoff import ExponentialBackoff
 from tests.support.fakes import FixedRandom
 
 
-def test_the_first_are_followed_at_once_and_then_the_wait_doubles_up_to_its_bound() -> None:
-    vain = ExponentialBackoff(FixedRandom(0.0), immediate_retries=2, max_ms=100)
-    assert [vain.next_delay_ms() for _ in range(7)] == [0, 0, 20, 40, 80, 100, 100]
-    vain.reset()
-    assert [vain.next_delay_ms() for _ in range(3)] == [0, 0, 20]
+def test_retries_immediately_then_doubles_delay_up_to_maximum() -> None:
+    backoff = ExponentialBackoff(FixedRandom(0.0), initial_ms=20, max_ms=100, immediate_retries=2)
+    assert [backoff.next_delay_ms() for _ in range(7)] == [0, 0, 20, 40, 80, 100, 100]
+    backoff.reset()
+    assert [backoff.next_delay_ms() for _ in range(3)] == [0, 0, 20]

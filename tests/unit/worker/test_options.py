@@ -1,3 +1,8 @@
+"""Tests for the validation and unit conversion of worker options."""
+
+from dataclasses import replace
+from datetime import timedelta
+
 import pytest
 
 from echomq.errors import InvalidOptionError
@@ -11,6 +16,8 @@ from echomq.worker import WorkerOptions
         {"concurrency": 10_001},
         {"concurrency": True},
         {"lease": 0.299},
+        {"lease": timedelta(days=8)},
+        {"lease": None},
         {"poll_interval": 0},
         {"max_attempts": 0},
         {"maintenance_batch_size": 1_001},
@@ -20,11 +27,17 @@ from echomq.worker import WorkerOptions
         {"backoff": 5},
     ],
 )
-def test_options_outside_their_range_are_refused_by_name(values: dict[str, object]) -> None:
+def test_invalid_value_raises_error_naming_the_option(values: dict[str, object]) -> None:
     with pytest.raises(InvalidOptionError) as caught:
-        WorkerOptions(**values)  # type: ignore[arg-type]  # on purpose
+        WorkerOptions(**values)  # type: ignore[arg-type]
     assert caught.value.name == next(iter(values))
 
 
-def test_the_defaults_are_possible() -> None:
+def test_defaults_are_valid() -> None:
     assert WorkerOptions().concurrency == 10
+
+
+def test_durations_are_converted_to_milliseconds() -> None:
+    options = WorkerOptions(lease=1.5, result_ttl=timedelta(minutes=1))
+    assert (options.lease_ms, options.result_ttl_ms, options.purge_dead_after_ms) == (1_500, 60_000, None)
+    assert replace(options, lease=2).lease_ms == 2_000

@@ -1,50 +1,63 @@
+"""Tests for the service life cycle and for outage logging."""
+
 import asyncio
+import logging
 
 import pytest
 
-from echomq.errors import AuthenticationError, ClosedError, DisconnectedError, IdNamespaceError
-from echomq.worker.service import Service, is_fatal, wait_for_first_crash
+from echomq.errors import (
+    AuthenticationError,
+    ClosedError,
+    ConnectTimeoutError,
+    DisconnectedError,
+    EchoMQError,
+    IdNamespaceError,
+    OutcomeUnknownError,
+    ReadOnlyError,
+)
+from echomq.worker.service import OutageLogger, Service, is_fatal, wait_for_first_crash
+from tests.support.fakes import FakeClock
 
 
-class Waits(Service):
-    def __init__(self, name: str = "waits") -> None:
+class SleepingService(Service):
+    def __init__(self, name: str = "sleeping") -> None:
         super().__init__(name)
-        self.begun = 0
-        self.ordered = 0
+        self.starts = 0
+        self.clean_exits = 0
 
     async def _serve(self) -> None:
-        self.begun += 1
+        self.starts += 1
         await self._sleep(3_600_000)
-        self.ordered += 1
+        self.clean_exits += 1
 
 
-class Crashes(Service):
+class RaisingService(Service):
     async def _serve(self) -> None:
         raise ValueError("a bug")
 
 
-class Ends(Service):
+class ExitingService(Service):
     async def _serve(self) -> None:
         return
 
 
-class Stubborn(Service):
+class HangingService(Service):
     async def _serve(self) -> None:
         await asyncio.Event().wait()
 
 
-async def test_a_service_runs_until_it_is_told_to_stop() -> None:
-    service = Waits()
+async def test_runs_until_stopped() -> None:
+    service = SleepingService()
     service.start()
     await asyncio.sleep(0)
     service.stop()
     assert await service.join(timeout_ms=60_000)
-    assert (service.begun, service.ordered) == (1, 1)
+    assert (service.starts, service.clean_exits) == (1, 1)
     assert await service.wait_for_crash() is None
 
 
-async def test_start_stop_and_ended_may_be_repeated() -> None:
-    service = Waits()
+async def test_start_stop_and_join_are_idempotent() -> None:
+    service = SleepingService()
     for _ in range(3):
         service.start()
     await asyncio.sleep(0)
@@ -52,52 +65,52 @@ async def test_start_stop_and_ended_may_be_repeated() -> None:
         service.stop()
         service.start()
         assert await service.join(timeout_ms=60_000)
-    assert service.begun == 1
+    assert service.starts == 1
 
 
-async def test_a_service_that_was_never_started_ends_at_once() -> None:
-    service = Waits()
+async def test_does_not_start_after_stop() -> None:
+    service = SleepingService()
     service.stop()
     service.start()
     assert await service.join(timeout_ms=0)
-    assert service.begun == 0
+    assert service.starts == 0
 
 
-async def test_a_service_that_does_not_end_is_cancelled() -> None:
-    service = Stubborn("stubborn")
+async def test_join_cancels_service_after_timeout() -> None:
+    service = HangingService("hanging")
     service.start()
     service.stop()
     assert not await service.join(timeout_ms=1)
 
 
-@pytest.mark.parametrize(("bad", "words"), [(Crashes("c"), "a bug"), (Ends("e"), "ended by itself")])
-async def test_the_first_crash_is_told(bad: Service, words: str) -> None:
-    good = Waits()
+@pytest.mark.parametrize(("bad", "message"), [(RaisingService("a"), "a bug"), (ExitingService("b"), "unexpectedly")])
+async def test_wait_for_first_crash_returns_error(bad: Service, message: str) -> None:
+    good = SleepingService()
     good.start()
     bad.start()
     async with asyncio.timeout(60):
-        assert words in str(await wait_for_first_crash([good, bad]))
+        assert message in str(await wait_for_first_crash([good, bad]))
     good.stop()
     assert await good.join(timeout_ms=60_000)
 
 
-async def test_a_loop_cancelled_by_somebody_else_has_crashed() -> None:
-    service = Waits()
+async def test_external_cancellation_counts_as_crash() -> None:
+    service = SleepingService()
     service.start()
     await asyncio.sleep(0)
     assert service._task is not None
     service._task.cancel()
     async with asyncio.timeout(60):
-        assert "cancelled by somebody else" in str(await wait_for_first_crash([service]))
+        assert "was cancelled" in str(await wait_for_first_crash([service]))
 
 
-async def test_starting_and_stopping_in_any_turn_leaves_no_task() -> None:
+async def test_stopping_at_any_point_leaks_no_task() -> None:
     before = asyncio.all_tasks()
-    for turns in range(200):
-        services = [Waits(), Waits()]
+    for iteration in range(200):
+        services = [SleepingService(), SleepingService()]
         for service in services:
             service.start()
-        for _ in range(turns % 5):
+        for _ in range(iteration % 5):
             await asyncio.sleep(0)
         for service in services:
             service.stop()
@@ -106,8 +119,57 @@ async def test_starting_and_stopping_in_any_turn_leaves_no_task() -> None:
     assert asyncio.all_tasks() == before
 
 
-def test_only_refusals_for_good_are_final() -> None:
+def test_is_fatal() -> None:
     assert is_fatal(ClosedError("x"))
     assert is_fatal(AuthenticationError("x"))
     assert not is_fatal(DisconnectedError("x"))
     assert not is_fatal(IdNamespaceError("EMQKIND", operation="x"))
+
+
+def test_outage_is_logged_once_for_all_services_at_growing_intervals(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "echomq.worker")
+    clock = FakeClock()
+    outage = OutageLogger(clock)
+    logged_at_s = []
+    for second in range(200):
+        for operation in ("reap", "promote", "fetch"):
+            before = len(caplog.records)
+            assert outage.report(operation, DisconnectedError("not connected"))
+            if len(caplog.records) > before:
+                logged_at_s.append(second)
+        clock.now_ms += 1_000
+    assert logged_at_s == [0, 10, 30, 70, 150]
+    assert caplog.messages[:2] == [
+        "server unreachable, retrying; reap failed: not connected",
+        "server unreachable for 10s, retrying; reap failed: not connected",
+    ]
+    outage.recovered()
+    outage.recovered()
+    assert caplog.messages[5:] == ["server connection restored after 200000 ms"]
+    outage.report("reap", ConnectTimeoutError("not connected"))
+    assert len(caplog.records) == 7, "a new outage is logged immediately"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ReadOnlyError("READONLY", operation="reap"),
+        OutcomeUnknownError("take", idempotent=False, reason="connection lost"),
+    ],
+)
+def test_outage_logger_ignores_other_errors(error: EchoMQError, caplog: pytest.LogCaptureFixture) -> None:
+    assert not OutageLogger(FakeClock()).report("reap", error)
+    assert not caplog.records
+
+
+def test_outage_log_interval_is_capped() -> None:
+    clock = FakeClock()
+    outage = OutageLogger(clock)
+    logger = logging.getLogger("echomq.worker")
+    with pytest.MonkeyPatch.context() as patch:
+        levels: list[int] = []
+        patch.setattr(logger, "log", lambda level, *_: levels.append(level))
+        for _ in range(24 * 60):
+            outage.report("reap", DisconnectedError("not connected"))
+            clock.now_ms += 60_000
+    assert 24 * 6 <= levels.count(logging.WARNING) <= 24 * 6 + 8, "one warning every ten minutes"

@@ -1,4 +1,4 @@
-"""Free slots are dealt out by weight among the queues that have work, and nobody else's use of them is lost."""
+"""Tests for weighted slot allocation."""
 
 from collections import Counter
 
@@ -9,16 +9,16 @@ from hypothesis import strategies as st
 from echomq.errors import InvalidNameError, InvalidOptionError
 from echomq.worker.slots import SlotPool, check_weights
 
-THREE = {"critical": 6, "default": 3, "low": 1}
+WEIGHTS = {"critical": 6, "default": 3, "low": 1}
 
 
-def hungry(slots: SlotPool, *queues: str) -> None:
+def mark_backlogged(slots: SlotPool, *queues: str) -> None:
     for queue in queues:
         slots.fetch_finished(queue, is_backlogged=True)
 
 
 def run_one_by_one(slots: SlotPool, queues: list[str], starts: int) -> Counter[str]:
-    """Start jobs one at a time, of whichever hungry queue may, each asking in turn from the last one on."""
+    """Run jobs one at a time. Queues are tried in reverse, so that polling order cannot explain the result."""
     started: Counter[str] = Counter()
     for _ in range(starts):
         queue = next(queue for queue in reversed(queues) if slots.fetch_limit(queue))
@@ -28,102 +28,102 @@ def run_one_by_one(slots: SlotPool, queues: list[str], starts: int) -> Counter[s
     return started
 
 
-def test_one_queue_has_all_slots() -> None:
+def test_single_queue_gets_all_slots() -> None:
     slots = SlotPool({"mail": 1}, concurrency=100)
     assert slots.fetch_limit("mail") == 100
-    hungry(slots, "mail")
+    mark_backlogged(slots, "mail")
     assert slots.fetch_limit("mail") == 100
 
 
-def test_free_slots_are_dealt_by_weight() -> None:
-    slots = SlotPool(THREE, concurrency=100)
-    hungry(slots, *THREE)
-    assert {queue: slots.fetch_limit(queue) for queue in THREE} == {"critical": 60, "default": 30, "low": 10}
+def test_free_slots_are_divided_by_weight() -> None:
+    slots = SlotPool(WEIGHTS, concurrency=100)
+    mark_backlogged(slots, *WEIGHTS)
+    assert {queue: slots.fetch_limit(queue) for queue in WEIGHTS} == {"critical": 60, "default": 30, "low": 10}
 
 
-def test_one_slot_goes_round_by_weight() -> None:
-    slots = SlotPool(THREE, concurrency=1)
-    hungry(slots, *THREE)
-    assert run_one_by_one(slots, list(THREE), 1_000) == {"critical": 600, "default": 300, "low": 100}
+def test_single_slot_rotates_by_weight() -> None:
+    slots = SlotPool(WEIGHTS, concurrency=1)
+    mark_backlogged(slots, *WEIGHTS)
+    assert run_one_by_one(slots, list(WEIGHTS), 1_000) == {"critical": 600, "default": 300, "low": 100}
 
 
-def test_what_one_does_not_want_the_others_have() -> None:
-    slots = SlotPool(THREE, concurrency=90)
-    hungry(slots, "critical", "default")
+def test_unused_share_goes_to_other_queues() -> None:
+    slots = SlotPool(WEIGHTS, concurrency=90)
+    mark_backlogged(slots, "critical", "default")
     assert (slots.fetch_limit("critical"), slots.fetch_limit("default")) == (60, 30)
     slots.fetch_finished("critical", is_backlogged=False)
     assert slots.fetch_limit("default") == 90
 
 
-def test_what_is_promised_to_one_ask_is_not_promised_to_another() -> None:
+def test_reserved_slots_are_unavailable_to_other_queues() -> None:
     slots = SlotPool({"a": 1, "b": 1}, concurrency=10)
     slots.reserve("a", 10)
-    hungry(slots, "b")
+    mark_backlogged(slots, "b")
     assert slots.fetch_limit("b") == 0
     slots.fetch_finished("a", is_backlogged=False)
     assert slots.fetch_limit("b") == 10
 
 
-def test_a_queue_that_rested_has_no_claim_on_what_it_did_not_want() -> None:
+def test_idle_queue_earns_no_credit() -> None:
     slots = SlotPool({"a": 1, "b": 1}, concurrency=1)
-    hungry(slots, "a")
+    mark_backlogged(slots, "a")
     run_one_by_one(slots, ["a"], 1_000)
-    hungry(slots, "b")
+    mark_backlogged(slots, "b")
     started = run_one_by_one(slots, ["a", "b"], 100)
     assert 49 <= started["b"] <= 51
 
 
-def test_a_queue_at_rest_may_ask_for_one_job_without_a_slot() -> None:
-    slots = SlotPool({"busy": 1, "calm": 1}, concurrency=2)
-    hungry(slots, "busy")
+def test_idle_queue_may_fetch_one_job_without_free_slot() -> None:
+    slots = SlotPool({"busy": 1, "idle": 1}, concurrency=2)
+    mark_backlogged(slots, "busy")
     assert slots.acquire("busy")
     assert slots.acquire("busy")
     assert slots.fetch_limit("busy") == 0
-    assert slots.fetch_limit("calm") == 1
-    assert not slots.acquire("calm"), "it has a job, and waits for a slot"
-    assert slots.fetch_limit("calm") == 0, "one only"
+    assert slots.fetch_limit("idle") == 1
+    assert not slots.acquire("idle"), "the job has to wait for a slot"
+    assert slots.fetch_limit("idle") == 0, "only one job may wait"
     assert slots.next_waiting() is None
     slots.release()
-    assert slots.next_waiting() == "calm"
+    assert slots.next_waiting() == "idle"
     assert slots.running == 2
     assert slots.next_waiting() is None
 
 
-def test_a_waiting_job_that_is_handed_back_lets_the_queue_ask_again() -> None:
-    slots = SlotPool({"busy": 1, "calm": 1}, concurrency=1)
+def test_discarding_waiting_job_allows_next_fetch() -> None:
+    slots = SlotPool({"busy": 1, "idle": 1}, concurrency=1)
     assert slots.acquire("busy")
-    assert not slots.acquire("calm")
-    slots.discard_waiting("calm")
-    assert slots.fetch_limit("calm") == 1
+    assert not slots.acquire("idle")
+    slots.discard_waiting("idle")
+    assert slots.fetch_limit("idle") == 1
     slots.release()
     assert slots.next_waiting() is None
 
 
-def test_what_comes_unasked_takes_no_slot_that_is_promised() -> None:
+def test_long_polled_job_cannot_take_reserved_slot() -> None:
     slots = SlotPool({"a": 1, "b": 1, "c": 1}, concurrency=3)
     slots.reserve("a", 3)
-    assert not slots.acquire("b"), "the server kept its ask, to which nothing was promised"
+    assert not slots.acquire("b"), "a long poll has no reservation"
     assert not slots.acquire("c")
     assert slots.next_waiting() is None
     assert [slots.acquire("a") for _ in range(2)] == [True, True]
     slots.fetch_finished("a", is_backlogged=False)
-    assert slots.next_waiting() == "b", "the promise is over"
+    assert slots.next_waiting() == "b", "the unused reservation was released"
     assert slots.next_waiting() is None
     slots.release()
     assert slots.next_waiting() == "c"
     assert slots.running == 3
 
 
-def test_no_more_is_promised_than_there_is() -> None:
-    slots = SlotPool({"busy": 1, "calm": 1}, concurrency=1)
+def test_reservation_is_limited_to_free_slots() -> None:
+    slots = SlotPool({"busy": 1, "idle": 1}, concurrency=1)
     assert slots.acquire("busy")
-    slots.reserve("calm", slots.fetch_limit("calm"))
-    assert not slots.acquire("calm")
-    slots.fetch_finished("calm", is_backlogged=False)
+    slots.reserve("idle", slots.fetch_limit("idle"))
+    assert not slots.acquire("idle")
+    slots.fetch_finished("idle", is_backlogged=False)
     assert slots.running == 1
 
 
-def test_no_job_that_waits_is_forgotten_when_there_are_more_than_one_of_a_queue() -> None:
+def test_tracks_several_waiting_jobs_per_queue() -> None:
     slots = SlotPool({"a": 1, "b": 1}, concurrency=1)
     assert slots.acquire("a")
     assert [slots.acquire("b") for _ in range(3)] == [False, False, False]
@@ -135,12 +135,12 @@ def test_no_job_that_waits_is_forgotten_when_there_are_more_than_one_of_a_queue(
     assert slots.next_waiting() is None
 
 
-def test_in_strict_order_the_first_hungry_queue_has_all() -> None:
-    slots = SlotPool(THREE, concurrency=10, strict=True)
-    hungry(slots, *THREE)
-    assert {queue: slots.fetch_limit(queue) for queue in THREE} == {"critical": 10, "default": 0, "low": 0}
+def test_strict_priority_gives_all_slots_to_first_backlogged_queue() -> None:
+    slots = SlotPool(WEIGHTS, concurrency=10, strict=True)
+    mark_backlogged(slots, *WEIGHTS)
+    assert {queue: slots.fetch_limit(queue) for queue in WEIGHTS} == {"critical": 10, "default": 0, "low": 0}
     slots.fetch_finished("critical", is_backlogged=False)
-    assert {queue: slots.fetch_limit(queue) for queue in THREE} == {"critical": 10, "default": 10, "low": 0}
+    assert {queue: slots.fetch_limit(queue) for queue in WEIGHTS} == {"critical": 10, "default": 10, "low": 0}
 
 
 @given(
@@ -148,9 +148,9 @@ def test_in_strict_order_the_first_hungry_queue_has_all() -> None:
     st.integers(1, 10_000),
     st.lists(st.sampled_from("abcdefgh"), max_size=200),
 )
-def test_all_free_slots_are_dealt_and_none_twice(weights: dict[str, int], concurrency: int, starts: list[str]) -> None:
+def test_shares_add_up_to_free_slots(weights: dict[str, int], concurrency: int, starts: list[str]) -> None:
     slots = SlotPool(weights, concurrency=concurrency)
-    hungry(slots, *weights)
+    mark_backlogged(slots, *weights)
     for queue in starts:
         if queue in weights and slots.fetch_limit(queue):
             slots.acquire(queue)
@@ -158,16 +158,16 @@ def test_all_free_slots_are_dealt_and_none_twice(weights: dict[str, int], concur
 
 
 @given(st.dictionaries(st.sampled_from("abcd"), st.integers(1, 20), min_size=2), st.integers(1, 7))
-def test_no_hungry_queue_waits_longer_than_its_weight_says(weights: dict[str, int], concurrency: int) -> None:
+def test_job_starts_match_weights_within_one(weights: dict[str, int], concurrency: int) -> None:
     slots = SlotPool(weights, concurrency=concurrency)
-    hungry(slots, *weights)
+    mark_backlogged(slots, *weights)
     slots.running = concurrency - 1
     rounds = 3
     started = run_one_by_one(slots, list(weights), rounds * sum(weights.values()))
     assert all(abs(started[queue] - rounds * weight) <= 1 for queue, weight in weights.items()), started
 
 
-def test_bad_weights_are_refused() -> None:
+def test_rejects_invalid_weights() -> None:
     for bad in ({}, {"mail": 0}, {"mail": 1_001}, {f"q{n}": 1 for n in range(65)}):
         with pytest.raises(InvalidOptionError):
             check_weights(bad)

@@ -281,7 +281,11 @@ class Fetcher(Service):
         request = self._new_request(size, self._poll_interval_ms)
         self._slots.reserve(size)
         verdict = await self._jobs.take(
-            lease_ms=self._lease_ms, size=size, wakeups=request.wakeups, watcher=self._watcher_id, park_ms=request.park_ms
+            lease_ms=self._lease_ms,
+            size=size,
+            wakeups=request.wakeups,
+            watcher=self._watcher_id,
+            park_ms=request.park_ms,
         )
         await self._handle_reply(verdict, request, waited_ms=None)
 
@@ -331,7 +335,9 @@ class Fetcher(Service):
 
     # Replies. `waited_ms` is how long a long poll blocked on the server, and None for a non-blocking fetch.
 
-    async def _handle_reply(self, verdict: Taken | Paused | None, request: _FetchRequest, waited_ms: int | None) -> None:
+    async def _handle_reply(
+        self, verdict: Taken | Paused | None, request: _FetchRequest, waited_ms: int | None
+    ) -> None:
         self._record_success(has_backlog=isinstance(verdict, Taken) and verdict.more)
         self.is_queue_empty = not isinstance(verdict, Taken)
         if verdict is None:  # the long poll timed out

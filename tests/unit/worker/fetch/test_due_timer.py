@@ -16,7 +16,7 @@ def remaining_s(timer: DueTimer) -> int:
 
 
 @pytest.fixture
-async def alarm(monkeypatch: pytest.MonkeyPatch) -> DueTimer:
+async def timer(monkeypatch: pytest.MonkeyPatch) -> DueTimer:
     ManualLoopTime(monkeypatch)
     return DueTimer(lambda: None)
 
