@@ -1,4 +1,4 @@
-"""Functions whose hints are all texts, as they are under this import, and name what comes later or never."""
+"""Sample functions with postponed annotations, including forward references and a `TYPE_CHECKING` import."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from echomq.tasks import Context, Depends
 if TYPE_CHECKING:
     from decimal import Decimal
 
-__all__ = ["Later", "connect", "forward", "injected", "only_for_checkers"]
+__all__ = ["Later", "connect", "forward", "injected", "uses_type_checking_import"]
 
 
 def connect() -> object:
@@ -21,11 +21,11 @@ def forward(ctx: Context, order: Later, many: list[Later]) -> Later:
     return order
 
 
-def only_for_checkers(user_id: int, price: Decimal) -> None: ...
+def uses_type_checking_import(user_id: int, price: Decimal) -> None: ...
 
 
 def injected(
-    user_id: int, ctx: Context | None = None, *, link: Annotated[Any, Depends(connect)] = None, note: str = ""
+    ctx: Context | None, user_id: int, *, connection: Annotated[Any, Depends(connect)] = None, note: str = ""
 ) -> None: ...
 
 

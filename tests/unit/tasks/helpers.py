@@ -1,4 +1,4 @@
-"""What the tests of tasks share: a sender that sends nothing, and tasks made on the spot."""
+"""Helpers for defining and enqueueing tasks without a server."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -15,7 +15,7 @@ JOB_ID = JobId.from_snowflake(7)
 
 @dataclass
 class FakeBackend:
-    """Keeps what it is given to send."""
+    """A `TaskBackend` that records messages."""
 
     sent: list[Message[Any]] = field(default_factory=list)
 
@@ -26,9 +26,9 @@ class FakeBackend:
         return self.send_many_sync(messages)
 
     async def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
-        return self.enqueue_uniform_sync(definition, arguments, how)
+        return self.enqueue_uniform_sync(definition, arguments, options)
 
     def send_sync(self, message: Message[R]) -> JobHandle[R]:
         self.sent.append(message)
@@ -38,17 +38,17 @@ class FakeBackend:
         return [self.send_sync(message) for message in messages]
 
     def enqueue_uniform_sync(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
-        return [self.send_sync(Message[Any](definition, each, how)) for each in arguments]
+        return [self.send_sync(Message[Any](definition, encoded, options)) for encoded in arguments]
 
-    def handle(self, definition: TaskDefinition, job: JobId) -> JobHandle[Any]:
-        return JobHandle(job, definition, False)
+    def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
+        return JobHandle(job_id, definition, False)
 
 
 @dataclass
 class FakeApp:
-    """A decorator with what it works on."""
+    """The parts of an application that tasks need."""
 
     backend: FakeBackend
     registry: TaskRegistry
@@ -56,16 +56,15 @@ class FakeApp:
 
 
 def make_app() -> FakeApp:
-    """Return a decorator, and a registry without tasks."""
-    sender, registry = FakeBackend(), TaskRegistry()
-    return FakeApp(sender, registry, TaskDecorator(registry, sender))
+    backend, registry = FakeBackend(), TaskRegistry()
+    return FakeApp(backend, registry, TaskDecorator(registry, backend))
 
 
 def round_trip(task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Enqueue and run a task whose function returns what it was given, and return that."""
+    """Serialize a call, decode it as a worker would, and return the function's result."""
     registry = TaskRegistry()
     registry.add(task)
     request = registry.decode(task.message(*args, **kwargs).payload())
     function: Callable[..., Any] = request.definition.function
-    by_position, by_name = request.to_call_args({each.name: each.dependency for each in request.injected})
-    return function(*by_position, **by_name)
+    call_args, call_kwargs = request.to_call_args({param.name: param.dependency for param in request.injected})
+    return function(*call_args, **call_kwargs)

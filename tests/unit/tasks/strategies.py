@@ -1,4 +1,4 @@
-"""Hints, values of them, and values that are none of them, drawn at random."""
+"""Hypothesis strategies for type annotations and for values that do or do not match them."""
 
 import enum
 import math
@@ -19,7 +19,7 @@ from echomq.tasks.serialization.codecs import Encoding
 
 __all__ = ["ANYTHING", "Case", "cases", "is_same"]
 
-EARLIEST = datetime(1921, 1, 1)  # noqa: DTZ001 - the zone is drawn
+EARLIEST = datetime(1921, 1, 1)  # noqa: DTZ001 - Hypothesis adds the time zone
 BERLIN = ZoneInfo("Europe/Berlin")
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 ZONES: st.SearchStrategy[Any] = st.none() | st.sampled_from(
@@ -27,7 +27,7 @@ ZONES: st.SearchStrategy[Any] = st.none() | st.sampled_from(
 )
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
     BLUE = "blue"
 
@@ -44,8 +44,8 @@ class Address:
 
 
 @dataclass(eq=False)
-class Plain:
-    """An object that equals nothing but itself."""
+class NoEquality:
+    """Compares by identity."""
 
     number: int
     ratio: float
@@ -68,19 +68,19 @@ class Point(NamedTuple):
 
 @dataclass(frozen=True)
 class Case:
-    """A hint with the values that it stands for, and some that no decoder may take for one of them."""
+    """A type annotation, a strategy for valid values, and examples of invalid values."""
 
     hint: Any
     values: st.SearchStrategy[Any]
-    misfits: tuple[Any, ...]
+    invalid_values: tuple[Any, ...]
 
 
 def _leaves(encoding: Encoding) -> list[Case]:
     is_json = encoding == "json"
-    whole = st.integers() if is_json else st.integers(-(2**63), 2**64 - 1)
+    integers = st.integers() if is_json else st.integers(-(2**63), 2**64 - 1)
     decimals = st.decimals(allow_nan=True, allow_infinity=True).filter(lambda value: not value.is_snan())
     return [
-        Case(int, whole, (1.5, "1", None, True, [1])),
+        Case(int, integers, (1.5, "1", None, True, [1])),
         Case(float, st.floats(allow_nan=not is_json, allow_infinity=not is_json), ("1", None, True, [1.0])),
         Case(str, TEXT, (1, None, b"ab", ["a"], UUID(int=1))),
         Case(bytes, st.binary(max_size=20), (1, None, "YWI=", ["a"])),
@@ -94,48 +94,56 @@ def _leaves(encoding: Encoding) -> list[Case]:
         Case(Decimal, decimals, ("many", None)),
         Case(Path, TEXT.map(Path), (1, None, "a/b", b"a")),
         Case(PurePath, TEXT.map(PurePath), (1, None, "a/b")),
-        Case(Colour, st.sampled_from(Colour), (1, "green", None)),
+        Case(Color, st.sampled_from(Color), (1, "green", None)),
         Case(Level, st.sampled_from(Level), (3, "LOW", None)),
         Case(Literal["a", 1], st.sampled_from(["a", 1]), ("b", 2, None)),
-        Case(Address, st.builds(Address, TEXT, st.none() | whole), (1, "here", None, {"street": 1}, {})),
-        Case(Plain, st.builds(Plain, whole, st.floats(allow_nan=not is_json, allow_infinity=False)), (1, {})),
+        Case(Address, st.builds(Address, TEXT, st.none() | integers), (1, "app", None, {"street": 1}, {})),
+        Case(
+            NoEquality, st.builds(NoEquality, integers, st.floats(allow_nan=not is_json, allow_infinity=False)), (1, {})
+        ),
         Case(Order, st.builds(Order, decimals, st.lists(TEXT, max_size=3)), (1, None, {"total": "x"})),
-        Case(Movie, st.fixed_dictionaries({"title": TEXT}, optional={"year": whole}), (1, None, {})),
-        Case(Point, st.builds(Point, whole, st.floats(allow_nan=not is_json, allow_infinity=False)), (1, None, ["x"])),
+        Case(Movie, st.fixed_dictionaries({"title": TEXT}, optional={"year": integers}), (1, None, {})),
+        Case(
+            Point, st.builds(Point, integers, st.floats(allow_nan=not is_json, allow_infinity=False)), (1, None, ["x"])
+        ),
     ]
 
 
-def _listed(case: Case) -> Case:
-    many = st.lists(case.values, max_size=3)
-    return Case(types.GenericAlias(list, (case.hint,)), many, (1, None, [case.misfits[0]]))
+def _list_of(case: Case) -> Case:
+    items = st.lists(case.values, max_size=3)
+    return Case(types.GenericAlias(list, (case.hint,)), items, (1, None, [case.invalid_values[0]]))
 
 
-def _paired(case: Case) -> Case:
+def _pair_of(case: Case) -> Case:
     pairs = st.tuples(case.values, case.values)
     return Case(types.GenericAlias(tuple, (case.hint, case.hint)), pairs, (1, None, ()))
 
 
-def _repeated(case: Case) -> Case:
-    many = st.lists(case.values, max_size=3).map(tuple)
-    return Case(types.GenericAlias(tuple, (case.hint, ...)), many, (1, None, (case.misfits[0],)))
+def _tuple_of(case: Case) -> Case:
+    items = st.lists(case.values, max_size=3).map(tuple)
+    return Case(types.GenericAlias(tuple, (case.hint, ...)), items, (1, None, (case.invalid_values[0],)))
 
 
-def _mapped(case: Case) -> Case:
+def _dict_of(case: Case) -> Case:
     maps = st.dictionaries(TEXT, case.values, max_size=3)
-    return Case(types.GenericAlias(dict, (str, case.hint)), maps, (1, None, {"a": case.misfits[0]}, {1: 1}))
+    return Case(types.GenericAlias(dict, (str, case.hint)), maps, (1, None, {"a": case.invalid_values[0]}, {1: 1}))
 
 
 def _optional(case: Case) -> Case:
     if case.hint is None:
         return case
-    return Case(case.hint | None, st.none() | case.values, tuple(each for each in case.misfits if each is not None))
+    return Case(
+        case.hint | None, st.none() | case.values, tuple(value for value in case.invalid_values if value is not None)
+    )
 
 
 def cases(encoding: Encoding) -> st.SearchStrategy[Case]:
-    """Draw a hint: a plain one, or containers of containers of it."""
+    """Generate a simple type, optionally nested in containers."""
     leaves = st.sampled_from(_leaves(encoding))
-    makers = (_listed, _paired, _repeated, _mapped, _optional)
-    return st.recursive(leaves, lambda inner: st.builds(lambda make, case: make(case), st.sampled_from(makers), inner))
+    wrappers = (_list_of, _pair_of, _tuple_of, _dict_of, _optional)
+    return st.recursive(
+        leaves, lambda inner: st.builds(lambda wrap, case: wrap(case), st.sampled_from(wrappers), inner)
+    )
 
 
 ANYTHING = st.recursive(
@@ -143,7 +151,7 @@ ANYTHING = st.recursive(
     | st.booleans()
     | st.integers()
     | st.floats()
-    | st.text(max_size=10)  # with halves of surrogate pairs
+    | st.text(max_size=10)
     | st.binary(max_size=10)
     | st.datetimes(timezones=ZONES)
     | st.times(timezones=ZONES)
@@ -151,7 +159,9 @@ ANYTHING = st.recursive(
     | st.timedeltas()
     | st.uuids()
     | st.decimals()
-    | st.sampled_from([*Colour, *Level, Address("a"), Plain(1, 0.5), Order(Decimal(1)), Point(1), object(), len, int]),
+    | st.sampled_from(
+        [*Color, *Level, Address("a"), NoEquality(1, 0.5), Order(Decimal(1)), Point(1), object(), len, int]
+    ),
     lambda inner: (
         st.lists(inner, max_size=3)
         | st.lists(inner, max_size=3).map(tuple)
@@ -161,22 +171,22 @@ ANYTHING = st.recursive(
     ),
     max_leaves=8,
 )
-"""Any value at all, for any hint."""
+"""Arbitrary values, including some that cannot be serialized."""
 
 
-def is_same(one: Any, other: Any) -> bool:
-    """Compare as a reader would: NaN is NaN, an instant is an instant, a tuple may be a list, objects have fields."""
-    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(is_same(*pair) for pair in zip(one, other, strict=True))
-    if isinstance(one, Mapping) and isinstance(other, Mapping):
-        return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
-    if isinstance(one, Plain | Order) and type(one) is type(other):
-        names = ("number", "ratio") if isinstance(one, Plain) else ("total", "lines")
-        return all(is_same(getattr(one, name), getattr(other, name)) for name in names)
-    if isinstance(one, datetime) and isinstance(other, datetime) and one.tzinfo and other.tzinfo:
-        return one.timestamp() == other.timestamp() and one.astimezone(UTC) == other.astimezone(UTC)
-    if isinstance(one, time) and isinstance(other, time):
-        return one == other and (one.tzinfo is None) == (other.tzinfo is None)
-    if isinstance(one, float | Decimal) and isinstance(other, float | Decimal) and math.isnan(one):
-        return math.isnan(other)
-    return bool(one == other)
+def is_same(left: Any, right: Any) -> bool:
+    """Compare values by meaning: NaN equals NaN, datetimes are compared in UTC, and tuples equal lists."""
+    if isinstance(left, list | tuple) and isinstance(right, list | tuple):
+        return len(left) == len(right) and all(is_same(*pair) for pair in zip(left, right, strict=True))
+    if isinstance(left, Mapping) and isinstance(right, Mapping):
+        return left.keys() == right.keys() and all(is_same(left[key], right[key]) for key in left)
+    if isinstance(left, NoEquality | Order) and type(left) is type(right):
+        names = ("number", "ratio") if isinstance(left, NoEquality) else ("total", "lines")
+        return all(is_same(getattr(left, name), getattr(right, name)) for name in names)
+    if isinstance(left, datetime) and isinstance(right, datetime) and left.tzinfo and right.tzinfo:
+        return left.timestamp() == right.timestamp() and left.astimezone(UTC) == right.astimezone(UTC)
+    if isinstance(left, time) and isinstance(right, time):
+        return left == right and (left.tzinfo is None) == (right.tzinfo is None)
+    if isinstance(left, float | Decimal) and isinstance(right, float | Decimal) and math.isnan(left):
+        return math.isnan(right)
+    return bool(left == right)

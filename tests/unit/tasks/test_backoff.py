@@ -1,14 +1,19 @@
+"""Retry delays computed by `Backoff`."""
+
+from datetime import timedelta
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from echomq._utils.validation import to_ms
 from echomq.errors import InvalidOptionError
 from echomq.tasks.retry import Backoff
 from tests.support.fakes import FixedRandom
 
 
 @pytest.mark.parametrize(
-    ("policy", "attempt", "dice", "delay_ms"),
+    ("backoff", "attempt", "fraction", "delay_ms"),
     [
         (Backoff(jitter=0.0), 1, 0.9, 1_000),
         (Backoff(jitter=0.0), 2, 0.9, 2_000),
@@ -26,33 +31,35 @@ from tests.support.fakes import FixedRandom
         (Backoff.fixed(0), 4, 0.3, 0),
     ],
 )
-def test_the_wait_grows_from_first_to_last_and_jitter_takes_its_share(
-    policy: Backoff, attempt: int, dice: float, delay_ms: int
-) -> None:
-    assert policy.delay_ms(attempt, FixedRandom(dice)) == delay_ms
+def test_delay(backoff: Backoff, attempt: int, fraction: float, delay_ms: int) -> None:
+    assert backoff.delay_ms(attempt, FixedRandom(fraction)) == delay_ms
 
 
 @given(
     st.builds(
         Backoff,
-        first_ms=st.integers(0, 10_000),
-        last_ms=st.integers(10_000, 2**53 - 1),
+        initial=st.floats(0, 10),
+        maximum=st.integers(10, 2**53 // 1000),
         factor=st.floats(1.0, 100.0),
         jitter=st.floats(0.0, 1.0),
     ),
     st.integers(-5, 10**9),
     st.floats(0.0, 1.0, exclude_max=True),
 )
-def test_the_wait_is_always_a_whole_number_up_to_last(policy: Backoff, attempt: int, dice: float) -> None:
-    delay_ms = policy.delay_ms(attempt, FixedRandom(dice))
+def test_delay_is_an_integer_within_bounds(backoff: Backoff, attempt: int, fraction: float) -> None:
+    delay_ms = backoff.delay_ms(attempt, FixedRandom(fraction))
     assert isinstance(delay_ms, int)
-    assert 0 <= delay_ms <= policy.last_ms
+    assert 0 <= delay_ms <= to_ms("maximum", backoff.maximum)
+
+
+def test_timedelta_is_equivalent_to_seconds() -> None:
+    assert Backoff(initial=timedelta(seconds=2), maximum=timedelta(minutes=1)) == Backoff(initial=2, maximum=60)
 
 
 @pytest.mark.parametrize(
     "values",
-    [{"first_ms": -1}, {"first_ms": 5, "last_ms": 4}, {"factor": 0.9}, {"factor": float("nan")}, {"jitter": 1.1}],
+    [{"initial": -1}, {"initial": 5, "maximum": 4}, {"factor": 0.9}, {"factor": float("nan")}, {"jitter": 1.1}],
 )
-def test_a_policy_outside_its_range_is_refused(values: dict[str, float]) -> None:
+def test_rejects_values_out_of_range(values: dict[str, float]) -> None:
     with pytest.raises(InvalidOptionError):
-        Backoff(**values)  # type: ignore[arg-type]  # on purpose
+        Backoff(**values)

@@ -1,3 +1,5 @@
+"""Validation of task functions and their options."""
+
 import functools
 from collections.abc import AsyncIterator, Callable, Iterator
 from datetime import timedelta
@@ -8,7 +10,7 @@ import pytest
 from echomq.errors import InvalidNameError, InvalidOptionError, InvalidTaskError, UnknownOptionError, ValidationError
 from echomq.tasks import Backoff, Retry, RetryPolicy, Task, TaskKind
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS, TaskOptions, define_task
-from tests.unit.tasks import forward_refs as late
+from tests.unit.tasks import forward_refs
 from tests.unit.tasks.helpers import make_app
 
 T = TypeVar("T")
@@ -21,26 +23,32 @@ async def generator(user_id: int) -> AsyncIterator[int]:
     yield user_id
 
 
-def plain(user_id: int) -> None: ...
+def sync_task(user_id: int) -> None: ...
 
 
-def decide(error: BaseException, attempt: int) -> Retry:
+def retry_strategy(error: BaseException, attempt: int) -> Retry:
     return Retry(attempt)
 
 
-def test_what_nobody_says_is_the_mildest() -> None:
-    task = define_task(plain, {})
+def test_default_options() -> None:
+    task = define_task(sync_task, {})
 
-    assert (task.name, task.queue, task.lane, task.kind, task.version) == ("plain", "default", None, TaskKind.THREAD, 1)
+    assert (task.name, task.queue, task.lane, task.kind, task.version) == (
+        "sync_task",
+        "default",
+        None,
+        TaskKind.THREAD,
+        1,
+    )
     assert (task.timeout_ms, task.result_ttl_ms, task.expires_in_ms, task.encoding) == (None, None, None, "json")
     assert task.policy == RetryPolicy()
 
 
-def test_what_is_said_is_kept_in_its_units() -> None:
+def test_options_are_normalized() -> None:
     task = define_task(
-        plain,
+        sync_task,
         {
-            "name": "mail.plain",
+            "name": "mail.sync_task",
             "queue": "mail",
             "lane": "acme",
             "max_attempts": 5,
@@ -48,8 +56,8 @@ def test_what_is_said_is_kept_in_its_units() -> None:
             "backoff": timedelta(seconds=2),
             "retry_on": OSError,
             "never_retry": (ValueError, KeyError),
-            "decide": decide,
-            "v": 3,
+            "retry_strategy": retry_strategy,
+            "version": 3,
             "encoding": "msgpack",
             "result_ttl": timedelta(days=1),
             "expires_in": 60,
@@ -58,7 +66,7 @@ def test_what_is_said_is_kept_in_its_units() -> None:
     )
 
     assert (task.name, task.queue, task.lane, task.kind, task.version) == (
-        "mail.plain",
+        "mail.sync_task",
         "mail",
         "acme",
         TaskKind.PROCESS,
@@ -71,9 +79,9 @@ def test_what_is_said_is_kept_in_its_units() -> None:
         backoff=Backoff.fixed(2),
         retry_on=(OSError,),
         never_retry=(ValueError, KeyError),
-        retry_strategy=decide,
+        retry_strategy=retry_strategy,
     )
-    assert define_task(plain, {"backoff": Backoff(initial=0.005)}).policy.backoff == Backoff(initial=0.005)
+    assert define_task(sync_task, {"backoff": Backoff(initial=0.005)}).policy.backoff == Backoff(initial=0.005)
 
 
 def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -84,7 +92,7 @@ def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def made_coroutine(function: Callable[..., Any]) -> Callable[..., Any]:
+def async_wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(function)
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         return function(*args, **kwargs)
@@ -97,23 +105,23 @@ def made_coroutine(function: Callable[..., Any]) -> Callable[..., Any]:
     [
         (coroutine, TaskKind.COROUTINE),
         (generator, TaskKind.GENERATOR),
-        (plain, TaskKind.THREAD),
+        (sync_task, TaskKind.THREAD),
         (wrapped(coroutine), TaskKind.COROUTINE),
         (wrapped(generator), TaskKind.GENERATOR),
-        (wrapped(plain), TaskKind.THREAD),
-        (made_coroutine(plain), TaskKind.COROUTINE),
-        (made_coroutine(generator), TaskKind.COROUTINE),
+        (wrapped(sync_task), TaskKind.THREAD),
+        (async_wrapped(sync_task), TaskKind.COROUTINE),
+        (async_wrapped(generator), TaskKind.COROUTINE),
     ],
 )
-def test_where_a_function_runs_follows_from_what_it_is(function: Callable[..., Any], kind: TaskKind) -> None:
+def test_detects_task_kind(function: Callable[..., Any], kind: TaskKind) -> None:
     assert define_task(function, {}).kind is kind
 
 
-class Holder:
+class Service:
     def method(self, user_id: int) -> None: ...
 
     @classmethod
-    def of_class(cls, user_id: int) -> None: ...
+    def class_method(cls, user_id: int) -> None: ...
 
     @staticmethod
     def static(user_id: int) -> None: ...
@@ -128,14 +136,14 @@ def yields() -> Iterator[int]:
 def takes_callable(callback: Callable[[], None]) -> None: ...
 
 
-def gives_callable() -> Callable[[], None]:
+def returns_callable() -> Callable[[], None]:
     return print
 
 
-def takes_anything(value: T) -> None: ...
+def takes_type_variable(value: T) -> None: ...
 
 
-def grüße() -> None: ...  # noqa: PLC2401 - that is the point
+def grüße() -> None: ...  # noqa: PLC2401
 
 
 def nested() -> Callable[[], None]:
@@ -145,63 +153,60 @@ def nested() -> Callable[[], None]:
 
 
 @pytest.mark.parametrize(
-    ("function", "options", "sentence"),
+    ("function", "options", "expected"),
     [
         (lambda: None, {}, "a lambda has no name"),
         (lambda: None, {"name": "mail"}, "a lambda has no name"),
-        (functools.partial(plain, 1), {}, "a partial is no function"),
-        (Holder(), {}, "a Holder is no function"),
-        (Holder, {}, "a type is no function"),
-        (print, {}, "a builtin_function_or_method is no function"),
-        (5, {}, "a int is no function"),
-        ("orders", {}, "a text is no function: to name the queue, write `@app.task(queue='orders')`"),
-        (Holder.method, {}, "it is a method"),
-        (Holder().method, {}, "a method is no function"),
-        (Holder.__dict__["of_class"], {}, "a classmethod is no function: declare the function inside it"),
-        (Holder.__dict__["static"], {}, "a staticmethod is no function: declare the function inside it"),
-        (yields, {}, "it is a generator: only an `async def` may yield"),
-        (coroutine, {"cpu": True}, "`cpu=True` is for plain functions"),
-        (generator, {"cpu": True}, "`cpu=True` is for plain functions"),
-        (nested(), {"cpu": True}, "needs a function at the top of its module"),
-        (grüße, {}, "its name must be 1 to 128 of the characters A-Z"),
-        (plain, {"name": "a b"}, "its name must be"),
-        (plain, {"name": ""}, "its name must be"),
-        (plain, {"name": "a" * 129}, "its name must be"),
-        (plain, {"name": 5}, "its name must be"),
-        (takes_callable, {}, "its parameter 'callback' has the hint collections.abc.Callable"),
-        (gives_callable, {}, "its result has the hint collections.abc.Callable"),
-        (takes_anything, {}, "its parameter 'value' has the hint ~T"),
+        (functools.partial(sync_task, 1), {}, "expected a function, got partial"),
+        (Service(), {}, "expected a function, got Holder"),
+        (Service, {}, "expected a function, got type"),
+        (print, {}, "expected a function, got builtin_function_or_method"),
+        (5, {}, "expected a function, got int"),
+        ("orders", {}, "use `@app.task(queue='orders')`"),
+        (Service.method, {}, "methods cannot be tasks"),
+        (Service().method, {}, "expected a function, got method"),
+        (Service.__dict__["class_method"], {}, "got classmethod. Decorate the underlying function"),
+        (Service.__dict__["static"], {}, "got staticmethod. Decorate the underlying function"),
+        (yields, {}, "sync generators are not supported"),
+        (coroutine, {"cpu": True}, "requires a sync function"),
+        (generator, {"cpu": True}, "requires a sync function"),
+        (nested(), {"cpu": True}, "requires a module-level function"),
+        (grüße, {}, "the name must be 1 to 128 characters"),
+        (sync_task, {"name": "a b"}, "the name must be"),
+        (sync_task, {"name": ""}, "the name must be"),
+        (sync_task, {"name": "a" * 129}, "the name must be"),
+        (sync_task, {"name": 5}, "the name must be"),
+        (takes_callable, {}, "parameter 'callback' has type collections.abc.Callable"),
+        (returns_callable, {}, "the return value has type collections.abc.Callable"),
+        (takes_type_variable, {}, "parameter 'value' has type ~T"),
     ],
 )
-def test_what_cannot_be_a_task_is_refused_where_it_is_declared(function: Any, options: Any, sentence: str) -> None:
-    with pytest.raises(InvalidTaskError) as refused:
+def test_rejects_invalid_function(function: Any, options: Any, expected: str) -> None:
+    with pytest.raises(InvalidTaskError) as exc_info:
         define_task(function, options)
-    assert sentence in str(refused.value)
-    assert str(refused.value).startswith("the task ")
-    assert isinstance(refused.value, ValidationError)
+    assert expected in str(exc_info.value)
+    assert str(exc_info.value).startswith("Invalid task ")
+    assert isinstance(exc_info.value, ValidationError)
 
 
 @pytest.mark.parametrize(
-    ("name", "sentence"),
+    ("name", "expected"),
     [
-        ("retries", "a task has no option `retries`: do you mean `max_attempts`? Its options are name, queue, lane,"),
-        ("max_retries", "no option `max_retries`: do you mean `max_attempts`?"),
-        ("quue", "no option `quue`: do you mean `queue`?"),
-        ("time_limit", "no option `time_limit`: do you mean `timeout`?"),
-        (
-            "delay",
-            "no option `delay`, which is said where a job is enqueued: `task.options(delay=…).enqueue(…)`; its",
-        ),
-        ("zzz", "a task has no option `zzz`; its options are name, queue"),
+        ("retries", "Unknown task option `retries`. Did you mean `max_attempts`? Valid options: name, queue"),
+        ("max_retries", "Did you mean `max_attempts`?"),
+        ("quue", "Did you mean `queue`?"),
+        ("time_limit", "Did you mean `timeout`?"),
+        ("delay", "`task.options(delay=...).enqueue(...)`"),
+        ("zzz", "Unknown task option `zzz`. Valid options: name, queue"),
     ],
 )
-def test_an_option_that_does_not_exist_gets_the_near_one_and_all_that_do(name: str, sentence: str) -> None:
+def test_unknown_option_error_suggests_valid_options(name: str, expected: str) -> None:
     task = make_app().task
-    for declare in (lambda: define_task(plain, {name: 3}), lambda: task(**{name: 3})):  # type: ignore[misc,call-overload]
-        with pytest.raises(UnknownOptionError) as refused:
+    for declare in (lambda: define_task(sync_task, {name: 3}), lambda: task(**{name: 3})):  # type: ignore[misc,call-overload]
+        with pytest.raises(UnknownOptionError) as exc_info:
             declare()
-        assert sentence in str(refused.value)
-        assert str(refused.value).endswith(", ".join(TaskOptions.__annotations__))
+        assert expected in str(exc_info.value)
+        assert str(exc_info.value).endswith(", ".join(TaskOptions.__annotations__))
 
 
 @pytest.mark.parametrize(
@@ -219,9 +224,9 @@ def test_an_option_that_does_not_exist_gets_the_near_one_and_all_that_do(name: s
         ({"retry_on": 5}, InvalidOptionError, "retry_on"),
         ({"retry_on": int}, InvalidOptionError, "retry_on"),
         ({"never_retry": (5,)}, InvalidOptionError, "never_retry"),
-        ({"decide": "never"}, InvalidOptionError, "decide"),
-        ({"v": 0}, InvalidOptionError, "v"),
-        ({"v": 2**31}, InvalidOptionError, "v"),
+        ({"retry_strategy": "never"}, InvalidOptionError, "retry_strategy"),
+        ({"version": 0}, InvalidOptionError, "version"),
+        ({"version": 2**31}, InvalidOptionError, "version"),
         ({"encoding": "pickle"}, InvalidOptionError, "encoding"),
         ({"result_ttl": 0}, InvalidOptionError, "result_ttl"),
         ({"expires_in": -1}, InvalidOptionError, "expires_in"),
@@ -229,19 +234,17 @@ def test_an_option_that_does_not_exist_gets_the_near_one_and_all_that_do(name: s
         ({"cpu": 1}, InvalidOptionError, "cpu"),
     ],
 )
-def test_an_option_outside_its_range_is_refused_by_its_name(
-    options: Any, error: type[ValidationError], name: str
-) -> None:
+def test_rejects_invalid_option_value(options: Any, error: type[ValidationError], name: str) -> None:
     with pytest.raises(error, match=name):
-        define_task(plain, options)
+        define_task(sync_task, options)
 
 
-def test_a_hint_that_names_what_comes_later_is_read_at_the_first_use() -> None:
+def test_forward_reference_is_resolved_on_first_use() -> None:
     def function(order: "Soon") -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
     options: TaskOptions = {}
     definition = define_task(function, options)
-    with pytest.raises(InvalidTaskError, match="its parameter 'order' has a hint that names Soon"):
+    with pytest.raises(InvalidTaskError, match="parameter 'order' refers to Soon"):
         definition.schema.arguments("json")
 
     function.__globals__["Soon"] = int
@@ -251,37 +254,39 @@ def test_a_hint_that_names_what_comes_later_is_read_at_the_first_use() -> None:
         del function.__globals__["Soon"]
 
 
-def test_an_import_for_type_checkers_only_is_told_at_the_first_use_and_by_the_registry() -> None:
-    here = make_app()
-    task: Task[..., None] = here.task(late.only_for_checkers)
-    here.task(late.forward)
+def test_type_checking_import_fails_on_first_use_and_registry_check() -> None:
+    app = make_app()
+    task: Task[..., None] = app.task(forward_refs.uses_type_checking_import)
+    app.task(forward_refs.forward)
 
-    for use in (lambda: task.message(1, 2), here.registry.check):
-        with pytest.raises(InvalidTaskError, match="its parameter 'price' has a hint that names Decimal") as refused:
+    for use in (lambda: task.message(1, 2), app.registry.check):
+        with pytest.raises(InvalidTaskError, match="parameter 'price' refers to Decimal") as exc_info:
             use()
-        assert (refused.value.task, refused.value.parameter) == ("only_for_checkers", "price")
+        assert (exc_info.value.task, exc_info.value.parameter) == ("uses_type_checking_import", "price")
 
 
-def test_a_definition_shows_what_matters_and_where_it_stands() -> None:
-    definition = define_task(plain, {"queue": "mail"})
-    assert repr(definition) == "Definition('plain', queue='mail', thread)"
-    assert definition.location == f"{__file__}:{plain.__code__.co_firstlineno}"
+def test_repr_and_location() -> None:
+    definition = define_task(sync_task, {"queue": "mail"})
+    assert repr(definition) == "TaskDefinition('sync_task', queue='mail', thread)"
+    assert definition.location == f"{__file__}:{sync_task.__code__.co_firstlineno}"
 
 
-def test_a_result_is_kept_for_ten_minutes_unless_there_is_none() -> None:
+def test_default_result_ttl_depends_on_return_type() -> None:
     async def text() -> str:
         return ""
 
-    def unhinted():  # type: ignore[no-untyped-def]  # that is the case
+    def unannotated():  # type: ignore[no-untyped-def]
         return 1
 
     def quoted() -> "None": ...
 
-    def later() -> "Undefined": ...  # type: ignore[name-defined]  # noqa: F821 - that is the case
+    def later() -> "Undefined": ...  # type: ignore[name-defined]  # noqa: F821
 
-    kept = {function: define_task(function, {}).result_ttl_ms for function in (text, unhinted, later)}
-    assert kept == dict.fromkeys(kept, DEFAULT_RESULT_TTL_MS)
-    none = {function: define_task(function, {}).result_ttl_ms for function in (plain, coroutine, generator, quoted)}
-    assert none == dict.fromkeys(none)
+    stored = {function: define_task(function, {}).result_ttl_ms for function in (text, unannotated, later)}
+    assert stored == dict.fromkeys(stored, DEFAULT_RESULT_TTL_MS)
+    discarded = {
+        function: define_task(function, {}).result_ttl_ms for function in (sync_task, coroutine, generator, quoted)
+    }
+    assert discarded == dict.fromkeys(discarded)
     assert define_task(text, {"result_ttl": None}).result_ttl_ms is None
-    assert define_task(plain, {"result_ttl": 2}).result_ttl_ms == 2_000
+    assert define_task(sync_task, {"result_ttl": 2}).result_ttl_ms == 2_000

@@ -1,3 +1,7 @@
+"""Retry policies and the `Retry`, `Snooze` and `Fail` exceptions."""
+
+import pickle
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -5,138 +9,131 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import DecodeError, InvalidOptionError
-from echomq.tasks import Backoff, Fail, Retry, RetryPolicy, Snooze, decide_retry
-from echomq.tasks.retry import RetryStrategy
-from tests.support.fakes import FixedRandom
-
-WAIT = Backoff.fixed(0.7)
-DICE = FixedRandom(0.0)
+from echomq.tasks import ControlFlow, Fail, Retry, RetryPolicy, Snooze, decide_retry
+from echomq.tasks.retry import RetryDecision, RetryStrategy, find_control_flow
+from echomq.testing import FakeJob
 
 
-class Weather(Exception): ...
+class NetworkError(Exception): ...
 
 
-class Storm(Weather): ...
+class DnsError(NetworkError): ...
 
 
-def raising_it(error: BaseException) -> RetryStrategy:
-    def decide(_error: BaseException, _attempt: int) -> None:
+def strategy_raising(error: BaseException) -> RetryStrategy:
+    def retry_strategy(_error: BaseException, _attempt: int) -> None:
         raise error
 
-    return decide
+    return retry_strategy
 
 
-def raising(error: BaseException, attempt: int) -> Retry:
+def faulty_strategy(error: BaseException, attempt: int) -> Retry:
     raise RuntimeError(f"{error} {attempt}")
 
 
 @pytest.mark.parametrize(
-    ("policy", "error", "answer"),
+    ("policy", "error", "expected"),
     [
-        (RetryPolicy(), Weather(), Retry(0.7)),
-        (RetryPolicy(backoff=Backoff.fixed(0.005)), Weather(), Retry(0.005)),
-        (RetryPolicy(), KeyboardInterrupt(), Retry(0.7)),
-        # by type
-        (RetryPolicy(retry_on=(Weather,)), Storm(), Retry(0.7)),
-        (RetryPolicy(retry_on=(Weather,)), ValueError(), Fail("not retried: retry_on names only Weather")),
+        (RetryPolicy(), NetworkError(), Retry()),
+        (RetryPolicy(), KeyboardInterrupt(), Retry()),
+        # Exception types
+        (RetryPolicy(retry_on=(NetworkError,)), DnsError(), Retry()),
+        (RetryPolicy(retry_on=(NetworkError,)), ValueError(), Fail("not retried: retry_on allows only NetworkError")),
         (
-            RetryPolicy(retry_on=(Weather,) * 9),
+            RetryPolicy(retry_on=(NetworkError,) * 9),
             ValueError(),
-            Fail(f"not retried: retry_on names only {', '.join(['Weather'] * 5)} and 4 more"),
+            Fail(f"not retried: retry_on allows only {', '.join(['NetworkError'] * 5)} and 4 more"),
         ),
-        (RetryPolicy(retry_on=()), Weather(), Fail("not retried: retry_on names none")),
-        (RetryPolicy(never_retry=(Weather,)), Storm(), Fail("not retried: never_retry names Weather")),
+        (RetryPolicy(retry_on=()), NetworkError(), Fail("not retried: retry_on is empty")),
+        (RetryPolicy(never_retry=(NetworkError,)), DnsError(), Fail("not retried: NetworkError is in never_retry")),
         (
-            RetryPolicy(never_retry=(Storm,), retry_on=(Weather,)),
-            Storm(),
-            Fail("not retried: never_retry names Storm"),
+            RetryPolicy(never_retry=(DnsError,), retry_on=(NetworkError,)),
+            DnsError(),
+            Fail("not retried: DnsError is in never_retry"),
         ),
-        (RetryPolicy(never_retry=(Storm,), retry_on=(Weather,)), Weather(), Retry(0.7)),
-        # groups are their members
-        (RetryPolicy(retry_on=(Weather,)), ExceptionGroup("", [Storm(), ExceptionGroup("", [Weather()])]), Retry(0.7)),
-        (RetryPolicy(retry_on=(ExceptionGroup,)), ExceptionGroup("", [ValueError()]), Retry(0.7)),
+        (RetryPolicy(never_retry=(DnsError,), retry_on=(NetworkError,)), NetworkError(), Retry()),
+        # Exception groups
         (
-            RetryPolicy(retry_on=(Weather,)),
-            ExceptionGroup("", [Storm(), ValueError()]),
-            Fail("not retried: retry_on names only Weather"),
+            RetryPolicy(retry_on=(NetworkError,)),
+            ExceptionGroup("", [DnsError(), ExceptionGroup("", [NetworkError()])]),
+            Retry(),
         ),
+        (RetryPolicy(retry_on=(ExceptionGroup,)), ExceptionGroup("", [ValueError()]), Retry()),
         (
-            RetryPolicy(never_retry=(Storm,)),
-            ExceptionGroup("", [ValueError(), ExceptionGroup("", [Storm()])]),
-            Fail("not retried: never_retry names Storm"),
-        ),
-        # by function
-        (RetryPolicy(retry_strategy=lambda _, attempt: Retry(attempt)), Weather(), Retry(0.003)),
-        (RetryPolicy(retry_strategy=lambda error, _: Fail(type(error).__name__)), Weather(), Fail("Weather")),
-        (RetryPolicy(retry_strategy=lambda *_: None), Weather(), Retry(0.7)),
-        (RetryPolicy(retry_strategy=lambda *_: None, retry_on=(Storm,)), Storm(), Retry(0.7)),
-        (RetryPolicy(retry_strategy=lambda *_: Retry(0.005), retry_on=()), Weather(), Retry(0.005)),
-        (
-            RetryPolicy(retry_strategy=lambda *_: Retry(0.005), never_retry=(Weather,)),
-            Weather(),
-            Fail("not retried: never_retry names Weather"),
+            RetryPolicy(retry_on=(NetworkError,)),
+            ExceptionGroup("", [DnsError(), ValueError()]),
+            Fail("not retried: retry_on allows only NetworkError"),
         ),
         (
-            RetryPolicy(retry_strategy=raising),
-            Weather(),
-            Retry(0.7, reason="the task's `decide` raised RuntimeError, so its other rules apply"),
+            RetryPolicy(never_retry=(DnsError,)),
+            ExceptionGroup("", [ValueError(), ExceptionGroup("", [DnsError()])]),
+            Fail("not retried: DnsError is in never_retry"),
         ),
-        (RetryPolicy(retry_strategy=raising_it(Fail("no use"))), Weather(), Fail("no use")),
-        (RetryPolicy(retry_strategy=raising_it(Snooze(0.009))), Weather(), Snooze(0.009)),
-        (RetryPolicy(retry_strategy=raising_it(Retry())), Weather(), Retry(0.7)),
+        # Retry strategies
+        (RetryPolicy(retry_strategy=lambda _, attempt: Retry(attempt)), NetworkError(), Retry(3)),
+        (RetryPolicy(retry_strategy=lambda error, _: Fail(type(error).__name__)), NetworkError(), Fail("NetworkError")),
+        (RetryPolicy(retry_strategy=lambda *_: None), NetworkError(), Retry()),
+        (RetryPolicy(retry_strategy=lambda *_: None, retry_on=(DnsError,)), DnsError(), Retry()),
+        (RetryPolicy(retry_strategy=lambda *_: Retry(0.005), retry_on=()), NetworkError(), Retry(0.005)),
         (
-            RetryPolicy(retry_strategy=raising_it(SystemExit(1))),
-            Weather(),
-            Retry(0.7, reason="the task's `decide` raised SystemExit, so its other rules apply"),
+            RetryPolicy(retry_strategy=lambda *_: Retry(0.005), never_retry=(NetworkError,)),
+            NetworkError(),
+            Fail("not retried: NetworkError is in never_retry"),
         ),
         (
-            RetryPolicy(retry_strategy=lambda *_: 5),  # type: ignore[arg-type]  # that is the point
-            Weather(),
-            Retry(0.7, reason="the task's `decide` answered with a int, so its other rules apply"),
+            RetryPolicy(retry_strategy=faulty_strategy),
+            NetworkError(),
+            Retry(reason="`retry_strategy` raised RuntimeError and was ignored"),
         ),
-        # the handler's own word
+        (RetryPolicy(retry_strategy=strategy_raising(Fail("no use"))), NetworkError(), Fail("no use")),
+        (RetryPolicy(retry_strategy=strategy_raising(Snooze(0.009))), NetworkError(), Snooze(0.009)),
+        (RetryPolicy(retry_strategy=strategy_raising(Retry())), NetworkError(), Retry()),
+        (
+            RetryPolicy(retry_strategy=strategy_raising(SystemExit(1))),
+            NetworkError(),
+            Retry(reason="`retry_strategy` raised SystemExit and was ignored"),
+        ),
+        (
+            RetryPolicy(retry_strategy=lambda *_: 5),  # type: ignore[arg-type]
+            NetworkError(),
+            Retry(reason="`retry_strategy` returned int and was ignored"),
+        ),
+        # Decisions raised by the task
         (RetryPolicy(), Snooze(0.009), Snooze(0.009)),
-        (RetryPolicy(never_retry=(BaseException,), retry_strategy=raising), Snooze(0.009), Snooze(0.009)),
+        (RetryPolicy(never_retry=(BaseException,), retry_strategy=faulty_strategy), Snooze(0.009), Snooze(0.009)),
         (RetryPolicy(), Retry(0.009), Retry(0.009)),
-        (RetryPolicy(never_retry=(BaseException,)), Retry(), Retry(0.7)),
+        (RetryPolicy(never_retry=(BaseException,)), Retry(), Retry()),
         (RetryPolicy(), Fail("no such user"), Fail("no such user")),
         (RetryPolicy(retry_strategy=lambda *_: Retry(0.005)), Fail("no such user"), Fail("no such user")),
         (RetryPolicy(), BaseExceptionGroup("", [Fail("in a group")]), Fail("in a group")),
-        # repeating cannot help
+        # Permanent errors
         (
             RetryPolicy(),
-            DecodeError("welcome", "it is odd"),
-            Fail("the payload does not fit the task welcome: it is odd"),
+            DecodeError("welcome", "truncated"),
+            Fail("Cannot decode payload of task welcome: truncated"),
         ),
     ],
 )
-def test_the_first_that_has_a_say_decides(policy: RetryPolicy, error: BaseException, answer: Retry | Fail) -> None:
-    assert decide_retry(policy, error, 3, DICE, backoff=WAIT) == answer
+def test_rule_precedence(policy: RetryPolicy, error: BaseException, expected: RetryDecision) -> None:
+    decision = decide_retry(policy, error, 3)
+    assert (type(decision), vars(decision)) == (type(expected), vars(expected))
 
 
-def test_the_wait_grows_with_the_attempt() -> None:
-    policy = RetryPolicy(backoff=Backoff(jitter=0.0))
-    assert [decide_retry(policy, Weather(), attempt, DICE) for attempt in (1, 2, 3)] == [
-        Retry(1),
-        Retry(2),
-        Retry(4),
-    ]
-
-
-def test_a_group_of_any_depth_and_size_is_judged() -> None:
-    error: Exception = Storm()
+def test_handles_very_deep_and_wide_exception_groups() -> None:
+    error: Exception = DnsError()
     for _ in range(5_000):
         error = ExceptionGroup("", [error])
-    assert isinstance(decide_retry(RetryPolicy(retry_on=(Weather,)), error, 1, DICE), Retry)
-    wide = ExceptionGroup("", [Storm() for _ in range(5_000)])
-    assert isinstance(decide_retry(RetryPolicy(never_retry=(Storm,)), wide, 1, DICE), Fail)
+    assert isinstance(decide_retry(RetryPolicy(retry_on=(NetworkError,)), error, 1), Retry)
+    wide = ExceptionGroup("", [DnsError() for _ in range(5_000)])
+    assert isinstance(decide_retry(RetryPolicy(never_retry=(DnsError,)), wide, 1), Fail)
 
 
 @given(
-    attempt=st.integers(0, 10**9), error=st.sampled_from([Weather(), Snooze(0.001), Fail("x"), Retry(), SystemExit()])
+    attempt=st.integers(0, 10**9),
+    error=st.sampled_from([NetworkError(), Snooze(0.001), Fail("x"), Retry(), SystemExit()]),
 )
-def test_a_decision_is_always_reached(attempt: int, error: BaseException) -> None:
-    assert isinstance(decide_retry(RetryPolicy(retry_strategy=raising), error, attempt, DICE), Retry | Fail)
+def test_always_returns_a_decision(attempt: int, error: BaseException) -> None:
+    assert isinstance(decide_retry(RetryPolicy(retry_strategy=faulty_strategy), error, attempt), RetryDecision)
 
 
 @pytest.mark.parametrize(
@@ -148,16 +145,69 @@ def test_a_decision_is_always_reached(attempt: int, error: BaseException) -> Non
         ({"retry_on": (int,)}, "retry_on"),
         ({"retry_on": [ValueError]}, "retry_on"),
         ({"never_retry": (ValueError(),)}, "never_retry"),
-        ({"decide": 5}, "decide"),
+        ({"retry_strategy": 5}, "retry_strategy"),
     ],
 )
-def test_a_policy_that_cannot_be_meant_is_refused(options: dict[str, Any], name: str) -> None:
-    with pytest.raises(InvalidOptionError, match=f"^{name}="):
+def test_rejects_invalid_policy(options: dict[str, Any], name: str) -> None:
+    with pytest.raises(InvalidOptionError, match=f"^{name} must be"):
         RetryPolicy(**options)
 
 
-def test_answers_check_themselves() -> None:
-    with pytest.raises(InvalidOptionError, match="delay_ms"):
+def test_decisions_validate_their_arguments() -> None:
+    with pytest.raises(InvalidOptionError, match="delay"):
         Retry(-1)
     with pytest.raises(InvalidOptionError, match="reason"):
         Fail(ValueError())  # type: ignore[arg-type]
+
+
+def test_context_methods_raise_decisions() -> None:
+    context = FakeJob().context
+    with pytest.raises(Snooze) as snoozed:
+        context.snooze(timedelta(minutes=1))
+    with pytest.raises(Retry) as retried:
+        context.retry(0.5, reason="the shop is closed")
+    with pytest.raises(Retry) as retried_by_policy:
+        context.retry()
+    with pytest.raises(Fail) as failed:
+        context.fail("no such user")
+
+    assert snoozed.value.delay_ms == 60_000
+    assert (retried.value.delay_ms, retried.value.reason) == (500, "the shop is closed")
+    assert retried_by_policy.value.delay_ms is None
+    assert failed.value.reason == "no such user"
+
+
+@pytest.mark.parametrize("decision", [Snooze(5), Retry(), Retry(5, "later"), Fail("no")])
+def test_decisions_bypass_except_exception_and_can_be_pickled(decision: ControlFlow) -> None:
+    assert not isinstance(decision, Exception)
+
+    copy = pickle.loads(pickle.dumps(decision))
+    assert type(copy) is type(decision)
+    assert (str(copy), vars(copy)) == (str(decision), vars(decision))
+
+
+def test_finds_decision_in_nested_single_member_groups() -> None:
+    decision = Snooze(5)
+    assert find_control_flow(decision) is decision
+    assert find_control_flow(BaseExceptionGroup("", [BaseExceptionGroup("", [decision])])) is decision
+
+
+def test_ignores_decision_grouped_with_other_errors() -> None:
+    assert find_control_flow(BaseExceptionGroup("", [Snooze(5), ValueError()])) is None
+    assert find_control_flow(ValueError()) is None
+
+
+def test_ignores_decision_nested_too_deeply() -> None:
+    error: BaseException = Snooze(5)
+    for _ in range(2_000):
+        error = BaseExceptionGroup("", [error])
+    assert find_control_flow(error) is None
+
+
+def test_context_methods_validate_their_arguments() -> None:
+    with pytest.raises(InvalidOptionError):
+        FakeJob().context.snooze(-1)
+    with pytest.raises(InvalidOptionError):
+        FakeJob().context.snooze("1")  # type: ignore[arg-type]
+    with pytest.raises(InvalidOptionError, match="reason"):
+        FakeJob().context.fail(7)  # type: ignore[arg-type]

@@ -1,6 +1,8 @@
+"""Classification of parameters as payload or injected."""
+
 import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from inspect import Parameter as Declared
+from inspect import Parameter
 from typing import Annotated, Any, TypedDict, Unpack
 
 import pytest
@@ -8,7 +10,7 @@ import pytest
 from echomq.tasks import Context, Depends
 from echomq.tasks.serialization.hints import UnresolvedHintError, UnsupportedHintError
 from echomq.tasks.signature import InjectedParameter, PayloadParameter, inspect_signature
-from tests.unit.tasks import forward_refs as late
+from tests.unit.tasks import forward_refs
 
 
 class Movie(TypedDict, total=False):
@@ -18,113 +20,119 @@ class Movie(TypedDict, total=False):
 
 def names(function: Callable[..., Any]) -> tuple[list[str], list[str]]:
     signature = inspect_signature(function)
-    return [each.name for each in signature.parameters], [each.name for each in signature.injected]
+    return [param.name for param in signature.parameters], [param.name for param in signature.injected]
 
 
-def test_a_context_is_left_out_wherever_it_stands() -> None:
-    def first(ctx: Context, a: int) -> None: ...
-    def middle(ctx: Context, a: int, b: int) -> None: ...
-    def last(ctx: Context, a: int, b: int) -> None: ...
-    def by_name(a: int, *, ctx: Context, b: int) -> None: ...
-    def optional(a: int, b: int = 0, ctx: Context | None = None) -> None: ...
-    def annotated(a: int, b: int, ctx: Annotated[Context, "mine"]) -> None: ...
-    def two(ctx: Context, a: int, other: Context) -> None: ...
+def test_leading_context_is_injected() -> None:
+    def simple(ctx: Context, a: int) -> None: ...
+    def optional(ctx: Context | None, a: int) -> None: ...
+    def annotated(ctx: Annotated[Context, "metadata"], a: int) -> None: ...
 
-    assert names(first) == (["a"], ["ctx"])
-    assert names(two) == (["a"], ["ctx", "other"])
-    for function in (middle, last, by_name, optional, annotated):
-        assert names(function) == (["a", "b"], ["ctx"]), function
+    for function in (simple, optional, annotated):
+        assert names(function) == (["a"], ["ctx"]), function
 
 
-def test_a_class_of_its_own_below_context_is_wanted_as_such() -> None:
-    class Mine(Context): ...
+def test_rejects_context_in_any_other_position() -> None:
+    def last(a: int, context: Context) -> None: ...
+    def keyword_only(*, context: Context) -> None: ...
+    def repeated(ctx: Context, context: Context) -> None: ...
 
-    def function(ctx: Mine) -> None: ...
-
-    assert inspect_signature(function).injected == (InjectedParameter("ctx", Declared.POSITIONAL_OR_KEYWORD, Mine),)
-
-
-def test_a_dependency_is_left_out_and_keeps_its_provider() -> None:
-    signature = inspect_signature(late.injected)
-
-    assert [each.name for each in signature.parameters] == ["user_id", "note"]
-    assert [each.dependency for each in signature.injected] == [Context, Depends(late.connect)]
+    for function in (last, keyword_only, repeated):
+        with pytest.raises(UnsupportedHintError, match="first positional parameter") as exc_info:
+            inspect_signature(function)
+        assert exc_info.value.parameter == "context"
 
 
-def test_other_classes_are_injected_where_a_program_says_so() -> None:
+def test_context_subclass_is_injected() -> None:
+    class CustomContext(Context): ...
+
+    def function(ctx: CustomContext) -> None: ...
+
+    assert inspect_signature(function).injected == (
+        InjectedParameter("ctx", Parameter.POSITIONAL_OR_KEYWORD, CustomContext),
+    )
+
+
+def test_depends_parameter_is_injected() -> None:
+    signature = inspect_signature(forward_refs.injected)
+
+    assert [param.name for param in signature.parameters] == ["user_id", "note"]
+    assert [param.dependency for param in signature.injected] == [Context, Depends(forward_refs.connect)]
+
+
+def test_other_classes_are_not_injected_without_depends() -> None:
     class Database: ...
 
     def function(a: int, db: Database) -> None: ...
 
-    assert [each.dependency for each in inspect_signature(function, injected=(Database,)).injected] == [Database]
     with pytest.raises(UnsupportedHintError):
         inspect_signature(function)
 
 
-def test_hints_that_are_all_texts_are_read() -> None:
-    signature = inspect_signature(late.forward)
+def test_resolves_postponed_annotations() -> None:
+    signature = inspect_signature(forward_refs.forward)
 
-    assert [each.hint for each in signature.parameters] == [late.Later, list[late.Later]]
-    assert signature.returns is late.Later
-
-
-def test_an_import_for_type_checkers_only_is_named() -> None:
-    with pytest.raises(UnresolvedHintError, match=r"names Decimal, .* not under `if TYPE_CHECKING`") as refused:
-        inspect_signature(late.only_for_checkers)
-    assert refused.value.parameter == "price"
+    assert [param.hint for param in signature.parameters] == [forward_refs.Later, list[forward_refs.Later]]
+    assert signature.returns is forward_refs.Later
 
 
-def test_a_parameter_without_a_hint_takes_anything() -> None:
+def test_reports_type_checking_import() -> None:
+    with pytest.raises(UnresolvedHintError, match=r"refers to Decimal, .*`if TYPE_CHECKING`") as exc_info:
+        inspect_signature(forward_refs.uses_type_checking_import)
+    assert exc_info.value.parameter == "price"
+
+
+def test_unannotated_parameter_accepts_anything() -> None:
     def function(a, b=1):  # type: ignore[no-untyped-def]
         return a, b
 
     signature = inspect_signature(function)
-    assert [(each.hint, each.has_default) for each in signature.parameters] == [(Any, False), (Any, True)]
+    assert [(param.hint, param.has_default) for param in signature.parameters] == [(Any, False), (Any, True)]
     assert signature.returns is Any
 
 
-def test_rest_and_more_are_a_list_and_a_dict() -> None:
+def test_variadic_parameters_become_list_and_dict() -> None:
     def function(a: int, *rest: str, **more: float) -> None: ...
     def unpacked(**more: Unpack[Movie]) -> None: ...
 
-    assert [(each.name, each.hint, each.is_optional) for each in inspect_signature(function).parameters] == [
+    assert [(param.name, param.hint, param.is_optional) for param in inspect_signature(function).parameters] == [
         ("a", int, False),
         ("rest", list[str], True),
         ("more", dict[str, float], True),
     ]
-    assert inspect_signature(unpacked).parameters == (PayloadParameter("more", Movie, Declared.VAR_KEYWORD, False),)
+    assert inspect_signature(unpacked).parameters == (PayloadParameter("more", Movie, Parameter.VAR_KEYWORD, False),)
 
 
-def test_a_context_cannot_stand_for_many() -> None:
+def test_rejects_variadic_context() -> None:
     def function(*ctx: Context) -> None: ...
 
-    with pytest.raises(UnsupportedHintError, match="stands for many"):
+    with pytest.raises(UnsupportedHintError, match="is variadic"):
         inspect_signature(function)
 
 
-def test_the_result_of_a_generator_is_what_it_yields() -> None:
+def test_generator_return_type_is_its_yield_type() -> None:
     async def iterator() -> AsyncIterator[float]:
         yield 1.0
 
     async def generator() -> AsyncGenerator[int, None]:
         yield 1
 
-    async def unhinted():  # type: ignore[no-untyped-def]
+    async def unannotated():  # type: ignore[no-untyped-def]
         yield 1
 
-    assert [inspect_signature(each).returns for each in (iterator, generator, unhinted)] == [float, int, Any]
+    assert [inspect_signature(function).returns for function in (iterator, generator, unannotated)] == [float, int, Any]
 
 
-def test_the_result_must_be_able_to_travel() -> None:
+def test_rejects_unserializable_return_type() -> None:
     def function() -> Callable[[], None]:
         return print
 
-    with pytest.raises(UnsupportedHintError) as refused:
+    with pytest.raises(UnsupportedHintError) as exc_info:
         inspect_signature(function)
-    assert refused.value.parameter == "return"
+    assert exc_info.value.parameter == "return"
 
 
-def test_a_decorated_function_takes_what_is_inside() -> None:
+def test_uses_signature_of_wrapped_function() -> None:
     def logged(function: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -132,4 +140,4 @@ def test_a_decorated_function_takes_what_is_inside() -> None:
 
         return wrapper
 
-    assert names(logged(late.forward)) == (["order", "many"], ["ctx"])
+    assert names(logged(forward_refs.forward)) == (["order", "many"], ["ctx"])

@@ -1,3 +1,5 @@
+"""Migration of payloads from older task versions."""
+
 from typing import Any
 
 import pytest
@@ -7,21 +9,21 @@ from echomq.tasks import Task
 from tests.unit.tasks.helpers import FakeApp, make_app
 
 
-def made(v: int = 3) -> tuple[FakeApp, Task[..., None]]:
-    here = make_app()
+def versioned_task(version: int = 3) -> tuple[FakeApp, Task[..., None]]:
+    app = make_app()
 
-    @here.task(version=v)
+    @app.task(version=version)
     def welcome(user_id: int, language: str) -> None: ...
 
-    return here, welcome
+    return app, welcome
 
 
-def call(here: FakeApp, payload: bytes) -> dict[str, Any]:
-    return here.registry.decode(payload).to_call_args({})[1]
+def decode_kwargs(app: FakeApp, payload: bytes) -> dict[str, Any]:
+    return app.registry.decode(payload).to_call_args({})[1]
 
 
-def test_older_payloads_go_through_one_upgrade_after_the_other() -> None:
-    here, welcome = made()
+def test_upgrades_are_chained() -> None:
+    app, welcome = versioned_task()
 
     @welcome.upgrade(from_version=1)
     def renamed(arguments: dict[str, Any]) -> dict[str, Any]:
@@ -31,82 +33,82 @@ def test_older_payloads_go_through_one_upgrade_after_the_other() -> None:
     def added(arguments: dict[str, Any]) -> dict[str, Any]:
         return {**arguments, "language": "de"}
 
-    there = {"user_id": 42, "language": "de"}
-    assert call(here, b'{"task":"welcome","args":{"user":42}}') == there
-    assert call(here, b'{"task":"welcome","v":1,"args":{"user":42}}') == there
-    assert call(here, b'{"task":"welcome","v":2,"args":{"user_id":42}}') == there
-    assert call(here, b'{"task":"welcome","v":3,"args":{"user_id":42,"language":"de"}}') == there
-    assert call(here, b"\x82\xa4task\xa7welcome\xa4args\x81\xa4user\x2a") == there
+    expected = {"user_id": 42, "language": "de"}
+    assert decode_kwargs(app, b'{"task":"welcome","args":{"user":42}}') == expected
+    assert decode_kwargs(app, b'{"task":"welcome","v":1,"args":{"user":42}}') == expected
+    assert decode_kwargs(app, b'{"task":"welcome","v":2,"args":{"user_id":42}}') == expected
+    assert decode_kwargs(app, b'{"task":"welcome","v":3,"args":{"user_id":42,"language":"de"}}') == expected
+    assert decode_kwargs(app, b"\x82\xa4task\xa7welcome\xa4args\x81\xa4user\x2a") == expected
     assert renamed({"user": 1}) == {"user_id": 1}
 
 
-def test_what_an_upgrade_makes_is_checked_like_any_payload() -> None:
-    here, welcome = made(v=2)
+def test_upgraded_arguments_are_validated() -> None:
+    app, welcome = versioned_task(version=2)
     welcome.upgrade(from_version=1)(lambda arguments: {"user_id": "x"})
 
     with pytest.raises(DecodeError, match=r"Expected `int`, got `str` - at `\$.user_id`"):
-        call(here, b'{"task":"welcome"}')
+        decode_kwargs(app, b'{"task":"welcome"}')
 
 
-def test_a_version_without_an_upgrade_is_unfit() -> None:
-    here, welcome = made()
+def test_missing_upgrade_raises_decode_error() -> None:
+    app, welcome = versioned_task()
     welcome.upgrade(from_version=1)(lambda arguments: arguments)
 
-    with pytest.raises(DecodeError, match="it is of v=2, from which the task has no upgrade"):
-        call(here, b'{"task":"welcome"}')
+    with pytest.raises(DecodeError, match="upgrade from version 2 is missing"):
+        decode_kwargs(app, b'{"task":"welcome"}')
 
 
-def test_a_later_version_may_be_known_elsewhere() -> None:
-    here, _ = made()
+def test_newer_version_raises_unknown_task_error() -> None:
+    app, _ = versioned_task()
 
-    with pytest.raises(UnknownTaskError, match="is known here as v=3 only, and the payload is v=4") as refused:
-        call(here, b'{"task":"welcome","v":4,"args":"of any form"}')
-    assert (refused.value.task, refused.value.version) == ("welcome", 4)
+    with pytest.raises(UnknownTaskError, match="at version 3, but the job needs version 4") as exc_info:
+        decode_kwargs(app, b'{"task":"welcome","v":4,"args":"of any form"}')
+    assert (exc_info.value.task, exc_info.value.version) == ("welcome", 4)
 
 
-def test_an_upgrade_that_fails_makes_the_payload_unfit_and_keeps_the_cause() -> None:
-    here, welcome = made(v=2)
+def test_failing_upgrade_raises_decode_error_with_cause() -> None:
+    app, welcome = versioned_task(version=2)
     welcome.upgrade(from_version=1)(lambda arguments: {"user_id": arguments["user"]})
 
-    with pytest.raises(DecodeError, match="its upgrade from v=1 raised KeyError") as refused:
-        call(here, b'{"task":"welcome","args":{}}')
-    assert isinstance(refused.value.__cause__, KeyError)
+    with pytest.raises(DecodeError, match="upgrade from version 1 raised KeyError") as exc_info:
+        decode_kwargs(app, b'{"task":"welcome","args":{}}')
+    assert isinstance(exc_info.value.__cause__, KeyError)
 
 
-@pytest.mark.parametrize("answer", [None, [], "text"])
-def test_an_upgrade_that_returns_no_dict_makes_the_payload_unfit(answer: Any) -> None:
-    here, welcome = made(v=2)
-    welcome.upgrade(from_version=1)(lambda _: answer)
+@pytest.mark.parametrize("result", [None, [], "text"])
+def test_upgrade_must_return_a_dict(result: Any) -> None:
+    app, welcome = versioned_task(version=2)
+    welcome.upgrade(from_version=1)(lambda _: result)
 
-    with pytest.raises(DecodeError, match=r"returned a .*, not a dict"):
-        call(here, b'{"task":"welcome","args":{}}')
+    with pytest.raises(DecodeError, match="instead of a dict"):
+        decode_kwargs(app, b'{"task":"welcome","args":{}}')
 
 
-def test_what_an_upgrade_returns_must_be_able_to_travel() -> None:
-    here, welcome = made(v=2)
+def test_upgrade_result_must_be_serializable() -> None:
+    app, welcome = versioned_task(version=2)
     welcome.upgrade(from_version=1)(lambda _: {"user_id": len})
 
-    with pytest.raises(DecodeError, match="has no form that can travel"):
-        call(here, b'{"task":"welcome","args":{}}')
+    with pytest.raises(DecodeError, match="cannot serialize"):
+        decode_kwargs(app, b'{"task":"welcome","args":{}}')
 
 
 @pytest.mark.parametrize("arguments", [b"[]", b"1", b'{"a":'])
-def test_arguments_without_names_cannot_be_upgraded(arguments: bytes) -> None:
-    here, welcome = made(v=2)
+def test_arguments_must_be_a_map(arguments: bytes) -> None:
+    app, welcome = versioned_task(version=2)
     welcome.upgrade(from_version=1)(lambda given: given)
 
     with pytest.raises(DecodeError):
-        call(here, b'{"task":"welcome","args":%b}' % arguments)
+        decode_kwargs(app, b'{"task":"welcome","args":%b}' % arguments)
 
 
 @pytest.mark.parametrize("from_version", [0, 3, 4, -1, True, "1", 1.0])
-def test_an_upgrade_is_from_a_version_before(from_version: Any) -> None:
-    with pytest.raises(InvalidOptionError, match=r"a version before the task's own, v=3"):
-        made()[1].upgrade(from_version=from_version)(lambda arguments: arguments)
+def test_from_version_must_be_older_than_the_task(from_version: Any) -> None:
+    with pytest.raises(InvalidOptionError, match=r"below the task's version \(3\)"):
+        versioned_task()[1].upgrade(from_version=from_version)(lambda arguments: arguments)
 
 
-def test_there_is_one_upgrade_from_a_version() -> None:
-    welcome = made()[1]
+def test_rejects_duplicate_upgrade() -> None:
+    welcome = versioned_task()[1]
     welcome.upgrade(from_version=1)(lambda arguments: arguments)
-    with pytest.raises(InvalidTaskError, match="two upgrades from v=1"):
+    with pytest.raises(InvalidTaskError, match="from version 1 is already registered"):
         welcome.upgrade(from_version=1)(lambda arguments: arguments)

@@ -1,4 +1,4 @@
-"""Which hints can travel, and what is said about those that cannot."""
+"""Resolution and validation of type annotations."""
 
 import enum
 import socket
@@ -20,7 +20,7 @@ T = TypeVar("T")
 UserId = NewType("UserId", int)
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
 
 
@@ -38,7 +38,7 @@ class Tree:
 @dataclass
 class Holder:
     trees: dict[str, Tree]
-    link: socket.socket | None = None
+    connection: socket.socket | None = None
 
 
 class Shape(msgspec.Struct, tag=True):
@@ -66,26 +66,26 @@ class Named(Protocol):
     name: str
 
 
-KNOWN: list[Any] = [
+SUPPORTED: list[Any] = [
     int, float, str, bytes, bool, None, bytearray, Any, object, date, datetime, time, timedelta, UUID, Decimal,
     list, tuple, set, dict, frozenset, list[int], tuple[int, str], tuple[int, ...], tuple[()], set[str], dict[str, Any],
-    dict[str, object], dict[int, float], frozenset[UUID], Sequence[int], Mapping[str, int], Colour, Tree, list[Tree],
+    dict[str, object], dict[int, float], frozenset[UUID], Sequence[int], Mapping[str, int], Color, Tree, list[Tree],
     Shape, Shape | Circle, Movie, Point, Box[int], UserId, int | str | None, Literal["a", "b", 3],
     Annotated[int, msgspec.Meta(ge=1)], Annotated[datetime, msgspec.Meta(tz=True)], dict[str, list[Tree | None]],
     Path, PurePath, list[Path | None],
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("hint", KNOWN, ids=str)
-def test_values_of_these_can_travel(hint: Any) -> None:
+@pytest.mark.parametrize("hint", SUPPORTED, ids=str)
+def test_accepts_supported_type(hint: Any) -> None:
     check_hint("value", hint)
 
 
-UNKNOWN: list[tuple[Any, str]] = [
-    (socket.socket, "has the hint socket.socket, whose values cannot travel in a payload: hint what it is made from"),
-    (list[socket.socket], r"list\[socket.socket\], and values of socket.socket in it cannot travel"),
-    (socket.socket | None, "and values of socket.socket in it cannot travel"),
-    (Holder, r"Holder, and values of socket.socket in it cannot travel"),
+UNSUPPORTED: list[tuple[Any, str]] = [
+    (socket.socket, "has type socket.socket, which cannot be serialized. Use an id"),
+    (list[socket.socket], r"list\[socket.socket\], and socket.socket cannot be serialized"),
+    (socket.socket | None, "and socket.socket cannot be serialized"),
+    (Holder, r"Holder, and socket.socket cannot be serialized"),
     (Callable[[int], int], "Callable"),
     (PosixPath, "PosixPath"),
     (complex, "complex"),
@@ -94,9 +94,9 @@ UNKNOWN: list[tuple[Any, str]] = [
     (Iterable[int], "Iterable"),
     (Named, "Named"),
     (Exception, "Exception"),
-    (T, "~T stands for no certain type"),
-    (list[T], "~T stands for no certain type"),  # type: ignore[valid-type]  # that is the point
-    (Annotated[list[T], "x"], "~T stands for no certain type"),  # type: ignore[valid-type]  # that is the point
+    (T, "~T is a type variable"),
+    (list[T], "~T is a type variable"),  # type: ignore[valid-type]
+    (Annotated[list[T], "x"], "~T is a type variable"),  # type: ignore[valid-type]
     (Mixed, "either all str or all int"),
     (Tree | Movie, "more than one dict-like type"),
     (list[int] | set[int], "more than one array-like"),
@@ -105,28 +105,26 @@ UNKNOWN: list[tuple[Any, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("hint", "sentence"), UNKNOWN, ids=[str(hint) for hint, _ in UNKNOWN])
-def test_values_of_these_cannot(hint: Any, sentence: str) -> None:
-    with pytest.raises(UnsupportedHintError, match=sentence) as refused:
+@pytest.mark.parametrize(("hint", "expected"), UNSUPPORTED, ids=[str(hint) for hint, _ in UNSUPPORTED])
+def test_rejects_unsupported_type(hint: Any, expected: str) -> None:
+    with pytest.raises(UnsupportedHintError, match=expected) as exc_info:
         check_hint("value", hint)
-    assert refused.value.parameter == "value"
-    assert "\n" not in str(refused.value)
+    assert exc_info.value.parameter == "value"
+    assert "\n" not in str(exc_info.value)
 
 
-def test_a_hint_in_quotes_is_read_with_the_names_of_its_module() -> None:
+def test_resolves_string_annotations_in_module_namespace() -> None:
     def function(one: "Tree", other: "list['Tree']", plain: int) -> "str | None": ...
 
     assert resolve_hints(function) == {"one": Tree, "other": list[Tree], "plain": int, "return": str | None}
 
 
-def test_a_hint_that_names_what_does_not_exist_says_which() -> None:
+def test_unresolved_annotation_names_the_missing_symbol() -> None:
     def function(one: int, other: "dict[str, Missing]") -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    with pytest.raises(
-        UnresolvedHintError, match="names Missing, which does not exist when the program runs"
-    ) as refused:
+    with pytest.raises(UnresolvedHintError, match="refers to Missing, which is not defined") as exc_info:
         resolve_hints(function)
-    assert refused.value.parameter == "other"
+    assert exc_info.value.parameter == "other"
 
 
 @dataclass
@@ -134,13 +132,13 @@ class Dangling:
     other: "Nowhere"  # type: ignore[name-defined]  # noqa: F821
 
 
-def test_a_class_whose_own_hints_cannot_be_read_says_which() -> None:
+def test_unresolved_field_annotation_names_the_missing_symbol() -> None:
     with pytest.raises(UnresolvedHintError, match="Nowhere"):
         check_hint("value", list[Dangling])
 
 
 @pytest.mark.parametrize("text", ["1 +", "1 / 0", "int[str]", "", "()"])
-def test_a_hint_that_is_none_at_all_is_refused(text: str) -> None:
+def test_rejects_malformed_annotation(text: str) -> None:
     def function(one: Any) -> None: ...
 
     function.__annotations__["one"] = text

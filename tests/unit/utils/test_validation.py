@@ -1,3 +1,5 @@
+"""Conversion of durations and timestamps to milliseconds."""
+
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
@@ -20,27 +22,27 @@ from echomq.errors import InvalidOptionError
         (timedelta(microseconds=1_499), 1),
     ],
 )
-def test_seconds_become_whole_ms_and_nothing_longer_than_nothing_becomes_nothing(value: Any, ms: int) -> None:
+def test_rounds_to_milliseconds_but_not_to_zero(value: Any, ms: int) -> None:
     assert to_ms("delay", value) == ms
 
 
 @pytest.mark.parametrize(
     "value", [-1, -0.001, timedelta(seconds=-1), float("nan"), float("inf"), 10**400, 2**53, True, "30", None, b"1"]
 )
-def test_what_is_no_duration_is_refused_by_name(value: Any) -> None:
-    with pytest.raises(InvalidOptionError, match=r"^delay="):
+def test_rejects_invalid_duration(value: Any) -> None:
+    with pytest.raises(InvalidOptionError, match=r"^delay must be"):
         to_ms("delay", value)
 
 
-def test_a_duration_that_must_not_be_nothing_is_refused_when_it_is() -> None:
-    with pytest.raises(InvalidOptionError, match=r"from 0\.001 s on"):
+def test_enforces_minimum_duration() -> None:
+    with pytest.raises(InvalidOptionError, match=r"at least 0\.001s"):
         to_ms("timeout", 0, minimum=1)
 
 
-def test_an_instant_needs_a_time_zone() -> None:
+def test_timestamp_requires_aware_datetime() -> None:
     assert to_unix_ms("at", datetime(1970, 1, 1, 1, tzinfo=timezone(timedelta(hours=1)))) == 0
     assert to_unix_ms("at", datetime(1970, 1, 1, 0, 0, 1, 999, tzinfo=UTC)) == 1_000
     assert to_unix_ms("at", datetime(1969, 1, 1, tzinfo=UTC)) == 0
-    for value in (datetime(2030, 1, 1), "2030-01-01", 5, timedelta(1)):  # noqa: DTZ001 - that is the point
-        with pytest.raises(InvalidOptionError, match="time zone"):
+    for value in (datetime(2030, 1, 1), "2030-01-01", 5, timedelta(1)):  # noqa: DTZ001
+        with pytest.raises(InvalidOptionError, match="timezone-aware"):
             to_unix_ms("at", value)  # type: ignore[arg-type]

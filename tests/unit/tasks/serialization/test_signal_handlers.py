@@ -1,4 +1,4 @@
-"""What a signal handler raises while a value is checked comes through as it is."""
+"""Exceptions raised by signal handlers during serialization propagate unchanged."""
 
 import signal
 from collections.abc import Callable, Iterator
@@ -12,13 +12,13 @@ from echomq.tasks.serialization.results import ResultCodec
 from tests.unit.tasks.helpers import make_app
 
 
-class Late(Exception):
-    """A time limit."""
+class RequestTimeoutError(Exception):
+    """Raised by the signal handler."""
 
 
 @dataclass
 class Slow:
-    """A value whose check takes so long that the time limit strikes."""
+    """Simulates a timeout signal that expected while the value is being decoded."""
 
     number: int = 0
 
@@ -28,13 +28,13 @@ class Slow:
 
 
 @pytest.fixture(autouse=True)
-def limit() -> Iterator[None]:
-    def late(*_: object) -> None:
-        raise Late
+def timeout_handler() -> Iterator[None]:
+    def handler(*_: object) -> None:
+        raise RequestTimeoutError
 
-    before = signal.signal(signal.SIGUSR1, late)
+    previous = signal.signal(signal.SIGUSR1, handler)
     yield
-    signal.signal(signal.SIGUSR1, before)
+    signal.signal(signal.SIGUSR1, previous)
 
 
 def work(value: Slow) -> None: ...
@@ -48,10 +48,10 @@ CHECKS: list[Callable[[Task[..., Any], Slow], object]] = [
 
 
 @pytest.mark.parametrize("check", CHECKS)
-def test_a_time_limit_that_strikes_in_a_check_is_not_taken_for_the_values(
+def test_signal_handler_exception_is_not_wrapped(
     check: Callable[[Task[..., Any], Slow], object],
 ) -> None:
     slow = Slow()
     slow.number = 1
-    with pytest.raises(Late):
+    with pytest.raises(RequestTimeoutError):
         check(make_app().task(work), slow)

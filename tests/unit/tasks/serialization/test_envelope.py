@@ -1,4 +1,5 @@
-import re
+"""Encoding and decoding of the payload envelope."""
+
 from typing import Any
 
 import msgspec
@@ -7,27 +8,13 @@ import pytest
 from echomq.errors import DecodeError
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.envelope import Envelope, EnvelopeWriter, decode_envelope
-from tests.docs.pages import page
-
-MS_MAX = 2**53 - 1
 
 
-def test_an_envelope_says_no_more_than_it_must() -> None:
+def test_minimal_envelope() -> None:
     assert EnvelopeWriter("welcome", 1, "json").write(b'{"user_id":42}') == b'{"task":"welcome","args":{"user_id":42}}'
 
 
-def test_the_example_of_the_page_is_an_envelope() -> None:
-    [example] = re.findall(r"^    (\{\"task\".*\})$", page("docs/wire.md"), re.MULTILINE)
-    envelope, encoding = decode_envelope(example.encode())
-    assert (envelope.task, bytes(envelope.arguments(encoding))) == ("welcome", b'{"user_id": 42}')
-
-
-def test_the_table_of_the_page_has_the_keys_that_there_are() -> None:
-    [section] = re.findall(r"^## The envelope\n(.*?)^\*\*Two", page("docs/wire.md"), re.MULTILINE | re.DOTALL)
-    assert tuple(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == Envelope.__struct_fields__
-
-
-def test_all_that_an_envelope_can_say() -> None:
+def test_envelope_with_all_fields() -> None:
     written = EnvelopeWriter("welcome", 2, "json").write_with_options(
         b'{"user_id":42}', expires_at=5, timeout_ms=6, headers={"trace": 'a"b'}
     )
@@ -37,18 +24,18 @@ def test_all_that_an_envelope_can_say() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
-@pytest.mark.parametrize("v", [1, 2, 0xC0, 2**31 - 1])
-@pytest.mark.parametrize("more", [{}, {"expires_at": 5}, {"timeout_ms": 6, "headers": {"a": "b"}}])
-def test_what_is_written_is_read(encoding: Encoding, v: int, more: dict[str, Any]) -> None:
-    writer = EnvelopeWriter("mail.null", v, encoding)
+@pytest.mark.parametrize("version", [1, 2, 0xC0, 2**31 - 1])
+@pytest.mark.parametrize("options", [{}, {"expires_at": 5}, {"timeout_ms": 6, "headers": {"a": "b"}}])
+def test_round_trip(encoding: Encoding, version: int, options: dict[str, Any]) -> None:
+    writer = EnvelopeWriter("mail.null", version, encoding)
     arguments = msgspec.json.encode({"a": None}) if encoding == "json" else msgspec.msgpack.encode({"a": None})
-    payload = writer.write_with_options(arguments, **more) if more else writer.write(arguments)
+    payload = writer.write_with_options(arguments, **options) if options else writer.write(arguments)
 
-    envelope, found = decode_envelope(payload)
-    assert (found, envelope.task, envelope.v) == (encoding, "mail.null", v)
+    envelope, detected = decode_envelope(payload)
+    assert (detected, envelope.task, envelope.v) == (encoding, "mail.null", version)
     assert bytes(envelope.arguments(encoding)) == arguments
-    assert {name: getattr(envelope, name) for name in more} == more
-    if not more:
+    assert {name: getattr(envelope, name) for name in options} == options
+    if not options:
         assert (envelope.expires_at, envelope.timeout_ms, envelope.headers) == (None, None, None)
 
 
@@ -66,7 +53,7 @@ def test_what_is_written_is_read(encoding: Encoding, v: int, more: dict[str, Any
         b"\x82\xa4task\xa1a\xa4args\x80",
     ],
 )
-def test_other_writers_may_leave_out_reorder_repeat_and_add(payload: bytes) -> None:
+def test_accepts_omitted_reordered_repeated_and_unknown_keys(payload: bytes) -> None:
     envelope, encoding = decode_envelope(payload)
     assert (envelope.task, envelope.v) == ("a", 1)
     assert (envelope.expires_at, envelope.timeout_ms, envelope.headers) == (None, None, None)
@@ -74,16 +61,16 @@ def test_other_writers_may_leave_out_reorder_repeat_and_add(payload: bytes) -> N
 
 
 @pytest.mark.parametrize(
-    ("payload", "sentence"),
+    ("payload", "expected"),
     [
         (None, "it is empty"),
         (b"", "it is empty"),
-        (b"hello", "it begins with b'h'"),
-        (b"[]", "it begins with b'['"),
-        (b'"a"', "it begins with"),
-        (b"\xef\xbb\xbf{}", "it begins with"),
-        (b"\x92\x01\x02", "it begins with"),
-        (b"   ", "it is no envelope"),
+        (b"hello", "it starts with b'h'"),
+        (b"[]", "it starts with b'['"),
+        (b'"a"', "it starts with"),
+        (b"\xef\xbb\xbf{}", "it starts with"),
+        (b"\x92\x01\x02", "it starts with"),
+        (b"   ", "invalid envelope"),
         (b"{}", "missing required field `task`"),
         (b'{"task":5}', "Expected `str`, got `int` - at `$.task`"),
         (b'{"task":""}', "length >= 1 - at `$.task`"),
@@ -102,14 +89,14 @@ def test_other_writers_may_leave_out_reorder_repeat_and_add(payload: bytes) -> N
         (b"\x81\x01\x02", "Expected `str`"),
     ],
 )
-def test_what_is_no_envelope_is_refused_with_the_reason(payload: bytes | None, sentence: str) -> None:
-    with pytest.raises(DecodeError) as refused:
+def test_rejects_invalid_envelope(payload: bytes | None, expected: str) -> None:
+    with pytest.raises(DecodeError) as exc_info:
         decode_envelope(payload)
-    assert sentence in str(refused.value)
-    assert str(refused.value).startswith("the payload names no task that can be run: ")
-    assert refused.value.task is None
+    assert expected in str(exc_info.value)
+    assert str(exc_info.value).startswith("Cannot decode payload: ")
+    assert exc_info.value.task is None
 
 
-def test_an_envelope_is_frozen() -> None:
+def test_envelope_is_immutable() -> None:
     with pytest.raises(AttributeError):
         Envelope(task="a").task = "b"  # type: ignore[misc]

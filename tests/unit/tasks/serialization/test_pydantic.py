@@ -1,4 +1,4 @@
-"""pydantic models in arguments and results, where a program has them."""
+"""Pydantic models as arguments and results."""
 
 import subprocess
 import sys
@@ -33,7 +33,7 @@ class Page(pydantic.BaseModel, Generic[T]):
 USER = User(name="Ada", born=datetime(1815, 12, 10, tzinfo=UTC), tags={"a", "b"}, eMail="ada@example.org")
 
 
-def taking(hint: Any, encoding: Encoding = "json") -> Task[..., Any]:
+def echo_task(hint: Any, encoding: Encoding = "json") -> Task[..., Any]:
     def function(value: Any) -> Any:
         return value
 
@@ -53,56 +53,56 @@ def taking(hint: Any, encoding: Encoding = "json") -> Task[..., Any]:
         (Page[User], Page[User](items=[USER])),
     ],
 )
-def test_a_model_arrives_as_it_was_given(encoding: Encoding, hint: Any, value: Any) -> None:
-    assert round_trip(taking(hint, encoding), value) == value
+def test_model_round_trips(encoding: Encoding, hint: Any, value: Any) -> None:
+    assert round_trip(echo_task(hint, encoding), value) == value
 
 
-def test_a_model_is_written_by_its_own_rules() -> None:
-    assert taking(Page[int]).message(Page[int](items=[1])).arguments == b'{"value":{"items":[1]}}'
-    assert b'"eMail":"ada@example.org"' in taking(User).message(USER).arguments
+def test_model_uses_its_own_serializer_and_aliases() -> None:
+    assert echo_task(Page[int]).message(Page[int](items=[1])).arguments == b'{"value":{"items":[1]}}'
+    assert b'"eMail":"ada@example.org"' in echo_task(User).message(USER).arguments
 
 
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "expected"),
     [
         (
             b'{"value":{"name":1,"born":"1815-12-10T00:00:00Z"}}',
-            "User refuses it (name: Input should be a valid string)",
+            "invalid User (name: Input should be a valid string)",
         ),
-        (b'{"value":{"name":"Ada"}}', "User refuses it (born: Field required)"),
-        (b'{"value":[]}', "User refuses it (as a whole: "),
+        (b'{"value":{"name":"Ada"}}', "invalid User (born: Field required)"),
+        (b'{"value":[]}', "invalid User (model: "),
     ],
 )
-def test_what_a_model_refuses_is_named(arguments: bytes, sentence: str) -> None:
-    with pytest.raises(DecodeError) as refused:
-        taking(User).definition.schema.arguments("json").decode(arguments)
-    assert sentence in refused.value.reason
-    assert refused.value.parameter == "value"
+def test_validation_error_names_the_field(arguments: bytes, expected: str) -> None:
+    with pytest.raises(DecodeError) as exc_info:
+        echo_task(User).definition.schema.arguments("json").decode(arguments)
+    assert expected in exc_info.value.reason
+    assert exc_info.value.parameter == "value"
 
 
-def test_another_value_than_the_model_is_refused() -> None:
+def test_rejects_value_of_another_type() -> None:
     for value in ({"name": "Ada"}, 5, None, Page[int](items=[])):
-        with pytest.raises(InvalidArgumentsError) as refused:
-            taking(User).message(value)
-        assert refused.value.parameter == "value"
+        with pytest.raises(InvalidArgumentsError) as exc_info:
+            echo_task(User).message(value)
+        assert exc_info.value.parameter == "value"
 
 
-def test_a_model_that_does_not_read_what_it_writes_is_refused_at_the_call() -> None:
+def test_rejects_model_that_loses_data() -> None:
     class Lossy(pydantic.BaseModel):
         kept: int
         left_out: int = pydantic.Field(default=0, exclude=True)
 
-    with pytest.raises(InvalidArgumentsError, match=r"a int arrives changed|an int arrives changed"):
-        taking(Lossy).message(Lossy(kept=1, left_out=2))
+    with pytest.raises(InvalidArgumentsError, match="int changes when serialized"):
+        echo_task(Lossy).message(Lossy(kept=1, left_out=2))
 
 
-def test_a_model_beside_other_types_is_refused_where_it_is_declared() -> None:
-    with pytest.raises(InvalidTaskError, match="its parameter 'value' has the hint"):
-        taking(User | int)
+def test_rejects_union_of_model_and_other_type() -> None:
+    with pytest.raises(InvalidTaskError, match="parameter 'value' has type"):
+        echo_task(User | int)
 
 
-def test_a_result_may_be_a_model() -> None:
-    results = taking(User).definition.schema.results
+def test_model_as_result() -> None:
+    results = echo_task(User).definition.schema.results
     assert results.decode(results.encode(USER)) == USER
 
 
@@ -118,14 +118,12 @@ def test_a_result_may_be_a_model() -> None:
     ],
     ids=str,
 )
-def test_a_rule_that_only_pydantic_keeps_is_refused_in_a_hint(hint: Any) -> None:
-    with pytest.raises(
-        UnsupportedHintError, match=r"nobody would keep the rule .* write it as `msgspec\.Meta`, or take a"
-    ):
+def test_rejects_constraint_outside_a_model(hint: Any) -> None:
+    with pytest.raises(UnsupportedHintError, match=r"would not be enforced\. Use `msgspec\.Meta`"):
         check_hint("value", hint)
 
 
-def test_what_pydantic_only_tells_about_a_value_is_no_rule() -> None:
+def test_accepts_descriptive_field_metadata() -> None:
     check_hint("value", Annotated[int, pydantic.Field(description="how many")])
     check_hint("value", Annotated[User, pydantic.Field(title="who")])
 
