@@ -24,19 +24,19 @@ def split(jobs: tuple[Claimed, ...], rng: random.Random) -> tuple[list[Claimed],
 @pytest.mark.parametrize("size", [1, 100])
 def test_lanes_stay_fair_with_retries(tenants: TenantQueue, size: int) -> None:
     rng = random.Random(3)
-    unequal(tenants, minimum=MIN_BACKLOG)
+    enqueue_skewed_backlogs(tenants, minimum=MIN_BACKLOG)
     while len(tenants.starts) < STARTS:
         succeeded, failed = split(tenants.take(size), rng)
         tenants.complete(succeeded)
         tenants.fail(failed)
     assert any(job.token > 1 for job in tenants.attempts), "no job was retried"
-    assert worst_jain(tenants.starts[:STARTS], FIFTY, window=500) >= 0.99
+    assert worst_jain(tenants.starts[:STARTS], LANES, window=500) >= 0.99
 
 
 @pytest.mark.parametrize("size", [1, 100])
 def test_lanes_stay_fair_when_workers_die(tenants: TenantQueue, size: int) -> None:
     rng = random.Random(4)
-    unequal(tenants, minimum=MIN_BACKLOG)
+    enqueue_skewed_backlogs(tenants, minimum=MIN_BACKLOG)
     while len(tenants.starts) < STARTS:
         if rng.random() < 0.2:
             tenants.take(size, lease_ms=1)  # simulates a worker that dies after claiming
@@ -46,13 +46,13 @@ def test_lanes_stay_fair_when_workers_die(tenants: TenantQueue, size: int) -> No
             tenants.fail(failed)
         tenants.reap()
     assert any(job.token > 1 for job in tenants.attempts), "no job was recovered"
-    assert worst_jain(tenants.starts[:STARTS], FIFTY, window=500) >= 0.99
+    assert worst_jain(tenants.starts[:STARTS], LANES, window=500) >= 0.99
 
 
 @pytest.mark.parametrize("size", [1, 100])
 def test_every_job_completes_exactly_once_despite_failures(tenants: TenantQueue, size: int) -> None:
     rng = random.Random(5)
-    lanes: list[str | None] = [None, *FIFTY[:9]]
+    lanes: list[str | None] = [None, *LANES[:9]]
     ids = {job for number, lane in enumerate(lanes) for job in tenants.enqueue(lane, 5 * (number + 1))}
     completed: list[Claimed] = []
     while len(completed) < len(ids):
