@@ -1,4 +1,4 @@
-"""The public surface: what is exported exists, what exists is exported, and everything public says what it promises."""
+"""The public API: top-level names, `__all__` lists and docstrings."""
 
 import importlib
 import inspect
@@ -8,6 +8,18 @@ import re
 import pytest
 
 import echomq
+from echomq import client, errors
+
+TOP_LEVEL_NAMES = [
+    "EchoMQ", "ConnectionOptions",
+    "Task", "Message", "Context", "Depends", "Middleware",
+    "Backoff", "Retry", "Snooze", "Fail",
+    "JobHandle", "JobId", "JobState", "JobStatus",
+    "Cron", "Every", "MisfirePolicy",
+    "Worker", "WorkerOptions", "ShutdownReport", "current_job",
+    "EchoMQError", "InvalidArgumentsError", "ConnectionFailedError", "OutcomeUnknownError", "PartialEnqueueError",
+    "JobFailedError", "ResultTimeoutError", "ResultNotFoundError",
+]  # fmt: skip
 
 PUBLIC_MODULES = sorted(
     info.name
@@ -16,27 +28,39 @@ PUBLIC_MODULES = sorted(
 )
 
 
+def test_top_level_api() -> None:
+    public = [name for name, value in vars(echomq).items() if not name.startswith("_") and not inspect.ismodule(value)]
+    assert sorted(echomq.__all__) == sorted(public) == sorted(TOP_LEVEL_NAMES)
+
+
+def test_exceptions_share_a_base_class_and_suffix() -> None:
+    for name, cls in inspect.getmembers(errors, inspect.isclass):
+        if issubclass(cls, BaseException):
+            assert issubclass(cls, errors.EchoMQError)
+            assert name.endswith("Error")
+
+
 @pytest.mark.parametrize("name", ["echomq", *PUBLIC_MODULES])
 def test_every_name_in_all_exists(name: str) -> None:
     module = importlib.import_module(name)
     exported = getattr(module, "__all__", [])
     assert len(exported) == len(set(exported))
-    for each in exported:
-        assert hasattr(module, each), each
+    for symbol in exported:
+        assert hasattr(module, symbol), symbol
 
 
 @pytest.mark.parametrize("name", PUBLIC_MODULES)
-def test_a_public_module_exports_exactly_what_it_defines(name: str) -> None:
+def test_public_definitions_are_in_all(name: str) -> None:
     module = importlib.import_module(name)
     defined = {
-        each
-        for each, value in vars(module).items()
-        if not each.startswith("_")
+        symbol
+        for symbol, value in vars(module).items()
+        if not symbol.startswith("_")
         and (inspect.isclass(value) or inspect.isfunction(value))
         and value.__module__ == name
     }
     exported = set(getattr(module, "__all__", ()))
-    # The model's bodies are reached through their register, under their transitions' names.
+    # The model's transitions are looked up in BODIES instead of being imported.
     registered = {body.__name__ for body in getattr(module, "BODIES", {}).values()}
     assert defined - registered <= exported
 
@@ -45,25 +69,25 @@ def test_a_public_module_exports_exactly_what_it_defines(name: str) -> None:
 def test_everything_public_has_a_docstring(name: str) -> None:
     module = importlib.import_module(name)
     assert module.__doc__, name
-    for each in getattr(module, "__all__", ()):
-        value = getattr(module, each)
+    for symbol in getattr(module, "__all__", ()):
+        value = getattr(module, symbol)
         if not (inspect.isclass(value) or inspect.isfunction(value)) or not value.__module__.startswith("echomq"):
             continue
-        assert value.__doc__, f"{name}.{each}"
+        assert value.__doc__, f"{name}.{symbol}"
         if inspect.isclass(value):
             for method, function in vars(value).items():
                 if inspect.isfunction(function) and not method.startswith("_"):
-                    assert function.__doc__, f"{name}.{each}.{method}"
+                    assert function.__doc__, f"{name}.{symbol}.{method}"
 
 
-def test_the_blocking_face_has_every_method_of_the_other() -> None:
-    def methods(face: type) -> dict[str, str]:
+def test_sync_clients_mirror_async_clients() -> None:
+    def methods(cls: type) -> dict[str, str]:
         return {
-            name: re.sub("Blocking|Async", "", str(inspect.signature(value)))
-            for name, value in inspect.getmembers(face, inspect.isfunction)
+            name: re.sub("Sync|Async", "", str(inspect.signature(value)))
+            for name, value in inspect.getmembers(cls, inspect.isfunction)
             if not name.startswith("_")
         }
 
-    assert methods(echomq.SyncJobs) == methods(echomq.AsyncJobs)
-    assert methods(echomq.SyncLanes) == methods(echomq.AsyncLanes)
-    assert methods(echomq.SyncSchedules) == methods(echomq.AsyncSchedules)
+    assert methods(client.SyncJobs) == methods(client.AsyncJobs)
+    assert methods(client.SyncLanes) == methods(client.AsyncLanes)
+    assert methods(client.SyncSchedules) == methods(client.AsyncSchedules)

@@ -1,4 +1,4 @@
-"""While a test has replaced one application, the others of the process do not reach their servers."""
+"""While one application is under test, other applications cannot reach their real servers."""
 
 import asyncio
 from collections.abc import Iterator
@@ -11,12 +11,12 @@ from echomq.tasks import Task
 from echomq.testing import PrivateServer, memory_app, private_server, server_app
 from tests.support.servers import RealServer
 
-QUEUE = "bystanders"
+QUEUE = "isolation"
 
 
 @pytest.fixture
-def program(real_server: RealServer) -> Iterator[EchoMQ]:
-    """The program's own application, which is connected to a server that is no test's."""
+def production_app(real_server: RealServer) -> Iterator[EchoMQ]:
+    """An application connected to a server that tests must not touch."""
     with EchoMQ(real_server.url) as app:
         jobs = app.jobs_sync(QUEUE)
         yield app
@@ -25,8 +25,8 @@ def program(real_server: RealServer) -> Iterator[EchoMQ]:
 
 
 @pytest.fixture
-def send_mail(program: EchoMQ) -> Task[[int], None]:
-    @program.task(queue=QUEUE)
+def send_mail(production_app: EchoMQ) -> Task[[int], None]:
+    @production_app.task(queue=QUEUE)
     def send_mail(user_id: int) -> None: ...
 
     return send_mail
@@ -38,8 +38,8 @@ def private() -> Iterator[PrivateServer]:
         yield server
 
 
-def test_an_application_that_is_not_replaced_enqueues_nothing(program: EchoMQ, send_mail: Task[[int], None]) -> None:
-    async def in_asyncio() -> None:
+def test_other_application_cannot_enqueue(production_app: EchoMQ, send_mail: Task[[int], None]) -> None:
+    async def check_async() -> None:
         await send_mail.enqueue(1)
         with memory_app(), pytest.raises(NotUnderTestError):
             await send_mail.enqueue(2)
@@ -47,18 +47,16 @@ def test_an_application_that_is_not_replaced_enqueues_nothing(program: EchoMQ, s
     send_mail.enqueue_sync(1)
     with memory_app():
         for call in (lambda: send_mail.enqueue_sync(2), lambda: send_mail.enqueue_many_sync([(3,), (4,)])):
-            with pytest.raises(
-                NotUnderTestError, match=r"override the fixture `echomq_application` so that it returns"
-            ):
+            with pytest.raises(NotUnderTestError, match="echomq_application"):
                 call()
         with pytest.raises(NotUnderTestError):
-            program.session.create_sync_connector()
-    asyncio.run(in_asyncio())
-    assert program.jobs_sync(QUEUE).counts()["pending"] == 2, "and after the block it enqueues again"
+            production_app.session.create_sync_connector()
+    asyncio.run(check_async())
+    assert production_app.jobs_sync(QUEUE).counts()["pending"] == 2, "only the calls outside memory_app() succeed"
 
 
-def test_an_application_that_is_not_replaced_does_not_connect() -> None:
-    async def in_asyncio() -> None:
+def test_other_application_cannot_connect() -> None:
+    async def check_async() -> None:
         with pytest.raises(NotUnderTestError):
             async with EchoMQ("unix:///nowhere/at/all.sock"):
                 pass
@@ -66,17 +64,17 @@ def test_an_application_that_is_not_replaced_does_not_connect() -> None:
     with memory_app():
         with pytest.raises(NotUnderTestError), EchoMQ("unix:///nowhere/at/all.sock"):
             pass
-        asyncio.run(in_asyncio())
+        asyncio.run(check_async())
 
 
-def test_it_can_be_closed_all_the_same(real_server: RealServer) -> None:
+def test_other_application_can_be_closed(real_server: RealServer) -> None:
     app = EchoMQ(real_server.url).open_sync()
     app.jobs_sync(QUEUE).mint()
     with memory_app():
         app.close()
 
 
-def test_a_refused_application_stays_refused_until_the_last_block_ends(send_mail: Task[[int], None]) -> None:
+def test_guard_lasts_until_outermost_scope_exits(send_mail: Task[[int], None]) -> None:
     with memory_app():
         with memory_app():
             pass
@@ -84,46 +82,44 @@ def test_a_refused_application_stays_refused_until_the_last_block_ends(send_mail
             send_mail.enqueue_sync(1)
 
 
-def test_two_applications_in_one_test_are_replaced_both(program: EchoMQ, send_mail: Task[[int], None]) -> None:
-    with memory_app() as one, memory_app(program) as other:
+def test_two_applications_can_be_under_test(production_app: EchoMQ, send_mail: Task[[int], None]) -> None:
+    with memory_app() as one, memory_app(production_app) as other:
         one.app.jobs_sync(QUEUE).enqueue(b"")
         send_mail.enqueue_sync(1)
         other.assert_enqueued_once(send_mail, 1)
         assert len(one.enqueued(queue=QUEUE)) == 1
 
 
-def test_one_in_memory_and_one_on_a_server_that_the_test_names(real_server: RealServer, program: EchoMQ) -> None:
-    with memory_app(), server_app(real_server.url, program) as test:
+def test_memory_app_and_server_app_can_be_combined(real_server: RealServer, production_app: EchoMQ) -> None:
+    with memory_app(), server_app(real_server.url, production_app) as test:
         assert test.app.jobs_sync(QUEUE).counts()["pending"] == 0
-        with EchoMQ(real_server.url) as another_program:
-            assert another_program.jobs_sync(QUEUE).counts()["pending"] == 0
+        with EchoMQ(real_server.url) as other_app:
+            assert other_app.jobs_sync(QUEUE).counts()["pending"] == 0
 
 
-async def test_other_applications_may_use_a_private_server_of_the_tests(private: PrivateServer) -> None:
+async def test_any_application_can_use_the_private_server(private: PrivateServer) -> None:
     with server_app(private.url) as test:
 
         @test.app.task(queue=QUEUE)
         def double(number: int) -> int:
             return 2 * number
 
-        async with EchoMQ(private.url) as another_program:
-            assert (await another_program.jobs(QUEUE).counts())["pending"] == 0
+        async with EchoMQ(private.url) as other_app:
+            assert (await other_app.jobs(QUEUE).counts())["pending"] == 0
             async with Worker(test.app, QUEUE):
                 assert await (await double.enqueue(2)).result(timeout=20) == 4
-    with memory_app(), EchoMQ(private.url) as another_program:
-        assert another_program.jobs_sync(QUEUE).counts()["pending"] == 0
+    with memory_app(), EchoMQ(private.url) as other_app:
+        assert other_app.jobs_sync(QUEUE).counts()["pending"] == 0
 
 
-def test_what_is_asked_about_a_task_of_another_application_is_refused(send_mail: Task[[int], None]) -> None:
+def test_helpers_reject_task_of_another_application(send_mail: Task[[int], None]) -> None:
     with memory_app() as test:
 
         @test.app.task(queue=QUEUE, name="send_mail")
-        def namesake(user_id: int) -> None: ...
+        def same_name(user_id: int) -> None: ...
 
-        namesake.enqueue_sync(1)
-        test.assert_enqueued(namesake.options(lane="a").options(lane=None), 1)
-        for ask in (test.enqueued, test.assert_enqueued, test.assert_not_enqueued):
-            with pytest.raises(
-                NotUnderTestError, match=r"the task send_mail .* override the fixture `echomq_application`"
-            ):
-                ask(send_mail)
+        same_name.enqueue_sync(1)
+        test.assert_enqueued(same_name.options(lane="a").options(lane=None), 1)
+        for helper in (test.enqueued, test.assert_enqueued, test.assert_not_enqueued):
+            with pytest.raises(NotUnderTestError, match=r"send_mail .* `echomq_application`"):
+                helper(send_mail)

@@ -1,4 +1,4 @@
-"""What an application had before a block it has again afterwards, and nothing of the one is seen in the other."""
+"""Switching an application between a real server and a test backend keeps their state separate."""
 
 import asyncio
 import os
@@ -18,11 +18,11 @@ from echomq.tasks import Task
 from echomq.testing import memory_app, private_server, server_app
 from tests.support.servers import RealServer
 
-QUEUE = "replaced"
+QUEUE = "override"
 
 
-class Program:
-    """A program with an application on a real server."""
+class Project:
+    """An application on a real server, with one task."""
 
     def __init__(self, app: EchoMQ) -> None:
         @app.task(queue=QUEUE)
@@ -35,66 +35,64 @@ class Program:
 
 
 @pytest.fixture
-def program(real_server: RealServer) -> Iterator[Program]:
+def project(real_server: RealServer) -> Iterator[Project]:
     with EchoMQ(real_server.url) as app:
-        program = Program(app)
+        project = Project(app)
         try:
-            yield program
+            yield project
         finally:
-            program.jobs.pause()
-            program.jobs.obliterate(force=True)
+            project.jobs.pause()
+            project.jobs.obliterate(force=True)
 
 
-def test_plain_code_is_on_the_server_again(program: Program) -> None:
-    outside = program.double.enqueue_sync(1)
-    held = program.jobs.mint().node
-    with memory_app(program.app) as test:
+def test_sync_api_returns_to_the_server(project: Project) -> None:
+    outside = project.double.enqueue_sync(1)
+    node_id = project.jobs.mint().node
+    with memory_app(project.app) as test:
         assert outside.status_sync().state is JobState.ABSENT
-        inside = program.double.enqueue_sync(2)
+        inside = project.double.enqueue_sync(2)
         test.drain_sync()
         assert inside.result_sync(timeout=1) == 4
         test.clock.advance(10**9)
-        assert program.app.session.server_clock.now_ms_sync() == test.clock.unix_ms()
+        assert project.app.session.server_clock.now_ms_sync() == test.clock.unix_ms()
     assert outside.status_sync().state is JobState.PENDING
     assert inside.status_sync().state is JobState.ABSENT
-    assert program.jobs.mint().node == held
-    assert abs(program.app.session.server_clock.now_ms_sync() - outside.job_id.minted_at_ms) < 3_600_000
+    assert project.jobs.mint().node == node_id
+    assert abs(project.app.session.server_clock.now_ms_sync() - outside.job_id.minted_at_ms) < 3_600_000
 
 
-async def test_one_event_loop_goes_from_one_to_the_other_and_back(program: Program) -> None:
-    async def on_the_server(number: int) -> int:
-        async with Worker(program.app, QUEUE):
-            handle = await program.double.enqueue(number)
-            answer = await handle.result(timeout=20)
-            assert (await asyncio.to_thread(handle.status_sync)).state is JobState.COMPLETED, (
-                "the other face sees it too"
-            )
-            return answer
+async def test_async_api_switches_backends_within_one_event_loop(project: Project) -> None:
+    async def run_on_server(number: int) -> int:
+        async with Worker(project.app, QUEUE):
+            handle = await project.double.enqueue(number)
+            value = await handle.result(timeout=20)
+            assert (await asyncio.to_thread(handle.status_sync)).state is JobState.COMPLETED
+            return value
 
-    assert await on_the_server(1) == 2
-    with memory_app(program.app) as test:
-        handle = await program.double.enqueue(2)
+    assert await run_on_server(1) == 2
+    with memory_app(project.app) as test:
+        handle = await project.double.enqueue(2)
         result = asyncio.create_task(handle.result())
-        await handle.status()  # meanwhile whoever waits has begun to listen
+        await handle.status()  # Give the waiter time to subscribe.
         await test.drain()
-        async with asyncio.timeout(10):  # who hears nothing asks again after half a minute only
+        async with asyncio.timeout(10):  # Shorter than the 30s fallback poll, so a missed notification fails.
             assert await result == 4
-    assert await on_the_server(3) == 6
+    assert await run_on_server(3) == 6
 
 
-def test_closing_it_in_the_block_does_not_close_it_afterwards(program: Program) -> None:
-    with memory_app(program.app):
-        program.app.close()
-        asyncio.run(program.app.aclose())
+def test_close_under_test_keeps_real_connections_open(project: Project) -> None:
+    with memory_app(project.app):
+        project.app.close()
+        asyncio.run(project.app.aclose())
 
     async def enqueue() -> JobState:
-        return (await (await program.double.enqueue(1)).status()).state
+        return (await (await project.double.enqueue(1)).status()).state
 
     assert asyncio.run(enqueue()) is JobState.PENDING
-    assert program.double.enqueue_sync(1).status_sync().state is JobState.PENDING
+    assert project.double.enqueue_sync(1).status_sync().state is JobState.PENDING
 
 
-def test_a_schedule_that_is_declared_in_the_block_is_registered_by_the_drain() -> None:
+def test_drain_registers_schedules_declared_in_the_test() -> None:
     with memory_app() as test:
 
         @test.app.every(60)
@@ -105,18 +103,18 @@ def test_a_schedule_that_is_declared_in_the_block_is_registered_by_the_drain() -
         assert [stored.name for stored in test.app.schedules_sync(QUEUE).list_all()] == ["tick"]
 
 
-def test_a_hint_that_cannot_be_read_yet_is_told_by_the_drain() -> None:
+def test_drain_reports_unresolved_forward_reference() -> None:
     app = EchoMQ("unix:///nowhere/at/all.sock")
 
     @app.every(60)
     @app.task(queue=QUEUE)
-    def tick(number: "Nowhere" = 1) -> None: ...  # type: ignore[name-defined]  # noqa: F821 - what is refused
+    def tick(number: "Nowhere" = 1) -> None: ...  # type: ignore[name-defined] # noqa: F821
 
     with memory_app(app) as test, pytest.raises(EchoMQError, match="Nowhere"):
         test.drain_sync()
 
 
-def test_the_private_server_is_gone_after_its_block() -> None:
+def test_private_server_stops_on_exit() -> None:
     threads = set(threading.enumerate())
     with private_server() as server:
         with server_app(server.url) as test:

@@ -1,4 +1,4 @@
-"""The pytest plugin, in runs of their own."""
+"""The pytest plugin, exercised in pytest subprocesses."""
 
 import subprocess
 import sys
@@ -16,7 +16,7 @@ TASKS = """
 from echomq import EchoMQ
 
 app = EchoMQ("unix:///nowhere/at/all.sock")
-_jobs = app.blocking_jobs("mail")
+_jobs = app.jobs_sync("mail")
 
 @app.task(queue="mail", max_attempts=2, backoff=5)
 async def welcome(user_id: int) -> str:
@@ -38,7 +38,7 @@ def echomq_application():
 
 
 @pytest.fixture
-def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Pytester:
+def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Pytester:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     pytester.makeini(INI)
     pytester.makepyfile(tasks=TASKS)
@@ -46,15 +46,15 @@ def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Py
     return pytester
 
 
-def test_the_application_is_in_memory_in_each_test_and_empty(run: pytest.Pytester) -> None:
-    run.makepyfile(
+def test_echomq_app_is_empty_for_each_test(project: pytest.Pytester) -> None:
+    project.makepyfile(
         """
         import asyncio
         import pytest
         from tasks import app, sign_up, welcome
 
         @pytest.mark.parametrize("user_id", [1, 2])
-        def test_plain(echomq_app, user_id):
+        def test_sync(echomq_app, user_id):
             assert echomq_app.app is app
             handle = sign_up(user_id)
             echomq_app.assert_enqueued_once(welcome, user_id)
@@ -69,11 +69,11 @@ def test_the_application_is_in_memory_in_each_test_and_empty(run: pytest.Pyteste
             echomq_app.clock.advance(60)
         """
     )
-    run.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=3)
+    project.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=3)
 
 
-def test_failures_show_the_tests_line_and_the_tasks(run: pytest.Pytester) -> None:
-    run.makepyfile(
+def test_tracebacks_show_only_user_code(project: pytest.Pytester) -> None:
+    project.makepyfile(
         """
         from tasks import sign_up, welcome
 
@@ -86,23 +86,23 @@ def test_failures_show_the_tests_line_and_the_tasks(run: pytest.Pytester) -> Non
             echomq_app.drain_sync()
         """
     )
-    result = run.runpytest_subprocess(*OPTIONS, "-p", "no:randomly")
+    result = project.runpytest_subprocess(*OPTIONS, "-p", "no:randomly")
     result.assert_outcomes(failed=2)
     result.stdout.fnmatch_lines(
         [
             ">       echomq_app.assert_enqueued(welcome, 8)",
-            "E       AssertionError: at least one job of welcome with user_id=8 should be enqueued, and none is.*",
+            "E       AssertionError: Expected a job matching welcome(user_id=8), found 0.*",
             "E         welcome(user_id=7)",
             "*tasks.py:9: LookupError*",
         ]
     )
-    result.stdout.fnmatch_lines(["E * echomq: welcome, JOB* attempt 1: retried, runs again in 5000 ms*"])
-    for hidden in ("*expected.complaint*", "*task_run.py*", "*asyncio/*", "*program.py*"):
+    result.stdout.fnmatch_lines(["E * echomq: welcome JOB* attempt 1: retried (next attempt in 5s)*"])
+    for hidden in ("*failure_message*", "*executor.py*", "*asyncio/*", "*testing/app.py*"):
         result.stdout.no_fnmatch_line(hidden)
 
 
-def test_the_private_server_is_one_for_the_run_and_empty_for_each_test(run: pytest.Pytester) -> None:
-    run.makepyfile(
+def test_private_server_is_shared_and_cleared_between_tests(project: pytest.Pytester) -> None:
+    project.makepyfile(
         """
         import os
         import pytest
@@ -112,7 +112,7 @@ def test_the_private_server_is_one_for_the_run_and_empty_for_each_test(run: pyte
         urls = set()
 
         @pytest.mark.parametrize("user_id", [1, 2])
-        def test_plain(echomq_real_app, echomq_server, user_id):
+        def test_sync(echomq_real_app, echomq_server, user_id):
             assert echomq_real_app.app is app
             urls.add(echomq_server.url)
             assert echomq_real_app.enqueued() == []
@@ -127,7 +127,7 @@ def test_the_private_server_is_one_for_the_run_and_empty_for_each_test(run: pyte
             assert len(urls) == 1
 
         @pytest.mark.asyncio
-        async def test_a_worker(echomq_real_app):
+        async def test_worker(echomq_real_app):
             worker = Worker(app)
 
             handle = await welcome.enqueue(3)
@@ -138,20 +138,18 @@ def test_the_private_server_is_one_for_the_run_and_empty_for_each_test(run: pyte
             await running
 
         @pytest.mark.asyncio
-        async def test_a_drain(echomq_real_app):
+        async def test_drain(echomq_real_app):
             handle = await welcome.enqueue(-3)
             with pytest.raises(LookupError):
                 await echomq_real_app.drain()
-            assert str(await handle.status()).startswith("it is scheduled for")
+            assert (await handle.status()).state == "scheduled"
             await app.aclose()
         """
     )
-    run.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=4)
+    project.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=4)
 
 
-def test_without_an_application_of_the_program_there_is_a_new_one(
-    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_default_application_fixture(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     pytester.makeini(INI)
     pytester.makepyfile(
@@ -169,23 +167,23 @@ def test_without_an_application_of_the_program_there_is_a_new_one(
     pytester.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=1)
 
 
-def test_the_fixtures_tell_what_they_are(run: pytest.Pytester) -> None:
-    result = run.runpytest_subprocess(*OPTIONS, "--fixtures")
+def test_fixtures_are_listed(project: pytest.Pytester) -> None:
+    result = project.runpytest_subprocess(*OPTIONS, "--fixtures")
     for name in ("echomq_application", "echomq_app", "echomq_server *session*", "echomq_real_app"):
         result.stdout.fnmatch_lines([f"{name}*_echomq_pytest.py*"])
 
 
-def test_it_is_declared_for_pytest_to_find() -> None:
+def test_plugin_has_an_entry_point() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert project["entry-points"]["pytest11"] == {"echomq": "_echomq_pytest"}
-    assert not any("pytest" in each for each in project["dependencies"])
+    assert not any("pytest" in requirement for requirement in project["dependencies"])
 
 
-def test_a_run_without_its_fixtures_does_not_import_echomq() -> None:
-    program = "import sys; import _echomq_pytest; assert 'echomq' not in sys.modules"
-    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
+def test_loading_the_plugin_does_not_import_echomq() -> None:
+    script = "import sys; import _echomq_pytest; assert 'echomq' not in sys.modules"
+    subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=60)
 
 
-def test_echomq_testing_needs_no_pytest() -> None:
-    program = "import sys; sys.modules['pytest'] = None; import echomq.testing; echomq.testing.memory_app"
-    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
+def test_testing_package_does_not_require_pytest() -> None:
+    script = "import sys; sys.modules['pytest'] = None; import echomq.testing; echomq.testing.memory_app"
+    subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=60)

@@ -1,4 +1,4 @@
-"""In memory and on a server a program sees the same."""
+"""The test helpers behave the same in memory and on a real server."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -13,7 +13,7 @@ from echomq.worker import WorkerOptions
 from tests.support.servers import RealServer
 
 app = EchoMQ("unix:///nowhere/at/all.sock")
-QUEUE = "alike"
+QUEUE = "parity"
 
 
 @app.task(queue=QUEUE, max_attempts=2, backoff=0)
@@ -37,7 +37,7 @@ async def count(upto: int) -> AsyncIterator[int]:
 
 
 @app.task(queue=QUEUE)
-async def through(number: int) -> int:
+async def delegate(number: int) -> int:
     return await (await double.enqueue(number)).result(timeout=30)
 
 
@@ -56,7 +56,7 @@ def test(request: pytest.FixtureRequest) -> Iterator[AppUnderTest]:
             test.app.jobs_sync(QUEUE).obliterate(force=True)
 
 
-def test_a_program_of_plain_code(test: AppUnderTest) -> None:
+def test_sync_workflow(test: AppUnderTest) -> None:
     handles = [flaky.options(lane="acme").enqueue_sync("hello"), flaky.options(lane="bolt").enqueue_sync("you")]
     number = double.enqueue_sync(4)
     count.enqueue_sync(3)
@@ -64,42 +64,44 @@ def test_a_program_of_plain_code(test: AppUnderTest) -> None:
     test.assert_enqueued_once(flaky.options(lane="acme"), "hello")
 
     report = test.drain_sync(raise_errors=False)
-    assert {task.name: [str(ran.outcome) for ran in report.for_task(task)] for task in (flaky, double, count)} == {
+    assert {
+        task.name: [str(attempt.outcome) for attempt in report.for_task(task)] for task in (flaky, double, count)
+    } == {
         "flaky": ["retried", "retried", "completed", "completed"],
         "double": ["completed"],
         "count": ["completed"],
     }
     assert [handle.result_sync(timeout=5) for handle in handles] == ["HELLO", "YOU"]
     assert number.result_sync(timeout=5) == 8
-    assert str(number.status_sync()) == "it was done by attempt 1"
+    assert str(number.status_sync()) == "completed on attempt 1"
     assert test.enqueued() == []
 
 
-async def test_a_job_that_waits_for_another(test: AppUnderTest) -> None:
-    handle = await through.enqueue(21)
+async def test_job_can_wait_for_another_job(test: AppUnderTest) -> None:
+    handle = await delegate.enqueue(21)
     await test.drain(options=WorkerOptions(concurrency=2))
     assert await handle.result(timeout=5) == 42
 
 
-async def test_a_job_that_is_followed(test: AppUnderTest) -> None:
+async def test_event_stream(test: AppUnderTest) -> None:
     handle = await flaky.enqueue("hello")
     events: list[JobEvent] = []
-    begun = asyncio.Event()
+    started = asyncio.Event()
 
-    async def follow() -> None:
+    async def collect() -> None:
         async for event in handle.events():
             events.append(event)
-            begun.set()
+            started.set()
 
-    following = asyncio.create_task(follow())
-    await begun.wait()
+    collector = asyncio.create_task(collect())
+    await started.wait()
     await test.drain(raise_errors=False)
-    await following
-    told = [type(event).__name__ for event in events]
-    assert told[0] == told[-1] == "JobChanged"
-    assert {"JobProgressed", "JobLogged"} <= set(told)
+    await collector
+    event_types = [type(event).__name__ for event in events]
+    assert event_types[0] == event_types[-1] == "JobChanged"
+    assert {"JobProgressed", "JobLogged"} <= set(event_types)
 
 
-def test_an_unknown_job(test: AppUnderTest) -> None:
+def test_status_of_missing_job(test: AppUnderTest) -> None:
     handle = double.handle(JobId.parse("JOB0SVsEr2G3Qf"))
-    assert str(handle.status_sync()).startswith("there is no job of this id")
+    assert str(handle.status_sync()).startswith("not found")

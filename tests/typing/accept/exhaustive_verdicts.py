@@ -1,12 +1,12 @@
-"""A caller handles every answer with `match`, and the checker proves that none is forgotten."""
+"""Verdict unions support exhaustive `match` statements."""
 
 from typing import assert_never
 
 from echomq import EchoMQ, JobId
-from echomq.protocol.records import Claimed, Completed, Duplicate, Empty, Enqueued, Gone, Paused, Stale, Token
+from echomq.protocol import Claimed, Completed, Duplicate, Empty, Enqueued, Gone, Paused, Stale, Token
 
 
-async def admit_and_run(app: EchoMQ) -> JobId | None:
+async def enqueue_and_claim(app: EchoMQ) -> JobId | None:
     jobs = app.jobs("mail")
     match await jobs.enqueue(b"payload", max_attempts=3):
         case Enqueued(job) | Duplicate(job):
@@ -15,14 +15,14 @@ async def admit_and_run(app: EchoMQ) -> JobId | None:
             assert_never(never)
     match await jobs.claim(lease_ms=1000):
         case Claimed(job, _, token):
-            return await settle(app, job, token)
+            return await acknowledge(app, job, token)
         case Empty() | Paused():
             return None
         case never_:
             assert_never(never_)
 
 
-async def settle(app: EchoMQ, job: JobId, token: Token) -> JobId | None:
+async def acknowledge(app: EchoMQ, job: JobId, token: Token) -> JobId | None:
     match await app.jobs("mail").complete(job, token, result=b"done", result_ttl_ms=1000):
         case Completed():
             return job

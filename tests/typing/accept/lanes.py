@@ -1,10 +1,10 @@
-"""Both faces of the lanes, with every answer handled, and a lane wherever a job is admitted."""
+"""The async and sync lane APIs."""
 
 from typing import assert_never
 
 from echomq import EchoMQ, JobId
-from echomq.client._sync.lanes import SyncLanes
-from echomq.protocol.records import (
+from echomq.client import SyncLanes
+from echomq.protocol import (
     AlreadyInLane,
     Claimed,
     ConcurrencyUpdated,
@@ -27,14 +27,14 @@ async def serve(app: EchoMQ) -> list[str | None]:
     await mail.enqueue_at(b"2", at_ms=0, lane="acme")
     await mail.enqueue_in(b"3", delay_ms=10, lane=None)
     await mail.enqueue_many([b"4", NewJob(await mail.mint(), b"5", lane="zoo")], lane="acme")
-    ceiling: ConcurrencyUpdated = await mail.set_concurrency(None)
-    most: int | None = ceiling.limit
-    left: bool = await mail.wake(wakeups=1, watcher=None)
+    updated: ConcurrencyUpdated = await mail.set_concurrency(None)
+    limit: int | None = updated.limit
+    woken: bool = await mail.wake(wakeups=1, watcher=None)
     match await mail.take(lease_ms=1000, size=10, wakeups=b"beat", watcher="w", park_ms=500):
         case Taken(jobs=jobs, more=True):
             return [job.lane for job in jobs]
         case Taken() | Paused():
-            return [str(most), str(left)]
+            return [str(limit), str(woken)]
         case never:
             assert_never(never)
 
@@ -49,14 +49,14 @@ async def move(app: EchoMQ, job: JobId) -> str | None:
             assert_never(never)
 
 
-async def look(app: EchoMQ) -> int:
+async def total_depth(app: EchoMQ) -> int:
     waiting = 0
     async for info in app.lanes("mail").list_all():
         waiting += info.depth
     return waiting
 
 
-def plain(app: EchoMQ) -> list[LaneInfo]:
+def use_sync_api(app: EchoMQ) -> list[LaneInfo]:
     lanes: SyncLanes = app.lanes_sync("mail")
     done: LaneUpdated = lanes.set_weight("acme", 3)
     lanes.set_limit(done.lane, None)

@@ -1,4 +1,4 @@
-"""Tasks keep their types: what a function takes is what enqueue takes, and what it returns is what its handle gives."""
+"""`enqueue` has the parameter types of the function, and the handle has its return type."""
 
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
 from contextlib import aclosing
@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, assert_never, assert_type
 
 from echomq import EchoMQ, MisfirePolicy
-from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Gone, Locked, ScheduleRegistered
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone, Locked, ScheduleRegistered
 from echomq.protocol.states import JobState
 from echomq.tasks import (
     Backoff,
@@ -25,8 +25,8 @@ from echomq.tasks import (
 )
 
 
-def decide(error: BaseException, attempt: int) -> Retry | Fail | None:
-    return Retry(attempt * 1_000) if isinstance(error, OSError) else None
+def strategy(error: BaseException, attempt: int) -> Retry | Fail | None:
+    return Retry(attempt) if isinstance(error, OSError) else None
 
 
 async def declare(task: TaskDecorator, context: Context) -> None:
@@ -48,28 +48,28 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     assert_type(welcome.enqueue_many_sync((number,) for number in range(3)), list[JobHandle[str]])
     assert_type(welcome.options(lane="acme").message(42), Message[str])
     await welcome.options(lane="acme").options(delay=1).enqueue(42)
-    assert_type(await welcome(42, context), str)
+    assert_type(await welcome(context, 42), str)
 
     @task
-    async def context_first(ctx: Context, user_id: int, subject: str = "", *, copies: int = 1) -> bytes:
+    async def with_defaults(ctx: Context, user_id: int, subject: str = "", *, copies: int = 1) -> bytes:
         return subject.encode() * copies
 
-    assert_type(await context_first.enqueue(42), JobHandle[bytes])
-    await context_first.enqueue(user_id=42, subject="hello", copies=2)
-    await context_first.options(lane="acme").enqueue(42)
-    await context_first.options(lane="acme", delay=60).enqueue(42, "hello")
-    await context_first.enqueue_many([(1, "a"), (2, "b")])
-    await context_first.options(lane="acme").enqueue_many([(1,), (2,)])
-    await context_first.enqueue_many([context_first.message(1, copies=2)])
-    await context_first.options(lane="acme", delay=60).enqueue(42, copies=2)
-    assert_type(await context_first(context, user_id=42), bytes)
+    assert_type(await with_defaults.enqueue(42), JobHandle[bytes])
+    await with_defaults.enqueue(user_id=42, subject="hello", copies=2)
+    await with_defaults.options(lane="acme").enqueue(42)
+    await with_defaults.options(lane="acme", delay=60).enqueue(42, "hello")
+    await with_defaults.enqueue_many([(1, "a"), (2, "b")])
+    await with_defaults.options(lane="acme").enqueue_many([(1,), (2,)])
+    await with_defaults.enqueue_many([with_defaults.message(1, copies=2)])
+    await with_defaults.options(lane="acme", delay=60).enqueue(42, copies=2)
+    assert_type(await with_defaults(context, user_id=42), bytes)
 
     @task(
         name="mail.none",
         backoff=Backoff(initial=0.01),
         retry_on=OSError,
         never_retry=(ValueError,),
-        retry_strategy=decide,
+        retry_strategy=strategy,
     )
     async def no_context(user_id: int, subject: str = "") -> None: ...
 
@@ -81,27 +81,26 @@ async def declare(task: TaskDecorator, context: Context) -> None:
         return arguments
 
     @task(cpu=True, encoding="msgpack", result_ttl=timedelta(days=1), expires_in=60, version=2)
-    def plain(data: bytes, level: float = 0.5) -> int:
+    def sync_task(data: bytes, level: float = 0.5) -> int:
         return len(data)
 
-    assert_type(await plain.enqueue(b"", lane="acme"), JobHandle[int])
-    assert_type(plain.enqueue_sync(b"", 0.1), JobHandle[int])
-    assert_type(plain(b""), int)
+    assert_type(await sync_task.enqueue(b"", lane="acme"), JobHandle[int])
+    assert_type(sync_task.enqueue_sync(b"", 0.1), JobHandle[int])
+    assert_type(sync_task(b""), int)
 
     @task
-    def plain_with_context(ctx: Context, data: bytes) -> int:
+    def sync_with_context(ctx: Context, data: bytes) -> int:
         return len(data)
 
-    assert_type(plain_with_context.enqueue_sync(b""), JobHandle[int])
-    assert_type(plain_with_context(b"", context), int)
+    assert_type(sync_with_context.enqueue_sync(b""), JobHandle[int])
+    assert_type(sync_with_context(context, b""), int)
 
     await stream(task)
-    await odd(task)
-    await beside_a_context(task, context)
-    await ends(handle, plain.handle("JOB0JZGkP8smrw"))
+    await unusual_signatures(task)
+    await use_handles(handle, sync_task.handle("JOB0JZGkP8smrw"))
 
 
-async def ends(text: JobHandle[str], number: JobHandle[int]) -> None:
+async def use_handles(text: JobHandle[str], number: JobHandle[int]) -> None:
     assert_type(await text.result(), str)
     assert_type(await text.result(timeout=10), str)
     assert_type(await text.result(timedelta(seconds=10)), str)
@@ -110,8 +109,8 @@ async def ends(text: JobHandle[str], number: JobHandle[int]) -> None:
     assert_type(number.status_sync().state, JobState)
     assert_type(await text.cancel("not needed"), CancelResult)
     match number.cancel_sync():
-        case Cancelled() | CancelRequested() | AlreadyDead() | Gone() | Locked() as answer:
-            print(answer.job_id)
+        case Cancelled() | CancelRequested() | AlreadyDead() | Gone() | Locked() as verdict:
+            print(verdict.job_id)
         case other:
             assert_never(other)
     print(sorted({text: 1}, key=str))
@@ -131,22 +130,22 @@ async def ends(text: JobHandle[str], number: JobHandle[int]) -> None:
 
 async def stream(task: TaskDecorator) -> None:
     @task
-    async def counts(most: int) -> AsyncGenerator[float, None]:
-        for at in range(most):
-            yield at / most
+    async def counts(total: int) -> AsyncGenerator[float, None]:
+        for at in range(total):
+            yield at / total
 
     @task
-    async def counts_with_context(ctx: Context, most: int) -> AsyncIterator[float]:
-        for at in range(most):
-            yield at / most
+    async def counts_with_context(ctx: Context, total: int) -> AsyncIterator[float]:
+        for at in range(total):
+            yield at / total
 
-    assert_type(await counts.enqueue(most=3), JobHandle[None])
+    assert_type(await counts.enqueue(total=3), JobHandle[None])
     assert_type(await counts_with_context.options(lane="acme").enqueue(3), JobHandle[None])
-    async for share in counts(3):
-        assert_type(share, float)
+    async for fraction in counts(3):
+        assert_type(fraction, float)
 
 
-async def odd(task: TaskDecorator) -> None:
+async def unusual_signatures(task: TaskDecorator) -> None:
     @task
     async def nothing() -> None: ...
 
@@ -154,19 +153,16 @@ async def odd(task: TaskDecorator) -> None:
     async def only_context(ctx: Context) -> None: ...
 
     @task
-    async def optional_context(user_id: int, ctx: Context | None = None) -> None: ...
-
-    @task
-    async def keyword_context(user_id: int, *, ctx: Context | None = None) -> None: ...
+    async def optional_context(ctx: Context | None, user_id: int) -> None: ...
 
     @task
     async def rest(*numbers: int, **more: str) -> None: ...
 
     @task
-    async def own_lane(lane: int, delay: str = "") -> None: ...
+    async def takes_lane(lane: int, delay: str = "") -> None: ...
 
     @task
-    async def anything(ctx: Context, value: object) -> int:
+    async def anything(value: object) -> int:
         return 1
 
     @task
@@ -180,50 +176,19 @@ async def odd(task: TaskDecorator) -> None:
     await nothing.options(lane="acme").enqueue()
     await only_context.options(lane="acme").enqueue()
     await optional_context.enqueue(1)
-    await keyword_context.enqueue(user_id=1)
     await rest.enqueue(1, 2, 3, word="x")
-    await own_lane.options(lane=1, delay="x").enqueue()
-    await own_lane.options(lane="acme", delay=1).enqueue(1)
+    await takes_lane.enqueue(lane=1, delay="x")
+    await takes_lane.options(lane="acme", delay=1).enqueue(1)
     await anything.enqueue("x")
     await anything_last.enqueue(1)
     await anything_last.options(lane="acme").enqueue(1)
     await seven.enqueue(1, 2, 3, 4, 5, 6)
     await seven.options(lane="acme").enqueue(1, 2, 3, 4, 5, 6, 7)
-    some: list[Task[..., Any]] = [nothing, only_context, optional_context, rest]
-    print(some)
+    tasks: list[Task[..., Any]] = [nothing, only_context, optional_context, rest]
+    print(tasks)
 
 
-async def beside_a_context(task: TaskDecorator, context: Context) -> None:
-    @task
-    async def beside(ctx: Context, user_id: int, subject: str = "", *, copies: int = 1) -> bytes:
-        return subject.encode() * copies
-
-    assert_type(await beside.enqueue(42), JobHandle[bytes])
-    assert_type(beside.options(lane="acme", delay=60).enqueue_sync(42, "x"), JobHandle[bytes])
-    assert_type(beside.message(42, "x", copies=2), Message[bytes])
-    await beside.options(lane="acme").enqueue(user_id=42, copies=2)
-    await beside.options(lane="acme").enqueue_many([(1,), (2,)])
-    await beside.enqueue_many([(1, "a"), (2, "b")])
-    await beside.enqueue_many([beside.message(1)])
-    await beside.options(lane="acme").enqueue(42)
-    assert_type(await beside(42, ctx=context), bytes)
-
-    @task
-    def only_beside(ctx: Context) -> int:
-        return 1
-
-    assert_type(only_beside.enqueue_sync(), JobHandle[int])
-    await only_beside.options(lane="acme").enqueue()
-
-    @task
-    async def stream_beside(ctx: Context, most: int) -> AsyncIterator[float]:
-        for at in range(most):
-            yield at / most
-
-    assert_type(await stream_beside.enqueue(3), JobHandle[None])
-
-
-def kept(task: TaskDecorator) -> TaskDecorator:
+def reusable_decorator(task: TaskDecorator) -> TaskDecorator:
     mail = task(queue="mail", max_attempts=5)
 
     @mail
@@ -237,7 +202,7 @@ def kept(task: TaskDecorator) -> TaskDecorator:
     return mail
 
 
-async def of_an_application(app: EchoMQ) -> str:
+async def with_application(app: EchoMQ) -> str:
     @app.task(queue="mail")
     async def welcome(user_id: int) -> str:
         return f"{user_id}"
@@ -257,10 +222,10 @@ async def schedule(app: EchoMQ) -> None:
 
     @app.every(60)
     @app.task
-    async def context_last(ctx: Context, region: str) -> int:
+    async def with_context(ctx: Context, region: str) -> int:
         return len(region)
 
-    assert_type(await context_last.options(delay=5).enqueue("us"), JobHandle[int])
+    assert_type(await with_context.options(delay=5).enqueue("us"), JobHandle[int])
 
     @app.every(timedelta(minutes=5), offset=30, name="five", args=("eu",), lane=None)
     async def often(region: str) -> str:

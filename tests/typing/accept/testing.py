@@ -1,4 +1,4 @@
-"""What a test asserts about a task is checked against what the task takes."""
+"""The test helpers accept the same arguments as `enqueue`."""
 
 from typing import assert_type
 
@@ -14,7 +14,7 @@ async def welcome(user_id: int, *, loud: bool = False) -> str:
 
 
 @app.task
-async def context_last(ctx: Context, user_id: int) -> str:
+async def with_context(ctx: Context, user_id: int) -> str:
     return f"{user_id}"
 
 
@@ -22,23 +22,16 @@ async def context_last(ctx: Context, user_id: int) -> str:
 def two(number: int, subject: str = "") -> None: ...
 
 
-@app.task
-async def beside(ctx: Context, user_id: int) -> None: ...
-
-
 async def check(test: MemoryApp, real: AppUnderTest) -> None:
     assert_type(test.assert_enqueued(welcome, 42), list[EnqueuedJob])
     test.assert_enqueued(welcome)
-    test.assert_enqueued_once(beside, 42)
-    test.assert_enqueued(beside.options(lane="acme"), user_id=42)
-    test.assert_enqueued_once(beside)
-    test.assert_enqueued(welcome, count=2)
+    assert_type(test.assert_enqueued_once(welcome), EnqueuedJob)
     test.assert_enqueued(welcome.options(lane="acme", delay=60))
     test.assert_enqueued(welcome, 42, loud=True)
     test.assert_enqueued(welcome, user_id=42)
     test.assert_enqueued_once(welcome.options(lane="acme"), 42)
-    test.assert_enqueued(context_last, 42)
-    test.assert_enqueued(context_last.options(lane="acme"), 42)
+    test.assert_enqueued(with_context, 42)
+    test.assert_enqueued(with_context.options(lane="acme"), 42)
     test.assert_enqueued(two.options(lane="acme"), 1)
     test.assert_enqueued(two.options(headers={"trace": "1"}), 1, "subject")
     test.assert_not_enqueued(two, 1)

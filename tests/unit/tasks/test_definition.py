@@ -158,7 +158,7 @@ def nested() -> Callable[[], None]:
         (lambda: None, {}, "a lambda has no name"),
         (lambda: None, {"name": "mail"}, "a lambda has no name"),
         (functools.partial(sync_task, 1), {}, "expected a function, got partial"),
-        (Service(), {}, "expected a function, got Holder"),
+        (Service(), {}, "expected a function, got Service"),
         (Service, {}, "expected a function, got type"),
         (print, {}, "expected a function, got builtin_function_or_method"),
         (5, {}, "expected a function, got int"),

@@ -171,9 +171,9 @@ def test_parameters_can_share_names_with_options() -> None:
     message = app.task(takes_lane).message(lane="x", delay=5)
     assert (message.arguments, message.options) == (b'{"lane":"x","delay":5}', ResolvedOptions())
 
-    message = app.task(any_name).message(lane="x", color="red")
+    message = app.task(takes_kwargs).message(lane="x", color="red")
     assert (message.arguments, message.options) == (b'{"more":{"lane":"x","color":"red"}}', ResolvedOptions())
-    message = app.task(name="other")(any_name).options(lane="acme").message(lane="x")
+    message = app.task(name="other")(takes_kwargs).options(lane="acme").message(lane="x")
     assert (message.arguments, message.options) == (b'{"more":{"lane":"x"}}', ResolvedOptions(lane="acme"))
 
 

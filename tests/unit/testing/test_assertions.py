@@ -1,4 +1,4 @@
-"""What is enqueued, and what a test is told when something else is."""
+"""`enqueued()` and the `assert_*enqueued*` helpers."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -23,16 +23,12 @@ async def welcome(user_id: int, *, loud: bool = False) -> None: ...
 def goodbye(names: list[str]) -> None: ...
 
 
-@app.task(queue="other", name="odd")
-def odd(lane: str, delay: datetime) -> None: ...
+@app.task(queue="other")
+def takes_option_names(lane: str, delay: datetime) -> None: ...
 
 
 @app.task(queue="other")
-def many(**more: str) -> None: ...
-
-
-@app.task(queue="other")
-def counting(count: int) -> None: ...
+def takes_kwargs(**fields: str) -> None: ...
 
 
 @pytest.fixture
@@ -41,7 +37,7 @@ def test() -> Iterator[MemoryApp]:
         yield test
 
 
-def test_jobs_are_told_in_the_order_in_which_they_were_made(test: MemoryApp) -> None:
+def test_enqueued_lists_jobs_oldest_first(test: MemoryApp) -> None:
     welcome.options(lane="acme").enqueue_sync(1)
     welcome.options(delay=60).enqueue_sync(2)
     goodbye.enqueue_sync(["ada"])
@@ -54,13 +50,13 @@ def test_jobs_are_told_in_the_order_in_which_they_were_made(test: MemoryApp) -> 
     assert [job.task for job in test.enqueued(queue="other")] == []
 
 
-def test_all_of_a_large_queue_are_found(test: MemoryApp) -> None:
+def test_enqueued_pages_through_a_large_queue(test: MemoryApp) -> None:
     welcome.enqueue_many_sync([(number,) for number in range(2500)])
     assert [job.arguments["user_id"] for job in test.enqueued(welcome)] == list(range(2500))
 
 
 class TestAssertEnqueued:
-    def test_arguments_are_compared_as_values_however_they_are_given(self, test: MemoryApp) -> None:
+    def test_matches_positional_and_keyword_arguments(self, test: MemoryApp) -> None:
         welcome.enqueue_sync(1, loud=True)
         assert len(test.assert_enqueued(welcome, 1, loud=True)) == 1
         test.assert_enqueued(welcome, user_id=1, loud=True)
@@ -70,20 +66,20 @@ class TestAssertEnqueued:
             test.assert_not_enqueued(welcome, user_id, loud=loud)
         test.assert_not_enqueued(goodbye)
 
-    def test_an_argument_that_a_job_was_left_without_is_its_default(self, test: MemoryApp) -> None:
+    def test_omitted_argument_matches_its_default(self, test: MemoryApp) -> None:
         welcome.enqueue_sync(1)
         test.assert_enqueued(welcome, 1, loud=False)
         test.assert_not_enqueued(welcome, 1, loud=True)
 
-    def test_options_are_compared_as_far_as_they_are_given(self, test: MemoryApp) -> None:
-        id_of = (
+    def test_matches_only_the_given_options(self, test: MemoryApp) -> None:
+        job_id = (
             welcome.options(lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}).enqueue_sync(1).job_id
         )
         test.assert_enqueued(
-            welcome.options(lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}, job_id=id_of), 1
+            welcome.options(lane="acme", delay=60, max_attempts=4, timeout=5, headers={"a": "b"}, job_id=job_id), 1
         )
         test.assert_enqueued(welcome.options(at=NOON + timedelta(seconds=60), expires_in=None))
-        wrongs: tuple[dict[str, Any], ...] = (
+        mismatches: tuple[dict[str, Any], ...] = (
             {"lane": None},
             {"lane": "bolt"},
             {"delay": 0},
@@ -93,72 +89,68 @@ class TestAssertEnqueued:
             {"headers": {}},
             {"at": NOON},
             {"expires_in": 60},
-            {"job": "JOB0SVsEr2G3Qf"},
+            {"job_id": "JOB0SVsEr2G3Qf"},
         )
-        for wrong in wrongs:
-            test.assert_not_enqueued(welcome, 1, **wrong)
+        for options in mismatches:
+            test.assert_not_enqueued(welcome.options(**options), 1)
 
-    def test_a_delay_counts_from_when_the_job_was_made_and_from_now(self, test: MemoryApp) -> None:
+    def test_delay_is_measured_from_creation_or_from_now(self, test: MemoryApp) -> None:
         welcome.options(delay=60).enqueue_sync(1)
         test.clock.advance(20)
         test.assert_enqueued(welcome.options(delay=60))
         test.assert_enqueued(welcome.options(delay=40))
         test.assert_not_enqueued(welcome.options(delay=50))
 
-    def test_a_count_is_exact(self, test: MemoryApp) -> None:
+    def test_number_of_matches(self, test: MemoryApp) -> None:
         welcome.enqueue_many_sync([(1,), (1,), (2,)])
-        test.assert_enqueued(welcome, 1, count=2)
-        test.assert_enqueued(welcome, count=3)
-        with pytest.raises(AssertionError, match="3 jobs of welcome with user_id=1 should be enqueued, and 2 are"):
-            test.assert_enqueued(welcome, 1, count=3)
+        assert len(test.assert_enqueued(welcome, 1)) == 2
+        assert len(test.assert_enqueued(welcome)) == 3
+        assert test.assert_enqueued_once(welcome, 2).arguments == {"user_id": 2}
+        with pytest.raises(AssertionError, match=r"exactly one job .* found 2"):
+            test.assert_enqueued_once(welcome, 1)
+        with pytest.raises(AssertionError, match=r"no job .* found 1"):
+            test.assert_not_enqueued(welcome, 2)
 
-    def test_the_message_says_what_is_enqueued_instead(self, test: MemoryApp) -> None:
+    def test_failure_lists_the_enqueued_jobs(self, test: MemoryApp) -> None:
         welcome.options(lane="acme").enqueue_sync(41)
         goodbye.options(delay=60).enqueue_sync(["ada"])
         test.app.jobs_sync("mail").enqueue(b"???")
-        with pytest.raises(AssertionError) as caught:
+        with pytest.raises(AssertionError) as exc_info:
             test.assert_enqueued(welcome.options(lane="acme"), 42)
-        first, *instead = str(caught.value).splitlines()
-        assert first == (
-            "at least one job of welcome with user_id=42, lane='acme' should be enqueued, and none is."
-            " The queue mail holds:"
-        )
-        assert instead[:2] == [
-            "  welcome(user_id=41) in the lane acme",
-            "  goodbye(names=['ada']), due 60 s after it was made",
+        first, *listing = str(exc_info.value).splitlines()
+        assert first == "Expected a job matching welcome(user_id=42) with lane='acme', found 0. Jobs in queue mail:"
+        assert listing[:2] == [
+            "  welcome(user_id=41) in lane acme",
+            "  goodbye(names=['ada']), delayed by 60s",
         ]
-        assert instead[2].startswith("  a payload that cannot be read (")
+        assert listing[2].startswith("  <Cannot decode payload")
 
-    def test_it_says_so_when_nothing_is_and_shows_no_more_than_a_few(self, test: MemoryApp) -> None:
-        with pytest.raises(AssertionError, match=r"holds:\n  nothing \(jobs that have run are enqueued no more\)"):
+    def test_failure_handles_empty_and_long_listings(self, test: MemoryApp) -> None:
+        with pytest.raises(AssertionError, match=r"queue mail:\n  none "):
             test.assert_enqueued(goodbye)
         welcome.enqueue_many_sync([(number,) for number in range(30)])
         with pytest.raises(AssertionError, match=r"\n  welcome\(user_id=19\)\n  and 10 more$"):
             test.assert_enqueued(goodbye)
 
-    def test_what_the_task_does_not_take_is_refused(self, test: MemoryApp) -> None:
+    def test_rejects_invalid_expectation(self, test: MemoryApp) -> None:
         with pytest.raises(InvalidArgumentsError, match="user_id"):
-            test.assert_enqueued(welcome, "one")  # type: ignore[misc]  # what is refused
-        with pytest.raises(InvalidArgumentsError, match="colour"):
-            test.assert_enqueued(welcome, 1, colour="red")  # type: ignore[call-arg]  # what is refused
+            test.assert_enqueued(welcome, "one")  # type: ignore[call-overload]
+        with pytest.raises(InvalidArgumentsError, match="color"):
+            test.assert_enqueued(welcome, 1, color="red")  # type: ignore[call-overload]
         with pytest.raises(InvalidOptionError, match="delay"):
             test.assert_enqueued(welcome.options(delay=-1))
 
-    def test_a_task_of_many_names_and_one_that_counts(self, test: MemoryApp) -> None:
-        many.options(lane="fast").enqueue_sync(colour="red")
-        test.assert_enqueued(many.options(lane="fast"), colour="red")
-        test.assert_not_enqueued(many.options(lane="fast"), colour="blue")
-        counting.enqueue_sync(count=3)
-        assert len(test.assert_enqueued(counting, count=3)) == 1
-        with pytest.raises(InvalidOptionError, match="count"):
-            test.assert_not_enqueued(welcome, count=2)
+    def test_matches_var_kwargs(self, test: MemoryApp) -> None:
+        takes_kwargs.enqueue_sync(lane="fast", color="red")
+        test.assert_enqueued(takes_kwargs, lane="fast", color="red")
+        test.assert_not_enqueued(takes_kwargs, lane="fast", color="blue")
 
-    def test_a_parameter_with_an_options_name_is_the_tasks_own(self, test: MemoryApp) -> None:
-        odd.enqueue_sync("fast", NOON)
-        test.assert_enqueued(odd.options(lane="fast", delay=NOON))
-        test.assert_not_enqueued(odd.options(lane="slow", delay=NOON))
+    def test_parameters_can_share_names_with_options(self, test: MemoryApp) -> None:
+        takes_option_names.enqueue_sync("fast", NOON)
+        test.assert_enqueued(takes_option_names, lane="fast", delay=NOON)
+        test.assert_not_enqueued(takes_option_names, lane="slow", delay=NOON)
 
-    def test_what_runs_or_has_run_is_enqueued_no_more(self, test: MemoryApp) -> None:
+    def test_ignores_completed_jobs(self, test: MemoryApp) -> None:
         welcome.enqueue_sync(1)
         test.drain_sync()
         test.assert_not_enqueued(welcome)

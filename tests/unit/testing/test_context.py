@@ -1,4 +1,4 @@
-"""A function that is called by a test is given a `Context`, and what it reports is kept."""
+"""`FakeJob`, which provides a `Context` for calling a task directly."""
 
 import pytest
 
@@ -12,31 +12,31 @@ class Pool:
     pass
 
 
-class Special(Pool):
+class CustomPool(Pool):
     pass
 
 
-async def test_what_is_reported_is_kept() -> None:
-    before: object = [1]
-    run = FakeJob(checkpoint=before)
-    ctx = run.context
-    assert ctx.checkpoint_value == [1], run
+async def test_records_progress_logs_and_checkpoints() -> None:
+    initial: object = [1]
+    job = FakeJob(checkpoint=initial)
+    ctx = job.context
+    assert ctx.checkpoint_value == [1], job
     await ctx.progress(0.5, "half")
     ctx.progress_sync(message="more")
     await ctx.log("one")
     ctx.log_sync("two")
     await ctx.checkpoint({"row": (1, 2)})
-    assert run.progress_updates == [(0.5, "half"), (None, "more")]
-    assert run.logs == ["one", "two"]
-    kept: object = ctx.checkpoint_value
-    assert kept == {"row": [1, 2]}, "as plain JSON values"
+    assert job.progress_updates == [(0.5, "half"), (None, "more")]
+    assert job.logs == ["one", "two"]
+    saved: object = ctx.checkpoint_value
+    assert saved == {"row": [1, 2]}, "checkpoints are converted to JSON values"
     ctx.checkpoint_sync(3)
-    assert run.checkpoint == 3
+    assert job.checkpoint == 3
 
 
-def test_the_run_is_what_the_test_says() -> None:
-    run = FakeJob(task="mail", queue="q", lane="acme", attempt=3, headers={"a": "b"}, timeout_ms=5)
-    ctx = run.context
+def test_context_reflects_job_attributes() -> None:
+    job = FakeJob(task="mail", queue="q", lane="acme", attempt=3, headers={"a": "b"}, timeout_ms=5)
+    ctx = job.context
     assert (ctx.task, ctx.queue, ctx.lane, ctx.attempt, dict(ctx.headers), ctx.timeout_ms) == (
         "mail",
         "q",
@@ -45,46 +45,46 @@ def test_the_run_is_what_the_test_says() -> None:
         {"a": "b"},
         5,
     )
-    assert (ctx.job_id, ctx.cancelled, ctx.stopping) == (run.job_id, None, False)
-    run.cancelled, run.stopping = "its time is over", True
-    assert (ctx.cancelled, ctx.stopping) == ("its time is over", True)
+    assert (ctx.job_id, ctx.cancelled, ctx.stopping) == (job.job_id, None, False)
+    job.cancelled, job.stopping = "timed out", True
+    assert (ctx.cancelled, ctx.stopping) == ("timed out", True)
     assert repr(ctx).startswith("Context(mail, JOB")
 
 
-def test_it_gives_what_a_lifespan_would() -> None:
-    special = Special()
-    assert FakeJob(resources=(special, 7)).context.get(Pool) is special
+def test_provides_lifespan_resources() -> None:
+    pool = CustomPool()
+    assert FakeJob(resources=(pool, 7)).context.get(Pool) is pool
     with pytest.raises(InvalidOptionError, match="Pool"):
         FakeJob().context.get(Pool)
 
 
-def test_what_a_worker_refuses_is_refused() -> None:
+def test_validates_reports_like_a_worker() -> None:
     ctx = FakeJob().context
     with pytest.raises(InvalidOptionError, match="0 to 1"):
         ctx.progress_sync(2)
     with pytest.raises(InvalidOptionError, match="0 to 1, and words go to `message=`"):
-        ctx.progress_sync("half")  # type: ignore[arg-type]  # the mistake under test
+        ctx.progress_sync("half")  # type: ignore[arg-type]
     with pytest.raises(InvalidOptionError, match="JSON"):
         ctx.checkpoint_sync(object())
     with pytest.raises(InvalidOptionError, match="a str"):
-        ctx.log_sync(5)  # type: ignore[arg-type]  # the mistake under test
+        ctx.log_sync(5)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
-    ("decide", "signal"),
+    ("decide", "expected"),
     [
         (lambda ctx: ctx.snooze(1), Snooze),
         (lambda ctx: ctx.retry(1), Retry),
         (lambda ctx: ctx.fail("no"), Fail),
     ],
 )
-def test_decisions_are_raised(decide: "object", signal: type[BaseException]) -> None:
+def test_decisions_are_raised(decide: "object", expected: type[BaseException]) -> None:
     assert callable(decide)
-    with pytest.raises(signal):
+    with pytest.raises(expected):
         decide(FakeJob().context)
 
 
-def test_two_runs_share_nothing() -> None:
+def test_instances_are_independent() -> None:
     one, other = FakeJob(), FakeJob()
     one.context.log_sync("line")
     assert other.logs == []

@@ -134,7 +134,7 @@ def signatures(draw: st.DrawFn) -> tuple[str, dict[str, Any], dict[str, Case], d
     return ", ".join(parts), hints, chosen, dict(zip(names, kinds, strict=True))
 
 
-@given(drawn=signatures(), data=st.data())
+@given(signature=signatures(), data=st.data())
 def test_binding_matches_a_direct_call(
     signature: tuple[str, dict[str, Any], dict[str, Case], dict[str, str]], data: st.DataObject
 ) -> None:

@@ -1,16 +1,16 @@
-"""What must not type-check. Each line that is an error says which."""
+"""Misuse of ids, tokens and verdicts in the low-level API."""
 
 from typing import assert_never
 
 from echomq import EchoMQ, JobId
+from echomq.protocol import Claimed, Empty
 from echomq.protocol.ids import BrandedId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Claimed, Empty
 from echomq.protocol.transitions.ack import complete
 from echomq.protocol.transitions.enqueue import enqueue
 
 
-async def wrong(app: EchoMQ, claimed: Claimed, event: BrandedId) -> None:
+async def misuse(app: EchoMQ, claimed: Claimed, event: BrandedId) -> None:
     keys = QueueKeys("mail")
     enqueue(keys, "JOB0JZGkP8smrw", b"")  # error: arg-type
     enqueue(keys, event, b"")  # error: arg-type
@@ -19,10 +19,10 @@ async def wrong(app: EchoMQ, claimed: Claimed, event: BrandedId) -> None:
     claimed.token = claimed.token  # error: misc
     await app.jobs("mail").enqueue(b"", None)  # error: call-arg
     app.jobs_sync("mail").claim()  # error: call-arg
-    job: JobId = await app.jobs("mail").enqueue(b"")  # error: assignment
+    job_id: JobId = await app.jobs("mail").enqueue(b"")  # error: assignment
     match await app.jobs("mail").claim(lease_ms=1):
         case Claimed() | Empty():
             pass
-        case forgotten:
-            assert_never(forgotten)  # error: arg-type
-    print(job)
+        case unhandled:
+            assert_never(unhandled)  # error: arg-type
+    print(job_id)

@@ -1,0 +1,62 @@
+"""Misuse of tasks and job handles."""
+
+from echomq.tasks import Context, JobHandle, Task, TaskDecorator
+
+
+async def misuse(task: TaskDecorator, context: Context) -> None:
+    @task(queue="mail", max_attempts=5, timeout=30)
+    async def welcome(ctx: Context, user_id: int) -> str:
+        return f"{user_id}"
+
+    await welcome.enqueue("x")  # error: arg-type
+    await welcome.options(lane="acme").enqueue("x")  # error: arg-type
+    await welcome.enqueue()  # error: call-arg
+    await welcome.enqueue(42, context)  # error: call-arg
+    await welcome.options(lane=7).enqueue(42)  # error: arg-type
+    await welcome.enqueue(42, lane="acme")  # error: call-arg
+    welcome.enqueue_sync("x")  # error: arg-type
+    welcome.message("x")  # error: arg-type
+    await welcome.enqueue_many([welcome.message("x")])  # error: arg-type
+    await welcome.enqueue_many([42])  # error: list-item
+    await welcome(context, "x")  # error: arg-type
+    number: int = (await welcome.enqueue(42)).decode(b"")  # error: assignment
+    handle = await welcome.enqueue(42)
+    number = await handle.result()  # error: assignment
+    number = handle.result_sync(timeout=10)  # error: assignment
+    handle.result_sync(timeout="10")  # error: arg-type
+    handle.cancel_sync(7)  # error: arg-type
+    welcome.handle(7)  # error: arg-type
+    renamed: JobHandle[int] = handle  # error: assignment
+
+    @task
+    async def with_default(ctx: Context, user_id: int, subject: str = "") -> str:
+        return subject
+
+    await with_default.enqueue("x")  # error: arg-type
+    await with_default.options(lane="acme").enqueue("x")  # error: arg-type
+    await with_default.enqueue(42, 43)  # error: arg-type
+    await with_default.enqueue(context, 42)  # error: arg-type, arg-type
+    await with_default.enqueue(user_id="x")  # error: arg-type
+    await with_default.enqueue(user=42)  # error: call-arg
+    await with_default(42)  # error: arg-type, call-arg
+
+    @task
+    def sync_task(data: bytes) -> int:
+        return number
+
+    sync_task.enqueue_sync("x")  # error: arg-type
+    await sync_task.enqueue()  # error: call-arg
+    text: str = sync_task(b"")  # error: assignment
+
+    @task(queue=7)  # error: call-overload, untyped-decorator
+    async def bad_queue() -> None: ...
+
+    @task(quue="mail")  # error: call-overload, untyped-decorator
+    async def bad_option() -> None: ...
+
+    @welcome.upgrade(from_version=1)  # error: type-var
+    def upgrade(arguments: int) -> int:
+        return arguments
+
+    other: Task[..., int] = welcome  # error: assignment
+    print(text, other, renamed)

@@ -1,0 +1,34 @@
+"""Misuse of the test helpers."""
+
+from echomq import Context, EchoMQ
+from echomq.testing import AppUnderTest, MemoryApp
+
+app = EchoMQ()
+
+
+@app.task
+async def welcome(user_id: int, *, loud: bool = False) -> str:
+    return f"{user_id}"
+
+
+@app.task
+async def with_context(ctx: Context, user_id: int) -> str:
+    return f"{user_id}"
+
+
+@app.task
+def two(number: int, subject: str = "") -> None: ...
+
+
+def check(test: MemoryApp, real: AppUnderTest) -> None:
+    test.assert_enqueued(welcome, "x")  # error: call-overload
+    test.assert_enqueued(welcome.options(lane="acme"), "x")  # error: call-overload
+    test.assert_enqueued(welcome.options(lane=7), 42)  # error: arg-type
+    test.assert_enqueued(welcome, 42, loud="very")  # error: call-overload
+    test.assert_enqueued(with_context, "x")  # error: call-overload
+    test.assert_enqueued(two.options(lane="acme"), 1, 2)  # error: call-overload
+    test.assert_enqueued(two, 1, lame="acme")  # error: call-overload
+    test.assert_not_enqueued(42)  # error: call-overload
+    real.clock.advance(60)  # error: attr-defined
+    real.drain_sync(7)  # error: arg-type
+    test.drain_sync(raise_errors="no")  # error: arg-type
