@@ -1,13 +1,7 @@
-"""A transition and a call of it, as plain values.
+"""Transition declarations, calls and replies.
 
-A `Transition` declares the names of its keys and arguments once: the Lua lines that bind them are generated from it
-(`_bodies`), and the model reads them by the same names. A `Call` is one use of a transition: keys, arguments and the
-function that turns the reply into an answer. Neither does I/O: the drivers carry a Call, the model interprets it.
-
-What a server can reply, as Python values.
-
-`hiredis` makes every value but one: an error reply becomes an `ErrorReply`, which is a value here, not raised: inside a
-pipeline one refused call must not disturb its neighbours.
+A `Transition` names its keys and arguments once; the Lua scripts and the in-memory model both access them by those
+names. A `Call` is one invocation, which a connector sends to the server or the model executes.
 """
 
 import re
@@ -32,11 +26,12 @@ from echomq.errors import (
 __all__ = ["Arg", "Call", "ErrorReply", "Reply", "Transition", "reply_error"]
 
 
-class ErrorReply(Exception):
-    """An error reply of the server.
+class ErrorReply(Exception):  # noqa: N818 - returned as a value, like any other reply
+    """An error reply. It is returned rather than raised, so that one failed call does not abort a pipeline.
 
-    `text` is the whole reply (``WRONGTYPE Operation against …``), `word` its first word, by which it is mapped
-    (protocol 3.5).
+    Attributes:
+        text: The full message.
+        code: Its first word, such as `WRONGTYPE`.
     """
 
     def __init__(self, text: str) -> None:
@@ -45,16 +40,16 @@ class ErrorReply(Exception):
         self.code = text.split(" ", 1)[0]
 
 
-# What the C reader makes of RESP2 and RESP3: None, bool, int, float, bytes, list, dict and ErrorReply, nested.
+# A parsed RESP value: None, bool, int, float, bytes, ErrorReply, or a list or dict of these.
 Reply: TypeAlias = object
 
 
 Verdict_co = TypeVar("Verdict_co", covariant=True)
 
-# What may stand among the arguments of a command. Whole numbers travel as decimal text.
+# A command argument. Integers are sent in decimal.
 Arg = bytes | int
 
-_BY_WORD: dict[str, type[ServerError]] = {
+_ERRORS_BY_CODE: dict[str, type[ServerError]] = {
     "EMQKIND": IdNamespaceError,
     "WRONGTYPE": WrongTypeError,
     "OOM": OutOfMemoryError,
@@ -63,24 +58,26 @@ _BY_WORD: dict[str, type[ServerError]] = {
     "NOPERM": NoPermissionError,
 }
 
-# Servers from 7 on say the one, earlier ones the other.
-_FORBIDDEN_INSIDE: Final = re.compile(r"^ERR (ACL failure in script|The user executing the script can't)")
+# ACL errors inside a script have no code of their own, and their wording depends on the server version.
+_SCRIPT_ACL_ERROR: Final = re.compile(r"^ERR (ACL failure in script|The user executing the script can't)")
 
-_ASK_AGAIN: Final = "read the server's message and mend what it names; repeating the call is safe"
+_RETRY_ADVICE: Final = "Fix the problem that the server reports. The call is safe to retry."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transition:
-    """One atomic step on the server: its name and the names of what it is given.
+    """The signature of an atomic server-side operation.
 
-    `name` is the name of the handle's file and of the Lua body beside it. `keys` and `args` are bound in the body as
-    `<name>_key` and `<name>`. When `more_keys` or `more_args` is given, any number of further keys, or further groups
-    of arguments, follow; the body finds them from `more_keys_at` / `more_args_at` on. The last `optional` of `args` and
-    `optional_keys` of `keys` may be left out; any other number is refused (`arity`).
-
-    `repeatable` says whether sending the same call twice leaves the same state and the same meaning as sending it once.
-    `section` is the place in the protocol, or "ours". `waits` says that the server may keep the call for a while before
-    it answers: only a command can do that, no script, and it needs a connection of its own.
+    Attributes:
+        name: The name of the transition and of its Lua file.
+        keys: Key names, available in Lua as `<name>_key`.
+        args: Argument names, available in Lua as `<name>`.
+        more_keys: The name of a trailing key that may repeat, starting at `KEYS[more_keys_at]`.
+        more_args: A trailing group of arguments that may repeat, starting at `ARGV[more_args_at]`.
+        optional_args: How many of the last `args` may be omitted.
+        optional_keys: How many of the last `keys` may be omitted.
+        idempotent: Whether a call is safe to resend after a lost reply.
+        blocking: Whether a call can block on the server, and so needs a dedicated connection.
     """
 
     name: str
@@ -95,26 +92,28 @@ class Transition:
 
     @property
     def usage(self) -> str:
-        """Which keys and arguments it takes, as words for the refusal of any other number."""
-        keys = _listed(self.keys, self.optional_keys, (self.more_keys,) if self.more_keys else ())
-        args = _listed(self.args, self.optional_args, self.more_args)
+        """The error message for a wrong number of keys or arguments. The native module uses the same text."""
+        keys = _format_names(self.keys, self.optional_keys, (self.more_keys,) if self.more_keys else ())
+        args = _format_names(self.args, self.optional_args, self.more_args)
         return f"{self.name} takes the keys {keys} and the arguments {args}"
 
     def accepts(self, keys: int, args: int) -> bool:
-        """Whether it can be given so many keys and arguments: groups of further arguments are whole."""
-        further = args - len(self.args)
-        if further > 0 and self.more_args:
-            args_fit = further % len(self.more_args) == 0
+        """Return whether these numbers of keys and arguments are valid."""
+        extra_args = args - len(self.args)
+        if extra_args > 0 and self.more_args:
+            args_fit = extra_args % len(self.more_args) == 0
         else:
-            args_fit = -self.optional_args <= further <= 0
-        further_keys = keys - len(self.keys)
-        return args_fit and -self.optional_keys <= further_keys and (further_keys <= 0 or self.more_keys is not None)
+            args_fit = -self.optional_args <= extra_args <= 0
+        extra_keys = keys - len(self.keys)
+        return args_fit and -self.optional_keys <= extra_keys and (extra_keys <= 0 or self.more_keys is not None)
 
 
 class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
-    """One use of a transition. `decode` turns the server's reply into an answer, or raises an `EchoMQError`.
+    """One invocation of a transition.
 
-    `subject` is the job or queue it is for, as text for messages.
+    Attributes:
+        decode: Converts the server's reply to a verdict, or raises an `EchoMQError`.
+        subject: The job or queue to name in error messages.
     """
 
     transition: Transition
@@ -125,28 +124,25 @@ class Call(Struct, Generic[Verdict_co], frozen=True, gc=False):
 
     @property
     def description(self) -> str:
-        """The transition and what it is for, as words for a message: ``claim of mail``."""
+        """The call as named in error messages, such as "claim of mail"."""
         return f"{self.transition.name} of {self.subject}"
 
 
-def _listed(names: Sequence[str], optional: int, repeated: Sequence[str]) -> str:
-    """Return names as docs/wire.md writes them: optional ones in brackets, repeated ones in braces."""
+def _format_names(names: Sequence[str], optional: int, repeated: Sequence[str]) -> str:
+    """Join names, with optional ones in brackets and repeated ones in braces."""
     required = len(names) - optional
-    words = [*names[:required], *[f"[{name}]" for name in names[required:]]]
+    parts = [*names[:required], *[f"[{name}]" for name in names[required:]]]
     if repeated:
-        words.append(f"{{{' '.join(repeated)}}}")
-    return " ".join(words) or "none"
+        parts.append(f"{{{' '.join(repeated)}}}")
+    return " ".join(parts) or "none"
 
 
 def reply_error(transition: Transition, subject: object, reply: Reply) -> EchoMQError:
-    """Return the exception for a reply that is no answer: an error reply, or one the transition cannot have.
-
-    The error is mapped by its first word only (protocol 4.0); what a user may not do inside a script has none.
-    """
-    about = f"{transition.name} of {subject}"
-    if isinstance(reply, ErrorReply):
-        kind = NoPermissionError if _FORBIDDEN_INSIDE.search(reply.text) else _BY_WORD.get(reply.code, ServerError)
-        return kind(
-            reply.text, operation=about, advice=_ASK_AGAIN if kind is ServerError and transition.idempotent else None
-        )
-    return UnexpectedReplyError(about, reply)
+    """Build the exception for an error reply or a malformed reply."""
+    operation = f"{transition.name} of {subject}"
+    if not isinstance(reply, ErrorReply):
+        return UnexpectedReplyError(operation, reply)
+    code = "NOPERM" if _SCRIPT_ACL_ERROR.search(reply.text) else reply.code
+    error_type = _ERRORS_BY_CODE.get(code, ServerError)
+    advice = _RETRY_ADVICE if error_type is ServerError and transition.idempotent else None
+    return error_type(reply.text, operation=operation, advice=advice)

@@ -1,4 +1,4 @@
-"""Every transition of this edition, by name: what the carriers load and the model must know."""
+"""The list of all transitions. Each has a handle, a Lua script and an implementation in the model."""
 
 from typing import Final
 

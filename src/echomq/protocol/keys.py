@@ -1,8 +1,7 @@
-"""The key grammar: one function per kind of key (protocol 2).
+"""Key names, and validation of the names that appear in them. See docs/protocol/keys.md.
 
-All keys of a queue begin with its base, ``emq:{<queue>}:``. The braces are a hash tag, so every key of a queue lies in
-one cluster slot. Names are checked here, at the edge, before anything is sent: the server does not check them, and a
-brace or a NUL byte in a queue name would break slotting.
+Every key of a queue starts with `emq:{<queue>}:`. The braces are a hash tag that keeps the queue in one cluster slot.
+The server does not validate names, and a brace in one would break the tag.
 """
 
 import re
@@ -27,71 +26,68 @@ __all__ = [
     "key_slot",
 ]
 
-QUEUE_NAME_RULE: Final = "1 to 128 of the characters A-Z a-z 0-9 . _ - and not the word 'emq'"
-DEDUP_ID_RULE: Final = "1 to 255 of the characters A-Z a-z 0-9 . _ -"
-LANE_NAME_RULE: Final = (
-    "1 to 128 of the characters A-Z a-z 0-9 . _ @ + -; for a customer's lane use the customer's id, not the name"
-)
-
-SCHEDULE_NAME_RULE: Final = "1 to 128 of the characters A-Z a-z 0-9 . _ @ + - :"
+QUEUE_NAME_RULE: Final = "1 to 128 characters from A-Z a-z 0-9 . _ - (the name 'emq' is reserved)"
+DEDUP_ID_RULE: Final = "1 to 255 characters from A-Z a-z 0-9 . _ -"
+LANE_NAME_RULE: Final = "1 to 128 characters from A-Z a-z 0-9 . _ @ + - (use an id rather than a display name)"
+SCHEDULE_NAME_RULE: Final = "1 to 128 characters from A-Z a-z 0-9 . _ @ + - :"
 
 VERSION_KEY: Final = b"{emq}:version"
-"""String: the protocol version of the deployment (protocol 3.2)."""
+"""String holding the deployment's protocol version."""
 
 NODES_KEY: Final = b"{emq}:nodes"
-"""Sorted set, ours: leased node numbers, scored by the end of the lease in Unix ms of the server."""
+"""Sorted set of node ids, scored by lease expiry."""
 
 NODE_OWNERS_KEY: Final = b"{emq}:node_owners"
-"""Hash, ours: node number to ``<owner> <mark>``; no id of that node was minted for an instant after the mark."""
+"""Hash from node id to `<owner> <high-water mark>`."""
 
-_QUEUE: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
-_DEDUP: Final = re.compile(r"[A-Za-z0-9._-]{1,255}")
-_GROUP: Final = re.compile(r"[A-Za-z0-9._@+-]{1,128}")
-_SCHEDULE: Final = re.compile(r"[A-Za-z0-9._@+:-]{1,128}")
+_QUEUE_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
+_DEDUP_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,255}")
+_LANE_PATTERN: Final = re.compile(r"[A-Za-z0-9._@+-]{1,128}")
+_SCHEDULE_PATTERN: Final = re.compile(r"[A-Za-z0-9._@+:-]{1,128}")
 
 
 def check_queue(name: str) -> str:
-    """Return the queue name, or raise `InvalidNameError` saying what is allowed."""
-    if not isinstance(name, str) or _QUEUE.fullmatch(name) is None or name == "emq":
+    """Return a valid queue name, or raise `InvalidNameError`."""
+    if not isinstance(name, str) or _QUEUE_PATTERN.fullmatch(name) is None or name == "emq":
         raise InvalidNameError("queue name", name, QUEUE_NAME_RULE)
     return name
 
 
 def check_dedup_id(value: str) -> str:
-    """Return the dedup id, or raise `InvalidNameError` saying what is allowed."""
-    if not isinstance(value, str) or _DEDUP.fullmatch(value) is None:
+    """Return a valid deduplication id, or raise `InvalidNameError`."""
+    if not isinstance(value, str) or _DEDUP_PATTERN.fullmatch(value) is None:
         raise InvalidNameError("dedup id", value, DEDUP_ID_RULE)
     return value
 
 
 def check_lane(value: str | BrandedId) -> bytes:
-    """Return a lane's name, which is its group's, as it stands in keys, or raise `InvalidNameError` saying what is allowed.
+    """Return a valid lane name as bytes, or raise `InvalidNameError`.
 
-    Every branded id is a group name of the protocol. The wider set is our edition: a speaker that checks its groups for
-    branded ids cannot name such a lane, but serves it, since the ring and the row carry the name.
+    The base protocol only allows branded ids. Other clients can serve lanes with other names, but cannot address them.
     """
     if isinstance(value, BrandedId):
         return bytes(value)
-    if not isinstance(value, str) or _GROUP.fullmatch(value) is None:
+    if not isinstance(value, str) or _LANE_PATTERN.fullmatch(value) is None:
         raise InvalidNameError("lane name", value, LANE_NAME_RULE)
     return value.encode()
 
 
 def check_schedule(name: str) -> bytes:
-    """Return a schedule's name as it stands in keys, or raise `InvalidNameError` saying what is allowed."""
-    if not isinstance(name, str) or _SCHEDULE.fullmatch(name) is None:
+    """Return a valid schedule name as bytes, or raise `InvalidNameError`."""
+    if not isinstance(name, str) or _SCHEDULE_PATTERN.fullmatch(name) is None:
         raise InvalidNameError("schedule name", name, SCHEDULE_NAME_RULE)
     return name.encode()
 
 
 class QueueKeys:
-    """The keys of one queue. Attributes are keys that a queue has once; methods make the others.
+    """The key and channel names of one queue. Fixed names are attributes; methods build the rest.
 
-    Raises `InvalidNameError` for a queue name outside the charset.
+    Raises:
+        InvalidNameError: The queue name, or a name passed to a method, is invalid.
     """
 
     __slots__ = (
-        "_job",
+        "_job_prefix",
         "active",
         "base",
         "cancels",
@@ -125,7 +121,7 @@ class QueueKeys:
         self.queue: str = check_queue(queue)
         base = b"emq:{%b}:" % queue.encode()
         self.base: bytes = base
-        self._job: bytes = base + b"job:"
+        self._job_prefix: bytes = base + b"job:"
         self.pending: bytes = base + b"pending"
         self.active: bytes = base + b"active"
         self.schedule: bytes = base + b"schedule"
@@ -155,55 +151,55 @@ class QueueKeys:
     def __repr__(self) -> str:
         return f"QueueKeys({self.queue!r})"
 
-    def job(self, job: JobId) -> bytes:
-        """Return the key of a job's row (hash, protocol 2.4). Raises `InvalidIdError` for what is no `JobId`."""
-        if type(job) is not JobId:
-            raise InvalidIdError(job, "a job is named by a JobId: JobId.parse makes one from text")
-        return self._job + job
+    def job(self, job_id: JobId) -> bytes:
+        """Return the key of a job's row. Raises `InvalidIdError` unless given a `JobId`."""
+        if type(job_id) is not JobId:
+            raise InvalidIdError(job_id, "expected a JobId; convert strings with JobId.parse")
+        return self._job_prefix + job_id
 
-    def job_logs(self, job: JobId) -> bytes:
-        """Return the key of a job's log lines (list)."""
-        return b"%b%b:logs" % (self._job, job)
+    def job_logs(self, job_id: JobId) -> bytes:
+        """Return the key of a job's log."""
+        return b"%b%b:logs" % (self._job_prefix, job_id)
 
-    def job_lock(self, job: JobId) -> bytes:
-        """Return the key of the held-by-a-worker marker of the lock plane (string with a TTL)."""
-        return b"%b%b:lock" % (self._job, job)
+    def job_lock(self, job_id: JobId) -> bytes:
+        """Return the key that other clients use to lock a running job."""
+        return b"%b%b:lock" % (self._job_prefix, job_id)
 
-    def job_result(self, job: JobId) -> bytes:
-        """Return the key of a kept result (hash with a TTL, ours)."""
-        return b"%b%b:result" % (self._job, job)
+    def job_result(self, job_id: JobId) -> bytes:
+        """Return the key of a job's stored result."""
+        return b"%b%b:result" % (self._job_prefix, job_id)
 
     def done(self, listener: str) -> bytes:
-        """Return the channel on which a listener is told of endings (ours; `transitions.watch_many`)."""
+        """Return the channel for a listener's result notifications."""
         return b"%bdone:%b" % (self.base, listener.encode())
 
     def dedup(self, dedup_id: str) -> bytes:
-        """Return the key that parks a job id under a producer's dedup id (string). Raises `InvalidNameError`."""
+        """Return the key that maps a deduplication id to a job id."""
         return b"%bde:%b" % (self.base, check_dedup_id(dedup_id).encode())
 
-    def lane(self, group: str | BrandedId) -> bytes:
-        """Return the key of a group's lane (sorted set). Raises `InvalidNameError`."""
-        return b"%bg:%b:pending" % (self.base, check_lane(group))
+    def lane(self, name: str | BrandedId) -> bytes:
+        """Return the key of a lane's ready jobs."""
+        return b"%bg:%b:pending" % (self.base, check_lane(name))
 
     def schedule_record(self, name: str) -> bytes:
-        """Return the key of a schedule's record (hash, ours). Raises `InvalidNameError`."""
+        """Return the key of a schedule's record."""
         return b"%b:%b" % (self.schedules, check_schedule(name))
 
     def repeatable(self, name: bytes) -> bytes:
-        """Return the key of a repeatable's record (hash) of another speaker."""
+        """Return the key of a repeatable job registered by another client."""
         return b"%brepeat:%b" % (self.base, name)
 
     def stream(self, name: bytes) -> bytes:
-        """Return the key of a stream of records."""
+        """Return the key of a stream."""
         return b"%bstream:%b" % (self.base, name)
 
     def stream_archived(self, name: bytes) -> bytes:
-        """Return the key of a stream's cached archive watermark (string)."""
+        """Return the key of a stream's archive watermark."""
         return b"%bstream:%b:archived" % (self.base, name)
 
 
 def key_slot(key: bytes) -> int:
-    """Return the cluster slot, 0..16383, of a key: CRC16-XMODEM of its hash tag, or of all of it without one."""
+    """Return a key's cluster slot: the CRC16 of its hash tag (or of the whole key) modulo 16384."""
     start = key.find(b"{")
     if start >= 0:
         end = key.find(b"}", start + 1)

@@ -1,16 +1,18 @@
-"""Finds the Lua body of a transition, binds its names, resolves its fragments and hashes the result.
+"""Assemble the Lua script of a transition.
 
-A body is the file `<name>.lua` beside the handle. What comes first is put before it, and what it shares goes into it:
+A script consists of:
 
-1. one line that refuses a call with too few or too many keys or arguments, since any program may call a script and a
-   missing one would end it between two writes;
-2. one `local` line for the keys and one for the arguments, generated from the `Transition`, so that no body ever counts
-   positions;
-3. each fragment of `shared/` stands once, at the first line ``--@use <fragment>`` that names it, after the fragments
-   which that fragment itself uses. Lua makes a function each time it comes by its text, so a body whose ordinary case
-   needs few of them names the others behind it.
+1. A generated check of the key and argument counts, so that a missing one cannot abort it between two writes.
+2. Generated `local` variables for the keys and arguments, named as in the `Transition`.
+3. The body, `lua/<family>/<name>.lua`, where `--@use <fragment>` includes a file from `lua/lib/` the first time
+   that it is named.
 
-A server names a line of the whole script in its error messages; `locate` turns it back into a file and a line.
+Lua creates every included function on every call. Fragments are therefore small, and bodies include the rarely needed
+ones after their fast path.
+
+Scripts do not roll back, so bodies read and validate before their first write. A read whose result is discarded, such
+as a bare `ZCARD`, is a type check. At `maxmemory` the server only checks a script's first write, so bodies that must
+work there start with a deletion.
 """
 
 import hashlib
@@ -23,14 +25,14 @@ from echomq.protocol.call import Transition
 
 __all__ = ["Script", "load_script", "locate_error"]
 
-_LUA = Path(__file__).with_name("lua")
+_LUA_DIR = Path(__file__).with_name("lua")
 _USE = re.compile(r"^--@use (\w+)\s*$")
 _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")
 
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A complete script: its text, the SHA-1 that the server knows it by, and where each line comes from."""
+    """An assembled script, its SHA-1, and the `file:line` that each of its lines came from."""
 
     text: bytes
     sha1: bytes
@@ -39,12 +41,12 @@ class Script:
 
 @cache
 def load_script(transition: Transition) -> Script:
-    """Return the complete script of a transition. Raises `LookupError` naming the file when one is missing."""
+    """Assemble a transition's script. Raises `LookupError` if a Lua file is missing."""
     lines: list[str] = []
     origins: list[str] = []
     for number, line in enumerate(_prologue(transition), start=1):
         lines.append(line)
-        origins.append(f"{transition.name} (bound names):{number}")
+        origins.append(f"{transition.name} (prologue):{number}")
     _append_file(f"{transition.name}.lua", lines, origins, seen=set())
     text = "\n".join(lines).encode()
     return Script(
@@ -53,17 +55,17 @@ def load_script(transition: Transition) -> Script:
 
 
 def locate_error(transition: Transition, message: str) -> str | None:
-    """Return ``file:line`` of the body for the script line that a server's error message names, if it names one."""
-    found = _ERROR_LINE.search(message)
-    if found is None:
+    """Map the script line in a server error message, if any, to its source `file:line`."""
+    match = _ERROR_LINE.search(message)
+    if match is None:
         return None
     origins = load_script(transition).origins
-    index = int(found.group(1)) - 1
+    index = int(match.group(1)) - 1
     return origins[index] if index < len(origins) else None
 
 
 def _prologue(transition: Transition) -> list[str]:
-    lines = [f"if {_misfit(transition)} then return redis.error_reply('ERR {transition.usage}') end"]
+    lines = [f"if {_arity_condition(transition)} then return redis.error_reply('ERR {transition.usage}') end"]
     if transition.keys:
         names = ", ".join(f"{name}_key" for name in transition.keys)
         values = ", ".join(f"KEYS[{i}]" for i in range(1, len(transition.keys) + 1))
@@ -78,20 +80,20 @@ def _prologue(transition: Transition) -> list[str]:
     return lines
 
 
-def _misfit(transition: Transition) -> str:
-    """Return the Lua condition that is the opposite of `Transition.takes`: two comparisons in the ordinary case."""
+def _arity_condition(transition: Transition) -> str:
+    """Return the negation of `Transition.accepts` as a Lua condition."""
     keys, args, width = len(transition.keys), len(transition.args), len(transition.more_args)
-    wrong_keys = _outside("#KEYS", keys - transition.optional_keys, None if transition.more_keys else keys)
-    wrong_args = _outside("#ARGV", args - transition.optional_args, None if width else args)
-    ragged = [f"#ARGV % {width} ~= {args % width}"] if width > 1 else []
-    return " or ".join([*wrong_keys, *wrong_args, *ragged])
+    wrong_keys = _range_conditions("#KEYS", keys - transition.optional_keys, None if transition.more_keys else keys)
+    wrong_args = _range_conditions("#ARGV", args - transition.optional_args, None if width else args)
+    partial_group = [f"#ARGV % {width} ~= {args % width}"] if width > 1 else []
+    return " or ".join([*wrong_keys, *wrong_args, *partial_group])
 
 
-def _outside(count: str, least: int, most: int | None) -> list[str]:
-    if most == least:
-        return [f"{count} ~= {least}"]
-    too_few = [f"{count} < {least}"] if least else []
-    return too_few if most is None else [*too_few, f"{count} > {most}"]
+def _range_conditions(count: str, minimum: int, maximum: int | None) -> list[str]:
+    if maximum == minimum:
+        return [f"{count} ~= {minimum}"]
+    too_few = [f"{count} < {minimum}"] if minimum else []
+    return too_few if maximum is None else [*too_few, f"{count} > {maximum}"]
 
 
 def _append_file(path: str, lines: list[str], origins: list[str], *, seen: set[str]) -> None:
@@ -99,9 +101,9 @@ def _append_file(path: str, lines: list[str], origins: list[str], *, seen: set[s
         return
     seen.add(path)
     for number, line in enumerate(_read(path).splitlines(), start=1):
-        used = _USE.match(line)
-        if used:
-            _append_file(f"lib/{used.group(1)}.lua", lines, origins, seen=seen)
+        include = _USE.match(line)
+        if include:
+            _append_file(f"lib/{include.group(1)}.lua", lines, origins, seen=seen)
         else:
             lines.append(line)
             origins.append(f"{path}:{number}")
@@ -110,14 +112,13 @@ def _append_file(path: str, lines: list[str], origins: list[str], *, seen: set[s
 @cache
 def _index() -> dict[str, Path]:
     """Map `<body>.lua` and `lib/<fragment>.lua` to their files."""
-    bodies = {path.name: path for path in _LUA.glob("*/*.lua")}
-    return bodies | {f"lib/{path.name}": path for path in _LUA.glob("lib/*/*.lua")}
+    bodies = {path.name: path for path in _LUA_DIR.glob("*/*.lua")}
+    return bodies | {f"lib/{path.name}": path for path in _LUA_DIR.glob("lib/*/*.lua")}
 
 
 def _read(path: str) -> str:
-    # A plain file, not importlib.resources: that takes the import locks, which a child forked while another thread held
-    # one would wait for for ever.
+    # Avoid importlib.resources: it takes import locks, which can deadlock in a child forked from a threaded process.
     try:
         return _index()[path].read_text(encoding="utf-8")
     except (KeyError, FileNotFoundError):
-        raise LookupError(f"the script file {path} is missing: reinstall echomq") from None
+        raise LookupError(f"Lua file {path} is missing. Reinstall echomq.") from None

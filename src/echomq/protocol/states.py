@@ -1,7 +1,4 @@
-"""The states of a job and the legal moves between them, as plain data (protocol 2.4, appendix B).
-
-`tools/tables.py` draws `docs/lifecycle.md` from these tables, and the tests hold every body to them.
-"""
+"""Job states and the transitions between them. `tools/tables.py` generates docs/protocol/states.md from this."""
 
 from enum import StrEnum
 from typing import Final, Self
@@ -12,7 +9,18 @@ __all__ = ["COUNT_NAMES", "SET_NAMES", "STATE_CHANGES", "CountName", "JobState",
 
 
 class JobState(StrEnum):
-    """Where a job is. The first five are what the row says; the last two are answers of `get_state` only."""
+    """The state of a job.
+
+    Attributes:
+        PENDING: Ready and waiting for a worker.
+        ACTIVE: Leased to a worker.
+        SCHEDULED: Waiting for a delay or retry backoff to elapse.
+        DEAD: Dead-lettered. It stays until it is reprocessed or deleted.
+        AWAITING_CHILDREN: A flow parent whose children have not finished.
+        UNKNOWN: The job exists, but is in no set or has an unrecognized state.
+        ABSENT: The job does not exist.
+        COMPLETED: The job succeeded and its result is still stored.
+    """
 
     PENDING = "pending"
     ACTIVE = "active"
@@ -29,8 +37,8 @@ class JobState(StrEnum):
         return self in (JobState.COMPLETED, JobState.DEAD, JobState.ABSENT)
 
 
-class _Named(StrEnum):
-    """Names of a kind. A state stands for its set; other names are the caller's mistake, and the error lists all."""
+class _NameEnum(StrEnum):
+    """Accepts "scheduled" as an alias of "schedule", and lists the valid names on an error."""
 
     @classmethod
     def _missing_(cls, value: object) -> Self:
@@ -39,8 +47,8 @@ class _Named(StrEnum):
         raise InvalidOptionError(cls.__name__, value, f"one of {', '.join(cls)}")
 
 
-class SetName(_Named):
-    """A sorted set of a queue that can be browsed. `scheduled`, the state, stands for `schedule`, the set."""
+class SetName(_NameEnum):
+    """A set of jobs that can be browsed. The string "scheduled" converts to `SCHEDULE`."""
 
     PENDING = "pending"
     ACTIVE = "active"
@@ -48,8 +56,8 @@ class SetName(_Named):
     DEAD = "dead"
 
 
-class CountName(_Named):
-    """What `counts` can count: the members of a set, or how often something happened (protocol 4.18.6)."""
+class CountName(_NameEnum):
+    """A set size or lifetime counter that `counts` can read."""
 
     PENDING = "pending"
     ACTIVE = "active"
@@ -62,18 +70,18 @@ class CountName(_Named):
 SET_NAMES: Final = tuple(SetName)
 COUNT_NAMES: Final = tuple(CountName)
 
-# (from, transition, to). None stands for "no row": before admission, and after completion or removal.
+# (from, transition, to), where None means that the job does not exist.
 STATE_CHANGES: Final[tuple[tuple[JobState | None, str, JobState | None], ...]] = (
     (None, "enqueue", JobState.PENDING),
     (None, "enqueue_many", JobState.PENDING),
     (None, "schedule", JobState.SCHEDULED),
     (None, "fire_schedule", JobState.PENDING),
-    (None, "fire_schedule", JobState.DEAD),  # its lane is damaged
+    (None, "fire_schedule", JobState.DEAD),  # the lane is corrupt
     (None, "run_schedule", JobState.PENDING),
     (None, "fire_repeats", JobState.PENDING),
     (JobState.PENDING, "claim", JobState.ACTIVE),
     (JobState.PENDING, "claim_many", JobState.ACTIVE),
-    (JobState.PENDING, "complete", None),  # late, after a lapse, while nobody has claimed it again
+    (JobState.PENDING, "complete", None),  # a late ack of a reaped job that is still unclaimed
     (JobState.PENDING, "complete_many", None),
     (JobState.PENDING, "retry", JobState.SCHEDULED),
     (JobState.PENDING, "retry", JobState.DEAD),
@@ -98,7 +106,7 @@ STATE_CHANGES: Final[tuple[tuple[JobState | None, str, JobState | None], ...]] =
     (JobState.DEAD, "purge", None),
     (JobState.PENDING, "cancel", None),
     (JobState.SCHEDULED, "cancel", None),
-    (JobState.ACTIVE, "cancel", JobState.ACTIVE),  # its holder is asked to end it
+    (JobState.ACTIVE, "cancel", JobState.ACTIVE),  # only requests cancellation
     (JobState.PENDING, "remove", None),
     (JobState.ACTIVE, "remove", None),
     (JobState.SCHEDULED, "remove", None),

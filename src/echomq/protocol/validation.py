@@ -1,4 +1,4 @@
-"""Checks of arguments that several handles share. What fails here was never sent."""
+"""Argument validation shared by the transition handles. Invalid values raise a `ValidationError` subclass."""
 
 import re
 from collections.abc import Sequence
@@ -34,70 +34,63 @@ __all__ = [
 ]
 
 MAX_TIMESTAMP_MS = 10**14
-"""The latest instant that ticks of a cron text are asked for, in ms: the year 5138, well within every calendar."""
+"""The latest time for evaluating cron expressions: the year 5138, well within the range of `datetime`."""
 
 MAX_ATTEMPTS_LIMIT = 10**15 - 1
-"""The largest cap of attempts: a counter in a row has at most 15 digits (docs/wire.md, rule 1)."""
+"""The largest attempt limit. Stored counters have at most 15 digits."""
 
 MAX_LEASE_MS = 7 * 24 * 3600 * 1000
-"""The longest lease: a week, in ms. A crashed worker's job is not seen again before its lease ends."""
+"""The longest lease: one week. A crashed worker's jobs are only recovered when their leases expire."""
 
 MAX_PROGRESS_BYTES = 4 * 1024
-"""The longest progress, in bytes: every listener of the queue is sent it, and the script reads it byte by byte."""
+"""Progress is kept small because the script scans it and publishes it to every subscriber."""
 
 MAX_CHECKPOINT_BYTES = 64 * 1024
-"""The longest checkpoint, in bytes: it lies in the row, and a batch of a worker's reads many."""
+"""Checkpoints are kept small because workers read them in batches."""
 
 MAX_CONCURRENCY_LIMIT = 10**15 - 1
-"""The largest limit of a lane, or ceiling of a queue: counters have at most 15 digits (docs/wire.md, rule 1)."""
+"""The largest concurrency limit of a lane or queue. Stored counters have at most 15 digits."""
 
 MAX_LANE_WEIGHT = 1000
-"""The largest weight of a lane: a turn is no longer than the largest batch."""
+"""The largest lane weight, so that a turn fits into one batch."""
 
-_CURSOR_DIGITS = 20
+_MAX_CURSOR_DIGITS = 20
 
-_WATCHER: Final = re.compile(r"[!-~]{1,64}")
-
-
-def truncate_utf8(what: str, words: str, most: int) -> bytes:
-    """Return a text as UTF-8, cut to at most so many bytes, or raise `InvalidOptionError` for what is no text.
-
-    What has no UTF-8 form, a lone surrogate, becomes a question mark; a character that the cut would split is left out.
-    """
-    if not isinstance(words, str):
-        raise InvalidOptionError(what, words, "text")
-    raw = str(words).encode("utf-8", "replace")  # a str of another class may lie
-    return raw if len(raw) <= most else raw[:most].decode("utf-8", "ignore").encode()
+_WATCHER_PATTERN: Final = re.compile(r"[!-~]{1,64}")
 
 
-def check_bytes(what: str, value: bytes) -> bytes:
-    """Return the value if it is bytes, or raise `InvalidPayloadError`."""
+def truncate_utf8(name: str, text: str, max_bytes: int) -> bytes:
+    """Encode a string as at most `max_bytes` of UTF-8 without splitting a character. Lone surrogates become `?`."""
+    if not isinstance(text, str):
+        raise InvalidOptionError(name, text, "a string")
+    raw = str(text).encode("utf-8", "replace")  # a str subclass may override encode()
+    return raw if len(raw) <= max_bytes else raw[:max_bytes].decode("utf-8", "ignore").encode()
+
+
+def check_bytes(name: str, value: bytes) -> bytes:
+    """Validate that a value is bytes."""
     if not isinstance(value, bytes):
-        raise InvalidPayloadError(what, value)
+        raise InvalidPayloadError(name, value)
     return value
 
 
 def check_progress(value: bytes) -> bytes:
-    """Return the progress, or raise `InvalidPayloadError`, or `PayloadTooLargeError` over `MAX_PROGRESS_BYTES`."""
+    """Validate the type and size of a progress value."""
     if len(check_bytes("progress", value)) > MAX_PROGRESS_BYTES:
         raise PayloadTooLargeError("progress", len(value), MAX_PROGRESS_BYTES)
     return value
 
 
 def check_checkpoint(value: bytes) -> bytes:
-    """Return the checkpoint, or raise `InvalidPayloadError`, or `PayloadTooLargeError` over `MAX_CHECKPOINT_BYTES`."""
+    """Validate the type and size of a checkpoint."""
     if len(check_bytes("checkpoint", value)) > MAX_CHECKPOINT_BYTES:
         raise PayloadTooLargeError("checkpoint", len(value), MAX_CHECKPOINT_BYTES)
     return value
 
 
-def _is_whole(value: object, least: int, most: int) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and least <= value <= most
-
-
 def check_max_attempts(max_attempts: int) -> int:
-    """Return a job's own cap of attempts, 1 to `MAX_ATTEMPTS_LIMIT`, or raise `InvalidOptionError`."""
-    if type(max_attempts) is int and 1 <= max_attempts <= MAX_ATTEMPTS_LIMIT:  # the ordinary case, of each job
+    """Validate a job's own attempt limit."""
+    if type(max_attempts) is int and 1 <= max_attempts <= MAX_ATTEMPTS_LIMIT:  # fast path: runs on every enqueue
         return max_attempts
     return check_number("max_attempts", max_attempts, minimum=1, maximum=MAX_ATTEMPTS_LIMIT)
 
@@ -106,31 +99,28 @@ def check_concurrency_limit(scope: str, limit: int | None) -> bytes | int:
     """Validate and encode the concurrency limit of a lane or queue (the `scope`). None means no limit."""
     if limit is None:
         return b""
-    if not _is_whole(limit, 1, MAX_CONCURRENCY_LIMIT):
+    if not isinstance(limit, int) or isinstance(limit, bool) or not 1 <= limit <= MAX_CONCURRENCY_LIMIT:
         expected = f"None or an integer from 1 to {MAX_CONCURRENCY_LIMIT} (to stop a {scope}, pause it)"
         raise InvalidOptionError(f"{scope} concurrency limit", limit, expected)
     return limit
 
 
 def check_weight(weight: int | None) -> bytes | int:
-    """Return a lane's weight, 1 to `MAX_LANE_WEIGHT`, as it travels; None stands for none. Raises `InvalidOptionError`."""
+    """Validate and encode a lane weight. None restores the default."""
     return b"" if weight is None else check_number("weight", weight, minimum=1, maximum=MAX_LANE_WEIGHT)
 
 
 def check_token(token: int) -> Token:
-    """Return the token, or raise `InvalidTokenError` for what no claim can have given."""
+    """Validate a fencing token."""
     if not isinstance(token, int) or isinstance(token, bool) or not 1 <= token <= MAX_SAFE_INTEGER:
         raise InvalidTokenError(token)
     return Token(token)
 
 
 def check_due(*, delay_ms: int | None, at_ms: int | None) -> tuple[bytes, int]:
-    """Return the mode and value of a due instant: exactly one of a delay and an absolute Unix ms, both >= 0.
-
-    Raises `InvalidOptionError`. An instant in the past is due at once.
-    """
+    """Validate that exactly one of a delay and a timestamp is given, and return the `mode` and `value` arguments."""
     if (delay_ms is None) == (at_ms is None):
-        raise InvalidOptionError("delay_ms and at_ms", (delay_ms, at_ms), "exactly one of the two")
+        raise InvalidOptionError("exactly one of delay_ms and at_ms", (delay_ms, at_ms), "set")
     if delay_ms is not None:
         return b"in", check_number("delay_ms", delay_ms)
     assert at_ms is not None
@@ -138,34 +128,34 @@ def check_due(*, delay_ms: int | None, at_ms: int | None) -> tuple[bytes, int]:
 
 
 def check_limit(limit: int) -> int:
-    """Return a bound for one call, 1 to `MAX_BATCH_SIZE`, or raise `InvalidOptionError`."""
+    """Validate the maximum number of items for one call."""
     return check_number("limit", limit, minimum=1, maximum=MAX_BATCH_SIZE)
 
 
 def check_lease(lease_ms: int) -> int:
-    """Return the length of a lease in ms, 1 to `MAX_LEASE_MS`, or raise `InvalidOptionError`."""
+    """Validate a lease duration."""
     return check_number("lease_ms", lease_ms, minimum=1, maximum=MAX_LEASE_MS)
 
 
-def check_batch(what: str, items: Sequence[object]) -> None:
-    """Raise `InvalidOptionError` unless the batch has 1 to `MAX_BATCH_SIZE` items."""
+def check_batch(name: str, items: Sequence[object]) -> None:
+    """Validate the number of items in a batch."""
     if not 1 <= len(items) <= MAX_BATCH_SIZE:
-        raise InvalidOptionError(f"the number of {what}", len(items), f"1 to {MAX_BATCH_SIZE} a call")
+        raise InvalidOptionError(f"the number of {name}", len(items), f"from 1 to {MAX_BATCH_SIZE} per call")
 
 
 def check_cursor(cursor: str | None) -> bytes:
-    """Return a cursor of an earlier answer as it travels; None stands for the start. Raises `InvalidOptionError`."""
+    """Validate and encode a SCAN cursor. None starts a new scan."""
     if cursor is None:
         return b"0"
-    if not isinstance(cursor, str) or not cursor.isascii() or not cursor.isdigit() or len(cursor) > _CURSOR_DIGITS:
-        raise InvalidOptionError("cursor", cursor, "None, or the cursor of the answer before")
+    if not isinstance(cursor, str) or not cursor.isascii() or not cursor.isdigit() or len(cursor) > _MAX_CURSOR_DIGITS:
+        raise InvalidOptionError("cursor", cursor, "None or the cursor of the previous batch")
     return cursor.encode()
 
 
 def check_watcher(name: str | None) -> bytes:
-    """Return a worker's name for itself as it travels; empty for None. Raises `InvalidOptionError`."""
+    """Validate and encode a worker's optional watcher name."""
     if name is None:
         return b""
-    if not isinstance(name, str) or _WATCHER.fullmatch(name) is None:
-        raise InvalidOptionError("watcher", name, "None, or 1 to 64 printable ASCII characters without spaces")
+    if not isinstance(name, str) or _WATCHER_PATTERN.fullmatch(name) is None:
+        raise InvalidOptionError("watcher", name, "None or 1 to 64 printable ASCII characters without spaces")
     return name.encode()

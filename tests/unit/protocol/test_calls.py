@@ -1,4 +1,4 @@
-"""What handles send, and what they make of replies: every answer, and an exception for everything else."""
+"""The keys and arguments that each handle sends, and how it decodes replies."""
 
 import pytest
 
@@ -14,18 +14,18 @@ from echomq.errors import (
 )
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
-from tests.unit.protocol.cases.catalog import ROWS, J, Row
+from tests.unit.protocol.cases.catalog import CASES, JOB, CallCase
 
-ANSWERS = [
-    pytest.param(row.call, reply, answer, id=f"{row}-{number}")
-    for row in ROWS
-    for number, (reply, answer) in enumerate(row.answers)
+VERDICTS = [
+    pytest.param(case.call, reply, verdict, id=f"{case}-{number}")
+    for case in CASES
+    for number, (reply, verdict) in enumerate(case.verdicts)
 ]
 
-# What no transition says, whichever it is.
-NONSENSE: tuple[Reply, ...] = (2.5, "text", {}, {b"a": b"b"}, -7, [None], [[]], [b"odd", 1], [7, 7, 7, 7, 7, 7, 7])
+# Replies that are invalid for every transition.
+INVALID: tuple[Reply, ...] = (2.5, "text", {}, {b"a": b"b"}, -7, [None], [[]], [b"bogus", 1], [7, 7, 7, 7, 7, 7, 7])
 
-# Near misses: replies of the right transition with a part that is missing, of another type or out of range.
+# Nearly valid replies, with one part missing, of the wrong type or out of range.
 MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("add_log", 0),
     ("add_log", b"5"),
@@ -43,7 +43,7 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("complete", 2),
     ("complete_many", [b"completed"]),
     ("complete_many", [b"completed", b"completed", b"completed"]),
-    ("complete_many", [b"completed", b"odd"]),
+    ("complete_many", [b"completed", b"bogus"]),
     ("complete_many", [b"completed", []]),
     ("counts", [1, 2]),
     ("counts", [1, 2, b"3"]),
@@ -84,7 +84,7 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("take", [b"taken", 2, 0, 0, [], []]),
     ("take", [b"taken", 1, 0, b"soon", [], []]),
     ("take", [b"taken", 1, 0, 0, None, []]),
-    ("take", [b"odd", 1, 0, 0, [], []]),
+    ("take", [b"bogus", 1, 0, 0, [], []]),
     ("waiting", [b"waiting", 7]),
     ("waiting", [b"waiting", b"7", b""]),
     ("waiting", [b"waiting", -1, b""]),
@@ -99,7 +99,7 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("get_result", [b"completed", None, b"3", b"99"]),
     ("get_result", [b"waiting", b"active", None]),
     ("get_result", [b"dead", None, b"1"]),
-    ("get_state", b"odd"),
+    ("get_state", b"bogus"),
     ("get_state", b"\xff"),
     ("is_paused", 1),
     ("lease_node", [b"leased", b"7", b"0", None]),
@@ -108,7 +108,7 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("logs", [b"logs", b"1", []]),
     ("metrics", [1, b"2"]),
     ("obliterate", 1),
-    ("obliterate", b"odd"),
+    ("obliterate", b"bogus"),
     ("obliterate", ErrorReply("EMQSTATE odd")),
     ("promote", b"1"),
     ("purge", [b"purged", 1, None]),
@@ -124,35 +124,35 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("reprocess_many", [b"reprocessed", 1, 7]),
     ("reschedule", [b"scheduled", b"soon"]),
     ("reschedule", [b"scheduled"]),
-    ("retry", b"odd"),
-    ("save_checkpoint", [b"odd"]),
+    ("retry", b"bogus"),
+    ("save_checkpoint", [b"bogus"]),
     ("save_checkpoint", 1),
-    ("mark_started", [b"odd"]),
+    ("mark_started", [b"bogus"]),
     ("mark_started", 1),
     ("get_attempt_info", []),
     ("get_attempt_info", [b"gone"] * 3),
-    ("get_attempt_info", [b"odd"]),
-    ("get_attempt_info", [[b"few", None, None, b"0", b"0"]]),
-    ("get_attempt_info", [[b"0", None, None, b"few", b"0"]]),
-    ("get_attempt_info", [[b"0", None, None, b"0", b"few"]]),
-    ("get_attempt_info", [[b"0", None, None, b"0"]]),
-    ("get_attempt_info", [[b"0", 1, None, b"0", b"0"]]),
+    ("get_attempt_info", [b"bogus"]),
+    ("get_attempt_info", [[b"few", None, None, b"0", b"0", b"0"]]),
+    ("get_attempt_info", [[b"0", None, None, b"few", b"0", b"0"]]),
+    ("get_attempt_info", [[b"0", None, None, b"0", b"few", b"0"]]),
+    ("get_attempt_info", [[b"0", None, None, b"0", b"0"]]),
+    ("get_attempt_info", [[b"0", 1, None, b"0", b"0", b"0"]]),
     ("get_summaries", []),
     ("get_summaries", [b"gone"] * 3),
-    ("get_summaries", [b"odd"]),
+    ("get_summaries", [b"bogus"]),
     ("get_summaries", [[b"few", None, None, None, None]]),
     ("get_summaries", [[b"0", None, b"soon", None, None]]),
     ("get_summaries", [[b"0", None, None, 1, None]]),
     ("get_summaries", [[b"0", None, None, None]]),
-    ("cancel", [b"odd"]),
+    ("cancel", [b"bogus"]),
     ("watch_many", []),
     ("watch_many", [[b"gone"]] * 3),
-    ("watch_many", [[b"odd"]]),
+    ("watch_many", [[b"bogus"]]),
     ("watch_many", [[b"completed", b"r"]]),
     ("watch_many", [[b"dead", None, b"1"]]),
     ("cancel", b"gone"),
     ("schedule", 2),
-    ("register_schedule", [b"odd", b"12"]),
+    ("register_schedule", [b"bogus", b"12"]),
     ("register_schedule", [b"kept", b"soon"]),
     ("register_schedule", [b"kept", None]),
     ("register_schedule", [b"now", None]),
@@ -169,14 +169,14 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
     ("due_schedules", [b"due", b"11", b"", [[b"n", b"10", b"9"]], [], 0]),
     ("due_schedules", [b"due", b"11", b"", [[b"n", b"inf", *[b"9"] * 6, b"all", b"5", b"7"]], [], 0]),
     ("due_schedules", [b"due", b"11", b"", [[b"n", b"10", b"x", b"2", *[b""] * 4, b"all", b"5", b"7"]], [], 0]),
-    ("due_schedules", [b"due", b"11", b"", [[b"n", b"10", b"9", b"2", *[b""] * 4, b"odd", b"5", b"7"]], [], 0]),
-    ("fire_schedule", [b"fired", b"12", b"0", [[J, b"10", b"odd"]]]),
-    ("fire_schedule", [b"fired", b"12", b"0", [[J, b"10"]]]),
+    ("due_schedules", [b"due", b"11", b"", [[b"n", b"10", b"9", b"2", *[b""] * 4, b"bogus", b"5", b"7"]], [], 0]),
+    ("fire_schedule", [b"fired", b"12", b"0", [[JOB, b"10", b"bogus"]]]),
+    ("fire_schedule", [b"fired", b"12", b"0", [[JOB, b"10"]]]),
     ("fire_schedule", [b"fired", b"", b"0", []]),
     ("fire_schedule", [b"early"]),
     ("list_schedules", [b"schedules", b"11", 2, []]),
     ("list_schedules", [b"schedules", b"11", 1, [[b"n", b"12"]]]),
-    ("list_schedules", [b"schedules", b"11", 0, [[b"n", b"12", [b"odd"]]]]),
+    ("list_schedules", [b"schedules", b"11", 0, [[b"n", b"12", [b"bogus"]]]]),
     ("list_schedules", [b"schedules", b"11", 0, [[b"n", b"soon", []]]]),
     ("fire_repeats", [b"fired", 2, [], []]),
     ("fire_repeats", [b"fired", 0, [[b"n"]], []]),
@@ -184,72 +184,72 @@ MALFORMED: tuple[tuple[str, Reply], ...] = (
 )
 
 
-@pytest.mark.parametrize("row", ROWS, ids=str)
-def test_a_handle_sends_the_keys_and_arguments_of_its_contract(row: Row) -> None:
-    assert tuple(row.call.keys) == row.keys
-    assert tuple(row.call.args) == row.args
-    assert [type(arg) for arg in row.call.args] == [type(arg) for arg in row.args]
+@pytest.mark.parametrize("case", CASES, ids=str)
+def test_sends_expected_keys_and_arguments(case: CallCase) -> None:
+    assert tuple(case.call.keys) == case.keys
+    assert tuple(case.call.args) == case.args
+    assert [type(arg) for arg in case.call.args] == [type(arg) for arg in case.args]
 
 
-@pytest.mark.parametrize("row", ROWS, ids=str)
-def test_a_call_has_no_more_keys_and_arguments_than_its_transition_declares(row: Row) -> None:
-    declared = row.call.transition
-    more_keys = len(row.call.keys) - len(declared.keys)
-    more_args = len(row.call.args) - len(declared.args)
+@pytest.mark.parametrize("case", CASES, ids=str)
+def test_call_matches_declared_signature(case: CallCase) -> None:
+    declared = case.call.transition
+    more_keys = len(case.call.keys) - len(declared.keys)
+    more_args = len(case.call.args) - len(declared.args)
     assert more_keys <= 0 or declared.more_keys is not None
     assert more_args <= 0 or more_args % len(declared.more_args) == 0
 
 
-@pytest.mark.parametrize(("call", "reply", "answer"), ANSWERS)
-def test_each_reply_becomes_its_answer(call: Call[object], reply: Reply, answer: object) -> None:
+@pytest.mark.parametrize(("call", "reply", "verdict"), VERDICTS)
+def test_decodes_reply_to_verdict(call: Call[object], reply: Reply, verdict: object) -> None:
     decoded = call.decode(reply)
-    assert decoded == answer
-    assert type(decoded) is type(answer)
+    assert decoded == verdict
+    assert type(decoded) is type(verdict)
 
 
-def test_every_transition_has_a_reply_in_this_table() -> None:
-    assert {str(row) for row in ROWS if row.answers} == {transition.name for transition in TRANSITIONS}
+def test_cases_cover_every_transition() -> None:
+    assert {str(case) for case in CASES if case.verdicts} == {transition.name for transition in TRANSITIONS}
 
 
-@pytest.mark.parametrize("reply", NONSENSE, ids=repr)
-@pytest.mark.parametrize("row", ROWS, ids=str)
-def test_a_reply_that_no_transition_has_is_unexpected(row: Row, reply: Reply) -> None:
+@pytest.mark.parametrize("reply", INVALID, ids=repr)
+@pytest.mark.parametrize("case", CASES, ids=str)
+def test_invalid_reply_raises_unexpected_reply(case: CallCase, reply: Reply) -> None:
     with pytest.raises(UnexpectedReplyError) as caught:
-        row.call.decode(reply)
+        case.call.decode(reply)
     assert caught.value.reply is reply
-    assert caught.value.operation == row.call.description
+    assert caught.value.operation == case.call.description
 
 
 @pytest.mark.parametrize(("name", "reply"), MALFORMED, ids=repr)
-def test_a_reply_with_a_wrong_part_is_refused_as_a_whole(name: str, reply: Reply) -> None:
-    call = next(row.call for row in ROWS if str(row) == name)
+def test_partly_malformed_reply_is_rejected(name: str, reply: Reply) -> None:
+    call = next(case.call for case in CASES if str(case) == name)
     with pytest.raises(ServerError if isinstance(reply, ErrorReply) else UnexpectedReplyError):
         call.decode(reply)
 
 
-@pytest.mark.parametrize("row", [row for row in ROWS if row.answers], ids=str)
+@pytest.mark.parametrize("case", [case for case in CASES if case.verdicts], ids=str)
 @pytest.mark.parametrize(
-    ("text", "raised"),
+    ("text", "error_type"),
     [
-        ("EMQKIND x is no job id", IdNamespaceError),
+        ("EMQKIND x does not begin with JOB", IdNamespaceError),
         ("WRONGTYPE the row of x is not a hash", WrongTypeError),
         ("OOM command not allowed", OutOfMemoryError),
         ("READONLY You can't write", ReadOnlyError),
         ("LOADING the dataset", ServerLoadingError),
         ("NOPERM this user", NoPermissionError),
-        ("ERR lease_ms must be a whole number", ServerError),
-        ("EMQRATE of another edition", ServerError),
+        ("ERR invalid argument", ServerError),
+        ("EMQRATE unrecognized code", ServerError),
     ],
 )
-def test_an_error_reply_becomes_the_exception_of_its_first_word(row: Row, text: str, raised: type[ServerError]) -> None:
-    with pytest.raises(raised) as caught:
-        row.call.decode(ErrorReply(text))
-    assert type(caught.value) is raised
+def test_error_code_selects_exception_type(case: CallCase, text: str, error_type: type[ServerError]) -> None:
+    with pytest.raises(error_type) as caught:
+        case.call.decode(ErrorReply(text))
+    assert type(caught.value) is error_type
     assert caught.value.code == text.split(maxsplit=1)[0]
     assert text in str(caught.value)
 
 
-def test_the_message_names_the_job_or_the_queue() -> None:
-    for row in ROWS:
-        about = row.call.description
-        assert str(J) in about or about.endswith(("of mail", "of a node id")), about
+def test_description_names_the_job_or_queue() -> None:
+    for case in CASES:
+        description = case.call.description
+        assert str(JOB) in description or description.endswith(("of mail", "of a node id")), description

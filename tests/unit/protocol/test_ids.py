@@ -1,4 +1,4 @@
-"""Identity (protocol 1): the vectors, the order theorem, and the minter's promises."""
+"""Branded ids: test vectors, ordering and minting."""
 
 import copy
 import os
@@ -22,7 +22,7 @@ def unix_ms(text: str) -> int:
     return round(datetime.fromisoformat(text).replace(tzinfo=UTC).timestamp() * 1000)
 
 
-# Protocol 1.6: instant, node, sequence, snowflake, branded.
+# (time, node, sequence, snowflake, id), as published with the base protocol.
 VECTORS = [
     ("2024-01-01T00:00:00.000", 0, 0, 0, "JOB00000000000"),
     ("2024-01-01T00:00:00.000", 0, 62, 62, "JOB00000000010"),
@@ -38,8 +38,8 @@ VECTORS = [
 ]
 
 
-class ReadClock:
-    """A clock that gives the readings it was made with, one for each look."""
+class ScriptedClock:
+    """Returns the given readings in order."""
 
     def __init__(self, *readings: int) -> None:
         self._readings: Iterator[int] = iter(readings)
@@ -51,13 +51,11 @@ class ReadClock:
         raise NotImplementedError
 
 
-@pytest.mark.parametrize(("instant", "node", "sequence", "snowflake", "branded"), VECTORS)
-def test_an_id_is_taken_apart_as_the_vectors_say(
-    instant: str, node: int, sequence: int, snowflake: int, branded: str
-) -> None:
+@pytest.mark.parametrize(("time", "node", "sequence", "snowflake", "branded"), VECTORS)
+def test_parses_test_vectors(time: str, node: int, sequence: int, snowflake: int, branded: str) -> None:
     parsed = BrandedId.parse(branded)
     assert parsed.snowflake == snowflake
-    assert parsed.minted_at_ms == unix_ms(instant)
+    assert parsed.minted_at_ms == unix_ms(time)
     assert (parsed.node, parsed.sequence) == (node, sequence)
     assert parsed.namespace == branded[:3]
     assert str(parsed) == branded
@@ -65,13 +63,13 @@ def test_an_id_is_taken_apart_as_the_vectors_say(
 
 
 @pytest.mark.parametrize(("snowflake", "branded"), [(v[3], v[4]) for v in VECTORS if v[4].startswith("JOB")])
-def test_an_id_is_put_together_as_the_vectors_say(snowflake: int, branded: str) -> None:
+def test_encodes_test_vectors(snowflake: int, branded: str) -> None:
     assert str(JobId.from_snowflake(snowflake)) == branded
 
 
-def test_the_mint_run_of_the_protocol() -> None:
+def test_mints_the_reference_sequence() -> None:
     start = unix_ms("2026-01-01T00:00:00.000")
-    minter = Minter(7, clock=ReadClock(start, start, start, start + 1, start - 10, start + 1, start + 2))
+    minter = Minter(7, clock=ScriptedClock(start, start, start, start + 1, start - 10, start + 1, start + 2))
     assert [str(minter.mint()) for _ in range(6)] == [
         "JOB0JZGkP8stGL",
         "JOB0JZGkP8stGM",
@@ -82,7 +80,7 @@ def test_the_mint_run_of_the_protocol() -> None:
     ]
 
 
-def test_five_thousand_mints_in_a_frozen_millisecond_run_into_the_next() -> None:
+def test_sequence_overflow_advances_the_timestamp() -> None:
     clock = FakeClock(unix_ms("2026-01-01T00:00:00.000"))
     minter = Minter(0, clock=clock)
     last = [minter.mint() for _ in range(5000)][-1]
@@ -92,68 +90,68 @@ def test_five_thousand_mints_in_a_frozen_millisecond_run_into_the_next() -> None
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        ("JOBzzzzzzzzzzz", "above the largest"),
-        ("JOBAzL8n0Y58m8", "above the largest"),
+        ("JOBzzzzzzzzzzz", "exceeds the maximum"),
+        ("JOBAzL8n0Y58m8", "exceeds the maximum"),
         ("job0KHTOWnGLuC", "three capital letters"),
         ("J0B0KHTOWnGLuC", "three capital letters"),
-        ("JOB0KHTOWnGLu", "this has 13"),
-        ("JOB0KHTOWnGLu-", "11 of the characters"),
-        ("JOB0KHTOWnGLuC\n", "this has 15"),
-        ("JOB0KHTOWnGLu\n", "11 of the characters"),
-        ("", "this has 0"),
-        ("JOB0KHTOWnGLué", "this has 15"),
-        (b"JOB0KHTOWnGL\xff\x00", "11 of the characters"),
-        (12, "text or bytes, not int"),
-        (None, "text or bytes, not NoneType"),
+        ("JOB0KHTOWnGLu", "got 13"),
+        ("JOB0KHTOWnGLu-", "11 characters"),
+        ("JOB0KHTOWnGLuC\n", "got 15"),
+        ("JOB0KHTOWnGLu\n", "11 characters"),
+        ("", "got 0"),
+        ("JOB0KHTOWnGLué", "got 15"),
+        (b"JOB0KHTOWnGL\xff\x00", "11 characters"),
+        (12, "str or bytes, got int"),
+        (None, "str or bytes, got NoneType"),
     ],
 )
-def test_an_invalid_id_is_refused_with_the_rule_it_breaks(value: str, reason: str) -> None:
+def test_invalid_id_error_states_the_reason(value: str, reason: str) -> None:
     with pytest.raises(InvalidIdError, match=reason):
         BrandedId.parse(value)
 
 
-def test_a_job_id_refuses_other_namespaces() -> None:
-    with pytest.raises(InvalidIdError, match="begins with JOB"):
+def test_job_id_rejects_other_namespaces() -> None:
+    with pytest.raises(InvalidIdError, match="start with JOB"):
         JobId.parse("USR0KHTOWnGLuC")
 
 
-def test_parsing_a_branded_id_of_another_kind_as_a_job_checks_the_kind() -> None:
-    with pytest.raises(InvalidIdError, match="begins with JOB"):
+def test_job_id_checks_namespace_of_parsed_branded_id() -> None:
+    with pytest.raises(InvalidIdError, match="start with JOB"):
         JobId.parse(BrandedId.parse("USR0KHTOWnGLuC"))
 
 
-def test_making_an_id_by_its_name_checks_it_too() -> None:
+def test_constructor_validates() -> None:
     assert JobId("JOB0JZGkP8smrw") == JobId(b"JOB0JZGkP8smrw") == JobId.parse("JOB0JZGkP8smrw")
     with pytest.raises(InvalidIdError):
         JobId(b"")
 
 
-def test_a_strange_id_of_another_speaker_can_be_shown_copied_and_pickled() -> None:
-    strange = JobId.from_server(b"JOB\xff\xfe")
-    assert repr(strange) == r"JobId('JOB\\xff\\xfe')"
-    assert str(strange) == r"JOB\xff\xfe"
-    assert pickle.loads(pickle.dumps(strange)) == copy.copy(strange) == strange
-    assert type(pickle.loads(pickle.dumps(strange))) is JobId
+def test_malformed_server_id_can_be_printed_copied_and_pickled() -> None:
+    malformed = JobId.from_server(b"JOB\xff\xfe")
+    assert repr(malformed) == r"JobId('JOB\\xff\\xfe')"
+    assert str(malformed) == r"JOB\xff\xfe"
+    assert pickle.loads(pickle.dumps(malformed)) == copy.copy(malformed) == malformed
+    assert type(pickle.loads(pickle.dumps(malformed))) is JobId
 
 
-def test_repr_shows_the_brand_and_the_value() -> None:
+def test_repr_shows_type_and_value() -> None:
     assert repr(JobId.parse("JOB0JZGkP8smrw")) == "JobId('JOB0JZGkP8smrw')"
 
 
 @given(st.integers(0, MAX_SNOWFLAKE), st.integers(0, MAX_SNOWFLAKE))
-def test_byte_order_is_the_order_of_numbers(a: int, b: int) -> None:
+def test_byte_order_matches_numeric_order(a: int, b: int) -> None:
     assert (JobId.from_snowflake(a) < JobId.from_snowflake(b)) == (a < b)
 
 
 @given(st.integers(0, MAX_SNOWFLAKE))
-def test_every_number_survives_the_round_trip(snowflake: int) -> None:
-    made = JobId.from_snowflake(snowflake)
-    assert JobId.parse(bytes(made)) == made
-    assert made.snowflake == snowflake
+def test_snowflake_round_trips(snowflake: int) -> None:
+    job_id = JobId.from_snowflake(snowflake)
+    assert JobId.parse(bytes(job_id)) == job_id
+    assert job_id.snowflake == snowflake
 
 
 @given(st.binary(min_size=14, max_size=14))
-def test_random_bytes_are_an_id_or_a_clear_refusal(raw: bytes) -> None:
+def test_random_bytes_parse_or_raise_invalid_id(raw: bytes) -> None:
     try:
         parsed = BrandedId.parse(raw)
     except InvalidIdError:
@@ -163,30 +161,30 @@ def test_random_bytes_are_an_id_or_a_clear_refusal(raw: bytes) -> None:
 
 
 @pytest.mark.parametrize("snowflake", [-1, MAX_SNOWFLAKE + 1])
-def test_a_number_outside_the_range_is_refused(snowflake: int) -> None:
+def test_rejects_out_of_range_snowflake(snowflake: int) -> None:
     with pytest.raises(InvalidOptionError, match="snowflake"):
         JobId.from_snowflake(snowflake)
 
 
 @given(st.integers(0, (1 << 41) - 1), st.integers(0, 1023), st.integers(0, 4095))
-def test_the_smallest_id_at_an_instant_parts_before_from_after(offset_ms: int, node: int, sequence: int) -> None:
-    job = JobId.from_snowflake(offset_ms << 22 | node << 12 | sequence)
-    assert JobId.smallest_at(job.minted_at_ms) <= job
+def test_smallest_at_separates_milliseconds(offset_ms: int, node: int, sequence: int) -> None:
+    job_id = JobId.from_snowflake(offset_ms << 22 | node << 12 | sequence)
+    assert JobId.smallest_at(job_id.minted_at_ms) <= job_id
     if offset_ms + 1 < 1 << 41:
-        assert job < JobId.smallest_at(job.minted_at_ms + 1)
+        assert job_id < JobId.smallest_at(job_id.minted_at_ms + 1)
 
 
-def test_the_smallest_id_before_the_epoch_is_the_smallest_of_all() -> None:
+def test_smallest_at_clamps_to_the_epoch() -> None:
     assert JobId.smallest_at(0) == JobId.from_snowflake(0)
 
 
-def test_the_smallest_id_after_the_last_instant_is_refused() -> None:
+def test_smallest_at_rejects_times_after_2093() -> None:
     with pytest.raises(InvalidOptionError):
         JobId.smallest_at(EPOCH_MS + (1 << 41))
 
 
 @given(st.lists(st.integers(0, 10_000), min_size=1, max_size=200))
-def test_ids_ascend_whatever_the_clock_does(steps: list[int]) -> None:
+def test_ids_increase_despite_clock_jumps(steps: list[int]) -> None:
     clock = FakeClock(EPOCH_MS + 5_000)
     minter = Minter(3, clock=clock)
     minted = []
@@ -204,42 +202,42 @@ def test_ids_minted_by_many_threads_are_distinct() -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    assert len({job for ids in lists for job in ids}) == 16_000
+    assert len({job_id for ids in lists for job_id in ids}) == 16_000
 
 
 @pytest.mark.parametrize("node", [-1, 1024])
-def test_a_node_outside_the_range_is_refused(node: int) -> None:
+def test_rejects_out_of_range_node_id(node: int) -> None:
     with pytest.raises(InvalidOptionError, match="node"):
         Minter(node)
 
 
-def test_a_minter_without_a_node_refuses_to_mint() -> None:
+def test_unleased_minter_raises() -> None:
     with pytest.raises(NodeLeaseExpiredError):
         Minter.unleased().mint()
 
 
-def test_a_minter_mints_up_to_its_mark_and_no_further() -> None:
+def test_mint_stops_at_the_high_water_mark() -> None:
     clock = FakeClock(EPOCH_MS + 1000)
     minter = Minter.unleased(clock=clock)
     minter.assign(9, after_ms=EPOCH_MS, mark_ms=EPOCH_MS + 1000)
     minted = [minter.mint() for _ in range(4095)]
-    assert {job.minted_at_ms for job in minted} == {EPOCH_MS + 1000}
+    assert {job_id.minted_at_ms for job_id in minted} == {EPOCH_MS + 1000}
     with pytest.raises(NodeLeaseExpiredError):
         minter.mint()
     minter.extend(mark_ms=EPOCH_MS + 1001)
     assert minter.mint().minted_at_ms == EPOCH_MS + 1001
 
 
-def test_many_ids_are_those_that_one_would_mint_after_the_other() -> None:
+def test_mint_many_matches_repeated_mint() -> None:
     clock = FakeClock(EPOCH_MS + 123_456_789)
     one, many = Minter(7, clock=clock), Minter(7, clock=clock)
-    for count in (1, 2, 61, 62, 3844, 5000):  # over the ends of a pair of digits, and of a millisecond
+    for count in (1, 2, 61, 62, 3844, 5000):  # crosses digit-pair and millisecond boundaries
         assert many.mint_many(count) == [one.mint() for _ in range(count)]
         clock.now_ms += 1
-    assert all(type(job) is JobId and JobId.parse(bytes(job)) == job for job in many.mint_many(100))
+    assert all(type(job_id) is JobId and JobId.parse(bytes(job_id)) == job_id for job_id in many.mint_many(100))
 
 
-def test_many_ids_are_minted_up_to_the_mark_or_not_at_all() -> None:
+def test_mint_many_is_all_or_nothing_at_the_mark() -> None:
     clock = FakeClock(EPOCH_MS + 1_000)
     minter = Minter.unleased(clock=clock)
     with pytest.raises(NodeLeaseExpiredError):
@@ -252,14 +250,14 @@ def test_many_ids_are_minted_up_to_the_mark_or_not_at_all() -> None:
         minter.mint_many(1)
 
 
-def test_a_minter_starts_above_the_last_holders_mark() -> None:
+def test_minting_starts_after_the_previous_holders_mark() -> None:
     clock = FakeClock(EPOCH_MS + 1000)
     minter = Minter.unleased(clock=clock)
     minter.assign(9, after_ms=EPOCH_MS + 300_000, mark_ms=EPOCH_MS + 400_000)
     assert minter.mint().minted_at_ms == EPOCH_MS + 300_001
 
 
-def test_withdrawing_a_node_tells_the_last_instant_minted_for() -> None:
+def test_release_returns_the_last_timestamp() -> None:
     clock = FakeClock(EPOCH_MS + 1000)
     minter = Minter.unleased(clock=clock)
     minter.assign(9, after_ms=EPOCH_MS, mark_ms=EPOCH_MS + 2000)
@@ -269,7 +267,7 @@ def test_withdrawing_a_node_tells_the_last_instant_minted_for() -> None:
         minter.mint()
 
 
-def test_a_forked_child_does_not_mint_its_parents_ids() -> None:
+def test_minter_raises_in_forked_child() -> None:
     program = (
         "import os, sys\n"
         "from echomq.protocol.ids import Minter\n"

@@ -1,4 +1,4 @@
-"""The key grammar (protocol 2): every key's text, every name's charset, the slot vectors."""
+"""Key names, name validation and cluster slots."""
 
 from collections.abc import Callable
 
@@ -21,7 +21,7 @@ from echomq.protocol.keys import (
 
 JOB = JobId.parse("JOB0JZGkP8smrw")
 
-QUEUE_LEVEL = {
+FIXED_KEYS = {
     "base": b"",
     "pending": b"pending",
     "active": b"active",
@@ -51,16 +51,16 @@ QUEUE_LEVEL = {
 }
 
 
-@pytest.mark.parametrize(("name", "suffix"), QUEUE_LEVEL.items())
-def test_a_queue_level_key_is_the_base_and_its_suffix(name: str, suffix: bytes) -> None:
+@pytest.mark.parametrize(("name", "suffix"), FIXED_KEYS.items())
+def test_fixed_key_names(name: str, suffix: bytes) -> None:
     assert getattr(QueueKeys("mail.eu"), name) == b"emq:{mail.eu}:" + suffix
 
 
-def test_every_attribute_of_the_grammar_is_in_the_table() -> None:
-    assert set(QueueKeys.__slots__) - {"queue", "_job"} == set(QUEUE_LEVEL)
+def test_table_covers_every_fixed_key() -> None:
+    assert set(QueueKeys.__slots__) - {"queue", "_job_prefix"} == set(FIXED_KEYS)
 
 
-def test_the_other_keys_are_built_as_the_protocol_says() -> None:
+def test_parameterized_key_names() -> None:
     keys = QueueKeys("q")
     assert keys.job(JOB) == b"emq:{q}:job:JOB0JZGkP8smrw"
     assert keys.job_logs(JOB) == b"emq:{q}:job:JOB0JZGkP8smrw:logs"
@@ -77,13 +77,13 @@ def test_the_other_keys_are_built_as_the_protocol_says() -> None:
 
 
 @pytest.mark.parametrize("job", ["JOB0JZGkP8smrw", b"JOB0JZGkP8smrw", BrandedId.parse("PRT0KHTOWnGLuC"), None, 7])
-def test_a_row_is_named_by_a_job_id_only(job: JobId) -> None:
-    with pytest.raises(InvalidIdError, match=r"JobId\.parse makes one from text"):
+def test_job_key_requires_a_job_id(job: JobId) -> None:
+    with pytest.raises(InvalidIdError, match=r"JobId\.parse"):
         QueueKeys("q").job(job)
 
 
 @pytest.mark.parametrize("name", ["a", "A.b_c-9", "q" * 128, "123", "emq2"])
-def test_a_valid_queue_name_is_taken(name: str) -> None:
+def test_accepts_valid_queue_name(name: str) -> None:
     assert check_queue(name) == name
 
 
@@ -91,39 +91,39 @@ BAD_NAMES = ["", "a:b", "a:b:c", "{x}", "a b", "a\n", "\n", "é", "a\x00b", "a/b
 
 
 @pytest.mark.parametrize("name", [*BAD_NAMES, "emq", "a@b", "a+b", "q" * 129])
-def test_an_invalid_queue_name_is_refused_and_says_what_is_allowed(name: str) -> None:
-    with pytest.raises(InvalidNameError, match="queue name: allowed is 1 to 128 of the characters"):
+def test_rejects_invalid_queue_name(name: str) -> None:
+    with pytest.raises(InvalidNameError, match=r"queue name.* 1 to 128 characters"):
         QueueKeys(name)
 
 
 @pytest.mark.parametrize("name", [*BAD_NAMES, "a@b", "q" * 256])
-def test_an_invalid_dedup_id_is_refused_and_says_what_is_allowed(name: str) -> None:
-    with pytest.raises(InvalidNameError, match="dedup id: allowed is 1 to 255"):
+def test_rejects_invalid_dedup_id(name: str) -> None:
+    with pytest.raises(InvalidNameError, match=r"dedup id.* 1 to 255 characters"):
         check_dedup_id(name)
 
 
 @pytest.mark.parametrize("name", [*BAD_NAMES, "q" * 129])
-def test_an_invalid_group_is_refused_and_says_what_is_allowed(name: str) -> None:
-    with pytest.raises(InvalidNameError, match=r"lane name: allowed is 1 to 128 .* use the customer's id"):
+def test_rejects_invalid_lane_name(name: str) -> None:
+    with pytest.raises(InvalidNameError, match=r"lane name.* 1 to 128 .*use an id"):
         check_lane(name)
 
 
 @pytest.mark.parametrize(
-    ("check", "what"), [(check_queue, "queue"), (check_dedup_id, "dedup id"), (check_lane, "lane")]
+    ("check", "kind"), [(check_queue, "queue name"), (check_dedup_id, "dedup id"), (check_lane, "lane name")]
 )
 @pytest.mark.parametrize(
-    ("name", "said"), [(17, "int: str(17)"), (None, "NoneType"), (b"raw", "bytes")], ids=["int", "None", "bytes"]
+    ("name", "detail"), [(17, "int. Use str(17)."), (None, "NoneType"), (b"raw", "bytes")], ids=["int", "None", "bytes"]
 )
-def test_a_name_that_is_no_text_is_refused_and_says_what_it_is(
-    check: Callable[[object], object], what: str, name: object, said: str
+def test_non_string_name_error_states_the_type(
+    check: Callable[[object], object], kind: str, name: object, detail: str
 ) -> None:
     with pytest.raises(InvalidNameError) as caught:
         check(name)
-    assert str(caught.value) == f"a {what} must be a str, not {said}"
+    assert str(caught.value) == f"{kind} must be a str, not {detail}"
 
 
 @pytest.mark.parametrize("name", ["acme-eu", "a@b.example", "x+y", "PRT0KHTOWnGLuC", "q" * 128])
-def test_a_valid_group_is_taken(name: str) -> None:
+def test_accepts_valid_lane_name(name: str) -> None:
     assert check_lane(name) == name.encode()
 
 
@@ -141,23 +141,23 @@ def test_a_valid_group_is_taken(name: str) -> None:
         (b"", 0),
     ],
 )
-def test_slots_are_those_of_the_vectors(key: bytes, slot: int) -> None:
+def test_key_slot_matches_test_vectors(key: bytes, slot: int) -> None:
     assert key_slot(key) == slot
 
 
-def test_an_empty_tag_is_no_tag() -> None:
+def test_empty_hash_tag_is_ignored() -> None:
     assert key_slot(b"{}x") != key_slot(b"")
     assert key_slot(b"{}{x}") != key_slot(b"x")
 
 
 @given(st.from_regex(r"[A-Za-z0-9._-]{1,128}", fullmatch=True).filter(lambda name: name != "emq"))
-def test_all_keys_of_a_queue_lie_in_one_slot(name: str) -> None:
+def test_queue_keys_share_one_slot(name: str) -> None:
     keys = QueueKeys(name)
-    everything = [getattr(keys, attribute) for attribute in QUEUE_LEVEL] + [
+    all_keys = [getattr(keys, attribute) for attribute in FIXED_KEYS] + [
         keys.job(JOB),
         keys.job_logs(JOB),
         keys.job_result(JOB),
         keys.dedup("d"),
         keys.lane("acme"),
     ]
-    assert {key_slot(key) for key in everything} == {key_slot(name.encode())}
+    assert {key_slot(key) for key in all_keys} == {key_slot(name.encode())}

@@ -1,4 +1,4 @@
-"""Long lists are cut by their items and by their bytes."""
+"""Splitting batches by item count and size."""
 
 import pytest
 
@@ -24,7 +24,7 @@ MIB = 1024 * 1024
         ([MIB, *[4096] * MAX_BATCH_SIZE], [769, 232]),
     ],
 )
-def test_batches_hold_as_much_as_they_may_and_all_in_order(sizes: list[int], counts: list[int]) -> None:
+def test_fills_batches_up_to_the_limits_in_order(sizes: list[int], counts: list[int]) -> None:
     items = list(enumerate(sizes))
     batches = list(split_batches(items, lambda item: item[1]))
     assert [len(batch) for batch in batches] == counts

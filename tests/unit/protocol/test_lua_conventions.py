@@ -1,98 +1,168 @@
-"""Every transition is whole: a handle, a body and an entry in the catalogue; and every body is bounded."""
+"""Static checks of the Lua scripts: headers, fragment includes, bounded reads and matching handles."""
 
 import importlib
 import re
-from importlib.resources import files
-from typing import Final
+from pathlib import Path
 
 import pytest
 
+from echomq.protocol import scripts
 from echomq.protocol.call import Transition
 from echomq.protocol.catalog import TRANSITIONS
 
-FOLDER = files("echomq.protocol.transitions")
-HELPERS: Final = {"__init__", "_bodies", "call", "catalogue", "checks", "replies", "schedule_records"}
-HANDLES: Final = {
+LUA = Path(scripts.__file__).with_name("lua")
+FAMILIES = {path.stem: path.parent.name for path in LUA.glob("*/*.lua")}
+BODIES = {path.stem: path.read_text(encoding="utf-8") for path in LUA.glob("*/*.lua")}
+FRAGMENTS = {path.stem: path.read_text(encoding="utf-8") for path in sorted(LUA.glob("lib/*/*.lua"))}
+USE = re.compile(r"^--@use (\w+)$", re.MULTILINE)
+
+# Every other transition has exactly one handle, with the same name.
+HANDLES = {
+    "enqueue_many": ("enqueue_many", "enqueue_uniform"),
+    "lanes": ("lanes", "get_lane"),
+    "list_schedules": ("list_schedules", "get_schedule"),
     "retry": ("retry", "bury"),
-    "watch_many": ("watch_many", "watch_job"),
     "schedule": ("enqueue_at", "enqueue_in"),
     "take": ("take", "take_blocking"),
-    "list_schedules": ("list_schedules", "get_schedule"),
-}
-each = pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
-
-UNBOUNDED: Final = {
-    "every key of the server": r"'KEYS'|'RANDOMKEY'",
-    "a walk of the keyspace": r"'SCAN'",
-    "a walk of one key": r"'[HSZ]SCAN'",
-    "a whole collection": r"'HGETALL'|'HKEYS'|'HVALS'|'SMEMBERS'|'SORT'|'[SZ](?:INTER|UNION|DIFF)",
-    "a whole range": r"RANGE'[^)]*\b0,\s*-1\b",
-    "a range of scores without a limit": r"'Z(?:REV)?RANGEBY|'BY(?:SCORE|LEX)'(?!, 'LIMIT')",
-    "a loop that only a condition ends": r"(?<!')\brepeat\b|\bwhile true\b",  # 'repeat' is a key's name
+    "watch_many": ("watch_many", "watch_job"),
 }
 
-ALLOWED: Final = {
-    ("get_job", "a whole collection"): "a row has some ten fields, and reading it is what is asked for",
-    ("repair", "a walk of the keyspace"): "one slice a call, for an operator; the answer says where to go on",
-    ("repair", "a whole range"): "the ring, once in a slice that has a lane in it; for an operator",
-    ("lanes", "a walk of one key"): "settings of lanes without jobs have no order; one slice a call",
-    ("obliterate", "a walk of the keyspace"): "one slice a call, for an operator; the answer says where to go on",
+UNBOUNDED = {
+    "all keys": r"'KEYS'|'RANDOMKEY'",
+    "keyspace scan": r"'SCAN'",
+    "key scan": r"'[HSZ]SCAN'",
+    "full collection": r"'HGETALL'|'HKEYS'|'HVALS'|'SMEMBERS'|'SORT'|'[SZ](?:INTER|UNION|DIFF)",
+    "full range": r"RANGE'[^)]*\b0,\s*-1\b",
+    "range without LIMIT": r"'Z(?:REV)?RANGEBY|'BY(?:SCORE|LEX)'(?!, 'LIMIT')",
+    "open-ended loop": r"(?<!')\brepeat\b|\bwhile true\b",  # 'repeat' in quotes is a key name
+}
+ALLOWED_UNBOUNDED = {
+    "get_job": {"full collection"},  # a row has about ten fields
+    "lanes": {"key scan"},  # one batch per call
+    "obliterate": {"keyspace scan"},  # one batch per call
+    "repair": {"keyspace scan", "full range"},  # a manual operation that reads the ring once per batch
 }
 
-
-def stems(suffix: str) -> set[str]:
-    return {entry.name.removesuffix(suffix) for entry in FOLDER.iterdir() if entry.name.endswith(suffix)}
+every_transition = pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
 
 
-def code(path: str) -> str:
-    text = (FOLDER / path).read_text(encoding="utf-8")
-    return "\n".join(line.split("--", 1)[0] for line in text.splitlines())
+def strip_comments(source: str) -> str:
+    return re.sub(r"--.*", "", source)
 
 
-def test_there_is_one_handle_one_body_and_one_entry_for_each_name() -> None:
-    listed = [transition.name for transition in TRANSITIONS]
-    assert len(listed) == len(set(listed))
-    assert stems(".lua") == set(listed)
-    assert stems(".py") - HELPERS == set(listed)
+def included_fragments(source: str) -> set[str]:
+    """Return the fragments that the source includes, directly or indirectly."""
+    direct = set(USE.findall(source))
+    return direct.union(*(included_fragments(FRAGMENTS[name]) for name in direct))
 
 
-@each
-def test_a_handle_exports_its_transition_and_the_function_of_its_name(transition: Transition) -> None:
-    module = importlib.import_module(f"echomq.protocol.transitions.{transition.name}")
-    assert module.TRANSITION is transition
-    for name in ("TRANSITION", *HANDLES.get(transition.name, (transition.name,))):
-        assert name in module.__all__
+def defined_names(source: str) -> set[str]:
+    """Return the top-level functions and variables."""
+    declarations = re.findall(r"^local (?:function )?([\w, ]+)", source, re.MULTILINE)
+    return set(re.findall(r"\w+", " ".join(declarations))) - {"_"}
 
 
-@each
-def test_a_handle_is_documented_as_a_contract(transition: Transition) -> None:
-    module = importlib.import_module(f"echomq.protocol.transitions.{transition.name}")
-    assert module.__doc__ is not None
-    assert module.__doc__.startswith(f"{transition.name}: ")
-    wanted = "ours" if transition.section == "ours" else f"protocol {transition.section}"
-    assert wanted in module.__doc__
+EXPORTS = {name: defined_names(source) for name, source in FRAGMENTS.items()}
+
+
+def header_section(source: str, title: str) -> list[str]:
+    """Return the first word of each entry in a section of the header comment."""
+    section = re.search(rf"^-- {title}:\n((?:--   .*\n)+)", source, re.MULTILINE)
+    return [line.split()[1] for line in section[1].splitlines()] if section else []
+
+
+def expected_labels(names: tuple[str, ...], optional: int, repeated: tuple[str | None, ...]) -> list[str]:
+    required = len(names) - optional
+    labels = [name if index < required else f"[{name}]" for index, name in enumerate(names)]
+    return labels + [f"{{{name}}}" for name in repeated if name]
+
+
+def test_catalog_matches_lua_files() -> None:
+    assert sorted(transition.name for transition in TRANSITIONS) == sorted(BODIES)
+
+
+def test_lua_file_names_are_unique() -> None:
+    assert len(BODIES | FRAGMENTS) == len(list(LUA.rglob("*.lua")))
+
+
+@every_transition
+def test_family_module_exports_documented_handles(transition: Transition) -> None:
+    module = importlib.import_module(f"echomq.protocol.transitions.{FAMILIES[transition.name]}")
+    assert getattr(module, transition.name.upper()) is transition
+    assert transition.name.upper() in module.__all__
+    retry_note = "Safe to retry|Read-only" if transition.idempotent else "Not safe to retry"
     for name in HANDLES.get(transition.name, (transition.name,)):
-        told = getattr(module, name).__doc__
-        assert told is not None
-        assert "repeat" in told or "Else as" in told, f"{name} does not say whether repeating it is safe"
+        assert name in module.__all__
+        assert re.search(retry_note, " ".join(getattr(module, name).__doc__.split()))
 
 
-@each
-@pytest.mark.parametrize("kind", UNBOUNDED)
-def test_a_body_reads_nothing_without_a_bound(transition: Transition, kind: str) -> None:
-    found = re.search(UNBOUNDED[kind], code(f"{transition.name}.lua"))
-    assert (found is not None) == ((transition.name, kind) in ALLOWED)
+@every_transition
+def test_header_matches_declared_signature(transition: Transition) -> None:
+    source = BODIES[transition.name]
+    keys = expected_labels(transition.keys, transition.optional_keys, (transition.more_keys,))
+    args = expected_labels(transition.args, transition.optional_args, transition.more_args)
+    assert source.startswith(f"-- {transition.name}: ")
+    assert header_section(source, "Keys") == keys
+    assert header_section(source, "Args") == args
+    assert header_section(source, "Reply")
 
 
-@pytest.mark.parametrize(
-    "fragment", sorted(entry.name for entry in (FOLDER / "shared").iterdir() if entry.name.endswith(".lua"))
-)
-def test_a_fragment_reads_nothing_without_a_bound(fragment: str) -> None:
-    text = code(f"shared/{fragment}")
-    assert not [kind for kind, pattern in UNBOUNDED.items() if re.search(pattern, text)]
+@every_transition
+def test_body_uses_every_key_and_argument(transition: Transition) -> None:
+    body = strip_comments(BODIES[transition.name])
+    script = strip_comments(scripts.load_script(transition).text.decode())
+    for name in transition.args:
+        assert re.search(rf"\b{name}\b", body), f"unused argument {name}"
+    for key in transition.keys:
+        # Fragments derive keys from the base instead of using the declared ones.
+        suffix = "g:" if key == "lane" else key
+        assert re.search(rf"\b{key}_key\b", body) or f"'{suffix}'" in script, f"unused key {key}"
+    assert bool(transition.more_keys) == ("more_keys_at" in body)
+    assert bool(transition.more_args) == ("more_args_at" in body)
 
 
-@each
-def test_a_body_leaves_no_global_name_behind(transition: Transition) -> None:
-    for number, line in enumerate(code(f"{transition.name}.lua").splitlines(), start=1):
-        assert not re.match(r"^function \w", line), f"line {number} defines a global function"
+@every_transition
+def test_arguments_do_not_shadow_lua_builtins(transition: Transition) -> None:
+    builtins = {"error", "type", "next", "pairs", "select", "string", "table", "math", "redis", "cjson", "unpack"}
+    assert builtins.isdisjoint(transition.args)
+
+
+@pytest.mark.parametrize("name", sorted(BODIES | FRAGMENTS))
+def test_includes_exactly_the_fragments_it_needs(name: str) -> None:
+    source = (BODIES | FRAGMENTS)[name]
+    code = strip_comments(source)
+    mentioned = set(re.findall(r"(?<![\w.'])(?<!local )\w+\b(?!')", code)) - defined_names(source)
+    called = mentioned & set(re.findall(r"(\w+)\(", code))
+    assert {fragment for fragment in FRAGMENTS if EXPORTS[fragment] & called} <= included_fragments(source)
+    assert [fragment for fragment in USE.findall(source) if not EXPORTS[fragment] & mentioned] == []
+
+
+def test_fragments_are_documented_and_define_their_own_name() -> None:
+    for name, source in FRAGMENTS.items():
+        assert source.startswith("-- "), name
+        assert name in EXPORTS[name]
+
+
+def test_every_fragment_is_used() -> None:
+    assert {name for source in BODIES.values() for name in included_fragments(source)} == set(FRAGMENTS)
+
+
+@every_transition
+def test_script_defines_each_fragment_once_before_use(transition: Transition) -> None:
+    script = strip_comments(scripts.load_script(transition).text.decode())
+    for name in included_fragments(BODIES[transition.name]):
+        [definition] = re.finditer(rf"^local (?:function )?{name}\b", script, re.MULTILINE)
+        usage = re.compile(rf"\b{name}[(.[]")
+        assert not usage.search(script[: definition.start()]), name
+        assert usage.search(script[definition.end() :]), name
+
+
+def test_reads_and_loops_are_bounded() -> None:
+    for name, source in (BODIES | FRAGMENTS).items():
+        found = {kind for kind, pattern in UNBOUNDED.items() if re.search(pattern, strip_comments(source))}
+        assert found == ALLOWED_UNBOUNDED.get(name, set()), name
+
+
+def test_no_global_functions() -> None:
+    for name, source in (BODIES | FRAGMENTS).items():
+        assert not re.search(r"^function \w", source, re.MULTILINE), name

@@ -1,9 +1,10 @@
-"""Answers and records: what transitions say, as frozen values.
+"""Immutable inputs and verdicts of transitions.
 
-Every answer names the job it is about, so that it can be logged as it stands. Callers handle answers with `match` and
-end with `assert_never`. What is made once for each job is a Struct of msgspec: its constructor costs a tenth of a
-frozen dataclass's, and the collector of cycles does not look at it, since it holds nothing that could lead back.
-Instants are Unix ms of the server's clock unless a field says otherwise.
+A verdict is a decoded reply. Expected outcomes such as `Stale` or `Gone` are verdicts rather than exceptions; handle
+them with `match` and `assert_never`. Timestamps are Unix ms on the server clock unless stated otherwise.
+
+Records created once per job are msgspec structs, which are about ten times cheaper to construct than frozen
+dataclasses. They cannot form cycles, so they opt out of garbage collection.
 """
 
 from echomq.protocol.records.attempts import (

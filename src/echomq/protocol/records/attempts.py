@@ -1,7 +1,4 @@
-"""Attempts that are leased, and what claims answer when there are none.
-
-How an attempt ends, and what its holder is told.
-"""
+"""Records for claiming, renewing and acknowledging jobs."""
 
 from dataclasses import dataclass
 from typing import NewType
@@ -32,13 +29,16 @@ __all__ = [
 
 
 Token = NewType("Token", int)
-"""The attempt's number, from 1 on: the fencing token that each ending of a run carries (protocol 2.4)."""
+"""A fencing token: the attempt number, starting at 1. The server rejects writes that carry an outdated one."""
 
 
 class Claimed(Struct, frozen=True, gc=False):
-    """One attempt of a job, leased to the caller. `payload` is None only if another speaker lost it.
+    """A job leased to the caller.
 
-    `lane` is the lane that it was served from, None for the flat set.
+    Attributes:
+        payload: The job's payload. None only if another client deleted it.
+        token: The fencing token to pass when renewing or acknowledging.
+        lane: The job's lane, or None for the flat set.
     """
 
     job_id: JobId
@@ -49,20 +49,22 @@ class Claimed(Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class Empty:
-    """Nothing is ready."""
+    """No job is ready."""
 
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """The queue is paused, and nothing was touched."""
+    """The queue is paused."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClaimedMany:
-    """Attempts leased on one common deadline, in mint order; possibly none.
+    """The verdict of `claim_many`.
 
-    `left` is how many ids are still ready in the flat set. `broken` are ids whose row is no hash: they were moved to
-    `dead`, for somebody to look at.
+    Attributes:
+        jobs: The claimed jobs in id order, possibly none. They share one lease deadline.
+        remaining: The number of jobs left in the flat set.
+        corrupt: Corrupt jobs that were dead-lettered instead.
     """
 
     jobs: tuple[Claimed, ...]
@@ -72,12 +74,15 @@ class ClaimedMany:
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """Attempts leased on one common deadline, in the order of the rota; possibly none.
+    """The verdict of `take`.
 
-    `more` says that more could be served at once: take again when a slot is free. `full` says that the queue's ceiling
-    left no room, and nothing was looked at. `due` says that scheduled jobs are due or leases have lapsed now: promote
-    and reap. Else `wait_ms` is how long the caller may park: until the next of these, if it is the one that watches for
-    it, or as long as it offered. `broken` are ids that were moved to `dead`, for somebody to look at.
+    Attributes:
+        jobs: The claimed jobs in rotation order, possibly none. They share one lease deadline.
+        more: More jobs can be claimed right away.
+        full: Nothing was claimed because the queue is at its concurrency limit.
+        due: A job or schedule is due, or a lease has expired. Run maintenance.
+        wait_ms: How long the caller may wait for a wake-up before it calls `take` again.
+        corrupt: Corrupt jobs that were dead-lettered instead.
     """
 
     jobs: tuple[Claimed, ...]
@@ -90,11 +95,12 @@ class Taken:
 
 @dataclass(frozen=True, slots=True)
 class LongPollResult:
-    """What a take that may wait on the server was answered.
+    """The verdict of a blocking `take`.
 
-    `answer` None: nothing came in its time, or the wait was ended from outside. Ask again; what is due is told then.
-    `waited_ms` is for how long it waited on the server, 0 when it was answered at once. `may_wait` False: the server
-    does not let this caller wait, so asking again at once would only keep both busy.
+    Attributes:
+        verdict: The result, or None if the call timed out or was unblocked.
+        waited_ms: How long the call blocked on the server.
+        can_block: False if the server does not allow blocking, so that calling again immediately would spin.
     """
 
     verdict: Taken | Paused | None
@@ -103,7 +109,7 @@ class LongPollResult:
 
 
 class Completion(Struct, frozen=True, gc=False):
-    """An ending to report: the job is done. With `result_ttl_ms` the result is kept for that long."""
+    """An item of `complete_many`. The result is only stored if `result_ttl_ms` is set."""
 
     job_id: JobId
     token: Token
@@ -112,60 +118,60 @@ class Completion(Struct, frozen=True, gc=False):
 
 
 class Completed(Struct, frozen=True, gc=False):
-    """The job is done and its row deleted."""
+    """The job was completed and deleted."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Dead:
-    """The job has no attempts left, or was to have no more, and lies in `dead` with its error."""
+    """The job was dead-lettered."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The job is ready again, and the attempt does not count against its cap."""
+    """The job is ready again, and the attempt was not counted."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Delayed:
-    """The job was postponed by its holder."""
+    """The attempt ended and the job is scheduled to run again."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Extended:
-    """The lease was moved forward."""
+    """The lease was renewed."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class NotExtended:
-    """The ids of a batch whose lease could not be extended: stale, gone, or not leased. Empty: all were."""
+    """The jobs whose leases `extend_many` could not renew. Empty if all were renewed."""
 
     job_ids: tuple[JobId, ...]
 
 
 class Stale(Struct, frozen=True, gc=False):
-    """The token is not the current one, or the job is no longer leased: somebody else decides about it now. Stop."""
+    """The caller no longer holds the job: it was reaped, acknowledged or claimed again."""
 
     job_id: JobId
 
 
 class Gone(Struct, frozen=True, gc=False):
-    """There is no such job (any more): it was completed or removed."""
+    """The job does not exist. It may have been completed or removed."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Corrupt:
-    """Another program damaged the job's row, or a key of its group or flow parent. `remove` clears the job away."""
+    """The job's row, or a key of its lane or flow parent, is corrupt. `remove` can still delete the job."""
 
     job_id: JobId

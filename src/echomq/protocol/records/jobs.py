@@ -1,9 +1,4 @@
-"""What is admitted, and what admission answers.
-
-Jobs, sets and counts as they are read, and what writing to a job answers.
-
-What moves that no holder asks for answer: due, lapsed, removed, dead and lost jobs.
-"""
+"""Records for enqueuing, inspecting and managing jobs."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -51,7 +46,7 @@ __all__ = [
 
 
 class NewJob(Struct, frozen=True, gc=False):
-    """A job to admit. `max_attempts` is a cap of its own, None for the worker's default; `lane` is where it waits."""
+    """An item of `enqueue_many`. Without `max_attempts`, the worker's limit applies."""
 
     job_id: JobId
     payload: bytes
@@ -60,38 +55,42 @@ class NewJob(Struct, frozen=True, gc=False):
 
 
 class Enqueued(Struct, frozen=True, gc=False):
-    """The job is admitted and ready to run."""
+    """The job was created and is ready to run."""
 
     job_id: JobId
 
 
 class Scheduled(Struct, frozen=True, gc=False):
-    """The job waits in `schedule` for its instant: newly admitted, or after a retry."""
+    """The job is waiting for its due time, either as a new job or as a retry."""
 
     job_id: JobId
 
 
 class Duplicate(Struct, frozen=True, gc=False):
-    """A job of this id exists; nothing changed and the stored payload stays. A success for whoever repeats a call."""
+    """A job with this id already exists and was left unchanged. After a retried enqueue, this means success."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Updated:
-    """The field was written."""
+    """The job was updated."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptInfo:
-    """What earlier attempts of a job left: `unspent` of them do not count against its cap.
+    """The state that earlier attempts of a job left behind.
 
-    `checkpoint` is what the last one saved, and `cancel` the reason for which somebody wants the job to end: None when
-    there is none. `unknown` is how often in a row, up to the last attempt, it was put off where its task is not known.
-    `lapsed` is the number of the attempt whose lapse left the job its last one: call `begin` before that runs. Else 0.
-    `unbegun` is how many were handed back before anything of the work was begun.
+    Attributes:
+        uncounted: Attempts that do not count against the attempt limit.
+        checkpoint: The most recently saved checkpoint.
+        cancel_reason: The reason of a pending cancellation request, or None if there is none.
+        unknown_deferrals: How many directly preceding attempts were deferred because the task was unknown.
+        expired_attempt: The attempt whose lease expiry left the job with one attempt, or 0. If set, call `mark_started`
+            before running the job.
+        not_started: Attempts that were released before the handler started.
     """
 
     job_id: JobId
@@ -105,7 +104,7 @@ class AttemptInfo:
 
 @dataclass(frozen=True, slots=True)
 class Logged:
-    """The line was appended; `lines` are kept now."""
+    """The line was appended. `lines` is the new length of the log."""
 
     job_id: JobId
     lines: int
@@ -113,7 +112,7 @@ class Logged:
 
 @dataclass(frozen=True, slots=True)
 class Logs:
-    """A slice of a job's log, oldest first, and how many lines there are in all."""
+    """A range of log lines, oldest first, and the total length of the log."""
 
     lines: tuple[bytes, ...]
     total: int
@@ -121,18 +120,25 @@ class Logs:
 
 @dataclass(frozen=True, slots=True)
 class Absent:
-    """There is no such job."""
+    """The job does not exist."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredJob:
-    """A job's row. `extra` holds the fields of other editions, untouched.
+    """A job as stored on the server.
 
-    `schedule` is the name of the schedule that the job is an occurrence of, and `tick_ms` the instant that it is for.
-    `checkpoint` is what an attempt saved, and `cancel` the reason for which its holder was asked to end it.
-    `watchers` are the listeners that are told how it ends.
+    Attributes:
+        attempts: The number of claims so far, including uncounted ones.
+        max_attempts: The job's own attempt limit, if it has one.
+        uncounted: Attempts that do not count against the limit.
+        died_at_ms: When the job was dead-lettered.
+        schedule: The name of the schedule that created the job.
+        tick_ms: The scheduled time that the job represents.
+        cancel_reason: The reason of a pending cancellation request.
+        watchers: The listeners to notify when the job finishes.
+        extra: All other fields of the row, undecoded.
     """
 
     job_id: JobId
@@ -155,10 +161,7 @@ class StoredJob:
 
 @dataclass(frozen=True, slots=True)
 class JobSummary:
-    """What a list tells of a job. None for what it does not have, and for a payload that is longer than was asked for.
-
-    `error` is the beginning of its last error. `deaths.death_of` tells whether that was a failure.
-    """
+    """The fields shown in job listings. `error` may be truncated, and `payload` is None if it was too large."""
 
     job_id: JobId
     attempts: int
@@ -170,10 +173,12 @@ class JobSummary:
 
 @dataclass(frozen=True, slots=True)
 class BrowsedJob:
-    """One member of a set. `at_ms` is when it is due (`schedule`) or its lease ends (`active`), else None.
+    """A member of a browsed set.
 
-    Another program can have written a score that is no instant: a fraction of a ms is cut off, an infinite one is None.
-    `score` is the server's own text of it, for going on from this place exactly; records made by hand leave it out.
+    Attributes:
+        at_ms: The due time of a scheduled job or the lease deadline of an active one. None for other sets and for an
+            infinite score.
+        score: The score exactly as the server sent it, for use as a pagination cursor.
     """
 
     job_id: JobId
@@ -183,7 +188,7 @@ class BrowsedJob:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page of a set. Ask for the next with `after=page.after`, until that is None."""
+    """A page of jobs. Pass `after` to the next call until it is None."""
 
     name: SetName
     jobs: tuple[BrowsedJob, ...]
@@ -192,7 +197,7 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """How many of each were asked for. Names that were not asked for are missing."""
+    """The requested counts. Index it by name, as in `counts["pending"]`."""
 
     by_name: Mapping[CountName, int]
 
@@ -202,7 +207,7 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class Metrics:
-    """How often something happened, and the length of the reserved series."""
+    """A lifetime counter, and the length of its time series, which the protocol reserves but does not use."""
 
     count: int
     series_length: int
@@ -210,7 +215,7 @@ class Metrics:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """A kept result. It vanishes when its TTL ends."""
+    """The stored result of a completed job."""
 
     job_id: JobId
     result: bytes
@@ -220,7 +225,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The job is dead, with the error of its last attempt."""
+    """The job is dead. `error` is from its last attempt."""
 
     job_id: JobId
     error: str
@@ -229,7 +234,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The job has not ended yet."""
+    """The job has not finished yet."""
 
     job_id: JobId
     state: JobState
@@ -238,14 +243,14 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True)
 class Promoted:
-    """The scheduled job was made ready at once."""
+    """The scheduled job is now ready."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class PromotedMany:
-    """How many due jobs left `schedule`, and whether more may be due: then call again."""
+    """`count` due jobs left the scheduled set. Call again if `more` is true."""
 
     count: int
     more: bool
@@ -253,7 +258,7 @@ class PromotedMany:
 
 @dataclass(frozen=True, slots=True)
 class Rescheduled:
-    """The scheduled job waits for another instant, in Unix ms of the server."""
+    """The job has a new due time."""
 
     job_id: JobId
     due_at_ms: int
@@ -261,17 +266,20 @@ class Rescheduled:
 
 @dataclass(frozen=True, slots=True)
 class NotScheduled:
-    """The job is not in `schedule`; nothing changed."""
+    """The job is not scheduled and was left unchanged."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Reaped:
-    """What became of jobs whose lease lapsed.
+    """The verdict of `reap`.
 
-    `recovered` are ready again; `dead` had no attempt left (or were damaged); `ghosts` were ids without a job.
-    `more` says that the limit was reached: call again.
+    Attributes:
+        recovered: Jobs that are ready again.
+        dead: Jobs that were out of attempts or corrupt.
+        ghosts: Ids that were dropped because their job no longer exists.
+        more: The limit was reached, so call again.
     """
 
     recovered: tuple[JobId, ...]
@@ -282,35 +290,35 @@ class Reaped:
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """The job is deleted from wherever it was."""
+    """The job was deleted."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """The job waited, and is deleted."""
+    """The job was waiting and has been deleted."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class CancelRequested:
-    """The job is leased: its row says that it is to end, and who runs it was told."""
+    """The job is active, and its worker has been asked to stop it."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class AlreadyDead:
-    """The job is dead already; nothing changed. `remove` deletes it."""
+    """The job is already dead and was left unchanged."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class Locked:
-    """A worker of another speaker holds the job's lock; nothing changed. Try again when the lock has expired."""
+    """Another client implementation has locked the job. Try again after the lock expires."""
 
     job_id: JobId
 
@@ -324,14 +332,14 @@ class Reprocessed:
 
 @dataclass(frozen=True, slots=True)
 class NotDead:
-    """The job is not in `dead`; nothing changed."""
+    """The job is not dead and was left unchanged."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True)
 class ReprocessedMany:
-    """How many dead jobs of this slice are ready again. Call again with `after`, until it is None."""
+    """`count` dead jobs are ready again. Pass `after` to the next call until it is None."""
 
     count: int
     after: JobId | None
@@ -339,7 +347,7 @@ class ReprocessedMany:
 
 @dataclass(frozen=True, slots=True)
 class Purged:
-    """How many dead jobs of this slice were deleted. Call again with `after`, until it is None."""
+    """`count` dead jobs were deleted. Pass `after` to the next call until it is None."""
 
     count: int
     after: JobId | None
@@ -347,7 +355,7 @@ class Purged:
 
 @dataclass(frozen=True, slots=True)
 class Repaired:
-    """Jobs of this slice that were in no set and were put back. Call again with `cursor`, until it is None."""
+    """These jobs were in no set and have been put back. Pass `cursor` to the next call until it is None."""
 
     job_ids: tuple[JobId, ...]
     cursor: str | None

@@ -1,9 +1,4 @@
-"""What an operator is told of a whole queue.
-
-What an operator is told of lanes.
-
-What leasing a node number answers (docs/wire.md).
-"""
+"""Records for queues, lanes and node id leases."""
 
 from dataclasses import dataclass
 
@@ -33,12 +28,12 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """The queue is not paused (any more)."""
+    """The queue is no longer paused."""
 
 
 @dataclass(frozen=True, slots=True)
 class Drained:
-    """How many waiting jobs of this slice were deleted, and whether there may be more: then call again."""
+    """`count` waiting jobs were deleted. Call again if `more` is true."""
 
     count: int
     more: bool
@@ -46,36 +41,36 @@ class Drained:
 
 @dataclass(frozen=True, slots=True)
 class Obliterated:
-    """Nothing of the queue is left."""
+    """The queue has been deleted completely."""
 
 
 @dataclass(frozen=True, slots=True)
 class MoreToObliterate:
-    """A slice was deleted and more is left: call again with `cursor`."""
+    """Part of the queue was deleted. Call again with `cursor`."""
 
     cursor: str
 
 
 @dataclass(frozen=True, slots=True)
 class NotPaused:
-    """Only a paused queue can be obliterated; nothing changed."""
+    """Nothing was deleted, because the queue must be paused first."""
 
 
 @dataclass(frozen=True, slots=True)
 class HasActiveJobs:
-    """Jobs are running; nothing changed. Wait for them, or force."""
+    """Nothing was deleted, because jobs are active. Wait for them, or pass `force=True`."""
 
 
 @dataclass(frozen=True, slots=True)
 class LaneUpdated:
-    """The lane is parked, may run again, or has the limit or weight that was asked for. Repeating changes nothing."""
+    """The lane now has the requested paused state, limit or weight."""
 
     lane: str
 
 
 @dataclass(frozen=True, slots=True)
 class Reassigned:
-    """The waiting job stands in the other lane now."""
+    """The job was moved to `lane`."""
 
     job_id: JobId
     lane: str
@@ -83,7 +78,7 @@ class Reassigned:
 
 @dataclass(frozen=True, slots=True)
 class AlreadyInLane:
-    """The job is in that lane already; nothing changed."""
+    """The job already belongs to `lane`."""
 
     job_id: JobId
     lane: str
@@ -91,16 +86,21 @@ class AlreadyInLane:
 
 @dataclass(frozen=True, slots=True)
 class NotInLane:
-    """The job waits in no lane just now: it is in flight, scheduled or dead; nothing changed."""
+    """The job was not moved, because it is active, scheduled or dead."""
 
     job_id: JobId
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaneInfo:
-    """One lane: how many jobs wait (`depth`) and run (`in_flight`), and its settings.
+    """A lane's counts and settings.
 
-    `limit` is None without one, `weight` is 1 without one. `oldest` is the waiting job minted first.
+    Attributes:
+        depth: The number of waiting jobs.
+        in_flight: The number of active jobs.
+        limit: The maximum number of active jobs, or None for no limit.
+        weight: Jobs served per turn.
+        oldest: The waiting job with the lowest id.
     """
 
     lane: str
@@ -114,7 +114,7 @@ class LaneInfo:
 
 @dataclass(frozen=True, slots=True)
 class LanePage:
-    """A slice of the lanes; it can be empty though more follow. Ask on with `cursor`, until that is None."""
+    """A page of lanes, possibly empty. Pass `cursor` to the next call until it is None."""
 
     lanes: tuple[LaneInfo, ...]
     cursor: str | None
@@ -122,14 +122,14 @@ class LanePage:
 
 @dataclass(frozen=True, slots=True)
 class ConcurrencyUpdated:
-    """The queue's ceiling of jobs in flight is set, or taken away."""
+    """The queue's concurrency limit was set, or removed if `limit` is None."""
 
     limit: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class WaitingJobs:
-    """How many jobs wait in a slice of the lanes. Ask on with `after`, the name of the last one, until that is None."""
+    """The number of waiting jobs in a batch of lanes. Pass `after` to the next call until it is None."""
 
     count: int
     after: bytes | None
@@ -137,7 +137,7 @@ class WaitingJobs:
 
 @dataclass(frozen=True, slots=True)
 class NodeLeased:
-    """A node number for instants after `after_ms` and up to `mark_ms`, both Unix ms as ids hold them."""
+    """The caller may mint ids with this node id for timestamps in the range (`after_ms`, `mark_ms`]."""
 
     node: int
     after_ms: int
@@ -146,16 +146,16 @@ class NodeLeased:
 
 @dataclass(frozen=True, slots=True)
 class NoNodeAvailable:
-    """Every number is leased; the first lease ends in `retry_after_ms`."""
+    """All node ids are leased. The first lease expires in `retry_after_ms`."""
 
     retry_after_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class NodeReturned:
-    """The number is free."""
+    """The node id was released."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeNotHeld:
-    """The number is somebody else's by now; nothing changed."""
+    """The caller does not own the node id."""

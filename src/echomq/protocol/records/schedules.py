@@ -1,6 +1,6 @@
-"""Schedules: what a program declares, what is stored, and what their transitions answer (docs/wire.md, Schedules).
+"""Records for schedules.
 
-A *tick* is an instant at which a schedule is due, an *occurrence* the job that is inserted for it.
+A tick is a time at which a schedule is due. An occurrence is the job enqueued for a tick.
 """
 
 from dataclasses import dataclass
@@ -37,10 +37,12 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewSchedule:
-    """A schedule to register. Each occurrence has this payload, lane and cap of attempts.
+    """A schedule to register. `payload`, `lane` and `max_attempts` apply to each occurrence.
 
-    Unless `overlaps`, a tick gets no occurrence while the job of the last one waits or runs. `source` says which code
-    declares it, 1 to 128 printable ASCII characters without spaces; None: none does.
+    Attributes:
+        overlaps: If False, ticks are dropped while the previous occurrence is waiting or running.
+        source: The application that declares the schedule in code, if any: 1 to 128 printable ASCII characters without
+            spaces.
     """
 
     name: str
@@ -54,20 +56,20 @@ class NewSchedule:
 
 
 class ScheduleChange(StrEnum):
-    """What a registration did."""
+    """The effect of registering a schedule."""
 
     CREATED = "created"
     KEPT = "kept"
-    """Nothing was changed."""
+    """The schedule was already up to date."""
     UPDATED = "updated"
-    """Other fields than those of the timing were changed; the next run stays."""
+    """Settings other than the trigger changed, and the next run was kept."""
     RETIMED = "retimed"
-    """The next run was computed anew."""
+    """The next run was recomputed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRegistered:
-    """The schedule stands as declared. `next_at_ms` is None while it is paused."""
+    """The schedule was registered. `next_at_ms` is None while it is paused."""
 
     name: str
     change: ScheduleChange
@@ -76,9 +78,9 @@ class ScheduleRegistered:
 
 @dataclass(frozen=True, slots=True)
 class StaleReferenceTime:
-    """The instants given were not computed from the server's now, which is `now_ms`: compute them again after it.
+    """Nothing changed, because the next cron tick was computed from the wrong time.
 
-    Nothing was changed. `AsyncSchedules` does this by itself.
+    Call again with `after_ms=now_ms`. The schedule clients do this automatically.
     """
 
     name: str
@@ -87,48 +89,48 @@ class StaleReferenceTime:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRemoved:
-    """The schedule is deleted. Jobs that it has inserted stay."""
+    """The schedule was deleted. Jobs that it enqueued are not affected."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleGone:
-    """There is no such schedule."""
+    """The schedule does not exist."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class SchedulePaused:
-    """The schedule is paused, since now or since earlier."""
+    """The schedule is paused."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleResumed:
-    """The schedule is not paused (any more)."""
+    """The schedule is no longer paused."""
 
     name: str
     next_at_ms: int
 
 
 class OccurrenceOutcome(StrEnum):
-    """What became of a tick that was to be fired."""
+    """The outcome of firing one tick."""
 
     ENQUEUED = "enqueued"
     DUPLICATE = "duplicate"
-    """A job of this id exists; nothing of it is changed."""
+    """The job id was already in use."""
     OVERLAP = "overlap"
-    """The job of the last occurrence waits or runs still, and the schedule does not overlap: no job was inserted."""
+    """No job was enqueued, because the previous occurrence has not finished."""
     DEAD = "dead"
-    """The lane is damaged, so the job lies in dead with the reason; reprocess it when the lane is mended."""
+    """The job was dead-lettered because its lane is corrupt. Reprocess it after repairing the lane."""
 
 
 @dataclass(frozen=True, slots=True)
 class Occurrence:
-    """A tick that was fired, under the id that was given for it."""
+    """A fired tick and the job id assigned to it."""
 
     job_id: JobId
     tick_ms: int
@@ -137,9 +139,11 @@ class Occurrence:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleFired:
-    """The schedule was due, and went on to `next_at_ms`, which can be due as well when ids were short.
+    """The schedule fired and advanced.
 
-    `dropped` ticks got no occurrence by the policy for missed ones.
+    Attributes:
+        dropped: The number of ticks that the misfire policy dropped.
+        next_at_ms: The next run. It is already due if the caller supplied too few job ids.
     """
 
     name: str
@@ -150,14 +154,14 @@ class ScheduleFired:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleMoved:
-    """The schedule is not due at that instant: another worker fired it, or somebody changed it. Nothing was changed."""
+    """Nothing was fired, because another worker fired the tick first or the schedule changed."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleEarly:
-    """A tick that was to be fired is later than the server's now. Nothing was changed."""
+    """Nothing was fired, because a tick is still in the future on the server clock."""
 
     name: str
     now_ms: int
@@ -165,7 +169,7 @@ class ScheduleEarly:
 
 @dataclass(frozen=True, slots=True)
 class DueSchedule:
-    """A schedule that is due, with what decides about its ticks."""
+    """A due schedule, with the settings needed to compute its ticks."""
 
     name: str
     due_at_ms: int
@@ -175,11 +179,15 @@ class DueSchedule:
 
 @dataclass(frozen=True, slots=True)
 class DueSchedules:
-    """The schedules that are due at the server's `now_ms`, the longest due first.
+    """The verdict of `due_schedules`.
 
-    `next_at_ms` is the first run that is not among them: not later than now, ask again; None, there is none. `broken`
-    ones were set aside. Each of `unreadable` has a cron text or zone that this program does not know, and why; others
-    may. `repeats` is how many repeatables of other speakers are due: `fire_repeats`.
+    Attributes:
+        now_ms: The server time.
+        schedules: The due schedules, most overdue first.
+        next_at_ms: The earliest run not listed, if any. Call again if it is already due.
+        corrupt: Names of corrupt schedules, which have now been disabled.
+        unreadable: Name and error of each schedule whose cron expression or time zone this host does not support.
+        repeats: The number of due repeatable jobs of other clients. Fire them with `fire_repeats`.
     """
 
     now_ms: int
@@ -192,7 +200,7 @@ class DueSchedules:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleCursor:
-    """A place in the list of schedules, which holds when the schedule itself is gone: ask for what comes after it."""
+    """A pagination cursor for schedules. It stays valid if the schedule it names is removed."""
 
     score: bytes
     name: bytes
@@ -200,12 +208,18 @@ class ScheduleCursor:
 
 @dataclass(frozen=True, slots=True)
 class FireDueResult:
-    """What a step of firing did. `fired` are the schedules that this caller has fired; others may have been quicker.
+    """The result of firing one batch of due schedules.
 
-    `more`: others are due, call again. `next_at_ms` is the next run that is known, None without one, and `now_ms` the
-    server's clock before the step. `failed` ones were refused by the server and are due still. `broken`, `unreadable`
-    and `repeats` as in `DueSchedules`. `left` is the place of the last one that the caller did not want, None without
-    any: go on after it, or they are met again.
+    Attributes:
+        fired: The schedules that this caller fired.
+        more: More schedules are due, so call again.
+        now_ms: The server time before firing.
+        next_at_ms: The earliest known next run.
+        failed: Name and error of each schedule that the server rejected. These are still due.
+        corrupt: See `DueSchedules`.
+        unreadable: See `DueSchedules`.
+        repeats: See `DueSchedules`.
+        cursor: The last schedule that the caller skipped, if any. Continue after it to avoid reading it again.
     """
 
     fired: tuple[ScheduleFired, ...]
@@ -221,12 +235,17 @@ class FireDueResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredSchedule:
-    """A schedule as it is stored.
+    """A schedule as stored on the server. See `NewSchedule` for its settings.
 
-    `next_at_ms` is None while it is paused, and when it was set aside as broken. Of a broken one `fault` says what is
-    wrong, and `timing` and `payload` can be None; so they are of a text or zone that this program does not know.
-    `fires` occurrences were inserted, the last one as `last_job`, for the tick `last_tick_ms`, at `last_at_ms`;
-    `dropped` ticks got none. The code `source` declares it, and did so last at `declared_at_ms`; None: no code does.
+    Attributes:
+        next_at_ms: The next run, or None if the schedule is paused or was disabled as corrupt.
+        fires: The number of occurrences enqueued.
+        dropped: The number of ticks without an occurrence.
+        last_job_id: The most recent occurrence.
+        last_tick_ms: The tick of that occurrence.
+        last_at_ms: When that occurrence was enqueued.
+        declared_at_ms: When `source` last registered the schedule.
+        error: Why the record could not be read completely. If set, `trigger` and `payload` may be None.
     """
 
     name: str
@@ -248,10 +267,12 @@ class StoredSchedule:
     error: str | None = None
 
     def next_runs(self, count: int = 5, *, after_ms: int | None = None) -> tuple[int, ...]:
-        """Return the next runs, in Unix ms of the server's clock, the first one being `next_at_ms`.
+        """Return upcoming run times in Unix ms.
 
-        None while it is paused or broken. The first can be past: it is due. With `after_ms` those that are later than
-        that instant, as far as the timing says, paused or not.
+        Args:
+            count: The number of runs to return.
+            after_ms: List the trigger's ticks after this time, even if the schedule is paused. By default the list
+                starts at `next_at_ms`, which may be overdue, and is empty if there is no next run.
         """
         if self.trigger is None:
             return ()
@@ -264,7 +285,7 @@ class StoredSchedule:
 
 @dataclass(frozen=True, slots=True)
 class SchedulePage:
-    """A slice of the schedules, the soonest first. `now_ms` is the server's now. Ask on with `after`, until None."""
+    """A page of schedules, soonest first. Pass `after` to the next call until it is None."""
 
     schedules: tuple[StoredSchedule, ...]
     now_ms: int
@@ -273,9 +294,12 @@ class SchedulePage:
 
 @dataclass(frozen=True, slots=True)
 class RepeatsFired:
-    """The repeatables of other speakers that were due, each with its occurrence.
+    """The verdict of `fire_repeats`.
 
-    `more`: others are due, call again. `broken` ones cannot be fired, and were left as they are.
+    Attributes:
+        occurrences: The name of each repeatable job that fired, and the id it was given.
+        more: More are due, so call again.
+        corrupt: Names of corrupt records, which were left unchanged.
     """
 
     occurrences: tuple[tuple[bytes, JobId], ...]

@@ -1,7 +1,6 @@
-"""When a schedule is due: periods, cron texts in time zones, and what becomes of ticks that nobody fired in time.
+"""Schedule triggers and misfire policies, as pure functions of Unix timestamps.
 
-Plain arithmetic over instants in Unix ms: nothing here reads a clock or talks to a server. Scripts know periods; the
-ticks of a cron text are computed here, by whoever registers or fires a schedule (docs/wire.md, Schedules).
+Lua scripts can compute interval ticks but have no time zone data, so cron ticks are always computed here.
 """
 
 from echomq.protocol.timing.misfire import (

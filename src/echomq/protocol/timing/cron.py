@@ -1,22 +1,11 @@
-"""Cron texts: their one normal form, and the wall times that they name.
+"""Cron expressions, evaluated in a time zone.
 
-`cronsim` reads and evaluates them, as Debian's cron does, and knows no zone here: it is given wall time and returns
-wall time. Which instants these are is `ticks`' question. What cronsim makes of zones itself is not used: it works on
-aware times in place, which goes wrong where a clock jumps by less than an hour, and within the hour that is shown again
-it answers with instants that are past (tests/unit/protocol/timing/test_cronsim.py).
+Timestamps here are Unix seconds. A wall time is a local clock reading on the same scale: timestamp + UTC offset. When
+the offset changes, wall times are either skipped (a gap) or repeated (a fold).
 
-The instants of a cron text in a time zone, also where the zone's clock jumps.
-
-Between two jumps wall time and instants go side by side, so the ticks of such a stretch are its wall times, shifted.
-At a jump forwards some wall times are never shown: with `makes_up` they have one tick together, the instant of the
-jump. At a jump backwards some are shown twice: with `runs_again` the second showing has ticks as well.
-
-Time zones of the IANA database: how their clocks stand, and when they jump.
-
-An instant is a whole number of seconds since 1970 in UTC. *Wall time* is what the clock of a zone shows, as the seconds
-since 1970 that the same reading would be in UTC: wall = instant + offset.
-
-The rules come from the system, or from the package `tzdata` where the system has none (`zoneinfo` asks in this order).
+`cronsim` only evaluates naive wall times for us, and `CronRule` converts them to timestamps. Its own time zone support
+mishandles offset changes of less than an hour and returns past times during a fold; see
+tests/unit/protocol/timing/test_cronsim.py.
 """
 
 from collections import deque
@@ -44,13 +33,13 @@ __all__ = [
 ]
 
 
-_FIELDS: Final = "five fields: minute, hour, day of month, month, day of week"
+_FIELDS: Final = "five fields (minute, hour, day of month, month, day of week)"
 _FIELD_COUNT: Final = 5
-_LENGTH_MAX: Final = 256
+_MAX_LENGTH: Final = 256
 _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - wall time has no zone
 _SECOND: Final = timedelta(seconds=1)
 
-_NICKNAMES: Final = {
+_ALIASES: Final = {
     "@HOURLY": "0 * * * *",
     "@DAILY": "0 0 * * *",
     "@MIDNIGHT": "0 0 * * *",
@@ -60,104 +49,99 @@ _NICKNAMES: Final = {
     "@ANNUALLY": "0 0 1 1 *",
 }
 
+_EXPECTED_TIMEZONE: Final = "an IANA time zone such as UTC or Europe/Berlin"
 
-def normalize_expression(text: str) -> str:
-    """Return a cron text as it is stored: upper case, one blank between fields, nicknames such as @daily spelled out.
+_HOST_SPECIFIC_ZONES: Final = ("localtime", "posixrules")
+"""Names that `zoneinfo` may accept, but whose meaning differs between hosts."""
 
-    Raises `InvalidOptionError` that names the field at fault, or says that the text never comes true.
+_SEARCH_STEP_S: Final = 2 * 24 * 3600
+"""Short enough to contain at most one offset change: since 1970, the closest two were a week apart."""
+
+_MAX_OFFSET_CHANGE_S: Final = 24 * 3600
+"""Samoa and Kwajalein each skipped a full day."""
+
+
+def normalize_expression(expression: str) -> str:
+    """Return the stored form of a cron expression: uppercase, single-spaced, with aliases such as @daily expanded.
+
+    Raises:
+        InvalidOptionError: The expression is malformed or never matches.
     """
-    if not isinstance(text, str) or len(text) > _LENGTH_MAX:
-        raise InvalidOptionError("cron", text, f"a text of at most {_LENGTH_MAX} characters with {_FIELDS}")
-    words = " ".join(text.upper().split())
-    words = _NICKNAMES.get(words, words)
-    if words.startswith("@"):
-        raise InvalidOptionError("cron", text, f"{_FIELDS}; or one of {', '.join(_NICKNAMES).lower()}")
-    count = len(words.split())
+    if not isinstance(expression, str) or len(expression) > _MAX_LENGTH:
+        raise InvalidOptionError("cron", expression, f"a string of at most {_MAX_LENGTH} characters with {_FIELDS}")
+    normalized = " ".join(expression.upper().split())
+    normalized = _ALIASES.get(normalized, normalized)
+    if normalized.startswith("@"):
+        raise InvalidOptionError("cron", expression, f"{_FIELDS} or one of {', '.join(_ALIASES).lower()}")
+    count = len(normalized.split())
     if count != _FIELD_COUNT:
-        remedy = "; seconds are no field, use a period for less than a minute" if count > _FIELD_COUNT else ""
-        raise InvalidOptionError("cron", text, f"{_FIELDS}{remedy}")
+        hint = " without seconds (use an interval to run more often)" if count > _FIELD_COUNT else ""
+        raise InvalidOptionError("cron", expression, f"{_FIELDS}{hint}")
     try:
-        if next(wall_times_after(words, 0), None) is None:
-            raise InvalidOptionError("cron", text, "a time that comes at least once in 50 years")
+        if next(wall_times_after(normalized, 0), None) is None:
+            raise InvalidOptionError("cron", expression, "an expression that matches at least once in 50 years")
     except CronSimError as error:
-        raise InvalidOptionError("cron", text, f"{_FIELDS} ({_fault(error)})") from None
-    return words
+        raise InvalidOptionError("cron", expression, f"a valid cron expression ({str(error).lower()})") from None
+    return normalized
 
 
-def has_fixed_times(text: str) -> bool:
-    """Whether a text in normal form names times of day, as Debian's cron sees it: no `*` in front of minute or hour.
-
-    Such a job is meant to run at its time once a day; any other runs every so often.
-    """
-    minute, hour, *_ = text.split()
+def has_fixed_times(expression: str) -> bool:
+    """Return whether the expression runs at fixed times of day. Debian cron handles DST differently for these."""
+    minute, hour, *_ = expression.split()
     return not minute.startswith("*") and not hour.startswith("*")
 
 
-def wall_times_after(text: str, after_s: int) -> Iterator[int]:
-    """Go through the wall times of a text in normal form that are later than one, in order."""
-    for wall in CronSim(text, _reading(after_s)):
+def wall_times_after(expression: str, after_s: int) -> Iterator[int]:
+    """Yield the matching wall times after `after_s`, in ascending order."""
+    for wall in CronSim(expression, _naive_datetime(after_s)):
         yield (wall - _EPOCH) // _SECOND
 
 
-def wall_times_before(text: str, before_s: int) -> Iterator[int]:
-    """Go through the wall times of a text in normal form that are earlier than one, the latest first."""
-    for wall in CronSim(text, _reading(before_s), reverse=True):
+def wall_times_before(expression: str, before_s: int) -> Iterator[int]:
+    """Yield the matching wall times before `before_s`, in descending order."""
+    for wall in CronSim(expression, _naive_datetime(before_s), reverse=True):
         yield (wall - _EPOCH) // _SECOND
 
 
-def _reading(wall_s: int) -> datetime:
+def _naive_datetime(wall_s: int) -> datetime:
     return _EPOCH + timedelta(seconds=wall_s)
 
 
-def _fault(error: CronSimError) -> str:
-    words = str(error)
-    return f"{words[:1].lower()}{words[1:]}"
-
-
-_ALLOWED: Final = "a name of the IANA time zone database, as UTC or Europe/Berlin"
-
-_OF_THIS_HOST: Final = ("localtime", "posixrules")
-"""Files that some systems have beside the zones: another host has another zone there."""
-
-_STRIDE_S: Final = 2 * 24 * 3600
-"""No zone has had two jumps within this since 1970: the closest are a week apart."""
-
-
 def load_timezone(name: str) -> ZoneInfo:
-    """Return the zone of a name. Raises `InvalidOptionError` for what is none, or is not known on this machine."""
-    if not isinstance(name, str) or not name or name in _OF_THIS_HOST:
-        raise InvalidOptionError("timezone", name, _ALLOWED)
+    """Load an IANA time zone from the system or the `tzdata` package, or raise `InvalidOptionError`."""
+    if not isinstance(name, str) or not name or name in _HOST_SPECIFIC_ZONES:
+        raise InvalidOptionError("timezone", name, _EXPECTED_TIMEZONE)
     try:
         return ZoneInfo(name)
-    except (LookupError, ValueError, OSError):  # unknown, no possible name, or the name of a directory
-        raise InvalidOptionError("timezone", name, f"{_ALLOWED}, that this machine knows") from None
+    except (LookupError, ValueError, OSError):  # unknown, malformed, or a directory such as "Europe"
+        raise InvalidOptionError("timezone", name, f"{_EXPECTED_TIMEZONE} that is installed on this host") from None
 
 
 def offset_at(zone: ZoneInfo, at_s: int) -> int:
-    """Return by how many seconds the zone's clock is ahead of UTC at an instant."""
+    """Return the zone's UTC offset in seconds at a timestamp."""
     offset = datetime.fromtimestamp(at_s, UTC).astimezone(zone).utcoffset()
-    assert offset is not None, "a zone has an offset at each instant"
+    assert offset is not None
     return round(offset.total_seconds())
 
 
 def is_in_fold(zone: ZoneInfo, at_s: int) -> bool:
-    """Whether the zone's clock shows at this instant what it has shown before, since it was set back."""
+    """Return whether the timestamp is the second occurrence of its wall time."""
     return datetime.fromtimestamp(at_s, UTC).astimezone(zone).fold == 1
 
 
 def next_offset_change(zone: ZoneInfo, after_s: int, until_s: int) -> int | None:
-    """Return the first instant later than one and up to another at which the offset is a new one; None without one."""
+    """Return the first timestamp in (`after_s`, `until_s`] at which the UTC offset changes, if any."""
     offset, low = offset_at(zone, after_s), after_s
     while low < until_s:
-        high = min(low + _STRIDE_S, until_s)
+        high = min(low + _SEARCH_STEP_S, until_s)
         if offset_at(zone, high) != offset:
-            return _halve(zone, offset, low, high)
+            return _bisect_offset_change(zone, offset, low, high)
         low = high
     return None
 
 
-def _halve(zone: ZoneInfo, offset: int, low: int, high: int) -> int:
-    """Return the instant of the jump between one that has the offset and one that has another."""
+def _bisect_offset_change(zone: ZoneInfo, offset: int, low: int, high: int) -> int:
+    """Find the change between `low`, which has `offset`, and `high`, which does not."""
     while high - low > 1:
         middle = (low + high) // 2
         if offset_at(zone, middle) == offset:
@@ -167,13 +151,14 @@ def _halve(zone: ZoneInfo, offset: int, low: int, high: int) -> int:
     return high
 
 
-_JUMP_S: Final = 24 * 3600
-"""The longest jump of a clock: Samoa left out a whole day, Kwajalein too."""
-
-
 @dataclass(frozen=True, slots=True)
 class CronRule:
-    """A cron text in normal form, a zone, and the two answers to jumps. Instants are seconds since 1970."""
+    """A normalized cron expression in a time zone.
+
+    Attributes:
+        fire_after_gap: Replace all ticks within a gap by one tick at its end.
+        fire_in_fold: Also fire at the second occurrence of a repeated wall time.
+    """
 
     expression: str
     zone: ZoneInfo
@@ -181,44 +166,41 @@ class CronRule:
     fire_in_fold: bool
 
     def after(self, after_s: int) -> Iterator[int]:
-        """Go through the ticks that are later than an instant, in order, without an end but the calendar's."""
+        """Yield the ticks after a timestamp, in ascending order."""
         low, offset = after_s, offset_at(self.zone, after_s)
-        walls = wall_times_after(self.expression, low + offset)
-        while (wall := next(walls, None)) is not None:
+        wall_times = wall_times_after(self.expression, low + offset)
+        while (wall := next(wall_times, None)) is not None:
             tick = wall - offset
-            jump = next_offset_change(self.zone, low, tick)
-            if jump is None:
+            change = next_offset_change(self.zone, low, tick)
+            if change is None:
                 low = tick
                 if self.fire_in_fold or not is_in_fold(self.zone, tick):
                     yield tick
                 continue
-            # The clock is set before the tick is reached: what it would have shown until then is looked at, and the
-            # stretch behind the jump begins with what it shows there.
-            low, before, offset = jump, offset, offset_at(self.zone, jump)
-            is_left_out = jump + before <= wall < jump + offset
-            if is_left_out and self.fire_after_gap:
-                yield jump
-                walls = wall_times_after(self.expression, jump + offset)
+            # The offset changes before this tick. Check whether the tick falls into a gap, then restart the search from
+            # the new wall time.
+            low, old_offset, offset = change, offset, offset_at(self.zone, change)
+            in_gap = change + old_offset <= wall < change + offset
+            if in_gap and self.fire_after_gap:
+                yield change
+                wall_times = wall_times_after(self.expression, change + offset)
             else:
-                walls = wall_times_after(self.expression, jump + offset - 1)
+                wall_times = wall_times_after(self.expression, change + offset - 1)
 
-    def last(self, after_s: int, until_s: int, most: int) -> list[int]:
-        """Return the last ticks that are later than one instant and up to another, at most so many, in order.
+    def last(self, after_s: int, until_s: int, limit: int) -> list[int]:
+        """Return the last `limit` ticks in (`after_s`, `until_s`], without iterating over the whole range."""
+        start_s = max(after_s, self._search_start(until_s, limit))
+        return list(deque(takewhile(lambda tick: tick <= until_s, self.after(start_s)), maxlen=limit))
 
-        However far the two are apart: a few days and `most` ticks are looked at.
-        """
-        start_s = max(after_s, self._behind(until_s, most))
-        return list(deque(takewhile(lambda tick: tick <= until_s, self.after(start_s)), maxlen=most))
+    def _search_start(self, until_s: int, count: int) -> int:
+        """Return a timestamp at least `count` ticks before `until_s`.
 
-    def _behind(self, until_s: int, count: int) -> int:
-        """Return an instant that has at least so many ticks between it and a later one: that many wall times back.
-
-        If the clock has jumped since then, or the day before, some of them can have cost a tick. What a jump leaves out
-        lies within a day, of which a text with less than a tick a day has one or two.
+        A gap can swallow up to a day of ticks. The two extra wall times cover that for sparse expressions, and the
+        extra days for dense ones.
         """
         offset = offset_at(self.zone, until_s)
-        walls = list(islice(wall_times_before(self.expression, until_s + offset + 1), count + 2))
-        earliest_s = walls[-1] - offset if walls else until_s
-        if next_offset_change(self.zone, earliest_s - 2 * _JUMP_S, until_s) is None:
+        wall_times = list(islice(wall_times_before(self.expression, until_s + offset + 1), count + 2))
+        earliest_s = wall_times[-1] - offset if wall_times else until_s
+        if next_offset_change(self.zone, earliest_s - 2 * _MAX_OFFSET_CHANGE_S, until_s) is None:
             return earliest_s - 1
-        return earliest_s - 3 * _JUMP_S
+        return earliest_s - 3 * _MAX_OFFSET_CHANGE_S

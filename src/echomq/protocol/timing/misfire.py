@@ -1,7 +1,4 @@
-"""What becomes of ticks that nobody fired in time, because no worker ran or the server was away.
-
-Which ticks of a due schedule to fire now, and when it is due next: the policy of fire_schedule (docs/wire.md).
-"""
+"""Misfire policies: which ticks to fire when a schedule is overdue, for example after an outage."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -25,14 +22,14 @@ __all__ = [
 
 
 MAX_CATCH_UP: Final = 1000
-"""The most ticks that are made up for at once."""
+"""The upper bound of `MisfirePolicy.max_catch_up`."""
 
 MAX_GRACE_MS: Final = 10**12
-"""The longest grace, in ms."""
+"""The upper bound of `MisfirePolicy.grace_ms`."""
 
 
 class MisfireMode(StrEnum):
-    """The three policies, by their words on the wire."""
+    """The mode of a `MisfirePolicy`."""
 
     SKIP = "skip"
     ONCE = "once"
@@ -41,11 +38,17 @@ class MisfireMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MisfirePolicy:
-    """A policy for missed ticks; the default is `once`. Raises `InvalidOptionError` for a number outside its range.
+    """Decides what happens to runs that a schedule missed, for example while no worker was running.
 
-    The last tick that is due is not missed until the next one is due, so `once` has it fired, however late, and drops
-    those before it. `skip` has it fired if it is no older than `grace_ms`, and drops it else. `all` has the last `most`
-    fired, each as an occurrence of its own.
+    Create one with `once()` (the default), `skip()` or `all()`.
+
+    Attributes:
+        mode: Which of the three policies applies.
+        grace_ms: For `skip`, how many milliseconds late a run may be.
+        max_catch_up: For `all`, the maximum number of runs to enqueue, from 1 to 1000.
+
+    Raises:
+        InvalidOptionError: A value is out of range.
     """
 
     mode: MisfireMode = MisfireMode.ONCE
@@ -54,78 +57,77 @@ class MisfirePolicy:
 
     def __post_init__(self) -> None:
         if self.mode not in list(MisfireMode):
-            raise InvalidOptionError("missed", self.mode, f"one of {', '.join(MisfireMode)}")
+            raise InvalidOptionError("mode", self.mode, f"one of {', '.join(MisfireMode)}")
         object.__setattr__(self, "mode", MisfireMode(self.mode))
         check_number("grace_ms", self.grace_ms, minimum=0, maximum=MAX_GRACE_MS)
-        check_number("most", self.max_catch_up, minimum=1, maximum=MAX_CATCH_UP)
+        check_number("max_catch_up", self.max_catch_up, minimum=1, maximum=MAX_CATCH_UP)
 
     @classmethod
     def skip(cls, *, grace_ms: int = 60_000) -> Self:
-        """Fire the last tick if it is no older than this; drop all others."""
+        """Enqueue the most recent run if it is at most `grace_ms` late, and drop the others."""
         return cls(MisfireMode.SKIP, grace_ms=grace_ms)
 
     @classmethod
     def once(cls) -> Self:
-        """Fire the last tick, however late it is; drop those before it."""
+        """Enqueue the most recent run however late it is, and drop the others."""
         return cls(MisfireMode.ONCE)
 
     @classmethod
     def all(cls, *, max_catch_up: int = 100) -> Self:
-        """Fire the last so many ticks, oldest first; drop those before them."""
+        """Enqueue the most recent `max_catch_up` runs, oldest first, and drop the others."""
         return cls(MisfireMode.ALL, max_catch_up=max_catch_up)
 
     @property
     def max_ticks(self) -> int:
-        """The most ticks that one look at the clock can have fired."""
+        """The maximum number of ticks fired at a time."""
         return self.max_catch_up if self.mode is MisfireMode.ALL else 1
 
     def should_fire(self, last_ms: int, now_ms: int) -> bool:
-        """Whether the last tick that is due is fired now."""
+        """Return whether the most recent due tick, `last_ms`, is still recent enough to fire."""
         return self.mode is not MisfireMode.SKIP or now_ms - last_ms <= self.grace_ms
 
 
 DEFAULT_MISFIRE_POLICY: Final = MisfirePolicy()
-"""What holds unless something else is declared."""
 
 
 MAX_COUNTED_TICKS: Final = 500
-"""How many missed ticks of a cron text are counted one by one; more are known to be as many at least."""
+"""Missed cron ticks are counted by iterating, so counting stops here."""
 
 
 @dataclass(frozen=True, slots=True)
 class FiringPlan:
-    """The `ticks` to fire, oldest first; how many are `dropped`, at least; and the next run, later than now."""
+    """The ticks to fire (oldest first), a lower bound on the number dropped, and the next run."""
 
     ticks: tuple[int, ...]
     dropped: int
     next_ms: int
 
 
-def plan_firing(timing: Trigger, missed: MisfirePolicy, *, due_ms: int, now_ms: int) -> FiringPlan:
-    """Judge what is due of a schedule whose next run was to be at `due_ms`, which is not later than `now_ms`.
+def plan_firing(trigger: Trigger, policy: MisfirePolicy, *, due_ms: int, now_ms: int) -> FiringPlan:
+    """Apply a misfire policy to a schedule that has been due since `due_ms`.
 
-    `due_ms` is a tick, whatever the timing says of it: the rules of a zone can have changed since it was computed. A
-    period counts from it, so the phase is kept.
+    `due_ms` always counts as a tick, even if time zone rules have changed since it was computed. Intervals are counted
+    from it, which preserves their phase.
     """
     assert due_ms <= now_ms, "nothing is due yet"
-    match timing:
+    match trigger:
         case Every(period_ms=period_ms):
             count = (now_ms - due_ms) // period_ms + 1
-            first = max(count - missed.max_ticks, 0)
-            last = [due_ms + number * period_ms for number in range(first, count)]
+            first = max(count - policy.max_ticks, 0)
+            candidates = [due_ms + index * period_ms for index in range(first, count)]
             next_ms = due_ms + count * period_ms
         case Cron():
-            last, count = _last_of(timing, due_ms, now_ms, missed.max_ticks)
-            next_ms = next(timing.runs_after(now_ms))
+            candidates, count = _due_cron_ticks(trigger, due_ms, now_ms, policy.max_ticks)
+            next_ms = next(trigger.runs_after(now_ms))
         case _:
-            assert_never(timing)
-    ticks = tuple(last) if missed.should_fire(last[-1], now_ms) else ()
+            assert_never(trigger)
+    ticks = tuple(candidates) if policy.should_fire(candidates[-1], now_ms) else ()
     return FiringPlan(ticks, count - len(ticks), next_ms)
 
 
-def _last_of(timing: Cron, due_ms: int, now_ms: int, most: int) -> tuple[list[int], int]:
-    """Return the last ticks that are due, at most so many, and how many are due, which are counted up to a bound."""
-    found = list(islice(takewhile(lambda tick: tick <= now_ms, timing.runs_after(due_ms)), MAX_COUNTED_TICKS))
-    if len(found) < MAX_COUNTED_TICKS:
-        return [due_ms, *found][-most:], 1 + len(found)
-    return timing.last_runs(due_ms, now_ms, most), 1 + MAX_COUNTED_TICKS
+def _due_cron_ticks(trigger: Cron, due_ms: int, now_ms: int, limit: int) -> tuple[list[int], int]:
+    """Return the last `limit` due ticks and a capped count of all due ticks."""
+    later_ticks = list(islice(takewhile(lambda tick: tick <= now_ms, trigger.runs_after(due_ms)), MAX_COUNTED_TICKS))
+    if len(later_ticks) < MAX_COUNTED_TICKS:
+        return [due_ms, *later_ticks][-limit:], 1 + len(later_ticks)
+    return trigger.last_runs(due_ms, now_ms, limit), 1 + MAX_COUNTED_TICKS

@@ -1,8 +1,4 @@
-"""The two kinds of timing: a fixed period, and a cron text in a time zone.
-
-Both are plain values that check themselves, compare as what they mean, and say which instants they name. Instants and
-periods are Unix ms.
-"""
+"""Schedule triggers: fixed intervals and cron expressions."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -17,42 +13,47 @@ from echomq.protocol.timing.cron import CronRule, has_fixed_times, load_timezone
 __all__ = ["MAX_PERIOD_MS", "MAX_PHASE_MS", "Cron", "DstFoldPolicy", "DstGapPolicy", "Every", "Trigger"]
 
 MAX_PERIOD_MS: Final = 10**12
-"""The longest period, in ms: some 31 years."""
+"""The longest interval, about 31 years."""
 
 MAX_PHASE_MS: Final = 10**14 - 1
-"""The latest instant that a phase can be, in ms: in the year 5138."""
+"""The latest phase, in the year 5138."""
 
 _MS: Final = timedelta(milliseconds=1)
 
 
 class DstGapPolicy(StrEnum):
-    """What becomes of a tick whose hour the zone's clock leaves out, as in spring."""
+    """How to handle a local time that is skipped when daylight saving time starts."""
 
     CRON = "cron"
-    """As Debian's cron: `AFTER` for a text that names times of day, `SKIP` for one that runs every so often."""
+    """Like Debian cron: `SKIP` if the minute or hour field starts with `*`, otherwise `AFTER`."""
     AFTER = "after"
-    """All ticks that are left out have one together, right after the jump."""
+    """Run once, immediately after the gap."""
     SKIP = "skip"
-    """It has none: the clock never shows that time."""
+    """Do not run."""
 
 
 class DstFoldPolicy(StrEnum):
-    """What becomes of a tick whose hour the zone's clock shows twice, as in autumn."""
+    """How to handle a local time that occurs twice when daylight saving time ends."""
 
     CRON = "cron"
-    """As Debian's cron: `FIRST` for a text that names times of day, `BOTH` for one that runs every so often."""
+    """Like Debian cron: `BOTH` if the minute or hour field starts with `*`, otherwise `FIRST`."""
     FIRST = "first"
-    """It comes when the time is shown first, once."""
+    """Run only the first time."""
     BOTH = "both"
-    """It comes each time."""
+    """Run both times."""
 
 
 @dataclass(frozen=True, slots=True)
 class Every:
-    """A tick each `period_ms`, 1 to `MAX_PERIOD_MS`, whole periods from `phase_ms`: 0 stands for the full hours of UTC.
+    """A trigger that fires at a fixed interval.
 
-    Without a phase the schedule has that of its first registration: the first tick comes a period after it. Raises
-    `InvalidOptionError`.
+    Attributes:
+        period_ms: The interval in milliseconds. See also `from_timedelta`.
+        phase_ms: The Unix time in ms of any one run. For example, 0 aligns an hourly trigger to the full hour in UTC.
+            By default, the first run is one interval after the schedule is registered.
+
+    Raises:
+        InvalidOptionError: A value is out of range.
     """
 
     period_ms: int
@@ -65,15 +66,23 @@ class Every:
 
     @classmethod
     def from_timedelta(cls, period: timedelta, *, phase_ms: int | None = None) -> Self:
-        """Return a timing of a period of whole ms. Raises `InvalidOptionError`."""
+        """Create a trigger from a timedelta.
+
+        Raises:
+            InvalidOptionError: The period is not a positive multiple of one millisecond.
+        """
         if not isinstance(period, timedelta) or period % _MS:
             raise InvalidOptionError("period", period, "a timedelta of whole milliseconds")
         return cls(period // _MS, phase_ms)
 
     def runs_after(self, after_ms: int) -> Iterator[int]:
-        """Go through the ticks later than an instant. Raises `InvalidOptionError` without a phase: nobody knows them."""
+        """Yield the run times after `after_ms`, in Unix ms.
+
+        Raises:
+            InvalidOptionError: The trigger has no phase.
+        """
         if self.phase_ms is None:
-            raise InvalidOptionError("phase_ms", None, "a whole number of ms, before anything is counted from it")
+            raise InvalidOptionError("phase_ms", None, "set to compute run times")
         tick_ms = after_ms - (after_ms - self.phase_ms) % self.period_ms + self.period_ms
         while True:
             yield tick_ms
@@ -82,13 +91,20 @@ class Every:
 
 @dataclass(frozen=True, slots=True)
 class Cron:
-    """A tick at each time that a cron text names on the clock of a zone.
+    """A trigger that fires when a cron expression matches the local time.
 
-    `text` has five fields (minute, hour, day of month, month, day of week) in the language of Debian's cron, with names
-    (MON, JAN), `L` for the last day of a month, `LW` for its last weekday, `1L` for its last Monday and `1#2` for its
-    second; or is @hourly, @daily, @weekly, @monthly or @yearly. A day has to fit day of month and day of week if one of
-    them begins with `*`, else one of the two. It is kept in one normal form. Raises `InvalidOptionError` for a text that is
-    none or never comes true, and for a zone that is unknown.
+    The syntax is that of Debian cron, including names (`MON`, `JAN`) and the aliases `@hourly`, `@daily`, `@weekly`,
+    `@monthly` and `@yearly`. It also supports `L` (last day of the month), `LW` (last weekday), `1L` (last Monday) and
+    `1#2` (second Monday). If neither day field starts with `*`, a day only has to match one of them.
+
+    Attributes:
+        expression: Five fields: minute, hour, day of month, month and day of week.
+        timezone: An IANA time zone, such as `Europe/Berlin`.
+        dst_gap: How to handle times that a daylight saving change skips.
+        dst_fold: How to handle times that a daylight saving change repeats.
+
+    Raises:
+        InvalidOptionError: The expression is malformed or never matches, or the time zone is unknown.
     """
 
     expression: str
@@ -99,28 +115,28 @@ class Cron:
     def __post_init__(self) -> None:
         object.__setattr__(self, "expression", normalize_expression(self.expression))
         load_timezone(self.timezone)
-        for name, kind in (("dst_gap", DstGapPolicy), ("dst_fold", DstFoldPolicy)):
-            word = getattr(self, name)
-            if word not in list(kind):
-                raise InvalidOptionError(name, word, f"one of {', '.join(kind)}")
-            object.__setattr__(self, name, kind(word))
+        for name, policy_type in (("dst_gap", DstGapPolicy), ("dst_fold", DstFoldPolicy)):
+            value = getattr(self, name)
+            if value not in list(policy_type):
+                raise InvalidOptionError(name, value, f"one of {', '.join(policy_type)}")
+            object.__setattr__(self, name, policy_type(value))
 
     def runs_after(self, after_ms: int) -> Iterator[int]:
-        """Go through the ticks later than an instant, in order."""
+        """Yield the run times after `after_ms`, in Unix ms."""
         for tick_s in self._rule.after(after_ms // 1000):
             yield tick_s * 1000
 
     def last_runs(self, after_ms: int, until_ms: int, limit: int) -> list[int]:
-        """Return the last ticks later than one instant and up to another, at most so many, in order."""
+        """Return the last `limit` run times in the range (`after_ms`, `until_ms`], oldest first."""
         return [tick_s * 1000 for tick_s in self._rule.last(after_ms // 1000, until_ms // 1000, limit)]
 
     @property
     def _rule(self) -> CronRule:
         is_fixed = has_fixed_times(self.expression)
-        makes_up = self.dst_gap is DstGapPolicy.AFTER or (self.dst_gap is DstGapPolicy.CRON and is_fixed)
-        runs_again = self.dst_fold is DstFoldPolicy.BOTH or (self.dst_fold is DstFoldPolicy.CRON and not is_fixed)
-        return CronRule(self.expression, load_timezone(self.timezone), makes_up, runs_again)
+        fire_after_gap = self.dst_gap is DstGapPolicy.AFTER or (self.dst_gap is DstGapPolicy.CRON and is_fixed)
+        fire_in_fold = self.dst_fold is DstFoldPolicy.BOTH or (self.dst_fold is DstFoldPolicy.CRON and not is_fixed)
+        return CronRule(self.expression, load_timezone(self.timezone), fire_after_gap, fire_in_fold)
 
 
 Trigger: TypeAlias = Every | Cron
-"""When a schedule is due."""
+"""Determines when a schedule is due."""

@@ -1,4 +1,4 @@
-"""The rows of how attempts begin, go on and end."""
+"""Cases for claiming, renewing and acknowledging jobs."""
 
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.records import (
@@ -26,85 +26,103 @@ from echomq.protocol.records import (
 from echomq.protocol.transitions.ack import bury, complete, complete_many, delay, release, retry
 from echomq.protocol.transitions.attempt import extend, extend_many, get_attempt_info, mark_started, save_checkpoint
 from echomq.protocol.transitions.claim import claim, claim_many, take, take_blocking, wake
-from tests.unit.protocol.cases.base import BASE, JOB_GONE, KEYS, STALE, J, K, Row, T, row
+from tests.unit.protocol.cases.base import BASE, JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
-__all__ = ["ROWS"]
+__all__ = ["CASES"]
 
-ROWS: tuple[Row, ...] = (
-    row(
+CASES: tuple[CallCase, ...] = (
+    call_case(
         claim(KEYS, lease_ms=5),
         "pending active .",
         (5,),
         ([], Empty()),
-        ([J, b"p", 3], Claimed(J, b"p", T)),
-        ([J, None, 3], Claimed(J, None, T)),
+        ([JOB, b"p", 3], Claimed(JOB, b"p", TOKEN)),
+        ([JOB, None, 3], Claimed(JOB, None, TOKEN)),
     ),
-    row(
+    call_case(
         claim_many(KEYS, lease_ms=5, size=2),
         "pending active meta dead .",
         (5, 2),
         ([b"paused"], Paused()),
-        ([b"empty", 4, [K], []], ClaimedMany((), 4, (K,))),
-        ([b"claimed", 0, [], [[J, b"p", 3]]], ClaimedMany((Claimed(J, b"p", T),), 0)),
-        ([b"claimed", 0, [], [[J, None, b"3"]]], ClaimedMany((Claimed(J, None, T),), 0)),
+        ([b"empty", 4, [OTHER_JOB], []], ClaimedMany((), 4, (OTHER_JOB,))),
+        ([b"claimed", 0, [], [[JOB, b"p", 3]]], ClaimedMany((Claimed(JOB, b"p", TOKEN),), 0)),
+        ([b"claimed", 0, [], [[JOB, None, b"3"]]], ClaimedMany((Claimed(JOB, None, TOKEN),), 0)),
     ),
-    row(
-        complete(KEYS, J, T),
+    call_case(
+        complete(KEYS, JOB, TOKEN),
         "active $",
-        (J, 3, BASE),
-        (1, Completed(J)),
-        (0, Gone(J)),
-        (STALE, Stale(J)),
+        (JOB, 3, BASE),
+        (1, Completed(JOB)),
+        (0, Gone(JOB)),
+        (STALE, Stale(JOB)),
     ),
-    row(complete(KEYS, J, T, result=b"r", result_ttl_ms=9), "active $", (J, 3, BASE, 9, b"r")),
-    row(complete(KEYS, J, T, result=b"r"), "active $", (J, 3, BASE, b"", b"r")),
-    row(complete(KEYS, J, T, result_ttl_ms=9), "active $", (J, 3, BASE, 9, b"")),
-    row(
-        complete_many(KEYS, [Completion(J, T), Completion(K, T, b"r", 9)]),
+    call_case(complete(KEYS, JOB, TOKEN, result=b"r", result_ttl_ms=9), "active $", (JOB, 3, BASE, 9, b"r")),
+    call_case(complete(KEYS, JOB, TOKEN, result=b"r"), "active $", (JOB, 3, BASE, b"", b"r")),
+    call_case(complete(KEYS, JOB, TOKEN, result_ttl_ms=9), "active $", (JOB, 3, BASE, 9, b"")),
+    call_case(
+        complete_many(KEYS, [Completion(JOB, TOKEN), Completion(OTHER_JOB, TOKEN, b"r", 9)]),
         "active .",
-        (J, 3, b"", b"", K, 3, 9, b"r"),
-        ([b"completed", b"gone"], (Completed(J), Gone(K))),
-        ([b"stale", b"broken"], (Stale(J), Corrupt(K))),
+        (JOB, 3, b"", b"", OTHER_JOB, 3, 9, b"r"),
+        ([b"completed", b"gone"], (Completed(JOB), Gone(OTHER_JOB))),
+        ([b"stale", b"broken"], (Stale(JOB), Corrupt(OTHER_JOB))),
     ),
-    row(
-        delay(KEYS, J, T, delay_ms=8),
+    call_case(
+        delay(KEYS, JOB, TOKEN, delay_ms=8),
         "$ active schedule",
-        (J, 3, b"in", 8),
-        (1, Delayed(J)),
-        (JOB_GONE, Gone(J)),
-        (STALE, Stale(J)),
+        (JOB, 3, b"in", 8),
+        (1, Delayed(JOB)),
+        (JOB_GONE, Gone(JOB)),
+        (STALE, Stale(JOB)),
     ),
-    row(delay(KEYS, J, T, at_ms=8, uncounted=True), "$ active schedule", (J, 3, b"at", 8, b"1")),
-    row(
-        delay(KEYS, J, T, at_ms=8, uncounted=True, unknown_deferrals=4), "$ active schedule", (J, 3, b"at", 8, b"1", 4)
+    call_case(delay(KEYS, JOB, TOKEN, at_ms=8, uncounted=True), "$ active schedule", (JOB, 3, b"at", 8, b"1")),
+    call_case(
+        delay(KEYS, JOB, TOKEN, at_ms=8, uncounted=True, unknown_deferrals=4),
+        "$ active schedule",
+        (JOB, 3, b"at", 8, b"1", 4),
     ),
-    row(delay(KEYS, J, T, at_ms=8, unknown_deferrals=4), "$ active schedule", (J, 3, b"at", 8, b"", 4)),
-    row(extend(KEYS, J, T, lease_ms=5), "active $", (J, 3, 5), (1, Extended(J)), (-1, Gone(J)), (STALE, Stale(J))),
-    row(
-        extend_many(KEYS, [(J, T), (K, Token(4))], lease_ms=5),
+    call_case(delay(KEYS, JOB, TOKEN, at_ms=8, unknown_deferrals=4), "$ active schedule", (JOB, 3, b"at", 8, b"", 4)),
+    call_case(
+        extend(KEYS, JOB, TOKEN, lease_ms=5),
+        "active $",
+        (JOB, 3, 5),
+        (1, Extended(JOB)),
+        (-1, Gone(JOB)),
+        (STALE, Stale(JOB)),
+    ),
+    call_case(
+        extend_many(KEYS, [(JOB, TOKEN), (OTHER_JOB, Token(4))], lease_ms=5),
         "active",
-        (BASE, 5, J, 3, K, 4),
+        (BASE, 5, JOB, 3, OTHER_JOB, 4),
         ([], NotExtended(())),
-        ([K], NotExtended((K,))),
+        ([OTHER_JOB], NotExtended((OTHER_JOB,))),
     ),
-    row(
+    call_case(
         take(KEYS, lease_ms=5, size=2),
         "ring pending active meta wake dead .",
         (5, 2, b"", b"", 1000),
         ([b"paused"], Paused()),
         (
-            [b"taken", 1, 0, 0, [], [[J, b"p", 3, b"red"], [K, None, 3, b""]]],
-            Taken((Claimed(J, b"p", T, "red"), Claimed(K, None, T)), more=True, full=False, due=False, wait_ms=0),
+            [b"taken", 1, 0, 0, [], [[JOB, b"p", 3, b"red"], [OTHER_JOB, None, 3, b""]]],
+            Taken(
+                (Claimed(JOB, b"p", TOKEN, "red"), Claimed(OTHER_JOB, None, TOKEN)),
+                more=True,
+                full=False,
+                due=False,
+                wait_ms=0,
+            ),
         ),
-        ([b"empty", 0, 1, 0, [K], []], Taken((), more=False, full=False, due=True, wait_ms=0, corrupt=(K,))),
+        (
+            [b"empty", 0, 1, 0, [OTHER_JOB], []],
+            Taken((), more=False, full=False, due=True, wait_ms=0, corrupt=(OTHER_JOB,)),
+        ),
         ([b"full", 0, 0, 7, [], []], Taken((), more=False, full=True, due=False, wait_ms=7)),
     ),
-    row(
+    call_case(
         take(KEYS, lease_ms=5, size=2, wakeups=b"9", watcher="me", park_ms=77),
         "ring pending active meta wake dead .",
         (5, 2, b"9", b"me", 77),
     ),
-    row(
+    call_case(
         take_blocking(KEYS, lease_ms=5, size=2, watcher="me", park_ms=77, block_ms=9),
         "ring pending active meta wake dead .",
         (5, 2, b"", b"me", 77, b"BLOCK", 9),
@@ -113,66 +131,66 @@ ROWS: tuple[Row, ...] = (
         ([b"empty", 0, 0, 0, [], [], 12], LongPollResult(None, 12)),
         (ErrorReply("UNBLOCKED by an operator"), LongPollResult(None, 0)),
         (
-            [b"taken", 0, 0, 7, [], [[J, b"p", 3, b""]], 0],
-            LongPollResult(Taken((Claimed(J, b"p", T),), more=False, full=False, due=False, wait_ms=7), 0),
+            [b"taken", 0, 0, 7, [], [[JOB, b"p", 3, b""]], 0],
+            LongPollResult(Taken((Claimed(JOB, b"p", TOKEN),), more=False, full=False, due=False, wait_ms=7), 0),
         ),
         (
             [b"empty", 0, 0, 7, [], [], -1],
             LongPollResult(Taken((), more=False, full=False, due=False, wait_ms=7), 0, can_block=False),
         ),
     ),
-    row(wake(KEYS, wakeups=9, watcher="me"), "wake ring pending .", (9, b"me"), (1, True), (0, False)),
-    row(wake(KEYS, wakeups=9), "wake ring pending .", (9, b"")),
-    row(
-        release(KEYS, J, T),
+    call_case(wake(KEYS, wakeups=9, watcher="me"), "wake ring pending .", (9, b"me"), (1, True), (0, False)),
+    call_case(wake(KEYS, wakeups=9), "wake ring pending .", (9, b"")),
+    call_case(
+        release(KEYS, JOB, TOKEN),
         "active $ .",
-        (J, 3),
-        ([b"released"], Released(J)),
-        ([b"stale"], Stale(J)),
-        ([b"gone"], Gone(J)),
+        (JOB, 3),
+        ([b"released"], Released(JOB)),
+        ([b"stale"], Stale(JOB)),
+        ([b"gone"], Gone(JOB)),
     ),
-    row(
-        retry(KEYS, J, T, delay_ms=8, max_attempts=5, error="why"),
+    call_case(
+        retry(KEYS, JOB, TOKEN, delay_ms=8, max_attempts=5, error="why"),
         "active schedule dead $",
-        (J, 3, 8, 5, b"why", BASE),
-        (b"scheduled", Scheduled(J)),
-        (b"dead", Dead(J)),
-        (STALE, Stale(J)),
-        (JOB_GONE, Stale(J)),
+        (JOB, 3, 8, 5, b"why", BASE),
+        (b"scheduled", Scheduled(JOB)),
+        (b"dead", Dead(JOB)),
+        (STALE, Stale(JOB)),
+        (JOB_GONE, Stale(JOB)),
     ),
-    row(
-        bury(KEYS, J, T, error="e"),
+    call_case(
+        bury(KEYS, JOB, TOKEN, error="e"),
         "active schedule dead $",
-        (J, 3, 0, 0, b"e", BASE),
-        (b"dead", Dead(J)),
-        (JOB_GONE, Gone(J)),
-        (STALE, Stale(J)),
+        (JOB, 3, 0, 0, b"e", BASE),
+        (b"dead", Dead(JOB)),
+        (JOB_GONE, Gone(JOB)),
+        (STALE, Stale(JOB)),
     ),
-    row(
-        save_checkpoint(KEYS, J, T, b"\x00"),
+    call_case(
+        save_checkpoint(KEYS, JOB, TOKEN, b"\x00"),
         "active $ .",
-        (J, 3, b"\x00"),
-        ([b"saved"], Updated(J)),
-        ([b"gone"], Gone(J)),
-        ([b"stale"], Stale(J)),
+        (JOB, 3, b"\x00"),
+        ([b"saved"], Updated(JOB)),
+        ([b"gone"], Gone(JOB)),
+        ([b"stale"], Stale(JOB)),
     ),
-    row(
-        mark_started(KEYS, J, T),
+    call_case(
+        mark_started(KEYS, JOB, TOKEN),
         "active $",
-        (J, 3),
-        ([b"begun"], Updated(J)),
-        ([b"gone"], Gone(J)),
-        ([b"stale"], Stale(J)),
+        (JOB, 3),
+        ([b"begun"], Updated(JOB)),
+        ([b"gone"], Gone(JOB)),
+        ([b"stale"], Stale(JOB)),
     ),
-    row(
-        get_attempt_info(KEYS, [J, K]),
+    call_case(
+        get_attempt_info(KEYS, [JOB, OTHER_JOB]),
         ".",
-        (J, K),
+        (JOB, OTHER_JOB),
         (
             [[b"2", b"\x00", b"\xff", b"7", b"5", b"1"], b"gone"],
-            (AttemptInfo(J, 2, b"\x00", "\ufffd", 7, 5, 1), Gone(K)),
+            (AttemptInfo(JOB, 2, b"\x00", "\ufffd", 7, 5, 1), Gone(OTHER_JOB)),
         ),
-        ([[b"0", None, None, b"0", b"0", b"0"], b"broken"], (AttemptInfo(J, 0), Corrupt(K))),
-        ([[b"0", b"", b"", b"0", b"0", b"0"]], (AttemptInfo(J, 0, b"", ""),)),
+        ([[b"0", None, None, b"0", b"0", b"0"], b"broken"], (AttemptInfo(JOB, 0), Corrupt(OTHER_JOB))),
+        ([[b"0", b"", b"", b"0", b"0", b"0"]], (AttemptInfo(JOB, 0, b"", ""),)),
     ),
 )

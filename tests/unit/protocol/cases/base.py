@@ -1,4 +1,4 @@
-"""What a row of the table says, and the ids and replies that many rows have."""
+"""The `CallCase` type and the values that the cases share."""
 
 from dataclasses import dataclass
 
@@ -7,24 +7,24 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
 
-__all__ = ["BASE", "JOB_GONE", "KEYS", "STALE", "J", "K", "Row", "T", "row"]
+__all__ = ["BASE", "JOB", "JOB_GONE", "KEYS", "OTHER_JOB", "STALE", "TOKEN", "CallCase", "call_case"]
 
 KEYS = QueueKeys("mail")
-J = JobId.parse("JOB0JZGkP8smrw")
-K = JobId.parse("JOB0JZGkP8smrx")
-T = Token(3)
+JOB = JobId.parse("JOB0JZGkP8smrw")
+OTHER_JOB = JobId.parse("JOB0JZGkP8smrx")
+TOKEN = Token(3)
 STALE = ErrorReply("EMQSTALE the token is not the current one")
 JOB_GONE = ErrorReply("EMQSTALE job gone")
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    """A call, what is sent for it, and its replies with their answers."""
+class CallCase:
+    """A call, the keys and arguments it must send, and (reply, expected verdict) pairs."""
 
     call: Call[object]
     keys: tuple[bytes, ...]
     args: tuple[object, ...]
-    answers: tuple[tuple[Reply, object], ...]
+    verdicts: tuple[tuple[Reply, object], ...]
 
     def __str__(self) -> str:
         return self.call.transition.name
@@ -34,10 +34,10 @@ def key(name: str) -> bytes:
     return b"emq:{mail}:" + name.encode()
 
 
-def row(call: Call[object], keys: str, args: tuple[object, ...], *answers: tuple[Reply, object]) -> Row:
-    """`keys` are suffixes of the queue's base; `.` stands for the base itself, `$` for the job's row."""
-    full = tuple(key(word.replace("$", f"job:{J}").removeprefix(".")) for word in keys.split())
-    return Row(call, full, args, answers)
+def call_case(call: Call[object], keys: str, args: tuple[object, ...], *verdicts: tuple[Reply, object]) -> CallCase:
+    """Build a case. `keys` lists key suffixes, where `.` is the queue's base and `$` is the job's row."""
+    full_keys = tuple(key(suffix.replace("$", f"job:{JOB}").removeprefix(".")) for suffix in keys.split())
+    return CallCase(call, full_keys, args, verdicts)
 
 
 BASE = key("")

@@ -1,44 +1,44 @@
-"""The rows of how jobs come in."""
+"""Cases for enqueuing jobs."""
 
 from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
-from tests.unit.protocol.cases.base import KEYS, J, K, Row, row
+from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
 
-__all__ = ["ROWS"]
+__all__ = ["CASES"]
 
-ROWS: tuple[Row, ...] = (
-    row(enqueue(KEYS, J, b"p"), "$ pending wake", (J, b"p"), (1, Enqueued(J)), (0, Duplicate(J))),
-    row(enqueue(KEYS, J, b"p", max_attempts=4), "$ pending wake", (J, b"p", 4)),
-    row(
-        enqueue_many(KEYS, [NewJob(J, b"p"), NewJob(K, b"q", 4, "red")]),
+CASES: tuple[CallCase, ...] = (
+    call_case(enqueue(KEYS, JOB, b"p"), "$ pending wake", (JOB, b"p"), (1, Enqueued(JOB)), (0, Duplicate(JOB))),
+    call_case(enqueue(KEYS, JOB, b"p", max_attempts=4), "$ pending wake", (JOB, b"p", 4)),
+    call_case(
+        enqueue_many(KEYS, [NewJob(JOB, b"p"), NewJob(OTHER_JOB, b"q", 4, "red")]),
         "pending .",
-        (J, b"p", b"", b"", K, b"q", 4, b"red"),
-        ([1, 0], (Enqueued(J), Duplicate(K))),
+        (JOB, b"p", b"", b"", OTHER_JOB, b"q", 4, b"red"),
+        ([1, 0], (Enqueued(JOB), Duplicate(OTHER_JOB))),
     ),
-    row(
-        genqueue(KEYS, J, b"p", lane="red"),
+    call_case(
+        genqueue(KEYS, JOB, b"p", lane="red"),
         "$ g:red:pending ring paused glimit gactive wake lanes",
-        (J, b"p", b"red"),
-        (1, Enqueued(J)),
-        (0, Duplicate(J)),
+        (JOB, b"p", b"red"),
+        (1, Enqueued(JOB)),
+        (0, Duplicate(JOB)),
     ),
-    row(
-        genqueue(KEYS, J, b"p", lane="red", max_attempts=4),
+    call_case(
+        genqueue(KEYS, JOB, b"p", lane="red", max_attempts=4),
         "$ g:red:pending ring paused glimit gactive wake lanes",
-        (J, b"p", b"red", 4),
+        (JOB, b"p", b"red", 4),
     ),
-    row(
-        enqueue_in(KEYS, J, b"p", delay_ms=8),
+    call_case(
+        enqueue_in(KEYS, JOB, b"p", delay_ms=8),
         "$ schedule wake",
-        (J, b"p", b"in", 8),
-        (1, Scheduled(J)),
-        (0, Duplicate(J)),
+        (JOB, b"p", b"in", 8),
+        (1, Scheduled(JOB)),
+        (0, Duplicate(JOB)),
     ),
-    row(enqueue_at(KEYS, J, b"p", at_ms=8, max_attempts=4), "$ schedule wake", (J, b"p", b"at", 8, 4)),
-    row(enqueue_at(KEYS, J, b"p", at_ms=8, lane="red"), "$ schedule wake", (J, b"p", b"at", 8, b"", b"red")),
-    row(
-        enqueue_in(KEYS, J, b"p", delay_ms=8, lane="red", max_attempts=4),
+    call_case(enqueue_at(KEYS, JOB, b"p", at_ms=8, max_attempts=4), "$ schedule wake", (JOB, b"p", b"at", 8, 4)),
+    call_case(enqueue_at(KEYS, JOB, b"p", at_ms=8, lane="red"), "$ schedule wake", (JOB, b"p", b"at", 8, b"", b"red")),
+    call_case(
+        enqueue_in(KEYS, JOB, b"p", delay_ms=8, lane="red", max_attempts=4),
         "$ schedule wake",
-        (J, b"p", b"in", 8, 4, b"red"),
+        (JOB, b"p", b"in", 8, 4, b"red"),
     ),
 )

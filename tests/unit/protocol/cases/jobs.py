@@ -1,4 +1,4 @@
-"""The rows of what jobs carry, where they are and how they ended."""
+"""Cases for job data, queries and results."""
 
 from echomq.protocol.records import (
     Absent,
@@ -23,13 +23,13 @@ from echomq.protocol.transitions.attempt import add_log, update_progress
 from echomq.protocol.transitions.jobs import update_data
 from echomq.protocol.transitions.queries import browse, counts, get_job, get_state, get_summaries, logs, metrics
 from echomq.protocol.transitions.results import get_result, watch_job, watch_many
-from tests.unit.protocol.cases.base import BASE, KEYS, STALE, J, K, Row, T, row
+from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
-__all__ = ["ROWS"]
+__all__ = ["CASES"]
 
 STORED = [
     b"state",
-    b"odd",
+    b"bogus",
     b"attempts",
     b"2",
     b"payload",
@@ -42,58 +42,62 @@ STORED = [
     b"x",
 ]
 
-ROWS: tuple[Row, ...] = (
-    row(
-        add_log(KEYS, J, b"l"),
+CASES: tuple[CallCase, ...] = (
+    call_case(
+        add_log(KEYS, JOB, b"l"),
         "$ $:logs",
         (b"l", 1000),
-        (5, Logged(J, 5)),
-        (-1, Gone(J)),
-        (STALE, Stale(J)),
+        (5, Logged(JOB, 5)),
+        (-1, Gone(JOB)),
+        (STALE, Stale(JOB)),
     ),
-    row(add_log(KEYS, J, b"l", keep=None, token=T), "$ $:logs", (b"l", b"", 3)),
-    row(
+    call_case(add_log(KEYS, JOB, b"l", keep=None, token=TOKEN), "$ $:logs", (b"l", b"", 3)),
+    call_case(
         browse(KEYS, SetName.ACTIVE, limit=2),
         "active",
         (2, b"", b"", b""),
         ([], Page(SetName.ACTIVE, (), None)),
-        ([[J, b"7"]], Page(SetName.ACTIVE, (BrowsedJob(J, 7),), None)),
+        ([[JOB, b"7"]], Page(SetName.ACTIVE, (BrowsedJob(JOB, 7),), None)),
         (
-            [[J, b"7"], [K, b"9007199254740991"]],
-            Page(SetName.ACTIVE, (BrowsedJob(J, 7), BrowsedJob(K, 2**53 - 1)), BrowsedJob(K, 2**53 - 1)),
+            [[JOB, b"7"], [OTHER_JOB, b"9007199254740991"]],
+            Page(
+                SetName.ACTIVE, (BrowsedJob(JOB, 7), BrowsedJob(OTHER_JOB, 2**53 - 1)), BrowsedJob(OTHER_JOB, 2**53 - 1)
+            ),
         ),
     ),
-    row(
-        browse(KEYS, SetName.DEAD, after=BrowsedJob(J, None)),
+    call_case(
+        browse(KEYS, SetName.DEAD, after=BrowsedJob(JOB, None)),
         "dead",
-        (100, b"1", 0, J),
-        ([[J, b"0"]], Page(SetName.DEAD, (BrowsedJob(J, None),), None)),
+        (100, b"1", 0, JOB),
+        ([[JOB, b"0"]], Page(SetName.DEAD, (BrowsedJob(JOB, None),), None)),
     ),
-    row(browse(KEYS, SetName.SCHEDULE, newest_first=True, after=BrowsedJob(J, 8)), "schedule", (100, b"1", 8, J)),
-    row(browse(KEYS, SetName.PENDING, newest_first=False), "pending", (100, b"", b"", b"")),
-    row(
+    call_case(
+        browse(KEYS, SetName.SCHEDULE, newest_first=True, after=BrowsedJob(JOB, 8)), "schedule", (100, b"1", 8, JOB)
+    ),
+    call_case(browse(KEYS, SetName.PENDING, newest_first=False), "pending", (100, b"", b"", b"")),
+    call_case(
         browse(KEYS, SetName.PENDING, lane="red", limit=1),
         "g:red:pending",
         (1, b"1", b"", b""),
-        ([[J, b"0"]], Page(SetName.PENDING, (BrowsedJob(J, None),), BrowsedJob(J, None))),
+        ([[JOB, b"0"]], Page(SetName.PENDING, (BrowsedJob(JOB, None),), BrowsedJob(JOB, None))),
     ),
-    row(
+    call_case(
         counts(KEYS, ["failed", "dead", CountName.PENDING]),
         ". dead pending",
         (b"failed",),
         ([1, 2, 3], Counts({CountName.DEAD: 1, CountName.PENDING: 2, CountName.FAILED: 3})),
     ),
-    row(counts(KEYS), ". pending active schedule dead", (b"completed", b"failed")),
-    row(
-        get_job(KEYS, J),
+    call_case(counts(KEYS), ". pending active schedule dead", (b"completed", b"failed")),
+    call_case(
+        get_job(KEYS, JOB),
         "$",
         (),
-        ([], Absent(J)),
-        ([b"lock", b"x"], Absent(J)),
+        ([], Absent(JOB)),
+        ([b"lock", b"x"], Absent(JOB)),
         (
             STORED,
             StoredJob(
-                job_id=J,
+                job_id=JOB,
                 state=JobState.UNKNOWN,
                 attempts=2,
                 payload=b"\xff",
@@ -105,7 +109,7 @@ ROWS: tuple[Row, ...] = (
         (
             [b"attempts", b"2", b"checkpoint", b"\xff", b"cancel", b"\xff", b"watchers", b"me you"],
             StoredJob(
-                job_id=J,
+                job_id=JOB,
                 state=JobState.UNKNOWN,
                 attempts=2,
                 payload=None,
@@ -115,65 +119,65 @@ ROWS: tuple[Row, ...] = (
             ),
         ),
     ),
-    row(
-        get_result(KEYS, J),
+    call_case(
+        get_result(KEYS, JOB),
         "$ $:result",
         (),
-        ([b"completed", b"r", b"3", b"99"], Finished(J, b"r", 3, 99)),
-        ([b"dead", b"why", b"3"], Failed(J, "why", 3)),
-        ([b"waiting", b"active", b"3"], Waiting(J, JobState.ACTIVE, 3)),
-        ([b"waiting", b"odd", b"3"], Waiting(J, JobState.UNKNOWN, 3)),
-        ([b"gone"], Gone(J)),
+        ([b"completed", b"r", b"3", b"99"], Finished(JOB, b"r", 3, 99)),
+        ([b"dead", b"why", b"3"], Failed(JOB, "why", 3)),
+        ([b"waiting", b"active", b"3"], Waiting(JOB, JobState.ACTIVE, 3)),
+        ([b"waiting", b"bogus", b"3"], Waiting(JOB, JobState.UNKNOWN, 3)),
+        ([b"gone"], Gone(JOB)),
     ),
-    row(
-        get_state(KEYS, J),
+    call_case(
+        get_state(KEYS, JOB),
         "pending active schedule dead $",
-        (J,),
+        (JOB,),
         *[(state.encode(), state) for state in JobState if state is not JobState.COMPLETED],
     ),
-    row(
-        logs(KEYS, J, start=4, count=2),
+    call_case(
+        logs(KEYS, JOB, start=4, count=2),
         "$ $:logs",
         (4, 2),
         ([b"logs", 9, [b"a", b"b"]], Logs((b"a", b"b"), 9)),
-        ([b"gone"], Gone(J)),
+        ([b"gone"], Gone(JOB)),
     ),
-    row(
-        get_summaries(KEYS, [J, K], error_bytes=7, payload_bytes=8),
+    call_case(
+        get_summaries(KEYS, [JOB, OTHER_JOB], error_bytes=7, payload_bytes=8),
         ".",
-        (7, 8, J, K),
+        (7, 8, JOB, OTHER_JOB),
         (
             [[b"2", b"red", b"99", b"\xff", b"\xff"], b"gone"],
-            (JobSummary(J, 2, "red", 99, "\ufffd", b"\xff"), Gone(K)),
+            (JobSummary(JOB, 2, "red", 99, "\ufffd", b"\xff"), Gone(OTHER_JOB)),
         ),
-        ([[b"0", None, None, None, None], b"broken"], (JobSummary(J, 0), Corrupt(K))),
-        ([b"gone"], (Gone(J),)),
+        ([[b"0", None, None, None, None], b"broken"], (JobSummary(JOB, 0), Corrupt(OTHER_JOB))),
+        ([b"gone"], (Gone(JOB),)),
     ),
-    row(metrics(KEYS, CountName.FAILED), "metrics:failed metrics:failed:data", (), ([4, 0], Metrics(4, 0))),
-    row(metrics(KEYS, CountName.COMPLETED), "metrics:completed metrics:completed:data", ()),
-    row(
-        watch_many(KEYS, "me", [J, K]),
+    call_case(metrics(KEYS, CountName.FAILED), "metrics:failed metrics:failed:data", (), ([4, 0], Metrics(4, 0))),
+    call_case(metrics(KEYS, CountName.COMPLETED), "metrics:completed metrics:completed:data", ()),
+    call_case(
+        watch_many(KEYS, "me", [JOB, OTHER_JOB]),
         ".",
-        (b"me", J, K),
+        (b"me", JOB, OTHER_JOB),
         (
             [[b"completed", b"\xff", b"3", b"99"], [b"dead", b"\xff", b"2"]],
-            (Finished(J, b"\xff", 3, 99), Failed(K, "\ufffd", 2)),
+            (Finished(JOB, b"\xff", 3, 99), Failed(OTHER_JOB, "\ufffd", 2)),
         ),
-        ([[b"waiting", b"active", b"1"], [b"gone"]], (Waiting(J, JobState.ACTIVE, 1), Gone(K))),
-        ([[b"waiting", b"", b"many"], [b"broken"]], (Corrupt(J), Corrupt(K))),
-        ([[b"completed", b"r", b"", b""], [b"dead", b"", b"x"]], (Corrupt(J), Corrupt(K))),
-        ([[b"gone"]], (Gone(J),)),
+        ([[b"waiting", b"active", b"1"], [b"gone"]], (Waiting(JOB, JobState.ACTIVE, 1), Gone(OTHER_JOB))),
+        ([[b"waiting", b"", b"many"], [b"broken"]], (Corrupt(JOB), Corrupt(OTHER_JOB))),
+        ([[b"completed", b"r", b"", b""], [b"dead", b"", b"x"]], (Corrupt(JOB), Corrupt(OTHER_JOB))),
+        ([[b"gone"]], (Gone(JOB),)),
     ),
-    row(watch_job(KEYS, "me", J), ".", (b"me", J), ([[b"gone"]], Gone(J)), ([[b"broken"]], Corrupt(J))),
-    row(update_data(KEYS, J, b"p"), "$", (b"p",), (1, Updated(J)), (-1, Gone(J)), (STALE, Stale(J))),
-    row(update_data(KEYS, J, b"p", token=T), "$", (b"p", 3)),
-    row(
-        update_progress(KEYS, J, b"50"),
+    call_case(watch_job(KEYS, "me", JOB), ".", (b"me", JOB), ([[b"gone"]], Gone(JOB)), ([[b"broken"]], Corrupt(JOB))),
+    call_case(update_data(KEYS, JOB, b"p"), "$", (b"p",), (1, Updated(JOB)), (-1, Gone(JOB)), (STALE, Stale(JOB))),
+    call_case(update_data(KEYS, JOB, b"p", token=TOKEN), "$", (b"p", 3)),
+    call_case(
+        update_progress(KEYS, JOB, b"50"),
         "$",
-        (b"50", J, BASE),
-        (1, Updated(J)),
-        (-1, Gone(J)),
-        (STALE, Stale(J)),
+        (b"50", JOB, BASE),
+        (1, Updated(JOB)),
+        (-1, Gone(JOB)),
+        (STALE, Stale(JOB)),
     ),
-    row(update_progress(KEYS, J, b"50", token=T), "$", (b"50", J, BASE, 3)),
+    call_case(update_progress(KEYS, JOB, b"50", token=TOKEN), "$", (b"50", JOB, BASE, 3)),
 )

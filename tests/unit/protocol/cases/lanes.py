@@ -1,4 +1,4 @@
-"""The rows of lanes."""
+"""Cases for lane transitions."""
 
 from echomq.protocol.records import (
     AlreadyInLane,
@@ -28,102 +28,102 @@ from echomq.protocol.transitions.lanes import (
     waiting,
 )
 from echomq.protocol.transitions.maintenance import greap_group
-from tests.unit.protocol.cases.base import BASE, KEYS, J, K, Row, T, row
+from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, TOKEN, CallCase, call_case
 
-__all__ = ["ROWS"]
+__all__ = ["CASES"]
 
-ROWS: tuple[Row, ...] = (
-    row(depth(KEYS, "red"), "g:red:pending", (), (7, 7)),
-    row(
+CASES: tuple[CallCase, ...] = (
+    call_case(depth(KEYS, "red"), "g:red:pending", (), (7, 7)),
+    call_case(
         gclaim(KEYS, lease_ms=5),
         "ring active meta",
         (BASE, 5),
         ([b"paused"], Paused()),
         ([], Empty()),
-        ([J, b"p", 3, b"red"], Claimed(J, b"p", T, "red")),
-        ([J, None, 3, b"red"], Claimed(J, None, T, "red")),
+        ([JOB, b"p", 3, b"red"], Claimed(JOB, b"p", TOKEN, "red")),
+        ([JOB, None, 3, b"red"], Claimed(JOB, None, TOKEN, "red")),
     ),
-    row(
+    call_case(
         gwclaim(KEYS, lease_ms=5),
         "ring active meta",
         (BASE, 5),
         ([b"paused"], Paused()),
         ([], ()),
         (
-            [[J, b"p", 3, b"red"], [K, None, 3, b"red"]],
-            (Claimed(J, b"p", T, "red"), Claimed(K, None, T, "red")),
+            [[JOB, b"p", 3, b"red"], [OTHER_JOB, None, 3, b"red"]],
+            (Claimed(JOB, b"p", TOKEN, "red"), Claimed(OTHER_JOB, None, TOKEN, "red")),
         ),
     ),
-    row(
+    call_case(
         gbclaim(KEYS, lease_ms=5),
         "ring active meta",
         (BASE, 5, 100),
         ([b"paused"], Paused()),
         ([], ()),
-        ([[J, b"p", 3, b"red"]], (Claimed(J, b"p", T, "red"),)),
+        ([[JOB, b"p", 3, b"red"]], (Claimed(JOB, b"p", TOKEN, "red"),)),
     ),
-    row(gbclaim(KEYS, lease_ms=5, size=7), "ring active meta", (BASE, 5, 7)),
-    row(
+    call_case(gbclaim(KEYS, lease_ms=5, size=7), "ring active meta", (BASE, 5, 7)),
+    call_case(
         gdrain(KEYS, "red", limit=2),
         ". g:red:pending ring",
         (b"red", 2),
         (1, Drained(1, more=False)),
         (2, Drained(2, more=True)),
     ),
-    row(gdrain(KEYS, "red"), ". g:red:pending ring", (b"red", 1000)),
-    row(glimit(KEYS, "red", 4), "glimit gactive ring paused wake", (BASE, b"red", 4), (1, LaneUpdated("red"))),
-    row(glimit(KEYS, "red", None), "glimit gactive ring paused wake", (BASE, b"red", b"")),
-    row(gpause(KEYS, "red"), "paused ring", (b"red",), (1, LaneUpdated("red"))),
-    row(gresume(KEYS, "red"), "paused ring glimit gactive wake", (BASE, b"red"), (1, LaneUpdated("red"))),
-    row(greap_group(KEYS, "red"), "active .", (b"red", 100), (0, 0), (7, 7)),
-    row(greap_group(KEYS, "red", limit=5, max_attempts=3), "active .", (b"red", 5, 3)),
-    row(
-        greassign(KEYS, J, "red"),
+    call_case(gdrain(KEYS, "red"), ". g:red:pending ring", (b"red", 1000)),
+    call_case(glimit(KEYS, "red", 4), "glimit gactive ring paused wake", (BASE, b"red", 4), (1, LaneUpdated("red"))),
+    call_case(glimit(KEYS, "red", None), "glimit gactive ring paused wake", (BASE, b"red", b"")),
+    call_case(gpause(KEYS, "red"), "paused ring", (b"red",), (1, LaneUpdated("red"))),
+    call_case(gresume(KEYS, "red"), "paused ring glimit gactive wake", (BASE, b"red"), (1, LaneUpdated("red"))),
+    call_case(greap_group(KEYS, "red"), "active .", (b"red", 100), (0, 0), (7, 7)),
+    call_case(greap_group(KEYS, "red", limit=5, max_attempts=3), "active .", (b"red", 5, 3)),
+    call_case(
+        greassign(KEYS, JOB, "red"),
         "$ g:red:pending ring paused glimit gactive wake",
-        (J, b"red", BASE),
-        (1, Reassigned(J, "red")),
-        (0, AlreadyInLane(J, "red")),
-        (-1, Gone(J)),
-        (-2, NotInLane(J)),
+        (JOB, b"red", BASE),
+        (1, Reassigned(JOB, "red")),
+        (0, AlreadyInLane(JOB, "red")),
+        (-1, Gone(JOB)),
+        (-2, NotInLane(JOB)),
     ),
-    row(gweight(KEYS, "red", 4), "gweight", (b"red", 4), (1, LaneUpdated("red"))),
-    row(gweight(KEYS, "red", None), "gweight", (b"red", b"")),
-    row(
+    call_case(gweight(KEYS, "red", 4), "gweight", (b"red", 4), (1, LaneUpdated("red"))),
+    call_case(gweight(KEYS, "red", None), "gweight", (b"red", b"")),
+    call_case(
         lanes(KEYS),
         ".",
         (b"", 100),
         ([b"lanes", b"", []], LanePage((), None)),
         (
-            [b"lanes", b"lanes red", [[b"red", 7, 2, 9, 3, 1, J], [b"x", 0, 0, b"", b"", 0, b""]]],
+            [b"lanes", b"lanes red", [[b"red", 7, 2, 9, 3, 1, JOB], [b"x", 0, 0, b"", b"", 0, b""]]],
             LanePage(
                 (
-                    LaneInfo(lane="red", depth=7, in_flight=2, limit=9, weight=3, paused=True, oldest=J),
+                    LaneInfo(lane="red", depth=7, in_flight=2, limit=9, weight=3, paused=True, oldest=JOB),
                     LaneInfo(lane="x", depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None),
                 ),
                 "lanes red",
             ),
         ),
     ),
-    row(lanes(KEYS, cursor="lanes red", limit=5), ".", (b"lanes red", 5)),
-    row(
+    call_case(lanes(KEYS, cursor="lanes red", limit=5), ".", (b"lanes red", 5)),
+    call_case(
         get_lane(KEYS, "red"),
         ".",
         (b"", b"", b"red"),
         (
-            [b"lanes", b"", [[b"red", 7, 2, 9, 3, 1, J]]],
-            LaneInfo(lane="red", depth=7, in_flight=2, limit=9, weight=3, paused=True, oldest=J),
+            [b"lanes", b"", [[b"red", 7, 2, 9, 3, 1, JOB]]],
+            LaneInfo(lane="red", depth=7, in_flight=2, limit=9, weight=3, paused=True, oldest=JOB),
         ),
         (
             [b"lanes", b"", []],
             LaneInfo(lane="red", depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None),
         ),
     ),
-    row(
+    call_case(
         waiting(KEYS),
         ".",
         (b"", 1000),
         ([b"waiting", 0, b""], WaitingJobs(0, None)),
         ([b"waiting", 7, b"\xff"], WaitingJobs(7, b"\xff")),
     ),
-    row(waiting(KEYS, after=b"red", limit=5), ".", (b"red", 5)),
+    call_case(waiting(KEYS, after=b"red", limit=5), ".", (b"red", 5)),
 )

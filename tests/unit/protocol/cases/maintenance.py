@@ -1,4 +1,4 @@
-"""The rows of how jobs that nobody holds move on or go away."""
+"""Cases for maintenance and job management."""
 
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId
@@ -22,94 +22,99 @@ from echomq.protocol.records import (
 )
 from echomq.protocol.transitions.jobs import cancel, promote_now, remove, reprocess, reprocess_many, reschedule
 from echomq.protocol.transitions.maintenance import promote, purge, reap, repair
-from tests.unit.protocol.cases.base import BASE, KEYS, J, K, Row, row
+from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, CallCase, call_case
 
-__all__ = ["ROWS"]
+__all__ = ["CASES"]
 
-ROWS: tuple[Row, ...] = (
-    row(
+CASES: tuple[CallCase, ...] = (
+    call_case(
         promote(KEYS, limit=2),
         "schedule pending",
         (BASE, 2),
         (0, PromotedMany(0, more=False)),
         (2, PromotedMany(2, more=True)),
     ),
-    row(
-        promote_now(KEYS, J),
+    call_case(
+        promote_now(KEYS, JOB),
         "$ schedule .",
-        (J,),
-        ([b"promoted"], Promoted(J)),
-        ([b"not_scheduled"], NotScheduled(J)),
-        ([b"gone"], Gone(J)),
+        (JOB,),
+        ([b"promoted"], Promoted(JOB)),
+        ([b"not_scheduled"], NotScheduled(JOB)),
+        ([b"gone"], Gone(JOB)),
     ),
-    row(
+    call_case(
         purge(KEYS, age_ms=9),
         "dead .",
         (9, 100, b""),
         ([b"purged", 2, b""], Purged(2, None)),
-        ([b"purged", 2, K], Purged(2, K)),
+        ([b"purged", 2, OTHER_JOB], Purged(2, OTHER_JOB)),
     ),
-    row(purge(KEYS, age_ms=9, limit=3, after=J), "dead .", (9, 3, J)),
-    row(
+    call_case(purge(KEYS, age_ms=9, limit=3, after=JOB), "dead .", (9, 3, JOB)),
+    call_case(
         reap(KEYS, limit=3),
         "active pending",
         (BASE, 3, b"", b"ids"),
         ([b"reaped", 0, [], [], []], Reaped((), (), (), more=False)),
-        ([b"reaped", 3, [J], [K], [b"JOBghost"]], Reaped((J,), (K,), (JobId.from_server(b"JOBghost"),), more=True)),
+        (
+            [b"reaped", 3, [JOB], [OTHER_JOB], [b"JOBghost"]],
+            Reaped((JOB,), (OTHER_JOB,), (JobId.from_server(b"JOBghost"),), more=True),
+        ),
     ),
-    row(reap(KEYS, max_attempts=4), "active pending", (BASE, 100, 4, b"ids")),
-    row(reap(KEYS, track_starts=True), "active pending", (BASE, 100, b"", b"ids", b"1")),
-    row(
-        remove(KEYS, J),
+    call_case(reap(KEYS, max_attempts=4), "active pending", (BASE, 100, 4, b"ids")),
+    call_case(reap(KEYS, track_starts=True), "active pending", (BASE, 100, b"", b"ids", b"1")),
+    call_case(
+        remove(KEYS, JOB),
         "$ pending active schedule dead de:",
-        (J, b""),
-        (1, Removed(J)),
-        (-1, Gone(J)),
-        (ErrorReply("EMQLOCK a worker holds it"), Locked(J)),
+        (JOB, b""),
+        (1, Removed(JOB)),
+        (-1, Gone(JOB)),
+        (ErrorReply("EMQLOCK a worker holds it"), Locked(JOB)),
     ),
-    row(remove(KEYS, J, dedup_id="d"), "$ pending active schedule dead de:d", (J, b"d")),
-    row(
+    call_case(remove(KEYS, JOB, dedup_id="d"), "$ pending active schedule dead de:d", (JOB, b"d")),
+    call_case(
         repair(KEYS),
         ".",
         (b"0", 1000),
-        ([b"repaired", b"0", [J]], Repaired((J,), None)),
+        ([b"repaired", b"0", [JOB]], Repaired((JOB,), None)),
         ([b"repaired", b"17", []], Repaired((), "17")),
     ),
-    row(repair(KEYS, cursor="17", budget=5), ".", (b"17", 5)),
-    row(
-        reprocess(KEYS, J),
+    call_case(repair(KEYS, cursor="17", budget=5), ".", (b"17", 5)),
+    call_case(
+        reprocess(KEYS, JOB),
         "$ dead pending",
-        (J,),
-        (1, Reprocessed(J)),
-        (-1, Gone(J)),
-        (ErrorReply("EMQSTATE it is not dead"), NotDead(J)),
+        (JOB,),
+        (1, Reprocessed(JOB)),
+        (-1, Gone(JOB)),
+        (ErrorReply("EMQSTATE it is not dead"), NotDead(JOB)),
     ),
-    row(reprocess(KEYS, J, reset_attempts=True), "$ dead pending", (J, b"1")),
-    row(
+    call_case(reprocess(KEYS, JOB, reset_attempts=True), "$ dead pending", (JOB, b"1")),
+    call_case(
         reprocess_many(KEYS),
         "dead .",
         (100, b"", b""),
         ([b"reprocessed", 2, b""], ReprocessedMany(2, None)),
-        ([b"reprocessed", 2, K], ReprocessedMany(2, K)),
+        ([b"reprocessed", 2, OTHER_JOB], ReprocessedMany(2, OTHER_JOB)),
     ),
-    row(reprocess_many(KEYS, limit=3, after=J, reset_attempts=True), "dead .", (3, J, b"1")),
-    row(reprocess_many(KEYS, skip_reasons=["cancelled", "expired"]), "dead .", (100, b"", b"", b"cancelled expired")),
-    row(
-        reschedule(KEYS, J, at_ms=8),
+    call_case(reprocess_many(KEYS, limit=3, after=JOB, reset_attempts=True), "dead .", (3, JOB, b"1")),
+    call_case(
+        reprocess_many(KEYS, skip_reasons=["cancelled", "expired"]), "dead .", (100, b"", b"", b"cancelled expired")
+    ),
+    call_case(
+        reschedule(KEYS, JOB, at_ms=8),
         "$ schedule wake",
-        (J, b"at", 8),
-        ([b"scheduled", b"9007199254740991"], Rescheduled(J, 2**53 - 1)),
-        ([b"not_scheduled"], NotScheduled(J)),
-        ([b"gone"], Gone(J)),
+        (JOB, b"at", 8),
+        ([b"scheduled", b"9007199254740991"], Rescheduled(JOB, 2**53 - 1)),
+        ([b"not_scheduled"], NotScheduled(JOB)),
+        ([b"gone"], Gone(JOB)),
     ),
-    row(
-        cancel(KEYS, J, reason="é"),
+    call_case(
+        cancel(KEYS, JOB, reason="é"),
         "$ pending active schedule dead .",
-        (J, "é".encode()),
-        ([b"cancelled"], Cancelled(J)),
-        ([b"asked"], CancelRequested(J)),
-        ([b"dead"], AlreadyDead(J)),
-        ([b"gone"], Gone(J)),
-        ([b"locked"], Locked(J)),
+        (JOB, "é".encode()),
+        ([b"cancelled"], Cancelled(JOB)),
+        ([b"asked"], CancelRequested(JOB)),
+        ([b"dead"], AlreadyDead(JOB)),
+        ([b"gone"], Gone(JOB)),
+        ([b"locked"], Locked(JOB)),
     ),
 )

@@ -1,4 +1,4 @@
-"""The rows of what holds for a queue as a whole, and of node numbers."""
+"""Cases for queue control and node id leases."""
 
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.records import (
@@ -17,17 +17,17 @@ from echomq.protocol.records import (
 )
 from echomq.protocol.transitions.nodes import lease_node, return_node
 from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume, set_concurrency
-from tests.unit.protocol.cases.base import KEYS, Row, row
+from tests.unit.protocol.cases.base import KEYS, CallCase, call_case
 
-__all__ = ["ROWS"]
+__all__ = ["CASES"]
 
-ROWS: tuple[Row, ...] = (
-    row(drain(KEYS, limit=2), ". pending", (2,), (1, Drained(1, more=False)), (2, Drained(2, more=True))),
-    row(drain(KEYS, schedule=True), ". pending schedule", (1000,)),
-    row(set_concurrency(KEYS, 4), "meta .", (4,), (1, ConcurrencyUpdated(4))),
-    row(set_concurrency(KEYS, None), "meta .", (b"",), (1, ConcurrencyUpdated(None))),
-    row(is_paused(KEYS), "meta", (), (None, False), (b"1", True), (b"", True)),
-    Row(
+CASES: tuple[CallCase, ...] = (
+    call_case(drain(KEYS, limit=2), ". pending", (2,), (1, Drained(1, more=False)), (2, Drained(2, more=True))),
+    call_case(drain(KEYS, schedule=True), ". pending schedule", (1000,)),
+    call_case(set_concurrency(KEYS, 4), "meta .", (4,), (1, ConcurrencyUpdated(4))),
+    call_case(set_concurrency(KEYS, None), "meta .", (b"",), (1, ConcurrencyUpdated(None))),
+    call_case(is_paused(KEYS), "meta", (), (None, False), (b"1", True), (b"", True)),
+    CallCase(
         lease_node(b"me", node=None, mark_ms=5, lease_ms=6),
         (b"{emq}:nodes", b"{emq}:node_owners"),
         (b"me", b"", 5, 6, 0),
@@ -36,13 +36,13 @@ ROWS: tuple[Row, ...] = (
             ([b"exhausted", b"12"], NoNodeAvailable(12)),
         ),
     ),
-    Row(
+    CallCase(
         lease_node(b"me", node=0, mark_ms=5, lease_ms=6, preferred=9),
         (b"{emq}:nodes", b"{emq}:node_owners"),
         (b"me", 0, 5, 6, 9),
         (),
     ),
-    row(
+    call_case(
         obliterate(KEYS),
         "meta .",
         (b"", 1000),
@@ -51,10 +51,10 @@ ROWS: tuple[Row, ...] = (
         (ErrorReply("EMQSTATE not paused"), NotPaused()),
         (ErrorReply("EMQSTATE active jobs present"), HasActiveJobs()),
     ),
-    row(obliterate(KEYS, force=True, budget=5, cursor="17"), "meta .", (b"force", 5, b"17")),
-    row(pause(KEYS), "meta", (), (1, Paused())),
-    row(resume(KEYS), "meta .", (), (1, Resumed())),
-    Row(
+    call_case(obliterate(KEYS, force=True, budget=5, cursor="17"), "meta .", (b"force", 5, b"17")),
+    call_case(pause(KEYS), "meta", (), (1, Paused())),
+    call_case(resume(KEYS), "meta .", (), (1, Resumed())),
+    CallCase(
         return_node(b"me", 7, last_ms=5),
         (b"{emq}:nodes", b"{emq}:node_owners"),
         (b"me", 7, 5),

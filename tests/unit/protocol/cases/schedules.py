@@ -1,4 +1,4 @@
-"""The rows of schedules."""
+"""Cases for schedule transitions."""
 
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import (
@@ -33,12 +33,12 @@ from echomq.protocol.transitions.schedules import (
     remove_schedule,
     resume_schedule,
 )
-from tests.unit.protocol.cases.base import KEYS, J, K, Row, row
+from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
 
-__all__ = ["ROWS"]
+__all__ = ["CASES"]
 
-ROWS: tuple[Row, ...] = (
-    row(
+CASES: tuple[CallCase, ...] = (
+    call_case(
         register_schedule(KEYS, NewSchedule(name="n", trigger=Every(9), payload=b"p")),
         "schedules:n schedules wake",
         (b"n", 9, b"", b"", b"", b"", b"", b"p", b"", b"", b"once", 60_000, 100, b"allow", b"", b"", b""),
@@ -48,7 +48,7 @@ ROWS: tuple[Row, ...] = (
         ([b"retimed", b"12"], ScheduleRegistered("n", ScheduleChange.RETIMED, 12)),
         ([b"now", b"11"], StaleReferenceTime("n", 11)),
     ),
-    row(
+    call_case(
         register_schedule(
             KEYS,
             NewSchedule(
@@ -69,28 +69,28 @@ ROWS: tuple[Row, ...] = (
             *(b"p", b"red", 4, b"all", 60_000, 7, b"skip", b"myapp.tasks", 0, 23 * 3_600_000),
         ),
     ),
-    row(
+    call_case(
         register_schedule(
             KEYS, NewSchedule(name="n", trigger=Every(9, 2), payload=b"p", misfire=MisfirePolicy.skip(grace_ms=5))
         ),
         "schedules:n schedules wake",
         (b"n", 9, 2, b"", b"", b"", b"", b"p", b"", b"", b"skip", 5, 100, b"allow", b"", b"", b""),
     ),
-    row(
+    call_case(
         remove_schedule(KEYS, "n"),
         "schedules:n schedules",
         (b"n",),
         ([b"removed"], ScheduleRemoved("n")),
         ([b"gone"], ScheduleGone("n")),
     ),
-    row(
+    call_case(
         pause_schedule(KEYS, "n"),
         "schedules:n schedules",
         (b"n",),
         ([b"paused"], SchedulePaused("n")),
         ([b"gone"], ScheduleGone("n")),
     ),
-    row(
+    call_case(
         resume_schedule(KEYS, "n"),
         "schedules:n schedules wake",
         (b"n", b"", b""),
@@ -98,22 +98,22 @@ ROWS: tuple[Row, ...] = (
         ([b"now", b"11"], StaleReferenceTime("n", 11)),
         ([b"gone"], ScheduleGone("n")),
     ),
-    row(resume_schedule(KEYS, "n", trigger=Every(9, 2)), "schedules:n schedules wake", (b"n", b"", b"")),
-    row(
+    call_case(resume_schedule(KEYS, "n", trigger=Every(9, 2)), "schedules:n schedules wake", (b"n", b"", b"")),
+    call_case(
         resume_schedule(KEYS, "n", trigger=Cron("@hourly"), after_ms=3_600_000),
         "schedules:n schedules wake",
         (b"n", 3_600_000, 7_200_000),
     ),
-    row(
-        run_schedule(KEYS, "n", J),
+    call_case(
+        run_schedule(KEYS, "n", JOB),
         "schedules:n $ pending .",
-        (b"n", J),
-        ([b"enqueued", b"12"], Occurrence(J, 12)),
-        ([b"duplicate"], Duplicate(J)),
+        (b"n", JOB),
+        ([b"enqueued", b"12"], Occurrence(JOB, 12)),
+        ([b"duplicate"], Duplicate(JOB)),
         ([b"gone"], ScheduleGone("n")),
     ),
-    row(run_schedule(KEYS, "n", J, tick_ms=12), "schedules:n $ pending .", (b"n", J, 12)),
-    row(
+    call_case(run_schedule(KEYS, "n", JOB, tick_ms=12), "schedules:n $ pending .", (b"n", JOB, 12)),
+    call_case(
         due_schedules(KEYS, limit=7),
         "schedules repeat",
         (7,),
@@ -146,19 +146,22 @@ ROWS: tuple[Row, ...] = (
             ),
         ),
     ),
-    row(due_schedules(KEYS, limit=7, after=ScheduleCursor(b"9", b"n")), "schedules repeat", (7, b"9", b"n")),
-    row(
-        fire_schedule(KEYS, "n", due_ms=10, jobs=[J, K]),
+    call_case(due_schedules(KEYS, limit=7, after=ScheduleCursor(b"9", b"n")), "schedules repeat", (7, b"9", b"n")),
+    call_case(
+        fire_schedule(KEYS, "n", due_ms=10, jobs=[JOB, OTHER_JOB]),
         "schedules:n schedules pending .",
-        (b"n", 10, b"", b"", J, b"", K, b""),
+        (b"n", 10, b"", b"", JOB, b"", OTHER_JOB, b""),
         (
-            [b"fired", b"12", b"3", [[J, b"10", b"enqueued"], [K, b"11", b"overlap"]]],
-            ScheduleFired("n", (Occurrence(J, 10), Occurrence(K, 11, OccurrenceOutcome.OVERLAP)), 3, 12),
+            [b"fired", b"12", b"3", [[JOB, b"10", b"enqueued"], [OTHER_JOB, b"11", b"overlap"]]],
+            ScheduleFired("n", (Occurrence(JOB, 10), Occurrence(OTHER_JOB, 11, OccurrenceOutcome.OVERLAP)), 3, 12),
         ),
         (
-            [b"fired", b"12", b"0", [[J, b"10", b"dead"], [K, b"11", b"duplicate"]]],
+            [b"fired", b"12", b"0", [[JOB, b"10", b"dead"], [OTHER_JOB, b"11", b"duplicate"]]],
             ScheduleFired(
-                "n", (Occurrence(J, 10, OccurrenceOutcome.DEAD), Occurrence(K, 11, OccurrenceOutcome.DUPLICATE)), 0, 12
+                "n",
+                (Occurrence(JOB, 10, OccurrenceOutcome.DEAD), Occurrence(OTHER_JOB, 11, OccurrenceOutcome.DUPLICATE)),
+                0,
+                12,
             ),
         ),
         ([b"fired", b"12", b"3", []], ScheduleFired("n", (), 3, 12)),
@@ -166,12 +169,12 @@ ROWS: tuple[Row, ...] = (
         ([b"early", b"9"], ScheduleEarly("n", 9)),
         ([b"gone"], ScheduleGone("n")),
     ),
-    row(
-        fire_schedule(KEYS, "n", due_ms=10, jobs=[J], plan=FiringPlan((10,), 3, 12)),
+    call_case(
+        fire_schedule(KEYS, "n", due_ms=10, jobs=[JOB], plan=FiringPlan((10,), 3, 12)),
         "schedules:n schedules pending .",
-        (b"n", 10, 12, 3, J, 10),
+        (b"n", 10, 12, 3, JOB, 10),
     ),
-    row(
+    call_case(
         list_schedules(KEYS),
         "schedules",
         (100, b"", b""),
@@ -188,7 +191,7 @@ ROWS: tuple[Row, ...] = (
                         [
                             *(b"every_ms", b"9", b"phase_ms", b"2", b"template", b"p", b"group", b"red", b"missed"),
                             *(b"skip", b"grace_ms", b"5", b"most", b"7", b"overlap", b"skip", b"fires", b"3"),
-                            *(b"dropped", b"x", b"last_id", b"odd", b"last_tick", b"12", b"last_at", b"13"),
+                            *(b"dropped", b"x", b"last_id", b"bogus", b"last_tick", b"12", b"last_at", b"13"),
                         ],
                     ],
                 ],
@@ -204,7 +207,7 @@ ROWS: tuple[Row, ...] = (
                         misfire=MisfirePolicy(MisfirePolicy.skip().mode, 5, 7),
                         overlaps=False,
                         fires=3,
-                        last_job_id=JobId.from_server(b"odd"),
+                        last_job_id=JobId.from_server(b"bogus"),
                         last_tick_ms=12,
                         last_at_ms=13,
                     ),
@@ -214,8 +217,8 @@ ROWS: tuple[Row, ...] = (
             ),
         ),
     ),
-    row(list_schedules(KEYS, limit=7, after=ScheduleCursor(b"inf", b"n")), "schedules", (7, b"inf", b"n")),
-    row(
+    call_case(list_schedules(KEYS, limit=7, after=ScheduleCursor(b"inf", b"n")), "schedules", (7, b"inf", b"n")),
+    call_case(
         get_schedule(KEYS, "n"),
         "schedules",
         (1, b"", b"", b"n"),
@@ -223,15 +226,15 @@ ROWS: tuple[Row, ...] = (
         (
             [b"schedules", b"11", 0, [[b"n", b"inf", []]]],
             StoredSchedule(
-                name="n", next_at_ms=None, trigger=None, payload=None, error="its record is no hash, or gone"
+                name="n", next_at_ms=None, trigger=None, payload=None, error="the record is missing or not a hash"
             ),
         ),
     ),
-    row(
-        fire_repeats(KEYS, [J, K]),
+    call_case(
+        fire_repeats(KEYS, [JOB, OTHER_JOB]),
         "repeat pending .",
-        (J, K),
+        (JOB, OTHER_JOB),
         ([b"fired", 0, [], []], RepeatsFired((), more=False)),
-        ([b"fired", 1, [[b"\xff", J]], [b"m"]], RepeatsFired(((b"\xff", J),), True, (b"m",))),
+        ([b"fired", 1, [[b"\xff", JOB]], [b"m"]], RepeatsFired(((b"\xff", JOB),), True, (b"m",))),
     ),
 )

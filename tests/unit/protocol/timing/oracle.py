@@ -1,6 +1,6 @@
-"""The ticks of a cron text, minute by minute: slow, plain, and nothing of what is tested is used.
+"""A brute-force cron evaluator that checks every minute and shares no code with echomq.
 
-A text is drawn as five fields, each with its words and the numbers that they stand for, so nothing has to be parsed.
+Expressions are generated together with the values that each field matches, so no parser is needed.
 """
 
 from collections.abc import Iterator
@@ -10,19 +10,19 @@ from zoneinfo import ZoneInfo
 
 import hypothesis.strategies as st
 
-__all__ = ["Field", "Text", "fields", "minute_by_minute", "texts"]
+__all__ = ["Expression", "Field", "expressions", "fields", "minute_by_minute"]
 
 MINUTE_S = 60
 
 
 @dataclass(frozen=True)
 class Field:
-    words: str
-    numbers: frozenset[int]
+    source: str
+    values: frozenset[int]
 
 
 @dataclass(frozen=True)
-class Text:
+class Expression:
     minute: Field
     hour: Field
     day: Field
@@ -30,65 +30,67 @@ class Text:
     weekday: Field
 
     def __str__(self) -> str:
-        return " ".join(f.words for f in (self.minute, self.hour, self.day, self.month, self.weekday))
+        return " ".join(f.source for f in (self.minute, self.hour, self.day, self.month, self.weekday))
 
     @property
     def is_fixed(self) -> bool:
-        return self.minute.words[0] != "*" and self.hour.words[0] != "*"
+        return self.minute.source[0] != "*" and self.hour.source[0] != "*"
 
-    def names(self, wall: datetime) -> bool:
-        """Whether the text names this reading of a clock."""
-        by_day = wall.day in self.day.numbers
-        by_weekday = wall.isoweekday() % 7 in self.weekday.numbers
-        stars = self.day.words[0] == "*" or self.weekday.words[0] == "*"
+    def matches(self, wall: datetime) -> bool:
+        """Return whether the expression matches a wall time."""
+        by_day = wall.day in self.day.values
+        by_weekday = wall.isoweekday() % 7 in self.weekday.values
+        stars = self.day.source[0] == "*" or self.weekday.source[0] == "*"
         is_day = (by_day and by_weekday) if stars else (by_day or by_weekday)
         return (
             wall.second == 0
             and is_day
-            and wall.minute in self.minute.numbers
-            and wall.hour in self.hour.numbers
-            and wall.month in self.month.numbers
+            and wall.minute in self.minute.values
+            and wall.hour in self.hour.values
+            and wall.month in self.month.values
         )
 
 
 def fields(low: int, high: int) -> st.SearchStrategy[Field]:
-    numbers = st.integers(low, high)
+    values = st.integers(low, high)
     every = st.just(Field("*", frozenset(range(low, high + 1))))
     steps = st.integers(1, high).map(lambda step: Field(f"*/{step}", frozenset(range(low, high + 1, step))))
-    lists = st.lists(numbers, min_size=1, max_size=4, unique=True).map(
-        lambda some: Field(",".join(map(str, some)), frozenset(some))
+    lists = st.lists(values, min_size=1, max_size=4, unique=True).map(
+        lambda chosen: Field(",".join(map(str, chosen)), frozenset(chosen))
     )
-    ranges = st.tuples(numbers, numbers).map(
-        lambda ends: Field(f"{min(ends)}-{max(ends)}", frozenset(range(min(ends), max(ends) + 1)))
+    ranges = st.tuples(values, values).map(
+        lambda bounds: Field(f"{min(bounds)}-{max(bounds)}", frozenset(range(min(bounds), max(bounds) + 1)))
     )
     return st.one_of(every, steps, lists, ranges)
 
 
 days = st.one_of(fields(1, 31), st.just(Field("*", frozenset(range(1, 32)))))
-texts = st.builds(Text, fields(0, 59), fields(0, 23), days, st.just(Field("*", frozenset(range(1, 13)))), fields(0, 6))
+expressions = st.builds(
+    Expression, fields(0, 59), fields(0, 23), days, st.just(Field("*", frozenset(range(1, 13)))), fields(0, 6)
+)
 
 
 def minute_by_minute(
-    text: Text, zone: ZoneInfo, after_s: int, *, makes_up: bool, runs_again: bool, minutes: int
+    expression: Expression, zone: ZoneInfo, after_s: int, *, fire_after_gap: bool, fire_in_fold: bool, minutes: int
 ) -> Iterator[int]:
-    """Go through the ticks later than an instant, among so many minutes. The zone's offsets are whole minutes there."""
+    """Yield the ticks in the `minutes` after `after_s`. UTC offsets must be multiples of a minute."""
     start = after_s - after_s % MINUTE_S
-    before = _reading(zone, start)
+    before = _local_time(zone, start)
     for at_s in range(start + MINUTE_S, start + (minutes + 1) * MINUTE_S, MINUTE_S):
-        now = _reading(zone, at_s)
-        left_out = _left_out(before, now)
+        now = _local_time(zone, at_s)
+        skipped = _skipped_times(before, now)
         before = now
-        is_named = text.names(now.replace(tzinfo=None)) and (runs_again or now.fold == 0)
-        if is_named or (makes_up and any(text.names(wall) for wall in left_out)):
+        is_match = expression.matches(now.replace(tzinfo=None)) and (fire_in_fold or now.fold == 0)
+        if is_match or (fire_after_gap and any(expression.matches(wall) for wall in skipped)):
             yield at_s
 
 
-def _reading(zone: ZoneInfo, at_s: int) -> datetime:
+def _local_time(zone: ZoneInfo, at_s: int) -> datetime:
     return datetime.fromtimestamp(at_s, UTC).astimezone(zone)
 
 
-def _left_out(before: datetime, now: datetime) -> Iterator[datetime]:
-    """Go through the readings between two that are a minute apart: none, unless the clock was set forward."""
+def _skipped_times(before: datetime, now: datetime) -> Iterator[datetime]:
+    """Yield the wall times that a DST gap skipped between two consecutive minutes."""
     wall = before.replace(tzinfo=None) + timedelta(minutes=1)
     while wall < now.replace(tzinfo=None):
         yield wall
