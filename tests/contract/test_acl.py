@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterator
-from importlib.resources import files
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import NoPermissionError, ServerError
 from echomq.protocol.call import Call, ErrorReply, Reply, reply_error
+from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.records import CancelRequested, Claimed, Completed, Token, Updated
 from echomq.protocol.scripts import load_script
 from echomq.protocol.transitions.attempt import update_progress
@@ -29,7 +29,6 @@ from tests.support.servers import RealServer
 from tests.support.state import HOUR
 
 WIRE = Path(__file__).parents[2] / "docs" / "wire.md"
-FOLDER = files("echomq.protocol.transitions")
 CONNECTOR_COMMANDS = {
     "eval",
     "evalsha",
@@ -57,12 +56,9 @@ def documented_acl() -> list[str]:
 
 def script_commands() -> set[str]:
     """Return the commands that the scripts call."""
-    paths = [FOLDER, FOLDER / "shared"]
-    texts = [
-        entry.read_text(encoding="utf-8") for path in paths for entry in path.iterdir() if entry.name[-4:] == ".lua"
-    ]
+    texts = [load_script(transition).text.decode() for transition in TRANSITIONS]
     code = "\n".join(line.split("--", 1)[0] for text in texts for line in text.splitlines())
-    return {rule.lower() for rule in re.findall(r"\b(?:call|pcall|probe|in_chunks)\(\s*'([A-Z]+)'", code)}
+    return {name.lower() for name in re.findall(r"\b(?:call|pcall|try_read|call_in_chunks)\(\s*'([A-Z]+)'", code)}
 
 
 @pytest.fixture

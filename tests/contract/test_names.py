@@ -58,7 +58,7 @@ def methods_with_a_job() -> list[str]:
     return [
         name
         for name, method in inspect.getmembers(SyncJobs, inspect.isfunction)
-        if not name.startswith("_") and "job" in inspect.signature(method).parameters
+        if not name.startswith("_") and "job_id" in inspect.signature(method).parameters
     ]
 
 
@@ -88,10 +88,10 @@ def test_every_method_rejects_invalid_job_id(name: str, job: str) -> None:
     required = {
         parameter.name: VALID_ARGUMENTS[parameter.name]
         for parameter in inspect.signature(method).parameters.values()
-        if parameter.name != "job" and parameter.default is inspect.Parameter.empty
+        if parameter.name != "job_id" and parameter.default is inspect.Parameter.empty
     }
     with pytest.raises(InvalidIdError):
-        method(job=job, **required)
+        method(job_id=job, **required)
 
 
 @pytest.mark.parametrize("job", INVALID_IDS)

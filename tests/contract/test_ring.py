@@ -27,7 +27,7 @@ def leased(case: Case) -> Seed:
     return case.seed().active(J1, 1, expires=1, group=red).in_flight(RED, 1)
 
 
-def lapsed(case: Case) -> Seed:
+def expired(case: Case) -> Seed:
     return case.seed().active(J1, 1, expires=-1, group=red).in_flight(RED, 1)
 
 
@@ -78,9 +78,9 @@ CONSTANT_TIME: dict[str, Build] = {
     "release with more": lambda c: (leased(c).pending(J2, group=red), release(c.keys, J1, ONE)),
     "promote": lambda c: (c.seed().scheduled(J1, due=-1, group=red).pending(J2, group=red), promote(c.keys)),
     "promote the first": lambda c: (c.seed().scheduled(J1, due=-1, group=red), promote(c.keys)),
-    "reap": lambda c: (lapsed(c).pending(J2, group=red), reap(c.keys)),
-    "reap the first": lambda c: (lapsed(c), reap(c.keys)),
-    "greap_group": lambda c: (lapsed(c).pending(J2, group=red), greap_group(c.keys, RED)),
+    "reap": lambda c: (expired(c).pending(J2, group=red), reap(c.keys)),
+    "reap the first": lambda c: (expired(c), reap(c.keys)),
+    "greap_group": lambda c: (expired(c).pending(J2, group=red), greap_group(c.keys, RED)),
     "reprocess": lambda c: (c.seed().dead(J1, group=red).pending(J2, group=red), reprocess(c.keys, J1)),
     "remove a leased one": lambda c: (leased(c).pending(J2, group=red), remove(c.keys, J1)),
     "remove one of two": lambda c: (waiting(c, 1, 2), remove(c.keys, J1)),
@@ -284,7 +284,7 @@ def test_lane_limit_holds_however_a_lease_ends(case: Case) -> None:
     for index, end_lease in enumerate(operations):
         token = Token(index + 1)
         claimed = case.body.run(gclaim(case.keys, lease_ms=HOUR))
-        assert getattr(claimed, "job", None) == J1
+        assert getattr(claimed, "job_id", None) == J1
         assert_consistent(case)
         if end_lease is operations[-1]:
             case.body.advance(1)

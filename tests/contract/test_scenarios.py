@@ -94,7 +94,7 @@ def test_calls_do_not_read_client_clock(case: Case, monkeypatch: pytest.MonkeyPa
     """Due times and leases use the server clock, so client clock skew cannot affect them."""
 
     def clock() -> int:
-        raise AssertionError("a handle read the clock")
+        raise AssertionError("building a call read the client clock")
 
     for name in ("time", "time_ns", "monotonic", "monotonic_ns"):
         monkeypatch.setattr(f"time.{name}", clock)

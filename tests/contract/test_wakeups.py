@@ -186,8 +186,8 @@ def test_freed_slot_and_ready_job_count_once(case: Case) -> None:
     case.given(at_limit(case, waiting=0))
     case.body.run(release(case.keys, J1, ONE))
     assert case.wake_tokens() == (1,)
-    lapsed = at_limit(case, expires=-1).active(J1, 3, expires=-1).active(J2, 3, expires=-1)
-    case.given(lapsed)
+    expired = at_limit(case, expires=-1).active(J1, 3, expires=-1).active(J2, 3, expires=-1)
+    case.given(expired)
     case.body.run(reap(case.keys, max_attempts=3))
     assert sum(case.wake_tokens()) == 3, "two dead jobs and one requeued job free three slots"
 

@@ -26,7 +26,7 @@ __all__ = ["LaneRules"]
 attempt_limits = st.sampled_from([None, None, 1, 2])
 groups = st.sampled_from(GROUPS)
 sizes = st.integers(1, 5)
-watchers = st.sampled_from([None, "w1", "w2"])
+watchers = st.sampled_from([None, "worker-a", "worker-b"])
 outcomes = st.sampled_from(["complete", "complete", "fail", "fail", "wait", "release"])
 wake_tokens = st.sampled_from([b"", b"1", b"3", b"100", b"beat"])
 
@@ -95,7 +95,7 @@ class LaneRules(Machine):
     def work(self, batches: list[tuple[int, str, bytes]]) -> None:
         """Take jobs and acknowledge each immediately, like a worker."""
         for size, outcome, wakeups in batches:
-            for claimed in self.checked_take(size, 1, wakeups, "w1", HOUR):
+            for claimed in self.checked_take(size, 1, wakeups, "worker-a", HOUR):
                 self.acknowledge(claimed, outcome)
             if outcome == "fail":
                 self.step(promote(self.keys, limit=100))

@@ -288,8 +288,8 @@ class LockStep(ScheduleRules):
 
     @rule(choice=holders, fenced=st.booleans())
     def write(self, choice: tuple[int, int], fenced: bool) -> None:
-        job, held = self.holder(choice)
-        token = held if fenced else None
+        job, current_token = self.holder(choice)
+        token = current_token if fenced else None
         self.step(update_data(self.keys, job, b"d", token=token))
         self.step(update_progress(self.keys, job, b"50%", token=token))
         self.step(add_log(self.keys, job, b"line", keep=2, token=token))

@@ -154,7 +154,7 @@ class Machine(RuleBasedStateMachine):
         found = self.bodies[0].dump()
         ring = QueueView(self.keys, found).ring()
         for body in self.bodies[1:]:
-            assert sorted(QueueView(self.keys, body.dump()).ring()) == sorted(ring), "repair has made different rings"
+            assert sorted(QueueView(self.keys, body.dump()).ring()) == sorted(ring), "repair produced different rings"
             body.delete([self.keys.ring, self.keys.wake])
             body.load({key: found[key] for key in (self.keys.ring, self.keys.wake) if key in found})
         self.compare("repair", verdicts)

@@ -49,18 +49,18 @@ class NodeLeases(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from([b"a", b"b", b"c", b"d", b"e"]), clock=st.integers(-3, 3), lease=st.integers(1, 2))
     def lease(self, name: bytes, clock: int, lease: int) -> None:
-        held = self.processes.get(name)
+        process = self.processes.get(name)
         mark = _BASE_MS + clock * HOUR
-        call = lease_node(name, node=held.node if held else None, mark_ms=mark, lease_ms=lease * HOUR)
+        call = lease_node(name, node=process.node if process else None, mark_ms=mark, lease_ms=lease * HOUR)
         verdict = self.body.run_exact(call)
         if isinstance(verdict, NodeLeased):
-            self.grant(name, held, verdict)
+            self.grant(name, process, verdict)
         else:
             self.processes.pop(name, None)
 
-    def grant(self, name: bytes, held: Process | None, verdict: NodeLeased) -> None:
+    def grant(self, name: bytes, process: Process | None, verdict: NodeLeased) -> None:
         if verdict.mark_ms <= verdict.after_ms:
-            assert held is not None, "a new holder received an empty range"
+            assert process is not None, "a new holder received an empty range"
         for low, high in self.granted[verdict.node]:
             assert verdict.after_ms >= high or verdict.mark_ms <= low, f"overlapping ranges for node {verdict.node}"
         if verdict.mark_ms > verdict.after_ms:
@@ -70,13 +70,13 @@ class NodeLeases(RuleBasedStateMachine):
     @rule(name=st.sampled_from([b"a", b"b", b"c", b"d", b"e"]), share=st.integers(0, 2))
     def release(self, name: bytes, share: int) -> None:
         """Release a node id; the unused part of its range may be granted again."""
-        held = self.processes.pop(name, None)
-        if held is None:
+        process = self.processes.pop(name, None)
+        if process is None:
             return
-        last = held.after + (held.mark - held.after) * share // 2
-        if isinstance(self.body.run_exact(return_node(name, held.node, last_ms=last)), NodeReturned):
-            cut = [(low, min(high, last)) for low, high in self.granted[held.node]]
-            self.granted[held.node] = [(low, high) for low, high in cut if high > low]
+        last = process.after + (process.mark - process.after) * share // 2
+        if isinstance(self.body.run_exact(return_node(name, process.node, last_ms=last)), NodeReturned):
+            cut = [(low, min(high, last)) for low, high in self.granted[process.node]]
+            self.granted[process.node] = [(low, high) for low, high in cut if high > low]
 
     @rule(name=st.sampled_from([b"a", b"b", b"c"]))
     def crash(self, name: bytes) -> None:

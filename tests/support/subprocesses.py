@@ -1,27 +1,43 @@
-"""A process that a test has started: what it says is read as it comes, and waited for."""
+"""Helpers for running subprocesses and waiting for their output."""
 
 import asyncio
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["PATIENCE_S", "Subprocess"]
+__all__ = ["PATIENCE_S", "Subprocess", "run_python"]
 
-PATIENCE_S: Final = 120.0  # only a test that fails waits so long
+PATIENCE_S: Final = 120.0  # Only reached when a test fails.
+
+
+def run_python(*arguments: str, **environ: str) -> list[str]:
+    """Run Python, assert a zero exit code and empty stderr, and return the lines of stdout."""
+    result = subprocess.run(
+        [sys.executable, *arguments],
+        env={**os.environ, **environ},
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+        check=False,
+    )
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout.splitlines()
 
 
 class Subprocess:
-    """`out` and `log` are the lines of its standard output and of its standard error, where that is a pipe."""
+    """A running process whose piped stdout and stderr lines are collected in `out` and `log`."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
         self.out: list[str] = []
         self.log: list[str] = []
-        self._heard = asyncio.Event()
+        self._output_received = asyncio.Event()
         streams = [(process.stdout, self.out), (process.stderr, self.log)]
-        self._reading = [asyncio.ensure_future(self._read(stream, lines)) for stream, lines in streams if stream]
+        self._readers = [asyncio.ensure_future(self._read(stream, lines)) for stream, lines in streams if stream]
 
     @property
     def pid(self) -> int:
@@ -36,26 +52,28 @@ class Subprocess:
                 os.kill(self.pid, number)
 
     async def exit_code(self) -> int:
-        """Wait until it has ended and everything it said is read."""
+        """Wait for the process to exit and for all of its output to be read."""
         async with asyncio.timeout(PATIENCE_S):
-            await asyncio.gather(*self._reading)
+            await asyncio.gather(*self._readers)
             return await self.process.wait()
 
     async def wait_for_match(
-        self, lines: list[str], is_meant: Callable[[str], bool], what: str, *, times: int = 1
+        self, lines: list[str], predicate: Callable[[str], bool], description: str, *, times: int = 1
     ) -> str:
-        """Wait for so many of these lines that are meant, and return the last of them. `what` says which they are."""
+        """Wait until `times` lines match and return the last one. `description` is used in the failure message."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
-                self._heard.clear()
-                if len(meant := [line for line in lines if is_meant(line)]) >= times:
-                    return meant[times - 1]
-                ended = all(reading.done() for reading in self._reading)
-                assert not ended, f"it ended without {what!r}: {self.out[-20:]} {self.log[-20:]}"
-                await self._heard.wait()
+                self._output_received.clear()
+                if len(matches := [line for line in lines if predicate(line)]) >= times:
+                    return matches[times - 1]
+                ended = all(reader.done() for reader in self._readers)
+                assert not ended, (
+                    f"the process exited without printing {description!r}: {self.out[-20:]} {self.log[-20:]}"
+                )
+                await self._output_received.wait()
 
     async def _read(self, stream: asyncio.StreamReader, lines: list[str]) -> None:
         while line := await stream.readline():
             lines.append(line.decode().rstrip("\n"))
-            self._heard.set()
-        self._heard.set()
+            self._output_received.set()
+        self._output_received.set()

@@ -174,7 +174,7 @@ def test_rejects_arguments_out_of_range(case: Case) -> None:
 
 def test_client_and_server_limit_progress_to_4_kib(case: Case) -> None:
     case.given(case.seed().pending(J1))
-    with pytest.raises(PayloadTooLargeError, match="4097 bytes and the limit is 4096"):
+    with pytest.raises(PayloadTooLargeError, match=r"4097 .*4096"):
         update_progress(case.keys, J1, b"x" * 4097)
     long = with_args(update_progress(case.keys, J1, b"x"), b"x" * 4097, J1, case.keys.base)
     case.assert_error_code(long, "ERR")

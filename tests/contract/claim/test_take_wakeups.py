@@ -39,7 +39,7 @@ def backlog(case: Case, count: int = 20) -> Seed:
 def test_remainder_is_forwarded_as_two_tokens(case: Case, wakeups: bytes, size: int, left: list[int]) -> None:
     seed = backlog(case)
     case.given(seed)
-    verdict = run_take(case, size, worth=wakeups)
+    verdict = run_take(case, size, wakeups=wakeups)
     assert len(verdict.jobs) == size
     assert verdict.more
     case.assert_state(mark_leased(seed.copy(), verdict.jobs).wake_tokens(*left))
@@ -50,7 +50,7 @@ def test_nothing_is_forwarded_if_token_is_queued(case: Case, wakeups: bytes) -> 
     """A queued token means that no worker is parked."""
     seed = backlog(case).wake_tokens(3, 1)
     case.given(seed)
-    verdict = run_take(case, 1, worth=wakeups)
+    verdict = run_take(case, 1, wakeups=wakeups)
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
 
 
@@ -58,18 +58,18 @@ def test_nothing_is_forwarded_if_token_is_queued(case: Case, wakeups: bytes) -> 
 def test_tokens_are_cleared_when_no_work_remains(case: Case, wakeups: bytes) -> None:
     seed = backlog(case, 2)
     case.given(seed.copy().wake_tokens(3, 1))
-    verdict = run_take(case, 5, worth=wakeups)
+    verdict = run_take(case, 5, wakeups=wakeups)
     assert not verdict.more
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
     case.body.load(case.seed().wake_tokens(1).state())
-    assert run_take(case, 5, worth=wakeups).jobs == ()
+    assert run_take(case, 5, wakeups=wakeups).jobs == ()
     assert case.wake_tokens() == ()
 
 
 def test_tokens_are_cleared_at_concurrency_limit(case: Case) -> None:
     seed = backlog(case).concurrency(2)
     case.given(seed.copy().wake_tokens(1))
-    verdict = run_take(case, 2, worth=b"9")
+    verdict = run_take(case, 2, wakeups=b"9")
     assert not verdict.more
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
     case.body.load(case.seed().wake_tokens(1).state())
@@ -86,7 +86,7 @@ def test_successful_poll_wakes_for_known_backlog(case: Case) -> None:
         for number in (1, 2, 3):
             seed.pending(make_job_id(number + 200 + 10 * ord(name)), group=name.encode())
     case.given(seed)
-    verdict = run_take(case, 1, worth=b"beat")
+    verdict = run_take(case, 1, wakeups=b"beat")
     assert [claimed.lane for claimed in verdict.jobs] == [RED]
     assert sum(case.wake_tokens()) == 8 + 4 + 2
     assert case.wake_tokens() == (7, 7)
@@ -97,19 +97,19 @@ def test_poll_wakeups_respect_lane_limit(case: Case) -> None:
     for number in range(101, 111):
         seed.pending(make_job_id(number), group=red)
     case.given(seed)
-    verdict = run_take(case, 1, worth=b"beat")
+    verdict = run_take(case, 1, wakeups=b"beat")
     case.assert_state(mark_leased(seed.copy(), verdict.jobs).wake_tokens(1, 1))
 
 
 def test_poll_wakes_at_most_1000(case: Case) -> None:
     case.given(backlog(case, 1500))
-    run_take(case, 1, worth=b"beat")
+    run_take(case, 1, wakeups=b"beat")
     assert case.wake_tokens() == (500, 500)
 
 
 def test_empty_poll_pushes_no_tokens(case: Case) -> None:
     case.given(case.seed().ring(*[f"s{number}" for number in range(150)]))
-    verdict = run_take(case, 1, worth=b"beat")
+    verdict = run_take(case, 1, wakeups=b"beat")
     assert (verdict.jobs, verdict.more) == ((), True)
     assert case.wake_tokens() == (), "the caller retries by itself"
 
@@ -132,7 +132,7 @@ def test_paused_queue_keeps_tokens(case: Case) -> None:
 def test_invalid_token_counts_as_one(case: Case, wakeups: bytes) -> None:
     seed = backlog(case)
     case.given(seed)
-    verdict = run_take(case, 1, worth=wakeups)
+    verdict = run_take(case, 1, wakeups=wakeups)
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
 
 
@@ -144,7 +144,7 @@ def test_wakeups_cover_all_jobs_without_excess(case: Case, size: int) -> None:
     delivered = pop_tokens(case)
     while delivered:
         woken += 1
-        served += len(run_take(case, size, worth=b"%d" % delivered.pop(0)).jobs)
+        served += len(run_take(case, size, wakeups=b"%d" % delivered.pop(0)).jobs)
         delivered += pop_tokens(case)
     assert served == 40, "every job was taken by a woken worker"
     assert woken <= 40
@@ -161,7 +161,7 @@ def test_paused_or_full_lanes_cause_no_wakeups(case: Case) -> None:
         case.seed().pending(J1, group=red).pending(J2, group=blue).paused_lanes(RED).limit(BLUE, 1).in_flight(BLUE, 1)
     )
     case.given(seed.wake_tokens(1))
-    verdict = run_take(case, 3, worth=b"5")
+    verdict = run_take(case, 3, wakeups=b"5")
     assert (verdict.jobs, verdict.more) == ((), False)
     assert case.wake_tokens() == ()
 

@@ -1,5 +1,7 @@
 """`wake`: forward a wake-up token and release the watch when a worker stops parking."""
 
+from collections.abc import Callable
+
 import pytest
 
 from echomq.errors import ValidationError
@@ -21,15 +23,15 @@ def lane(seed: Seed) -> Seed:
 
 @pytest.mark.parametrize("add_job", [flat, lane])
 @pytest.mark.parametrize("wakeups", [1, 7, 1000])
-def test_forwards_token_when_jobs_are_servable(case: Case, add_job: object, wakeups: int) -> None:
-    seed = add_job(case.seed())  # type: ignore[operator]  # either of the two
+def test_forwards_token_when_jobs_are_servable(case: Case, add_job: Callable[[Seed], Seed], wakeups: int) -> None:
+    seed = add_job(case.seed())
     case.given(seed)
-    case.assert_step(wake(case.keys, wakeups=wakeups), verdict=True, after=seed.copy().wakes(wakeups))
+    case.assert_step(wake(case.keys, wakeups=wakeups), verdict=True, after=seed.copy().wake_tokens(wakeups))
 
 
 @pytest.mark.parametrize("add_job", [flat, lane])
-def test_pushes_nothing_if_token_is_queued(case: Case, add_job: object) -> None:
-    case.given(add_job(case.seed()).wakes(1))  # type: ignore[operator]  # either of the two
+def test_pushes_nothing_if_token_is_queued(case: Case, add_job: Callable[[Seed], Seed]) -> None:
+    case.given(add_job(case.seed()).wake_tokens(1))
     case.assert_no_change(wake(case.keys, wakeups=5), verdict=False)
 
 

@@ -330,7 +330,7 @@ def test_invalid_counter_restarts_at_zero(case: Case) -> None:
 
 
 def test_rejects_wrong_number_of_ids(case: Case) -> None:
-    with pytest.raises(ValidationError, match="one for each of the 2 ticks"):
+    with pytest.raises(ValidationError, match="must be 2"):
         fire_cron(case, -5, [J1], [-5, -4], 7)
     with pytest.raises(ValidationError, match="at most 1000"):
         fire_schedule(case.keys, "s", due_ms=1, jobs=[J1] * 1001)

@@ -79,10 +79,10 @@ def test_displaced_owner_gets_new_id(case: Case) -> None:
     case.assert_step(call, NodeLeased(1, 0, MARK + 5), leased(seed, 1, b"me", MARK + 5, expires=1))
 
 
-def all_leased(case: Case, lapsed: int | None) -> Seed:
+def all_leased(case: Case, expired: int | None) -> Seed:
     seed = case.seed()
     for node in range(1024):
-        leased(seed, node, b"o%d" % node, MARK + node, expires=-1 if node == lapsed else 4 + node % 7)
+        leased(seed, node, b"o%d" % node, MARK + node, expires=-1 if node == expired else 4 + node % 7)
     return seed
 
 

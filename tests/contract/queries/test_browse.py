@@ -154,5 +154,5 @@ def put(case: Case, key: bytes, job: JobId, score: str) -> None:
 
 @pytest.mark.parametrize("after", ["JOB00000000001", b"JOB00000000001", make_job_id(1), 5])
 def test_rejects_invalid_cursor_type(case: Case, after: object) -> None:
-    with pytest.raises(InvalidOptionError, match="the `after` of the page before"):
+    with pytest.raises(InvalidOptionError, match="after must be"):
         browse(case.keys, SetName.DEAD, after=after)  # type: ignore[arg-type]  # deliberately invalid

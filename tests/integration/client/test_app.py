@@ -24,7 +24,7 @@ from echomq.errors import (
 from echomq.protocol.records import Enqueued
 from echomq.protocol.states import JobState
 from tests.support.servers import RealServer, valkey_server
-from tests.support.subprocesses_tests import run_python
+from tests.support.subprocesses import run_python
 
 
 def test_one_loop_after_the_other_leaves_no_connection_and_no_warning(server: RealServer) -> None:

@@ -15,7 +15,7 @@ from echomq.errors import ReentrantCallError
 from echomq.protocol.ids import Minter
 from echomq.protocol.records import Enqueued
 from tests.support.servers import RealServer
-from tests.support.subprocesses_tests import run_python
+from tests.support.subprocesses import run_python
 
 
 def interrupted(patch: pytest.MonkeyPatch, place: type, step: str, call: Callable[[], object]) -> list[object]:

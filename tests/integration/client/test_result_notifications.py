@@ -16,7 +16,7 @@ from echomq.protocol.records import StoredJob
 from echomq.tasks import JobHandle
 from tests.integration.client.helpers import define_double, define_no_result, run_ready_jobs
 from tests.support.servers import RealServer, valkey_server
-from tests.support.subprocesses_tests import run_python
+from tests.support.subprocesses import run_python
 
 PATIENCE_S = 120.0
 """However busy the machine is."""

@@ -10,7 +10,7 @@ import pytest
 from echomq import EchoMQ
 from echomq.errors import ClosedError
 from tests.support.servers import RealServer
-from tests.support.subprocesses_tests import run_python
+from tests.support.subprocesses import run_python
 
 PATIENCE_S = 60
 

@@ -17,7 +17,7 @@ from tests.integration.client.helpers import define_double, run_ready_jobs
 from tests.integration.client.test_result_notifications import until_watched_sync
 from tests.support.interrupts import interrupt_at_every_point
 from tests.support.servers import RealServer
-from tests.support.subprocesses_tests import run_python
+from tests.support.subprocesses import run_python
 
 # A socket that was just made, and that nobody has yet, is closed as it is collected, with this warning.
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")

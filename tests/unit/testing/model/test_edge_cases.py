@@ -88,8 +88,10 @@ def test_reaped_job_cannot_be_extended(client: RawModelClient) -> None:
     keys = {"active": client.keys.active, "job": client.keys.job(client.job(1))}
     assert str(client.send("extend", keys, {"id": client.job(1), "token": 1, "lease_ms": 9})).startswith("EMQSTALE")
     many: dict[str, bytes | int] = {"base": client.keys.base, "lease_ms": 9}
-    refused = client.send("extend_many", {"active": client.keys.active}, many, more_args=(client.job(1), 1), width=2)
-    assert refused == [client.job(1)]
+    not_extended = client.send(
+        "extend_many", {"active": client.keys.active}, many, more_args=(client.job(1), 1), width=2
+    )
+    assert not_extended == [client.job(1)]
     assert client.members(client.keys.active) == []
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from echomq.testing.model.lib.lanes import KeyNames, Lane, LaneStatus, RingMove, ring_move
-from echomq.testing.model.lib.script import Script, split_wakeups, tokens_to_push, wakeup_count
+from echomq.testing.model.lib.script import ScriptRun, split_wakeups, tokens_to_push, wakeup_count
 from tests.unit.testing.model.raw_client import RawModelClient
 
 # --- lane status ------------------------------------------------------------------------------------------------------
@@ -41,11 +41,11 @@ def test_ring_membership_follows_serviceability() -> None:
 # --- flushing ---------------------------------------------------------------------------------------------------------
 
 
-def script_of(client: RawModelClient) -> Script:
-    return Script(client.space, KeyNames(client.keys.base))
+def script_of(client: RawModelClient) -> ScriptRun:
+    return ScriptRun(client.space, KeyNames(client.keys.base))
 
 
-def put(script: Script, client: RawModelClient, *groups: bytes, first: int = 1) -> None:
+def put(script: ScriptRun, client: RawModelClient, *groups: bytes, first: int = 1) -> None:
     for number, group in enumerate(groups, start=first):
         script.ready_set(group).put(client.job(number))
 

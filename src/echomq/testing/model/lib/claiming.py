@@ -10,7 +10,7 @@ from echomq.protocol.call import Reply
 from echomq.testing.model.lib.jobs import Job, NoJob, bury_as_corrupt, inspect_job, make_ready
 from echomq.testing.model.lib.lanes import KeyNames, Lane
 from echomq.testing.model.lib.rotation import EntryKind, LaneName, ReadBudget, RetryInterleaver
-from echomq.testing.model.lib.script import Script
+from echomq.testing.model.lib.script import ScriptRun
 from echomq.testing.model.store.base import CorruptDataError, KeyTypeError, NotAnIntegerError, parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import String, ZSet
@@ -60,7 +60,7 @@ class SkippedJobs:
     corrupt_jobs: list[tuple[Job, CorruptDataError]] = field(default_factory=list)
     misplaced: list[Job] = field(default_factory=list)
 
-    def relocate(self, script: Script) -> None:
+    def relocate(self, script: ScriptRun) -> None:
         """Dead-letter the corrupt jobs and move the misplaced ones to their own ready sets."""
         for job_id in self.corrupt_ids:
             script.zset(b"dead").add(job_id, 0)
@@ -70,7 +70,7 @@ class SkippedJobs:
             make_ready(job)
 
 
-def check_candidate(script: Script, job_id: bytes, group: bytes | None, skipped: SkippedJobs) -> Job | None:
+def check_candidate(script: ScriptRun, job_id: bytes, group: bytes | None, skipped: SkippedJobs) -> Job | None:
     """Return the job if it can be served from this lane. Otherwise record it in `skipped` and return None.
 
     Raises `KeyTypeError` if a key needed to relocate the job has the wrong type.
@@ -79,13 +79,13 @@ def check_candidate(script: Script, job_id: bytes, group: bytes | None, skipped:
     if found is NoJob.GHOST:
         return None
     if found is NoJob.CORRUPT:
-        script.zset(b"dead")
+        script.zset(b"dead")  # Validate before writing.
         skipped.corrupt_ids.append(job_id)
         return None
     assert isinstance(found, Job)
     error = _find_corruption(script, found, group)
     if error is not None:
-        script.zset(b"dead")
+        script.zset(b"dead")  # Validate before writing.
         skipped.corrupt_ids.append(job_id)
         skipped.corrupt_jobs.append((found, error))
         return None
@@ -95,14 +95,14 @@ def check_candidate(script: Script, job_id: bytes, group: bytes | None, skipped:
     return found
 
 
-def _find_corruption(script: Script, job: Job, group: bytes | None) -> CorruptDataError | None:
+def _find_corruption(script: ScriptRun, job: Job, group: bytes | None) -> CorruptDataError | None:
     if job.group == group:
         try:
-            job.row.require_int(b"attempts")
+            job.row.require_int(b"attempts")  # Validate before writing.
         except NotAnIntegerError as error:
             return error
     elif job.group is None:
-        script.ready_set_for_insert(None)
+        script.ready_set_for_insert(None)  # Validate before writing.
     else:
         return script.lane(job.group).error
     return None
@@ -113,7 +113,7 @@ def is_fresh(job: Job) -> bool:
     return (parse_int(job.token) or 0) <= (parse_int(job.row.get(b"unspent") or b"") or 0)
 
 
-def peek_is_fresh(script: Script, job_id: bytes) -> bool:
+def peek_is_fresh(script: ScriptRun, job_id: bytes) -> bool:
     """Like `is_fresh`, but true for ghosts and corrupt rows, so that the claim reaches and removes them."""
     found = inspect_job(script, job_id)
     return is_fresh(found) if isinstance(found, Job) else True
@@ -127,7 +127,7 @@ def lease(active: ZSet, job: Job, until_ms: int) -> list[Reply]:
     return [job.id, job.row.get(b"payload"), token]
 
 
-def is_queue_paused(script: Script) -> bool:
+def is_queue_paused(script: ScriptRun) -> bool:
     """Return whether the queue is paused."""
     return b"paused" in script.space.hash(script.names.key(b"meta"))
 
@@ -139,7 +139,7 @@ class ReadySetCursor:
     `served` holds this cursor's jobs. `log` is shared by all cursors of the call and records the serving order.
     """
 
-    script: Script
+    script: ScriptRun
     group: LaneName
     ready: ZSet
     lane: Lane | None
@@ -209,7 +209,7 @@ class CorruptLaneCursor:
 
 
 def open_cursor(
-    script: Script, group: LaneName, skipped: SkippedJobs, log: list[tuple[LaneName, Job]]
+    script: ScriptRun, group: LaneName, skipped: SkippedJobs, log: list[tuple[LaneName, Job]]
 ) -> ReadySetCursor | CorruptLaneCursor:
     """Open a cursor over a lane or the flat set. The cursor appends to `skipped` and `log`."""
     if group is None:
@@ -220,7 +220,7 @@ def open_cursor(
     return ReadySetCursor(script, group, lane.ready, lane, lane_weight(script, group), skipped, log)
 
 
-def lane_weight(script: Script, group: bytes) -> int:
+def lane_weight(script: ScriptRun, group: bytes) -> int:
     """Return a lane's weight, from 1 to 1000. A missing or invalid weight is 1."""
     try:
         weight = parse_int(script.space.hash(script.names.key(b"gweight")).get(group) or b"")
@@ -235,7 +235,7 @@ def prepare_park(space: Keyspace, names: KeyNames, watcher: bytes) -> float:
     Raises `KeyTypeError`.
     """
     if watcher:
-        space.string(names.key(b"watch"))
+        space.string(names.key(b"watch"))  # Validate before writing.
     return _next_deadline(space, names)
 
 

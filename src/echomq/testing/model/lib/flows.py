@@ -120,7 +120,7 @@ def _load_local_parent(parent: Job) -> LocalParent:
         outbox=space.list(names.key(b"flow:outbox")),
         parent=parent.validate_ready_set(),
     )
-    local.dependencies.require_int()
+    local.dependencies.require_int()  # Validate before writing.
     return local
 
 

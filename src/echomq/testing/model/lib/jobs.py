@@ -1,5 +1,7 @@
 """Loading jobs, and the state changes that several transitions share.
 
+A job's *row* is the hash that stores it. A *ghost* is an id in a set whose row is missing or partial.
+
 Loading a job reads only its row. Each transition validates the other keys it needs, so a corrupt key does not affect
 calls that do not use it.
 """
@@ -13,7 +15,7 @@ from typing import Final, Self
 
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.model.lib.lanes import KeyNames, ReadySet
-from echomq.testing.model.lib.script import CallArgs, Script
+from echomq.testing.model.lib.script import CallArgs, ScriptRun
 from echomq.testing.model.store.base import CorruptDataError, KeyTypeError, parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash, ZSet
@@ -76,7 +78,7 @@ class Job:
 
     id: bytes
     row: Hash
-    script: Script
+    script: ScriptRun
 
     @property
     def space(self) -> Keyspace:
@@ -150,20 +152,20 @@ class Job:
         return token == self.token and token != b"0"
 
 
-def load_job(script: Script, job: bytes) -> Job | None:
+def load_job(script: ScriptRun, job: bytes) -> Job | None:
     """Load a job, or return None if it does not exist. Raises `KeyTypeError` if its row is not a hash."""
     row = script.space.hash(script.names.row(job))
     return Job(job, row, script) if b"attempts" in row else None
 
 
-def inspect_job(script: Script, job: bytes) -> Job | NoJob:
+def inspect_job(script: ScriptRun, job: bytes) -> Job | NoJob:
     """Load a job without raising, for batch transitions that must continue past a corrupt row."""
     if has_corrupt_row(script, job):
         return NoJob.CORRUPT
     return load_job(script, job) or NoJob.GHOST
 
 
-def has_corrupt_row(script: Script, job: bytes) -> bool:
+def has_corrupt_row(script: ScriptRun, job: bytes) -> bool:
     """Return whether the job's key holds something other than a hash."""
     try:
         script.space.hash(script.names.row(job))
@@ -177,7 +179,7 @@ def corrupt_row_error(job: bytes) -> ErrorReply:
     return ErrorReply(f"WRONGTYPE the row of {job.decode('utf-8', 'replace')} is not a hash")
 
 
-def bury_corrupt_rows(script: Script, corrupt: Iterable[bytes]) -> None:
+def bury_corrupt_rows(script: ScriptRun, corrupt: Iterable[bytes]) -> None:
     """Add ids to `dead` without writing to their rows."""
     for job in corrupt:
         script.zset(b"dead").add(job, 0)
@@ -198,11 +200,11 @@ def bury_as_corrupt(job: Job, error: CorruptDataError) -> None:
 
 def leave_active(active: ZSet, job: Job) -> None:
     """Remove a job from `active`, or from its ready set if it was already reaped."""
-    place = job.ready_set
+    ready_set = job.ready_set
     if active.remove(job.id):
-        place.adjust_in_flight(-1)
+        ready_set.adjust_in_flight(-1)
     else:
-        place.discard(job.id)
+        ready_set.discard(job.id)
 
 
 def make_ready(job: Job) -> None:
@@ -223,7 +225,7 @@ def describe_jobs(space: Keyspace, call: CallArgs, describe: Callable[[Job], tup
 
     `describe` returns the description and the number of bytes it read.
     """
-    script, replies, total_bytes = Script(space, call.names), list[Reply](), 0
+    script, replies, total_bytes = ScriptRun(space, call.names), list[Reply](), 0
     for (job_id,) in call.more_args:
         found = inspect_job(script, job_id)
         if isinstance(found, NoJob):

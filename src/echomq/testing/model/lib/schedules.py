@@ -9,7 +9,7 @@ from echomq.protocol.timing import MAX_CATCH_UP, MAX_PERIOD_MS, Every, MisfireMo
 from echomq.protocol.timing.misfire import MAX_GRACE_MS
 from echomq.protocol.timing.triggers import MAX_PHASE_MS
 from echomq.testing.model.lib.lanes import ReadySet
-from echomq.testing.model.lib.script import Script
+from echomq.testing.model.lib.script import ScriptRun
 from echomq.testing.model.store.base import CorruptDataError, NotAnIntegerError, parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash
@@ -62,8 +62,8 @@ class ScheduleRecord:
     """A validated schedule record. `timing` is None for cron schedules, whose ticks the client computes."""
 
     row: Hash
-    timing: Every | None
-    missed: MisfirePolicy
+    trigger: Every | None
+    misfire: MisfirePolicy
 
     @property
     def group(self) -> bytes | None:
@@ -99,8 +99,8 @@ def load_schedule(space: Keyspace, key: bytes) -> ScheduleRecord | None:
     assert maximum is not None
     return ScheduleRecord(
         row=row,
-        timing=None if period is None else Every(period, phase),
-        missed=MisfirePolicy(MisfireMode(mode.decode()), grace, maximum),
+        trigger=None if period is None else Every(period, phase),
+        misfire=MisfirePolicy(MisfireMode(mode.decode()), grace, maximum),
     )
 
 
@@ -126,15 +126,20 @@ class OccurrenceTarget:
     ready_set: ReadySet | None
     error: CorruptDataError | None = None
 
-    def validate(self, script: Script) -> None:
+    def validate(self, script: ScriptRun) -> None:
         """Check the keys that `insert` writes. Raises `KeyTypeError`."""
         if self.error is not None:
-            script.zset(b"dead")
+            script.zset(b"dead")  # Validate before writing.
         elif self.ready_set is None:
-            script.ready_set_for_insert(None)
+            script.ready_set_for_insert(None)  # Validate before writing.
 
     def insert(
-        self, script: Script, job: bytes, payload: bytes, group: bytes | None = None, max_attempts: bytes | None = None
+        self,
+        script: ScriptRun,
+        job: bytes,
+        payload: bytes,
+        group: bytes | None = None,
+        max_attempts: bytes | None = None,
     ) -> None:
         """Insert a job that is ready to run, or dead."""
         row = script.space.hash(script.names.row(job))
@@ -157,7 +162,7 @@ class OccurrenceTarget:
 
 
 def insert_occurrences(
-    script: Script, name: bytes, record: ScheduleRecord, target: OccurrenceTarget, jobs: Sequence[tuple[bytes, int]]
+    script: ScriptRun, name: bytes, record: ScheduleRecord, target: OccurrenceTarget, jobs: Sequence[tuple[bytes, int]]
 ) -> None:
     """Insert (id, tick) occurrences and update the schedule's statistics. The target must be validated first."""
     for job, tick in jobs:

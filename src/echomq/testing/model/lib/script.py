@@ -1,6 +1,6 @@
 """Per-call state: bound arguments, loaded lanes and wake-up tokens.
 
-A transition creates a `Script`, loads and validates everything it will write, makes its changes, and calls `flush` once
+A transition creates a `ScriptRun`, loads and validates everything it will write, makes its changes, and calls `flush` once
 to update the ring, the lane index and the `wake` list. Parked workers block on that list; the value of a token is the
 number of workers to wake.
 """
@@ -21,7 +21,7 @@ __all__ = [
     "Bodies",
     "Body",
     "CallArgs",
-    "Script",
+    "ScriptRun",
     "concurrency_limit",
     "split_wakeups",
     "tokens_to_push",
@@ -67,7 +67,7 @@ def wakeup_count(token: bytes) -> int:
     return wakeups if wakeups is not None and 1 <= wakeups <= MAX_PARSED_WAKEUPS else 1
 
 
-class Script:
+class ScriptRun:
     """The state of one transition call; the counterpart of one Lua script execution."""
 
     def __init__(self, space: Keyspace, names: KeyNames) -> None:
@@ -106,9 +106,9 @@ class Script:
 
     def ready_set_for_insert(self, group: bytes | None) -> ReadySet:
         """Like `ready_set`, but also validate `wake`, which an insert may write. Raises `CorruptDataError`."""
-        place = self.ready_set(group)
-        self.space.list(self.names.key(b"wake"))
-        return place
+        ready_set = self.ready_set(group)
+        self.space.list(self.names.key(b"wake"))  # Validate before writing.
+        return ready_set
 
     def track_freed_slots(self, active: ZSet) -> None:
         """Record the active count before ending leases, so that `flush` can wake workers for the freed slots.
@@ -118,7 +118,7 @@ class Script:
         maximum = concurrency_limit(self.space, self.names)
         if maximum is not None:
             self._slots_before = active, maximum, len(active)
-            self.space.list(self.names.key(b"wake"))
+            self.space.list(self.names.key(b"wake"))  # Validate before writing.
 
     def zset(self, suffix: bytes) -> ZSet:
         """Return a queue-level sorted set. Raises `KeyTypeError`."""

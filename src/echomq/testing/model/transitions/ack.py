@@ -25,7 +25,7 @@ from echomq.testing.model.lib.jobs import (
     make_ready,
 )
 from echomq.testing.model.lib.lanes import KeyNames
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun
 from echomq.testing.model.lib.watchers import Watchers
 from echomq.testing.model.store.base import CorruptDataError
 from echomq.testing.model.store.keyspace import Keyspace
@@ -36,7 +36,7 @@ __all__ = ["BODIES"]
 
 def complete(space: Keyspace, call: CallArgs) -> Reply:
     """Complete a job. Replies 1, 0 if it is gone, or EMQSTALE."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     job = load_job(script, call.args["id"])
     if job is None:
         return 0
@@ -105,8 +105,8 @@ def _validate_metric(space: Keyspace, names: KeyNames, metric: bytes) -> None:
 
 def complete_many(space: Keyspace, call: CallArgs) -> Reply:
     """Complete several jobs independently. Replies `completed`, `gone`, `stale` or `broken` for each."""
-    script, active = Script(space, call.names), space.zset(call.keys["active"])
-    script.zset(b"pending")
+    script, active = ScriptRun(space, call.names), space.zset(call.keys["active"])
+    script.zset(b"pending")  # Validate before writing.
     with suppress(CorruptDataError):
         script.track_freed_slots(active)
     prepared: dict[bytes, _PendingCompletion | CorruptDataError] = {}
@@ -127,7 +127,7 @@ def complete_many(space: Keyspace, call: CallArgs) -> Reply:
 
 
 def _complete_one(
-    script: Script,
+    script: ScriptRun,
     prepared: "_PendingCompletion | CorruptDataError | None",
     job: bytes,
     token: bytes,
@@ -149,7 +149,7 @@ def _complete_one(
 
 def retry(space: Keyspace, call: CallArgs) -> Reply:
     """Record a failed attempt. Replies `scheduled`, `dead` if no attempts are left, or EMQSTALE."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     job = load_job(script, call.args["id"])
     if job is None:
         return ErrorReply("EMQSTALE job gone")
@@ -176,14 +176,14 @@ def retry(space: Keyspace, call: CallArgs) -> Reply:
 
 def release(space: Keyspace, call: CallArgs) -> Reply:
     """Return an active job to its ready set without counting the attempt. Replies [released], [stale] or [gone]."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     job = load_job(script, call.args["id"])
     if job is None:
         return [b"gone"]
     if not job.has_token(call.args["token"]):
         return [b"stale"]
     active = space.zset(call.keys["active"])
-    job.row.require_int(b"unspent")
+    job.row.require_int(b"unspent")  # Validate before writing.
     job.validate_requeue()
     script.track_freed_slots(active)
     if job.id not in active:
@@ -202,7 +202,7 @@ def delay(space: Keyspace, call: CallArgs) -> Reply:
     job_id = call.args["id"]
     if not is_job_id(job_id):
         return ErrorReply(f"EMQKIND {job_id.decode('utf-8', 'replace')} does not begin with JOB")
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     job = load_job(script, job_id)
     if job is None:
         return ErrorReply("EMQSTALE job gone")
@@ -211,7 +211,7 @@ def delay(space: Keyspace, call: CallArgs) -> Reply:
         return ErrorReply(STALE)
     waiting = space.zset(call.keys["schedule"])
     if call.args["unspent"] == b"1":
-        job.row.require_int(b"unspent")
+        job.row.require_int(b"unspent")  # Validate before writing.
     script.track_freed_slots(active)
     leave_active(active, job)
     if call.args["unspent"] == b"1":

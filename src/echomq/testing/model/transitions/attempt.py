@@ -15,7 +15,7 @@ from echomq.testing.model.lib.jobs import (
     inspect_job,
     load_job,
 )
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 
@@ -27,7 +27,7 @@ MAX_PUBLISHED_LINE_BYTES: Final = 4096
 
 def extend(space: Keyspace, call: CallArgs) -> Reply:
     """Extend an active job's lease. Replies 1, -1 if it is gone, or EMQSTALE, also if it was already reaped."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     job = load_job(script, call.args["id"])
     if job is None:
         return -1
@@ -39,7 +39,7 @@ def extend(space: Keyspace, call: CallArgs) -> Reply:
 
 def extend_many(space: Keyspace, call: CallArgs) -> Reply:
     """Extend several leases to a common deadline, and return the ids that could not be extended."""
-    script, active = Script(space, call.names), space.zset(call.keys["active"])
+    script, active = ScriptRun(space, call.names), space.zset(call.keys["active"])
     until = space.now_ms + call.integer("lease_ms")
     found = {job_id: inspect_job(script, job_id) for job_id, _ in call.more_args}
     not_extended = []
@@ -54,7 +54,7 @@ def extend_many(space: Keyspace, call: CallArgs) -> Reply:
 
 def mark_started(space: Keyspace, call: CallArgs) -> Reply:
     """Mark a job's final attempt as started, so that it counts. Replies [begun], [stale] or [gone]."""
-    job = load_job(Script(space, call.names), call.args["id"])
+    job = load_job(ScriptRun(space, call.names), call.args["id"])
     if job is None:
         return [b"gone"]
     if not job.has_token(call.args["token"]) or job.id not in space.zset(call.keys["active"]):
@@ -95,7 +95,7 @@ def save_checkpoint(space: Keyspace, call: CallArgs) -> Reply:
     checkpoint = call.args["checkpoint"]
     if len(checkpoint) > MAX_CHECKPOINT_BYTES:
         return ErrorReply(f"ERR the checkpoint has {len(checkpoint)} bytes and the limit is {MAX_CHECKPOINT_BYTES}")
-    job = load_job(Script(space, call.names), call.args["id"])
+    job = load_job(ScriptRun(space, call.names), call.args["id"])
     if job is None:
         return [b"gone"]
     if not job.has_token(call.args["token"]):

@@ -40,7 +40,7 @@ from echomq.testing.model.lib.script import (
     MAX_WAKEUPS_PER_TOKEN,
     Bodies,
     CallArgs,
-    Script,
+    ScriptRun,
     concurrency_limit,
     split_wakeups,
     wakeup_count,
@@ -72,7 +72,7 @@ DEFAULT_PARK_MS: Final = 1000
 
 def claim(space: Keyspace, call: CallArgs) -> Reply:
     """Lease the oldest job of the flat set. Replies [id, payload, token], or [] if none is ready."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     pending, active = space.zset(call.keys["pending"]), space.zset(call.keys["active"])
     skipped, consumed = SkippedJobs(), list[bytes]()
     served: Job | None = None
@@ -82,7 +82,7 @@ def claim(space: Keyspace, call: CallArgs) -> Reply:
             case NoJob.CORRUPT:
                 return corrupt_row_error(job_id)
             case Job() as job if job.group is None:
-                job.row.require_int(b"attempts")
+                job.row.require_int(b"attempts")  # Validate before writing.
                 served = job
                 break
             case Job() as job:
@@ -104,7 +104,7 @@ def claim_many(space: Keyspace, call: CallArgs) -> Reply:
 
     Replies [paused], or [status, remaining, [corrupt ids], [[id, payload, token]…]] with status `claimed` or `empty`.
     """
-    script, size = Script(space, call.names), call.limit("size")
+    script, size = ScriptRun(space, call.names), call.limit("size")
     if is_queue_paused(script):
         return [b"paused"]
     pending, active = space.zset(call.keys["pending"]), space.zset(call.keys["active"])
@@ -140,7 +140,7 @@ def _pause_applies(space: Keyspace, call: CallArgs) -> bool:
 
 
 def _serve_turn(space: Keyspace, call: CallArgs, share: Callable[[ReadySetCursor], int]) -> list[Reply]:
-    script, ring, active = Script(space, call.names), space.list(call.keys["ring"]), space.zset(call.keys["active"])
+    script, ring, active = ScriptRun(space, call.names), space.list(call.keys["ring"]), space.zset(call.keys["active"])
     search = _RingSearch(script, share)
     for group in ring.slice(0, MAX_RING_ENTRIES):
         if search.log or not search.budget.left:
@@ -165,7 +165,7 @@ def _serve_turn(space: Keyspace, call: CallArgs, share: Callable[[ReadySetCursor
 class _RingSearch:
     """Finds the first serviceable lane. Afterwards `tried` entries leave the ring and `requeued` ones rejoin it."""
 
-    script: Script
+    script: ScriptRun
     share: Callable[[ReadySetCursor], int]
     budget: ReadBudget = field(default_factory=lambda: ReadBudget(MAX_ROWS_READ))
     skipped: SkippedJobs = field(default_factory=SkippedJobs)
@@ -209,7 +209,7 @@ def take(space: Keyspace, call: CallArgs) -> Reply:
     Replies [paused], or [status, more, due, wait_ms, [corrupt ids], [[id, payload, token, group or empty]…]] with
     status `taken`, `empty` or `full`.
     """
-    script, size = Script(space, call.names), call.limit("size")
+    script, size = ScriptRun(space, call.names), call.limit("size")
     if is_queue_paused(script):
         return [b"paused"]
     operation = _Take(script, size)
@@ -234,7 +234,7 @@ def take(space: Keyspace, call: CallArgs) -> Reply:
 class _Take:
     """One `take` call: plan without writing, then write, then report what is left."""
 
-    script: Script
+    script: ScriptRun
     size: int
     capacity: int = field(init=False)
     skipped: SkippedJobs = field(default_factory=SkippedJobs)
@@ -354,7 +354,7 @@ class _Take:
 
     def _unused_wakeups(self, token_value: bytes) -> int:
         served = len(self.served)
-        if token_value == b"beat":
+        if token_value == b"beat":  # The caller polled without being woken.
             return self._estimate_backlog() if served else 0
         return wakeup_count(token_value) - max(served, 1) if token_value else 0
 

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.model.lib.jobs import corrupt_row_error, due_at, has_corrupt_row, is_job_id
 from echomq.testing.model.lib.lanes import ReadySet
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash, ZSet
 
@@ -19,7 +19,7 @@ def enqueue(space: Keyspace, call: CallArgs) -> Reply:
 
     If the call includes the `wake` key and that list is empty, one wake-up token is pushed.
     """
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     reply = _enqueue_one(script, call, lambda: _flat_set(script, call), b"pending", None)
     if reply == 1 and "wake" in call.keys:
         script.flush()
@@ -32,12 +32,12 @@ class _Target(Protocol):
     def put(self, job: bytes) -> None: ...
 
 
-def _flat_set(script: Script, call: CallArgs) -> ReadySet:
+def _flat_set(script: ScriptRun, call: CallArgs) -> ReadySet:
     return script.ready_set_for_insert(None) if "wake" in call.keys else script.ready_set(None)
 
 
 def _enqueue_one(
-    script: Script, call: CallArgs, target: Callable[[], _Target], state: bytes, group: bytes | None
+    script: ScriptRun, call: CallArgs, target: Callable[[], _Target], state: bytes, group: bytes | None
 ) -> Reply:
     """Add one job. `target` is resolved lazily, so that a duplicate is reported even if the target is corrupt."""
     job = call.args["id"]
@@ -71,7 +71,7 @@ def genqueue(space: Keyspace, call: CallArgs) -> Reply:
 
     Without the `lanes` key, only the writes of the base protocol are performed.
     """
-    script, group = Script(space, call.names), call.args["group"]
+    script, group = ScriptRun(space, call.names), call.args["group"]
     reply = _enqueue_one(script, call, lambda: script.ready_set(group), b"pending", group)
     if reply == 1:
         script.flush(base_protocol="lanes" not in call.keys)
@@ -83,11 +83,11 @@ def schedule(space: Keyspace, call: CallArgs) -> Reply:
 
     If the job is now the earliest scheduled one, a parked worker is woken so that it can shorten its wait.
     """
-    script, due, wakes = Script(space, call.names), due_at(space, call), "wake" in call.keys
+    script, due, wakes = ScriptRun(space, call.names), due_at(space, call), "wake" in call.keys
 
     def target() -> "_ScheduledSet":
         if wakes:
-            space.list(call.keys["wake"])
+            space.list(call.keys["wake"])  # Validate before writing.
         return _ScheduledSet(space.zset(call.keys["schedule"]), due)
 
     reply = _enqueue_one(script, call, target, b"scheduled", call.args["group"] or None)
@@ -112,7 +112,7 @@ def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
 
     An invalid id, a corrupt row or a corrupt target lane rejects the whole batch.
     """
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     new_ids: set[bytes] = set()
     for job, _payload, _max_attempts, group in call.more_args:
         if not is_job_id(job):
@@ -120,7 +120,7 @@ def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
         if has_corrupt_row(script, job):
             return corrupt_row_error(job)
         if b"attempts" not in space.hash(call.names.row(job)) and job not in new_ids:
-            script.ready_set_for_insert(group or None)
+            script.ready_set_for_insert(group or None)  # Validate before writing.
             new_ids.add(job)
     replies: list[Reply] = []
     for job, payload, max_attempts, group in call.more_args:

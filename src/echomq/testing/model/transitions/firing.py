@@ -16,7 +16,7 @@ from echomq.testing.model.lib.schedules import (
     insert_occurrences,
     load_schedule,
 )
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script, try_read
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 
@@ -66,7 +66,7 @@ def fire_schedule(space: Keyspace, call: CallArgs) -> Reply:
 
     Replies [fired, next, dropped, [[id, tick, outcome]…]], [gone], [moved] or [early, now].
     """
-    script, name, due_ms = Script(space, call.names), call.args["name"], call.integer("due_ms")
+    script, name, due_ms = ScriptRun(space, call.names), call.args["name"], call.integer("due_ms")
     record, index = load_schedule(space, call.keys["record"]), space.zset(call.keys["schedules"])
     if record is None:
         index.remove(name)
@@ -75,10 +75,10 @@ def fire_schedule(space: Keyspace, call: CallArgs) -> Reply:
         return [b"moved"]
     if due_ms > space.now_ms:
         return [b"early", b"%d" % space.now_ms]
-    planned = _cron_ticks(call) if record.timing is None else _interval_ticks(space, call, record, record.timing)
+    planned = _cron_ticks(call) if record.trigger is None else _interval_ticks(space, call, record, record.trigger)
     if isinstance(planned, ErrorReply):
         return planned
-    ticks, next_ms, misses = planned
+    ticks, next_ms, missed_ticks = planned
     if any(tick > space.now_ms for tick in ticks):
         return [b"early", b"%d" % space.now_ms]
     pairs = [(job, tick) for (job, _), tick in zip(call.more_args, ticks, strict=False)]
@@ -92,23 +92,23 @@ def fire_schedule(space: Keyspace, call: CallArgs) -> Reply:
         target.validate(script)
     insert_occurrences(script, name, record, target, inserted)
     index.add(name, next_ms)
-    dropped = misses + len(pairs) - len(inserted)
+    dropped = missed_ticks + len(pairs) - len(inserted)
     if dropped:
         record.count(b"dropped", dropped)
     script.flush()
     occurrences: list[Reply] = [
         [job, b"%d" % tick, outcome] for (job, tick), outcome in zip(pairs, outcomes, strict=True)
     ]
-    return [b"fired", b"%d" % next_ms, b"%d" % misses, occurrences]
+    return [b"fired", b"%d" % next_ms, b"%d" % missed_ticks, occurrences]
 
 
 def _interval_ticks(
-    space: Keyspace, call: CallArgs, record: ScheduleRecord, timing: Every
+    space: Keyspace, call: CallArgs, record: ScheduleRecord, trigger: Every
 ) -> tuple[list[int], int, int] | ErrorReply:
     """Return an interval schedule's ticks (at most one per supplied id), next run and dropped tick count."""
     if call.args["next_ms"] or call.args["dropped"]:
         return ErrorReply("ERR next_ms and dropped must be empty for a period")
-    plan = plan_firing(timing, record.missed, due_ms=call.integer("due_ms"), now_ms=space.now_ms)
+    plan = plan_firing(trigger, record.misfire, due_ms=call.integer("due_ms"), now_ms=space.now_ms)
     count = len(call.more_args)
     next_ms = plan.ticks[count] if count < len(plan.ticks) else plan.next_ms
     return list(plan.ticks[:count]), next_ms, plan.dropped
@@ -117,15 +117,15 @@ def _interval_ticks(
 def _cron_ticks(call: CallArgs) -> tuple[list[int], int, int] | ErrorReply:
     """Validate and return the ticks, next run and dropped count that the caller computed from a cron expression."""
     ticks = [int(tick) for _, tick in call.more_args]
-    due_ms, next_ms, misses = call.integer("due_ms"), call.integer("next_ms"), call.integer("dropped")
+    due_ms, next_ms, missed_ticks = call.integer("due_ms"), call.integer("next_ms"), call.integer("dropped")
     if any(later <= earlier for earlier, later in zip([due_ms - 1, *ticks], ticks, strict=False)):
         return ErrorReply("ERR ticks must ascend from due_ms on")
     if next_ms <= max([due_ms, *ticks]):
         return ErrorReply("ERR next_ms must be later than due_ms and each tick")
-    return ticks, next_ms, misses
+    return ticks, next_ms, missed_ticks
 
 
-def _target(script: Script, record: ScheduleRecord) -> OccurrenceTarget:
+def _target(script: ScriptRun, record: ScheduleRecord) -> OccurrenceTarget:
     """Return the destination of occurrences: the flat set, the lane, or `dead` if the lane is corrupt."""
     if record.group is None:
         return OccurrenceTarget(None)
@@ -134,7 +134,7 @@ def _target(script: Script, record: ScheduleRecord) -> OccurrenceTarget:
 
 
 def _outcomes(
-    script: Script, record: ScheduleRecord, pairs: list[tuple[bytes, int]], target: OccurrenceTarget
+    script: ScriptRun, record: ScheduleRecord, pairs: list[tuple[bytes, int]], target: OccurrenceTarget
 ) -> list[bytes]:
     """Return the outcome of each occurrence, applying the overlap policy."""
     last = record.row.get(b"last_id")
@@ -153,7 +153,7 @@ def _outcomes(
     return outcomes
 
 
-def _is_unfinished(script: Script, job: bytes) -> bool:
+def _is_unfinished(script: ScriptRun, job: bytes) -> bool:
     """Return whether the job exists and is not dead."""
     if has_corrupt_row(script, job):
         return False
@@ -163,7 +163,7 @@ def _is_unfinished(script: Script, job: bytes) -> bool:
 
 def run_schedule(space: Keyspace, call: CallArgs) -> Reply:
     """Enqueue an occurrence immediately. Replies [enqueued, tick], [duplicate], [gone] or EMQKIND."""
-    script, name, job = Script(space, call.names), call.args["name"], call.args["id"]
+    script, name, job = ScriptRun(space, call.names), call.args["name"], call.args["id"]
     record = load_schedule(space, call.keys["record"])
     if not is_job_id(job):
         return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} does not begin with JOB")
@@ -182,7 +182,7 @@ def run_schedule(space: Keyspace, call: CallArgs) -> Reply:
 
 def fire_repeats(space: Keyspace, call: CallArgs) -> Reply:
     """Fire due repeatable jobs registered by other clients. Replies [fired, more, [[name, id]…], [corrupt names]]."""
-    script, index = Script(space, call.names), space.zset(call.keys["repeat"])
+    script, index = ScriptRun(space, call.names), space.zset(call.keys["repeat"])
     ids = [job for (job,) in call.more_args]
     for job in ids:
         if not is_job_id(job):
@@ -238,7 +238,7 @@ def _repeatable(space: Keyspace, key: bytes, score: float | None) -> _Repeatable
     return _Repeatable(score, period, template)
 
 
-def _is_free(script: Script, job: bytes) -> bool:
+def _is_free(script: ScriptRun, job: bytes) -> bool:
     return not has_corrupt_row(script, job) and b"attempts" not in script.space.hash(script.names.row(job))
 
 

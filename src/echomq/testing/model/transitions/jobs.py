@@ -23,7 +23,7 @@ from echomq.testing.model.lib.jobs import (
     make_ready,
     next_cursor,
 )
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script, try_read
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.lib.watchers import Watchers
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
@@ -40,7 +40,7 @@ def cancel(space: Keyspace, call: CallArgs) -> Reply:
     reason = call.args["reason"]
     if len(reason) > MAX_REASON_BYTES:
         return ErrorReply(f"ERR the reason has {len(reason)} bytes and the limit is {MAX_REASON_BYTES}")
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     job = load_job(script, call.args["id"])
     if job is None:
         return [b"gone"]
@@ -73,7 +73,7 @@ def _request_cancellation(job: Job, reason: bytes) -> None:
     job.space.publish(job.names.key(b"cancels"), message.encode())
 
 
-def _is_locked(script: Script, job_id: bytes, active: ZSet) -> bool:
+def _is_locked(script: ScriptRun, job_id: bytes, active: ZSet) -> bool:
     """Return whether another client implementation has locked the job.
 
     The `:lock` key always has a TTL. The `lock` field has none if the server lacks field TTLs or the client crashed
@@ -100,7 +100,7 @@ def remove(space: Keyspace, call: CallArgs) -> Reply:
     A stored result or a partial row counts as the job and is deleted too. A ghost is dropped from the sets. If the
     job's lane is corrupt, its valid parts are still updated.
     """
-    job_id, names, script = call.args["id"], call.names, Script(space, call.names)
+    job_id, names, script = call.args["id"], call.names, ScriptRun(space, call.names)
     sets = {name: space.zset(call.keys[name]) for name in ("pending", "active", "schedule", "dead")}
     dedup_key = space.string(call.keys["dedup"]) if call.args["did"] else None
     if _is_locked(script, job_id, sets["active"]):
@@ -133,7 +133,7 @@ def remove(space: Keyspace, call: CallArgs) -> Reply:
 
 def reprocess(space: Keyspace, call: CallArgs) -> Reply:
     """Return a dead job to its ready set. Replies 1, -1 if it is gone, or EMQSTATE."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     job = load_job(script, call.args["id"])
     if job is None:
         return -1
@@ -158,11 +158,11 @@ def _requeue_dead(dead: ZSet, job: Job, *, reset_attempts: bool) -> None:
 
 def reprocess_many(space: Keyspace, call: CallArgs) -> Reply:
     """Requeue a batch of dead jobs, except corrupt and excluded ones. Replies [reprocessed, count, cursor]."""
-    script, dead = Script(space, call.names), space.zset(call.keys["dead"])
+    script, dead = ScriptRun(space, call.names), space.zset(call.keys["dead"])
     limit = call.limit("limit", default=DEFAULT_BATCH_SIZE)
     scanned = dead.after(call.args["after"], limit)
     excluded = call.args["spared"].split()
-    script.ready_set(None)
+    script.ready_set(None)  # Validate before writing.
     found = [inspect_job(script, job_id) for job_id in scanned]
     valid = [
         entry for entry in found if isinstance(entry, Job) and _is_valid(entry) and not _is_excluded(entry, excluded)
@@ -190,9 +190,9 @@ def reschedule(space: Keyspace, call: CallArgs) -> Reply:
     job_id, waiting = call.args["id"], space.zset(call.keys["schedule"])
     if job_id not in waiting:
         return [b"not_scheduled"]
-    due, script = due_at(space, call), Script(space, call.names)
+    due, script = due_at(space, call), ScriptRun(space, call.names)
     if "wake" in call.keys:
-        space.list(call.keys["wake"])
+        space.list(call.keys["wake"])  # Validate before writing.
     waiting.add(job_id, due)
     if "wake" in call.keys and waiting.first_members(1) == (job_id,):
         script.push_wakeups(wakeups=1)
@@ -201,7 +201,7 @@ def reschedule(space: Keyspace, call: CallArgs) -> Reply:
 
 def promote_now(space: Keyspace, call: CallArgs) -> Reply:
     """Make a scheduled job ready immediately. Replies [promoted], [gone] or [not_scheduled]."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     job = load_job(script, call.args["id"])
     if job is None:
         return [b"gone"]

@@ -6,7 +6,7 @@ from typing import Final
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.model.lib.jobs import corrupt_row_error, delete_job, has_corrupt_row
 from echomq.testing.model.lib.lanes import Lane
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script, try_read
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.store.keyspace import Keyspace
 
 __all__ = ["BODIES"]
@@ -18,7 +18,7 @@ def lanes(space: Keyspace, call: CallArgs) -> Reply:
     Live lanes come first, then lanes that only have settings or a ring entry, each in byte order. The cursor holds the
     section and the last name returned. With a `group` argument, only that lane is returned.
     """
-    script, cursor = Script(space, call.names), call.args["cursor"]
+    script, cursor = ScriptRun(space, call.names), call.args["cursor"]
     if group := call.args["group"]:
         return [b"lanes", b"", [_describe_lane(script, group)] if _is_known(script, group) else []]
     if cursor and not cursor.startswith((b"live ", b"rest ")):
@@ -34,24 +34,24 @@ def lanes(space: Keyspace, call: CallArgs) -> Reply:
     ]
 
 
-def _live_lanes(script: Script) -> list[bytes]:
+def _live_lanes(script: ScriptRun) -> list[bytes]:
     """Return the lanes that have waiting or active jobs, in byte order."""
     listed, _ = try_read(lambda: script.zset(b"lanes"))
     return [] if listed is None else sorted(group for group, _ in listed.pairs())
 
 
-def _other_lanes(script: Script, live: set[bytes]) -> list[bytes]:
+def _other_lanes(script: ScriptRun, live: set[bytes]) -> list[bytes]:
     """Return the lanes that have settings or a ring entry but are not live."""
     ring, _ = try_read(lambda: script.space.list(script.names.key(b"ring")))
     return sorted({*_configured_lanes(script), *(() if ring is None else ring)} - live)
 
 
-def _is_known(script: Script, group: bytes) -> bool:
+def _is_known(script: ScriptRun, group: bytes) -> bool:
     """Return whether a lane has jobs or settings. A ring entry alone does not count."""
     return script.lane(group).status.depth > 0 or group in _live_lanes(script) or group in _configured_lanes(script)
 
 
-def _configured_lanes(script: Script) -> set[bytes]:
+def _configured_lanes(script: ScriptRun) -> set[bytes]:
     """Return the lanes that have an in-flight count, a limit or a weight, or are paused."""
     space, names = script.space, script.names
     found: set[bytes] = set()
@@ -63,7 +63,7 @@ def _configured_lanes(script: Script) -> set[bytes]:
     return found
 
 
-def _describe_lane(script: Script, group: bytes) -> Reply:
+def _describe_lane(script: ScriptRun, group: bytes) -> Reply:
     lane = script.lane(group)
     weights, _ = try_read(lambda: script.space.hash(script.names.key(b"gweight")))
     weight = None if weights is None else weights.get_int_or_none(group)
@@ -86,7 +86,7 @@ def depth(space: Keyspace, call: CallArgs) -> Reply:
 
 def waiting(space: Keyspace, call: CallArgs) -> Reply:
     """Count the jobs waiting in the next batch of live lanes. Replies [waiting, count, cursor or empty]."""
-    script, maximum = Script(space, call.names), call.limit("limit")
+    script, maximum = ScriptRun(space, call.names), call.limit("limit")
     groups = [group for group in _live_lanes(script) if group > call.args["after"]][:maximum]
     jobs = sum(script.lane(group).status.depth for group in groups)
     return [b"waiting", jobs, groups[-1] if len(groups) == maximum else b""]
@@ -102,7 +102,7 @@ def gpause(space: Keyspace, call: CallArgs) -> Reply:
 
 def gresume(space: Keyspace, call: CallArgs) -> Reply:
     """Resume a paused lane. Replies 1."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     lane = _require_lane(script, call.args["group"])
     if lane.paused:
         space.set(call.keys["paused"]).remove(lane.group)
@@ -111,7 +111,7 @@ def gresume(space: Keyspace, call: CallArgs) -> Reply:
     return 1
 
 
-def _require_lane(script: Script, group: bytes) -> Lane:
+def _require_lane(script: ScriptRun, group: bytes) -> Lane:
     """Load a lane, raising `CorruptDataError` if it is corrupt."""
     lane = script.lane(group)
     if lane.error is not None:
@@ -121,7 +121,7 @@ def _require_lane(script: Script, group: bytes) -> Lane:
 
 def glimit(space: Keyspace, call: CallArgs) -> Reply:
     """Set or clear a lane's concurrency limit. Active jobs above the limit keep running. Replies 1."""
-    script = Script(space, call.names)
+    script = ScriptRun(space, call.names)
     lane, limits = _require_lane(script, call.args["group"]), space.hash(call.keys["glimit"])
     lane.limit = call.integer("most") or None
     if lane.limit is None:
@@ -147,7 +147,7 @@ def greassign(space: Keyspace, call: CallArgs) -> Reply:
 
     Replies 1, 0 if it is already in that lane, -1 if it is gone or has no lane, or -2 if it is not waiting.
     """
-    script, job_id, destination = Script(space, call.names), call.args["id"], call.args["destination"]
+    script, job_id, destination = ScriptRun(space, call.names), call.args["id"], call.args["destination"]
     if has_corrupt_row(script, job_id):
         return corrupt_row_error(job_id)
     row = space.hash(call.keys["job"])
@@ -167,7 +167,7 @@ def greassign(space: Keyspace, call: CallArgs) -> Reply:
 
 def gdrain(space: Keyspace, call: CallArgs) -> Reply:
     """Delete up to `limit` waiting jobs of a lane, oldest first, and return how many."""
-    script, names = Script(space, call.names), call.names
+    script, names = ScriptRun(space, call.names), call.names
     lane = _require_lane(script, call.args["group"])
     candidates = () if lane.ready is None else lane.ready.first_members(call.limit("limit"))
     for job_id in candidates:

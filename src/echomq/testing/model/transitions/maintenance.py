@@ -21,7 +21,7 @@ from echomq.testing.model.lib.jobs import (
     next_cursor,
 )
 from echomq.testing.model.lib.lanes import Lane
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun
 from echomq.testing.model.store.base import CorruptDataError
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import ZSet
@@ -34,11 +34,11 @@ def promote(space: Keyspace, call: CallArgs) -> Reply:
 
     Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered. Both are included in the count.
     """
-    script, waiting = Script(space, call.names), space.zset(call.keys["schedule"])
+    script, waiting = ScriptRun(space, call.names), space.zset(call.keys["schedule"])
     due = waiting.up_to(space.now_ms, call.limit("limit", default=DEFAULT_BATCH_SIZE))
     found = [inspect_job(script, job_id) for job_id in due]
     if any(isinstance(entry, Job) and entry.group is None for entry in found):
-        script.ready_set(None)
+        script.ready_set(None)  # Validate before writing.
     corruption = {entry.id: lane_error(entry) for entry in found if isinstance(entry, Job)}
     bury_corrupt_rows(script, ids_with_status(NoJob.CORRUPT, due, found))
     for job_id, entry in zip(due, found, strict=True):
@@ -67,7 +67,7 @@ def _reap_expired(
     space: Keyspace, call: CallArgs, group: bytes | None
 ) -> tuple[int, list[Reply], list[Reply], list[Reply]]:
     """Reap one lane or all, and return the count and the recovered, dead and ghost ids."""
-    script, active = Script(space, call.names), space.zset(call.keys["active"])
+    script, active = ScriptRun(space, call.names), space.zset(call.keys["active"])
     default_max = call.integer("max_attempts") if call.args["max_attempts"] else None
     job_ids = active.up_to(space.now_ms, call.limit("limit", default=DEFAULT_BATCH_SIZE))
     candidates = [(job_id, inspect_job(script, job_id)) for job_id in job_ids]
@@ -82,13 +82,13 @@ def _reap_expired(
         for entry in found
         if isinstance(entry, Job)
     }
-    corrupt, ghosts = (ids_with_status(entry, expired, found) for entry in (NoJob.CORRUPT, NoJob.GHOST))
+    corrupt, ghosts = (ids_with_status(status, expired, found) for status in (NoJob.CORRUPT, NoJob.GHOST))
     if any(
         isinstance(entry, Job) and entry.group is None and isinstance(outcomes[entry.id], _Requeue) for entry in found
     ):
-        script.ready_set(None)
+        script.ready_set(None)  # Validate before writing.
     if corrupt or any(not isinstance(outcome, _Requeue) for outcome in outcomes.values()):
-        script.zset(b"dead")
+        script.zset(b"dead")  # Validate before writing.
     with suppress(CorruptDataError):
         script.track_freed_slots(active)
     bury_corrupt_rows(script, corrupt)
@@ -115,12 +115,14 @@ class _Requeue:
 
 
 def _reap_outcome(job: Job, default_max: int | None, *, track_starts: bool) -> DeadLetter | CorruptDataError | _Requeue:
+    """Decide, without writing, whether to requeue the job or to dead-letter it as exhausted or corrupt."""
     corruption = lane_error(job)
     try:
         if job.is_exhausted(default_max):
             if not job.is_expiry_free:
                 return corruption or DeadLetter.of(job)
             return corruption or _Requeue(b"unspent", b"%d" % (job.row.require_int(b"unspent") + 1))
+        # Mark a job with one attempt left, so that this attempt counts only once a worker starts it.
         is_marked = track_starts and job.is_exhausted(default_max, after=1)
         return corruption or (_Requeue(b"lapsed", job.token) if is_marked else _Requeue())
     except CorruptDataError as error:
@@ -151,7 +153,7 @@ def purge(space: Keyspace, call: CallArgs) -> Reply:
 
     The scan stops at the first id minted after the cutoff, because no later job can have died before it.
     """
-    script, dead = Script(space, call.names), space.zset(call.keys["dead"])
+    script, dead = ScriptRun(space, call.names), space.zset(call.keys["dead"])
     limit = call.limit("limit", default=DEFAULT_BATCH_SIZE)
     cutoff_ms = space.now_ms - call.integer("age_ms")
     minted_later = JobId.smallest_at(cutoff_ms + 1)
@@ -164,7 +166,7 @@ def purge(space: Keyspace, call: CallArgs) -> Reply:
     return [b"purged", len(eligible), next_cursor(scanned, limit)]
 
 
-def _died_by(script: Script, job_id: bytes, cutoff_ms: int) -> bool:
+def _died_by(script: ScriptRun, job_id: bytes, cutoff_ms: int) -> bool:
     """Return whether a job minted before the cutoff also died before it. Without `died_at`, assume so.
 
     A row in another state is a live job that reuses the id of a ghost, and must be kept.
@@ -180,7 +182,7 @@ def repair(space: Keyspace, call: CallArgs) -> Reply:
 
     Also corrects the ring and the `lanes` index for the lanes of the scanned jobs.
     """
-    script, names = Script(space, call.names), call.names
+    script, names = ScriptRun(space, call.names), call.names
     cursor, found = space.scan(names.rows, call.integer("cursor"), call.limit("budget"))
     candidates = [key[len(names.rows) :] for key in found if b":" not in key[len(names.rows) :]]
     jobs = [job for job in (inspect_job(script, job_id) for job_id in candidates) if isinstance(job, Job)]
@@ -199,7 +201,7 @@ def repair(space: Keyspace, call: CallArgs) -> Reply:
     return [b"repaired", b"%d" % cursor, [job.id for job in orphans]]
 
 
-def _read_membership(script: Script, lane: Lane) -> None:
+def _read_membership(script: ScriptRun, lane: Lane) -> None:
     """Read a lane's actual ring and index membership, so that flushing corrects it. Drops duplicate ring entries."""
     ring = script.space.list(script.names.key(b"ring"))
     times = ring.count(lane.group)

@@ -5,7 +5,7 @@ from typing import Final
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.model.lib.jobs import delete_job
 from echomq.testing.model.lib.lanes import KeyNames
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script, concurrency_limit, try_read
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, concurrency_limit, try_read
 from echomq.testing.model.store.base import KeyTypeError
 from echomq.testing.model.store.keyspace import Keyspace
 
@@ -29,20 +29,20 @@ def resume(space: Keyspace, call: CallArgs) -> Reply:
     if "base" not in call.keys:
         meta.remove(b"paused")
     elif b"paused" in meta:
-        script = Script(space, call.names)
+        script = ScriptRun(space, call.names)
         servable = _estimate_servable(script, concurrency_limit(space, call.names))
         meta.remove(b"paused")
         script.push_wakeups(wakeups=servable)
     return 1
 
 
-def _estimate_servable(script: Script, maximum: int | None) -> int:
+def _estimate_servable(script: ScriptRun, maximum: int | None) -> int:
     """Estimate how many jobs can be served, from the flat set and the first lanes of the ring.
 
     Raises `KeyTypeError` if `wake` is not a list.
     """
     space, names = script.space, script.names
-    space.list(names.key(b"wake"))
+    space.list(names.key(b"wake"))  # Validate before writing.
     pending, _ = try_read(lambda: script.zset(b"pending"))
     active, _ = try_read(lambda: script.zset(b"active"))
     ring, _ = try_read(lambda: space.list(names.key(b"ring")))
@@ -59,7 +59,7 @@ def is_paused(space: Keyspace, call: CallArgs) -> Reply:
 
 def set_concurrency(space: Keyspace, call: CallArgs) -> Reply:
     """Set or clear the queue's concurrency limit, and wake workers for the jobs that can now run. Replies 1."""
-    script, meta = Script(space, call.names), space.hash(call.keys["meta"])
+    script, meta = ScriptRun(space, call.names), space.hash(call.keys["meta"])
     maximum = call.integer("most") or None
     servable = 0 if b"paused" in meta else _estimate_servable(script, maximum)
     if maximum is None:

@@ -5,7 +5,7 @@ from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.model.lib.jobs import MAX_REPLY_BYTES, Job, NoJob, inspect_job
-from echomq.testing.model.lib.script import Bodies, CallArgs, Script, try_read
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.lib.watchers import add_listener
 from echomq.testing.model.store.keyspace import Keyspace
 
@@ -33,7 +33,7 @@ def watch_many(space: Keyspace, call: CallArgs) -> Reply:
     listener = call.args["listener"]
     if _LISTENER.fullmatch(listener) is None:
         return ErrorReply("ERR the listener must be 1 to 64 printable characters without a blank")
-    script, replies, total_bytes = Script(space, call.names), list[Reply](), 0
+    script, replies, total_bytes = ScriptRun(space, call.names), list[Reply](), 0
     for (job_id,) in call.more_args:
         reply = _read_outcome(script, job_id)
         if reply[0] == b"waiting":
@@ -46,7 +46,7 @@ def watch_many(space: Keyspace, call: CallArgs) -> Reply:
     return replies
 
 
-def _read_outcome(script: Script, job_id: bytes) -> list[bytes]:
+def _read_outcome(script: ScriptRun, job_id: bytes) -> list[bytes]:
     """Return [completed, …], [dead, …], [waiting, …], [gone] or [broken]."""
     found = inspect_job(script, job_id)
     if isinstance(found, Job):

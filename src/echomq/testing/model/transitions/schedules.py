@@ -25,7 +25,7 @@ def register_schedule(space: Keyspace, call: CallArgs) -> Reply:
     """
     name, row = call.args["name"], space.hash(call.keys["record"])
     index = space.zset(call.keys["schedules"])
-    space.list(call.keys["wake"])
+    space.list(call.keys["wake"])  # Validate before writing.
     old = {field: row.get(field) or b"" for field in DECLARED_FIELDS}
     exists, current_run, paused = (
         any(field in row for field in (*DECLARED_FIELDS, b"paused")),
@@ -140,14 +140,14 @@ def pause_schedule(space: Keyspace, call: CallArgs) -> Reply:
 def resume_schedule(space: Keyspace, call: CallArgs) -> Reply:
     """Resume a schedule from its next future tick. Replies [resumed, next run], [gone] or [now, server time]."""
     record, index = load_schedule(space, call.keys["record"]), space.zset(call.keys["schedules"])
-    space.list(call.keys["wake"])
+    space.list(call.keys["wake"])  # Validate before writing.
     if record is None:
         return [b"gone"]
     score = index.score(call.args["name"])
     if b"paused" not in record.row and score is not None and score != inf:
         return [b"resumed", format_next_run(score)]
-    if isinstance(record.timing, Every):
-        tick: int | None = next(record.timing.runs_after(space.now_ms))
+    if isinstance(record.trigger, Every):
+        tick: int | None = next(record.trigger.runs_after(space.now_ms))
     else:
         tick = _CronHint.of(call).tick(space.now_ms)
     if tick is None:
