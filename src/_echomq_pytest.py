@@ -1,12 +1,7 @@
-"""The pytest plugin. pytest loads it by itself where echomq is installed; nothing else imports it.
+"""The pytest plugin, loaded automatically through the `pytest11` entry point.
 
-    def test_sign_up(echomq_app):
-        sign_up("ada@example.com")
-        echomq_app.assert_enqueued(welcome, 42)
-
-Override `echomq_application` in your `conftest.py`, so that the tests use the object that your tasks are declared on.
-It stands beside the package, and what a fixture needs is imported when the first test asks for it: pytest loads this in
-every run where echomq is installed, and those that have nothing to do with echomq shall not wait for its import.
+pytest imports this module in every project that has echomq installed. It lives outside the package and imports lazily,
+so test runs that do not use its fixtures do not pay for importing echomq.
 """
 
 from collections.abc import Iterator
@@ -24,7 +19,7 @@ __all__ = ["echomq_app", "echomq_application", "echomq_real_app", "echomq_server
 
 @pytest.fixture
 def echomq_application() -> "EchoMQ":
-    """Return the application that is tested: a new one. Override it to return your own, which is refused else."""
+    """The application under test. Override this fixture to return your own; the default has no tasks."""
     from echomq.app import EchoMQ
 
     return EchoMQ()
@@ -32,7 +27,7 @@ def echomq_application() -> "EchoMQ":
 
 @pytest.fixture
 def echomq_app(echomq_application: "EchoMQ") -> "Iterator[MemoryApp]":
-    """Give the application in memory, without a server: see `echomq.testing.MemoryApp`."""
+    """Run the application in memory. Yields an `echomq.testing.MemoryApp`."""
     from echomq.testing.app import memory_app
 
     with memory_app(echomq_application) as test:
@@ -41,7 +36,7 @@ def echomq_app(echomq_application: "EchoMQ") -> "Iterator[MemoryApp]":
 
 @pytest.fixture(scope="session")
 def echomq_server() -> "Iterator[PrivateServer]":
-    """Give a private server, for this run alone, and with pytest-xdist for this process of it."""
+    """Start a private server for the test session (one per process with pytest-xdist)."""
     from echomq.testing.server import private_server
 
     with private_server() as server:
@@ -50,7 +45,7 @@ def echomq_server() -> "Iterator[PrivateServer]":
 
 @pytest.fixture
 def echomq_real_app(echomq_application: "EchoMQ", echomq_server: "PrivateServer") -> "Iterator[AppUnderTest]":
-    """Give the application on the private server, which is empty before each test: see `AppUnderTest`."""
+    """Run the application on the private server, cleared before each test. Yields an `echomq.testing.AppUnderTest`."""
     from echomq.testing.app import server_app
 
     echomq_server.clear()

@@ -1,11 +1,13 @@
-"""For the tests of programs that use echomq: an application in memory, whose jobs run when told. `docs/testing.md`.
+"""Helpers for testing code that uses echomq, with or without a server.
 
+```python
 with memory_app(app) as test:
     sign_up("ada@example.com")
     test.assert_enqueued(welcome, 42)
     test.drain_sync()
+```
 
-With pytest the fixtures `echomq_app`, `echomq_real_app` and `echomq_server` are there by themselves.
+With pytest, use the `echomq_app`, `echomq_real_app` and `echomq_server` fixtures instead.
 """
 
 from echomq.testing.app import AppUnderTest, MemoryApp, memory_app, server_app

@@ -1,10 +1,4 @@
-"""An application while it is tested: what was enqueued, and having it run.
-
-with memory_app(app) as test:
-    sign_up("ada@example.com")
-    test.assert_enqueued(welcome, 42)
-    test.drain_sync()
-"""
+"""Redirect an application to a test backend, inspect its jobs and run them on demand."""
 
 import asyncio
 import contextlib
@@ -32,24 +26,26 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 DEFAULT_DRAIN_LIMIT: Final = 1_000
-"""How many attempts one drain runs unless it is told."""
+"""The default maximum number of attempts in one drain."""
 
-# So many of each are looked at for the next instant; those due already are passed over.
-_LOOKED_AT: Final = 100
+# How many jobs and schedules `run_for` reads to find the next due time.
+_LOOKAHEAD: Final = 100
 _ONE_AT_A_TIME: Final = WorkerOptions(concurrency=1)
 
 
 class AppUnderTest:
-    """An application within the block of `memory_app` or `server_app`. `app` is the object itself."""
+    """Controls an application inside `memory_app` or `server_app`.
+
+    Attributes:
+        app: The application.
+    """
 
     _tolerance_ms = 1_000
 
-    def __init__(self, app: EchoMQ, clock: Clock, dice: RandomSource) -> None:
+    def __init__(self, app: EchoMQ, clock: Clock, rng: RandomSource) -> None:
         self.app = app
         self._clock = clock
-        self._dice = dice
-
-    # --- having it run ----------------------------------------------------------------------------------------------
+        self._rng = rng
 
     async def drain(
         self,
@@ -58,20 +54,28 @@ class AppUnderTest:
         limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
-        """Run what is ready until nothing is, in these queues or in all that the application's tasks have.
+        """Run jobs until none is ready.
 
-        What is due is made ready first: jobs, retries, schedules, jobs whose lease has lapsed. Jobs run one at a time,
-        unless `options`, those of the worker whose place this takes, say else. All of it happens in this task and
-        thread: plain functions run here too, and so do those with `cpu=True`.
+        This includes delayed jobs, retries and schedules that are due, jobs whose lease has expired, and jobs enqueued
+        by other jobs. All tasks run in the calling thread, even sync and `cpu=True` tasks.
 
-        When a handler raises, its exception is raised here after its job was settled, as a worker settles it, and no
-        further job is begun: drain again to go on. With `raise_errors=False` the report has it instead. What a handler
-        decides (`snooze`, `retry`, `fail`) is no error. A payload that cannot be read is one. Several at once, of
-        handlers that ran together, come as an exception group. Raises `DrainLimitError` after `limit` attempts.
+        Args:
+            *queues: The queues to drain. Defaults to the queues of all registered tasks.
+            raise_errors: Stop at the first failure and re-raise its exception, after the job has been rescheduled or
+                dead-lettered. Concurrent failures are raised as an exception group. If False, errors only appear in the
+                report. `Retry`, `Snooze` and `Fail` are not errors; an invalid payload is.
+            limit: The maximum number of attempts.
+            options: The worker options to simulate. By default, jobs run one at a time.
+
+        Returns:
+            A report of every attempt.
+
+        Raises:
+            DrainLimitError: Jobs are still ready after `limit` attempts.
         """
         __tracebackhide__ = True
-        report = await self._drained(queues, raise_errors=raise_errors, limit=limit, options=options)
-        _raise(report, raise_errors=raise_errors)
+        report = await self._drain(queues, raise_errors=raise_errors, limit=limit, options=options)
+        _raise_errors(report, raise_errors=raise_errors)
         return report
 
     def drain_sync(
@@ -81,24 +85,27 @@ class AppUnderTest:
         limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
-        """As `drain`, for plain tests: coroutines run in an event loop that lasts as long as this call."""
+        """Synchronous version of `drain`. Async tasks run on a temporary event loop."""
         __tracebackhide__ = True
-        report = _run(self._drained(queues, raise_errors=raise_errors, limit=limit, options=options), "drain")
-        _raise(report, raise_errors=raise_errors)
+        report = _run_sync(self._drain(queues, raise_errors=raise_errors, limit=limit, options=options), "drain")
+        _raise_errors(report, raise_errors=raise_errors)
         return report
 
-    # --- what is enqueued -------------------------------------------------------------------------------------------
-
     def enqueued(self, task: Task[..., Any] | None = None, *, queue: str | None = None) -> list[EnqueuedJob]:
-        """Return the jobs that wait, of one task, of one queue or of all queues, in the order in which they were made.
+        """Return the pending and scheduled jobs, oldest first.
 
-        What runs, has run or is dead waits no more. Raises `NotUnderTestError` for a task of another application.
+        Args:
+            task: Return only jobs of this task.
+            queue: Return only jobs in this queue. Defaults to the queues of all registered tasks.
+
+        Raises:
+            NotUnderTestError: The task belongs to another application.
         """
         if task is not None:
-            self._check_own(task)
+            self._check_registered(task)
         queues = [queue] if queue is not None else self._queues(() if task is None else (task.definition.queue,))
-        jobs = [job for each in queues for job in list_enqueued(self.app, each)]
-        return sorted((job for job in jobs if task is None or job.task == task.name), key=lambda each: each.job_id)
+        jobs = [job for name in queues for job in list_enqueued(self.app, name)]
+        return sorted((job for job in jobs if task is None or job.task == task.name), key=lambda job: job.job_id)
 
     @overload
     def assert_enqueued(self, task: Task[..., Any], /) -> list[EnqueuedJob]: ...
@@ -149,7 +156,7 @@ class AppUnderTest:
         is_expected_count: Callable[[int], bool],
     ) -> list[EnqueuedJob]:
         __tracebackhide__ = True
-        self._check_own(task)
+        self._check_registered(task)
         matcher = JobMatcher(
             task, args, kwargs, now_ms=self.app.session.server_clock.now_ms_sync(), tolerance_ms=self._tolerance_ms
         )
@@ -159,15 +166,15 @@ class AppUnderTest:
             raise AssertionError(matcher.failure_message(expectation, len(matches), jobs))
         return matches
 
-    def _check_own(self, task: Task[..., Any]) -> None:
+    def _check_registered(self, task: Task[..., Any]) -> None:
         __tracebackhide__ = True
-        if not any(own.definition is task.definition for own in self.app.registry):
+        if not any(registered.definition is task.definition for registered in self.app.registry):
             raise NotUnderTestError(task.name)
 
-    async def _drained(
+    async def _drain(
         self, queues: tuple[str, ...], *, raise_errors: bool, limit: int, options: WorkerOptions
     ) -> DrainReport:
-        drain = Drain(self.app, self._queues(queues), options, limit=limit, clock=self._clock, dice=self._dice)
+        drain = Drain(self.app, self._queues(queues), options, limit=limit, clock=self._clock, dice=self._rng)
         return await drain.run(raise_errors=raise_errors)
 
     def _queues(self, queues: tuple[str, ...]) -> list[str]:
@@ -175,9 +182,13 @@ class AppUnderTest:
 
 
 class MemoryApp(AppUnderTest):
-    """An application in memory. `clock` is its time."""
+    """Controls an application inside `memory_app`.
 
-    _tolerance_ms = 5  # ids run ahead of the clock when many are made in one ms
+    Attributes:
+        clock: The simulated server clock.
+    """
+
+    _tolerance_ms = 5  # Id timestamps run ahead of the clock when many ids are minted in one millisecond.
 
     def __init__(self, app: EchoMQ, clock: ManualClock) -> None:
         super().__init__(app, clock, NO_JITTER)
@@ -191,13 +202,22 @@ class MemoryApp(AppUnderTest):
         limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
-        """Let time pass, and drain whenever something is due, at its own instant: as a worker would over that time.
+        """Simulate a worker for a period: advance the clock to each due time in turn, and drain.
 
-        `clock.advance` and `drain` instead are a worker that was away meanwhile. `limit` counts for all together.
+        To simulate downtime instead, call `clock.advance` and then `drain`.
+
+        Args:
+            duration: The period, in seconds or as a timedelta.
+            raise_errors: As for `drain`. The clock stops at the time of the error.
+            limit: The maximum number of attempts over the whole period.
+            options: As for `drain`.
+
+        Returns:
+            A report of every attempt.
         """
         __tracebackhide__ = True
-        report = await self._passed(duration, raise_errors=raise_errors, limit=limit, options=options)
-        _raise(report, raise_errors=raise_errors)
+        report = await self._run_for(duration, raise_errors=raise_errors, limit=limit, options=options)
+        _raise_errors(report, raise_errors=raise_errors)
         return report
 
     def run_for_sync(
@@ -208,84 +228,100 @@ class MemoryApp(AppUnderTest):
         limit: int = DEFAULT_DRAIN_LIMIT,
         options: WorkerOptions = _ONE_AT_A_TIME,
     ) -> DrainReport:
-        """As `run_for`, for plain tests."""
+        """Synchronous version of `run_for`."""
         __tracebackhide__ = True
-        report = _run(self._passed(duration, raise_errors=raise_errors, limit=limit, options=options), "run_for")
-        _raise(report, raise_errors=raise_errors)
+        report = _run_sync(self._run_for(duration, raise_errors=raise_errors, limit=limit, options=options), "run_for")
+        _raise_errors(report, raise_errors=raise_errors)
         return report
 
-    async def _passed(
+    async def _run_for(
         self, duration: Duration, *, raise_errors: bool, limit: int, options: WorkerOptions
     ) -> DrainReport:
         end_ms = self.clock.unix_ms() + to_ms("duration", duration)
         report = DrainReport()
         while True:
             try:
-                report += await self._drained((), raise_errors=raise_errors, limit=limit - len(report), options=options)
+                report += await self._drain((), raise_errors=raise_errors, limit=limit - len(report), options=options)
             except DrainLimitError as error:
                 raise DrainLimitError(len(report) + error.attempts) from None
             if self.clock.unix_ms() >= end_ms or (raise_errors and report.errors) or _interrupts(report):
                 return report
-            self.clock.move_to_ms(min(await self._next_ms(end_ms), end_ms))
+            self.clock.move_to_ms(min(await self._next_due_ms(end_ms), end_ms))
 
-    async def _next_ms(self, end_ms: int) -> int:
-        """Return the next instant at which something is due after now: a job, a lease's end, or a schedule."""
+    async def _next_due_ms(self, end_ms: int) -> int:
+        """Return the next time at which a job or schedule is due or a lease expires."""
         due: list[int | None] = []
         for queue in self._queues(()):
             jobs = self.app.jobs(queue)
             for name in (SetName.SCHEDULE, SetName.ACTIVE):
-                due += [job.at_ms for job in (await jobs.browse(name, limit=_LOOKED_AT)).jobs]
-            due += [each.next_at_ms for each in (await self.app.schedules(queue).list(limit=_LOOKED_AT)).schedules]
+                due += [job.at_ms for job in (await jobs.browse(name, limit=_LOOKAHEAD)).jobs]
+            due += [entry.next_at_ms for entry in (await self.app.schedules(queue).list(limit=_LOOKAHEAD)).schedules]
         now_ms = self.clock.unix_ms()
-        return min((each for each in due if each is not None and each > now_ms), default=end_ms)
+        return min((at_ms for at_ms in due if at_ms is not None and at_ms > now_ms), default=end_ms)
 
 
 @contextlib.contextmanager
 def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -> Iterator[MemoryApp]:
-    """Have an application work in memory within the block, with no server, and nothing kept afterwards.
+    """Run an application against an empty in-memory server for the duration of a `with` block.
 
-    `app` is the object that a program's modules declare their tasks on; without one, a new one. All that was made with
-    it works in memory too: tasks, handles, `jobs`, `lanes`, `schedules`, for asyncio and for plain code, in any number
-    of event loops and threads. Blocks can be within one another; the inner one counts.
+    Existing tasks, handles and clients are redirected too, in all threads and event loops. Other applications raise
+    `NotUnderTestError` instead of reaching a real server. Blocks can be nested.
+
+    Args:
+        app: The application. Defaults to a new one.
+        clock: The simulated clock. Defaults to one frozen at the current time.
+
+    Yields:
+        An object for inspecting and running the application's jobs.
     """
     app = EchoMQ() if app is None else app
     clock = ManualClock() if clock is None else clock
     server = MemoryServer(clock)
     with app.session_manager.override(fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock):
-        _declare(app)
+        _register_schedules(app)
         yield MemoryApp(app, clock)
 
 
 @contextlib.contextmanager
 def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
-    """Have an application use another server within the block; all is as for `memory_app`, but for the clock."""
+    """Like `memory_app`, but use a real server and its clock.
+
+    Args:
+        url: The address of the test server. Its data is not cleared.
+        app: The application. Defaults to a new one.
+
+    Yields:
+        An object for inspecting and running the application's jobs.
+    """
     app = EchoMQ() if app is None else app
     with allow_test_server(url), app.session_manager.override(url):
         yield AppUnderTest(app, SYSTEM_CLOCK, SYSTEM_RANDOM)
 
 
-def _declare(app: EchoMQ) -> None:
-    """Register the schedules that the code declares, so that their time runs from the beginning of the block."""
-    for queue in {declared.queue for declared in app.periodic_registry}:
-        with contextlib.suppress(InvalidTaskError):  # a hint cannot be read yet; a drain tells of it
+def _register_schedules(app: EchoMQ) -> None:
+    """Register periodic tasks now, so that their intervals count from the start of the test."""
+    for queue in {periodic.queue for periodic in app.periodic_registry}:
+        with contextlib.suppress(InvalidTaskError):  # A forward reference; drain() reports it if it persists.
             app.schedules_sync(queue).register_many(
-                [declared.to_schedule() for declared in app.periodic_registry.for_queue(queue)]
+                [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(queue)]
             )
 
 
-def _run(drained: "Coroutine[Any, Any, T]", method: str) -> T:
+def _run_sync(coroutine: "Coroutine[Any, Any, T]", method: str) -> T:
     if _get_running_loop() is not None:
-        drained.close()
+        coroutine.close()
         raise DrainInLoopError(method)
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # it leaves this thread's own loop alone
-        return runner.run(drained)
+    with asyncio.Runner(
+        loop_factory=asyncio.new_event_loop
+    ) as runner:  # A factory preserves the thread's current loop.
+        return runner.run(coroutine)
 
 
 def _interrupts(report: DrainReport) -> tuple[BaseException, ...]:
     return tuple(error for error in report.errors if isinstance(error, KeyboardInterrupt))
 
 
-def _raise(report: DrainReport, *, raise_errors: bool) -> None:
+def _raise_errors(report: DrainReport, *, raise_errors: bool) -> None:
     __tracebackhide__ = True
     errors = report.errors if raise_errors else _interrupts(report)
     if len(errors) > 1:

@@ -1,4 +1,4 @@
-"""A clock that moves when it is told, and dice that always fall alike."""
+"""A manual clock and a fixed random source, for deterministic tests."""
 
 import time
 from datetime import UTC, datetime, timedelta
@@ -14,9 +14,12 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class ManualClock:
-    """The time of a server in memory, and of the program that uses it. It stands still until somebody moves it.
+    """The clock of an in-memory server. It only moves when the test advances it.
 
-    `at` is where it begins, a datetime with a time zone; without one, the present.
+    It does not affect `datetime.now()` or `time.time()`.
+
+    Args:
+        at: The start time, as a timezone-aware datetime. Defaults to the current time.
     """
 
     __slots__ = ("_now_ms",)
@@ -29,37 +32,35 @@ class ManualClock:
 
     @property
     def now(self) -> datetime:
-        """The time it shows, in UTC."""
+        """The simulated time, in UTC."""
         return _EPOCH + timedelta(milliseconds=self._now_ms)
 
     def unix_ms(self) -> int:
-        """Return the time it shows, in Unix ms."""
+        """Return the simulated time in Unix milliseconds."""
         return self._now_ms
 
     def monotonic_ms(self) -> int:
-        """Return the same: it never goes back."""
+        """Return the same value as `unix_ms`, which never decreases."""
         return self._now_ms
 
     def advance(self, duration: Duration) -> None:
-        """Move it forward, by seconds or a timedelta. What is due then runs at the next `drain`."""
+        """Advance by seconds or a timedelta. Jobs that become due run at the next `drain`."""
         self._now_ms += to_ms("duration", duration)
 
     def move_to(self, at: datetime) -> None:
-        """Move it forward to an instant. Raises `InvalidOptionError` for one that is past."""
+        """Advance to a timezone-aware datetime. Raises `InvalidOptionError` if it is earlier than `now`."""
         at_ms = to_unix_ms("at", at)
         if at_ms < self._now_ms:
-            raise InvalidOptionError(
-                "at", at, f"an instant from {self.now.isoformat()} on: a server's clock goes forward"
-            )
+            raise InvalidOptionError("at", at, f"{self.now.isoformat()} or later")
         self._now_ms = at_ms
 
     def move_to_ms(self, at_ms: int) -> None:
-        """Move it forward to an instant in Unix ms; a past one leaves it where it is."""
+        """Advance to a time in Unix milliseconds. An earlier time has no effect."""
         self._now_ms = max(self._now_ms, at_ms)
 
 
 class _NoJitter:
-    """Falls so that every wait with a random part is as long as it can be."""
+    """Returns the largest float below 1."""
 
     __slots__ = ()
 
@@ -68,4 +69,4 @@ class _NoJitter:
 
 
 NO_JITTER: Final[RandomSource] = _NoJitter()
-"""Dice for back-offs: after the longest wait that a policy can mean, its job is due for certain."""
+"""A random source that makes every backoff use its full delay."""

@@ -1,15 +1,11 @@
-"""A server in memory: the model of `echomq.testing.model`, with a clock that moves when it is told, and its messages.
+"""An in-memory server, and connectors that talk to it.
 
-It interprets each call at once, in the thread that makes it. Nothing of it runs by itself.
-
-Clients of a server in memory, in the place of the drivers'.
-
-Messages of a server in memory, as the drivers' subscriptions hand them on.
+The server wraps the reference implementation in `echomq.testing.model`. Each call executes immediately in the caller's
+thread; nothing runs in the background.
 """
 
 import asyncio
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Self, TypeVar
@@ -42,28 +38,28 @@ __all__ = [
 
 A = TypeVar("A")
 OnMessage = Callable[[PubSubMessage], None]
-"""What takes a message, in the thread of whoever publishes it. It must be quick and must not raise."""
+"""A subscriber callback. It runs in the publisher's thread and must not block or raise."""
 
 
 class MemoryServer:
-    """Interprets calls. Safe to use from several threads."""
+    """Executes transitions and delivers pub/sub messages. Thread-safe."""
 
     def __init__(self, clock: ManualClock) -> None:
         self.clock = clock
-        self._space = _PublishingKeyspace(self._publish, now_ms=clock.unix_ms())
-        self._model = Model(self._space)
+        self._keyspace = _PublishingKeyspace(self._publish, now_ms=clock.unix_ms())
+        self._model = Model(self._keyspace)
         self._lock = threading.RLock()
         self._listeners: dict[OnMessage, set[bytes]] = {}
 
     def reply(self, call: Call[A]) -> Reply:
-        """Interpret a call and return the reply as a server sends it; an error reply is a value."""
+        """Execute a transition and return its undecoded reply. Error replies are returned, not raised."""
         with self._lock:
-            self._space.now_ms = self.clock.unix_ms()
+            self._keyspace.now_ms = self.clock.unix_ms()
             return self._model.reply(call)
 
-    def command(self, words: Iterable[Arg]) -> Reply:
-        """Answer one of the few plain commands that a program needs."""
-        match [word if isinstance(word, bytes) else b"%d" % word for word in words]:
+    def command(self, args: Iterable[Arg]) -> Reply:
+        """Execute one of the few raw commands that the client uses."""
+        match [arg if isinstance(arg, bytes) else b"%d" % arg for arg in args]:
             case [name] if name.upper() == b"PING":
                 return b"PONG"
             case [name] if name.upper() == b"TIME":
@@ -72,21 +68,21 @@ class MemoryServer:
             case [name, channel, payload] if name.upper() == b"PUBLISH":
                 with self._lock:
                     return self._publish(channel, payload)
-            case [name, what, channel] if (name.upper(), what.upper()) == (b"PUBSUB", b"NUMSUB"):
+            case [name, subcommand, channel] if (name.upper(), subcommand.upper()) == (b"PUBSUB", b"NUMSUB"):
                 with self._lock:
                     return [channel, sum(channel in channels for channels in self._listeners.values())]
             case [name, *_]:
-                return ErrorReply(f"ERR the server in memory has no command {name.decode('utf-8', 'replace')}")
+                return ErrorReply(f"ERR the in-memory server does not support {name.decode('utf-8', 'replace')}")
             case _:
-                return ErrorReply("ERR the command is empty")
+                return ErrorReply("ERR empty command")
 
     def subscribe(self, on_message: OnMessage, channels: Iterable[bytes]) -> None:
-        """Have the messages of these channels handed on too."""
+        """Subscribe a callback to additional channels."""
         with self._lock:
             self._listeners.setdefault(on_message, set()).update(channels)
 
     def unsubscribe(self, on_message: OnMessage, channels: Iterable[bytes] | None = None) -> None:
-        """Have those of these channels, or of all, handed on no more. May be repeated."""
+        """Unsubscribe a callback from the given channels, or from all. Idempotent."""
         with self._lock:
             if channels is None:
                 self._listeners.pop(on_message, None)
@@ -95,21 +91,20 @@ class MemoryServer:
 
     def _publish(self, channel: bytes, payload: bytes) -> int:
         message = PubSubMessage(channel=channel, payload=payload)
-        listeners = [each for each, channels in tuple(self._listeners.items()) if channel in channels]
+        listeners = [callback for callback, channels in tuple(self._listeners.items()) if channel in channels]
         for on_message in listeners:
             on_message(message)
         return len(listeners)
 
 
 class _PublishingKeyspace(Keyspace):
-    """A keyspace whose messages reach somebody."""
+    """A keyspace that forwards published messages to a callback."""
 
     def __init__(self, on_publish: Callable[[bytes, bytes], object], *, now_ms: int) -> None:
         super().__init__(now_ms=now_ms)
         self._on_publish = on_publish
 
     def publish(self, channel: bytes, message: bytes) -> None:
-        """Send a message to a channel (PUBLISH)."""
         super().publish(channel, message)
         self._on_publish(channel, message)
 
@@ -139,65 +134,59 @@ class MemoryAsyncPubSub(AsyncPubSub):
 
 
 class MemorySyncPubSub(SyncPubSub):
-    """Yields `PubSubMessage`s until it is closed. One thread may read it."""
+    """Buffers the messages of a `MemoryServer` for one reader thread."""
 
     def __init__(self, server: MemoryServer, channels: Iterable[bytes]) -> None:
         self.reconnects = 0
         self._server = server
-        self._wanted = tuple(channels)
         self._messages: deque[PubSubMessage] = deque()
-        self._some = threading.Condition()
-        server.subscribe(self._deliver, self._wanted)
+        self._not_empty = threading.Condition()
+        server.subscribe(self._deliver, channels)
 
     def __enter__(self) -> Self:
         return self
 
     def get(self, *, timeout_ms: int | None, return_on_reconnect: bool = False) -> PubSubMessage | None:
-        """Return the next message, or None when none came within the time. None waits for ever."""
-        del return_on_reconnect  # there is no link that could be lost
-        deadline = None if timeout_ms is None else time.monotonic() + timeout_ms / 1000
-        with self._some:
-            while not self._messages:
-                left_s = None if deadline is None else deadline - time.monotonic()
-                if left_s is not None and left_s <= 0:
-                    return None
-                self._some.wait(left_s)
-            return self._messages.popleft()
+        """Return the next message, or None on timeout. A timeout of None waits indefinitely."""
+        del return_on_reconnect
+        with self._not_empty:
+            self._not_empty.wait_for(lambda: self._messages, None if timeout_ms is None else timeout_ms / 1000)
+            return self._messages.popleft() if self._messages else None
 
     def add(self, *channels: bytes) -> None:
-        """Listen to further channels."""
+        """Subscribe to additional channels."""
         self._server.subscribe(self._deliver, channels)
 
     def close(self) -> None:
-        """Stop. May be repeated."""
+        """Unsubscribe from all channels. Idempotent."""
         self._server.unsubscribe(self._deliver)
 
     def _deliver(self, message: PubSubMessage) -> None:
-        with self._some:
+        with self._not_empty:
             self._messages.append(message)
-            self._some.notify()
+            self._not_empty.notify()
 
 
 class MemoryAsyncConnector(AsyncConnector):
-    """Runs calls for asyncio, in any number of event loops. It is who has the client of each loop, too."""
+    """An async connector for a `MemoryServer`. Unlike a real one, it works on any event loop."""
 
     def __init__(self, server: MemoryServer) -> None:
         super().__init__(ConnectionOptions())
         self._server = server
 
     async def run(self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
-        """Interpret one call and return its answer."""
+        """Execute a call and return its verdict."""
         del reply_timeout_ms
-        await asyncio.sleep(0)  # others get their turn, as they do while a call is on its way
+        await asyncio.sleep(0)  # Yield to the event loop, as a network round trip would.
         return call.decode(self._server.reply(call))
 
     async def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
-        """Interpret calls in order, and return each one's answer or exception."""
+        """Execute calls in order and return a verdict or an error for each."""
         await asyncio.sleep(0)
         return [decode_or_error(call, self._server.reply(call)) for call in calls]
 
     async def command(self, *parts: CommandArg, reply_timeout_ms: int | None = None) -> Reply:
-        """Answer one plain command."""
+        """Execute a raw command."""
         del reply_timeout_ms
         await asyncio.sleep(0)
         call = command_call(parts)
@@ -208,42 +197,42 @@ class MemoryAsyncConnector(AsyncConnector):
         return MemoryAsyncPubSub(self._server)
 
     def long_poll(self, key: bytes) -> LongPollConnection:
-        """Refuse. A worker that runs on it all the same asks in short intervals, and says so."""
-        raise RequiresServerError(f"wake-ups of {key.decode('utf-8', 'replace')} to wait for")
+        """Raise `RequiresServerError`, which makes a worker fall back to polling."""
+        raise RequiresServerError(f"long polling on {key.decode('utf-8', 'replace')}")
 
     async def close(self) -> None:
         """Do nothing: there is no connection."""
 
 
 class MemorySyncConnector(SyncConnector):
-    """Runs calls for plain code, in any number of threads. It is who has the client, too."""
+    """A sync connector for a `MemoryServer`. Thread-safe."""
 
     def __init__(self, server: MemoryServer) -> None:
         super().__init__(ConnectionOptions())
         self._server = server
 
     def run(self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
-        """Interpret one call and return its answer."""
+        """Execute a call and return its verdict."""
         del reply_timeout_ms
         return call.decode(self._server.reply(call))
 
     def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
-        """Interpret calls in order, and return each one's answer or exception."""
+        """Execute calls in order and return a verdict or an error for each."""
         return [decode_or_error(call, self._server.reply(call)) for call in calls]
 
     def command(self, *parts: CommandArg, reply_timeout_ms: int | None = None) -> Reply:
-        """Answer one plain command."""
+        """Execute a raw command."""
         del reply_timeout_ms
         call = command_call(parts)
         return call.decode(self._server.command(call.args))
 
     def subscribe(self, *channels: bytes | str) -> MemorySyncPubSub:
-        """Return the messages of channels."""
-        return MemorySyncPubSub(self._server, _encoded(channels))
+        """Return an in-memory subscription to the channels."""
+        return MemorySyncPubSub(self._server, _encode_channels(channels))
 
     def close(self) -> None:
         """Do nothing: there is no connection."""
 
 
-def _encoded(channels: Sequence[bytes | str]) -> list[bytes]:
+def _encode_channels(channels: Sequence[bytes | str]) -> list[bytes]:
     return [channel if isinstance(channel, bytes) else channel.encode() for channel in channels]
