@@ -28,7 +28,7 @@ from tests.support.lua_body import _DATABASE, LuaBody
 from tests.support.servers import RealServer
 from tests.support.state import HOUR
 
-WIRE = Path(__file__).parents[2] / "docs" / "wire.md"
+ACL_PAGE = Path(__file__).parents[2] / "docs" / "protocol" / "connections.md"
 CONNECTOR_COMMANDS = {
     "eval",
     "evalsha",
@@ -48,7 +48,7 @@ USER = "app"
 
 def documented_acl() -> list[str]:
     """Return the arguments of the documented ACL SETUSER command, without commands that this server lacks."""
-    found = re.search(r"^ACL SETUSER (.*?)^```", WIRE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
+    found = re.search(r"^ACL SETUSER (.*?)^```", ACL_PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     assert found is not None
     unknown = () if has_feature("field_ttl") else ("+hpttl",)
     return [rule for rule in found.group(1).split() if rule not in unknown]

@@ -1,8 +1,8 @@
 """Per-call state: bound arguments, loaded lanes and wake-up tokens.
 
-A transition creates a `ScriptRun`, loads and validates everything it will write, makes its changes, and calls `flush` once
-to update the ring, the lane index and the `wake` list. Parked workers block on that list; the value of a token is the
-number of workers to wake.
+A transition creates a `ScriptRun`, loads and validates everything it will write, makes its changes, and calls `flush`
+once to update the ring, the lane index and the `wake` list. Parked workers block on that list; the value of a token is
+the number of workers to wake.
 """
 
 from collections.abc import Callable, Iterable, Mapping
