@@ -21,7 +21,7 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 PAGE: Final = ROOT / "docs" / "module.md"
-WIRE: Final = ROOT / "docs" / "wire.md"
+WIRE: Final = ROOT / "docs" / "protocol" / "connections.md"
 
 _ENTRY: Final = re.compile(r'X\("(EMQ\.\w+)",(.*?"\s*)\)(?=\s*(?:X\(|$))', re.DOTALL)
 _MORE: Final = {"EMQ.TAKE": " [BLOCK block_ms]"}

@@ -20,9 +20,9 @@ from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
 SECTION = " ".join(
-    (Path(__file__).parents[2] / "docs" / "wire.md")
+    (Path(__file__).parents[2] / "docs" / "protocol" / "connections.md")
     .read_text(encoding="utf-8")
-    .partition("\n## The module\n")[2]
+    .partition("\n## Module commands\n")[2]
     .partition("\n## ")[0]
     .split()
 )

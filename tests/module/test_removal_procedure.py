@@ -28,7 +28,7 @@ from tests.support.jobs import J1
 from tests.support.servers import RealServer, valkey_server
 from tests.support.unloading import assert_server_survives, unload
 
-PAGE, WIRE = page("docs/module.md"), page("docs/wire.md")
+PAGE, WIRE = page("docs/module.md"), page("docs/protocol/connections.md")
 KEYS = QueueKeys("out")
 
 

@@ -365,14 +365,14 @@ def test_error_message_is_truncated_to_valid_utf8(error: str, sent: bytes) -> No
 
 @pytest.mark.parametrize("reasons", ["cancelled", ["two words"], [""], ["a:"], [b"cancelled"]], ids=repr)
 def test_rejects_invalid_skip_reasons(reasons: object) -> None:
-    with pytest.raises(InvalidOptionError, match="^skip_reasons "):
+    with pytest.raises(InvalidOptionError, match=r"^skip_reasons "):
         reprocess_many(KEYS, skip_reasons=cast("list[str]", reasons))
 
 
 def test_cancel_reason_is_validated_and_truncated() -> None:
     assert cancel(KEYS, JOB, reason="x" * 5000).args[1] == b"x" * MAX_REASON_BYTES
     assert cancel(KEYS, JOB, reason="\ud800").args[1] == b"?"
-    with pytest.raises(InvalidOptionError, match="^reason "):
+    with pytest.raises(InvalidOptionError, match=r"^reason "):
         cancel(KEYS, JOB, reason=cast("str", b"x"))
 
 
@@ -408,19 +408,19 @@ def test_accepts_job_id_as_string(build: Callable[[object], Call[object]]) -> No
 
 @pytest.mark.parametrize("error", [None, b"bytes", 5, ValueError("x")], ids=repr)
 def test_retry_rejects_non_string_error(error: object) -> None:
-    with pytest.raises(InvalidOptionError, match="^error "):
+    with pytest.raises(InvalidOptionError, match=r"^error "):
         retry(KEYS, JOB, TOKEN, delay_ms=0, max_attempts=0, error=cast("str", error))
 
 
 def test_enforces_checkpoint_size_limit() -> None:
     save_checkpoint(KEYS, JOB, TOKEN, b"x" * MAX_CHECKPOINT_BYTES)
-    with pytest.raises(PayloadTooLargeError, match="65,?536"):
+    with pytest.raises(PayloadTooLargeError, match=r"65,?536"):
         save_checkpoint(KEYS, JOB, TOKEN, b"x" * (MAX_CHECKPOINT_BYTES + 1))
 
 
 def test_enforces_progress_size_limit() -> None:
     update_progress(KEYS, JOB, b"x" * MAX_PROGRESS_BYTES)
-    with pytest.raises(PayloadTooLargeError, match="4,?096"):
+    with pytest.raises(PayloadTooLargeError, match=r"4,?096"):
         update_progress(KEYS, JOB, b"x" * (MAX_PROGRESS_BYTES + 1))
 
 

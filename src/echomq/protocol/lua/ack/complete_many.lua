@@ -33,7 +33,7 @@ if count > 1000 then
 end
 local metrics_key, row_prefix = base .. 'metrics:completed', base .. 'job:'
 local _, metric_err = load_counter(metrics_key, 'count')
-call('ZCARD', base .. 'pending')
+call('ZCARD', base .. 'pending') -- type check
 load_concurrency(base, active_key)
 
 local replies, seen, ids, leases, to_delete, follow_ups = {}, {}, {}, {}, {}, {}

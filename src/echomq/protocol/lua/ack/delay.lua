@@ -56,7 +56,7 @@ local corruption = unspent == '1' and not uncounted and bad_counter_message(job_
 if corruption then
   return ack_error(corruption, active_key, base, id, lane)
 end
-redis.call('ZCARD', schedule_key)
+redis.call('ZCARD', schedule_key) -- type check
 
 -- end_lease only writes if it finds the job, so it is both the last check and the first write.
 if not end_lease(active_key, base, id, group, lane) then

@@ -51,10 +51,10 @@ if not is_dead then
   is_dead, corruption = attempts_exhausted(job_key, attempts, row[7], row[6], attempt_limit)
 end
 if is_dead then
-  redis.call('ZCARD', dead_key)
+  redis.call('ZCARD', dead_key) -- type check
   _, corruption = load_counter(base .. 'metrics:failed', 'count')
 elseif not corruption then
-  redis.call('ZCARD', schedule_key)
+  redis.call('ZCARD', schedule_key) -- type check
 end
 corruption = corruption or load_concurrency(base, active_key)
 

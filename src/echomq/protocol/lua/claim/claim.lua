@@ -53,7 +53,7 @@ while from < 1000 and not served do
   end
   from, width = from + width, math.min(width * 10, 1000 - from - width)
 end
-redis.call('ZCARD', active_key)
+redis.call('ZCARD', active_key) -- type check
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 local function lease_served()

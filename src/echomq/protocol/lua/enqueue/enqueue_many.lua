@@ -77,7 +77,7 @@ for i = 1, count do
   end
 end
 if #ready > 0 then
-  call('ZCARD', pending_key)
+  call('ZCARD', pending_key) -- type check
   or_raise(load_wake_length(base_key))
 end
 

@@ -120,7 +120,7 @@ for i = 1, #ticks do
   entries[i] = { id, format_int(ticks[i]), outcome }
 end
 if corruption and #jobs > 0 then
-  call('ZCARD', base_key .. 'dead')
+  call('ZCARD', base_key .. 'dead') -- type check
 elseif not group and #jobs > 0 then
   load_destination(base_key)
 end

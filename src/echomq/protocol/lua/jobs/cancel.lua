@@ -62,8 +62,8 @@ end
 local group = row[2] or nil
 local lane = group and or_raise(load_lane(base, group))
 local parent = row[4] and or_raise(load_parent(base, row[4], row[5]))
-call('ZCARD', pending_key)
-call('ZCARD', schedule_key)
+call('ZCARD', pending_key) -- type check
+call('ZCARD', schedule_key) -- type check
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
 call('ZREM', schedule_key, id)

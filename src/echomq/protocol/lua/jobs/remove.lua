@@ -53,9 +53,9 @@ if group then
   lane = load_lane(base, group)
 end
 load_concurrency(base, active_key)
-call('ZCARD', pending_key)
-call('ZCARD', schedule_key)
-call('ZCARD', dead_key)
+call('ZCARD', pending_key) -- type check
+call('ZCARD', schedule_key) -- type check
+call('ZCARD', dead_key) -- type check
 
 -- This also removes ghosts. ZREM comes first because it is allowed at maxmemory.
 call('ZREM', active_key, id)

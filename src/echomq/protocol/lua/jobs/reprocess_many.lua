@@ -30,7 +30,7 @@ local to_remove, jobs, skip = {}, {}, {}
 for prefix in string.gmatch(spared or '', '%S+') do
   skip[prefix] = true
 end
-redis.call('ZCARD', base_key .. 'pending')
+redis.call('ZCARD', base_key .. 'pending') -- type check
 for i = 1, #ids do
   local id = ids[i]
   local row = redis.pcall('HMGET', row_prefix .. id, 'attempts', 'group', 'last_error')

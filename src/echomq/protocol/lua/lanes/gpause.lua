@@ -10,7 +10,7 @@
 --
 -- Active jobs keep running. Takes time linear in the ring length. LREM comes first so that this works at maxmemory.
 
-redis.call('SISMEMBER', paused_key, group)
+redis.call('SISMEMBER', paused_key, group) -- type check
 redis.call('LREM', ring_key, 0, group)
 redis.call('SADD', paused_key, group)
 return 1

@@ -62,10 +62,10 @@ for i = 1, #due do
   end
 end
 if #flat > 0 then
-  call('ZCARD', pending_key)
+  call('ZCARD', pending_key) -- type check
 end
 if #corrupt > 0 then
-  call('ZCARD', base .. 'dead')
+  call('ZCARD', base .. 'dead') -- type check
 end
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.

@@ -26,7 +26,7 @@ local batch = call('SCAN', parse_cursor(cursor), 'MATCH', prefix_pattern(row_pre
   'hash')
 local orphans = {}
 for i = 1, 4 do
-  call('ZCARD', sets[i])
+  call('ZCARD', sets[i]) -- type check
 end
 
 local function is_in_a_set(id, lane)

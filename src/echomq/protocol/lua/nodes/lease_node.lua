@@ -60,7 +60,7 @@ local function grant(number, after, mark)
   return { 'leased', number, decimal(after), decimal(mark) }
 end
 
-redis.call('HLEN', owners_key)
+redis.call('HLEN', owners_key) -- type check
 if node ~= '' and redis.call('ZSCORE', nodes_key, node) then
   local name, mark = read_owner(node)
   if name == owner then

@@ -33,9 +33,9 @@ if stop < 0 then
 end
 
 local flat = redis.call('ZRANGE', set_key, from, stop, 'WITHSCORES')
-local page, pages = {}, #flat / 2
-for i = 1, pages do
-  local target = backwards and pages + 1 - i or i
+local page, page_size = {}, #flat / 2
+for i = 1, page_size do
+  local target = backwards and page_size + 1 - i or i
   page[target] = { flat[2 * i - 1], flat[2 * i] }
 end
 return page

@@ -19,7 +19,7 @@ local row_prefix = base_key .. 'job:'
 local waiting = redis.call('ZRANGE', pending_key, 0, max_count - 1)
 local scheduled = {}
 if schedule_key then
-  redis.call('ZCARD', schedule_key)
+  redis.call('ZCARD', schedule_key) -- type check
 end
 if schedule_key and #waiting < max_count then
   scheduled = redis.call('ZRANGE', schedule_key, 0, max_count - #waiting - 1)

@@ -46,7 +46,7 @@ end
 
 local function claim_turn(base, ring_key, active_key, lease, share_of)
   local length = redis.call('LLEN', ring_key)
-  redis.call('ZCARD', active_key)
+  redis.call('ZCARD', active_key) -- type check
   local plan = { jobs = {}, invalid = {}, reads = 1000, interleave = false }
   local walk = walk_ring(base, ring_key, math.min(length, 100), 1)
   local tail, visited = plan_turn(base, walk, plan, share_of)

@@ -27,7 +27,7 @@ local function plan_cleanup(base, invalid)
     end
   end
   if #dead > 0 then
-    redis.call('ZCARD', base .. 'dead')
+    redis.call('ZCARD', base .. 'dead') -- type check
   end
   return dead, #misplaced, function()
     for i = 1, #dead do

@@ -6,7 +6,7 @@ local function load_destination(base, group)
   if group then
     return or_raise(load_lane(base, group))
   end
-  redis.call('ZCARD', base .. 'pending')
+  redis.call('ZCARD', base .. 'pending') -- type check
   or_raise(load_wake_length(base))
   return nil
 end

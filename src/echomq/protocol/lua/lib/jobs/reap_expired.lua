@@ -93,11 +93,11 @@ local function reap_expired(base, active_key, max_count, default_limit, track_st
     end
   end
   if to_flat then
-    redis.call('ZCARD', base .. 'pending')
+    redis.call('ZCARD', base .. 'pending') -- type check
   end
   local metric_err
   if #dead > 0 then
-    redis.call('ZCARD', dead_key)
+    redis.call('ZCARD', dead_key) -- type check
     metric_err = select(2, load_counter(base .. 'metrics:failed', 'count'))
   end
   load_concurrency(base, active_key)

@@ -34,7 +34,7 @@ local function flush_lanes(base, base_only)
       idle[#idle + 1] = group
     end
     if lane.corruption then
-      if lane.left and depth == 0 and not lane.ring_corrupt then
+      if lane.shrunk and depth == 0 and not lane.ring_corrupt then
         redis.call('LREM', ring_key, -1, group)
       end
     else

@@ -25,8 +25,8 @@ local prefetched
 local function read_lane(base, group, key)
   local call = redis.call
   if #loaded_lanes == 0 then
-    call('LLEN', base .. 'ring')
-    call('ZCARD', base .. 'lanes')
+    call('LLEN', base .. 'ring') -- type check
+    call('ZCARD', base .. 'lanes') -- type check
   end
   local i = prefetched and prefetched.index_of[group]
   if i then

@@ -4,6 +4,6 @@ local function remove_from_lane(lane, id)
     return false
   end
   lane.depth = lane.depth - 1
-  lane.left = true
+  lane.shrunk = true
   return true
 end
