@@ -6,6 +6,7 @@ import re
 from echomq import ConnectionOptions, Task, WorkerOptions, errors
 from echomq.tasks import EnqueueOptions, TaskDecorator, TaskKind, TaskOptions
 from echomq.tasks.definition import define_task
+from echomq.tasks.serialization.envelope import Envelope, decode_envelope
 from echomq.testing import errors as testing_errors
 from tests.docs.pages import page
 
@@ -59,3 +60,12 @@ def test_error_reference_lists_every_exception() -> None:
     documented = set(re.findall(r"`(\w+Error)`", page("docs/reference/errors.md")))
     defined = {name for name in (*errors.__all__, *testing_errors.__all__) if name.endswith("Error")}
     assert documented - {"RuntimeError", "TimeoutError", "ValueError"} == defined
+
+
+def test_envelope_reference_matches_the_decoder() -> None:
+    introduction = page("docs/protocol/envelope.md").partition("\n## ")[0]
+    assert tuple(re.findall(r"^\| `(\w+)` \|", introduction, re.MULTILINE)) == Envelope.__struct_fields__
+
+    [example] = re.findall(r'\{"task".*\}', introduction)
+    envelope, encoding = decode_envelope(example.encode())
+    assert (envelope.task, bytes(envelope.arguments(encoding))) == ("welcome", b'{"user_id": 42}')

@@ -84,7 +84,7 @@ async def declare(task: TaskDecorator, context: Context) -> None:
     def sync_task(data: bytes, level: float = 0.5) -> int:
         return len(data)
 
-    assert_type(await sync_task.enqueue(b"", lane="acme"), JobHandle[int])
+    assert_type(await sync_task.options(lane="acme").enqueue(b""), JobHandle[int])
     assert_type(sync_task.enqueue_sync(b"", 0.1), JobHandle[int])
     assert_type(sync_task(b""), int)
 

@@ -136,7 +136,7 @@ class TestAssertEnqueued:
         with pytest.raises(InvalidArgumentsError, match="user_id"):
             test.assert_enqueued(welcome, "one")  # type: ignore[call-overload]
         with pytest.raises(InvalidArgumentsError, match="color"):
-            test.assert_enqueued(welcome, 1, color="red")  # type: ignore[call-overload]
+            test.assert_enqueued(welcome, 1, color="red")  # type: ignore[call-arg]
         with pytest.raises(InvalidOptionError, match="delay"):
             test.assert_enqueued(welcome.options(delay=-1))
 
