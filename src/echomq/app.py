@@ -109,9 +109,9 @@ class EchoMQ:
 
     @property
     def task(self) -> TaskDecorator:
-        """What makes a function a task of this application: ``@app.task``, or with options ``@app.task(queue="mail")``.
+        """The decorator that defines a task: `@app.task` or `@app.task(queue="mail")`.
 
-        See `echomq.tasks.TaskOptions` for the options, and `echomq.tasks.Task` for what is made.
+        See `echomq.tasks.TaskOptions` for the options.
         """
         return self._task
 
@@ -124,25 +124,47 @@ class EchoMQ:
         dst_fold: DstFoldPolicy = DstFoldPolicy.CRON,
         **options: Unpack[ScheduleOptions],
     ) -> ScheduleDecorator:
-        """Have a task run at the times that a cron text names on the clock of `tz`: put it above ``@app.task``.
+        """Run a task on a cron schedule. Workers register the schedule when they start.
 
+        Example:
+            ```py
             @app.cron("30 2 * * *", tz="Europe/Berlin")
             @app.task(queue="mail")
             async def nightly() -> None: ...
+            ```
 
-        Workers register the schedule when they start. See `Cron` for the text, for `dst_gap` and for `dst_fold`, and
-        `ScheduleOptions` for the options. Raises `InvalidOptionError`.
+        Args:
+            expression: A cron expression. See `Cron` for the syntax.
+            tz: The IANA time zone in which the expression is evaluated.
+            dst_gap: What to do with times that are skipped when the clocks go forward.
+            dst_fold: What to do with times that occur twice when the clocks go back.
+            **options: See `echomq.tasks.ScheduleOptions`.
+
+        Returns:
+            A decorator to place above `@app.task`.
+
+        Raises:
+            InvalidOptionError: The expression, time zone or an option is invalid.
         """
-        timing = build_trigger(cron=expression, tz=tz, dst_gap=dst_gap, dst_fold=dst_fold)
-        return ScheduleDecorator(self._periodic_registry, self._task, timing, options)
+        trigger = build_trigger(cron=expression, tz=tz, dst_gap=dst_gap, dst_fold=dst_fold)
+        return ScheduleDecorator(self._periodic_registry, self._task, trigger, options)
 
     def every(
         self, period: Duration, *, offset: Duration | None = None, **options: Unpack[ScheduleOptions]
     ) -> ScheduleDecorator:
-        """Have a task run once a period, in seconds or as a timedelta: put it above ``@app.task``.
+        """Run a task at a fixed interval. Workers register the schedule when they start.
 
-        The first run is a period after a worker has registered it; with `offset` the runs lie whole periods from so
-        long after a full hour of UTC. Else as `cron`.
+        Args:
+            period: The interval, in seconds or as a timedelta.
+            offset: Align runs to multiples of `period` in UTC, plus this offset. By default, the first run is one
+                period after registration.
+            **options: See `echomq.tasks.ScheduleOptions`.
+
+        Returns:
+            A decorator to place above `@app.task`.
+
+        Raises:
+            InvalidOptionError: A duration or an option is invalid.
         """
         return ScheduleDecorator(
             self._periodic_registry, self._task, build_trigger(every=period, offset=offset), options
@@ -155,19 +177,33 @@ class EchoMQ:
         *,
         misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
-        **timing: Unpack[TriggerOptions],
+        **trigger: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
-        """Register a schedule at run time, or change the one of this name. Its jobs are as the message says.
+        """Create or update a schedule at run time. Manage it later with `app.schedules(queue)`.
 
-            await app.schedule("digest-of-42", digest.message(42), every=3600)
+        Example:
+            ```py
+            await app.schedule("digest-42", digest.message(42), every=3600)
             await app.schedule("report", report.message("eu"), cron="0 8 * * MON", tz="Europe/Berlin")
+            ```
 
-        It belongs to the task's queue: ``app.schedules("mail")`` looks after it by its name. Raises `InvalidNameError` and
-        `InvalidOptionError`, and what `AsyncSchedules.register` raises.
+        Args:
+            name: The schedule's name, unique within the task's queue.
+            message: The job to enqueue, from `task.message(...)`.
+            misfire: What to do with ticks that were missed.
+            overlaps: If False, skip a tick while the previous job is unfinished.
+            **trigger: Either `every` or `cron`. See `echomq.tasks.TriggerOptions`.
+
+        Returns:
+            The registration, including the time of the next run.
+
+        Raises:
+            InvalidNameError: The name is invalid.
+            InvalidOptionError: The trigger or an option is invalid.
         """
-        new = build_schedule(name, message, build_trigger(**timing), misfire=misfire, overlaps=overlaps)
-        answers = await self.schedules(message.definition.queue).register_many([new])
-        return answers[0]
+        schedule = build_schedule(name, message, build_trigger(**trigger), misfire=misfire, overlaps=overlaps)
+        verdicts = await self.schedules(message.definition.queue).register_many([schedule])
+        return verdicts[0]
 
     def schedule_sync(
         self,
@@ -176,11 +212,11 @@ class EchoMQ:
         *,
         misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
-        **timing: Unpack[TriggerOptions],
+        **trigger: Unpack[TriggerOptions],
     ) -> ScheduleRegistered:
-        """As `schedule`, for plain code."""
-        new = build_schedule(name, message, build_trigger(**timing), misfire=misfire, overlaps=overlaps)
-        return self.schedules_sync(message.definition.queue).register_many([new])[0]
+        """Synchronous version of `schedule`."""
+        schedule = build_schedule(name, message, build_trigger(**trigger), misfire=misfire, overlaps=overlaps)
+        return self.schedules_sync(message.definition.queue).register_many([schedule])[0]
 
     @property
     def server(self) -> str:
@@ -189,12 +225,12 @@ class EchoMQ:
 
     @property
     def periodic_registry(self) -> PeriodicRegistry:
-        """The schedules that the code declares, as a worker registers them."""
+        """The schedules declared with `cron` and `every`."""
         return self._periodic_registry
 
     @property
     def registry(self) -> TaskRegistry:
-        """The tasks of this application by name, as a worker reads them."""
+        """The tasks of this application, by name."""
         return self._registry
 
     @property
@@ -208,17 +244,28 @@ class EchoMQ:
         return self._sessions
 
     def lifespan(self, function: L) -> L:
-        """Have workers enter this before they begin, and leave it when their tasks have ended.
+        """Register setup and teardown code for workers.
 
-        `function` is an asynchronous generator function that yields once, or returns an asynchronous context manager.
-        What it gives is there for tasks by its type: ``ctx.get(Pool)``, or a parameter hinted with
-        ``Annotated[Pool, Depends(Pool)]``. May be used several times; the first is entered first and left last. Raises
-        `InvalidOptionError` for a function that is neither.
+        Lifespans are entered in registration order before a worker fetches jobs, and exited in reverse order after its
+        last
+        job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `Annotated[Pool, Depends(Pool)]`.
 
+        Example:
+            ```py
             @app.lifespan
             async def database() -> AsyncIterator[Pool]:
-                async with connect() as pool:
+                async with create_pool() as pool:
                     yield pool
+            ```
+
+        Args:
+            function: An async generator function that yields once, or a callable that returns an async context manager.
+
+        Returns:
+            The function, unchanged.
+
+        Raises:
+            InvalidOptionError: `function` is neither of these.
         """
         if inspect.isgeneratorfunction(function) or inspect.iscoroutinefunction(function) or not callable(function):
             raise InvalidOptionError("lifespan", function, "an `async def` that yields once")
@@ -229,20 +276,21 @@ class EchoMQ:
         return function
 
     def add_middleware(self, middleware: Middleware) -> None:
-        """Have workers call these hooks around each run of a task. What was added first is outermost.
+        """Add hooks that workers call around every attempt. The first middleware added is the outermost.
 
-        Raises `InvalidOptionError` for what is no `Middleware`, or has a hook that cannot be called as one.
+        Raises:
+            InvalidOptionError: The object is not a `Middleware`, or one of its hooks is invalid.
         """
         self._middleware.append(check_middleware(middleware))
 
     @property
     def lifespans(self) -> tuple[Lifespan, ...]:
-        """What workers enter, in this order."""
+        """The registered lifespans, in the order they are entered."""
         return tuple(self._lifespans)
 
     @property
     def middleware(self) -> tuple[Middleware, ...]:
-        """Whose hooks workers call, the outermost first."""
+        """The registered middleware, outermost first."""
         return tuple(self._middleware)
 
     def jobs(self, queue: str) -> AsyncJobs:

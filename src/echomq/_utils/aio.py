@@ -1,20 +1,9 @@
-"""Does beside an event loop what would hold it up, in a thread of its own that ends with it.
-
-Never by `asyncio.to_thread`: the few threads of a loop's own pool are the program's to fill, and handlers that all wait
-for our server there would keep us from reaching it again.
-
-Notices calls of plain code in an event loop, which they block until the server has answered.
-
-Tasks that begin in the loop's next turn and not before, whatever makes the tasks of the loop.
-
-A task factory of the program may run the first step inside `create_task`, as `asyncio.eager_task_factory` does: nobody
-knows the task then, nor how to cancel it, and what it ends is noted as begun afterwards.
-"""
+"""Helpers for asyncio."""
 
 import asyncio
 import logging
 import threading
-from asyncio import _get_running_loop  # it asks at a tenth of a microsecond, and raises nothing
+from asyncio import _get_running_loop  # Returns None instead of raising, which is much faster.
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import copy_context
@@ -25,86 +14,82 @@ __all__ = ["BlockingCallGuard", "create_lazy_task", "run_in_thread", "wait_event
 
 T = TypeVar("T")
 
+_log: Final = logging.getLogger("echomq")
 
-async def run_in_thread(work: Callable[[], T], *, defer_cancel: bool = False) -> T:
-    """Call this in a thread and return what it returns, or raise what it raises. It goes on when the wait is cancelled.
 
-    With `defer_cancel` a cancel is raised only when the work has ended. Where the system starts no more threads it is
-    done here, and the event loop waits.
+async def run_in_thread(function: Callable[[], T], *, defer_cancel: bool = False) -> T:
+    """Run a blocking function in a new thread, or inline if no thread can be started.
+
+    `asyncio.to_thread` uses the default executor. If the application filled it with jobs that are waiting for the
+    server,
+    reconnecting through it would deadlock.
+
+    Cancellation does not stop the function. With `defer_cancel`, it is not propagated until the function has returned.
     """
     future: Future[T] = Future()
-    future.set_running_or_notify_cancel()  # here, since a cancel may come before the thread has had a turn
-    thread = threading.Thread(target=copy_context().run, args=(_run_into_future, future, work), name="echomq-aside")
+    future.set_running_or_notify_cancel()  # Prevents cancellation before the thread has started.
+    thread = threading.Thread(
+        target=copy_context().run, args=(_run_into_future, future, function), name="echomq-blocking-call"
+    )
     try:
         thread.start()
     except RuntimeError:
-        return work()
+        return function()
     try:
-        ended = asyncio.wrap_future(future)
-        return await (_wait_deferring_cancel(ended) if defer_cancel else ended)
+        completion = asyncio.wrap_future(future)
+        return await (_wait_deferring_cancel(completion) if defer_cancel else completion)
     finally:
         if future.done():
-            thread.join()  # it has nothing left to do
+            thread.join()
 
 
-def _run_into_future(future: "Future[T]", work: Callable[[], T]) -> None:
+def _run_into_future(future: "Future[T]", function: Callable[[], T]) -> None:
     try:
-        future.set_result(work())
+        future.set_result(function())
     except BaseException as error:
         future.set_exception(error)
 
 
-async def _wait_deferring_cancel(ended: "asyncio.Future[T]") -> T:
+async def _wait_deferring_cancel(completion: "asyncio.Future[T]") -> T:
     cancel: asyncio.CancelledError | None = None
-    while not ended.done():
+    while not completion.done():
         try:
-            await asyncio.wait([ended])
+            await asyncio.wait([completion])
         except asyncio.CancelledError as error:
             cancel = error
     if cancel is not None:
         raise cancel
-    return ended.result()
-
-
-_log: Final = logging.getLogger("echomq")
+    return completion.result()
 
 
 class BlockingCallGuard:
-    """Warns once for an application, since a program that does it once does it again and again."""
+    """Warns once when a synchronous API is called from a running event loop."""
 
     __slots__ = ("_has_warned",)
 
     def __init__(self) -> None:
         self._has_warned = False
 
-    def check(self, called: str, instead: str) -> None:
-        """Warn if an event loop runs in this thread, unless that was done before."""
+    def check(self, sync_name: str, async_name: str) -> None:
+        """Log the warning if this thread is running an event loop."""
         if _get_running_loop() is None or self._has_warned:
             return
         self._has_warned = True
-        _log.warning(
-            "`%s` was called in a running event loop, and blocks it until it returns: use `await … .%s(…)` there (said"
-            " once)",
-            called,
-            instead,
-        )
+        _log.warning("%s() blocks the running event loop. Await %s() instead.", sync_name, async_name)
 
 
-_Value = TypeVar("_Value")
+def create_lazy_task(loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Create a task that does not start before the caller can register it, even with an eager task factory."""
+    return loop.create_task(coro if loop.get_task_factory() is None else _run_next_iteration(coro))
 
 
-def create_lazy_task(loop: asyncio.AbstractEventLoop, steps: Coroutine[Any, Any, _Value]) -> asyncio.Task[_Value]:
-    """Return a task that has not begun."""
-    return loop.create_task(steps if loop.get_task_factory() is None else _run_next_iteration(steps))
-
-
-async def _run_next_iteration(steps: Coroutine[Any, Any, _Value]) -> _Value:
+async def _run_next_iteration(coro: Coroutine[Any, Any, T]) -> T:
     try:
         await asyncio.sleep(0)
     except BaseException:
-        steps.close()  # as for a task that is cancelled before its first step
+        coro.close()  # Avoid the "never awaited" warning.
         raise
-    return await steps
+    return await coro
 
 
 async def wait_event(event: asyncio.Event, timeout_s: float | None) -> bool:

@@ -1,7 +1,6 @@
-"""The clock and the dice, as protocols, with the real ones.
+"""Injectable sources of time and randomness.
 
-No score, lease or due time comes from this clock: those are the server's. It is for minting ids, for back-off and for
-time-outs on our own side.
+The local clock is only used for ids, backoff and client-side timeouts. Leases and due times use the server's clock.
 """
 
 import random
@@ -15,19 +14,19 @@ class Clock(Protocol):
     """A source of time."""
 
     def unix_ms(self) -> int:
-        """Return the wall clock, in whole milliseconds since 1970."""
+        """Return the wall-clock time in Unix milliseconds."""
         ...
 
     def monotonic_ms(self) -> int:
-        """Return a clock that never goes back, in whole milliseconds from an arbitrary start."""
+        """Return monotonic time in milliseconds."""
         ...
 
 
 class RandomSource(Protocol):
-    """A source of chance."""
+    """A source of randomness for jitter."""
 
     def fraction(self) -> float:
-        """Return a number from 0.0 up to, not including, 1.0."""
+        """Return a random number in the range [0, 1)."""
         ...
 
 

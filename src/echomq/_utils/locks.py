@@ -1,16 +1,10 @@
-"""A lock between threads that refuses the thread which holds it, instead of letting it wait for itself.
+"""Thread locks that are safe to use with signal handlers and forks.
 
-A signal handler, and a `__del__` that the garbage collector runs, interrupt a call between any two of its steps. A call
-that they make cannot wait until the other has gone on.
+A signal handler or `__del__` method can run while its thread holds a lock. This causes two problems:
 
-What they raise (Ctrl-C, the time limit of a request) ends the interrupted call at that place, and the lock must not
-stay taken. Handlers run as a Python function begins and as a call of C code has returned, so a lock is released by C
-code alone, and a ``try`` stands around the call that takes it.
-
-A lock that a forked child does not inherit locked.
-
-At a fork another thread of the parent may hold a lock; in the child nobody will ever release it. This one is made for
-each process on its first use, by `dict.setdefault`, which is one step.
+- If it takes the same lock, it deadlocks. These locks raise `ReentrantCallError` instead.
+- If it raises, the lock could stay held. Python runs handlers on entry to a Python function and after a C call returns.
+  So `__exit__` must be a C function, and `acquire` must be called inside a `try`.
 """
 
 import os
@@ -24,16 +18,16 @@ __all__ = ["ForkSafeLock", "NonReentrantLock"]
 
 
 class NonReentrantLock:
-    """For ``with``, which raises `ReentrantCallError`. Who takes it by `acquire` asks `is_mine` first, and minds the above."""
+    """A lock that raises on re-entry. Code that calls `acquire` directly must follow the pattern in `__enter__`."""
 
     __slots__ = ("__exit__", "acquire", "is_owned", "release")
 
     def __init__(self) -> None:
-        # Only the C code of this lock knows its holder at every instant; `threading.Condition` asks it the same way.
+        # RLock records its owner atomically, in C.
         lock: Any = threading.RLock()
         self.acquire: Callable[..., bool] = lock.acquire
         self.release: Callable[[], None] = lock.release
-        self.is_owned: Callable[[], bool] = lock._is_owned  # noqa: SLF001 - see above
+        self.is_owned: Callable[[], bool] = lock._is_owned  # noqa: SLF001 - also used by threading.Condition
         self.__exit__: Callable[..., None] = lock.__exit__
 
     def __enter__(self) -> None:
@@ -41,33 +35,33 @@ class NonReentrantLock:
             raise ReentrantCallError
         try:
             self.acquire()
-        except BaseException:  # a signal handler has raised, maybe just after it was taken
-            try:  # noqa: SIM105 - `suppress` is a call more, which may be interrupted too
+        except BaseException:  # A signal handler raised, possibly after the lock was acquired.
+            try:  # noqa: SIM105 - suppress() could be interrupted too
                 self.release()
-            except RuntimeError:  # it was not
+            except RuntimeError:  # Not acquired.
                 pass
             raise
 
 
 class ForkSafeLock:
-    """A lock between the threads of one process, for ``with``, which raises as an `NonReentrantLock` does.
+    """A `NonReentrantLock` per process, so that a forked child never inherits a held lock.
 
-    ``with`` is handed the methods of that lock: one more function around them could be interrupted before it releases.
+    `__enter__` and `__exit__` are properties because a wrapper method could be interrupted before it releases the lock.
     """
 
-    __slots__ = ("_by_process",)
+    __slots__ = ("_by_pid",)
 
     def __init__(self) -> None:
-        self._by_process: dict[int, NonReentrantLock] = {}
+        self._by_pid: dict[int, NonReentrantLock] = {}
 
     @property
     def __enter__(self) -> Callable[[], None]:
-        return self._own.__enter__
+        return self._lock.__enter__
 
     @property
     def __exit__(self) -> Callable[..., None]:  # noqa: PLE0302, PYI036 - it returns the method
-        return self._own.__exit__
+        return self._lock.__exit__
 
     @property
-    def _own(self) -> NonReentrantLock:
-        return self._by_process.setdefault(os.getpid(), NonReentrantLock())
+    def _lock(self) -> NonReentrantLock:
+        return self._by_pid.setdefault(os.getpid(), NonReentrantLock())

@@ -1,17 +1,13 @@
-"""Holding a node number: when to lease, renew and return it, as decisions without I/O.
+"""Lease the node id that makes a process's job ids unique. Callers do the I/O.
 
-A process leases its node number from the server at its first mint (weakness W1 of the protocol: two processes that
-share a number mint the same ids). The lease says: ids of this number, for instants up to the *mark*, are yours alone.
-The next holder starts above the last one's mark. Nothing depends on a clock being right: a host that is
-five minutes ahead has a mark that is five minutes ahead.
+A lease grants exclusive use of a node id for timestamps up to a high-water mark, and the next holder starts above that
+mark. Uniqueness therefore does not depend on synchronized clocks.
 
-The lease is renewed by whoever mints, when half of it has passed, so an idle process holds no number for longer than
-one lease, and no background task exists. A process that forks loses its number to the parent.
+There is no background renewal. The first mint acquires the lease, and a mint after half its duration renews it. An idle
+process lets it expire.
 
-A server can lose its leases: FLUSHALL, a restart without its data, a failover to a replica that lags. Then a number may
-be leased anew while its old holder still mints, so what says that a fresh id exists already is taken for what it is, a
-collision: `collided` gives the number up (see `AsyncJobs.enqueue`). New numbers are asked for at a random place, so that
-whoever begins anew hardly ever meets a number in use.
+The server can lose leases through FLUSHALL, a restart or a failover, and then hand out a node id twice. Processes pick
+random node ids to make this unlikely, and switch to another one if a newly minted job id turns out to exist.
 """
 
 import os
@@ -33,17 +29,18 @@ from echomq.protocol.transitions.nodes import lease_node, return_node
 __all__ = ["LEASE_WAIT_MS", "NODE_LEASE_MS", "LeaseFuture", "LeaseRequest", "NodeIdLease"]
 
 NODE_LEASE_MS: Final = 60_000
-"""How long a node number is leased, in ms. A process that was killed keeps its number from others for this long."""
+"""The lease duration. The node id of a killed process is unavailable for this long."""
 
 LEASE_WAIT_MS: Final = 15_000
-"""How long others wait for whoever leases the number before they try themselves, in ms."""
+"""How long callers wait for another caller's lease request before sending their own."""
 
 
 class LeaseFuture(Future[None]):
-    """What others wait for while somebody leases the number.
+    """Completes when a lease request finishes.
 
-    Plain code in the `thread` of that somebody would wait in vain: it interrupts the lease, or blocks the event loop
-    that it goes on in. It says `is_given_up`, and has the right to lease at its next `due`.
+    Synchronous code on the requesting thread cannot wait for it without deadlocking. It sets `is_abandoned` instead,
+    and
+    its next `prepare` returns a new request.
     """
 
     def __init__(self) -> None:
@@ -54,10 +51,9 @@ class LeaseFuture(Future[None]):
 
 @dataclass(frozen=True, slots=True)
 class LeaseRequest:
-    """The right to ask for the number, for one caller at a time: run `call` and hand the answer to `accept`.
+    """A request given to one caller, which must run `call` and then report to `accept` or `fail`.
 
-    Whoever cannot says `failed`. The others wait for `done` meanwhile, so that a thousand first mints at once lease one
-    number and not a thousand.
+    Concurrent callers wait for `done`, so that they all share one node id.
     """
 
     call: "Call[NodeLeased | NoNodeAvailable]"
@@ -66,11 +62,10 @@ class LeaseRequest:
 
 
 class NodeIdLease:
-    """Mints ids with a node number that is leased from the server, or given by hand.
+    """Mints job ids with a leased or fixed node id. Safe across threads, event loops and forks.
 
-    With `node` the number is the caller's responsibility and no lease is ever due; a forked child then cannot mint,
-    since it would mint its parent's ids again. Otherwise the owner asks `due` before minting, and does what it says.
-    Safe to use from several threads and event loops, and in forked children.
+    Call `prepare` before minting. A fixed `node_id` needs no lease, but a forked child cannot mint with it, because it
+    would duplicate its parent's ids.
     """
 
     __slots__ = ("_by_pid", "_clock", "_fixed", "_lease_ms")
@@ -86,103 +81,98 @@ class NodeIdLease:
 
     @property
     def node_id(self) -> int | None:
-        """The number held now, or None."""
+        """The current node id, if any."""
         return self._state.node_id
 
     def try_mint(self) -> JobId | None:
-        """Return a new id, or None when `due` may have something to say first, as before the first one."""
-        held = self._by_pid.get(os.getpid())
-        return None if held is None else held.minter.mint_before(held.renew_at_ms)
+        """Fast path: return a new id, or None if `prepare` must be called first."""
+        state = self._by_pid.get(os.getpid())
+        return None if state is None else state.minter.mint_before(state.renew_at_ms)
 
     def mint(self) -> JobId:
         """Return a new id.
 
-        Raises `NodeLeaseExpiredError` when no number is held, `due` then says what to do; and `ClockOutOfRangeError`.
+        Raises:
+            NodeLeaseExpiredError: There is no valid lease. Call `prepare` and try again.
+            ClockOutOfRangeError: The system clock is too far in the future.
         """
         return self._state.minter.mint()
 
     def mint_many(self, count: int) -> list[JobId]:
-        """Return so many new ids, 1 or more, ascending; all or none. Raises as `mint` does."""
+        """Return `count` ascending ids, or raise like `mint`."""
         return self._state.minter.mint_many(count)
 
     def prepare(self) -> "LeaseRequest | Future[None] | None":
-        """Say what is to be done before minting: a `LeaseRequest` to take out, somebody else's to wait for, or nothing.
+        """Check whether the lease must be acquired or renewed.
 
-        A lease is due before the first mint, after a fork, once half of it has passed, and as soon as the clock or the
-        ids have run past what is left of it. While somebody renews, the others go on minting up to the mark. The future
-        raises what prevented the lease. Raises `ClockOutOfRangeError`.
+        Returns:
+            A request to run, the future of another caller's request to wait for, or None if minting can proceed.
+
+        Raises:
+            ClockOutOfRangeError: The system clock is too far in the future.
         """
         if self._fixed:
             return None
-        held, now_ms = self._state, self._clock.unix_ms()
+        state, now_ms = self._state, self._clock.unix_ms()
         if now_ms > MAX_ID_TIMESTAMP_MS:
             raise ClockOutOfRangeError(now_ms)
-        reached_ms = held.minter.logical_time_ms(now_ms)
-        if held.node_id is not None and reached_ms < held.renew_at_ms:
+        logical_ms = state.minter.logical_time_ms(now_ms)
+        if state.node_id is not None and logical_ms < state.renew_at_ms:
             return None
-        return held.request(reached_ms, lease_ms=self._lease_ms, monotonic_ms=self._clock.monotonic_ms())
+        return state.request(logical_ms, lease_ms=self._lease_ms, monotonic_ms=self._clock.monotonic_ms())
 
-    def accept(self, lease: LeaseRequest, answer: NodeLeased | NoNodeAvailable) -> None:
-        """Take the answer to a lease's call. Raises `NodeIdsExhaustedError` when every number is leased.
+    def accept(self, request: LeaseRequest, verdict: NodeLeased | NoNodeAvailable) -> None:
+        """Apply the verdict of a request. It is ignored if the node id was dropped in the meantime.
 
-        An answer that comes after the number was given up (`collided`, `call_to_return`) is not taken.
+        Raises:
+            NodeIdsExhaustedError: All node ids are leased.
         """
-        match answer:
-            case NodeLeased(node, after_ms, mark_ms):
+        match verdict:
+            case NodeLeased(node_id, after_ms, mark_ms):
                 self._state.apply(
-                    lease, node, after_ms=after_ms, mark_ms=mark_ms, renew_at_ms=mark_ms - self._lease_ms // 2
+                    request, node_id, after_ms=after_ms, mark_ms=mark_ms, renew_at_ms=mark_ms - self._lease_ms // 2
                 )
             case NoNodeAvailable(retry_after_ms):
                 error = NodeIdsExhaustedError(retry_after_ms)
-                self.fail(lease, error)
+                self.fail(request, error)
                 raise error
             case _:
-                assert_never(answer)
+                assert_never(verdict)
 
-    def fail(self, lease: LeaseRequest, error: BaseException) -> None:
-        """Say that a lease's call brought no answer: those who wait get the error, or try themselves."""
-        if not isinstance(error, EchoMQError) or isinstance(error, ReentrantCallError):  # no matter of theirs
-            self._state.finish(lease, None)
+    def fail(self, request: LeaseRequest, error: BaseException) -> None:
+        """Report a failed request. Waiting callers get the error, or retry if it was specific to this caller."""
+        if not isinstance(error, EchoMQError) or isinstance(error, ReentrantCallError):
+            self._state.finish(request, None)
         else:
-            self._state.finish(lease, error)
+            self._state.finish(request, error)
 
     def report_collision(self, job_id: JobId) -> None:
-        """Give up the number an id was minted with: somebody else mints with it, after the server lost its leases.
-
-        The next lease is one of another number. Does nothing when that number is no longer held.
-        """
+        """Drop the node id that minted `job_id`, because another process is using it too."""
         if not self._fixed:
             self._state.drop(job_id.node)
 
     def release(self) -> "Call[NodeReturned | NodeNotHeld] | None":
-        """Give up the number and return the call that frees it for others, or None when there is none to free.
-
-        The number lapses by itself when the call is never run.
-        """
+        """Drop the node id, and return the call that frees it on the server, if there is one to free."""
         if self._fixed:
             return None
-        held = self._state
-        given_up = held.drop(held.node_id)
-        return None if given_up is None else return_node(held.owner, given_up[0], last_ms=given_up[1])
+        state = self._state
+        dropped = state.drop(state.node_id)
+        return None if dropped is None else return_node(state.owner, dropped[0], last_ms=dropped[1])
 
     @property
     def _state(self) -> "_ProcessState":
-        """What this process holds. A forked child begins with nothing, under an owner's name of its own.
-
-        The child's part is made by `setdefault`, which is one step however many threads get here first, and never by a
-        lock: the parent's other threads may have held that at the fork.
-        """
+        """The state of this process. Created with `setdefault`, because a lock might be held after a fork."""
         pid = os.getpid()
-        held = self._by_pid.get(pid)
-        if held is None:
-            held = self._by_pid.setdefault(pid, _ProcessState(Minter.unleased(clock=self._clock), None))
+        state = self._by_pid.get(pid)
+        if state is None:
+            state = self._by_pid.setdefault(pid, _ProcessState(Minter.unleased(clock=self._clock), None))
             for other in [other for other in self._by_pid if other != pid]:
-                self._by_pid.pop(other, None)  # a grandchild may be given the number of a process that has ended
-        return held
+                self._by_pid.pop(other, None)  # A descendant could be assigned the same pid.
+        return state
 
 
 class _ProcessState:
-    """The number of one process, its minter, and the name that it is leased under."""
+    """The lease and minter of one process."""
 
     __slots__ = (
         "_generation",
@@ -201,7 +191,7 @@ class _ProcessState:
         self.minter = minter
         self.node_id = node_id
         self.owner = secrets.token_hex(16).encode()
-        self.renew_at_ms = 0 if node_id is None else MAX_ID_TIMESTAMP_MS + 1  # a number given by hand lasts
+        self.renew_at_ms = 0 if node_id is None else MAX_ID_TIMESTAMP_MS + 1  # A fixed id is never renewed.
         self._preferred_id = secrets.randbelow(MAX_NODE_ID + 1)
         self._high_water_ms = 0
         self._generation = 0
@@ -209,57 +199,58 @@ class _ProcessState:
         self._requested_at_ms = 0
         self._lock = NonReentrantLock()
 
-    def request(self, reached_ms: int, *, lease_ms: int, monotonic_ms: int) -> "LeaseRequest | Future[None] | None":
-        """Give the right to lease to the first who asks. The others mint on with what is held, or wait.
-
-        Whoever has the right and does nothing for too long, since its event loop ended, loses it to the next.
-        """
+    def request(self, logical_ms: int, *, lease_ms: int, monotonic_ms: int) -> "LeaseRequest | Future[None] | None":
+        """Issue a request unless one is in flight. A stalled request, such as one on a closed loop, is superseded."""
         with self._lock:
-            if self.node_id is not None and reached_ms < self.renew_at_ms:
+            if self.node_id is not None and logical_ms < self.renew_at_ms:
                 return None
-            asked = self._in_flight
-            if asked is not None and not asked.is_abandoned and monotonic_ms < self._requested_at_ms + LEASE_WAIT_MS:
-                return None if self.node_id is not None and reached_ms < self._high_water_ms else asked
+            current = self._in_flight
+            if (
+                current is not None
+                and not current.is_abandoned
+                and monotonic_ms < self._requested_at_ms + LEASE_WAIT_MS
+            ):
+                return None if self.node_id is not None and logical_ms < self._high_water_ms else current
             done = LeaseFuture()
-            done.set_running_or_notify_cancel()  # whoever waits may be cancelled, and must not cancel it for the others
+            done.set_running_or_notify_cancel()  # A cancelled waiter must not cancel the shared future.
             call = lease_node(
                 self.owner,
                 node=self.node_id,
-                mark_ms=min(reached_ms + lease_ms, MAX_ID_TIMESTAMP_MS),
+                mark_ms=min(logical_ms + lease_ms, MAX_ID_TIMESTAMP_MS),
                 lease_ms=lease_ms,
                 preferred=self._preferred_id,
             )
-            lease = LeaseRequest(call, done, self._generation)
+            request = LeaseRequest(call, done, self._generation)
             self._in_flight, self._requested_at_ms = done, monotonic_ms
-            return lease
+            return request
 
-    def apply(self, lease: LeaseRequest, node: int, *, after_ms: int, mark_ms: int, renew_at_ms: int) -> None:
+    def apply(self, request: LeaseRequest, node_id: int, *, after_ms: int, mark_ms: int, renew_at_ms: int) -> None:
         with self._lock:
-            if lease.generation == self._generation:
-                if node == self.node_id:
+            if request.generation == self._generation:
+                if node_id == self.node_id:
                     self.minter.extend(mark_ms=mark_ms)
                 else:
-                    self.minter.assign(node, after_ms=after_ms, mark_ms=mark_ms)
-                    self.node_id = node
+                    self.minter.assign(node_id, after_ms=after_ms, mark_ms=mark_ms)
+                    self.node_id = node_id
                 self.renew_at_ms, self._high_water_ms = renew_at_ms, mark_ms
-        self.finish(lease, None)
+        self.finish(request, None)
 
-    def finish(self, lease: LeaseRequest, error: EchoMQError | None) -> None:
-        """Let those who wait go on, once."""
+    def finish(self, request: LeaseRequest, error: EchoMQError | None) -> None:
+        """Wake the waiting callers. Idempotent."""
         with self._lock:
-            if self._in_flight is lease.done:
+            if self._in_flight is request.done:
                 self._in_flight = None
         with suppress(InvalidStateError):
             if error is None:
-                lease.done.set_result(None)
+                request.done.set_result(None)
             else:
-                lease.done.set_exception(error)
+                request.done.set_exception(error)
 
-    def drop(self, node: int | None) -> tuple[int, int] | None:
-        """Give up the number if it is this one; return it with the last instant that was minted for."""
+    def drop(self, node_id: int | None) -> tuple[int, int] | None:
+        """Drop `node_id` if it is the current one, and return it with the timestamp of its last job id."""
         with self._lock:
-            if node is None or node != self.node_id:
+            if node_id is None or node_id != self.node_id:
                 return None
             self.node_id = None
             self._generation += 1
-            return node, self.minter.release()
+            return node_id, self.minter.release()

@@ -1,1 +1,1 @@
-"""Sockets around `resp.connection`: `aio` for asyncio, `blocking` for plain threads."""
+"""The network layer: a sans-I/O RESP protocol, with an asyncio connector and a synchronous connector on top."""

@@ -1,16 +1,11 @@
-"""Addresses: a URL taken apart once, at the edge.
+"""URL parsing and TLS configuration.
 
-    valkey://[user[:password]@]host[:port][/db]      redis:// is the same
-    valkeys://…                                      with TLS; rediss:// is the same
-    unix://[user[:password]@]/path/of/socket[?db=n]
+    valkey://[user[:password]@]host[:port][/db]     alias: redis://
+    valkeys://[user[:password]@]host[:port][/db]    TLS; alias: rediss://
+    unix://[user[:password]@]/path/to/socket[?db=n]
 
-Options after `?`: `db`; with TLS also `ca_file`, `cert_file`, `key_file` and `verify` (`full`, the default; `ca` checks
-the certificate but not the host name; `none` checks nothing). User, password and path are percent-decoded. An address
-never shows its password. A user without a password logs in with an empty one: the server takes it of who needs none.
-
-The TLS settings of an address as a context of the `ssl` module.
-
-What a failure to connect probably means where it looks like TLS on one side only: ends of sentences for a person.
+The query string accepts `db` and, with TLS, the fields of `TlsConfig`. The username, password and path are
+percent-decoded. Passwords never appear in string representations or error messages.
 """
 
 import ssl
@@ -32,7 +27,14 @@ _DEFAULT_PORT = 6379
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsConfig:
-    """How to protect a link. Files are paths of PEM files; without `ca_file` the system's authorities are trusted."""
+    """TLS settings. All files are in PEM format.
+
+    Attributes:
+        ca_file: Trusted certificate authorities. Defaults to those of the system.
+        cert_file: The client certificate.
+        key_file: The private key for `cert_file`.
+        verify: `full` checks the certificate and hostname, `ca` only the certificate, and `none` neither.
+    """
 
     ca_file: str | None = None
     cert_file: str | None = None
@@ -42,7 +44,7 @@ class TlsConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Address:
-    """Where a server is and who we are there. Either `unix_path` is set, or `host` and `port` are."""
+    """A server location with credentials. Has either `unix_path`, or `host` and `port`."""
 
     host: str = ""
     port: int = 0
@@ -54,28 +56,32 @@ class Address:
 
     def __str__(self) -> str:
         """Return the address as a URL, without the password."""
-        who = "" if self.username is None else f"{self.username}@"
+        user = "" if self.username is None else f"{self.username}@"
         if self.unix_path is not None:
             database = f"?db={self.database}" if self.database else ""
-            return f"unix://{who}{self.unix_path}{database}"
+            return f"unix://{user}{self.unix_path}{database}"
         host = f"[{self.host}]" if ":" in self.host else self.host
         scheme = "valkey" if self.tls is None else "valkeys"
-        return f"{scheme}://{who}{host}:{self.port}/{self.database}"
+        return f"{scheme}://{user}{host}:{self.port}/{self.database}"
 
 
 def parse_address(url: str) -> Address:
-    """Take a URL apart. Raises `InvalidOptionError`, whose text shows no more of the URL than is safe."""
+    """Parse a URL, or raise `InvalidOptionError`."""
     if not isinstance(url, str):
-        raise InvalidOptionError("url", url, "an address as text, such as valkey://host:6379")
+        raise InvalidOptionError("url", url, "a string such as valkey://host:6379")
     try:
         parts = urlsplit(url)
         port = parts.port
     except ValueError:
-        # The reason would quote what stands where the port should, which may be half a password.
-        raise InvalidOptionError("url", "…", "scheme://user:password@host:port/db, special characters as %xx") from None
+        # The ValueError quotes the invalid port, which may be part of a password.
+        raise InvalidOptionError(
+            "url", "…", "scheme://user:password@host:port/db with special characters percent-encoded"
+        ) from None
     scheme = parts.scheme
     if scheme in _UNSUPPORTED_SCHEMES:
-        raise InvalidOptionError("url", f"{scheme}://…", "a single server (Sentinel and Cluster addresses come later)")
+        raise InvalidOptionError(
+            "url", f"{scheme}://…", "a standalone server (Sentinel and Cluster are not supported yet)"
+        )
     query = _parse_query(parts)
     if scheme == "unix":
         return _parse_unix(parts, query)
@@ -92,21 +98,16 @@ def parse_address(url: str) -> Address:
 
 
 def _unknown_scheme(url: str, scheme: str) -> InvalidOptionError:
-    """Return the error of an address without a scheme, or of one with another; it shows nothing that may be secret."""
-    kinds = "valkey://, valkeys:// (TLS), redis://, rediss:// or unix://"
+    """Return the error for a missing or unknown scheme, redacting anything that could be a password."""
+    shown, example = "…" if url else "", "valkey://localhost:6379"
     if "://" in url:
-        return InvalidOptionError("url", f"{scheme}://…", f"{kinds}, as in valkey://localhost:6379")
-    is_plain = url and "@" not in url and not url.startswith(("/", "."))
-    meant = (
-        f"valkey://{url}"
-        if is_plain
-        else "unix:///run/valkey.sock"
-        if url[:1] in "/." and url
-        else "valkey://localhost:6379"
-    )
-    return InvalidOptionError(
-        "url", url if is_plain or not url else "…", f"an address that begins with {kinds}, as in {meant}"
-    )
+        shown = f"{scheme}://…"
+    elif url.startswith(("/", ".")):
+        example = "unix:///run/valkey.sock"
+    elif url and "@" not in url:
+        shown, example = url, f"valkey://{url}"
+    schemes = "valkey://, valkeys:// (TLS), redis://, rediss:// or unix://"
+    return InvalidOptionError("url", shown, f"a {schemes} URL, as in {example}")
 
 
 def _parse_unix(parts: SplitResult, query: dict[str, str]) -> Address:
@@ -127,18 +128,18 @@ def _parse_query(parts: SplitResult) -> dict[str, str]:
     pairs = parse_qsl(parts.query, keep_blank_values=True)
     query = dict(pairs)
     if len(query) != len(pairs):
-        raise InvalidOptionError("url", f"{parts.scheme}://…", "each option after ? once")
+        raise InvalidOptionError("url", f"{parts.scheme}://…", "free of repeated query parameters")
     if parts.fragment:
-        raise InvalidOptionError("url", f"{parts.scheme}://…", "no # (write %23 for one in a password)")
+        raise InvalidOptionError("url", f"{parts.scheme}://…", "free of '#' (write %23 in a password)")
     return query
 
 
 def _parse_database(path: str, option: str | None) -> int:
     if path and option is not None:
-        raise InvalidOptionError("db", option, "the database as a path or as ?db=, not both")
+        raise InvalidOptionError("db", option, "given in either the path or the query string")
     text = path or option or "0"
     if not (text.isascii() and text.isdigit()) or len(text) > 9:
-        raise InvalidOptionError("db", text, "a whole number from 0 on")
+        raise InvalidOptionError("db", text, "a non-negative integer")
     return int(text)
 
 
@@ -156,13 +157,15 @@ def _parse_tls(scheme: str, query: dict[str, str]) -> TlsConfig | None:
     if tls.verify not in _VERIFY_MODES:
         raise InvalidOptionError("verify", tls.verify, f"one of {', '.join(_VERIFY_MODES)}")
     if tls.key_file is not None and tls.cert_file is None:
-        raise InvalidOptionError("key_file", tls.key_file, "a key together with its cert_file")
+        raise InvalidOptionError("key_file", tls.key_file, "used together with cert_file")
     return tls
 
 
 def _reject_unknown_options(query: dict[str, str]) -> None:
     for name in query:
-        raise InvalidOptionError("url", f"…?{name}=", "db; with TLS also ca_file, cert_file, key_file and verify")
+        raise InvalidOptionError(
+            "url", f"…?{name}=", "limited to the parameters db and, with TLS, ca_file, cert_file, key_file and verify"
+        )
 
 
 def _unquote_optional(text: str | None) -> str | None:
@@ -170,13 +173,13 @@ def _unquote_optional(text: str | None) -> str | None:
 
 
 def tls_context(tls: TlsConfig) -> ssl.SSLContext:
-    """Return a client context. Raises `InvalidOptionError` for a file that cannot be used. Reads files, so make it once."""
+    """Load the certificates into a client context, or raise `InvalidOptionError`. Callers should cache the result."""
     try:
         context = ssl.create_default_context(ssl.Purpose.SERVER_AUTH, cafile=tls.ca_file)
         if tls.cert_file is not None:
             context.load_cert_chain(tls.cert_file, tls.key_file)
     except (OSError, ssl.SSLError) as error:
-        raise InvalidOptionError("tls", tls, f"readable PEM files that belong together ({error})") from error
+        raise InvalidOptionError("tls", tls, f"a matching set of readable PEM files ({error})") from error
     if tls.verify != "full":
         context.check_hostname = False
     if tls.verify == "none":
@@ -184,25 +187,25 @@ def tls_context(tls: TlsConfig) -> ssl.SSLContext:
     return context
 
 
-_NO_TLS_HINT: Final = "; perhaps that port speaks no TLS: then the address begins with valkey://"
-_TLS_HINT: Final = "; perhaps that port speaks TLS: then the address begins with valkeys://"
+_NO_TLS_HINT: Final = "; if this port does not use TLS, connect with valkey://"
+_TLS_HINT: Final = "; if this port requires TLS, connect with valkeys://"
 
 _NOT_TLS_REASONS: Final = frozenset(
     {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 )
-"""The reasons of OpenSSL for bytes that are no TLS at all."""
+"""OpenSSL reason codes for a peer that does not use TLS."""
 
 
 def timeout_hint(address: Address) -> str:
-    """Return what it means that a connection is not made in time: a plain server waits for more of a handshake."""
+    """Return a message suffix for a connect timeout. A non-TLS server never replies to a TLS handshake."""
     return "" if address.tls is None else _NO_TLS_HINT
 
 
 def tls_error_hint(error: Exception) -> str:
-    """Return what it means that the handshake failed so."""
+    """Return a message suffix for a failed TLS handshake."""
     return _NO_TLS_HINT if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS_REASONS else ""
 
 
 def no_reply_hint(address: Address) -> str:
-    """Return what it means that the peer ended a connection without a word, after our greeting."""
+    """Return a message suffix for a server that disconnected without replying, as a TLS server does on plaintext."""
     return _TLS_HINT if address.tls is None and address.unix_path is None else ""

@@ -1,4 +1,4 @@
-"""What both drivers share: a plain command as a `Call`, the answers of a batch, and the greeting of an address."""
+"""Raw commands and other helpers shared by both connectors."""
 
 from typing import Final, TypeVar
 
@@ -14,30 +14,27 @@ T = TypeVar("T")
 
 CommandArg = bytes | str | int
 
-# Commands whose arguments may be passwords: no message quotes them.
+# Arguments of these commands may be passwords, so error messages never quote them.
 _SENSITIVE_COMMANDS: Final = frozenset({"AUTH", "HELLO", "ACL", "CONFIG", "MIGRATE"})
 
 
 def command_call(parts: tuple[CommandArg, ...]) -> Call[Reply]:
-    """Return a Call whose arguments are the whole command. An error reply is raised as a `ServerError` of its word.
-
-    Nothing is known about a plain command, so it is not repeatable.
-    """
-    words = [part if isinstance(part, bytes | int) else part.encode() for part in parts]
-    name = _text(words[0]) if words else "an empty command"
+    """Wrap a raw command in a non-idempotent `Call` whose decoder raises `ServerError` for error replies."""
+    args = [part if isinstance(part, bytes | int) else part.encode() for part in parts]
+    name = _format_arg(args[0]) if args else "an empty command"
     transition = Transition(name=name, keys=(), args=(), idempotent=False)
-    subject = _text(words[1]) if len(words) > 1 and name.upper() not in _SENSITIVE_COMMANDS else "the server"
+    subject = _format_arg(args[1]) if len(args) > 1 and name.upper() not in _SENSITIVE_COMMANDS else "the server"
 
     def decode(reply: Reply) -> Reply:
         if isinstance(reply, ErrorReply):
             raise reply_error(transition, subject, reply)
         return reply
 
-    return Call(transition=transition, keys=(), args=words, decode=decode, subject=subject)
+    return Call(transition=transition, keys=(), args=args, decode=decode, subject=subject)
 
 
 def decode_or_error(call: Call[T], result: Reply | EchoMQError) -> T | EchoMQError:
-    """Return what one call of a batch gave: its answer, or the exception in its place."""
+    """Decode a reply, returning any error instead of raising it."""
     if isinstance(result, EchoMQError):
         return result
     try:
@@ -47,7 +44,7 @@ def decode_or_error(call: Call[T], result: Reply | EchoMQError) -> T | EchoMQErr
 
 
 def handshake_settings(address: Address, options: ConnectionOptions) -> HandshakeSettings:
-    """Return how to greet the server of an address."""
+    """Return the handshake settings for an address."""
     return HandshakeSettings(
         options=options,
         username=None if address.username is None else address.username.encode(),
@@ -56,5 +53,5 @@ def handshake_settings(address: Address, options: ConnectionOptions) -> Handshak
     )
 
 
-def _text(word: bytes | int) -> str:
-    return str(word) if isinstance(word, int) else word[:80].decode("utf-8", "backslashreplace")
+def _format_arg(arg: bytes | int) -> str:
+    return str(arg) if isinstance(arg, int) else arg[:80].decode("utf-8", "backslashreplace")

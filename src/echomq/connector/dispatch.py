@@ -1,40 +1,9 @@
-"""The question a driver asks about a call: how do I carry it on this connection.
+"""Encode calls as native `EMQ.*` commands or Lua scripts. No I/O.
 
-One carrier belongs to one connection, since what a server knows (which scripts, which commands) is found out anew on
-each. `carriers.lua` carries by EVALSHA; `carriers.module` by EMQ.* commands, and hands what the server lacks on to the
-Lua one.
+Each connection has its own dispatcher, because the available commands and scripts can change between connections.
 
-Carries a call by its Lua body: EVALSHA, and the text itself when the server has forgotten it.
-
-Before the first use of a transition on a connection the text is loaded (SCRIPT LOAD, in the same write as the call),
-so the ordinary first call needs no second round trip and the script is one that the server keeps.
-
-A server that answers NOSCRIPT has run nothing. That call, and only that one, is repeated as EVAL with the text. Another
-SCRIPT LOAD with EVALSHA could be overtaken by the next SCRIPT FLUSH, again and again; EVAL carries what it needs, so
-one repetition is enough however often somebody flushes. A server may drop scripts that came by EVAL when it has many,
-so the next call of the transition loads it again.
-
-The repeated call is sent after those that already stand in the pipeline: with a flush in the middle of a batch, calls
-of the batch may run in another order than they were given. Atomicity is per call, and no batch promises an order.
-
-Carries a call by the module's command EMQ.<NAME>, and by its script where there is none.
-
-HELLO tells which modules a server has, so nothing is asked: a connection that was greeted as RESP3 by a server with the
-module sends commands, any other one scripts. A command takes all keys of its transition, since nothing in it tells keys
-from arguments; a call that leaves some out is the script's.
-
-The module may be unloaded, be older than this client, or not be allowed to the user. The server then says that it does
-not know the command or its arguments, or that the user may not run it, and has run nothing: that call is repeated as
-EVAL, which carries what it needs, and the transition goes by its script from there on. As with a script that was
-flushed, the repeated call is sent after those that already stand in the pipeline.
-
-No script can wait, so a call that waits has the command or nothing: where it is refused, also by a module that is older
-than its waiting, the error stands, and `carries` says so from there on.
-
-Packs the commands of batches as RESP.
-
-A batch has four parts for each job, so packing it shows at a hundred thousand jobs a second. Joining each part with
-what stands before it costs two thirds of filling a template or of hiredis, and keeps no template of a thousand holes.
+If the server lacks a command or script, it has executed nothing, so the call is resent as EVAL. The resent call goes to
+the end of the pipeline, which is why batches do not guarantee an execution order.
 """
 
 import logging
@@ -66,37 +35,34 @@ AnyCall: TypeAlias = Call[object]
 
 
 class Dispatcher(Protocol):
-    """How calls travel on one connection."""
+    """Chooses and encodes the command for each call on one connection."""
 
-    def on_handshake(self, found: ServerInfo) -> None:
-        """Take what the greeting found. It comes once, before everything else."""
+    def on_handshake(self, info: ServerInfo) -> None:
+        """Receive the handshake result. Called once, before any other method."""
         ...
 
     def supports(self, transition: Transition) -> bool:
-        """Say whether it can carry calls of a transition: each that does not wait, and that where a command does."""
+        """Return whether the transition can run on this connection."""
         ...
 
     def prepare(self, transition: Transition) -> bytes | None:
-        """Return a command to send before the first call of a transition, or None when there is nothing to do.
-
-        It is asked before each call, so None must be quick. The command has a reply of its own, for `prepared`.
-        """
+        """Return a setup command to send ahead of the call, if one is needed. Called for every call."""
         ...
 
     def on_prepared(self, transition: Transition, reply: Reply) -> None:
-        """Take the reply of `prepare`. Raises `ProtocolError` when the peer cannot be trusted with the call."""
+        """Check the reply to the setup command. Raises `ProtocolError` if the connection cannot be trusted."""
         ...
 
     def encode(self, call: AnyCall) -> bytes:
-        """Return the command of a call, packed."""
+        """Return the call as a RESP command."""
         ...
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
-        """Return what to send once more because of this reply, or None when the reply stands."""
+        """Return a command to retry the call with, or None if the error is final."""
         ...
 
     def annotate_error(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
-        """Return the reply with all that is known about its cause, for the person who reads the exception."""
+        """Add debugging information to an error reply."""
         ...
 
 
@@ -104,45 +70,49 @@ DispatcherFactory: TypeAlias = Callable[[], Dispatcher]
 
 
 MAX_TEMPLATE_ARGS: Final = 64
-"""So many arguments are better joined than filled into a template."""
+"""Above this many arguments, `pack_large` is faster than a template."""
 
-# What begins a part of so many bytes, and ends the one before it.
+_BULK_TEMPLATE: Final = b"$%d\r\n%b\r\n"
+# Indexed by length: the end of the previous element, followed by a bulk string header.
 _BULK_HEADERS: Final = tuple([b"\r\n$%d\r\n" % size for size in range(1024)])
 
 
 def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
-    """Return a command: its name and what else stands before the keys, the keys, and the arguments."""
-    texts: list[bytes] = [*name, *keys, *args]  # type: ignore[list-item]  # numbers are written below
-    pieces = [b""] * (2 * len(texts))
+    """Encode a command with many arguments, about a third faster than hiredis or a template."""
+    values: list[bytes] = [*name, *keys, *args]  # type: ignore[list-item] # Integers are converted below.
+    pieces = [b""] * (2 * len(values))
     try:
-        pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, texts))
-    except (IndexError, TypeError):  # one of them is long, or a number
-        texts = [text if isinstance(text, bytes) else b"%d" % text for text in texts]
-        pieces[::2] = [b"\r\n$%d\r\n" % len(text) for text in texts]
-    pieces[1::2] = texts
-    return b"*%d%b\r\n" % (len(texts), b"".join(pieces))
+        pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
+    except (IndexError, TypeError):  # A long value or an integer.
+        values = [value if isinstance(value, bytes) else b"%d" % value for value in values]
+        pieces[::2] = [b"\r\n$%d\r\n" % len(value) for value in values]
+    pieces[1::2] = values
+    return b"*%d%b\r\n" % (len(values), b"".join(pieces))
 
 
-_PART_LUA = b"$%d\r\n%b\r\n"
 _MAX_SCRIPT_TEMPLATES = 64
 
 
 class LuaDispatcher:
-    """Carries calls on one connection by EVALSHA. Knows which scripts were loaded there."""
+    """Runs calls with EVALSHA.
+
+    SCRIPT LOAD is pipelined ahead of a script's first call, so it costs no extra round trip. After NOSCRIPT the call is
+    resent as EVAL, because another SCRIPT LOAD and EVALSHA could race with the next SCRIPT FLUSH.
+    """
 
     __slots__ = ("_loaded", "_templates")
 
     def __init__(self) -> None:
-        # By the identity of the transition, which is a constant of its module: hashing it costs more than packing the
-        # call. Each entry holds the transition too, so that no identity is ever given to another one.
+        # Keyed by id(), because hashing a transition costs more than encoding the call. The values keep the transitions
+        # alive so that ids are not reused.
         self._loaded: dict[int, Transition] = {}
         self._templates: dict[int, tuple[Transition, _EvalshaTemplate]] = {}
 
-    def on_handshake(self, found: ServerInfo) -> None:
-        """Every server has scripts."""
+    def on_handshake(self, info: ServerInfo) -> None:
+        """Do nothing. Every server supports scripts."""
 
     def supports(self, transition: Transition) -> bool:
-        """No script can wait."""
+        """Return False for blocking transitions, because scripts cannot block."""
         return not transition.blocking
 
     def prepare(self, transition: Transition) -> bytes | None:
@@ -153,76 +123,70 @@ class LuaDispatcher:
         return pack((b"SCRIPT", b"LOAD", load_script(transition).text))
 
     def on_prepared(self, transition: Transition, reply: Reply) -> None:
-        """Check the digest. A refused load is left to the call itself, which comes next and says more."""
+        """Verify the digest. A rejected load is ignored, because the call that follows reports a better error."""
         if isinstance(reply, ErrorReply):
             return
         if reply != load_script(transition).sha1:
-            raise ProtocolError(
-                f"the server gave the script of {transition.name} the digest {reply!r:.60}, which is not its SHA-1"
-            )
+            raise ProtocolError(f"SCRIPT LOAD returned the wrong SHA-1 digest for {transition.name}: {reply!r:.60}")
 
     def encode(self, call: AnyCall) -> bytes:
         """Return EVALSHA with the call's keys and arguments."""
         transition = call.transition
-        known = self._templates.get(id(transition))
-        if known is None:
-            known = self._templates[id(transition)] = (transition, _EvalshaTemplate(transition))
-        return known[1].fill(call)
+        cached = self._templates.get(id(transition))
+        if cached is None:
+            cached = self._templates[id(transition)] = (transition, _EvalshaTemplate(transition))
+        return cached[1].fill(call)
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
-        """Return EVAL with the whole text when the server has forgotten the script."""
+        """Return EVAL after a NOSCRIPT error."""
         if reply.code != "NOSCRIPT":
             return None
-        self._loaded.pop(id(call.transition), None)
+        self._loaded.pop(id(call.transition), None)  # Servers may evict EVAL scripts, so load it again.
         return self.encode_eval(call)
 
     def encode_eval(self, call: AnyCall) -> bytes:
-        """Return EVAL, which carries all that the call needs."""
+        """Return EVAL with the full script source."""
         return pack((b"EVAL", load_script(call.transition).text, len(call.keys), *call.keys, *call.args))
 
     def annotate_error(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
-        """Name the file and line of the body where the server names a line of the whole script."""
-        place = locate_error(call.transition, reply.text)
-        return reply if place is None else ErrorReply(f"{reply.text} [at {place}]")
+        """Map a line number in the assembled script to its source file and line."""
+        location = locate_error(call.transition, reply.text)
+        return reply if location is None else ErrorReply(f"{reply.text} [at {location}]")
 
 
 class _EvalshaTemplate:
-    """EVALSHA of one transition as bytes with holes, one for each key and argument.
+    """Cached format strings for one script, by key and argument count. About a third faster than `pack`."""
 
-    Filling it costs a third less than packing all parts, which shows at a hundred thousand calls a second. There is one
-    for each number of keys and arguments, as far as the bound goes.
-    """
-
-    __slots__ = ("_by_width", "_sha1")
+    __slots__ = ("_by_shape", "_sha1")
 
     def __init__(self, transition: Transition) -> None:
         self._sha1 = load_script(transition).sha1
-        self._by_width: dict[tuple[int, int], bytes] = {}
+        self._by_shape: dict[tuple[int, int], bytes] = {}
 
     def fill(self, call: AnyCall) -> bytes:
         keys, args = call.keys, call.args
         if len(args) > MAX_TEMPLATE_ARGS:
             return pack_large((b"EVALSHA", self._sha1, b"%d" % len(keys)), keys, args)
-        template = self._by_width.get((len(keys), len(args))) or self._build_template(len(keys), len(args))
+        template = self._by_shape.get((len(keys), len(args))) or self._build_template(len(keys), len(args))
         parts: list[int | bytes] = []
         for key in keys:
             parts += (len(key), key)
         for arg in args:
-            text = arg if isinstance(arg, bytes) else b"%d" % arg
-            parts += (len(text), text)
+            value = arg if isinstance(arg, bytes) else b"%d" % arg
+            parts += (len(value), value)
         return template % tuple(parts)
 
     def _build_template(self, keys: int, args: int) -> bytes:
         template = _build_evalsha_template(self._sha1, keys, args)
-        if len(self._by_width) < _MAX_SCRIPT_TEMPLATES:
-            self._by_width[keys, args] = template
+        if len(self._by_shape) < _MAX_SCRIPT_TEMPLATES:
+            self._by_shape[keys, args] = template
         return template
 
 
 def _build_evalsha_template(sha1: bytes, keys: int, args: int) -> bytes:
     count = b"%d" % keys
     head = b"*%d\r\n$7\r\nEVALSHA\r\n$40\r\n%b\r\n$%d\r\n%b\r\n" % (3 + keys + args, sha1, len(count), count)
-    return head + _PART_LUA * (keys + args)
+    return head + _BULK_TEMPLATE * (keys + args)
 
 
 NATIVE_COMMANDS: Final = frozenset(
@@ -247,25 +211,23 @@ NATIVE_COMMANDS: Final = frozenset(
         "wake",
     }
 )
-"""The transitions that the module has commands for: its table in module/src/module.c, and a test compares them."""
+"""Transitions that have a native command. A test compares this set with the table in module/src/module.c."""
 
 _COMMAND_UNAVAILABLE: Final = re.compile(
     r"^(ERR unknown command|NOPERM .* permissions? to run).*\bemq\.|^ERR \w+ takes the keys ", re.IGNORECASE
 )
 
-_PART_MODULE: Final = b"$%d\r\n%b\r\n"
 _MAX_COMMAND_TEMPLATES: Final = 256
 
 
 class ModuleDispatcher:
-    """Carries calls on one connection by commands of the module, as far as the server has them."""
+    """Uses native commands if HELLO listed the module, and Lua otherwise.
 
-    __slots__ = (
-        "_can_block",
-        "_lua",
-        "_native",
-        "_templates",
-    )
+    The module may be unloaded, outdated or forbidden by an ACL. A rejected command falls back to Lua for the rest of
+    the connection. Blocking calls have no Lua equivalent, so they fail and become unsupported instead.
+    """
+
+    __slots__ = ("_can_block", "_lua", "_native", "_templates")
 
     def __init__(self) -> None:
         self._lua = LuaDispatcher()
@@ -273,16 +235,16 @@ class ModuleDispatcher:
         self._can_block = True
         self._templates: dict[tuple[str, int], bytes] = {}
 
-    def on_handshake(self, found: ServerInfo) -> None:
-        """Use the commands if the server has the module."""
-        self._native = NATIVE_COMMANDS if found.module_version is not None else frozenset()
+    def on_handshake(self, info: ServerInfo) -> None:
+        """Enable the native commands if the module is loaded."""
+        self._native = NATIVE_COMMANDS if info.module_version is not None else frozenset()
 
     def supports(self, transition: Transition) -> bool:
-        """Say whether it can carry calls of a transition: one that waits, as long as the server did not refuse it."""
+        """Return False for a blocking transition whose native command is unavailable."""
         return not transition.blocking or (self._can_block and transition.name in self._native)
 
     def prepare(self, transition: Transition) -> bytes | None:
-        """Return SCRIPT LOAD for a transition that goes by its script and was not loaded on this connection."""
+        """Return SCRIPT LOAD if the transition runs in Lua and is not loaded yet."""
         return None if transition.name in self._native else self._lua.prepare(transition)
 
     def on_prepared(self, transition: Transition, reply: Reply) -> None:
@@ -292,6 +254,7 @@ class ModuleDispatcher:
     def encode(self, call: AnyCall) -> bytes:
         """Return EMQ.<NAME> with the call's keys and arguments, or EVALSHA."""
         transition, keys, args = call.transition, call.keys, call.args
+        # Native commands have no key count argument, so calls that omit optional keys must use Lua.
         if transition.name not in self._native or len(keys) != len(transition.keys):
             return self._lua.encode(call)
         if len(args) > MAX_TEMPLATE_ARGS:
@@ -301,12 +264,12 @@ class ModuleDispatcher:
         for key in keys:
             parts += (len(key), key)
         for arg in args:
-            text = arg if isinstance(arg, bytes) else b"%d" % arg
-            parts += (len(text), text)
+            value = arg if isinstance(arg, bytes) else b"%d" % arg
+            parts += (len(value), value)
         return template % tuple(parts)
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
-        """Return EVAL with the whole text when the server has not the command, or has forgotten the script."""
+        """Return EVAL if the native command or the script is unavailable."""
         transition = call.transition
         if transition.blocking:
             if _COMMAND_UNAVAILABLE.match(reply.text):
@@ -320,13 +283,13 @@ class ModuleDispatcher:
         return self._lua.fallback(call, reply)
 
     def annotate_error(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
-        """Name the file and line of the body where the server names a line of the script."""
+        """Add the source location to a script error."""
         return self._lua.annotate_error(call, reply)
 
     def _build_template(self, transition: Transition, args: int) -> bytes:
         name = f"EMQ.{transition.name.upper()}".encode()
         parts = len(transition.keys) + args
-        template = b"*%d\r\n$%d\r\n%b\r\n" % (1 + parts, len(name), name) + _PART_MODULE * parts
+        template = b"*%d\r\n$%d\r\n%b\r\n" % (1 + parts, len(name), name) + _BULK_TEMPLATE * parts
         if len(self._templates) < _MAX_COMMAND_TEMPLATES:
             self._templates[transition.name, args] = template
         return template

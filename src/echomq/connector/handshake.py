@@ -1,16 +1,4 @@
-"""The greeting of a connection (protocol 3.1) and the version fence (3.2), as one generator.
-
-It yields the commands to send, one at a time, and is sent their replies. Its return says what the peer is; what it
-raises says why the connection cannot be used:
-
-- `AuthenticationError`, `HandshakeError`, `UnexpectedHelloError`, `ProtocolVersionError`: a setting is wrong. Trying again cannot help.
-- `ServerNotReadyError`: the server is loading, busy or without its primary. Trying again later can.
-
-The fence holds one case that the protocol leaves open: a server that has no version and refuses to have one written
-(a read-only replica, a full server, a user without that permission). Nothing there contradicts this client, so it
-passes; whoever may write will set the version. A node of a cluster that does not own the key passes too, since the
-owner is asked when it is connected to.
-"""
+"""The connection handshake: protocol negotiation, authentication, database selection and version check. No I/O."""
 
 from collections.abc import Generator
 from dataclasses import dataclass
@@ -34,16 +22,16 @@ Step = Generator[Command, Reply, None]
 
 
 class ServerNotReadyError(DisconnectedError):
-    """The server is there but cannot serve at the moment. Connecting again later may succeed."""
+    """The server is loading, busy or cut off from its primary. A later attempt may succeed."""
 
     def __init__(self, reply: str) -> None:
-        super().__init__(f"the server is not ready to be used ({reply}): it is asked again after a pause")
+        super().__init__(f"The server is not ready ({reply})")
         self.reply = reply
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandshakeSettings:
-    """Who we are and which database we want. A name without a password is a user who needs none (`nopass`)."""
+    """Credentials and database. A username without a password works for `nopass` users."""
 
     options: ConnectionOptions
     username: bytes | None = None
@@ -52,16 +40,19 @@ class HandshakeSettings:
 
     @property
     def has_credentials(self) -> bool:
-        """Whether to log in: without it the server takes us for the user `default`."""
+        """Whether to authenticate. Otherwise the connection uses the `default` user."""
         return self.username is not None or self.password is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerInfo:
-    """What the greeting found: the protocol spoken, and the deployment's version if the node holds one.
+    """The result of the handshake.
 
-    `module` is the version of the module `echomq` that the server has loaded, `client` the number that the server gave
-    this connection. None: none, or the peer does not say, since only HELLO tells.
+    Attributes:
+        resp: The negotiated RESP version.
+        version: The echomq protocol version stored on this node, if any.
+        module_version: The version of the native module. None if it is not loaded, or with RESP2.
+        client_id: The server's id for this connection. None with RESP2.
     """
 
     resp: int
@@ -77,7 +68,15 @@ _NOT_WRITABLE_CODES = frozenset({"READONLY", "NOPERM", "OOM", "MISCONF", "NOREPL
 
 
 def handshake(settings: HandshakeSettings) -> Handshake:
-    """Yield the commands of the greeting and return what was found; see the top of the file for what is raised."""
+    """Yield the handshake commands one at a time, receive their replies, and return the `ServerInfo`.
+
+    Raises:
+        ServerNotReadyError: The server is temporarily unavailable. This is the only error worth retrying.
+        AuthenticationError: The credentials were rejected.
+        HandshakeError: Another step was rejected.
+        UnexpectedHelloError: The peer is not a Valkey or Redis server.
+        ProtocolVersionError: The stored protocol version is not accepted.
+    """
     hello = (yield from _hello(settings)) if settings.options.resp == 3 else None
     if hello is None:
         yield from _login(settings)
@@ -86,17 +85,17 @@ def handshake(settings: HandshakeSettings) -> Handshake:
     version = yield from _check_version(settings.options)
     if hello is None:
         return ServerInfo(resp=2, version=version)
-    client = hello.get(b"id")
+    client_id = hello.get(b"id")
     return ServerInfo(
         resp=3,
         version=version,
         module_version=_module_version(hello),
-        client_id=client if isinstance(client, int) else None,
+        client_id=client_id if isinstance(client_id, int) else None,
     )
 
 
 def _hello(settings: HandshakeSettings) -> Generator[Command, Reply, dict[Reply, Reply] | None]:
-    """Say HELLO. Return what it told; None when the peer does not speak RESP3, which answers with an error."""
+    """Return the HELLO reply, or None if the server does not support RESP3."""
     command: Command = (b"HELLO", 3)
     if settings.has_credentials:
         command += (b"AUTH", settings.username or b"default", settings.password or b"")
@@ -110,7 +109,6 @@ def _hello(settings: HandshakeSettings) -> Generator[Command, Reply, dict[Reply,
 
 
 def _module_version(hello: dict[Reply, Reply]) -> int | None:
-    """Return the version of our module among those that HELLO tells of."""
     modules = hello.get(b"modules")
     for module in modules if isinstance(modules, list) else ():
         if isinstance(module, dict) and module.get(b"name") == b"echomq":
@@ -120,10 +118,10 @@ def _module_version(hello: dict[Reply, Reply]) -> int | None:
 
 
 def _login(settings: HandshakeSettings) -> Step:
-    """Log in as RESP2 does, and see that the peer answers a PING."""
+    """Authenticate over RESP2 and verify the peer with PING."""
     if settings.has_credentials:
-        who: Command = () if settings.username is None else (settings.username,)
-        reply = yield (b"AUTH", *who, settings.password or b"")
+        username: Command = () if settings.username is None else (settings.username,)
+        reply = yield (b"AUTH", *username, settings.password or b"")
         if isinstance(reply, ErrorReply):
             _raise_if_transient(reply)
             raise AuthenticationError(_auth_message(reply.text))
@@ -145,20 +143,24 @@ def _set_name(name: str | None) -> Step:
 
 
 def _check_version(options: ConnectionOptions) -> Generator[Command, Reply, bytes | None]:
-    """Compare the deployment's version with the accepted ones; write ours where there is none."""
-    found = yield (b"GET", VERSION_KEY)
-    if found is None:
-        wrote = yield (b"SET", VERSION_KEY, options.version.encode(), b"NX")
-        if isinstance(wrote, ErrorReply) and wrote.code in _NOT_WRITABLE_CODES:
+    """Check the stored protocol version, setting it if it is missing.
+
+    The check passes without a version if the key cannot be written (the next writer will set it) or belongs to another
+    cluster node (which is checked on its own connection).
+    """
+    stored = yield (b"GET", VERSION_KEY)
+    if stored is None:
+        set_reply = yield (b"SET", VERSION_KEY, options.version.encode(), b"NX")
+        if isinstance(set_reply, ErrorReply) and set_reply.code in _NOT_WRITABLE_CODES:
             return None
-        _raise_if_error("fence", wrote)
-        found = yield (b"GET", VERSION_KEY)
-    if isinstance(found, ErrorReply) and found.code in _REDIRECT_CODES:
+        _raise_if_error("fence", set_reply)
+        stored = yield (b"GET", VERSION_KEY)
+    if isinstance(stored, ErrorReply) and stored.code in _REDIRECT_CODES:
         return None
-    _raise_if_error("fence", found)
-    if not isinstance(found, bytes) or not options.accepts(found):
-        raise ProtocolVersionError(found if isinstance(found, bytes) else b"", options.accepted_versions)
-    return found
+    _raise_if_error("fence", stored)
+    if not isinstance(stored, bytes) or not options.accepts(stored):
+        raise ProtocolVersionError(stored if isinstance(stored, bytes) else b"", options.accepted_versions)
+    return stored
 
 
 def _raise_if_error(step: str, reply: Reply) -> None:
@@ -179,4 +181,4 @@ def _raise_if_transient(reply: ErrorReply) -> None:
 
 
 def _auth_message(reply: str) -> str:
-    return f"the server refused the user name or password ({reply}): correct them in the address"
+    return f"Authentication failed ({reply}). Check the username and password in the URL."

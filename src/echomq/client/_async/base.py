@@ -1,55 +1,40 @@
-"""What the faces of one queue have in common, and what runs their calls, for asyncio.
+"""The base class of the per-queue clients, and the interface they run calls through."""
 
-`blocking_face.py` is made from this file by `tools/blocking.py`; change this one.
-
-What the parts of `AsyncJobs` stand on: the protocol face for asyncio.
-
-`blocking_jobs/part.py` is made from this file by `tools/blocking.py`; change this one.
-
-Ids for the jobs of a queue, from the node number that this process holds: the protocol face for asyncio.
-
-`blocking_jobs/minting.py` is made from this file by `tools/blocking.py`; change this one.
-"""
-
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
-from typing import Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
-from echomq._utils.validation import check_number
-from echomq.client.node_lease import LeaseRequest, NodeIdLease
-from echomq.errors import DisconnectedError, EchoMQError, NodeLeaseExpiredError, OutcomeUnknownError
+from echomq.errors import EchoMQError
 from echomq.protocol.call import Call
-from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE, select_batch_error
+from echomq.protocol.limits import select_batch_error
 
-__all__ = ["AsyncCallExecutor", "AsyncQueueBase", "Minting", "Part"]
+__all__ = ["AsyncCallExecutor", "AsyncQueueBase"]
 
+T = TypeVar("T")
 
-A = TypeVar("A")
-
-# How many batches go out together: enough to hide the round trip, few enough to keep buffers small.
-_BATCHES_AT_ONCE = 16
+# Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
+_PIPELINE_SIZE: Final = 16
 
 
 class AsyncCallExecutor(Protocol):
-    """What runs calls: a driver's client."""
+    """Runs calls against a server."""
 
-    async def run(self, call: Call[A]) -> A:
-        """Run one call and return its answer."""
+    async def run(self, call: Call[T]) -> T:
+        """Run a call and return its verdict."""
         ...
 
-    async def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
-        """Run calls in one round trip and return each one's answer or exception, in order."""
+    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls and return a verdict or an exception for each, in order."""
         ...
 
     async def wait(self, future: "Future[None]") -> None:
-        """Wait for what another task or thread does. Raises what prevented it."""
+        """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
         ...
 
 
 class AsyncQueueBase:
-    """A face of one queue: what has methods that make calls and have them run."""
+    """A client bound to one queue."""
 
     def __init__(self, queue: str, executor: AsyncCallExecutor) -> None:
         self._keys = QueueKeys(queue)
@@ -60,129 +45,33 @@ class AsyncQueueBase:
 
     @property
     def queue(self) -> str:
-        """The queue's name."""
+        """The queue name."""
         return self._keys.queue
 
     @property
     def keys(self) -> QueueKeys:
-        """The queue's keys."""
+        """The names of the queue's keys on the server."""
         return self._keys
 
-    async def _run_all(self, calls: Sequence[Call[A]], *, at_once: int = _BATCHES_AT_ONCE) -> list[A]:
-        """Run calls, so many in a round trip, and return their answers in order. Raises the first exception."""
-        answers: list[A] = []
-        for answer in await self._run_until_failure(calls, at_once=at_once):
-            if isinstance(answer, EchoMQError):
-                raise answer
-            answers.append(answer)
-        return answers
+    async def _run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = _PIPELINE_SIZE) -> list[T]:
+        """Return the verdicts in order, or raise the first error."""
+        verdicts: list[T] = []
+        for result in await self._run_until_failure(calls, pipeline_size=pipeline_size):
+            if isinstance(result, EchoMQError):
+                raise result
+            verdicts.append(result)
+        return verdicts
 
     async def _run_until_failure(
-        self, calls: Sequence[Call[A]], *, at_once: int = _BATCHES_AT_ONCE
-    ) -> list[A | EchoMQError]:
-        """Run calls, so many in a round trip, and return each one's answer or exception, in order.
-
-        After a round trip with a failure there is none: the exception stands for the calls that were not sent as well.
-        """
-        answers: list[A | EchoMQError] = []
-        for at in range(0, len(calls), at_once):
+        self, calls: Sequence[Call[T]], *, pipeline_size: int = _PIPELINE_SIZE
+    ) -> list[T | EchoMQError]:
+        """Return a verdict or an error per call. After a failed round trip, the unsent calls get the same error."""
+        results: list[T | EchoMQError] = []
+        for start in range(0, len(calls), pipeline_size):
             try:
-                answers += await self._executor.run_all(calls[at : at + at_once])
-            except EchoMQError as error:  # nothing of these was sent
-                answers.append(error)
-            if (failure := select_batch_error(answers[at:])) is not None:
-                return answers + [failure] * (len(calls) - len(answers))
-        return answers
-
-
-class Part(AsyncQueueBase):
-    """A part of the methods of `AsyncJobs`, which are all its parts together."""
-
-    def __init__(
-        self, queue: str, executor: AsyncCallExecutor, node_lease: Callable[[], NodeIdLease], *, max_payload_bytes: int
-    ) -> None:
-        super().__init__(queue, executor)
-        self._node_lease = node_lease
-        self._max_payload_bytes = max_payload_bytes
-
-    async def _told(
-        self, jobs: Sequence[JobId | str], call_for: Callable[[list[JobId]], Call[tuple[A, ...]]]
-    ) -> list[A]:
-        """Ask about jobs, a batch at a time. An answer may be about the first few; the rest is asked again."""
-        left = [JobId.parse(job) for job in jobs]
-        answers: list[A] = []
-        while left:
-            told = await self._executor.run(call_for(left[:MAX_BATCH_SIZE]))
-            answers += told
-            left = left[len(told) :]
-        return answers
-
-
-# How often a lease is taken out, or waited for, before minting is given up.
-_LEASES_MAX = 8
-
-
-class Minting(Part):
-    """What mints ids."""
-
-    async def mint(self) -> JobId:
-        """Return a new id, later than every id minted here before. Leases a node number first when none is held.
-
-        Mint an id yourself and pass it on to make an admission repeatable: see `enqueue`. Raises `NodeIdsExhaustedError` when
-        all 1024 numbers of the deployment are leased.
-        """
-        for _ in range(_LEASES_MAX):
-            due = self._node_lease().prepare()
-            if due is not None:
-                await self._lease(due)
-            try:
-                return self._node_lease().mint()
-            except NodeLeaseExpiredError:  # the clock jumped, or another thread returned the number
-                continue
-        raise NodeLeaseExpiredError
-
-    async def mint_many(self, count: int) -> list[JobId]:
-        """Return so many new ids, ascending, later than every id minted here before. Else as `mint`, but cheaper."""
-        left = check_number("count", count)
-        ids: list[JobId] = []
-        while left:
-            some = await self._mint_some(min(left, MAX_BATCH_SIZE))
-            ids += some
-            left -= len(some)
-        return ids
-
-    async def _mint_some(self, count: int) -> list[JobId]:
-        for _ in range(_LEASES_MAX):
-            due = self._node_lease().prepare()
-            if due is not None:
-                await self._lease(due)
-            try:
-                return self._node_lease().mint_many(count)
-            except NodeLeaseExpiredError:
-                continue
-        raise NodeLeaseExpiredError
-
-    async def _mint_after_collision(self, job_id: JobId) -> JobId:
-        """Give up the node number that made an id twice, and mint with another."""
-        self._node_lease().report_collision(job_id)
-        return await self.mint()
-
-    async def _lease(self, due: "LeaseRequest | Future[None]") -> None:
-        """Lease a node number, or wait for whoever does."""
-        if not isinstance(due, LeaseRequest):
-            await self._executor.wait(due)
-            return
-        try:
-            self._node_lease().accept(due, await self._executor.run(due.call))
-        except (
-            OutcomeUnknownError
-        ) as error:  # a number that nobody knows of lapses, so nothing is in doubt for the caller
-            unsent = DisconnectedError(
-                f"no id could be minted, since {error.reason} while a node number was asked for; the job that needed"
-                " the id was not sent: try again"
-            )
-            self._node_lease().fail(due, unsent)
-            raise unsent from error
-        except BaseException as error:
-            self._node_lease().fail(due, error)
-            raise
+                results += await self._executor.run_all(calls[start : start + pipeline_size])
+            except EchoMQError as error:  # Nothing in this round trip was sent.
+                results.append(error)
+            if (failure := select_batch_error(results[start:])) is not None:
+                return results + [failure] * (len(calls) - len(results))
+        return results

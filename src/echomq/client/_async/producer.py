@@ -1,13 +1,7 @@
-"""The sending of the messages of tasks: the jobs that `Task.enqueue` and its kin make, for asyncio.
-
-A message says what, where and when; this says with which of the calls of `echomq.client._async.jobs`, and makes a handle of the
-answer.
-
-`blocking_sends.py` is made from this file by `tools/blocking.py`; change this one.
-"""
+"""Turn task messages into enqueue calls, and their verdicts into job handles."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -24,150 +18,159 @@ from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, Tas
 __all__ = ["AsyncProducer"]
 
 R = TypeVar("R")
-Admitted = Enqueued | Scheduled | Duplicate
-Later = tuple[int, Call[Scheduled | Duplicate], int]
-"""A job that is to wait for its time: its place among the messages, its call and the bytes of its payload."""
+_Verdict = Enqueued | Scheduled | Duplicate
+
+
+class _DelayedJob(NamedTuple):
+    position: int
+    call: Call[Scheduled | Duplicate]
+    payload_bytes: int
 
 
 class AsyncProducer:
-    """What sends messages.
-
-    `jobs_of` gives the jobs of a queue, `server_ms` the time on the server's clock; `follower` is who asks for handles.
-    """
+    """Enqueues task messages. `get_jobs` returns the cached jobs client for a queue."""
 
     def __init__(
         self,
-        jobs_of: Callable[[str], AsyncJobs],
-        runner: AsyncCallExecutor,
+        get_jobs: Callable[[str], AsyncJobs],
+        executor: AsyncCallExecutor,
         server_ms: Callable[[], Awaitable[int]],
-        follower: HandleBackend,
+        backend: HandleBackend,
         *,
         max_payload_bytes: int,
     ) -> None:
-        self._jobs_of = jobs_of
-        self._runner = runner
+        self._get_jobs = get_jobs
+        self._executor = executor
         self._server_ms = server_ms
-        self._follower = follower
+        self._backend = backend
         self._max_payload_bytes = max_payload_bytes
-        self._by_queue: dict[str, AsyncJobs] = {}
 
     async def enqueue(self, message: Message[R]) -> JobHandle[R]:
-        """Enqueue one job. Raises what `AsyncJobs.enqueue` raises."""
-        how = message.options
+        """Enqueue one job."""
+        options = message.options
         expires_at = None
-        if how.expires_in_ms is not None:
+        if options.expires_in_ms is not None:
             expires_at = message.expires_at(await self._server_ms())
         payload = message.payload(expires_at=expires_at)
-        queue = message.definition.queue
-        jobs = self._by_queue.get(queue) or self._jobs(queue)
-        answer: Admitted
-        if how.delay_ms is not None:
-            answer = await jobs.enqueue_in(
-                payload, delay_ms=how.delay_ms, lane=how.lane, job_id=how.job_id, max_attempts=how.max_attempts
+        jobs = self._get_jobs(message.definition.queue)
+        verdict: _Verdict
+        if options.delay_ms is not None:
+            verdict = await jobs.enqueue_in(
+                payload,
+                delay_ms=options.delay_ms,
+                lane=options.lane,
+                job_id=options.job_id,
+                max_attempts=options.max_attempts,
             )
-        elif how.at_ms is not None:
-            answer = await jobs.enqueue_at(
-                payload, at_ms=how.at_ms, lane=how.lane, job_id=how.job_id, max_attempts=how.max_attempts
+        elif options.at_ms is not None:
+            verdict = await jobs.enqueue_at(
+                payload,
+                at_ms=options.at_ms,
+                lane=options.lane,
+                job_id=options.job_id,
+                max_attempts=options.max_attempts,
             )
         else:
-            answer = await jobs.enqueue(payload, lane=how.lane, job_id=how.job_id, max_attempts=how.max_attempts)
-        return JobHandle(answer.job_id, message.definition, type(answer) is not Duplicate, self._follower)
+            verdict = await jobs.enqueue(
+                payload, lane=options.lane, job_id=options.job_id, max_attempts=options.max_attempts
+            )
+        return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend)
 
     async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        """Enqueue jobs of one queue; those for later go out a thousand in a round trip, each a step of its own.
+        """Enqueue jobs on one queue, after validating all of them. Delayed jobs are pipelined as individual calls.
 
-        All are checked before the first is sent. When a step fails and no job was enqueued its exception is raised;
-        when some were, or may have been, `PartialEnqueueError`: its `answers` are handles, and its `rest` are messages.
+        Raises:
+            PartialEnqueueError: Some jobs were or may have been enqueued. Its `results` are handles and its `remaining`
+                are messages.
         """
         if not messages:
             return []
-        jobs = self._jobs(messages[0].definition.queue)
-        is_limited = any(message.options.expires_in_ms is not None for message in messages)
-        now_ms = await self._server_ms() if is_limited else 0
+        jobs = self._get_jobs(messages[0].definition.queue)
+        has_expiry = any(message.options.expires_in_ms is not None for message in messages)
+        now_ms = await self._server_ms() if has_expiry else 0
         payloads = [message.payload(expires_at=message.expires_at(now_ms)) for message in messages]
         check_sizes("payload", payloads, self._max_payload_bytes)
         minted = iter(await jobs.mint_many(sum(message.options.job_id is None for message in messages)))
         ids = [message.options.job_id or next(minted) for message in messages]
         ready: dict[int, NewJob] = {}
-        later: list[Later] = []
-        for at, (message, payload) in enumerate(zip(messages, payloads, strict=True)):
-            how = message.options
-            if how.delay_ms is None and how.at_ms is None:
-                ready[at] = NewJob(ids[at], payload, how.max_attempts, how.lane)
+        delayed: list[_DelayedJob] = []
+        for index, (message, payload) in enumerate(zip(messages, payloads, strict=True)):
+            options = message.options
+            if options.delay_ms is None and options.at_ms is None:
+                ready[index] = NewJob(ids[index], payload, options.max_attempts, options.lane)
             else:
-                later.append((at, _later(jobs, message, ids[at], payload), len(payload)))
-        answers: dict[int, Admitted] = {}
+                delayed.append(_DelayedJob(index, _schedule_call(jobs, message, ids[index], payload), len(payload)))
+        verdicts: dict[int, _Verdict] = {}
         try:
-            answers.update(zip(ready, await jobs.enqueue_many(ready.values()), strict=True))
-            for some in split_batches(later, _payload_bytes):
-                await self._schedule(some, answers)
+            verdicts.update(zip(ready, await jobs.enqueue_many(ready.values()), strict=True))
+            for batch in split_batches(delayed, lambda job: job.payload_bytes):
+                await self._schedule(batch, verdicts)
         except EchoMQError as error:
             failure = error
             if isinstance(error, PartialEnqueueError):
                 failure = error.cause
-                answers = {at: answer for at, answer in zip(ready, error.results, strict=True) if answer is not None}
-            elif not answers and not is_outcome_unknown(error):
+                verdicts = {
+                    index: verdict for index, verdict in zip(ready, error.results, strict=True) if verdict is not None
+                }
+            elif not verdicts and not is_outcome_unknown(error):
                 raise
-            raise self._not_all(messages, ids, answers, failure) from failure
-        handles = [self._handle(message, answers[at]) for at, message in enumerate(messages)]
-        for at, message in enumerate(messages):
-            if not handles[at].is_new and message.options.job_id is None:
-                handles[at] = await self.enqueue(message)  # its fresh id was minted twice: it gets another
+            raise self._partial_error(messages, ids, verdicts, failure) from failure
+        handles = [self._handle(message, verdicts[index]) for index, message in enumerate(messages)]
+        for index, message in enumerate(messages):
+            if not handles[index].is_new and message.options.job_id is None:
+                handles[index] = await self.enqueue(message)  # The minted id collided, so retry with a new one.
         return handles
 
     async def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], how: ResolvedOptions
+        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
-        """Enqueue jobs of one task that differ in their arguments only, and are sent in a plain way."""
-        jobs = self._jobs(definition.queue)
+        """Fast path of `enqueue_many` for immediate jobs that differ only in their arguments."""
+        jobs = self._get_jobs(definition.queue)
         payloads = definition.writer.write_batch(arguments)
         try:
-            answers = await jobs.enqueue_many(payloads, lane=how.lane, max_attempts=how.max_attempts)
+            verdicts = await jobs.enqueue_many(payloads, lane=options.lane, max_attempts=options.max_attempts)
         except PartialEnqueueError as error:
-            rest = iter(error.remaining)
-            ids = [next(rest).job_id if answer is None else answer.job_id for answer in error.results]
-            messages = [Message[Any](definition, each, how) for each in arguments]
-            known = {at: answer for at, answer in enumerate(error.results) if answer is not None}
-            raise self._not_all(messages, ids, known, error.cause) from error.cause
-        follower = self._follower
-        return [JobHandle(answer.job_id, definition, type(answer) is Enqueued, follower) for answer in answers]
+            remaining = iter(error.remaining)
+            ids = [next(remaining).job_id if verdict is None else verdict.job_id for verdict in error.results]
+            messages = [Message[Any](definition, encoded, options) for encoded in arguments]
+            confirmed = {index: verdict for index, verdict in enumerate(error.results) if verdict is not None}
+            raise self._partial_error(messages, ids, confirmed, error.cause) from error.cause
+        backend = self._backend
+        return [JobHandle(verdict.job_id, definition, type(verdict) is Enqueued, backend) for verdict in verdicts]
 
-    async def _schedule(self, some: Sequence[Later], answers: dict[int, Admitted]) -> None:
-        """Enqueue jobs for later and note the answers. Raises what befell one of them when all are noted."""
-        told = await self._runner.run_all([call for _, call, _ in some])
-        for (at, _, _), answer in zip(some, told, strict=True):
-            if not isinstance(answer, EchoMQError):
-                answers[at] = answer
-        if (failure := select_batch_error(told)) is not None:
+    async def _schedule(self, batch: Sequence[_DelayedJob], verdicts: dict[int, _Verdict]) -> None:
+        """Enqueue delayed jobs. All successes are recorded in `verdicts` before an error is raised."""
+        results = await self._executor.run_all([job.call for job in batch])
+        for job, verdict in zip(batch, results, strict=True):
+            if not isinstance(verdict, EchoMQError):
+                verdicts[job.position] = verdict
+        if (failure := select_batch_error(results)) is not None:
             raise failure
 
-    def _not_all(
-        self, messages: Sequence[Message[R]], ids: Sequence[JobId], answers: dict[int, Admitted], failure: EchoMQError
+    def _partial_error(
+        self, messages: Sequence[Message[R]], ids: Sequence[JobId], verdicts: dict[int, _Verdict], failure: EchoMQError
     ) -> PartialEnqueueError:
-        handles = [self._handle(one, answers[at]) if at in answers else None for at, one in enumerate(messages)]
-        rest: list[Message[R]] = [
-            Message(one.definition, one.arguments, replace(one.options, job_id=ids[at]))
-            for at, one in enumerate(messages)
-            if at not in answers
+        handles = [
+            self._handle(message, verdicts[index]) if index in verdicts else None
+            for index, message in enumerate(messages)
         ]
-        return PartialEnqueueError(handles, rest, failure)
+        remaining: list[Message[R]] = [
+            Message(message.definition, message.arguments, replace(message.options, job_id=ids[index]))
+            for index, message in enumerate(messages)
+            if index not in verdicts
+        ]
+        return PartialEnqueueError(handles, remaining, failure)
 
-    def _handle(self, message: Message[R], answer: Admitted) -> JobHandle[R]:
-        return JobHandle(answer.job_id, message.definition, not isinstance(answer, Duplicate), self._follower)
-
-    def _jobs(self, queue: str) -> AsyncJobs:
-        jobs = self._by_queue.get(queue)
-        if jobs is None:
-            jobs = self._by_queue[queue] = self._jobs_of(queue)
-        return jobs
-
-
-def _later(jobs: AsyncJobs, message: Message[R], job: JobId, payload: bytes) -> Call[Scheduled | Duplicate]:
-    how = message.options
-    if how.at_ms is not None:
-        return enqueue_at(jobs.keys, job, payload, at_ms=how.at_ms, lane=how.lane, max_attempts=how.max_attempts)
-    return enqueue_in(jobs.keys, job, payload, delay_ms=how.delay_ms or 0, lane=how.lane, max_attempts=how.max_attempts)
+    def _handle(self, message: Message[R], verdict: _Verdict) -> JobHandle[R]:
+        return JobHandle(verdict.job_id, message.definition, not isinstance(verdict, Duplicate), self._backend)
 
 
-def _payload_bytes(later: Later) -> int:
-    return later[2]
+def _schedule_call(jobs: AsyncJobs, message: Message[R], job_id: JobId, payload: bytes) -> Call[Scheduled | Duplicate]:
+    options = message.options
+    if options.at_ms is not None:
+        return enqueue_at(
+            jobs.keys, job_id, payload, at_ms=options.at_ms, lane=options.lane, max_attempts=options.max_attempts
+        )
+    return enqueue_in(
+        jobs.keys, job_id, payload, delay_ms=options.delay_ms or 0, lane=options.lane, max_attempts=options.max_attempts
+    )

@@ -1,13 +1,7 @@
-"""The schedules of one queue: the verbs of schedules for asyncio.
+"""The client for periodic schedules.
 
-A schedule inserts a job at each of its ticks: once a period, or when a cron text says so on the clock of a time zone.
-This face is for whoever declares and looks after them, and for whoever fires what is due.
-
-Each method is one transition, whose contract stands at its handle in `echomq.protocol.transitions`; registering, resuming and
-firing ask again where the answer says so. No clock but the server's decides: this machine's is a guess, which the
-server puts right.
-
-`blocking_scheduling.py` is made from this file by `tools/blocking.py`; change this one.
+Cron ticks are computed on the client, starting from its own clock. If that gives a different next tick than the server
+clock would, the server returns `StaleReferenceTime` with its time, and the call is repeated.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
@@ -15,6 +9,7 @@ from dataclasses import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.client._async.base import AsyncCallExecutor, AsyncQueueBase
+from echomq.client._async.enqueue import MAX_COLLISION_RETRIES
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
@@ -56,21 +51,16 @@ from echomq.protocol.transitions.schedules import (
 
 __all__ = ["AsyncSchedules"]
 
-# How often the ticks of a cron text are computed again. The second time they are computed from the server's own now, so
-# a third is needed only when a tick falls into the way there.
-_ASKS_MAX = 8
-
-# How often an occurrence is minted anew when its fresh id exists already: see `AsyncJobs.enqueue`.
-_COLLISIONS_MAX = 8
+# The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
+_MAX_CLOCK_RETRIES = 8
 
 
 class AsyncSchedules(AsyncQueueBase):
-    """The schedules of one queue.
+    """The schedules of one queue. Returned by `EchoMQ.schedules` (asyncio) or `EchoMQ.schedules_sync`.
 
-    Made by `EchoMQ.schedules`. A schedule's name is text, 1 to 128 of ``A-Z a-z 0-9 . _ @ + - :``, else
-    `InvalidNameError` is raised. Every method can raise `ConnectionFailedError` (nothing was sent), `OutcomeUnknownError` (sent, but the link
-    was lost; all are safe to repeat, but `run_now` without an id) and `ServerError` (the server refused the transition
-    as a whole).
+    Schedule names are 1 to 128 characters from `A-Z a-z 0-9 . _ @ + - :`. Other names raise `InvalidNameError`. Every
+    method can also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`. All are safe to retry, except
+    `run_now` without a job id.
     """
 
     def __init__(
@@ -88,7 +78,7 @@ class AsyncSchedules(AsyncQueueBase):
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
 
-    # --- declaring --------------------------------------------------------------------------------------------------
+    # Managing schedules
 
     async def register(
         self,
@@ -101,15 +91,22 @@ class AsyncSchedules(AsyncQueueBase):
         misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
     ) -> ScheduleRegistered:
-        """Declare a schedule: create it, or make it what is declared (ours).
+        """Create or update a schedule.
 
-        Do so as often as you like, as each worker does when it starts. With the same timing its next run, its pause and
-        its counts stay, whatever else is changed; with another one the next run is the first tick after now.
+        If the trigger is unchanged, the next run time, pause state and counters are preserved. Otherwise the next run
+        is the
+        new trigger's first tick after now.
 
-        Each occurrence has the payload, the lane and the cap. `misfire` says what becomes of ticks that nobody fired in
-        time. Without `overlaps` a tick gets no job while that of the last one waits or runs.
+        Args:
+            name: The schedule's name.
+            trigger: A `Cron` or `Every`.
+            payload: The payload of each job.
+            lane: The lane of each job.
+            max_attempts: The maximum number of attempts for each job.
+            misfire: What to do with ticks that were missed.
+            overlaps: If False, skip a tick while the previous job is unfinished.
         """
-        new = NewSchedule(
+        schedule = NewSchedule(
             name=name,
             trigger=trigger,
             payload=payload,
@@ -118,68 +115,74 @@ class AsyncSchedules(AsyncQueueBase):
             misfire=misfire,
             overlaps=overlaps,
         )
-        answers = await self.register_many([new])
-        return answers[0]
+        verdicts = await self.register_many([schedule])
+        return verdicts[0]
 
     async def register_many(self, schedules: Iterable[NewSchedule]) -> list[ScheduleRegistered]:
-        """Declare many schedules, each as `register`, in one round trip; one answer for each, in order (ours).
+        """Pipeline `register` for several schedules, and return the verdicts in order.
 
-        All are checked before the first is sent. When one fails its exception is raised, and others may stand.
+        All schedules are validated first. The call is not atomic: if it raises, some may have been registered.
         """
         new = list(schedules)
-        for one in new:
-            check_size("payload", one.payload, self._max_payload_bytes)
-        answers = list(await self._register(new, self._clock.unix_ms()))
-        for _ in range(_ASKS_MAX):
-            again = {at: answer.now_ms for at, answer in enumerate(answers) if isinstance(answer, StaleReferenceTime)}
-            if not again:
+        for schedule in new:
+            check_size("payload", schedule.payload, self._max_payload_bytes)
+        verdicts = list(await self._register(new, self._clock.unix_ms()))
+        for _ in range(_MAX_CLOCK_RETRIES):
+            stale = {
+                index: verdict.now_ms
+                for index, verdict in enumerate(verdicts)
+                if isinstance(verdict, StaleReferenceTime)
+            }
+            if not stale:
                 break
-            told = await self._register([new[at] for at in again], max(again.values()))
-            for at, answer in zip(again, told, strict=True):
-                answers[at] = answer
-        return [self._settled(answer) for answer in answers]
+            retried = await self._register([new[index] for index in stale], max(stale.values()))
+            for index, verdict in zip(stale, retried, strict=True):
+                verdicts[index] = verdict
+        return [self._require_registered(verdict) for verdict in verdicts]
 
     async def remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
-        """Delete a schedule; jobs that it has inserted stay (ours).
+        """Delete a schedule, but not the jobs it has enqueued.
 
-        A program that declares it brings it back when it starts: pause it instead.
+        Workers register schedules declared in code again when they start. Use `pause` for those.
         """
         return await self._executor.run(remove_schedule(self._keys, name))
 
     async def pause(self, name: str) -> SchedulePaused | ScheduleGone:
-        """Let a schedule have no ticks until `resume`, however often it is declared; none is made up for (ours)."""
+        """Pause a schedule until `resume`, even if it is registered again. Ticks during the pause are skipped."""
         return await self._executor.run(pause_schedule(self._keys, name))
 
     async def resume(self, name: str) -> ScheduleResumed | ScheduleGone:
-        """End a pause: it goes on with its first tick after now, a period in its phase (ours)."""
+        """Resume a schedule at its next tick. An interval keeps its original phase."""
         stored = await self.get(name)
         if isinstance(stored, ScheduleGone):
             return stored
         after_ms = self._clock.unix_ms()
-        for _ in range(_ASKS_MAX):
-            answer = await self._executor.run(
+        for _ in range(_MAX_CLOCK_RETRIES):
+            verdict = await self._executor.run(
                 resume_schedule(self._keys, name, trigger=stored.trigger, after_ms=after_ms)
             )
-            if not isinstance(answer, StaleReferenceTime):
-                return answer
-            after_ms = answer.now_ms
+            if not isinstance(verdict, StaleReferenceTime):
+                return verdict
+            after_ms = verdict.now_ms
         raise UnexpectedReplyError(f"resume_schedule of {name} of {self.queue}", [b"now", b"%d" % after_ms])
 
-    # --- reading ----------------------------------------------------------------------------------------------------
+    # Queries
 
     async def get(self, name: str) -> StoredSchedule | ScheduleGone:
-        """Return a schedule as it is stored; `StoredSchedule.next_runs` tells its next runs (ours)."""
+        """Return a stored schedule."""
         return await self._executor.run(get_schedule(self._keys, name))
 
     async def list(self, *, after: ScheduleCursor | None = None, limit: int = 100) -> SchedulePage:
-        """Return a page of the schedules, at most `limit` (1..1000), the soonest first (ours).
+        """Return a page of schedules ordered by next run. Paused and corrupt schedules come last.
 
-        Ask for the next with the page's `after`. Those that are paused or broken come last.
+        Args:
+            after: The `after` value of the previous page.
+            limit: The page size, from 1 to 1000.
         """
         return await self._executor.run(list_schedules(self._keys, limit=limit, after=after))
 
     async def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> AsyncIterator[StoredSchedule]:
-        """Walk all schedules, asking for `limit` (1..1000) at a time; one that moves on meanwhile may come twice."""
+        """Iterate over all schedules, reading `limit` per call. One that fires meanwhile may appear twice."""
         after: ScheduleCursor | None = None
         while True:
             page = await self.list(after=after, limit=limit)
@@ -189,34 +192,35 @@ class AsyncSchedules(AsyncQueueBase):
                 return
             after = page.after
 
-    # --- firing -----------------------------------------------------------------------------------------------------
+    # Firing
 
     async def run_now(
         self, name: str, *, job_id: JobId | str | None = None, tick_ms: int | None = None
     ) -> Occurrence | Duplicate | ScheduleGone:
-        """Insert a job as the schedule declares it, now, under `job_id` or a new id; its ticks go on as they are (ours).
+        """Enqueue a schedule's job now, even if it is paused or would overlap. Its regular ticks are unaffected.
 
-        A paused one can be run too, and one that does not overlap. `tick_ms` is the instant that the job is for, the
-        server's now without it. Repeating with the same `job_id` is safe until it has completed: then `Duplicate`, which
-        is never answered without `job_id`.
+        Args:
+            name: The schedule's name.
+            job_id: An id that makes the call idempotent until the job completes. Defaults to a new id.
+            tick_ms: The scheduled time to record, in Unix milliseconds. Defaults to the server time.
+
+        Returns:
+            The `Occurrence`, `Duplicate` if `job_id` already exists, or `ScheduleGone`.
         """
         if job_id is not None:
             return await self._executor.run(run_schedule(self._keys, name, JobId.parse(job_id), tick_ms=tick_ms))
-        new = await self._jobs.mint()
-        answer = await self._executor.run(run_schedule(self._keys, name, new, tick_ms=tick_ms))
-        for _ in range(_COLLISIONS_MAX):
-            if not isinstance(answer, Duplicate):
+        new_id = await self._jobs.mint()
+        verdict = await self._executor.run(run_schedule(self._keys, name, new_id, tick_ms=tick_ms))
+        for _ in range(MAX_COLLISION_RETRIES):
+            if not isinstance(verdict, Duplicate):
                 break
-            self._node_lease().report_collision(new)
-            new = await self._jobs.mint()
-            answer = await self._executor.run(run_schedule(self._keys, name, new, tick_ms=tick_ms))
-        return answer
+            self._node_lease().report_collision(new_id)
+            new_id = await self._jobs.mint()
+            verdict = await self._executor.run(run_schedule(self._keys, name, new_id, tick_ms=tick_ms))
+        return verdict
 
     async def due(self, *, limit: int = 100, after: ScheduleCursor | None = None) -> DueSchedules:
-        """Return the schedules that are due by the server's clock, the longest due first, at most `limit` (ours).
-
-        With `after` only those behind that place.
-        """
+        """Return up to `limit` due schedules following the cursor `after`, most overdue first."""
         return await self._executor.run(due_schedules(self._keys, limit=limit, after=after))
 
     async def fire_due(
@@ -226,111 +230,116 @@ class AsyncSchedules(AsyncQueueBase):
         after: ScheduleCursor | None = None,
         predicate: Callable[[StoredSchedule], bool] | None = None,
     ) -> FireDueResult:
-        """Fire what is due, at most `limit` schedules and a thousand jobs or one schedule's (ours).
+        """Enqueue the jobs of due schedules, up to about 1,000 per call. Workers do this automatically.
 
-        However many callers do so at once, each tick is fired once. Two round trips, one when nothing is due. Call
-        again while the answer says `more`.
+        Each tick fires once, however many callers run concurrently.
 
-        With `predicate`, which costs a round trip more, those that it refuses are left to others. They stay due: call again
-        with `after`, the place that the answer names as `left`, to look behind them.
+        Args:
+            limit: The maximum number of schedules.
+            after: The `cursor` of the previous result, to get past schedules that `predicate` rejected.
+            predicate: Only fire schedules for which this returns True. The others stay due. Costs one more round trip.
+
+        Returns:
+            The schedules that fired or failed. Call again while `more` is set.
         """
         due = await self.due(limit=limit, after=after)
-        wanted = due.schedules if predicate is None else await self._wanted(due.schedules, predicate)
-        plans = _some([(one, _plan_of(one, due.now_ms)) for one in wanted])
-        calls = [await self._fire(one, made) for one, made in plans]
-        answers = await self._executor.run_all(calls) if calls else []
+        selected = due.schedules if predicate is None else await self._select(due.schedules, predicate)
+        plans = _first_batch([(schedule, _plan(schedule, due.now_ms)) for schedule in selected])
+        calls = [await self._fire_call(schedule, plan) for schedule, plan in plans]
+        verdicts = await self._executor.run_all(calls) if calls else []
         fired: list[ScheduleFired] = []
         failed: list[tuple[str, ServerError]] = []
-        for (one, _), answer in zip(plans, answers, strict=True):
-            if isinstance(answer, ServerError):
-                failed.append((one.name, answer))
-            elif isinstance(answer, EchoMQError):
-                raise answer
-            elif isinstance(answer, ScheduleFired):
-                fired.append(await self._completed(answer))
-        runs = [run for run in [due.next_at_ms, *[one.next_at_ms for one in fired]] if run is not None]
+        for (schedule, _), verdict in zip(plans, verdicts, strict=True):
+            if isinstance(verdict, ServerError):
+                failed.append((schedule.name, verdict))
+            elif isinstance(verdict, EchoMQError):
+                raise verdict
+            elif isinstance(verdict, ScheduleFired):
+                fired.append(await self._retry_collisions(verdict))
+        runs = [run for run in [due.next_at_ms, *[schedule.next_at_ms for schedule in fired]] if run is not None]
         return FireDueResult(
             fired=tuple(fired),
-            more=len(plans) < len(wanted) or any(run <= due.now_ms for run in runs),
+            more=len(plans) < len(selected) or any(run <= due.now_ms for run in runs),
             now_ms=due.now_ms,
             next_at_ms=min(runs, default=None),
             failed=tuple(failed),
             corrupt=due.corrupt,
             unreadable=due.unreadable,
             repeats=due.repeats,
-            cursor=_last_left(due.schedules, wanted, fired=len(plans)),
+            cursor=_skip_cursor(due.schedules, selected, fired=len(plans)),
         )
 
     async def fire_repeats(self, *, limit: int = 10) -> RepeatsFired:
-        """Fire what is due of the repeatables that other speakers have registered, at most `limit` (protocol 4.18.5).
+        """Fire up to `limit` due repeatable jobs registered by other client implementations.
 
-        They keep their phase, and periods that nobody fired have one job together. Call again while the answer says
-        `more`. A pump of another speaker that serves the same queue can fire the same occurrence as well.
+        Missed periods produce a single job, and the phase is preserved. If the other implementation also fires them, an
+        occurrence can be duplicated. Call again while the verdict has `more` set.
         """
         ids = [await self._jobs.mint() for _ in range(limit)]
         return await self._executor.run(fire_repeats(self._keys, ids))
-
-    # --- parts ------------------------------------------------------------------------------------------------------
 
     async def _register(
         self, new: Sequence[NewSchedule], after_ms: int
     ) -> Sequence[ScheduleRegistered | StaleReferenceTime]:
         return await self._run_all(
-            [register_schedule(self._keys, one, after_ms=after_ms) for one in new], at_once=MAX_BATCH_SIZE
+            [register_schedule(self._keys, schedule, after_ms=after_ms) for schedule in new],
+            pipeline_size=MAX_BATCH_SIZE,
         )
 
-    async def _wanted(
-        self, due: Sequence[DueSchedule], wants: Callable[[StoredSchedule], bool]
+    async def _select(
+        self, due: Sequence[DueSchedule], predicate: Callable[[StoredSchedule], bool]
     ) -> Sequence[DueSchedule]:
-        """Return those that the caller wants. One that cannot be read is told by firing it."""
-        stored = await self._executor.run_all([get_schedule(self._keys, one.name) for one in due]) if due else []
+        """Apply the predicate. Unreadable schedules are kept, so that firing them reports the error."""
+        stored = (
+            await self._executor.run_all([get_schedule(self._keys, schedule.name) for schedule in due]) if due else []
+        )
         pairs = zip(due, stored, strict=True)
-        return [one for one, found in pairs if not isinstance(found, StoredSchedule) or wants(found)]
+        return [schedule for schedule, record in pairs if not isinstance(record, StoredSchedule) or predicate(record)]
 
-    async def _fire(
-        self, due: DueSchedule, made: FiringPlan
+    async def _fire_call(
+        self, due: DueSchedule, plan: FiringPlan
     ) -> Call[ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone]:
-        ids = [await self._jobs.mint() for _ in made.ticks]
-        told = made if isinstance(due.trigger, Cron) else None
-        return fire_schedule(self._keys, due.name, due_ms=due.due_at_ms, jobs=ids, plan=told)
+        ids = [await self._jobs.mint() for _ in plan.ticks]
+        cron_plan = plan if isinstance(due.trigger, Cron) else None
+        return fire_schedule(self._keys, due.name, due_ms=due.due_at_ms, jobs=ids, plan=cron_plan)
 
-    async def _completed(self, fired: ScheduleFired) -> ScheduleFired:
-        """Insert under a new id what met a job of its fresh id: that id was minted twice, and no tick may be lost."""
+    async def _retry_collisions(self, fired: ScheduleFired) -> ScheduleFired:
+        """Enqueue occurrences whose id collided again under a new id, so that no tick is lost."""
         occurrences = list(fired.occurrences)
-        for at, one in enumerate(occurrences):
-            if one.outcome is OccurrenceOutcome.DUPLICATE:
-                self._node_lease().report_collision(one.job_id)
-                answer = await self.run_now(fired.name, tick_ms=one.tick_ms)
-                occurrences[at] = answer if isinstance(answer, Occurrence) else one
+        for index, occurrence in enumerate(occurrences):
+            if occurrence.outcome is OccurrenceOutcome.DUPLICATE:
+                self._node_lease().report_collision(occurrence.job_id)
+                verdict = await self.run_now(fired.name, tick_ms=occurrence.tick_ms)
+                occurrences[index] = verdict if isinstance(verdict, Occurrence) else occurrence
         return replace(fired, occurrences=tuple(occurrences))
 
-    def _settled(self, answer: ScheduleRegistered | StaleReferenceTime) -> ScheduleRegistered:
-        if isinstance(answer, ScheduleRegistered):
-            return answer
+    def _require_registered(self, verdict: ScheduleRegistered | StaleReferenceTime) -> ScheduleRegistered:
+        if isinstance(verdict, ScheduleRegistered):
+            return verdict
         raise UnexpectedReplyError(
-            f"register_schedule of {answer.name} of {self.queue}", [b"now", b"%d" % answer.now_ms]
+            f"register_schedule of {verdict.name} of {self.queue}", [b"now", b"%d" % verdict.now_ms]
         )
 
 
-def _plan_of(due: DueSchedule, now_ms: int) -> FiringPlan:
+def _plan(due: DueSchedule, now_ms: int) -> FiringPlan:
     return plan_firing(due.trigger, due.misfire, due_ms=due.due_at_ms, now_ms=now_ms)
 
 
-def _last_left(due: Sequence[DueSchedule], wanted: Sequence[DueSchedule], *, fired: int) -> ScheduleCursor | None:
-    """Return the place of the last one that is not wanted, before the first that is and has to wait."""
-    names = {one.name for one in wanted}
-    until = due.index(wanted[fired]) if fired < len(wanted) else len(due)
-    left = [one for one in due[:until] if one.name not in names]
-    return ScheduleCursor(b"%d" % left[-1].due_at_ms, left[-1].name.encode()) if left else None
+def _skip_cursor(due: Sequence[DueSchedule], selected: Sequence[DueSchedule], *, fired: int) -> ScheduleCursor | None:
+    """Return a cursor that skips rejected schedules, but not selected ones that have yet to fire."""
+    names = {schedule.name for schedule in selected}
+    until = due.index(selected[fired]) if fired < len(selected) else len(due)
+    rejected = [schedule for schedule in due[:until] if schedule.name not in names]
+    return ScheduleCursor(b"%d" % rejected[-1].due_at_ms, rejected[-1].name.encode()) if rejected else None
 
 
-def _some(plans: Sequence[tuple[DueSchedule, FiringPlan]]) -> list[tuple[DueSchedule, FiringPlan]]:
-    """Return the first plans, one or more, that have no more ticks than a batch together."""
-    some: list[tuple[DueSchedule, FiringPlan]] = []
+def _first_batch(plans: Sequence[tuple[DueSchedule, FiringPlan]]) -> list[tuple[DueSchedule, FiringPlan]]:
+    """Return the leading plans whose ticks fit in one batch, and always at least one."""
+    batch: list[tuple[DueSchedule, FiringPlan]] = []
     ticks = 0
-    for due, made in plans:
-        ticks += len(made.ticks)
-        if some and ticks > MAX_BATCH_SIZE:
+    for due, plan in plans:
+        ticks += len(plan.ticks)
+        if batch and ticks > MAX_BATCH_SIZE:
             break
-        some.append((due, made))
-    return some
+        batch.append((due, plan))
+    return batch

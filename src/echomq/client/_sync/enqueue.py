@@ -1,33 +1,72 @@
 # Generated from ../_async/enqueue.py by tools/generate_sync.py. Do not edit.
-"""How jobs come into a queue: the protocol face for asyncio.
-
-`blocking_jobs/admission.py` is made from this file by `tools/blocking.py`; change this one.
-"""
+"""Minting job ids and enqueueing jobs."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar, cast
+from operator import methodcaller
+from typing import Final, TypeVar, cast
 
 from msgspec.structs import replace
 
-from echomq.client._sync.base import Minting
-from echomq.errors import EchoMQError, PartialEnqueueError
+from echomq._utils.validation import check_number
+from echomq.client._sync.base import SyncCallExecutor, SyncQueueBase
+from echomq.client.node_lease import LeaseRequest, NodeIdLease
+from echomq.errors import (
+    DisconnectedError,
+    EchoMQError,
+    NodeLeaseExpiredError,
+    OutcomeUnknownError,
+    PartialEnqueueError,
+)
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
-from echomq.protocol.limits import check_size, check_sizes, is_outcome_unknown, select_batch_error, split_batches
+from echomq.protocol.limits import (
+    MAX_BATCH_SIZE,
+    check_size,
+    check_sizes,
+    is_outcome_unknown,
+    select_batch_error,
+    split_batches,
+)
 from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, enqueue_uniform, genqueue
 
-__all__ = ["Admission"]
+__all__ = ["MAX_COLLISION_RETRIES", "SyncEnqueuer"]
 
-A = TypeVar("A")
+T = TypeVar("T")
 
-# How often a job is minted anew when its fresh id exists already. Each time another node number is leased, so a second
-# collision is next to impossible, and more mean a deployment that breaks what ids rest on.
-_COLLISIONS_MAX = 8
+MAX_COLLISION_RETRIES: Final = 8
+"""Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
+
+_MAX_LEASE_ATTEMPTS: Final = 8
 
 
-class Admission(Minting):
-    """What admits jobs."""
+class SyncEnqueuer(SyncQueueBase):
+    """The base class of the jobs client. `node_lease` returns the node id lease of the current session."""
+
+    def __init__(
+        self, queue: str, executor: SyncCallExecutor, node_lease: Callable[[], NodeIdLease], *, max_payload_bytes: int
+    ) -> None:
+        super().__init__(queue, executor)
+        self._node_lease = node_lease
+        self._max_payload_bytes = max_payload_bytes
+
+    def mint(self) -> JobId:
+        """Return a new job id, leasing a node id from the server first if necessary.
+
+        Ids are ascending within a process. Pass one to `enqueue` to make that call idempotent.
+
+        Raises:
+            NodeIdsExhaustedError: All 1024 node ids are leased by other processes.
+        """
+        return self._node_lease().try_mint() or self._mint_with_lease(lambda lease: lease.mint())
+
+    def mint_many(self, count: int) -> list[JobId]:
+        """Return `count` ascending job ids. Faster than calling `mint` repeatedly."""
+        check_number("count", count)
+        ids: list[JobId] = []
+        for start in range(0, count, MAX_BATCH_SIZE):
+            ids += self._mint_with_lease(methodcaller("mint_many", min(count - start, MAX_BATCH_SIZE)))
+        return ids
 
     def enqueue(
         self,
@@ -37,20 +76,29 @@ class Admission(Minting):
         job_id: JobId | str | None = None,
         max_attempts: int | None = None,
     ) -> Enqueued | Duplicate:
-        """Admit a job that is ready to run, under `job_id` or a new id (protocol 4.1, 4.16.1).
+        """Enqueue a job that is ready to run.
 
-        With `lane` it waits in that lane, and lanes are served in turns; else it waits in the flat set, which has turns
-        as one lane more. Repeating with the same `job_id` is safe until it has completed: the answer is then `Duplicate`,
-        a success, and the job stays in the lane where it is. Without `job_id` the answer is never `Duplicate`: a fresh id
-        that exists already was minted twice, and another is minted. `max_attempts` is the job's own cap; without it the
-        worker's applies. Raises `InvalidNameError` for what is no name of a lane.
+        Args:
+            payload: The job's data.
+            lane: The lane to put the job in. Jobs without a lane share one turn in the rotation.
+            job_id: An id from `mint`, which makes the call idempotent until the job completes. Defaults to a new id.
+            max_attempts: Overrides the worker's maximum number of attempts.
+
+        Returns:
+            `Enqueued`, or `Duplicate` if `job_id` already exists. The existing job is left unchanged.
+
+        Raises:
+            InvalidNameError: The lane name is invalid.
+            PayloadTooLargeError: The payload exceeds `max_payload_bytes`.
         """
         check_size("payload", payload, self._max_payload_bytes)
-        new = self._node_lease().try_mint() or self.mint() if job_id is None else JobId.parse(job_id)
-        answer = self._executor.run(self._ready(new, payload, lane, max_attempts))
-        if job_id is not None or type(answer) is Enqueued:
-            return answer
-        return self._admit_anew(new, lambda other: self._ready(other, payload, lane, max_attempts), answer)
+        new_id = self._node_lease().try_mint() or self.mint() if job_id is None else JobId.parse(job_id)
+        verdict = self._executor.run(self._enqueue_call(new_id, payload, lane, max_attempts))
+        if job_id is not None or type(verdict) is Enqueued:
+            return verdict
+        return self._retry_collision(
+            new_id, lambda other_id: self._enqueue_call(other_id, payload, lane, max_attempts), verdict
+        )
 
     def enqueue_at(
         self,
@@ -61,13 +109,11 @@ class Admission(Minting):
         job_id: JobId | str | None = None,
         max_attempts: int | None = None,
     ) -> Scheduled | Duplicate:
-        """Admit a job that is due at an instant, in Unix ms; a past one is due at once (protocol 4.2).
-
-        With `lane` it goes into that lane when it is due (ours).
-        """
+        """Like `enqueue`, but schedule the job for `at_ms` in Unix milliseconds. A past time is due immediately."""
         check_size("payload", payload, self._max_payload_bytes)
-        return self._admit(
-            job_id, lambda new: enqueue_at(self._keys, new, payload, at_ms=at_ms, lane=lane, max_attempts=max_attempts)
+        return self._enqueue_one(
+            job_id,
+            lambda new_id: enqueue_at(self._keys, new_id, payload, at_ms=at_ms, lane=lane, max_attempts=max_attempts),
         )
 
     def enqueue_in(
@@ -79,110 +125,159 @@ class Admission(Minting):
         job_id: JobId | str | None = None,
         max_attempts: int | None = None,
     ) -> Scheduled | Duplicate:
-        """Admit a job that is due after a delay, in ms on the server's clock (protocol 4.2).
-
-        With `lane` it goes into that lane when it is due (ours).
-        """
+        """Like `enqueue`, but schedule the job `delay_ms` from now on the server clock."""
         check_size("payload", payload, self._max_payload_bytes)
-        return self._admit(
+        return self._enqueue_one(
             job_id,
-            lambda new: enqueue_in(self._keys, new, payload, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts),
+            lambda new_id: enqueue_in(
+                self._keys, new_id, payload, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts
+            ),
         )
 
     def enqueue_many(
         self, jobs: Iterable[bytes | NewJob], *, lane: str | None = None, max_attempts: int | None = None
     ) -> list[Enqueued | Duplicate]:
-        """Admit many jobs and return one answer for each, in order (ours).
+        """Enqueue jobs in pipelined, atomic batches of up to 1,000 jobs or 4 MiB.
 
-        An item is a payload, which gets a new id, `lane` and `max_attempts`; or a `NewJob`, which says all of that
-        itself, so that one call can fill many lanes. Up to 1000 jobs or 4 MiB are one atomic step; the steps of a call
-        go out together. All items are checked before the first is sent. When a step fails and no job was admitted its
-        exception is raised; when some were, or may have been, `PartialEnqueueError`: its `answers` are those so far, and its
-        `rest` are the others, as `NewJob`s to repeat the call with.
+        All jobs are validated before any is sent.
+
+        Args:
+            jobs: Payloads, which get new ids, or `NewJob` objects, which carry their own id and options.
+            lane: The lane for jobs given as payloads.
+            max_attempts: The maximum number of attempts for jobs given as payloads.
+
+        Returns:
+            One verdict per job, in order.
+
+        Raises:
+            PartialEnqueueError: A batch failed, but some jobs were or may have been enqueued. Pass its `remaining` jobs
+                to this method to finish.
         """
         items = list(jobs)
         if {*map(type, items)} == {bytes}:
-            return self._admit_payloads(cast("list[bytes]", items), lane, max_attempts)
-        minted = {at for at, item in enumerate(items) if not isinstance(item, NewJob)}
+            return self._enqueue_payloads(cast("list[bytes]", items), lane, max_attempts)
+        minted = {index for index, item in enumerate(items) if not isinstance(item, NewJob)}
         ids = iter(self.mint_many(len(minted)))
-        new = [item if isinstance(item, NewJob) else NewJob(next(ids), item, max_attempts, lane) for item in items]
-        check_sizes("payload", [one.payload for one in new], self._max_payload_bytes)
-        calls = [enqueue_many(self._keys, batch) for batch in split_batches(new, _payload_bytes)]
-        answers = self._admit_steps(calls, lambda: new)
-        again = [at for at, answer in enumerate(answers) if at in minted and isinstance(answer, Duplicate)]
-        return self._admit_again(answers, {at: new[at] for at in again}) if again else answers
+        new_jobs = [item if isinstance(item, NewJob) else NewJob(next(ids), item, max_attempts, lane) for item in items]
+        check_sizes("payload", [job.payload for job in new_jobs], self._max_payload_bytes)
+        calls = [enqueue_many(self._keys, batch) for batch in split_batches(new_jobs, _payload_bytes)]
+        verdicts = self._enqueue_batches(calls, lambda: new_jobs)
+        duplicates = [
+            index for index, verdict in enumerate(verdicts) if index in minted and isinstance(verdict, Duplicate)
+        ]
+        return (
+            self._retry_collisions(verdicts, {index: new_jobs[index] for index in duplicates})
+            if duplicates
+            else verdicts
+        )
 
-    def _admit_payloads(
+    def _enqueue_payloads(
         self, payloads: list[bytes], lane: str | None, max_attempts: int | None
     ) -> list[Enqueued | Duplicate]:
-        """Admit jobs that differ in their payloads only."""
+        """Fast path for jobs that differ only in their payload."""
         check_sizes("payload", payloads, self._max_payload_bytes)
         ids = self.mint_many(len(payloads))
         calls, start = [], 0
         for batch in split_batches(payloads, len):
-            some = ids[start : start + len(batch)]
-            calls.append(enqueue_uniform(self._keys, some, batch, max_attempts=max_attempts, lane=lane))
+            batch_ids = ids[start : start + len(batch)]
+            calls.append(enqueue_uniform(self._keys, batch_ids, batch, max_attempts=max_attempts, lane=lane))
             start += len(batch)
-        answers = self._admit_steps(
-            calls, lambda: [NewJob(*each, max_attempts, lane) for each in zip(ids, payloads, strict=True)]
+        verdicts = self._enqueue_batches(
+            calls, lambda: [NewJob(*pair, max_attempts, lane) for pair in zip(ids, payloads, strict=True)]
         )
-        again = [at for at, answer in enumerate(answers) if type(answer) is Duplicate]
-        if not again:
-            return answers
-        return self._admit_again(answers, {at: NewJob(ids[at], payloads[at], max_attempts, lane) for at in again})
+        duplicates = [index for index, verdict in enumerate(verdicts) if type(verdict) is Duplicate]
+        if not duplicates:
+            return verdicts
+        return self._retry_collisions(
+            verdicts, {index: NewJob(ids[index], payloads[index], max_attempts, lane) for index in duplicates}
+        )
 
-    def _admit_steps(
-        self, calls: Sequence[Call[tuple[Enqueued | Duplicate, ...]]], new: Callable[[], list[NewJob]]
+    def _enqueue_batches(
+        self, calls: Sequence[Call[tuple[Enqueued | Duplicate, ...]]], build_jobs: Callable[[], list[NewJob]]
     ) -> list[Enqueued | Duplicate]:
-        """Admit jobs in steps and return the answer for each. `new` gives all of them, should a step fail."""
-        told = self._run_until_failure(calls)
-        failure = select_batch_error(told)
+        """Run the batch calls. `build_jobs` is only called if one fails, to describe what remains."""
+        results = self._run_until_failure(calls)
+        failure = select_batch_error(results)
         if failure is None:
-            return [answer for some in cast("list[tuple[Enqueued | Duplicate, ...]]", told) for answer in some]
-        jobs = new()
-        answers: list[Enqueued | Duplicate | None] = []
-        for some, answer in zip(split_batches(jobs, _payload_bytes), told, strict=True):
-            answers += [None] * len(some) if isinstance(answer, EchoMQError) else answer
-        if not any(answers) and not is_outcome_unknown(failure):
+            return [verdict for batch in cast("list[tuple[Enqueued | Duplicate, ...]]", results) for verdict in batch]
+        jobs = build_jobs()
+        verdicts: list[Enqueued | Duplicate | None] = []
+        for batch, verdict in zip(split_batches(jobs, _payload_bytes), results, strict=True):
+            verdicts += [None] * len(batch) if isinstance(verdict, EchoMQError) else verdict
+        if not any(verdicts) and not is_outcome_unknown(failure):
             raise failure
-        rest = [one for one, answer in zip(jobs, answers, strict=True) if answer is None]
-        raise PartialEnqueueError(answers, rest, failure) from failure
+        remaining = [job for job, verdict in zip(jobs, verdicts, strict=True) if verdict is None]
+        raise PartialEnqueueError(verdicts, remaining, failure) from failure
 
-    def _admit_again(self, answers: list[Enqueued | Duplicate], twice: dict[int, NewJob]) -> list[Enqueued | Duplicate]:
-        """Return the answers with others for these jobs, by place, whose fresh ids were minted twice."""
-        for _ in range(_COLLISIONS_MAX):
-            for at, one in twice.items():
-                twice[at] = replace(one, job_id=self._mint_after_collision(one.job_id))
-            calls = [enqueue_many(self._keys, batch) for batch in split_batches(list(twice.values()), _payload_bytes)]
-            for at, answer in zip(twice, [each for some in self._run_all(calls) for each in some], strict=True):
-                answers[at] = answer
-            twice = {at: one for at, one in twice.items() if isinstance(answers[at], Duplicate)}
-            if not twice:
+    def _retry_collisions(
+        self, verdicts: list[Enqueued | Duplicate], collisions: dict[int, NewJob]
+    ) -> list[Enqueued | Duplicate]:
+        """Enqueue the colliding jobs, keyed by index, under new ids and update their verdicts."""
+        for _ in range(MAX_COLLISION_RETRIES):
+            for index, job in collisions.items():
+                collisions[index] = replace(job, job_id=self._mint_after_collision(job.job_id))
+            calls = [
+                enqueue_many(self._keys, batch) for batch in split_batches(list(collisions.values()), _payload_bytes)
+            ]
+            retried = [verdict for batch in self._run_all(calls) for verdict in batch]
+            for index, verdict in zip(collisions, retried, strict=True):
+                verdicts[index] = verdict
+            collisions = {index: job for index, job in collisions.items() if isinstance(verdicts[index], Duplicate)}
+            if not collisions:
                 break
-        return answers
+        return verdicts
 
-    def _ready(
+    def _enqueue_call(
         self, job_id: JobId, payload: bytes, lane: str | None, max_attempts: int | None
     ) -> Call[Enqueued | Duplicate]:
         if lane is None:
             return enqueue(self._keys, job_id, payload, max_attempts=max_attempts)
         return genqueue(self._keys, job_id, payload, lane=lane, max_attempts=max_attempts)
 
-    def _admit(self, job_id: JobId | str | None, call_for: Callable[[JobId], Call[A]]) -> A:
-        """Admit under the id given, or under a new one: then "duplicate" means that the id was minted twice."""
-        new = self.mint() if job_id is None else JobId.parse(job_id)
-        answer = self._executor.run(call_for(new))
-        return answer if job_id is not None else self._admit_anew(new, call_for, answer)
+    def _enqueue_one(self, job_id: JobId | str | None, build_call: Callable[[JobId], Call[T]]) -> T:
+        new_id = self.mint() if job_id is None else JobId.parse(job_id)
+        verdict = self._executor.run(build_call(new_id))
+        return verdict if job_id is not None else self._retry_collision(new_id, build_call, verdict)
 
-    def _admit_anew(self, job_id: JobId, call_for: Callable[[JobId], Call[A]], answer: A) -> A:
-        """Admit under other ids while the answer says that the new id was minted twice."""
-        for _ in range(_COLLISIONS_MAX):
-            if not isinstance(answer, Duplicate):
+    def _retry_collision(self, job_id: JobId, build_call: Callable[[JobId], Call[T]], verdict: T) -> T:
+        """Retry under new ids for as long as the newly minted id already exists."""
+        for _ in range(MAX_COLLISION_RETRIES):
+            if not isinstance(verdict, Duplicate):
                 break
             job_id = self._mint_after_collision(job_id)
-            answer = self._executor.run(call_for(job_id))
-        return answer
+            verdict = self._executor.run(build_call(job_id))
+        return verdict
+
+    def _mint_after_collision(self, job_id: JobId) -> JobId:
+        self._node_lease().report_collision(job_id)
+        return self.mint()
+
+    def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
+        lease = self._node_lease()
+        for _ in range(_MAX_LEASE_ATTEMPTS):
+            request = lease.prepare()
+            if isinstance(request, LeaseRequest):
+                self._request_lease(lease, request)
+            elif request is not None:
+                self._executor.wait(request)
+            try:
+                return mint(lease)
+            except NodeLeaseExpiredError:  # The clock jumped, or another thread released the node id.
+                continue
+        raise NodeLeaseExpiredError
+
+    def _request_lease(self, lease: NodeIdLease, request: LeaseRequest) -> None:
+        try:
+            lease.accept(request, self._executor.run(request.call))
+        except OutcomeUnknownError as error:
+            # An orphaned lease just expires. The caller's job was certainly not sent.
+            not_sent = DisconnectedError(f"Could not lease a node id, so the job was not sent: {error.reason}")
+            lease.fail(request, not_sent)
+            raise not_sent from error
+        except BaseException as error:
+            lease.fail(request, error)
+            raise
 
 
-def _payload_bytes(new: NewJob) -> int:
-    return len(new.payload)
+def _payload_bytes(job: NewJob) -> int:
+    return len(job.payload)

@@ -1,41 +1,11 @@
 # Generated from ../_async/jobs.py by tools/generate_sync.py. Do not edit.
-"""The jobs of one queue: the protocol face for asyncio.
+"""The low-level client for jobs. Each method runs a transition from `echomq.protocol.transitions`."""
 
-Each method is one transition: it builds the call with the transition's handle and has it run. What a method promises,
-which answers it can give and whether it is safe to repeat stand at the handle, in `echomq.protocol.transitions`. The methods lie
-in parts, by what a caller asks; one class has them all.
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
-`blocking_jobs/__init__.py` is made from this file by `tools/blocking.py`; change this one.
-
-How attempts at jobs begin, go on and end: the protocol face for asyncio.
-
-`blocking_jobs/attempts.py` is made from this file by `tools/blocking.py`; change this one.
-
-What jobs carry, their payload, progress and log: the protocol face for asyncio.
-
-`blocking_jobs/data.py` is made from this file by `tools/blocking.py`; change this one.
-
-How jobs ended: the protocol face for asyncio.
-
-`blocking_jobs/endings.py` is made from this file by `tools/blocking.py`; change this one.
-
-How jobs that nobody holds move on or go away: the protocol face for asyncio.
-
-`blocking_jobs/moving.py` is made from this file by `tools/blocking.py`; change this one.
-
-Where jobs are, and how many: the protocol face for asyncio.
-
-`blocking_jobs/reading.py` is made from this file by `tools/blocking.py`; change this one.
-
-What holds for a whole queue, its pause and its ceiling, and its emptying: the protocol face for asyncio.
-
-`blocking_jobs/whole.py` is made from this file by `tools/blocking.py`; change this one.
-"""
-
-from collections.abc import Sequence
-
-from echomq.client._sync.base import Part
-from echomq.client._sync.enqueue import Admission
+from echomq.client._sync.enqueue import SyncEnqueuer
+from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE, check_size, split_batches
 from echomq.protocol.records import (
@@ -119,57 +89,88 @@ from echomq.protocol.transitions.queries import browse, counts, get_job, get_sta
 from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume, set_concurrency
 from echomq.protocol.transitions.results import get_result, watch_job, watch_many
 
-__all__ = ["Attempts", "Data", "Endings", "Moving", "Reading", "SyncJobs", "Whole"]
+__all__ = ["SyncJobs"]
+
+T = TypeVar("T")
 
 
-class Attempts(Part):
-    """What a worker calls about the jobs that it holds."""
+class SyncJobs(SyncEnqueuer):
+    """The jobs of one queue. Returned by `EchoMQ.jobs` (asyncio) or `EchoMQ.jobs_sync`.
+
+    Job ids may be `JobId` objects or strings. Payloads and results are bytes, and durations are milliseconds.
+
+    Expected outcomes are returned as verdicts. `Gone` means that the job does not exist. `Stale` means that the fencing
+    token no longer owns the job, so nothing was changed.
+
+    Every method can raise `ConnectionFailedError` (the call was not sent), `OutcomeUnknownError` (it was sent, but no
+    reply arrived) or `ServerError` (the server rejected it).
+    """
+
+    # Claiming
 
     def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
-        """Lease the oldest ready job that has no lane, for `lease_ms` (protocol 4.4). Asks for the pause first.
+        """Claim the oldest pending job that has no lane.
 
-        `Claimed.token` is the attempt's number: every later call about this attempt carries it. Not repeatable: after
-        `OutcomeUnknownError`, the job that may have been leased comes back when its lease lapses.
+        Not idempotent. If the reply is lost, the job becomes available again when its lease expires.
+
+        Args:
+            lease_ms: The lease duration.
+
+        Returns:
+            `Claimed` with the fencing token for this attempt, `Empty` if there is no such job, or `Paused`.
         """
         if self._executor.run(is_paused(self._keys)):
             return Paused()
         return self._executor.run(claim(self._keys, lease_ms=lease_ms))
 
     def claim_many(self, *, lease_ms: int, size: int) -> ClaimedMany | Paused:
-        """Lease up to `size` ready jobs of no lane (1..1000) on one deadline (ours).
-
-        The pause is tested in the same step. `take` serves lanes too.
-        """
+        """Like `claim`, but claim up to `size` jobs (1 to 1000) with the same lease deadline."""
         return self._executor.run(claim_many(self._keys, lease_ms=lease_ms, size=size))
 
     def take(
         self, *, lease_ms: int, size: int, wakeups: bytes = b"", watcher: str | None = None, park_ms: int = 1000
     ) -> Taken | Paused:
-        """Lease up to `size` ready jobs (1..1000), lane by lane and the flat set in turns, on one deadline (ours).
+        """Claim jobs round-robin from all lanes and the jobs without a lane, as workers do. Not idempotent.
 
-        The worker's claim. Repeat it at once while the answer says `more`; call `promote` and `reap` when it says
-        `due`; else wait for a wake-up, `wait_ms` at most. `wakeups` is the text of the wake-up that the caller got, or
-        ``b"beat"`` when it waited and none came. A caller that names itself as `watcher` may be told to watch for due
-        and lapsed jobs; one that goes away then calls `wake`. Not repeatable, like `claim`.
+        Args:
+            lease_ms: The lease duration.
+            size: The maximum number of jobs, from 1 to 1000.
+            wakeups: The wake-up token that the caller received, or `b"beat"` if its wait timed out.
+            watcher: The caller's name, if it offers to watch for due jobs and expired leases. A watcher must call
+                `wake` before it leaves.
+            park_ms: The longest time the caller will wait before calling again.
+
+        Returns:
+            `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap`. Otherwise
+            wait up to `wait_ms` for a wake-up token.
         """
         return self._executor.run(
             take(self._keys, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms)
         )
 
     def wake(self, *, wakeups: int, watcher: str | None = None) -> bool:
-        """Pass a wake-up of `wakeups` jobs (1..1000) on, and stop watching, before the caller waits no more (ours).
+        """Pass a wake-up on to another consumer before the caller stops waiting. Idempotent.
 
-        Returns whether one was left; none is where nothing waits or where one lies already. Safe to repeat.
+        Args:
+            wakeups: The number of jobs that the wake-up token stands for, from 1 to 1000.
+            watcher: The name passed to `take`, to give up the watcher role.
+
+        Returns:
+            Whether a token was added. None is added if there is no work or a token already exists.
         """
         return self._executor.run(wake(self._keys, wakeups=wakeups, watcher=watcher))
 
+    # Acknowledging
     def complete(
         self, job_id: JobId | str, token: Token, *, result: bytes | None = None, result_ttl_ms: int | None = None
     ) -> Completed | Gone | Stale:
-        """Report a job as done (protocol 4.6). With `result_ttl_ms` the result is kept for that long, for `result`.
+        """Complete an active job.
 
-        `Stale`: another attempt decides about the job now, and your result was refused. `Gone`: it was completed or
-        removed.
+        Args:
+            job_id: The job to complete.
+            token: The fencing token from the claim.
+            result: The result to store.
+            result_ttl_ms: How long `get_result` can read the result. None stores nothing.
         """
         if result is not None:
             check_size("result", result, self._max_payload_bytes)
@@ -178,32 +179,43 @@ class Attempts(Part):
         )
 
     def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
-        """Report many jobs as done, each on its own, in one round trip; one answer for each, in order (ours)."""
+        """Complete several jobs independently, and return one verdict per job, in order."""
         for item in items:
             if item.result is not None:
                 check_size("result", item.result, self._max_payload_bytes)
         calls = [complete_many(self._keys, batch) for batch in split_batches(items, _result_bytes)]
-        return [answer for slice_ in self._run_all(calls) for answer in slice_]
+        return [verdict for batch in self._run_all(calls) for verdict in batch]
 
     def retry(
         self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str
     ) -> Scheduled | Dead | Stale:
-        """Report an attempt as failed (protocol 4.7): again after `delay_ms`, or dead when its attempts are spent.
+        """Record a failed attempt.
 
-        The job's own `max_attempts` takes the place of the argument, except that 0 means dead at once.
+        Args:
+            job_id: The job that failed.
+            token: The fencing token from the claim.
+            delay_ms: The delay before the next attempt.
+            max_attempts: The limit for jobs that do not have their own. 0 dead-letters any job immediately.
+            error: The error message to store.
+
+        Returns:
+            `Scheduled`, `Dead` if no attempts remain, or `Stale`.
         """
         return self._executor.run(
             retry(self._keys, JobId.parse(job_id), token, delay_ms=delay_ms, max_attempts=max_attempts, error=error)
         )
 
     def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Gone | Stale:
-        """Report an attempt as failed for good: the job is dead now, whatever attempts it has left (protocol 4.7)."""
+        """Dead-letter an active job, regardless of its remaining attempts."""
         return self._executor.run(bury(self._keys, JobId.parse(job_id), token, error=error))
 
     def release(self, job_id: JobId | str, token: Token, *, not_started: bool = False) -> Released | Stale | Gone:
-        """Give a leased job back, ready at once, without spending the attempt (ours).
+        """Return an active job to the queue without counting the attempt.
 
-        `not_started` says that nothing of its work was begun, so that it may still expire.
+        Args:
+            job_id: The job to release.
+            token: The fencing token from the claim.
+            not_started: The handler never ran, so the job can still expire.
         """
         return self._executor.run(release(self._keys, JobId.parse(job_id), token, not_started=not_started))
 
@@ -217,9 +229,16 @@ class Attempts(Part):
         uncounted: bool = False,
         unknown_deferrals: int | None = None,
     ) -> Delayed | Gone | Stale:
-        """Postpone a leased job (protocol 4.8). With `uncounted` this attempt does not count against the cap.
+        """Defer an active job. Pass either `delay_ms` or `at_ms`.
 
-        `unknown_deferrals`: how often in a row whoever claimed it did not know its task, this time included. `revisit` tells it.
+        Args:
+            job_id: The job to defer.
+            token: The fencing token from the claim.
+            delay_ms: The delay before the next attempt.
+            at_ms: The time of the next attempt, in Unix milliseconds.
+            uncounted: Do not count this attempt toward the maximum.
+            unknown_deferrals: The number of consecutive deferrals, including this one, by workers that lack the job's
+                task.
         """
         return self._executor.run(
             delay(
@@ -233,131 +252,138 @@ class Attempts(Part):
             )
         )
 
+    # During an attempt
     def extend(self, job_id: JobId | str, token: Token, *, lease_ms: int) -> Extended | Gone | Stale:
-        """Keep a leased job for `lease_ms` from now (protocol 4.12). On `Stale` or `Gone` stop working on it."""
+        """Extend a lease to `lease_ms` from now. Stop working on the job if this returns `Stale` or `Gone`."""
         return self._executor.run(extend(self._keys, JobId.parse(job_id), token, lease_ms=lease_ms))
 
     def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
-        """Keep many leased jobs for `lease_ms` from now; the answer names those that were not extended."""
+        """Extend several leases to `lease_ms` from now, and return the jobs that could not be extended."""
         calls = [
-            extend_many(self._keys, jobs[at : at + MAX_BATCH_SIZE], lease_ms=lease_ms)
-            for at in range(0, len(jobs), MAX_BATCH_SIZE)
+            extend_many(self._keys, jobs[start : start + MAX_BATCH_SIZE], lease_ms=lease_ms)
+            for start in range(0, len(jobs), MAX_BATCH_SIZE)
         ]
-        return NotExtended(tuple(job for slice_ in self._run_all(calls) for job in slice_.job_ids))
+        return NotExtended(tuple(job_id for batch in self._run_all(calls) for job_id in batch.job_ids))
 
     def save_checkpoint(self, job_id: JobId | str, token: Token, checkpoint: bytes) -> Updated | Gone | Stale:
-        """Keep up to 64 KiB for a later attempt of a job that the caller holds, in place of what was kept (ours)."""
+        """Store up to 64 KiB for later attempts, replacing any previous checkpoint."""
         return self._executor.run(save_checkpoint(self._keys, JobId.parse(job_id), token, checkpoint))
 
     def mark_started(self, job_id: JobId | str, token: Token) -> Updated | Gone | Stale:
-        """Say that an attempt begins of which `revisit` told `lapsed`, so that it counts if its lease lapses (ours)."""
+        """Record that an attempt following a lease expiry has started, so that it counts if its lease expires too."""
         return self._executor.run(mark_started(self._keys, JobId.parse(job_id), token))
 
-    def get_attempt_info(self, jobs: Sequence[JobId | str]) -> list[AttemptInfo | Gone | Corrupt]:
-        """Return what earlier attempts of jobs left: attempts handed back, checkpoints, wishes that they end (ours).
-
-        One answer for each, in order. For a worker, about what it claimed with a token above 1.
-        """
-        return self._told(jobs, lambda some: get_attempt_info(self._keys, some))
-
-
-def _result_bytes(item: Completion) -> int:
-    return len(item.result or b"")
-
-
-class Data(Part):
-    """What changes the data of jobs."""
+    def get_attempt_info(self, job_ids: Sequence[JobId | str]) -> list[AttemptInfo | Gone | Corrupt]:
+        """Return each job's uncounted attempts, checkpoint and cancellation request, in order."""
+        return self._run_per_job(job_ids, lambda batch: get_attempt_info(self._keys, batch))
 
     def update_data(self, job_id: JobId | str, payload: bytes, *, token: Token | None = None) -> Updated | Gone | Stale:
-        """Replace a job's payload (protocol 4.13). With `token`, only while that attempt is the current one."""
+        """Replace a job's payload. If `token` is given, it must belong to the current attempt."""
         check_size("payload", payload, self._max_payload_bytes)
         return self._executor.run(update_data(self._keys, JobId.parse(job_id), payload, token=token))
 
     def update_progress(
         self, job_id: JobId | str, progress: bytes, *, token: Token | None = None
     ) -> Updated | Gone | Stale:
-        """Set a job's progress and publish it on the queue's events channel (protocol 4.13). Fenced by `token`."""
+        """Store and publish a job's progress. If `token` is given, it must belong to the current attempt."""
         check_size("progress", progress, self._max_payload_bytes)
         return self._executor.run(update_progress(self._keys, JobId.parse(job_id), progress, token=token))
 
     def add_log(
         self, job_id: JobId | str, line: bytes, *, keep: int | None = 1000, token: Token | None = None
     ) -> Logged | Gone | Stale:
-        """Append a line to a job's log and keep the last `keep`; None keeps all (protocol 4.13). Fenced by `token`."""
+        """Append a line to a job's log.
+
+        Args:
+            job_id: The job to log for.
+            line: The line to append.
+            keep: The number of most recent lines to retain. None retains all.
+            token: If given, it must belong to the current attempt.
+        """
         check_size("log line", line, self._max_payload_bytes)
         return self._executor.run(add_log(self._keys, JobId.parse(job_id), line, keep=keep, token=token))
 
     def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
-        """Return up to `count` lines of a job's log from `start` on, the oldest being 0."""
+        """Return up to `count` log lines from index `start`, where 0 is the oldest line."""
         return self._executor.run(logs(self._keys, JobId.parse(job_id), start=start, count=count))
 
-
-class Endings(Part):
-    """What tells the results of jobs."""
+    # Results
 
     def get_result(self, job_id: JobId | str) -> Finished | Failed | Waiting | Gone:
-        """Return how a job ended, while its result is kept, or that it has not ended yet (ours)."""
+        """Read a job's outcome without waiting.
+
+        Returns:
+            `Finished` with the stored result, `Failed` for a dead job, `Waiting` for an unfinished job, or `Gone` if
+            neither the job nor a result exists.
+        """
         return self._executor.run(get_result(self._keys, JobId.parse(job_id)))
 
-    def get_results(self, jobs: Sequence[JobId | str]) -> list[Finished | Failed | Waiting | Gone]:
-        """Return how many jobs ended, in one round trip; one answer for each, in order."""
-        return self._run_all([get_result(self._keys, JobId.parse(job)) for job in jobs], at_once=MAX_BATCH_SIZE)
+    def get_results(self, job_ids: Sequence[JobId | str]) -> list[Finished | Failed | Waiting | Gone]:
+        """Pipeline `get_result` for several jobs, and return the verdicts in order."""
+        calls = [get_result(self._keys, JobId.parse(job_id)) for job_id in job_ids]
+        return self._run_all(calls, pipeline_size=MAX_BATCH_SIZE)
 
     def watch_job(self, job_id: JobId | str, *, listener: str) -> Finished | Failed | Waiting | Gone | Corrupt:
-        """Return how a job ended, or have `listener` told when it does: `watch_many` for one job (ours)."""
+        """Like `watch_many`, for one job."""
         return self._executor.run(watch_job(self._keys, listener, JobId.parse(job_id)))
 
     def watch_many(
-        self, jobs: Sequence[JobId | str], *, listener: str
+        self, job_ids: Sequence[JobId | str], *, listener: str
     ) -> list[Finished | Failed | Waiting | Gone | Corrupt]:
-        """Return how jobs ended, and have `listener` told when those do that have not; one answer for each (ours).
+        """Like `get_results`, but also request a notification when each unfinished job ends.
 
-        Subscribe to the channel `keys.done(listener)` before, and read its messages with
-        `echomq.protocol.transitions.results.ending_told`. A message can be lost: ask again from time to time.
+        Subscribe to `keys.done(listener)` first, and parse its messages with
+        `echomq.protocol.transitions.results.decode_notification`. Messages can be lost, so repeat the call
+        periodically.
         """
-        return self._told(jobs, lambda some: watch_many(self._keys, listener, some))
+        return self._run_per_job(job_ids, lambda batch: watch_many(self._keys, listener, batch))
 
-
-class Moving(Part):
-    """What moves and removes jobs."""
+    # Managing jobs
 
     def reschedule(
         self, job_id: JobId | str, *, delay_ms: int | None = None, at_ms: int | None = None
     ) -> Rescheduled | NotScheduled | Gone:
-        """Give a scheduled job another instant, sooner or later (ours)."""
+        """Change a scheduled job's due time to `delay_ms` from now, or to the Unix time `at_ms`."""
         return self._executor.run(reschedule(self._keys, JobId.parse(job_id), delay_ms=delay_ms, at_ms=at_ms))
 
     def promote(self, *, limit: int = 100) -> PromotedMany:
-        """Make due jobs ready, the longest due first, at most `limit` (protocol 4.9). A worker does this by itself."""
+        """Make up to `limit` due jobs pending, most overdue first. Workers do this automatically."""
         return self._executor.run(promote(self._keys, limit=limit))
 
     def promote_now(self, job_id: JobId | str) -> Promoted | NotScheduled | Gone:
-        """Make one scheduled job ready at once (ours)."""
+        """Make a scheduled job pending immediately."""
         return self._executor.run(promote_now(self._keys, JobId.parse(job_id)))
 
     def reap(self, *, limit: int = 100, max_attempts: int | None = None, track_starts: bool = False) -> Reaped:
-        """Take back jobs whose lease lapsed (protocol 4.10). A worker does this by itself.
+        """Recover jobs whose leases have expired, dead-lettering those with no attempts left.
 
-        A job that has spent its attempts goes to `dead`: by its own cap, or else by `max_attempts`, if that is given.
-        `track_starts`: whoever runs the jobs calls `begin`, so that none dies of what ended its worker before it began.
+        Workers do this automatically.
+
+        Args:
+            limit: The maximum number of jobs.
+            max_attempts: The limit for jobs that do not have their own. None means unlimited.
+            track_starts: Consumers call `mark_started`, so attempts that never started are not counted.
         """
         return self._executor.run(reap(self._keys, limit=limit, max_attempts=max_attempts, track_starts=track_starts))
 
     def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
-        """Delete a job from wherever it is, with its logs, result and, if named, its dedup key (protocol 4.14)."""
+        """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`."""
         return self._executor.run(remove(self._keys, JobId.parse(job_id), dedup_id=dedup_id))
 
     def cancel(
         self, job_id: JobId | str, *, reason: str = ""
     ) -> Cancelled | CancelRequested | AlreadyDead | Gone | Locked:
-        """Take a job back: one that waits is deleted, and who runs one is asked to end it (ours).
+        """Delete a job that is not running, or ask the worker to abort one that is.
 
-        A flow parent is told of a cancelled child as of a dead one. `remove` deletes a job from wherever it is.
+        A parent job treats a cancelled child like a dead one.
+
+        Returns:
+            `Cancelled` if the job was deleted, `CancelRequested` if it is active, or the reason why nothing was done.
         """
         return self._executor.run(cancel(self._keys, JobId.parse(job_id), reason=reason))
 
     def reprocess(self, job_id: JobId | str, *, reset_attempts: bool = False) -> Reprocessed | NotDead | Gone:
-        """Make a dead job ready again (protocol 4.15). With `reset_attempts` its cap counts from zero again."""
+        """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count."""
         return self._executor.run(reprocess(self._keys, JobId.parse(job_id), reset_attempts=reset_attempts))
 
     def reprocess_many(
@@ -368,9 +394,13 @@ class Moving(Part):
         reset_attempts: bool = False,
         skip_reasons: Sequence[str] = (),
     ) -> ReprocessedMany:
-        """Make a slice of the dead ready again, oldest first. Call again with the answer's `after` (ours).
+        """Make a batch of dead jobs pending again, oldest first.
 
-        Those that somebody cancelled are dead too: `spared=("cancelled", "expired")` leaves what did not fail.
+        Args:
+            limit: The batch size.
+            after: The `after` value of the previous batch.
+            reset_attempts: Stop counting earlier attempts.
+            skip_reasons: Leave jobs that are dead for these reasons, such as `("cancelled", "expired")`.
         """
         return self._executor.run(
             reprocess_many(
@@ -379,19 +409,17 @@ class Moving(Part):
         )
 
     def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
-        """Delete a slice of those dead for `age_ms` or longer. Call again with the answer's `after` (ours)."""
+        """Delete a batch of jobs that have been dead for at least `age_ms`. Pass the returned `after` to continue."""
         return self._executor.run(purge(self._keys, age_ms=age_ms, limit=limit, after=after))
 
     def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
-        """Put back jobs that are in no set, after somebody deleted entries by hand (ours).
+        """Requeue orphaned jobs, such as those left by deleting keys manually.
 
-        Walks the keyspace in slices: for operators, not for a hot path. Call again with the answer's `cursor`.
+        This scans the keyspace and is meant for operators. Pass the returned `cursor` to continue.
         """
         return self._executor.run(repair(self._keys, cursor=cursor, budget=budget))
 
-
-class Reading(Part):
-    """What looks at jobs."""
+    # Queries
 
     def browse(
         self,
@@ -402,96 +430,109 @@ class Reading(Part):
         newest_first: bool | None = None,
         after: BrowsedJob | None = None,
     ) -> Page:
-        """Return a page of `pending`, `active`, `schedule` or `dead`. Ask for the next with the page's `after` (ours).
+        """Return a page of jobs in one state.
 
-        `scheduled`, as the state is called, is `schedule` too.
-
-        By default `pending` and `dead` come newest mint first, `active` and `schedule` soonest first. What waits in a
-        lane is not in `pending`: name the `lane`, which goes with `pending` alone.
+        Args:
+            name: `pending`, `active`, `scheduled` or `dead`.
+            lane: List this lane instead of the jobs without a lane. Only valid with `pending`.
+            limit: The page size.
+            newest_first: The sort order. By default, pending and dead jobs are listed newest first, and the others by
+                earliest deadline.
+            after: The `after` value of the previous page.
         """
         return self._executor.run(
             browse(self._keys, SetName(name), lane=lane, limit=limit, newest_first=newest_first, after=after)
         )
 
     def counts(self, names: Sequence[CountName | str] = COUNT_NAMES) -> Counts:
-        """Return how many jobs are in each set, and how many completed and failed so far (protocol 4.18.6).
-
-        What waits in lanes is in none of them: `AsyncLanes.list_all` tells how many there are.
-        """
+        """Return the number of jobs per state, and the completed and failed totals. Excludes jobs pending in lanes."""
         return self._executor.run(counts(self._keys, names))
 
     def metrics(self, name: CountName | str) -> Metrics:
-        """Return how often jobs `completed` or `failed` (protocol 4.18.8)."""
+        """Return the `completed` or `failed` metric."""
         return self._executor.run(metrics(self._keys, CountName(name)))
 
     def get_job(self, job_id: JobId | str) -> StoredJob | Absent:
-        """Return a job's row (protocol 4.18.7)."""
+        """Return all stored fields of a job."""
         return self._executor.run(get_job(self._keys, JobId.parse(job_id)))
 
     def get_summaries(
-        self, jobs: Sequence[JobId | str], *, error_bytes: int = MAX_ERROR_BYTES, payload_bytes: int = 0
+        self, job_ids: Sequence[JobId | str], *, error_bytes: int = MAX_ERROR_BYTES, payload_bytes: int = 0
     ) -> list[JobSummary | Gone | Corrupt]:
-        """Return of each job what a list tells, in the order of the jobs, by one call for many (ours).
+        """Return a summary of each job, in order.
 
-        Of a longer error its first `error_bytes`, and payloads of up to `payload_bytes`; none unless that is asked for.
+        Args:
+            job_ids: The jobs to read.
+            error_bytes: Truncate error messages to this size.
+            payload_bytes: Include payloads up to this size. By default none are included.
         """
-        return self._told(
-            jobs, lambda some: get_summaries(self._keys, some, error_bytes=error_bytes, payload_bytes=payload_bytes)
+        return self._run_per_job(
+            job_ids,
+            lambda batch: get_summaries(self._keys, batch, error_bytes=error_bytes, payload_bytes=payload_bytes),
         )
 
     def get_state(self, job_id: JobId | str) -> JobState:
-        """Return where a job is (protocol 4.18.7)."""
+        """Return a job's state."""
         return self._executor.run(get_state(self._keys, JobId.parse(job_id)))
 
-
-class Whole(Part):
-    """What is done with all jobs of a queue at once."""
+    # Queue control
 
     def pause(self) -> Paused:
-        """Pause the queue: claims answer `Paused`, running jobs go on (protocol 4.18.2). Safe to repeat."""
+        """Stop jobs from being claimed. Active jobs keep running. Idempotent."""
         return self._executor.run(pause(self._keys))
 
     def resume(self) -> Resumed:
-        """End a pause (protocol 4.18.2). Safe to repeat."""
+        """Resume a paused queue. Idempotent."""
         return self._executor.run(resume(self._keys))
 
     def is_paused(self) -> bool:
-        """Return whether the queue is paused (protocol 4.18.2)."""
+        """Return whether the queue is paused."""
         return self._executor.run(is_paused(self._keys))
 
     def set_concurrency(self, limit: int | None) -> ConcurrencyUpdated:
-        """Set how many jobs of the queue may be in flight at once, or take the ceiling away with None (ours).
+        """Limit the number of active jobs across all workers, or remove the limit with None. Idempotent.
 
-        `take` and `claim_many` honour it, so workers do; the published claims do not. A lower ceiling ends nothing that
-        runs. Safe to repeat.
+        Only `take` and `claim_many` enforce the limit. Lowering it does not interrupt active jobs.
         """
         return self._executor.run(set_concurrency(self._keys, limit))
 
     def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete a slice of the waiting jobs, and of the scheduled ones if asked (protocol 4.18.3).
+        """Delete a batch of pending jobs that have no lane. Repeat while the verdict has `more` set.
 
-        The lanes keep theirs: `AsyncLanes.drain`.
+        Args:
+            schedule: Also delete scheduled jobs.
+            limit: The batch size.
         """
         return self._executor.run(drain(self._keys, schedule=schedule, limit=limit))
 
     def obliterate(
         self, *, force: bool = False, budget: int = MAX_BATCH_SIZE, cursor: str | None = None
     ) -> Obliterated | MoreToObliterate | NotPaused | HasActiveJobs:
-        """Delete a slice of a paused queue with all it has. Call again with the answer's `cursor` (protocol 4.18.4).
+        """Delete a paused queue and all its data, one batch at a time.
 
-        Pause it first: the answer is `NotPaused` else, also with `force`, and nothing was deleted. `HasActiveJobs` means
-        that jobs are running; `force` deletes them too.
+        Args:
+            force: Proceed even if jobs are active. The queue must still be paused.
+            budget: The batch size.
+            cursor: The cursor returned by the previous call.
+
+        Returns:
+            `Obliterated` when done, `MoreToObliterate` with a cursor, or `NotPaused` or `HasActiveJobs` if nothing was
+            deleted.
         """
         return self._executor.run(obliterate(self._keys, force=force, budget=budget, cursor=cursor))
 
+    def _run_per_job(
+        self, job_ids: Sequence[JobId | str], build_call: Callable[[list[JobId]], Call[tuple[T, ...]]]
+    ) -> list[T]:
+        """Query jobs in batches. A reply may cover only the start of its batch, and the rest is sent again."""
+        remaining = [JobId.parse(job_id) for job_id in job_ids]
+        verdicts: list[T] = []
+        while remaining:
+            batch = self._executor.run(build_call(remaining[:MAX_BATCH_SIZE]))
+            verdicts += batch
+            remaining = remaining[len(batch) :]
+        return verdicts
 
-class SyncJobs(Admission, Attempts, Moving, Data, Reading, Endings, Whole):
-    """The jobs of one queue.
 
-    Made by `EchoMQ.jobs`.
-
-    Ids may be given as `JobId` or as text; text is checked first. Payloads, results, progress and log lines are bytes
-    of at most `max_payload_bytes`. Every method can raise `ConnectionFailedError` (nothing was sent), `OutcomeUnknownError` (sent, but
-    the link was lost: the exception says whether repeating is safe) and `ServerError` (the server refused the
-    transition as a whole).
-    """
+def _result_bytes(item: Completion) -> int:
+    return len(item.result or b"")

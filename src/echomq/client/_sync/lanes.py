@@ -1,15 +1,5 @@
 # Generated from ../_async/lanes.py by tools/generate_sync.py. Do not edit.
-"""The lanes of one queue: the lane verbs for asyncio.
-
-A lane is the set of waiting jobs of one group: of one tenant, as a rule. They are served in turns, so that nobody's
-backlog makes anybody else wait. `AsyncJobs.enqueue` and its siblings put a job into a lane with ``lane=``, and
-workers serve all of them; this face is for whoever looks after them, or claims by hand.
-
-Each method is one transition, whose contract stands at its handle in `echomq.protocol.transitions`: its name there begins with a
-g where the protocol has it (`gpause`, `glimit`, …), and the protocol says group for lane.
-
-`blocking_lanes.py` is made from this file by `tools/blocking.py`; change this one.
-"""
+"""The client for lanes. The base protocol calls a lane a group, hence transition names such as `gpause`."""
 
 from collections.abc import Iterator
 
@@ -52,145 +42,141 @@ __all__ = ["SyncLanes"]
 
 
 class SyncLanes(SyncQueueBase):
-    """The lanes of one queue.
+    """The lanes of one queue. Returned by `EchoMQ.lanes` (asyncio) or `EchoMQ.lanes_sync`.
 
-    Made by `EchoMQ.lanes`. A lane is named by text, 1 to 128 of ``A-Z a-z 0-9 . _ @ + -``; another name raises
-    `InvalidNameError`. A lane needs no declaring: it exists while jobs of it wait or run, and its settings stay when it is
-    empty. Every method can raise `ConnectionFailedError` (nothing was sent), `OutcomeUnknownError` (sent, but the link was lost: the
-    exception says whether repeating is safe) and `ServerError` (the server refused the transition as a whole).
+    A lane usually holds the jobs of one tenant. Lanes are served round-robin, so one tenant's backlog does not delay
+    the
+    others. They are created by enqueueing with `lane=`, and their settings persist while they are empty.
+
+    Lane names are 1 to 128 characters from `A-Z a-z 0-9 . _ @ + -`. Other names raise `InvalidNameError`. Every method
+    can
+    also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`.
     """
 
-    # --- what a lane may do -----------------------------------------------------------------------------------------
+    # Settings
 
     def set_weight(self, lane: str, weight: int | None) -> LaneUpdated:
-        """Set how many jobs the lane has served in one turn, 1 to 1000; None: one, as without it (protocol 4.16.5).
-
-        Safe to repeat.
-        """
+        """Set the number of jobs served per turn, from 1 to 1000. None restores the default of 1. Idempotent."""
         return self._executor.run(gweight(self._keys, lane, weight))
 
     def set_limit(self, lane: str, limit: int | None) -> LaneUpdated:
-        """Set how many jobs of the lane may be in flight at once, 1 or more; None: any number (protocol 4.16.8).
+        """Limit the lane's active jobs across all workers, or remove the limit with None. Idempotent.
 
-        A lower limit ends nothing that runs: the lane is passed over until fewer do. Safe to repeat.
+        Lowering the limit does not interrupt active jobs.
         """
         return self._executor.run(glimit(self._keys, lane, limit))
 
     def pause(self, lane: str) -> LaneUpdated:
-        """Park the lane: its jobs stay and are not served, those that run go on, new ones can come (protocol 4.16.6).
+        """Stop the lane's jobs from being claimed. Idempotent.
 
-        A pause holds until `resume`, for jobs that come later too. It costs the server time in proportion to the number
-        of lanes that wait for their turn. Safe to repeat.
+        Active jobs keep running and new jobs can be enqueued. Takes time proportional to the number of lanes in the
+        rotation.
         """
         return self._executor.run(gpause(self._keys, lane))
 
     def resume(self, lane: str) -> LaneUpdated:
-        """End the lane's pause (protocol 4.16.7). Safe to repeat."""
+        """Resume a paused lane. Idempotent."""
         return self._executor.run(gresume(self._keys, lane))
 
-    # --- its jobs ---------------------------------------------------------------------------------------------------
+    # Managing jobs
 
     def reassign(self, job_id: JobId | str, lane: str) -> Reassigned | AlreadyInLane | NotInLane | Gone:
-        """Move a waiting job into another lane, where it takes the place that its id's mint instant gives it.
+        """Move a pending job from its lane to another, where it is ordered by id. Idempotent.
 
-        Only a job that waits in a lane can be moved (protocol 4.16.9): on `NotInLane` it is in flight, scheduled or
-        dead, and on `Gone` there is no such job, or it has no lane at all. Safe to repeat: then `AlreadyInLane`.
+        Returns:
+            `Reassigned`, `AlreadyInLane`, `NotInLane` if the job is not pending, or `Gone` if it does not exist or has
+            no lane.
         """
         return self._executor.run(greassign(self._keys, JobId.parse(job_id), lane))
 
     def drain(self, lane: str, *, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete a slice of the lane's waiting jobs, oldest first, at most `limit` (protocol 4.16.10).
-
-        Call again while the answer says `more`. What runs, and the lane's settings, stay.
-        """
+        """Delete up to `limit` pending jobs, oldest first. Repeat while the verdict has `more` set."""
         return self._executor.run(gdrain(self._keys, lane, limit=limit))
 
     def reap(self, lane: str, *, limit: int = 100, max_attempts: int | None = None) -> int:
-        """Take back those of the first `limit` lapsed jobs that are the lane's; return how many (protocol 4.16.11).
+        """Recover the lane's jobs whose leases have expired. Workers do this automatically.
 
-        For programs that claim by hand: a worker takes back the lapsed jobs of all lanes by itself, as does
-        `AsyncJobs.reap`. Lapsed jobs of other lanes count towards `limit` and stay.
+        Args:
+            lane: The lane to recover.
+            limit: The number of expired leases to examine, including those of other lanes.
+            max_attempts: The limit for jobs that do not have their own. None means unlimited.
+
+        Returns:
+            The number of jobs recovered.
         """
         return self._executor.run(greap_group(self._keys, lane, limit=limit, max_attempts=max_attempts))
 
-    # --- claiming by hand -------------------------------------------------------------------------------------------
+    # Claiming
 
     def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
-        """Lease the oldest job of the lane whose turn it is, for `lease_ms` (protocol 4.16.2).
+        """Claim the oldest job of the next lane for `lease_ms`. Jobs without a lane are ignored.
 
-        `Claimed.lane` says which lane that was; settle the job with `AsyncJobs.complete` and its siblings. What is
-        in no lane is passed over: `AsyncJobs.take` serves both. Not repeatable: after `OutcomeUnknownError`, the job that may be
-        leased comes back when its lease lapses.
+        Acknowledge the job through the jobs client. Not idempotent: if the reply is lost, the job becomes available
+        again
+        when its lease expires.
         """
         return self._executor.run(gclaim(self._keys, lease_ms=lease_ms))
 
     def claim_weighted(self, *, lease_ms: int) -> tuple[Claimed, ...] | Paused:
-        """Lease as many jobs of the lane whose turn it is as its weight and limit allow (protocol 4.16.3).
-
-        All are of one lane and on one deadline; none: no lane can be served. Not repeatable, like `claim`.
-        """
+        """Like `claim`, but claim as many jobs from the next lane as its weight and limit allow."""
         return self._executor.run(gwclaim(self._keys, lease_ms=lease_ms))
 
     def claim_lane(self, *, lease_ms: int, size: int = 100) -> tuple[Claimed, ...] | Paused:
-        """Lease up to `size` jobs (1..1000) of the lane whose turn it is, whatever its weight (protocol 4.16.4).
+        """Like `claim`, but claim up to `size` jobs (1 to 1000) from the next lane, ignoring its weight.
 
-        For work that is cheaper together, such as one message with all news of one tenant. Else as `claim_weighted`.
+        Use this to process one tenant's jobs as a batch.
         """
         return self._executor.run(gbclaim(self._keys, lease_ms=lease_ms, size=size))
 
-    # --- reading ----------------------------------------------------------------------------------------------------
+    # Queries
 
     def depth(self, lane: str) -> int:
-        """Return how many jobs wait in the lane (protocol 4.16.12)."""
+        """Return the number of pending jobs in the lane."""
         return self._executor.run(depth(self._keys, lane))
 
     def waiting(self) -> int:
-        """Return how many jobs wait in all lanes together: those without a lane are not among them (ours).
+        """Return the total number of pending jobs in all lanes.
 
-        It asks for a thousand lanes at a time, so 100,000 of them are a hundred calls. Each lane is counted as it is
-        when its slice is read. A lane of another speaker counts from when a claim has met it.
+        Reads 1,000 lanes per call, so the total is not a snapshot. A lane created by another client implementation is
+        only
+        included once a claim has visited it.
         """
         count = 0
         after: bytes | None = None
         while True:
-            found = self._executor.run(waiting(self._keys, after=after))
-            count += found.count
-            after = found.after
+            page = self._executor.run(waiting(self._keys, after=after))
+            count += page.count
+            after = page.after
             if after is None:
                 return count
 
     def get(self, lane: str) -> LaneInfo:
-        """Return one lane: how many jobs wait and run, and its settings. It costs no walk (ours).
-
-        A lane that nothing is known of has neither jobs nor settings, and is told so.
-        """
+        """Return a lane's job counts and settings. An unknown lane has no jobs and the default settings."""
         return self._executor.run(get_lane(self._keys, lane))
 
     def browse(
         self, lane: str, *, limit: int = 100, newest_first: bool = True, after: BrowsedJob | None = None
     ) -> Page:
-        """Return a page of the jobs that wait in the lane, newest mint first unless told otherwise (ours).
-
-        Ask for the next with the page's `after`. What runs, is scheduled or dead stands in the queue's sets:
-        `AsyncJobs.browse`.
-        """
+        """Return a page of the lane's pending jobs. Pass the page's `after` to get the next one."""
         return self._executor.run(
             browse(self._keys, SetName.PENDING, lane=lane, limit=limit, newest_first=newest_first, after=after)
         )
 
     def list(self, *, cursor: str | None = None, limit: int = 100) -> LanePage:
-        """Return a slice of the lanes, at most `limit` (1..1000). Ask for the next with the page's `cursor` (ours).
+        """Return a page of lanes: first those with jobs, by name, then those that only have settings.
 
-        Those with jobs that wait or run come first, by name; then those that have settings only. A slice can be empty
-        though more follow.
+        Args:
+            cursor: The cursor of the previous page. Continue until it is None, even if a page is empty.
+            limit: The page size, from 1 to 1000.
         """
         return self._executor.run(lanes(self._keys, cursor=cursor, limit=limit))
 
     def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> Iterator[LaneInfo]:
-        """Walk all lanes, asking for `limit` (1..1000) at a time; stop whenever you have seen enough (ours).
+        """Iterate over all lanes, reading `limit` (1 to 1000) per call.
 
-        Each lane is told as it is when its slice is read. A lane of another speaker that is served during the walk can
-        be missed or come twice.
+        This is not a snapshot. A lane created by another client implementation may be skipped or repeated if it is
+        served
+        during the iteration.
         """
         cursor: str | None = None
         while True:

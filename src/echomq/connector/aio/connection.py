@@ -1,14 +1,10 @@
-"""One connection of the asyncio driver: a socket and two timers around `resp.connection`.
+"""A single pipelined asyncio connection.
 
-All calls of one turn of the loop leave in one write: `submit` queues, and one callback at the end of the turn writes.
-While the transport says that the peer reads too slowly nothing more is handed to it, so those calls stay honestly
-unsent.
+Calls submitted in the same event loop iteration are sent in one write. While the transport is paused, calls stay queued
+here, so that they can still be reported as not sent if the connection is lost.
 
-Time-outs need one timer, not one for each call. It is set to the earliest deadline known, and looks through all that
-wait only when it fires, every few seconds at most. A call that it finds late ends the link: replies come in order, so
-everybody behind it waits as well, and a peer that is silent may be dead.
-
-What waits for a reply in the asyncio driver: one call, one of a batch, or something of the link's own.
+One timer, set to the earliest deadline, covers all calls. A timeout aborts the whole connection: replies arrive in
+order, so every later call is stuck as well.
 """
 
 import asyncio
@@ -43,11 +39,11 @@ __all__ = [
 
 
 class NotSentError(DisconnectedError):
-    """The link was lost before the call was written, so another link may carry it."""
+    """The connection was lost before the call was written, so it is safe to send on another connection."""
 
 
 class PendingCall:
-    """A call that a task waits for. A cancelled one keeps its place in the pipeline; its reply is dropped."""
+    """A call awaiting its reply. If the caller is cancelled, it stays in the pipeline and the reply is discarded."""
 
     __slots__ = ("call", "deadline", "future", "is_raw")
 
@@ -58,40 +54,40 @@ class PendingCall:
         self.is_raw = is_raw
 
     def resolve(self, reply: Reply) -> None:
-        """Give the task its reply."""
+        """Deliver the reply."""
         if not self.future.done():
             self.future.set_result(reply)
 
     def fail(self, error: EchoMQError) -> None:
-        """Give the task its error."""
+        """Deliver an error."""
         if not self.future.done():
             self.future.set_exception(error)
 
 
 class PendingBatch:
-    """Calls that one task waits for together: one future for all of them."""
+    """Several calls that share one future."""
 
-    __slots__ = ("_missing", "future", "results")
+    __slots__ = ("_remaining", "future", "results")
 
     def __init__(self, size: int, future: "asyncio.Future[None]") -> None:
         self.results: list[Reply | EchoMQError] = [None] * size
         self.future = future
-        self._missing = size
+        self._remaining = size
 
     def put(self, index: int, result: Reply | EchoMQError) -> None:
-        """Store one result; the last one wakes the task."""
+        """Store a result, and resolve the future after the last one."""
         self.results[index] = result
-        self._missing -= 1
-        if not self._missing and not self.future.done():
+        self._remaining -= 1
+        if not self._remaining and not self.future.done():
             self.future.set_result(None)
 
     def create_items(self, calls: Sequence[AnyCall], deadline: float) -> "list[PendingBatchItem]":
-        """Return what waits for each of the calls."""
+        """Return one pipeline entry per call."""
         return [PendingBatchItem(call, self, index, deadline) for index, call in enumerate(calls)]
 
 
 class PendingBatchItem:
-    """One call of a batch."""
+    """One call in a `PendingBatch`."""
 
     __slots__ = ("_batch", "_index", "call", "deadline")
 
@@ -113,7 +109,7 @@ class PendingBatchItem:
 
 
 class PendingInternal:
-    """A command of the link itself: a PING, a SUBSCRIBE or the loading of a script. `then` takes the reply."""
+    """A command whose reply goes to a callback, such as PING, SUBSCRIBE or SCRIPT LOAD."""
 
     __slots__ = ("callback", "deadline")
 
@@ -124,11 +120,11 @@ class PendingInternal:
         self.callback = callback
 
     def resolve(self, reply: Reply) -> None:
-        """Hand the reply on."""
+        """Pass the reply to the callback."""
         self.callback(reply)
 
     def fail(self, error: EchoMQError) -> None:
-        """Say nothing: the link's end tells its owner."""
+        """Do nothing. The owner learns of the failure through `on_disconnect`."""
 
 
 Pending = PendingCall | PendingBatchItem | PendingInternal
@@ -136,7 +132,7 @@ Pending = PendingCall | PendingBatchItem | PendingInternal
 
 _PING: Final = pack((b"PING",))
 
-# A timer that fires this much late means that the loop itself was blocked, not the peer. Replies may be waiting unread.
+# If the timer fires this late, the event loop was blocked and replies may be waiting unread.
 _LOOP_LAG_S: Final = 0.05
 
 _READ_ITERATIONS: Final = 2
@@ -144,9 +140,16 @@ _NEVER: Final = float("inf")
 
 
 class AsyncConnection(asyncio.Protocol):
-    """One connection. Its owner is told by `on_end` once, as soon as it takes no more calls.
+    """Drives a `RespProtocol` over an asyncio transport.
 
-    `ready` ends when the server was greeted, or with the error that prevented it; `ended` when the socket is closed.
+    `on_disconnect` is called once, when the connection stops accepting calls. `on_error` sees every error reply and
+    returns
+    True to close the connection.
+
+    Attributes:
+        ready: Resolves after the handshake, or fails with its error.
+        closed: Resolves when the socket is closed.
+        has_replied: Whether anything was received after the handshake.
     """
 
     def __init__(
@@ -183,20 +186,18 @@ class AsyncConnection(asyncio.Protocol):
         self._poll: select.poll | None = None
         self._deferred_iterations = 0
 
-    # --- for the owner ---------------------------------------------------------------------------------------------
-
     def supports(self, transition: Transition) -> bool:
-        """Say whether calls of a transition can be submitted: one that waits can not to every server."""
+        """Return whether this server can run the transition. Blocking transitions need the native module."""
         return self._dispatcher.supports(transition)
 
     def submit(self, pending: PendingCall | PendingBatchItem) -> None:
-        """Queue one call. Raises, with nothing queued, when the link takes none."""
+        """Queue a call. If this raises, nothing was queued."""
         call = pending.call
         if pending.is_raw:
             self.protocol.send(pending, pack(call.args))
         else:
             command = self._dispatcher.encode(call)
-            load = self._load(call.transition)
+            load = self._prepare(call.transition)
             if load is None:
                 self.protocol.send(pending, command)
             else:
@@ -207,53 +208,53 @@ class AsyncConnection(asyncio.Protocol):
 
     def submit_all(self, batch: list[PendingBatchItem]) -> None:
         """Queue the calls of a batch, all or none."""
-        carry = self._dispatcher.encode
-        commands = [carry(pending.call) for pending in batch]
-        loads = [load for pending in batch if (load := self._load(pending.call.transition)) is not None]
+        encode = self._dispatcher.encode
+        commands = [encode(pending.call) for pending in batch]
+        loads = [load for pending in batch if (load := self._prepare(pending.call.transition)) is not None]
         self.protocol.send_all(batch, commands, before=loads)
         if batch[0].deadline < self._timer_at:
             self._set_timer(batch[0].deadline)
         self._flush_soon()
 
     def subscribe(self, channels: list[bytes], callback: Callable[[Reply], None]) -> None:
-        """Queue a SUBSCRIBE; `callback` takes the last confirmation or the error."""
-        own = PendingInternal(self._loop.time() + self._reply_timeout, callback)
-        self.protocol.subscribe(own, channels)
-        self._set_timer(min(own.deadline, self._timer_at))
+        """Queue a SUBSCRIBE. `callback` receives the last confirmation or the error reply."""
+        pending = PendingInternal(self._loop.time() + self._reply_timeout, callback)
+        self.protocol.subscribe(pending, channels)
+        self._set_timer(min(pending.deadline, self._timer_at))
         self._flush_soon()
 
     def unsubscribe(self, channels: list[bytes]) -> None:
-        """Queue an UNSUBSCRIBE. Pushes answer it, which nobody needs."""
+        """Queue an UNSUBSCRIBE. Its confirmations are ignored."""
         self.protocol.unsubscribe(channels)
         self._flush_soon()
 
     def send_command(self, command: bytes, *, deadline: float, callback: Callable[[Reply], None]) -> None:
-        """Queue a packed command of the owner's; `callback` takes the reply, errors too, unless the link is lost before."""
+        """Queue an encoded command. `callback` receives the reply, and is not called if the connection is lost."""
         self.protocol.send(PendingInternal(deadline, callback), command)
         self._set_timer(min(deadline, self._timer_at))
         self._flush_soon()
 
     def close(self) -> None:
-        """Take no more calls, wait for the replies that are due, then close."""
+        """Stop accepting calls, and close the socket after the outstanding replies have arrived."""
         match self.protocol.state:
             case ConnectionState.HANDSHAKE:
-                self.abort(ClosedError(f"the connection to {self._name} was closed while it was made"))
+                self.abort(ClosedError(f"Connection to {self._name} closed during the handshake"))
             case ConnectionState.READY:
                 self.protocol.close()
                 self._notify_disconnect()
                 if self.protocol.is_drained:
                     self._close_transport()
             case ConnectionState.CLOSING | ConnectionState.DEAD:
-                pass  # it is on its way already
+                pass
 
     def abort(self, error: EchoMQError) -> None:
-        """Give up the link at once. Calls that were sent become `OutcomeUnknownError`, the others `DisconnectedError`."""
+        """Close immediately. Sent calls fail with `OutcomeUnknownError` and queued ones with `NotSentError`."""
         self._fail_pending(error)
         if self.transport is not None:
             self.transport.abort()
 
     def write_eof(self) -> None:
-        """End our half of the stream: what is queued stays unsent, and the peer ends its half when it has read ours."""
+        """Half-close the connection. Queued commands are not sent, but replies can still arrive."""
         self._is_write_closed = True
         transport = self.transport
         if transport is None or transport.is_closing():
@@ -261,25 +262,25 @@ class AsyncConnection(asyncio.Protocol):
         if transport.can_write_eof():
             transport.write_eof()
         else:
-            transport.close()  # TLS says goodbye by itself
+            transport.close()  # TLS has no half-close; this sends close_notify.
 
     def detach(self) -> None:
-        """Replace the socket, in this process only, by a file that leads nowhere. For a child after a fork.
+        """In a forked child, redirect the inherited socket descriptor to /dev/null.
 
-        The transport stays as it is: it is registered with the parent's poller, and closing it would reach there.
+        Closing the transport instead would unregister it from the poller that the child shares with its parent.
         """
         transport_socket = None if self.transport is None else self.transport.get_extra_info("socket")
         descriptor = -1 if transport_socket is None else transport_socket.fileno()
         if descriptor >= 0:
-            nowhere = os.open(os.devnull, os.O_RDWR)
-            os.dup2(nowhere, descriptor)
-            os.close(nowhere)
+            devnull = os.open(os.devnull, os.O_RDWR)
+            os.dup2(devnull, descriptor)
+            os.close(devnull)
 
-    # --- from the loop ---------------------------------------------------------------------------------------------
+    # asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the greeting."""
-        # The stream transports of other loops (uvloop) are no subclass of asyncio's.
+        """Start the handshake."""
+        # uvloop's transports do not subclass asyncio.Transport.
         self.transport = cast("asyncio.Transport", transport)
         if self.protocol.is_dead:
             self.transport.abort()
@@ -288,13 +289,13 @@ class AsyncConnection(asyncio.Protocol):
         self._flush()
 
     def data_received(self, data: bytes) -> None:
-        """Hand replies to those who wait for them."""
-        connection = self.protocol
-        if connection.is_dead:
+        """Deliver replies and pushes."""
+        protocol = self.protocol
+        if protocol.is_dead:
             return
         self._last_read_at = self._loop.time()
         self._in_grace_period = False
-        for pending, reply in connection.receive(data):
+        for pending, reply in protocol.receive(data):
             if pending is None:
                 self._handle_push(reply)
             elif type(reply) is ErrorReply:
@@ -304,26 +305,24 @@ class AsyncConnection(asyncio.Protocol):
         self._after_receiving()
 
     def eof_received(self) -> bool:
-        """Close as well."""
+        """Let the transport close itself."""
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell everybody who waits."""
-        reason = "the peer closed it" if exc is None else str(exc) or type(exc).__name__
-        self._fail_pending(DisconnectedError(f"the connection to {self._name} was lost ({reason})"))
+        """Fail all pending calls."""
+        reason = "closed by the server" if exc is None else str(exc) or type(exc).__name__
+        self._fail_pending(DisconnectedError(f"Lost connection to {self._name} ({reason})"))
         if not self.closed.done():
             self.closed.set_result(None)
 
     def pause_writing(self) -> None:
-        """Keep further commands here."""
+        """Stop passing commands to the transport."""
         self._is_paused = True
 
     def resume_writing(self) -> None:
-        """Write what was kept."""
+        """Write the commands that were queued while paused."""
         self._is_paused = False
         self._flush()
-
-    # --- inside ----------------------------------------------------------------------------------------------------
 
     def _flush_soon(self) -> None:
         if not self._flush_scheduled:
@@ -331,14 +330,15 @@ class AsyncConnection(asyncio.Protocol):
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Write what is queued.
+        """Write the queued commands.
 
-        A link that idled may have been closed by the peer without our having read it. So its socket is looked at first,
-        and if there is something to read, writing waits for two turns of the loop, in which that is read: the calls are
-        then unsent, and not unknown.
+        The server may have closed an idle connection without the event loop having noticed yet. If the socket is
+        readable,
+        the write is deferred until the loop has read it. The calls can then be retried instead of having an unknown
+        outcome.
         """
         self._flush_scheduled = False
-        connection, transport = self.protocol, self.transport
+        protocol, transport = self.protocol, self.transport
         if self._is_paused or self._is_write_closed or transport is None:
             return
         if self._deferred_iterations:
@@ -346,18 +346,18 @@ class AsyncConnection(asyncio.Protocol):
             if self._deferred_iterations:
                 self._flush_soon()
                 return
-        elif connection.is_idle and self._poll is not None and self._poll.poll(0):
+        elif protocol.is_idle and self._poll is not None and self._poll.poll(0):
             self._deferred_iterations = _READ_ITERATIONS
             self._flush_soon()
             return
-        data = connection.data_to_send()
+        data = protocol.data_to_send()
         if data:
             transport.write(data)
             if self._poll is not None and transport.is_closing():
-                # The write failed as a whole; one that failed half-way would have been buffered and failed later.
-                connection.mark_unsent()
+                # Nothing was written. A partial write would have been buffered and would fail later.
+                protocol.mark_unsent()
 
-    def _load(self, transition: Transition) -> tuple[Pending, bytes] | None:
+    def _prepare(self, transition: Transition) -> tuple[Pending, bytes] | None:
         command = self._dispatcher.prepare(transition)
         if command is None:
             return None
@@ -374,11 +374,11 @@ class AsyncConnection(asyncio.Protocol):
             self._on_push(push)
 
     def _handle_error_reply(self, pending: Pending, reply: ErrorReply) -> None:
-        """Repeat the call if its carrier says so; else settle it, and give up a link that leads to the wrong node."""
+        """Resend the call if the dispatcher has a fallback. Otherwise deliver the error."""
         if pending.call is not None and not pending.is_raw:
-            again = self._dispatcher.fallback(pending.call, reply)
-            if again is not None and not self.protocol.is_dead:
-                self.protocol.send_internal(pending, again)
+            fallback = self._dispatcher.fallback(pending.call, reply)
+            if fallback is not None and not self.protocol.is_dead:
+                self.protocol.send_internal(pending, fallback)
                 return
             reply = self._dispatcher.annotate_error(pending.call, reply)
         pending.resolve(reply)
@@ -386,10 +386,10 @@ class AsyncConnection(asyncio.Protocol):
             self.close()
 
     def _after_receiving(self) -> None:
-        connection = self.protocol
-        if connection.error is not None:
-            self.abort(connection.error)
-        elif connection.is_drained:
+        protocol = self.protocol
+        if protocol.error is not None:
+            self.abort(protocol.error)
+        elif protocol.is_drained:
             self._close_transport()
         else:
             self._update_readiness()
@@ -408,29 +408,29 @@ class AsyncConnection(asyncio.Protocol):
             self._timer.cancel()
             self._timer = None
         now = self._loop.time()
-        lost = self.protocol.abort(error)
-        reason = f"the link was lost ({error})"
-        for pending in lost.sent:
+        unanswered = self.protocol.abort(error)
+        reason = str(error)
+        for pending in unanswered.sent:
             if pending.call is not None:
-                kind = (
+                error_type = (
                     ReplyTimeoutError
                     if isinstance(error, _ReadTimeoutError) and pending.deadline <= now
                     else OutcomeUnknownError
                 )
                 call = pending.call
-                pending.fail(kind(call.description, idempotent=call.transition.idempotent, reason=reason))
-        for pending in lost.unsent:
+                pending.fail(error_type(call.description, idempotent=call.transition.idempotent, reason=reason))
+        for pending in unanswered.unsent:
             if pending.call is not None:
                 pending.fail(NotSentError(f"{pending.call.description} was not sent: {error}"))
         if not self.ready.done():
             self.ready.set_exception(self.protocol.error or error)
-            self.ready.exception()  # the owner may have stopped waiting; that is no warning
+            self.ready.exception()  # Avoid the "never retrieved" warning if the owner stopped waiting.
         self._notify_disconnect()
 
     def _notify_disconnect(self) -> None:
-        on_end, self._on_disconnect = self._on_disconnect, None
-        if on_end is not None:
-            on_end(self)
+        callback, self._on_disconnect = self._on_disconnect, None
+        if callback is not None:
+            callback(self)
 
     def _close_transport(self) -> None:
         if self._timer is not None:
@@ -446,36 +446,36 @@ class AsyncConnection(asyncio.Protocol):
         self._timer = self._loop.call_at(at, self._check_timeouts)
 
     def _check_timeouts(self) -> None:
-        """See whether something is wrong, and set the timer to the next instant at which something could be."""
+        """Ping an idle connection, abort one with an overdue reply, or reschedule the timer."""
         now, was_due_at = self._loop.time(), self._timer_at
-        waiting = self.protocol.pending
-        if not waiting and self.protocol.is_ready and now >= self._last_read_at + self._ping_interval:
+        outstanding = self.protocol.pending
+        if not outstanding and self.protocol.is_ready and now >= self._last_read_at + self._ping_interval:
             self.protocol.send_internal(PendingInternal(now + self._reply_timeout, _ignore), _PING)
             self._flush()
-        if not waiting:
+        if not outstanding:
             self._set_timer(self._last_read_at + self._ping_interval)
             return
-        earliest = min(pending.deadline for pending in waiting)
+        earliest = min(pending.deadline for pending in outstanding)
         if now < earliest:
             self._set_timer(earliest)
         elif now - was_due_at > _LOOP_LAG_S and not self._in_grace_period:
             self._in_grace_period = True
             self._set_timer(now + _LOOP_LAG_S)
         else:
-            self.abort(_ReadTimeoutError(f"no reply from {self._name} within its time"))
+            self.abort(_ReadTimeoutError(f"Timed out waiting for a reply from {self._name}"))
 
 
 class _ReadTimeoutError(DisconnectedError):
-    """The oldest reply did not come in time."""
+    """A reply did not arrive before its deadline."""
 
 
 def _create_poller(transport: asyncio.Transport) -> "select.poll | None":
-    """Return what looks at the socket of a plain transport. Over TLS a readable socket says nothing."""
-    plain = transport.get_extra_info("socket")
-    if plain is None or transport.get_extra_info("ssl_object") is not None:
+    """Return a poller for the socket, or None with TLS, where a readable socket does not imply data or EOF."""
+    sock = transport.get_extra_info("socket")
+    if sock is None or transport.get_extra_info("ssl_object") is not None:
         return None
     poll = select.poll()
-    poll.register(plain.fileno(), select.POLLIN)
+    poll.register(sock.fileno(), select.POLLIN)
     return poll
 
 

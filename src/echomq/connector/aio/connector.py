@@ -1,16 +1,8 @@
-"""The asyncio driver: awaits Calls.
-
-    async with await AioClient.connect(ConnectionOptions(url="unix:///run/valkey.sock")) as client:
-        answer = await client.run(enqueue(keys, job, b"payload"))
-
-One client serves any number of tasks of one event loop over one connection for each node. In a forked child a client
-that its parent used makes connections of its own.
-"""
+"""The entry point for running calls from asyncio."""
 
 import asyncio
 import os
 from collections.abc import Sequence
-from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
@@ -30,15 +22,19 @@ __all__ = ["AsyncConnector"]
 
 T = TypeVar("T")
 
+_TOPOLOGY_ERROR_CODES: Final = frozenset(
+    {"READONLY", "LOADING", "MOVED", "ASK", "CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN"}
+)
+
 
 class AsyncConnector:
-    """Runs Calls for the tasks of one event loop.
+    """Runs calls for one event loop over one pipelined connection per node.
 
-    Every method that sends something may raise, with nothing sent: `OverloadedError`, `ClosedError`, `DisconnectedError` (no link
-    within the reply time-out) or the final refusal of the greeting (`AuthenticationError`, `HandshakeError`, `UnexpectedHelloError`,
-    `ProtocolVersionError`). It may raise `OutcomeUnknownError` or its kind `ReplyTimeoutError` when the link was lost after the call was sent;
-    `repeatable` there says whether the same call may be sent again. A cancelled task leaves its call in the pipeline:
-    whether it ran is then unknown to the task, and nobody else is disturbed.
+    Connects on first use and reconnects automatically, including after a fork. A call raises `ConnectionFailedError` if
+    it
+    was not sent, and `OutcomeUnknownError` if it was sent but no reply arrived. Cancelling a caller does not withdraw
+    its
+    call or affect other calls.
     """
 
     def __init__(
@@ -49,7 +45,6 @@ class AsyncConnector:
         topology: Topology | None = None,
         rng: RandomSource = SYSTEM_RANDOM,
     ) -> None:
-        """Connect at the first use. Raises `InvalidOptionError` for an address that cannot be."""
         self._options = options
         self._dispatcher_factory = dispatcher_factory
         self._topology = Standalone(parse_address(options.url or DEFAULT_URL)) if topology is None else topology
@@ -67,28 +62,24 @@ class AsyncConnector:
     async def connect(
         cls, options: ConnectionOptions, *, dispatcher_factory: DispatcherFactory = ModuleDispatcher
     ) -> Self:
-        """Return a client whose link stands. Raises at once what prevents it, instead of trying again."""
-        client = cls(options, dispatcher_factory=dispatcher_factory)
+        """Return a connected connector. Makes one attempt and raises its error."""
+        connector = cls(options, dispatcher_factory=dispatcher_factory)
         try:
-            await client._node_for(None).connect()
+            await connector._node_for(None).connect()
         except BaseException:
-            await client.close()
+            await connector.close()
             raise
-        return client
+        return connector
 
     async def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
-        """Send one Call and return its answer. Calls of many tasks share one write and one round trip.
-
-        `reply_timeout_ms` replaces the option of that name, for a call that blocks on the server. Raises what the
-        Call's `decode` raises, and see the class.
-        """
-        # The ordinary way stands here, not in `_reply_to`: one coroutine less for each call is a twentieth of its cost.
+        """Run a call and return its verdict. `reply_timeout_ms` overrides the configured reply timeout."""
+        # The first attempt is inlined from _send(). Skipping that coroutine makes each call about 5% cheaper.
         node = self._node_for(call.keys[0] if call.keys else None)
-        link, loop = node.connection, node.loop
+        connection, loop = node.connection, node.loop
         deadline = loop.time() + (self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000)
-        if link is not None:
+        if connection is not None:
             pending = PendingCall(call, loop.create_future(), deadline, is_raw=False)
-            link.submit(pending)
+            connection.submit(pending)
             try:
                 return call.decode(await pending.future)
             except NotSentError:
@@ -97,28 +88,27 @@ class AsyncConnector:
         return call.decode(await self._send(call, node, deadline, is_raw=False))
 
     async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Send all calls in one write and return their answers in order, an exception in the place of a failed one.
+        """Pipeline calls and return a verdict or an exception for each, in order.
 
-        Each call is atomic on its own; the batch is not, and promises no order among its calls. More calls than
-        `max_in_flight` go in several writes. Raises as the class says only when nothing at all was sent.
+        The batch is not atomic, and its calls may execute out of order. Raises only if nothing was sent.
         """
-        answers: list[T | EchoMQError] = []
-        step = self._options.max_in_flight
-        for start in range(0, len(calls), step):
-            part = calls[start : start + step]
+        results: list[T | EchoMQError] = []
+        batch_size = self._options.max_in_flight
+        for start in range(0, len(calls), batch_size):
+            batch = calls[start : start + batch_size]
             try:
-                replies = await self._send_batch(part)
+                replies = await self._send_batch(batch)
             except EchoMQError as error:
-                if not answers:
+                if not results:
                     raise
-                replies = [error] * len(part)
-            answers += [decode_or_error(call, reply) for call, reply in zip(part, replies, strict=True)]
-        return answers
+                replies = [error] * len(batch)
+            results += [decode_or_error(call, reply) for call, reply in zip(batch, replies, strict=True)]
+        return results
 
     async def command(self, *parts: CommandArg, reply_timeout_ms: int | None = None) -> Reply:
-        """Send one plain command and return its reply. An error reply is raised as a `ServerError` of its word.
+        """Run a raw command and return its reply. An error reply raises `ServerError`.
 
-        A command that blocks on the server holds up every call behind it: `parking` waits for tokens of a list.
+        A blocking command delays every call behind it. Use `long_poll` for those.
         """
         call, node = command_call(parts), self._node_for(None)
         deadline = node.loop.time() + (self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000)
@@ -140,10 +130,10 @@ class AsyncConnector:
         return pubsub
 
     def long_poll(self, key: bytes) -> LongPollConnection:
-        """Return what waits for tokens of a list, over a connection of its own; see `LongPollConnection`."""
+        """Return a dedicated connection that waits for wake-up tokens in the list `key`."""
         self._check_open()
         self._check_loop()
-        parking = LongPollConnection(
+        connection = LongPollConnection(
             self._topology.node_for(key),
             self._options,
             key,
@@ -153,35 +143,33 @@ class AsyncConnector:
             on_close=self._dedicated.discard,
             unblock=self._unblock,
         )
-        self._dedicated.add(parking)
-        return parking
+        self._dedicated.add(connection)
+        return connection
 
     async def close(self) -> None:
-        """Take no more calls, wait for those in flight within their reply time-out, and close. May be repeated."""
+        """Reject new calls, wait for in-flight calls and close all connections. Idempotent."""
         self._is_closed = True
         if self._pid != os.getpid():
             return
-        for parking in list(self._dedicated):
-            await parking.close()
+        for connection in list(self._dedicated):
+            await connection.close()
         for node in list(self._nodes.values()):
             await node.close()
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
 
     async def _send(self, call: AnyCall, node: ReconnectingConnection, deadline: float, *, is_raw: bool) -> Reply:
         loop = node.loop
         while True:
-            link = node.connection
-            if link is None:
-                link = await node.wait_connected(deadline)
+            connection = node.connection
+            if connection is None:
+                connection = await node.wait_connected(deadline)
             pending = PendingCall(call, loop.create_future(), deadline, is_raw=is_raw)
-            link.submit(pending)
+            connection.submit(pending)
             try:
                 return await pending.future
             except NotSentError:
@@ -189,19 +177,19 @@ class AsyncConnector:
                     raise
 
     async def _send_batch(self, calls: Sequence[Call[T]]) -> list[Reply | EchoMQError]:
-        first = calls[0].keys
-        node = self._node_for(first[0] if first else None)
+        keys = calls[0].keys
+        node = self._node_for(keys[0] if keys else None)
         deadline = node.loop.time() + self._reply_timeout
         while True:
             batch = PendingBatch(len(calls), node.loop.create_future())
-            link = node.connection or await node.wait_connected(deadline)
-            link.submit_all(batch.create_items(calls, deadline))
+            connection = node.connection or await node.wait_connected(deadline)
+            connection.submit_all(batch.create_items(calls, deadline))
             await batch.future
             if node.loop.time() >= deadline or not all(isinstance(result, NotSentError) for result in batch.results):
                 return batch.results
 
     def _node_for(self, key: bytes | None) -> ReconnectingConnection:
-        """Return the node that answers for a key, made at its first use."""
+        """Return the connection to the node that owns `key`, creating it if necessary."""
         if self._is_closed:
             self._check_open()
         if asyncio.get_running_loop() is not self._loop:
@@ -221,41 +209,35 @@ class AsyncConnector:
         self._recent = (address, node)
         return node
 
-    async def _unblock(self, connection: int) -> bool:
-        return await self.command("CLIENT", "UNBLOCK", connection) == 1
+    async def _unblock(self, client_id: int) -> bool:
+        return await self.command("CLIENT", "UNBLOCK", client_id) == 1
 
     def _handle_error_reply(self, address: Address, reply: ErrorReply) -> bool:
         return reply.code in _TOPOLOGY_ERROR_CODES and self._topology.handle_error(address, reply)
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise ClosedError("this client was closed: open a new one")
+            raise ClosedError("The connector is closed")
 
     def _check_loop(self) -> None:
-        """Bind the client to its loop; in a forked child begin anew; refuse a second loop of one process."""
+        """Bind to the running loop. Another loop is only accepted after a fork."""
         loop = asyncio.get_running_loop()
         if self._pid != os.getpid():
             self._reset_after_fork()
         elif self._loop is not None and self._loop is not loop:
-            raise ClosedError("this client belongs to another event loop: open one client for each loop")
+            raise ClosedError("The connector belongs to another event loop. Create one connector per loop.")
         self._loop = loop
 
     def _reset_after_fork(self) -> None:
-        """Leave the parent's connections alone.
+        """Abandon the parent's connections.
 
-        Their transports are registered with the parent's poller, so closing them here would deafen the parent: they
-        are kept, unused, and only this process's copy of each socket is let go.
+        They stay referenced, because garbage collection would close their transports and break the parent's event loop.
         """
         for node in self._nodes.values():
             self._inherited += node.detach()
-        for parking in self._dedicated:
-            self._inherited += parking.detach()
+        for connection in self._dedicated:
+            self._inherited += connection.detach()
         self._nodes = {}
         self._recent = None
         self._dedicated = set()
         self._pid = os.getpid()
-
-
-_TOPOLOGY_ERROR_CODES: Final = frozenset(
-    {"READONLY", "LOADING", "MOVED", "ASK", "CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN"}
-)

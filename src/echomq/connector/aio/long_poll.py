@@ -1,19 +1,12 @@
-"""Waiting on the server, for asyncio, over a connection of its own.
+"""A dedicated connection on which an idle worker waits for jobs.
 
-For a token of a list (protocol 6.1, step 5), and for the answer to a call that the server keeps until it has one:
+There are two ways to wait:
 
-    token = await parking.park(wait_ms)
-    answer = await parking.ask(call, block_ms) if await parking.wait_until_supported(call.transition, wait_ms) else None
-
-A token is waited for by `BLPOP`. The time-out is kept here, to the millisecond: a server looks at the time-outs of
-those who are blocked about ten times a second only. So a `BLPOP` may outlive the wait that it was sent for, by a tenth
-of a second as a rule. The next wait goes on with it; a token that it gets in between is *held*, and `on_held` says so,
-since a token asks for somebody to come.
-
-The answer to a call may hold what nobody else will be given. So nothing but the answer, or the end of the link, ends
-that wait; `wake` has the server answer at once.
-
-How a connection leaves a server that it waits on, without losing what it is about to be given.
+- `park` waits for a wake-up token with BLPOP. The server checks blocking timeouts only about ten times per second, so
+  the timeout is enforced locally and the BLPOP may outlive it. The next `park` reuses that BLPOP. A token that arrives
+  in between is buffered and reported through a callback.
+- `run_blocking` sends a blocking call such as `EMQ.TAKE ... BLOCK`. Its reply may contain claimed jobs, so the wait is
+  never abandoned. `wake` uses CLIENT UNBLOCK to make the server reply early.
 """
 
 import asyncio
@@ -35,68 +28,23 @@ from echomq.connector.resp import pack
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, UnexpectedReplyError
 from echomq.protocol.call import Call, ErrorReply, Reply, Transition
 
-__all__ = ["LongPollConnection", "Unblock", "_half_close", "_interrupt_call"]
-
-
-Unblock: TypeAlias = Callable[[int], Awaitable[bool]]
-
-_CLOSE_TIMEOUT_S: Final = 0.5
-
-# The first pause between two tries, while the call may not have come to the server yet. It doubles.
-_UNBLOCK_RETRY_S: Final = 0.005
-
-
-async def _interrupt_call(link: AsyncConnection, answer: "asyncio.Future[Reply]", unblock: Unblock) -> None:
-    """Have the server answer the call that waits there, or give up the link. Then `answer` is done.
-
-    Another connection tells the server, and what the server did before comes as the answer. Where that cannot be (the
-    user may not do it, the server is silent) the link is closed, and what the server did just then is lost.
-    """
-    with suppress(EchoMQError, TimeoutError):
-        async with asyncio.timeout(_CLOSE_TIMEOUT_S):
-            await _unblock(link, answer, unblock)
-    if not answer.done():
-        await _half_close(link)
-
-
-async def _half_close(link: AsyncConnection) -> None:
-    """End our half of the stream and wait for the peer to end its own, which it does when it has read our end."""
-    if link.transport is None or link.transport.is_closing():
-        return
-    link.write_eof()
-    await asyncio.wait([link.closed], timeout=_CLOSE_TIMEOUT_S)
-    if not link.closed.done():
-        link.abort(ClosedError("the server was silent as this link was closed"))
-
-
-async def _unblock(link: AsyncConnection, answer: "asyncio.Future[Reply]", unblock: Unblock) -> None:
-    number = None if link.protocol.server_info is None else link.protocol.server_info.client_id
-    again_s = _UNBLOCK_RETRY_S
-    while number is not None and not answer.done():
-        if await unblock(number):
-            again_s = _CLOSE_TIMEOUT_S
-        await asyncio.wait([answer], timeout=again_s)
-        again_s *= 2
-
+__all__ = ["LongPollConnection"]
 
 T = TypeVar("T")
 
-# A server dates a time-out from the clock that it read when its turn began. The wait here ends first, so that none is
-# asked for twice.
-_SLACK_MS: Final = 10
+Unblock: TypeAlias = Callable[[int], Awaitable[bool]]
+"""Runs CLIENT UNBLOCK for a client id on another connection, and returns whether that client was blocked."""
 
-# So late a server may look at the time-outs of those who wait.
+_CLOSE_TIMEOUT_S: Final = 0.5
+# CLIENT UNBLOCK can overtake the blocking call, so it is retried with exponential backoff.
+_UNBLOCK_RETRY_S: Final = 0.005
+# The server measures timeouts from a cached time. This margin lets the local timeout expire first.
+_SLACK_MS: Final = 10
 _SERVER_TIMER_RESOLUTION_MS: Final = 100
 
 
 class LongPollConnection:
-    """Takes tokens from the list `key`, one after the other, or asks. One task may wait at a time.
-
-    `unblock` has the server answer the call that the connection of this number waits with; whether it did.
-
-    It connects at the first parking, and again, with growing waits, when the link was lost. `close` it, or close the
-    client that it came from.
-    """
+    """Waits for wake-up tokens or blocking calls, for one task at a time. Connects lazily and reconnects."""
 
     def __init__(
         self,
@@ -136,24 +84,27 @@ class LongPollConnection:
 
     @property
     def has_token(self) -> bool:
-        """Whether a token came while nobody was parked. The next `park` returns it at once, and so does `take_token`."""
+        """Whether a wake-up token arrived outside `park` and is buffered."""
         return self._token is not None
 
-    def set_token_callback(self, on_held: Callable[[], None]) -> None:
-        """Have `on_held` called when a token comes while nobody is parked."""
-        self._on_token = on_held
+    def set_token_callback(self, callback: Callable[[], None]) -> None:
+        """Set the callback that runs when a wake-up token is buffered."""
+        self._on_token = callback
 
     def take_token(self) -> bytes | None:
-        """Return the token that is held, if there is one, and hold it no longer."""
+        """Remove and return the buffered wake-up token, if any."""
         token, self._token = self._token, None
         return token
 
     async def park(self, wait_ms: float) -> bytes | None:
-        """Wait for a token and return its text; None when `wait_ms` are over, after `wake`, or when the link was lost.
+        """Wait up to `wait_ms` for a wake-up token, including any time spent connecting.
 
-        A lost link may have taken a token with it. While there is no link, one is waited for as long as `wait_ms`.
-        Raises `ServerError` when the server refuses to wait (`WrongTypeError`, `NoPermissionError`, …), what a refused greeting
-        raises (`AuthenticationError`, …), and `ClosedError`.
+        Returns:
+            The token, or None after a timeout, `wake` or a disconnect. A disconnect may lose a token.
+
+        Raises:
+            ServerError: The server rejected BLPOP.
+            ConnectionFailedError: The handshake was rejected, or this connection is closed.
         """
         self._check_open()
         try:
@@ -170,73 +121,79 @@ class LongPollConnection:
         return self.take_token()
 
     async def wait_until_supported(self, transition: Transition, wait_ms: float) -> bool:
-        """Wait for a link, `wait_ms` at most or until `wake`, and say whether calls of this transition can wait there.
+        """Wait up to `wait_ms` for a connection, and return whether `run_blocking` can run the transition on it.
 
-        They can not while the server still has a `BLPOP` of an earlier wait. Raises what a refused greeting raises, and
-        `ClosedError`.
+        Returns False while an earlier BLPOP is outstanding, or if `wake` interrupts the wait.
         """
         self._check_open()
-        link = self._node.connection
-        if link is None:
+        connection = self._node.connection
+        if connection is None:
             try:
                 async with asyncio.timeout(wait_ms / 1000) as self._timeout:
-                    link = await self._node.wait_connected(None)
+                    connection = await self._node.wait_connected(None)
             except TimeoutError:
                 return False
             finally:
                 self._timeout = None
-        return self._blpop_connection is None and link is not self._blpop_only_connection and link.supports(transition)
+        return (
+            self._blpop_connection is None
+            and connection is not self._blpop_only_connection
+            and connection.supports(transition)
+        )
 
     async def run_blocking(self, call: Call[T], block_ms: int) -> T | None:
-        """Send a call that the server may keep for `block_ms`, and return its answer, after `wake` at once.
+        """Run a call that may block on the server for up to `block_ms`.
 
-        None: the server does not know, or not allow, calls of this transition; on this link `wait_until_supported` says so from here
-        on. Raises what `Call.decode` raises; with nothing sent `DisconnectedError` and `ClosedError`; `OutcomeUnknownError` when the link was
-        lost, or had to be given up after `wake`; its kind `ReplyTimeoutError` when the server has been silent for `block_ms`
-        and the patience.
+        Returns:
+            The verdict, or None if the command is unavailable on this connection.
+
+        Raises:
+            ConnectionFailedError: The call was not sent.
+            OutcomeUnknownError: The connection was lost, timed out, or had to be closed to interrupt the call.
         """
         self._check_open()
-        link, loop = self._node.connection, self._node.loop
-        if link is None:
-            raise DisconnectedError(f"{call.description} was not sent: there is no link")
-        answer: asyncio.Future[Reply] = loop.create_future()
+        connection, loop = self._node.connection, self._node.loop
+        if connection is None:
+            raise DisconnectedError(f"{call.description} was not sent: not connected")
+        future: asyncio.Future[Reply] = loop.create_future()
         deadline_s = loop.time() + (block_ms + _SERVER_TIMER_RESOLUTION_MS) / 1000 + self._reply_timeout
-        link.submit(PendingCall(call, answer, deadline_s, is_raw=False))
-        self._blocked_call = (link, answer)
+        connection.submit(PendingCall(call, future, deadline_s, is_raw=False))
+        self._blocked_call = (connection, future)
         try:
-            reply = await answer
+            reply = await future
         finally:
             self._blocked_call = None
             if self._interrupt_task is not None:
                 await asyncio.wait([self._interrupt_task])
                 self._interrupt_task = None
-        if isinstance(reply, ErrorReply) and not link.supports(call.transition):
+        if isinstance(reply, ErrorReply) and not connection.supports(call.transition):
             return None
         return call.decode(reply)
 
     def disable_blocking_calls(self) -> None:
-        """Have `wait_until_supported` say no as long as this link lasts."""
+        """Make `wait_until_supported` return False until the next reconnect."""
         self._blpop_only_connection = self._node.connection
 
     def wake(self) -> None:
-        """End the wait of whoever waits, now. Nothing happens when nobody does."""
+        """Interrupt the current wait, if there is one."""
         if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(0)
         if self._blocked_call is not None and self._interrupt_task is None:
             self._interrupt_task = asyncio.ensure_future(_interrupt_call(*self._blocked_call, self._unblock))
 
     async def close(self) -> bytes | None:
-        """Leave, within a second or so, and return the token that came last and was not taken, if one did. Repeatable.
+        """Close the connection within about a second. Idempotent, and does nothing in a forked child.
 
-        The server is told by the end of our half of the stream, and answers by ending its own: whatever it does after
-        that, it gives this connection no token. One that it was about to send when it read our end may be lost, and so
-        may one of a link that has to be cut since the server is silent: None is no proof that none came. In a forked
-        child it does nothing.
+        An outstanding BLPOP is ended by a half-close, so that a token already in transit is still received.
+
+        Returns:
+            The unconsumed wake-up token, if any. A token can still be lost, so None does not prove that none was
+            popped.
         """
-        is_first, self._is_closed = not self._is_closed, True
+        was_open, self._is_closed = not self._is_closed, True
         if self._pid != os.getpid():
             return None
-        if is_first:
+        if was_open:
             self._on_token = None
             self.wake()
             self._on_close(self)
@@ -248,7 +205,7 @@ class LongPollConnection:
         return self.take_token()
 
     def detach(self) -> list[AsyncConnection]:
-        """Let go of this process's copy of the socket, after a fork, and return the links, to be kept unused."""
+        """Release inherited sockets after a fork. See `ReconnectingConnection.detach`."""
         self._is_closed = True
         return self._node.detach()
 
@@ -257,28 +214,28 @@ class LongPollConnection:
         until_s = self._timeout.when()
         assert until_s is not None
         while self._token is None and self._error is None:
-            link = await self._node.wait_connected(None)
+            connection = await self._node.wait_connected(None)
             self._changed.clear()
             if self._blpop_connection is None:
-                self._send_blpop(link, until_s)
+                self._send_blpop(connection, until_s)
             await self._changed.wait()
-            if self._blpop_connection is None and self._node.connection is not link:
-                return  # the link was lost
+            if self._blpop_connection is None and self._node.connection is not connection:
+                return  # Disconnected.
 
-    def _send_blpop(self, link: AsyncConnection, until_s: float) -> None:
+    def _send_blpop(self, connection: AsyncConnection, until_s: float) -> None:
         now_s = self._node.loop.time()
-        wait_ms = max(0, math.ceil((until_s - now_s) * 1000)) + _SLACK_MS  # 0 would mean for ever
+        wait_ms = max(0, math.ceil((until_s - now_s) * 1000)) + _SLACK_MS  # 0 would block forever.
         call = command_call((b"BLPOP", self._key, b"%d.%03d" % divmod(wait_ms, 1000)))
         deadline_s = now_s + wait_ms / 1000 + self._reply_timeout
-        link.send_command(pack(call.args), deadline=deadline_s, callback=partial(self._handle_blpop_reply, call))
-        self._blpop_connection = link
+        connection.send_command(pack(call.args), deadline=deadline_s, callback=partial(self._handle_blpop_reply, call))
+        self._blpop_connection = connection
 
     def _handle_blpop_reply(self, call: Call[Reply], reply: Reply) -> None:
         self._blpop_connection = None
         self._changed.set()
         match reply:
             case None | ErrorReply(code="UNBLOCKED"):
-                pass  # its time is over, or an operator or a failover ended it
+                pass  # Timed out, or unblocked by an operator or a failover.
             case [_, bytes(token)]:
                 self._token = token
                 if self._timeout is None and self._on_token is not None:
@@ -292,7 +249,33 @@ class LongPollConnection:
 
     def _check_open(self) -> None:
         if self._is_closed or self._pid != os.getpid():
-            raise ClosedError("this parking link was closed, or belongs to the process that this one was forked from")
+            raise ClosedError("The long-poll connection is closed or belongs to the parent process")
+
+
+async def _interrupt_call(connection: AsyncConnection, reply: "asyncio.Future[Reply]", unblock: Unblock) -> None:
+    """End a blocked call with CLIENT UNBLOCK. If that fails, disconnect, which may lose the reply."""
+    info = connection.protocol.server_info
+    client_id = None if info is None else info.client_id
+    delay_s = _UNBLOCK_RETRY_S
+    with suppress(EchoMQError, TimeoutError):
+        async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+            while client_id is not None and not reply.done():
+                if await unblock(client_id):
+                    delay_s = _CLOSE_TIMEOUT_S
+                await asyncio.wait([reply], timeout=delay_s)
+                delay_s *= 2
+    if not reply.done():
+        await _half_close(connection)
+
+
+async def _half_close(connection: AsyncConnection) -> None:
+    """Send EOF and keep reading until the server closes its side."""
+    if connection.transport is None or connection.transport.is_closing():
+        return
+    connection.write_eof()
+    await asyncio.wait([connection.closed], timeout=_CLOSE_TIMEOUT_S)
+    if not connection.closed.done():
+        connection.abort(ClosedError("Timed out waiting for the server to close the connection"))
 
 
 def _reply_error(call: Call[Reply], reply: Reply) -> EchoMQError:

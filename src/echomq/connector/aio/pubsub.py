@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Self
+from typing import Any, Self
 
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
 from echomq.connector.address import Address
@@ -123,7 +123,7 @@ class AsyncPubSub:
         info = connection.protocol.server_info
         if info is not None and info.resp != 3:
             raise RequiresResp3Error(f"Pub/sub requires RESP3, but the connection to {self._node.address} uses RESP2")
-        confirmed: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        confirmed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         connection.subscribe(channels, confirmed.set_result)
         try:
             await asyncio.wait([confirmed, connection.closed], return_when=asyncio.FIRST_COMPLETED)

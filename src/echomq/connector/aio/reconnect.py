@@ -1,9 +1,4 @@
-"""One node of the asyncio driver: keeps a link to an address, and makes a new one when it is lost.
-
-A TCP socket for an event loop, connected to the first address of its host that answers.
-
-An event loop of asyncio would look the host's name up in the program's own pool of threads: see `aside`.
-"""
+"""Connection establishment and automatic reconnection for asyncio."""
 
 import asyncio
 import logging
@@ -31,47 +26,20 @@ from echomq.errors import (
 )
 from echomq.protocol.call import ErrorReply, Reply
 
-__all__ = ["ReconnectingConnection", "is_fatal", "open_tcp_socket"]
+__all__ = ["ReconnectingConnection"]
 
 _log: Final = logging.getLogger("echomq.connector")
-
-
-async def open_tcp_socket(address: Address) -> socket.socket:
-    """Return a connected socket, which the caller closes. Raises the OSError of the last address, and UnicodeError."""
-    look_up = partial(socket.getaddrinfo, address.host, address.port, type=socket.SOCK_STREAM)
-    try:
-        found = look_up(flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:
-        found = await run_in_thread(look_up)
-    for family, kind, protocol, _, place in found[:-1]:
-        try:
-            return await _connect_socket(socket.socket(family, kind, protocol), place)
-        except OSError:
-            continue
-    family, kind, protocol, _, place = found[-1]
-    return await _connect_socket(socket.socket(family, kind, protocol), place)
-
-
-async def _connect_socket(plain: socket.socket, place: tuple[object, ...]) -> socket.socket:
-    try:
-        plain.setblocking(False)  # noqa: FBT003 - no other way
-        await asyncio.get_running_loop().sock_connect(plain, place)
-    except BaseException:
-        plain.close()
-        raise
-    return plain
-
 
 _CLOSE_TIMEOUT_S: Final = 1.0
 
 
-def is_fatal(error: EchoMQError) -> bool:
-    """Say whether connecting again cannot help: the greeting was refused (protocol 3.3)."""
+def _is_fatal(error: EchoMQError) -> bool:
+    """Return whether the server rejected the handshake, so that reconnecting cannot help."""
     return not isinstance(error, DisconnectedError | ConnectTimeoutError | ClosedError | ProtocolError)
 
 
 class ReconnectingConnection:
-    """Keeps one link. Calls that find none wait here until one is there, their time is up, or a refusal is final."""
+    """Keeps one connection to an address, reconnecting with exponential backoff. `connection` is None in between."""
 
     def __init__(
         self,
@@ -101,38 +69,40 @@ class ReconnectingConnection:
         self._open_connections: set[AsyncConnection] = set()
 
     async def connect(self) -> None:
-        """Make a link by one attempt. Raises its failure."""
+        """Make a single connection attempt."""
         self.connection = await self._connect_once()
 
     async def wait_connected(self, deadline: float | None) -> AsyncConnection:
-        """Return a link that takes calls. Raises `DisconnectedError` at the deadline (None: never), or the final refusal."""
-        while (link := self.connection) is None:
+        """Wait for a usable connection. Raises `DisconnectedError` at `deadline`, or a fatal error immediately."""
+        while (connection := self.connection) is None:
             if self._fatal_error is not None:
                 raise self._fatal_error.with_traceback(None)
             if len(self._waiters) >= self._options.max_in_flight:
-                raise OverloadedError(f"{len(self._waiters)} calls wait for a connection to {self.address} already")
+                raise OverloadedError(
+                    f"{len(self._waiters)} calls are already waiting for a connection to {self.address}"
+                )
             self._start_reconnecting()
             await self._wait(deadline)
-        return link
+        return connection
 
     async def close(self) -> None:
-        """Let the calls in flight end, then close. Calls that wait for a link get `ClosedError`."""
-        self._fatal_error = ClosedError(f"the client of {self.address} was closed")
+        """Close after in-flight calls finish. Callers still waiting for a connection get `ClosedError`."""
+        self._fatal_error = ClosedError(f"The connection to {self.address} is closed")
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait([self._connecting])
         self._wake()
         if self.connection is not None:
             self.connection.close()
-        for link in list(self._open_connections):
-            await self._wait_closed(link)
+        for connection in list(self._open_connections):
+            await self._wait_closed(connection)
 
     def detach(self) -> list[AsyncConnection]:
-        """Let go of this process's copies of the sockets, after a fork, and return the links, to be kept unused."""
-        links = list(self._open_connections)
-        for link in links:
-            link.detach()
-        return links
+        """Release inherited sockets in a forked child. The caller must keep the returned objects referenced."""
+        connections = list(self._open_connections)
+        for connection in connections:
+            connection.detach()
+        return connections
 
     async def _wait(self, deadline: float | None) -> None:
         waiter: asyncio.Future[None] = self.loop.create_future()
@@ -141,10 +111,8 @@ class ReconnectingConnection:
             async with asyncio.timeout_at(deadline):
                 await waiter
         except TimeoutError:
-            why = "" if self._last_error is None else f" ({self._last_error})"
-            raise DisconnectedError(
-                f"no connection to {self.address} within the time of this call{why}"
-            ) from self._last_error
+            cause = "" if self._last_error is None else f" ({self._last_error})"
+            raise DisconnectedError(f"Timed out connecting to {self.address}{cause}") from self._last_error
         finally:
             self._waiters.pop(waiter, None)
 
@@ -161,7 +129,7 @@ class ReconnectingConnection:
         try:
             while self.connection is None and self._fatal_error is None:
                 if delayed:
-                    await self._back_off()
+                    await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
                 await self._try_once()
                 delayed = True
         finally:
@@ -173,15 +141,11 @@ class ReconnectingConnection:
             self.connection = await self._connect_once()
         except (ConnectionFailedError, ProtocolError) as error:
             self._last_error = error
-            if is_fatal(error):
+            if _is_fatal(error):
                 self._fatal_error = error
 
-    async def _back_off(self) -> None:
-        wait_ms = self._backoff.next_delay_ms()
-        await asyncio.sleep(wait_ms / 1000)
-
     async def _connect_once(self) -> AsyncConnection:
-        link = AsyncConnection(
+        connection = AsyncConnection(
             self.loop,
             handshake_settings(self.address, self._options),
             self._dispatcher_factory(),
@@ -193,58 +157,88 @@ class ReconnectingConnection:
         timeout_s = self._options.connect_timeout_s
         try:
             async with asyncio.timeout(timeout_s):
-                await self._open(link)
-                self._open_connections.add(link)
-                link.closed.add_done_callback(lambda _: self._open_connections.discard(link))
-                await asyncio.shield(link.ready)
+                await self._open(connection)
+                self._open_connections.add(connection)
+                connection.closed.add_done_callback(lambda _: self._open_connections.discard(connection))
+                await asyncio.shield(connection.ready)
         except TimeoutError:
-            guess = "" if link.transport is not None else timeout_hint(self.address)
-            late = ConnectTimeoutError(f"no connection to {self.address} within {timeout_s:g}s{guess}")
-            link.abort(late)
-            raise late from None
+            hint = "" if connection.transport is not None else timeout_hint(self.address)
+            timeout_error = ConnectTimeoutError(f"Timed out connecting to {self.address} after {timeout_s:g}s{hint}")
+            connection.abort(timeout_error)
+            raise timeout_error from None
         except (OSError, UnicodeError) as error:
-            link.abort(DisconnectedError(str(error)))
+            connection.abort(DisconnectedError(str(error)))
             raise DisconnectedError(f"{self.address} cannot be reached ({error}){tls_error_hint(error)}") from error
         except DisconnectedError as error:
-            link.abort(error)
-            guess = "" if link.protocol.has_replied else no_reply_hint(self.address)
-            if not guess:
+            connection.abort(error)
+            hint = "" if connection.protocol.has_replied else no_reply_hint(self.address)
+            if not hint:
                 raise
-            raise DisconnectedError(f"{error}{guess}") from error
+            raise DisconnectedError(f"{error}{hint}") from error
         except BaseException:
-            link.abort(ClosedError("connecting was cancelled"))
+            connection.abort(ClosedError("The connection attempt was cancelled"))
             raise
-        if not link.protocol.is_ready:
-            # It ended between its greeting and this turn of the loop, and nobody was told since nobody had it.
-            raise DisconnectedError(f"the connection to {self.address} was lost as it was made ({link.protocol.error})")
-        _log.debug("Connected to %s: %s", self.address, link.protocol.server_info)
-        return link
+        if not connection.protocol.is_ready:
+            # _handle_disconnect() ignored this disconnect, because self.connection was not set yet.
+            raise DisconnectedError(
+                f"Lost connection to {self.address} after the handshake ({connection.protocol.error})"
+            )
+        _log.debug("Connected to %s: %s", self.address, connection.protocol.server_info)
+        return connection
 
-    async def _open(self, link: AsyncConnection) -> None:
+    async def _open(self, connection: AsyncConnection) -> None:
         address, loop = self.address, self.loop
         if address.unix_path is not None:
-            await loop.create_unix_connection(lambda: link, address.unix_path)
+            await loop.create_unix_connection(lambda: connection, address.unix_path)
         else:
             name = None if self._tls is None else address.host
-            plain = await open_tcp_socket(address)
-            await loop.create_connection(lambda: link, sock=plain, ssl=self._tls, server_hostname=name)
+            sock = await _open_tcp_socket(address)
+            await loop.create_connection(lambda: connection, sock=sock, ssl=self._tls, server_hostname=name)
 
-    def _handle_disconnect(self, link: AsyncConnection) -> None:
-        if self.connection is not link:
+    def _handle_disconnect(self, connection: AsyncConnection) -> None:
+        if self.connection is not connection:
             return
         self.connection = None
-        self._last_error = link.protocol.error
-        if link.has_replied:
+        self._last_error = connection.protocol.error
+        if connection.has_replied:
             self._backoff.reset()
         self._start_reconnecting(delayed=True)
         if self._on_disconnect is not None:
             self._on_disconnect()
 
-    async def _wait_closed(self, link: AsyncConnection) -> None:
-        """Wait for a link that drains; its own deadlines end that, with a moment to do so. Then wait for the socket."""
-        options = self._options
-        for seconds in (options.reply_timeout_s + _CLOSE_TIMEOUT_S, _CLOSE_TIMEOUT_S):
-            await asyncio.wait([link.closed], timeout=seconds)
-            if link.closed.done():
+    async def _wait_closed(self, connection: AsyncConnection) -> None:
+        """Wait for the connection to drain. If it outlasts the reply timeout, abort it and wait for the socket."""
+        for timeout_s in (self._options.reply_timeout_s + _CLOSE_TIMEOUT_S, _CLOSE_TIMEOUT_S):
+            await asyncio.wait([connection.closed], timeout=timeout_s)
+            if connection.closed.done():
                 return
-            link.abort(ClosedError(f"the client of {self.address} was closed"))
+            connection.abort(ClosedError(f"The connection to {self.address} is closed"))
+
+
+async def _open_tcp_socket(address: Address) -> socket.socket:
+    """Try each of the host's addresses in turn, and raise the error of the last one.
+
+    asyncio would resolve the hostname in the default executor, which the application may have saturated.
+    """
+    resolve = partial(socket.getaddrinfo, address.host, address.port, type=socket.SOCK_STREAM)
+    try:
+        candidates = resolve(flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        candidates = await run_in_thread(resolve)
+    for family, socket_type, protocol, _, sockaddr in candidates[:-1]:
+        try:
+            return await _connect_socket(socket.socket(family, socket_type, protocol), sockaddr)
+        except OSError:
+            continue
+    family, socket_type, protocol, _, sockaddr = candidates[-1]
+    return await _connect_socket(socket.socket(family, socket_type, protocol), sockaddr)
+
+
+async def _connect_socket(sock: socket.socket, sockaddr: tuple[object, ...]) -> socket.socket:
+    try:
+        sock.setblocking(False)  # noqa: FBT003 - positional-only
+        await asyncio.get_running_loop().sock_connect(sock, sockaddr)
+    except BaseException:
+        sock.close()
+        raise
+    return sock

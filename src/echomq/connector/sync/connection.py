@@ -1,4 +1,4 @@
-"""One connection of the blocking driver: a socket around `resp.connection`. One thread at a time may use it."""
+"""A single blocking connection."""
 
 import select
 import socket
@@ -20,63 +20,56 @@ __all__ = ["StaleConnectionError", "SyncConnection"]
 
 _READ_BYTES: Final = 16384
 _MAX_FAILED_SPINS: Final = 5
-# So often a thread whose server shares its core sleeps at once, before it looks again whether that still is so.
+# Spins to skip after detecting that the server shares this thread's CPU core.
 _SHARED_CORE_SKIPS: Final = 2
 _READY: Final = ConnectionState.READY
 _PING: Final = pack((b"PING",))
 
-# One call of an exchange by its place in it, or a script that is being loaded.
+# The index of a call in the current exchange, or the transition whose script is being loaded.
 _Entry = int | Transition
-# The place of a command of the link itself.
+# The entry for PING and SUBSCRIBE.
 _INTERNAL: Final = -1
 
 _TIMEOUT_ERRORS: Final = (TimeoutError, BlockingIOError, ssl.SSLWantReadError)
 
 
 class StaleConnectionError(Exception):
-    """The link was found dead before a single byte was written, so the calls may be sent on another one."""
+    """The connection failed before anything was written, so the calls can be sent on a new one."""
 
     def __init__(self, error: EchoMQError) -> None:
         super().__init__(str(error))
         self.error = error
 
     def raise_if_expired(self, deadline: float) -> None:
-        """Raise the error of the link when there is no time for another one."""
+        """Raise the underlying error if there is no time left to retry."""
         if time.monotonic() > deadline:
             raise self.error from None
 
 
 class _SocketTimeoutError(DisconnectedError):
-    """No reply came in time."""
+    """A reply did not arrive before the deadline."""
 
 
 class SyncConnection:
-    """One connection, greeted. Raises `ConnectionFailedError` when it cannot be made; it is closed then.
+    """Drives a `RespProtocol` over a blocking socket. Not thread-safe.
 
-    A reply of a near server comes within tens of microseconds, and a sleeping thread wakes up in as many. So the first
-    read of an exchange looks a short time (`spin_us`) before it sleeps. Where that finds nothing, as with a far server,
-    it is tried ever more rarely. A server that has answered before we first look shares our core: when it has not for a
-    few times, it can do so only while we sleep.
+    The constructor connects and completes the handshake, or raises `ConnectionFailedError`.
 
-    Whoever begins to use the socket notes that it is not at rest, and at the very end that it is. What was broken off
-    in between (by Ctrl-C, or what else a signal handler raises) leaves replies behind that belong to nobody, or half a
-    command, or a time-out that was not set: the link says then that it is not usable.
-
-    Time-outs of a plain socket are the kernel's (SO_RCVTIMEO): Python's own would cost a second system call for each
-    read, a tenth of a round trip.
+    `is_clean` is False while an operation is using the socket. An exception from a signal handler can leave unread
+    replies
+    or a partial command behind. The flag then stays False, which makes the connection unusable.
     """
 
     def __init__(
         self, address: Address, options: ConnectionOptions, dispatcher: Dispatcher, tls: ssl.SSLContext | None
     ) -> None:
         self.address = address
-        self.has_replied = False
         self.is_clean = True
         self.error_replies: list[ErrorReply] = []
         self._options = options
         self._dispatcher = dispatcher
         self._protocol: RespProtocol[_Entry] = RespProtocol(handshake_settings(address, options))
-        self._keeps_pushes = False
+        self._is_subscribed = False
         self._pushes: list[Reply] = []
         self._timeout_s = 0.0
         self._ping_s = options.ping_interval_s
@@ -101,18 +94,18 @@ class SyncConnection:
 
     @property
     def resp(self) -> int:
-        """The protocol version spoken."""
+        """The negotiated RESP version."""
         return 2 if self._protocol.server_info is None else self._protocol.server_info.resp
 
     def close(self) -> None:
-        """Close this process's copy of the socket. May be repeated."""
-        self._protocol.abort(DisconnectedError("closed"))
+        """Close the socket in this process. Idempotent."""
+        self._protocol.abort(DisconnectedError("The connection is closed"))
         self._socket.close()
 
     def is_usable(self) -> bool:
-        """Say whether calls may be sent: nothing says that the link is dead, and an idle one has answered a PING."""
-        connection = self._protocol
-        if connection.state is not _READY or not self.is_clean:
+        """Check that the connection is alive, with a PING if it has been idle for the ping interval."""
+        protocol = self._protocol
+        if protocol.state is not _READY or not self.is_clean:
             return False
         self.is_clean = False
         try:
@@ -123,48 +116,48 @@ class SyncConnection:
         except (EchoMQError, OSError):
             return False
         self.is_clean = True
-        return connection.state is _READY
+        return protocol.state is _READY
 
     def exchange(
-        self, calls: Sequence[AnyCall], deadline: float, wait_s: float, *, is_raw: bool
+        self, calls: Sequence[AnyCall], deadline: float, timeout_s: float, *, is_raw: bool
     ) -> list[Reply | EchoMQError]:
-        """Send calls in one write and return their replies in order, an error in the place of a lost one.
+        """Send calls in one write and return a reply or an error for each, in order.
 
-        Raises `StaleConnectionError` when nothing was written. After a lost link `is_usable` says no.
+        Raises:
+            StaleConnectionError: Nothing was written.
         """
         self.is_clean = False
         results: list[Reply | EchoMQError] = [None] * len(calls)
         data = self._encode(calls, is_raw=is_raw) if is_raw or len(calls) > 1 else self._encode_one(calls[0])
         if self.error_replies:
             self.error_replies = []
-        if wait_s != self._timeout_s:
-            self._set_timeout(wait_s)
-        connection = self._protocol
+        if timeout_s != self._timeout_s:
+            self._set_timeout(timeout_s)
+        protocol = self._protocol
         try:
             self._write(data, is_first=True)
-            done = self._spin_and_receive()
+            replies = self._spin_and_receive()
             while True:
-                for entry, reply in done:
+                for entry, reply in replies:
                     if type(entry) is int and type(reply) is not ErrorReply:
                         results[entry] = reply
                     else:
                         self._handle_reply(entry, reply, calls, results, is_raw=is_raw)
-                if connection.error is not None or self._last_read_at > deadline:
+                if protocol.error is not None or self._last_read_at > deadline:
                     self._raise_if_failed(deadline)
-                if not connection.pending:
+                if not protocol.pending:
                     break
-                self._write(connection.data_to_send(), is_first=False)
-                done = self._receive()
+                self._write(protocol.data_to_send(), is_first=False)
+                replies = self._receive()
         except (EchoMQError, OSError) as error:
             self._fail_pending(calls, results, error)
-        self.has_replied = True
         self.is_clean = True
         return results
 
     def subscribe(self, channels: Sequence[bytes], deadline: float) -> Reply:
-        """Subscribe and return the last confirmation, or the error reply. Raises `DisconnectedError` for a lost link."""
+        """Subscribe and return the last confirmation or the error reply."""
         self._mark_in_use()
-        self._keeps_pushes = True
+        self._is_subscribed = True
         self._protocol.subscribe(_INTERNAL, channels)
         try:
             self._write(self._protocol.data_to_send(), is_first=False)
@@ -175,15 +168,12 @@ class SyncConnection:
                         return reply
                 self._raise_if_failed(deadline)
         except OSError as error:
-            raise DisconnectedError(f"the connection to {self.address} was lost ({error})") from error
+            raise DisconnectedError(f"Lost connection to {self.address} ({error})") from error
 
-    def read_pushes(self, wait_s: float) -> list[Reply]:
-        """Wait for pushes and return them, or nothing at the end of the wait. Raises for a lost link.
-
-        Whoever has kept them says `is_at_rest`.
-        """
+    def read_pushes(self, timeout_s: float) -> list[Reply]:
+        """Wait for pushes, returning an empty list on timeout. The caller sets `is_clean` after storing them."""
         self._mark_in_use()
-        self._set_timeout(max(wait_s, 0.001))
+        self._set_timeout(max(timeout_s, 0.001))
         try:
             if not self._pushes:
                 self._receive()
@@ -191,34 +181,32 @@ class SyncConnection:
         except _SocketTimeoutError:
             pass
         except OSError as error:
-            raise DisconnectedError(f"the connection to {self.address} was lost ({error})") from error
+            raise DisconnectedError(f"Lost connection to {self.address} ({error})") from error
         pushes, self._pushes = self._pushes, []
         return pushes
 
-    # --- inside ----------------------------------------------------------------------------------------------------
-
     def _mark_in_use(self) -> None:
         if not self.is_clean:
-            raise DisconnectedError(f"the last use of the connection to {self.address} was broken off")
+            raise DisconnectedError(f"The previous operation on the connection to {self.address} was interrupted")
         self.is_clean = False
 
     def _open_socket(self, deadline: float, tls: ssl.SSLContext | None) -> socket.socket:
         address = self.address
         try:
-            plain = _connect_socket(address, deadline)
+            sock = _connect_socket(address, deadline)
         except TimeoutError:
             raise self._connect_timeout_error() from None
         except (OSError, UnicodeError) as error:
             raise DisconnectedError(f"{address} cannot be reached ({error})") from error
         if tls is None:
-            return plain
+            return sock
         try:
-            return tls.wrap_socket(plain, server_hostname=address.host)
+            return tls.wrap_socket(sock, server_hostname=address.host)
         except TimeoutError:
-            plain.close()
+            sock.close()
             raise self._connect_timeout_error(timeout_hint(address)) from None
         except OSError as error:
-            plain.close()
+            sock.close()
             raise DisconnectedError(f"{address} cannot be reached over TLS ({error}){tls_error_hint(error)}") from error
 
     def _handshake(self, deadline: float) -> None:
@@ -232,11 +220,11 @@ class SyncConnection:
             raise self._connect_timeout_error() from None
         except OSError as error:
             raise DisconnectedError(
-                f"{self.address} was lost while it was greeted ({error}){self._tls_hint()}"
+                f"Lost connection to {self.address} during the handshake ({error}){self._tls_hint()}"
             ) from error
         except DisconnectedError as error:
-            if guess := self._tls_hint():
-                raise DisconnectedError(f"{error}{guess}") from error
+            if hint := self._tls_hint():
+                raise DisconnectedError(f"{error}{hint}") from error
             raise
 
     def _tls_hint(self) -> str:
@@ -244,21 +232,21 @@ class SyncConnection:
 
     def _encode(self, calls: Sequence[AnyCall], *, is_raw: bool) -> bytes:
         """Queue calls and return the bytes to write."""
-        connection, carrier = self._protocol, self._dispatcher
+        protocol, dispatcher = self._protocol, self._dispatcher
         if is_raw:
-            connection.send_all(range(len(calls)), [pack(call.args) for call in calls])
-            return connection.data_to_send()
-        commands = [carrier.encode(call) for call in calls]
+            protocol.send_all(range(len(calls)), [pack(call.args) for call in calls])
+            return protocol.data_to_send()
+        commands = [dispatcher.encode(call) for call in calls]
         loads: list[tuple[_Entry, bytes]] = []
         for call in calls:
-            load = carrier.prepare(call.transition)
+            load = dispatcher.prepare(call.transition)
             if load is not None:
                 loads.append((call.transition, load))
-        connection.send_all(range(len(calls)), commands, before=loads)
-        return connection.data_to_send()
+        protocol.send_all(range(len(calls)), commands, before=loads)
+        return protocol.data_to_send()
 
     def _encode_one(self, call: AnyCall) -> bytes:
-        """Do the same with one call, the ordinary case."""
+        """Fast path of `_encode` for a single call."""
         command = self._dispatcher.encode(call)
         load = self._dispatcher.prepare(call.transition)
         if load is None:
@@ -275,7 +263,7 @@ class SyncConnection:
         *,
         is_raw: bool,
     ) -> None:
-        """Take the reply of a call that may be an error, or of a script that was loaded. Pushes are for nobody here."""
+        """Handle error replies and SCRIPT LOAD replies. Pushes are ignored."""
         if isinstance(entry, int):
             if isinstance(reply, ErrorReply):
                 reply = self._handle_error_reply(entry, calls[entry], reply, is_raw=is_raw)
@@ -283,33 +271,35 @@ class SyncConnection:
         elif entry is not None:
             self._dispatcher.on_prepared(entry, reply)
 
-    def _handle_error_reply(self, place: int, call: AnyCall, reply: ErrorReply, *, is_raw: bool) -> Reply:
-        """Send the call again if its carrier says so, or return its reply."""
+    def _handle_error_reply(self, index: int, call: AnyCall, reply: ErrorReply, *, is_raw: bool) -> Reply:
+        """Resend the call if the dispatcher has a fallback. Otherwise return the error."""
         if is_raw:
             self.error_replies.append(reply)
             return reply
-        again = self._dispatcher.fallback(call, reply)
-        if again is not None:
-            self._protocol.send_internal(place, again)
+        fallback = self._dispatcher.fallback(call, reply)
+        if fallback is not None:
+            self._protocol.send_internal(index, fallback)
             return None
         self.error_replies.append(reply)
         return self._dispatcher.annotate_error(call, reply)
 
     def _fail_pending(self, calls: Sequence[AnyCall], results: list[Reply | EchoMQError], error: Exception) -> None:
-        """End the link and say of each call that has no reply that it is unknown what became of it."""
-        own = error if isinstance(error, EchoMQError) else DisconnectedError(f"the connection was lost ({error})")
-        kind = ReplyTimeoutError if isinstance(error, _SocketTimeoutError) else OutcomeUnknownError
-        lost = self._protocol.abort(own)
+        """Close the connection and mark the outcome of every unanswered call as unknown."""
+        cause = (
+            error
+            if isinstance(error, EchoMQError)
+            else DisconnectedError(f"Lost connection to {self.address} ({error})")
+        )
+        error_type = ReplyTimeoutError if isinstance(error, _SocketTimeoutError) else OutcomeUnknownError
+        unanswered = self._protocol.abort(cause)
         self._socket.close()
-        for entry in (*lost.sent, *lost.unsent):
+        for entry in (*unanswered.sent, *unanswered.unsent):
             if isinstance(entry, int):
                 call = calls[entry]
-                results[entry] = kind(
-                    call.description, idempotent=call.transition.idempotent, reason=f"the link was lost ({own})"
-                )
+                results[entry] = error_type(call.description, idempotent=call.transition.idempotent, reason=str(cause))
 
     def _write(self, data: bytes, *, is_first: bool) -> None:
-        """Write all of it. Raises `StaleConnectionError` when the very first write of an exchange fails as a whole."""
+        """Write all data. Raises `StaleConnectionError` if the first write of an exchange sends nothing."""
         if not data:
             return
         try:
@@ -318,14 +308,17 @@ class SyncConnection:
             if not is_first or isinstance(error, _TIMEOUT_ERRORS):
                 raise
             self.close()
-            raise StaleConnectionError(
-                DisconnectedError(f"the connection to {self.address} was lost ({error})")
-            ) from error
+            raise StaleConnectionError(DisconnectedError(f"Lost connection to {self.address} ({error})")) from error
         if sent < len(data):
             self._socket.sendall(memoryview(data)[sent:])
 
     def _spin_and_receive(self) -> list[tuple[_Entry | None, Reply]]:
-        """Read once, as `_receive` does, and look for something to read a short time before the thread sleeps."""
+        """Read once, busy-waiting briefly first: a local server replies faster than a sleeping thread wakes up.
+
+        A reply that is there immediately means that the server shares our CPU core. Spinning would only delay it, so
+        the next
+        few spins are skipped.
+        """
         if not self._spin_s:
             return self._receive()
         if self._is_plaintext and not self._spins_to_skip:
@@ -343,7 +336,7 @@ class SyncConnection:
         return self._receive()
 
     def _spin(self) -> None:
-        """Return when there is something to read, or when looking for it takes too long."""
+        """Poll for up to `spin_us`. After each miss, as with a remote server, skip exponentially more spins."""
         if self._spins_to_skip:
             self._spins_to_skip -= 1
             return
@@ -357,40 +350,40 @@ class SyncConnection:
         self._failed_spins = 0
 
     def _receive(self) -> list[tuple[_Entry | None, Reply]]:
-        """Read once. Raises `_SocketTimeoutError`, or `DisconnectedError` at the end of the stream. `_check` is due afterwards."""
+        """Read once. The caller handles the replies and then calls `_raise_if_failed`."""
         try:
             return self._feed(self._socket.recv(_READ_BYTES))
         except _TIMEOUT_ERRORS:
             raise self._reply_timeout_error() from None
 
     def _raise_if_failed(self, deadline: float | None) -> None:
-        """Raise what the last bytes broke, or that time is up; to be called when what came with them is settled."""
-        connection = self._protocol
-        if connection.error is not None:
-            raise connection.error
-        if deadline is not None and self._last_read_at > deadline and (connection.in_flight or not connection.is_ready):
+        """Raise if the last read caused a protocol error, or if replies are still missing after the deadline."""
+        protocol = self._protocol
+        if protocol.error is not None:
+            raise protocol.error
+        if deadline is not None and self._last_read_at > deadline and (protocol.in_flight or not protocol.is_ready):
             raise self._reply_timeout_error()
 
     def _feed(self, data: bytes) -> list[tuple[_Entry | None, Reply]]:
         if not data:
-            raise DisconnectedError(f"the connection to {self.address} was lost (the peer closed it)")
+            raise DisconnectedError(f"Lost connection to {self.address} (closed by the server)")
         self._last_read_at = time.monotonic()
-        done = self._protocol.receive(data)
-        if self._keeps_pushes:
-            self._pushes += [reply for entry, reply in done if entry is None]
-        return done
+        replies = self._protocol.receive(data)
+        if self._is_subscribed:
+            self._pushes += [reply for entry, reply in replies if entry is None]
+        return replies
 
     def _read_available(self) -> None:
-        """Read without waiting: pushes, records of TLS, or the end of the stream."""
+        """Consume pushes, TLS records or EOF without blocking."""
         self._socket.settimeout(0)
         try:
             data = self._socket.recv(_READ_BYTES)
         except (BlockingIOError, ssl.SSLWantReadError):
             return
         finally:
-            wait_s, self._timeout_s = self._timeout_s, 0.0
+            timeout_s, self._timeout_s = self._timeout_s, 0.0
             self._socket.settimeout(None)
-            self._set_timeout(wait_s)
+            self._set_timeout(timeout_s)
         self._feed(data)
         self._raise_if_failed(None)
 
@@ -409,33 +402,34 @@ class SyncConnection:
         if isinstance(self._socket, ssl.SSLSocket):
             self._socket.settimeout(seconds)
             return
+        # Python's socket timeouts add a system call to every read, about 10% of a local round trip.
         self._socket.settimeout(None)
-        whole = int(seconds)
-        kernel = struct.pack("ll", whole, max(int((seconds - whole) * 1e6), 0 if whole else 1))
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, kernel)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, kernel)
+        whole_seconds = int(seconds)
+        timeval = struct.pack("ll", whole_seconds, max(int((seconds - whole_seconds) * 1e6), 0 if whole_seconds else 1))
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeval)
 
     def _reply_timeout_error(self) -> "_SocketTimeoutError":
-        return _SocketTimeoutError(f"no reply from {self.address} within its time")
+        return _SocketTimeoutError(f"Timed out waiting for a reply from {self.address}")
 
-    def _connect_timeout_error(self, guess: str = "") -> ConnectTimeoutError:
+    def _connect_timeout_error(self, hint: str = "") -> ConnectTimeoutError:
         return ConnectTimeoutError(
-            f"no connection to {self.address} within {self._options.connect_timeout_s:g}s{guess}"
+            f"Timed out connecting to {self.address} after {self._options.connect_timeout_s:g}s{hint}"
         )
 
 
 def _connect_socket(address: Address, deadline: float) -> socket.socket:
     seconds = max(deadline - time.monotonic(), 0.001)
     if address.unix_path is None:
-        plain = socket.create_connection((address.host, address.port), timeout=seconds)
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        return plain
-    plain = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        sock = socket.create_connection((address.host, address.port), timeout=seconds)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        return sock
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        plain.settimeout(seconds)
-        plain.connect(address.unix_path)
+        sock.settimeout(seconds)
+        sock.connect(address.unix_path)
     except BaseException:
-        plain.close()
+        sock.close()
         raise
-    return plain
+    return sock

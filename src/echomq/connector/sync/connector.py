@@ -1,19 +1,10 @@
-"""The blocking driver: runs Calls from plain threads.
-
-    with BlockingClient(ConnectionOptions(url="unix:///run/valkey.sock")) as client:
-        answer = client.run(enqueue(keys, job, b"payload"))
-
-It starts no thread. One exchange at a time holds the lock, so threads may share a client and take turns; give each
-thread a client of its own where they should not wait for one another. In a forked child a client that its parent used
-makes connections of its own.
-"""
+"""The entry point for running calls from synchronous code."""
 
 import os
 import ssl
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from types import TracebackType
 from typing import Self, TypeVar
 
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
@@ -41,13 +32,12 @@ T = TypeVar("T")
 
 
 class SyncConnector:
-    """Runs Calls one exchange at a time. Connects at the first call, and again by itself.
+    """Runs calls one exchange at a time. Thread-safe, and starts no threads.
 
-    A call that finds its link dead before a byte was written is sent on a new one. Every method that sends something
-    may raise, with nothing sent: `ClosedError`, `DisconnectedError` (no link within the reply time-out), `ReentrantCallError` or a
-    refusal of the greeting (`AuthenticationError`, `HandshakeError`, `UnexpectedHelloError`, `ProtocolVersionError`). It may raise `OutcomeUnknownError` or
-    its kind `ReplyTimeoutError` when the link was lost after the call was sent; `repeatable` there says whether the same
-    call may be sent again.
+    Connects on first use and reconnects automatically, including after a fork. A call raises `ConnectionFailedError` if
+    it
+    was not sent, `OutcomeUnknownError` if it was sent but no reply arrived, and `ReentrantCallError` if it interrupts
+    another call on the same thread.
     """
 
     def __init__(
@@ -59,10 +49,6 @@ class SyncConnector:
         rng: RandomSource = SYSTEM_RANDOM,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Connect at the first use. Raises `InvalidOptionError` for an address that cannot be.
-
-        `sleep` waits, in seconds, between two attempts to connect.
-        """
         self._options = options
         self._dispatcher_factory = dispatcher_factory
         self._topology = Standalone(parse_address(options.url or DEFAULT_URL)) if topology is None else topology
@@ -79,43 +65,39 @@ class SyncConnector:
 
     @classmethod
     def connect(cls, options: ConnectionOptions, *, dispatcher_factory: DispatcherFactory = ModuleDispatcher) -> Self:
-        """Return a client whose link stands. Raises at once what prevents it, instead of trying again."""
-        client = cls(options, dispatcher_factory=dispatcher_factory)
-        address = client._topology.node_for(None)
-        client._connections[address] = client._open_connection(address)
-        return client
+        """Return a connected connector. Makes one attempt and raises its error."""
+        connector = cls(options, dispatcher_factory=dispatcher_factory)
+        address = connector._topology.node_for(None)
+        connector._connections[address] = connector._open_connection(address)
+        return connector
 
     def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
-        """Send one Call and return its answer. Raises what the Call's `decode` raises, and see the class.
-
-        `reply_timeout_ms` replaces the option of that name, for a call that blocks on the server.
-        """
+        """Run a call and return its verdict. `reply_timeout_ms` overrides the configured reply timeout."""
         reply = self._exchange((call,), reply_timeout_ms, is_raw=False)[0]
         if isinstance(reply, EchoMQError):
             raise reply
         return call.decode(reply)
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        """Send all calls in one write and return their answers in order, an exception in the place of a failed one.
+        """Pipeline calls and return a verdict or an exception for each, in order.
 
-        Each call is atomic on its own; the batch is not, and promises no order among its calls. More calls than
-        `max_in_flight` go in several writes. Raises as the class says only when nothing at all was sent.
+        The batch is not atomic, and its calls may execute out of order. Raises only if nothing was sent.
         """
-        answers: list[T | EchoMQError] = []
-        step = self._options.max_in_flight
-        for start in range(0, len(calls), step):
-            part = calls[start : start + step]
+        results: list[T | EchoMQError] = []
+        batch_size = self._options.max_in_flight
+        for start in range(0, len(calls), batch_size):
+            batch = calls[start : start + batch_size]
             try:
-                replies = self._exchange(part, None, is_raw=False)
+                replies = self._exchange(batch, None, is_raw=False)
             except EchoMQError as error:
-                if not answers:
+                if not results:
                     raise
-                replies = [error] * len(part)
-            answers += [decode_or_error(call, reply) for call, reply in zip(part, replies, strict=True)]
-        return answers
+                replies = [error] * len(batch)
+            results += [decode_or_error(call, reply) for call, reply in zip(batch, replies, strict=True)]
+        return results
 
     def command(self, *parts: CommandArg, reply_timeout_ms: int | None = None) -> Reply:
-        """Send one plain command and return its reply. An error reply is raised as a `ServerError` of its word."""
+        """Run a raw command and return its reply. An error reply raises `ServerError`."""
         call = command_call(parts)
         reply = self._exchange((call,), reply_timeout_ms, is_raw=True)[0]
         if isinstance(reply, EchoMQError):
@@ -123,9 +105,9 @@ class SyncConnector:
         return call.decode(reply)
 
     def subscribe(self, *channels: bytes | str) -> SyncPubSub:
-        """Return the messages of channels, over a connection of their own; see `SyncPubSub`."""
+        """Return a subscription with a dedicated connection. The caller must close it."""
         if self._is_closed:
-            raise ClosedError("this client was closed: open a new one")
+            raise ClosedError("The connector is closed")
         return SyncPubSub(
             lambda: self._open_connection(self._topology.node_for(None)),
             self._options,
@@ -134,7 +116,7 @@ class SyncConnector:
         )
 
     def close(self) -> None:
-        """Wait for the exchange of another thread, take no more calls and close. May be repeated."""
+        """Wait for the current exchange and close all connections. Idempotent."""
         if self._pid != os.getpid():
             self._reset_after_fork()
         with self._lock:
@@ -144,9 +126,7 @@ class SyncConnector:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def _exchange(
@@ -154,81 +134,81 @@ class SyncConnector:
     ) -> list[Reply | EchoMQError]:
         if self._pid != os.getpid():
             self._reset_after_fork()
-        wait_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000
-        deadline = time.monotonic() + wait_s
+        timeout_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000
+        deadline = time.monotonic() + timeout_s
         lock = self._lock
         if lock.is_owned():
             raise ReentrantCallError
         try:
-            is_taken = lock.acquire(False) or lock.acquire(timeout=wait_s)  # noqa: FBT003 - faster
-        except BaseException:  # a signal handler has raised, maybe just after it was taken: see `own_lock`
-            try:  # noqa: SIM105 - see there too
+            acquired = lock.acquire(False) or lock.acquire(timeout=timeout_s)  # noqa: FBT003 - faster
+        except BaseException:  # A signal handler raised, possibly after acquiring. See NonReentrantLock.
+            try:  # noqa: SIM105 - suppress() could be interrupted too
                 lock.release()
             except RuntimeError:
                 pass
             raise
-        if not is_taken:
-            raise DisconnectedError("the calls of other threads held this client for the whole time of this one")
+        if not acquired:
+            raise DisconnectedError("Timed out waiting for other threads to release the connection")
         try:
-            return self._exchange_locked(calls, deadline, wait_s, is_raw=is_raw)
+            return self._exchange_locked(calls, deadline, timeout_s, is_raw=is_raw)
         finally:
             lock.release()
 
     def _exchange_locked(
-        self, calls: Sequence[AnyCall], deadline: float, wait_s: float, *, is_raw: bool
+        self, calls: Sequence[AnyCall], deadline: float, timeout_s: float, *, is_raw: bool
     ) -> list[Reply | EchoMQError]:
-        first = calls[0].keys
-        address = self._topology.node_for(first[0] if first else None)
+        keys = calls[0].keys
+        address = self._topology.node_for(keys[0] if keys else None)
         while True:
-            link = self._last  # one that was closed meanwhile is not usable
-            if link is None or link.address is not address:
-                link = self._connections.get(address)
-            if link is None or not link.is_usable():
-                link = self._reconnect(address, deadline)
+            connection = self._last
+            if connection is None or connection.address is not address:
+                connection = self._connections.get(address)
+            if connection is None or not connection.is_usable():
+                connection = self._reconnect(address, deadline)
             try:
-                results = link.exchange(calls, deadline, wait_s, is_raw=is_raw)
-            except StaleConnectionError as dead:
-                dead.raise_if_expired(deadline)
+                results = connection.exchange(calls, deadline, timeout_s, is_raw=is_raw)
+            except StaleConnectionError as error:
+                error.raise_if_expired(deadline)
             except BaseException:
-                link.close()  # it is not usable any more; see `is_usable`
+                connection.close()
                 raise
             else:
-                self._last = link
+                self._last = connection
                 self._backoff.failures = 0
-                if link.error_replies:
-                    self._handle_error_replies(address, link)
+                if connection.error_replies:
+                    self._handle_error_replies(address, connection)
                 return results
 
-    def _handle_error_replies(self, address: Address, link: SyncConnection) -> None:
-        """Let the route see what was refused, and give up a link that leads to the wrong node."""
-        for reply in link.error_replies:
+    def _handle_error_replies(self, address: Address, connection: SyncConnection) -> None:
+        """Report errors to the topology, and close the connection if it asks for that."""
+        for reply in connection.error_replies:
             if self._topology.handle_error(address, reply):
-                link.close()
+                connection.close()
                 return
 
     def _reconnect(self, address: Address, deadline: float) -> SyncConnection:
-        """Return a new link to a node: at once, since there was none or the old one died, then after growing pauses."""
+        """Connect immediately, then retry with backoff until the deadline."""
         if self._is_closed:
-            raise ClosedError("this client was closed: open a new one")
+            raise ClosedError("The connector is closed")
         if address in self._connections:
             self._connections.pop(address).close()
         while True:
             try:
-                link = self._connections[address] = self._open_connection(address, deadline)
+                connection = self._connections[address] = self._open_connection(address, deadline)
             except (DisconnectedError, ConnectTimeoutError) as error:
                 self._back_off(address, deadline, error)
             else:
-                return link
+                return connection
 
     def _back_off(self, address: Address, deadline: float, error: ConnectionFailedError) -> None:
-        wait_ms = self._backoff.next_delay_ms()
-        left = deadline - time.monotonic()
-        if left <= wait_ms / 1000:
-            raise DisconnectedError(f"no connection to {address} within the time of this call ({error})") from error
-        self._sleep(wait_ms / 1000)
+        delay_ms = self._backoff.next_delay_ms()
+        remaining_s = deadline - time.monotonic()
+        if remaining_s <= delay_ms / 1000:
+            raise DisconnectedError(f"Timed out connecting to {address} ({error})") from error
+        self._sleep(delay_ms / 1000)
 
     def _open_connection(self, address: Address, deadline: float | None = None) -> SyncConnection:
-        """Connect by one attempt, within the connect time-out and, for a call, within the time of that call."""
+        """Make one connection attempt, limited by the connect timeout and the deadline."""
         if address.tls is not None and address not in self._tls:
             self._tls[address] = tls_context(address.tls)
         options = self._options
@@ -239,15 +219,12 @@ class SyncConnector:
         return SyncConnection(address, options, self._dispatcher_factory(), self._tls.get(address))
 
     def _close_connections(self) -> None:
-        for link in self._connections.values():
-            link.close()
+        for connection in self._connections.values():
+            connection.close()
         self._connections.clear()
 
     def _reset_after_fork(self) -> None:
-        """Close this process's copies of the parent's sockets, which says nothing to the server, and begin anew.
-
-        The lock is made anew as well: another thread of the parent may have held it at the fork.
-        """
+        """Close the inherited sockets, which does not affect the parent, and replace the lock, which may be held."""
         self._lock = NonReentrantLock()
         self._close_connections()
         self._pid = os.getpid()

@@ -1,13 +1,8 @@
-"""Messages of channels for plain threads, over a connection of their own.
-
-with client.subscribe(keys.events) as messages:
-    message = messages.get(timeout_ms=1_000)
-"""
+"""Pub/sub for synchronous code."""
 
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from types import TracebackType
 from typing import Final, Self
 
 from echomq._utils.clock import RandomSource
@@ -31,12 +26,15 @@ _MAX_WAIT_S: Final = 3_600.0
 
 
 class SyncPubSub:
-    """Yields `PubSubMessage`s until it is closed. One thread may read it.
+    """A subscription on a dedicated connection, read by one thread at a time.
 
-    Entering it (or the first `get`) connects and returns once the server has confirmed every channel. When the link is
-    lost the channels are subscribed again by itself; what was published in between is lost, since the server keeps no
-    history, and `gaps` counts how often that was so. Raises `RequiresResp3Error` on a server without RESP3, `ServerError`
-    when a channel is refused, and what `SyncConnector` raises when there is no link at the first time.
+    Entering it, or the first `get`, connects and waits for the server to confirm the channels. That can raise
+    `ConnectionFailedError`, `RequiresResp3Error`, or `ServerError` for a rejected channel. Later disconnects are
+    handled by
+    resubscribing.
+
+    Attributes:
+        reconnects: The number of reconnects so far. Messages may have been lost during each.
     """
 
     def __init__(
@@ -48,7 +46,7 @@ class SyncPubSub:
         rng: RandomSource,
     ) -> None:
         if not channels:
-            raise ValidationError("subscribe needs one channel or more")
+            raise ValidationError("subscribe() requires at least one channel")
         self.reconnects = 0
         self._connect = connect
         self._options = options
@@ -64,46 +62,42 @@ class SyncPubSub:
         self._subscribe()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def __iter__(self) -> Iterator[PubSubMessage]:
-        """Yield messages for ever."""
+        """Yield messages indefinitely."""
         while True:
             message = self.get(timeout_ms=None)
             if message is not None:
                 yield message
 
     def get(self, *, timeout_ms: int | None, return_on_reconnect: bool = False) -> PubSubMessage | None:
-        """Return the next message, or None when none came within the time. None waits for ever.
+        """Return the next message, or None on timeout.
 
-        With `return_on_reconnect` it is None also as soon as the link was made again, for whoever looks after what was missed.
+        Args:
+            timeout_ms: The maximum wait. None waits for up to an hour.
+            return_on_reconnect: Also return None after a reconnect, so that the caller can check what it missed.
         """
-        gaps = self.reconnects
+        reconnects = self.reconnects
         seconds = _MAX_WAIT_S if timeout_ms is None else timeout_ms / 1000
         deadline = time.monotonic() + seconds
         while not self._messages:
-            left = deadline - time.monotonic()
-            if left <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 return None
             try:
-                self._wait(left)
+                self._wait(remaining_s)
             except (DisconnectedError, ConnectTimeoutError, ProtocolError):
                 if not self._was_subscribed:
                     raise
                 self._handle_disconnect()
-            if return_on_reconnect and self.reconnects != gaps:
+            if return_on_reconnect and self.reconnects != reconnects:
                 return None
         return self._messages.popleft()
 
     def add(self, *channels: bytes) -> None:
-        """Listen to further channels, and return once the server has confirmed them.
-
-        Where the link is lost they are subscribed with the others as soon as there is one. Raises what entering raises;
-        a channel that is refused is left again.
-        """
+        """Subscribe to more channels now, or on reconnect if disconnected. Raises if one is rejected."""
         new = [channel for channel in channels if channel not in self._channels]
         if self._connection is None or not new:
             self._channels += new
@@ -115,49 +109,49 @@ class SyncPubSub:
         self._channels += new
 
     def close(self) -> None:
-        """Close the connection. May be repeated."""
+        """Close the connection. Idempotent."""
         self._is_closed = True
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
-    def _wait(self, left_s: float) -> None:
-        """Make a lost link again, or wait once for messages, but no longer than until the link is due to be tested."""
+    def _wait(self, remaining_s: float) -> None:
+        """Reconnect if necessary. Otherwise wait for messages until the next health check is due."""
         if self._connection is None:
-            pause = self._retry_at - time.monotonic()
-            if pause > 0:
-                time.sleep(min(pause, left_s))
+            delay_s = self._retry_at - time.monotonic()
+            if delay_s > 0:
+                time.sleep(min(delay_s, remaining_s))
                 return
             self._subscribe()
             return
-        link = self._connection
-        has_come = self._buffer(link.read_pushes(min(left_s, self._options.ping_interval_s)))
-        link.is_clean = True
-        if not has_come and not link.is_usable():
-            raise DisconnectedError("the link of this subscription was lost")
+        connection = self._connection
+        received = self._buffer(connection.read_pushes(min(remaining_s, self._options.ping_interval_s)))
+        connection.is_clean = True
+        if not received and not connection.is_usable():
+            raise DisconnectedError("Lost the pub/sub connection")
 
     def _subscribe(self) -> None:
         if self._is_closed:
-            raise ClosedError("this subscription was closed")
+            raise ClosedError("The pub/sub connection is closed")
         if self._connection is not None:
             return
-        link = self._connect()
+        connection = self._connect()
         try:
-            self._subscribe_on(link, self._channels)
+            self._subscribe_on(connection, self._channels)
         except BaseException:
-            link.close()
+            connection.close()
             raise
         self.reconnects += self._was_subscribed
         self._was_subscribed = True
         self._backoff.reset()
-        self._connection = link
+        self._connection = connection
 
-    def _subscribe_on(self, link: SyncConnection, channels: list[bytes]) -> None:
-        if link.resp != 3:
-            raise RequiresResp3Error(f"{link.address} speaks RESP2 only, and messages need RESP3")
-        reply = link.subscribe(channels, time.monotonic() + self._options.reply_timeout_s)
+    def _subscribe_on(self, connection: SyncConnection, channels: list[bytes]) -> None:
+        if connection.resp != 3:
+            raise RequiresResp3Error(f"Pub/sub requires RESP3, but the connection to {connection.address} uses RESP2")
+        reply = connection.subscribe(channels, time.monotonic() + self._options.reply_timeout_s)
         if isinstance(reply, ErrorReply):
-            raise ServerError(reply.text, operation=f"subscribe to {len(channels)} channels")
+            raise ServerError(reply.text, operation="SUBSCRIBE")
 
     def _buffer(self, pushes: list[object]) -> bool:
         for push in pushes:
@@ -170,5 +164,5 @@ class SyncPubSub:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
-        wait_ms = self._backoff.next_delay_ms()
-        self._retry_at = time.monotonic() + wait_ms / 1000
+        delay_ms = self._backoff.next_delay_ms()
+        self._retry_at = time.monotonic() + delay_ms / 1000

@@ -1,9 +1,4 @@
-"""Which node answers for a key, and what an answer says about that.
-
-The drivers keep one link for each address that a route names and ask it again before each call, so a route that learns
-(from MOVED, from a Sentinel, from CLUSTER SLOTS) changes where the next call goes and nothing else. `Standalone` is the
-route of one server.
-"""
+"""The topology interface and its standalone implementation."""
 
 from typing import Protocol
 
@@ -14,17 +9,14 @@ __all__ = ["Standalone", "Topology"]
 
 
 class Topology(Protocol):
-    """Knows the nodes of a deployment."""
+    """Maps keys to nodes. Connectors consult it before every call and keep one connection per address."""
 
     def node_for(self, key: bytes | None) -> Address:
-        """Return the node that answers for a key (`keys.slot_of` tells its slot), or any node for None.
-
-        It is asked before each call and must be quick. The same node must be the same object each time.
-        """
+        """Return the node that owns `key`, or any node for None. Must return the same object for the same node."""
         ...
 
     def handle_error(self, node: Address, reply: ErrorReply) -> bool:
-        """Learn from an error reply. Return whether the link to that node should be given up and made anew."""
+        """Update the routing from an error reply, and return whether to reconnect to the node."""
         ...
 
 
@@ -32,12 +24,7 @@ _UNAVAILABLE_CODES = frozenset({"READONLY", "LOADING", "CLUSTERDOWN", "MASTERDOW
 
 
 class Standalone:
-    """The route of one server: it answers for every key.
-
-    A server that says it is a replica, or not ready, may be another one at the next connect: its name may point
-    elsewhere by then. MOVED and ASK name a node of a cluster, which this route cannot follow: the caller gets the
-    error.
-    """
+    """A single server that owns every key. MOVED and ASK redirects are reported as errors."""
 
     __slots__ = ("_address",)
 
@@ -45,9 +32,9 @@ class Standalone:
         self._address = address
 
     def node_for(self, key: bytes | None) -> Address:
-        """Return the one server."""
+        """Return the server's address."""
         return self._address
 
     def handle_error(self, node: Address, reply: ErrorReply) -> bool:
-        """Ask for a new link when the server cannot serve."""
+        """Reconnect if the server is a replica or unavailable. After a failover, its name may resolve elsewhere."""
         return reply.code in _UNAVAILABLE_CODES
