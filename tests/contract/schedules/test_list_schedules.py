@@ -94,7 +94,7 @@ def test_corrupt_record_is_returned_with_error(case: Case) -> None:
     assert list(faults) == ["a", "b", "c", "d", "e"]
     assert all(faults.values())
     assert "Mars/Olympus" in faults["b"]
-    assert "missed" in faults["c"]
+    assert "misfire policy" in faults["c"]
     assert page.schedules[2].trigger == Every(HOUR, case.body.at_ms(0))
 
 

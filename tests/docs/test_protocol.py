@@ -1,0 +1,25 @@
+"""The protocol reference matches the code."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from echomq.tasks.serialization.envelope import Envelope, decode_envelope
+
+ROOT = Path(__file__).parents[2]
+ENVELOPE_PAGE = (ROOT / "docs" / "protocol" / "envelope.md").read_text(encoding="utf-8")
+
+
+def test_generated_pages_are_up_to_date() -> None:
+    subprocess.run([sys.executable, ROOT / "tools" / "tables.py", "--check"], check=True)
+
+
+def test_envelope_example_is_valid() -> None:
+    [example] = re.findall(r'^    (\{"task".*\})$', ENVELOPE_PAGE, re.MULTILINE)
+    envelope, encoding = decode_envelope(example.encode())
+    assert (envelope.task, bytes(envelope.arguments(encoding))) == ("welcome", b'{"user_id": 42}')
+
+
+def test_envelope_table_lists_every_field() -> None:
+    assert tuple(re.findall(r"^\| `(\w+)` \|", ENVELOPE_PAGE, re.MULTILINE)) == Envelope.__struct_fields__
