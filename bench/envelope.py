@@ -13,6 +13,7 @@ import timeit
 from collections.abc import Callable
 
 from echomq import Context, EchoMQ
+from echomq.testing import FakeJob
 
 ROUNDS = 9
 CALLS = 20_000
@@ -28,7 +29,7 @@ def main() -> None:
 
     payload = welcome.message(42, "welcome aboard", 0.5).payload()
     document = json.loads(payload)
-    injected = {"ctx": Context()}
+    injected = {"ctx": FakeJob().context}
     operations: dict[str, Callable[[], object]] = {
         "write": lambda: welcome.message(42, "welcome aboard", 0.5).payload(),
         "read": lambda: registry.decode(payload).to_call_args(injected),

@@ -25,8 +25,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq import EchoMQ
-from echomq.worker import RawContext, RawWorker, WorkerOptions
+from echomq import Context, EchoMQ, Worker
+from echomq.worker import WorkerOptions
 from tests.support.servers import RealServer, built_module, valkey_server
 
 # Name, producers, and whether each waits for its job to run before it enqueues the next.
@@ -94,13 +94,13 @@ async def _waits_ms(server: RealServer, lane: str | None, samples: int) -> list[
     queue, waits_ms, called_s = f"bench.{lane}", [], 0.0
     started = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         waits_ms.append((time.perf_counter() - called_s) * 1000)
         started.set()
 
     async with EchoMQ(server.url) as producer, EchoMQ(server.url) as consumer:
         jobs = producer.jobs(queue)
-        async with _serving(RawWorker(consumer, queue, handler)):
+        async with _serving(Worker.raw(consumer, queue, handler)):
             for _ in range(WARM_UP + samples):
                 await _until_parked(server, 1)
                 await asyncio.sleep(random.uniform(0.0, 0.002))
@@ -164,7 +164,7 @@ async def _serving_stream(
     waits_ms: list[float] = []
     all_done = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         name = run.payload or b""
         waits_ms.append((time.perf_counter() - called_s.pop(name)) * 1000)
         if (waiter := ran.pop(name, None)) is not None:
@@ -195,7 +195,7 @@ async def _serving_stream(
                 await all_done.wait()
             return waits_ms[:]
 
-        async with _serving(RawWorker(consumer, queue, handler, options=WorkerOptions(concurrency=slots))):
+        async with _serving(Worker.raw(consumer, queue, handler, options=WorkerOptions(concurrency=slots))):
             await _until_parked(server, 1)
             yield produce
 
@@ -210,13 +210,15 @@ def _costs(server: RealServer) -> tuple[float, float]:
 async def _idle_cost(server: RealServer, workers: int, polls: int) -> float:
     """Return the number of commands that an idle worker sends per poll interval."""
 
-    async def handler(run: RawContext) -> None: ...
+    async def handler(run: Context) -> None: ...
 
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(workers):
             app = await stack.enter_async_context(EchoMQ(server.url))
             await stack.enter_async_context(
-                _serving(RawWorker(app, "bench.idle", handler, options=WorkerOptions(poll_interval=2 * BEAT_MS / 1000)))
+                _serving(
+                    Worker.raw(app, "bench.idle", handler, options=WorkerOptions(poll_interval=2 * BEAT_MS / 1000))
+                )
             )
         await _until_parked(server, workers)
         start_s = time.perf_counter()
@@ -245,7 +247,7 @@ async def _monitor(server: RealServer) -> AsyncIterator[list[bytes]]:
 
 
 @contextlib.asynccontextmanager
-async def _serving(worker: RawWorker) -> AsyncIterator[None]:
+async def _serving(worker: Worker) -> AsyncIterator[None]:
     task = asyncio.ensure_future(worker.run())
     try:
         yield

@@ -19,10 +19,10 @@ from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq import Context, EchoMQ
+from echomq import Context, EchoMQ, Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.protocol.records import ClaimedMany, Completion
-from echomq.worker import RawContext, RawHandler, RawWorker, Worker, WorkerOptions
+from echomq.worker import RawHandler, Worker, WorkerOptions
 from tests.support.servers import RealServer, valkey_server
 
 SLOTS = 100
@@ -102,7 +102,7 @@ async def _work(
     app: EchoMQ, queue: str, make: "Callable[[Callable[[], None]], RawHandler]", slots: int, count: int
 ) -> None:
     one_done, done = _counting(count)
-    worker = RawWorker(app, queue, make(one_done), options=WorkerOptions(concurrency=slots))
+    worker = Worker.raw(app, queue, make(one_done), options=WorkerOptions(concurrency=slots))
     await _run_until(worker, done, count)
 
 
@@ -125,7 +125,7 @@ def _counting(count: int) -> tuple[Callable[[], None], asyncio.Event]:
     return one_done, done
 
 
-async def _run_until(worker: RawWorker | Worker, done: asyncio.Event, count: int) -> None:
+async def _run_until(worker: Worker | Worker, done: asyncio.Event, count: int) -> None:
     task = asyncio.ensure_future(worker.run())
     await done.wait()
     worker.stop()
@@ -160,14 +160,14 @@ PAYLOADS = {
 
 
 def _coroutine(one_done: Callable[[], None]) -> RawHandler:
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         one_done()
 
     return handler
 
 
 def _waiting(one_done: Callable[[], None]) -> RawHandler:
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         await asyncio.sleep(0.001)
         one_done()
 
@@ -175,7 +175,7 @@ def _waiting(one_done: Callable[[], None]) -> RawHandler:
 
 
 def _function(one_done: Callable[[], None]) -> RawHandler:
-    def handler(run: RawContext) -> None:
+    def handler(run: Context) -> None:
         one_done()
 
     return handler

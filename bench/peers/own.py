@@ -13,9 +13,9 @@ import sys
 import time
 from pathlib import Path
 
-from echomq import ConnectionOptions, EchoMQ
+from echomq import ConnectionOptions, Context, EchoMQ, Worker
 from echomq.tasks import Context
-from echomq.worker import RawContext, RawWorker, WorkerOptions
+from echomq.worker import WorkerOptions
 from echomq.worker.worker import Worker
 from peers.aio import Send, SendMany, Tally, send_bulk, send_each, work
 from peers.tally import arguments, send_all
@@ -50,7 +50,7 @@ def handle_sync(payload: str) -> None:
 task = handle_sync if use_defaults else handle
 
 
-async def handle_raw(run: RawContext) -> None:
+async def handle_raw(run: Context) -> None:
     """Record the call."""
     tally.record(run.payload or b"")
 
@@ -93,7 +93,7 @@ def _send_sync(payload: str) -> object:
 
 async def _serve(_: Tally) -> None:
     options = WorkerOptions() if use_defaults else WorkerOptions(concurrency=SLOTS)
-    worker = RawWorker(app, QUEUE, handle_raw, options=options) if is_raw else Worker(app, QUEUE, options=options)
+    worker = Worker.raw(app, QUEUE, handle_raw, options=options) if is_raw else Worker(app, QUEUE, options=options)
     started, on_done = time.process_time(), tally.done
 
     def done() -> None:

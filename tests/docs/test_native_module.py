@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ, Worker
 from echomq.cli.doctor.module_checks import SCRIPT_COST
 from echomq.connector.dispatch import NATIVE_COMMANDS, DispatcherFactory, LuaDispatcher, ModuleDispatcher
 from echomq.connector.options import ConnectionOptions
@@ -24,7 +24,6 @@ from echomq.protocol.scripts import load_script
 from echomq.protocol.transitions.ack import complete
 from echomq.protocol.transitions.claim import CLAIM, claim
 from echomq.protocol.transitions.enqueue import enqueue
-from echomq.worker import RawContext, RawWorker
 from tests.contract.test_acl import documented_acl as documented
 from tests.docs.pages import ROOT, environment, page
 from tests.support.connection import RawConnection
@@ -231,11 +230,11 @@ async def test_those_who_are_cut_off_go_on_by_the_module(keys: QueueKeys) -> Non
     load, kill = blocks("valkey-cli", "Load it")
     ran: asyncio.Queue[bytes | None] = asyncio.Queue()
 
-    async def note(run: RawContext) -> None:
+    async def note(run: Context) -> None:
         ran.put_nowait(run.payload)
 
     with valkey_server("--enable-module-command", "local") as server, RawConnection(server.unix_path) as wire:
-        async with EchoMQ(server.url) as app, running_worker(RawWorker(app, keys.queue, note, options=fast_options())):
+        async with EchoMQ(server.url) as app, running_worker(Worker.raw(app, keys.queue, note, options=fast_options())):
             jobs = app.jobs(keys.queue)
             await jobs.enqueue(b"by scripts")
             assert await ran.get() == b"by scripts"
@@ -314,12 +313,12 @@ async def test_a_worker_goes_on_while_the_module_is_taken_out_and_put_back(
 ) -> None:
     ran: asyncio.Queue[bytes | None] = asyncio.Queue()
 
-    async def note(run: RawContext) -> None:
+    async def note(run: Context) -> None:
         ran.put_nowait(run.payload)
 
     off, unload = blocks("valkey-cli", "Take it out")
     (load,) = blocks("valkey-cli", "Upgrade it")
-    async with EchoMQ(server.url) as app, running_worker(RawWorker(app, keys.queue, note, options=fast_options())):
+    async with EchoMQ(server.url) as app, running_worker(Worker.raw(app, keys.queue, note, options=fast_options())):
         jobs = app.jobs(keys.queue)
         await jobs.enqueue(b"by the module")
         assert await ran.get() == b"by the module"
@@ -334,7 +333,7 @@ async def test_a_worker_goes_on_while_the_module_is_taken_out_and_put_back(
         await jobs.enqueue(b"by scripts still")
         assert await ran.get() == b"by scripts still"
     wire.execute("CONFIG", "RESETSTAT")
-    async with EchoMQ(server.url) as app, running_worker(RawWorker(app, keys.queue, note, options=fast_options())):
+    async with EchoMQ(server.url) as app, running_worker(Worker.raw(app, keys.queue, note, options=fast_options())):
         await app.jobs(keys.queue).enqueue(b"by the module again")
         assert await ran.get() == b"by the module again"
     assert {"ENQUEUE", "TAKE"} <= set(served_calls(wire))

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import pytest
 
+from echomq import Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.worker import ShutdownReport, WorkerOptions
-from echomq.worker.worker import Runnable
 from tests.support.subprocesses import PATIENCE_S, Subprocess
 
 __all__ = [
@@ -59,7 +59,7 @@ async def wait_for_counts(jobs: AsyncJobs, **expected: int) -> None:
 
 
 @contextlib.asynccontextmanager
-async def running_worker(worker: Runnable) -> AsyncIterator["asyncio.Task[ShutdownReport]"]:
+async def running_worker(worker: Worker) -> AsyncIterator["asyncio.Task[ShutdownReport]"]:
     """Run the worker for the duration of the block. If it crashes, the error is raised on exit."""
     task = asyncio.ensure_future(worker.run())
     await asyncio.sleep(0)

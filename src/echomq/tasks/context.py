@@ -1,242 +1,308 @@
-"""What a handler is given when it asks for a `Context`, and the seam for other things it may be given."""
+"""The `Context` passed to a running task, and the `Depends` marker for dependency injection."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from time import monotonic
-from typing import NoReturn, Protocol, TypeVar
+from typing import Any, Literal, NoReturn, Protocol, TypeVar, cast
+
+import msgspec
 
 from echomq._utils.validation import Duration
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.retry import Fail, Retry, Snooze
 
-__all__ = ["Context", "ContextBackend", "Depends"]
+__all__ = ["Context", "ContextBackend", "ContextJob", "Depends", "UpdateKind", "encode_progress", "find_resource"]
 
 T = TypeVar("T")
 
+UpdateKind = Literal["progress", "log", "checkpoint"]
 
-class ContextBackend(Protocol):
-    """What a `Context` stands on: the run, as whoever runs it knows it. Methods may do I/O."""
 
-    @property
-    def job_id(self) -> JobId:
-        """Return the job's id."""
-        ...
+class ContextJob(Protocol):
+    """The job state that a `Context` reads. Implemented by the worker's `ActiveJob` and by `FakeJob`."""
 
-    @property
-    def queue(self) -> str:
-        """Return the queue's name."""
-        ...
-
-    @property
-    def lane(self) -> str | None:
-        """Return the lane that it waited in."""
-        ...
-
-    @property
-    def task(self) -> str:
-        """Return the task's name."""
-        ...
+    job_id: JobId
+    task_name: str
+    queue: str
+    lane: str | None
+    payload: bytes | None
+    started_at: float | None
 
     @property
     def attempt(self) -> int:
-        """Return the number of this attempt."""
+        """The attempt number."""
         ...
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """Return the caller's headers."""
+        """The job's headers."""
         ...
 
     @property
-    def timeout_ms(self) -> int | None:
-        """Return how long it may take."""
+    def timeout(self) -> float | None:
+        """The time limit in seconds."""
         ...
 
     @property
     def checkpoint(self) -> object:
-        """Return what was kept last."""
+        """The latest checkpoint, decoded."""
         ...
 
-    @property
-    def cancelled(self) -> str | None:
-        """Why the handler is to end, in words, or None."""
+    def observe_abort(self) -> str | None:
+        """Return why the task should stop, if it should, and record that the task has seen it."""
         ...
+
+
+class ContextBackend(Protocol):
+    """Connects a `Context` to the worker. Its methods receive the job that the context was created with."""
 
     @property
     def stopping(self) -> bool:
-        """Whether the worker is stopping."""
+        """Whether the worker is shutting down."""
         ...
 
-    def given(self, wants: type[T]) -> T:
-        """Return what the application's lifespan gave of a type. Raises `InvalidOptionError`."""
+    @property
+    def lifespan_resources(self) -> Mapping[type, object]:
+        """The objects yielded by the app's lifespans, by type."""
         ...
 
-    async def progress(self, fraction: float | None, message: str | None) -> None:
-        """Store and publish how far the job is."""
+    async def update(self, job: Any, kind: UpdateKind, data: bytes) -> None:
+        """Store an encoded progress report, log line or checkpoint."""
         ...
 
-    def progress_sync(self, fraction: float | None, message: str | None) -> None:
-        """As `progress`, for plain functions."""
-        ...
-
-    async def log(self, line: str) -> None:
-        """Append a line to the job's log."""
-        ...
-
-    def log_sync(self, line: str) -> None:
-        """As `log`, for plain functions."""
-        ...
-
-    async def save(self, value: object) -> None:
-        """Keep a value for a later attempt."""
-        ...
-
-    def save_sync(self, value: object) -> None:
-        """As `save`, for plain functions."""
+    def update_sync(self, job: Any, kind: UpdateKind, data: bytes) -> None:
+        """Synchronous version of `update`."""
         ...
 
 
 class Context:
-    """The run of a job, as its handler sees it.
+    """Gives a running task access to its job.
 
-    A parameter hinted with it is given by the worker and is no part of the payload. It stands first, last, or behind a
-    ``*`` as ``ctx``, so that type checkers can tell. Give it on, do not keep it: after the handler has returned it says
-    nothing true. Attributes may be read from any thread. Each method that reports has a twin ending in ``_sync`` for
-    plain functions, which run in a thread; both raise what a call can raise (`ConnectionFailedError`, `ServerError`), and
-    what they report is dropped when the job is not this run's any more: see `cancelled`.
+    Annotate the task's first parameter with `Context` to receive one. The worker supplies it, so callers leave it
+    out. In unit tests, use `echomq.testing.FakeJob().context`.
+
+    A context is valid until the task returns, and its attributes can be read from any thread. If the job's lease
+    was lost, progress, log lines and checkpoints are discarded and `cancelled` is set.
+
+    Example:
+        ```py
+        @app.task
+        async def export(ctx: Context, report_id: int) -> None:
+            await ctx.progress(0.5, "rendering")
+        ```
     """
 
-    __slots__ = ("_began_s", "_seat")
+    __slots__ = ("_backend", "_job")
 
-    def __init__(self, seat: ContextBackend | None = None) -> None:
-        self._seat = seat
-        self._began_s = monotonic()
+    def __init__(self, job: ContextJob, backend: ContextBackend) -> None:
+        self._job = job
+        self._backend = backend
 
     def __repr__(self) -> str:
-        return f"Context({'no run' if self._seat is None else f'{self.task}, {self.job_id}, attempt {self.attempt}'})"
-
-    @property
-    def _run(self) -> ContextBackend:
-        if self._seat is None:
-            raise InvalidOptionError(
-                "Context()", "no run", "given by a worker, or by `echomq.testing`: it can only decide"
-            )
-        return self._seat
-
-    # --- the job ----------------------------------------------------------------------------------------------------
+        return f"Context(task={self.task!r}, job_id={self.job_id}, attempt={self.attempt})"
 
     @property
     def job_id(self) -> JobId:
-        """The job's id."""
-        return self._run.job_id
+        """The job id. It is the same for every attempt."""
+        return self._job.job_id
 
     @property
     def task(self) -> str:
-        """The task's name."""
-        return self._run.task
+        """The task name. Empty in a `Worker.raw` handler."""
+        return self._job.task_name
 
     @property
     def queue(self) -> str:
-        """The queue's name."""
-        return self._run.queue
+        """The queue name."""
+        return self._job.queue
 
     @property
     def lane(self) -> str | None:
-        """The lane that the job waited in, None for one without a lane."""
-        return self._run.lane
+        """The job's lane, or None if it has none."""
+        return self._job.lane
 
     @property
     def attempt(self) -> int:
-        """The number of this attempt, from 1 on. Those that were not spent (snoozed, handed back) count too."""
-        return self._run.attempt
+        """The attempt number, starting at 1. It is also the attempt's fencing token.
+
+        Snoozed and released attempts increase this number, although they do not count toward `max_attempts`.
+        """
+        return self._job.attempt
+
+    @property
+    def payload(self) -> bytes | None:
+        """The undecoded payload, for `Worker.raw` handlers. None if the job has no payload."""
+        return self._job.payload
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The texts that the caller sent along."""
-        return self._run.headers
+        """The headers that the job was enqueued with."""
+        return self._job.headers
 
     @property
-    def timeout_ms(self) -> int | None:
-        """How long this attempt may take, in ms; None: without end."""
-        return self._run.timeout_ms
+    def timeout(self) -> float | None:
+        """The time limit of this attempt in seconds, or None if there is no limit."""
+        return self._job.timeout
 
     @property
-    def time_left_ms(self) -> int | None:
-        """How long this attempt may still take, in ms, 0 when its time is over; None: without end."""
-        limit_ms = self._run.timeout_ms
-        return None if limit_ms is None else max(0, limit_ms - int(1_000 * (monotonic() - self._began_s)))
-
-    # --- while it runs ----------------------------------------------------------------------------------------------
+    def time_left(self) -> float | None:
+        """Seconds until this attempt times out (never negative), or None if there is no limit."""
+        timeout, started_at = self._job.timeout, self._job.started_at
+        if timeout is None or started_at is None:
+            return timeout
+        return max(0.0, started_at + timeout - monotonic())
 
     @property
     def cancelled(self) -> str | None:
-        """Why the handler is to end, in words; None while it may go on.
+        """The reason the task should stop now, or None if it can continue.
 
-        Somebody cancelled the job, its time is over, its lease is lost, or the worker stops and cannot wait longer. A
-        coroutine is cancelled besides; a plain function has to look here from time to time.
+        Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
+        Async tasks also receive `asyncio.CancelledError`. Sync tasks cannot be interrupted and should check this
+        regularly. A task that sees a reason here and then returns None is treated as interrupted, not completed.
         """
-        return self._run.cancelled
+        return self._job.observe_abort()
 
     @property
     def stopping(self) -> bool:
-        """Whether the worker is stopping: a long handler may save a checkpoint and `snooze`."""
-        return self._run.stopping
-
-    async def progress(self, fraction: float | None = None, message: str | None = None) -> None:
-        """Store and publish how far the job is: a part of 1, words (with the rest at most 4 KiB), or both."""
-        await self._run.progress(fraction, message)
-
-    def progress_sync(self, fraction: float | None = None, message: str | None = None) -> None:
-        """As `progress`, for plain functions."""
-        self._run.progress_sync(fraction, message)
-
-    async def log(self, line: str) -> None:
-        """Append a line to the job's log, of which the newest are kept. Raises `InvalidOptionError` for what is no text."""
-        await self._run.log(line)
-
-    def log_sync(self, line: str) -> None:
-        """As `log`, for plain functions."""
-        self._run.log_sync(line)
-
-    async def checkpoint(self, value: object) -> None:
-        """Keep a value, of at most 64 KiB in JSON, for the next attempt, in place of the one before."""
-        await self._run.save(value)
-
-    def checkpoint_sync(self, value: object) -> None:
-        """As `checkpoint`, for plain functions."""
-        self._run.save_sync(value)
+        """Whether the worker is shutting down. A long task can respond by saving a checkpoint and snoozing."""
+        return self._backend.stopping
 
     @property
     def checkpoint_value(self) -> object:
-        """What an earlier attempt, or this one, kept last, as plain JSON values; None when there is nothing."""
-        return self._run.checkpoint
+        """The latest checkpoint of this or an earlier attempt as decoded JSON, or None if there is none."""
+        return self._job.checkpoint
 
-    def get(self, wants: type[T]) -> T:
-        """Return what the application's lifespan gave of this type. Raises `InvalidOptionError` when it gave none."""
-        return self._run.given(wants)
+    def get(self, resource_type: type[T]) -> T:
+        """Return an object yielded by one of the app's lifespans.
 
-    # --- how it ends ------------------------------------------------------------------------------------------------
+        Args:
+            resource_type: The object's class, or one of its base classes.
+
+        Raises:
+            InvalidOptionError: No lifespan yields this type, or the task uses `cpu=True`.
+        """
+        resources = self._backend.lifespan_resources
+        resource = find_resource(resources, resource_type)
+        if resource is None:
+            available = ", ".join(cls.__name__ for cls in resources) or "none"
+            expected = f"a type yielded by a lifespan in this process (available: {available})"
+            raise InvalidOptionError("resource_type", resource_type.__name__, expected)
+        return cast("T", resource)
+
+    async def progress(self, fraction: float | None = None, message: str | None = None) -> None:
+        """Store the job's progress and publish it to subscribers.
+
+        Args:
+            fraction: The completed share of the work, from 0 to 1.
+            message: A status message. The encoded report is limited to 4 KiB.
+
+        Raises:
+            InvalidOptionError: `fraction` is not a number from 0 to 1.
+            EchoMQError: The report could not be stored.
+        """
+        await self._backend.update(self._job, "progress", encode_progress(fraction, message))
+
+    def progress_sync(self, fraction: float | None = None, message: str | None = None) -> None:
+        """Synchronous version of `progress`."""
+        self._backend.update_sync(self._job, "progress", encode_progress(fraction, message))
+
+    async def log(self, line: str) -> None:
+        """Append a line to the job's log on the server. Only the most recent lines are kept.
+
+        Raises:
+            InvalidOptionError: `line` is not a string.
+            EchoMQError: The line could not be stored.
+        """
+        await self._backend.update(self._job, "log", _encode_log_line(line))
+
+    def log_sync(self, line: str) -> None:
+        """Synchronous version of `log`."""
+        self._backend.update_sync(self._job, "log", _encode_log_line(line))
+
+    async def checkpoint(self, value: object) -> None:
+        """Save a value that later attempts can read from `checkpoint_value`, replacing the previous one.
+
+        Args:
+            value: A JSON-serializable value of at most 64 KiB.
+
+        Raises:
+            InvalidOptionError: `value` is not JSON-serializable.
+            EchoMQError: The checkpoint could not be stored.
+        """
+        await self._backend.update(self._job, "checkpoint", _encode_checkpoint(value))
+
+    def checkpoint_sync(self, value: object) -> None:
+        """Synchronous version of `checkpoint`."""
+        self._backend.update_sync(self._job, "checkpoint", _encode_checkpoint(value))
 
     def snooze(self, delay: Duration) -> NoReturn:
-        """Leave the handler: the job runs again after `delay`, and this attempt is not spent."""
+        """Raise `Snooze` to run the job again later, without counting this attempt.
+
+        Args:
+            delay: The wait, in seconds or as a timedelta.
+        """
         raise Snooze(delay)
 
     def retry(self, delay: Duration | None = None, *, reason: str | None = None) -> NoReturn:
-        """Leave the handler: this attempt has failed, and the job runs again after `delay`, or the task's back-off."""
-        raise Retry(delay, reason)
+        """Raise `Retry` to fail this attempt. The job runs again if it has attempts left.
+
+        Args:
+            delay: The wait, in seconds or as a timedelta. Defaults to the task's backoff.
+            reason: Stored as the attempt's error.
+        """
+        raise Retry(delay, reason=reason)
 
     def fail(self, reason: str) -> NoReturn:
-        """Leave the handler: the job goes to dead now, whatever attempts are left."""
+        """Raise `Fail` to dead-letter the job, even if it has attempts left.
+
+        Args:
+            reason: Stored as the job's error.
+        """
         raise Fail(reason)
 
 
 @dataclass(frozen=True, slots=True)
 class Depends:
-    """Says in ``Annotated[T, Depends(provider)]`` that whoever runs the task gives this parameter, by `provider`.
+    """Marks a task parameter as supplied by the worker: `db: Annotated[Session, Depends(get_session)]`.
 
-    It is no part of the payload. Give the parameter a default too, so that type checkers let callers leave it out.
-    `provider` is a function of nothing, or of the `Context`.
+    The parameter is not part of the payload. Give it a default so that type checkers let callers omit it.
+
+    Attributes:
+        provider: A class yielded by a lifespan, or a callable that takes no arguments or only the `Context`. It may
+            be async, and may be a generator that yields once and cleans up after the task.
     """
 
     provider: Callable[..., object]
+
+
+def find_resource(resources: Mapping[type, object], resource_type: type) -> object:
+    """Return the lifespan resource of the given type or a subclass, or None."""
+    if resource_type in resources:
+        return resources[resource_type]
+    return next((resource for cls, resource in resources.items() if issubclass(cls, resource_type)), None)
+
+
+def encode_progress(fraction: float | None, message: str | None) -> bytes:
+    """Encode a progress report as a JSON object, omitting fields that are None."""
+    fields: dict[str, object] = {}
+    if fraction is not None:
+        if not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
+            raise InvalidOptionError("fraction", fraction, "a number from 0 to 1 (pass text as `message=`)")
+        fields["fraction"] = fraction
+    if message is not None:
+        fields["message"] = str(message)
+    return msgspec.json.encode(fields)
+
+
+def _encode_log_line(line: str) -> bytes:
+    if not isinstance(line, str):
+        raise InvalidOptionError("line", line, "a string")
+    return line.encode("utf-8", "replace")
+
+
+def _encode_checkpoint(value: object) -> bytes:
+    try:
+        return msgspec.json.encode(value)
+    except Exception as error:
+        raise InvalidOptionError("checkpoint", value, "JSON-serializable") from error

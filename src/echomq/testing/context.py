@@ -1,83 +1,98 @@
-"""A `Context` for a test that calls a task's function itself, and what was reported with it."""
+"""A fake job, for tests that call a task function directly."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from time import monotonic
+from typing import Final
 
-from echomq.errors import InvalidOptionError
+import msgspec
+
 from echomq.protocol.ids import JobId
-from echomq.tasks import Context
-from echomq.worker.execution.context import decode_checkpoint, encode_checkpoint, encode_log_line, encode_progress
-from echomq.worker.execution.dependencies import find_resource
+from echomq.tasks.context import Context, UpdateKind
 
 __all__ = ["FakeJob"]
 
-T = TypeVar("T")
-
-_JOB: Final = JobId.from_snowflake(0)
+_DEFAULT_JOB_ID: Final = JobId.from_snowflake(0)
 
 
 @dataclass(slots=True, kw_only=True)
 class FakeJob:
-    """A run that a test makes up. `context` is what the function is given; `gives` what a lifespan would give.
+    """Provides a `Context` without a worker or a server, and records what the task reports through it.
 
-        run = DirectRun(attempt=2, checkpoint={"row": 10})
-        await report(7, run.context)
-        assert run.logs == ["goes on at row 10"]
+    Attributes can be changed while the task runs, for example `job.cancelled = "timed out"`.
 
-    `reported` are the calls of `Context.progress`: how far, and the words. `checkpoint` is the last one that was kept.
-    Nothing is sent anywhere. The attributes may be set while it runs: ``run.cancelled = "its time is over"``.
+    Example:
+        ```py
+        job = FakeJob(attempt=2, checkpoint={"row": 10})
+        await export(job.context, 7)
+        assert job.logs == ["resuming at row 10"]
+        ```
+
+    Attributes:
+        job_id: The job id.
+        task_name: The value of `Context.task`.
+        queue: The queue name.
+        lane: The lane name.
+        attempt: The attempt number.
+        payload: The undecoded payload, for testing `Worker.raw` handlers.
+        headers: The job's headers.
+        timeout: The time limit in seconds. It is reported to the task but not enforced.
+        checkpoint: The initial checkpoint. Replaced when the task saves one.
+        cancelled: The value of `Context.cancelled`.
+        stopping: The value of `Context.stopping`.
+        resources: The objects that `Context.get` can return.
+        progress_updates: The `(fraction, message)` pairs that the task reported.
+        logs: The lines that the task logged.
     """
 
-    job_id: JobId = _JOB
-    task: str = "task"
+    job_id: JobId = _DEFAULT_JOB_ID
+    task_name: str = "task"
     queue: str = "default"
     lane: str | None = None
     attempt: int = 1
+    payload: bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
-    timeout_ms: int | None = None
+    timeout: float | None = None
     checkpoint: object = None
     cancelled: str | None = None
     stopping: bool = False
     resources: tuple[object, ...] = ()
     progress_updates: list[tuple[float | None, str | None]] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
+    started_at: float | None = field(default_factory=monotonic, init=False, repr=False, compare=False)
 
     @property
     def context(self) -> Context:
-        """What the function is given."""
-        return Context(self)
+        """The context to pass to the task."""
+        return Context(self, _RecordingBackend(self))
 
-    def given(self, wants: type[T]) -> T:
-        """Return what is given of a type. Raises `InvalidOptionError`."""
-        given = find_resource({type(each): each for each in self.resources}, wants)
-        if not isinstance(given, wants):
-            known = ", ".join(type(each).__name__ for each in self.resources) or "none does"
-            raise InvalidOptionError("Context.get", wants.__name__, f"a type that the run gives: {known}")
-        return given
+    def observe_abort(self) -> str | None:
+        """Return `cancelled`. Called by the context."""
+        return self.cancelled
 
-    async def progress(self, fraction: float | None, message: str | None) -> None:
-        """Keep how far the run is. Raises what `Context.progress` raises for what it cannot be."""
-        self.progress_sync(fraction, message)
 
-    def progress_sync(self, fraction: float | None, message: str | None) -> None:
-        """As `progress`."""
-        encode_progress(fraction, message)
-        self.progress_updates.append((fraction, message))
+class _RecordingBackend:
+    """A `ContextBackend` that stores updates on the fake job."""
 
-    async def log(self, line: str) -> None:
-        """Keep a line. Raises what `Context.log` raises for what it cannot be."""
-        self.log_sync(line)
+    def __init__(self, job: FakeJob) -> None:
+        self._job = job
 
-    def log_sync(self, line: str) -> None:
-        """As `log`."""
-        encode_log_line(line)
-        self.logs.append(line)
+    @property
+    def stopping(self) -> bool:
+        return self._job.stopping
 
-    async def save(self, value: object) -> None:
-        """Keep a value as the checkpoint, as plain JSON values."""
-        self.save_sync(value)
+    @property
+    def lifespan_resources(self) -> Mapping[type, object]:
+        return {type(resource): resource for resource in self._job.resources}
 
-    def save_sync(self, value: object) -> None:
-        """As `save`."""
-        self.checkpoint = decode_checkpoint(encode_checkpoint(value))
+    async def update(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
+        self.update_sync(job, kind, data)
+
+    def update_sync(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
+        if kind == "progress":
+            progress = msgspec.json.decode(data)
+            job.progress_updates.append((progress.get("fraction"), progress.get("message")))
+        elif kind == "log":
+            job.logs.append(data.decode())
+        else:
+            job.checkpoint = msgspec.json.decode(data)

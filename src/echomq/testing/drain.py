@@ -1,6 +1,6 @@
 """Runs what is ready, as a worker would, until nothing is ready any more.
 
-    take --> InlineRunner --outcome--> verdict --> tell --> report
+    take --> Executor --outcome--> verdict --> tell --> report
      ^ reap, promote, fire                 `-- the error of a handler, raised to the test
 
 What runs a task, judges how it ended and decides what follows is the worker's own. What is missing is all that goes by
@@ -34,36 +34,21 @@ from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Claimed, Paused
 from echomq.protocol.validation import MAX_LEASE_MS
-from echomq.tasks import ControlFlow, Task
+from echomq.tasks import Task
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.testing.errors import DrainLimitError
 from echomq.worker.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
-from echomq.worker.execution.executor import Executor
-from echomq.worker.execution.invoke import WorkerResources
-from echomq.worker.job import ActiveJob, Attempt, QueueResources
+from echomq.worker.execution.dependencies import enter_lifespans
+from echomq.worker.execution.executor import Executor, WorkerResources
+from echomq.worker.execution.invoke import TaskResolver
+from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, Outcome, RetryAction, resolve_action
+from echomq.worker.outcome import AckAction, BuryAction, DeferAction, DropAction, RetryAction, resolve_action
 from echomq.worker.scheduler import KnownTaskFilter, Scheduler
 from echomq.worker.stats import WorkerStats
-from echomq.worker.worker import enter_lifespans
 
-__all__ = ["AttemptOutcome", "Drain", "DrainReport", "DrainedAttempt", "InlinePool", "InlineRunner"]
-
-
-class InlineRunner(Executor):
-    """A `Executor` that keeps in `raised` what handlers raise, decisions aside."""
-
-    def __init__(
-        self, means: WorkerResources, desk: QueueResources, *, on_end: Callable[[ActiveJob, Outcome], None]
-    ) -> None:
-        super().__init__(means, desk, on_end=on_end)
-        self.raised: dict[ActiveJob, BaseException] = {}
-
-    def _judged(self, attempt: Attempt, error: BaseException) -> Outcome:
-        if not isinstance(error, ControlFlow):
-            self.raised[attempt.hold] = error
-        return super()._judged(attempt, error)
+__all__ = ["AttemptOutcome", "Drain", "DrainReport", "DrainedAttempt", "InlinePool"]
 
 
 P = ParamSpec("P")
@@ -164,7 +149,6 @@ class DrainReport:
 
 # Nobody renews a lease here, and a handler may move the clock far.
 _LEASE_MS: Final = MAX_LEASE_MS
-_LAST_WORDS_MS: Final = 1_000
 
 
 class Drain:
@@ -189,7 +173,7 @@ class Drain:
         self._clock = clock
         self._dice = dice
         self._news = asyncio.Event()
-        self._ended: list[tuple[_DrainedQueue, ActiveJob, Outcome]] = []
+        self._ended: list[tuple[_DrainedQueue, ActiveJob, AckAction]] = []
         self._queues = queues
         self._lines: list[_DrainedQueue] = []
         self._started = 0
@@ -240,14 +224,16 @@ class Drain:
             await line.jobs.release(claimed.job_id, claimed.token)
             raise DrainLimitError(self._started)
         self._started += 1
-        line.runner.start(ActiveJob.from_claim(claimed, deadline_ms=self._clock.monotonic_ms() + _LEASE_MS))
+        line.runner.start(
+            ActiveJob.from_claim(claimed, deadline_ms=self._clock.monotonic_ms() + _LEASE_MS, queue=line.queue)
+        )
 
     def _running(self) -> int:
         return sum(len(line.runner.running) for line in self._lines)
 
     # --- endings ----------------------------------------------------------------------------------------------------
 
-    def note(self, line: "_DrainedQueue", hold: ActiveJob, outcome: Outcome) -> None:
+    def note(self, line: "_DrainedQueue", hold: ActiveJob, outcome: AckAction) -> None:
         """Take note that a handler has ended."""
         if not hold.is_resolved:
             hold.is_resolved = True
@@ -262,10 +248,10 @@ class Drain:
         while self._ended:
             await self._settle(*self._ended.pop(0))
 
-    async def _settle(self, line: "_DrainedQueue", hold: ActiveJob, outcome: Outcome) -> None:
-        what = resolve_action(hold, outcome, self._options, self._dice, now_ms=self._clock.monotonic_ms())
+    async def _settle(self, line: "_DrainedQueue", hold: ActiveJob, outcome: AckAction) -> None:
+        what = resolve_action(hold, outcome, now_ms=self._clock.monotonic_ms())
         answer = None if isinstance(what, DropAction) else await send_ack(line.jobs, PendingAck(hold, what))
-        error = line.runner.raised.pop(hold, None) or self._misread(hold)
+        error = line.raised.pop(hold, None) or self._misread(hold)
         ran = _ran(line.queue, hold, outcome, what, answer, error)
         if error is not None:
             error.__traceback__ = _of_the_task(error.__traceback__)
@@ -290,12 +276,8 @@ class Drain:
             yield
             return
         cancels = CancellationListener([line.wishes for line in self._lines], self._app.session.create_pubsub)
-        cancels.start()
-        try:
+        async with cancels:
             yield
-        finally:
-            cancels.stop()
-            await cancels.join(timeout_ms=_LAST_WORDS_MS)
 
     async def _break_off(self) -> None:
         """Cancel what runs, and hand it back: what has ended within the worker's patience."""
@@ -312,15 +294,14 @@ class Drain:
 
     def _means(self, given: Mapping[type, object]) -> WorkerResources:
         return WorkerResources(
-            registry=self._app.registry,
+            resolver=TaskResolver(self._app.registry, given),
             threads=InlinePool(),
             processes=None,
             server_clock=self._app.session.server_clock,
-            counts=WorkerStats(),
-            backoff=self._options.backoff,
-            grace_ms=self._options.cancel_timeout_ms,
-            dice=self._dice,
-            given=given,
+            stats=WorkerStats(),
+            options=self._options,
+            rng=self._dice,
+            lifespan_resources=given,
             middleware=self._app.middleware,
         )
 
@@ -334,12 +315,18 @@ class _DrainedQueue:
         self._options = options
         self._schedules = app.schedules(queue)
         self._declared = [declared.to_schedule() for declared in app.periodic_registry.for_queue(queue)]
-        strangers = KnownTaskFilter(queue, frozenset(task.name for task in means.registry))
+        strangers = KnownTaskFilter(queue, frozenset(task.name for task in app.registry))
         self._firing = Scheduler(
-            self._schedules, means.counts, batch_size=options.maintenance_batch_size, task_filter=strangers
+            self._schedules, means.stats, batch_size=options.maintenance_batch_size, task_filter=strangers
         )
         desk = QueueResources(self.jobs, lambda: app.jobs_sync(queue))
-        self.runner = InlineRunner(means, desk, on_end=lambda hold, outcome: drain.note(self, hold, outcome))
+        self.raised: dict[ActiveJob, BaseException] = {}
+        self.runner = Executor(
+            means,
+            desk,
+            on_error=self.raised.__setitem__,
+            on_finished=lambda hold, outcome: drain.note(self, hold, outcome),
+        )
         self.wishes = CancellationTracker(self.jobs, self.runner)
 
     async def declare(self) -> None:
@@ -372,8 +359,8 @@ class _DrainedQueue:
 def _ran(
     queue: str,
     hold: ActiveJob,
-    outcome: Outcome,
-    what: AckAction,
+    outcome: AckAction,
+    what: AckAction | DropAction,
     answer: AckVerdict | None,
     error: BaseException | None,
 ) -> DrainedAttempt:
@@ -403,7 +390,7 @@ _FATES: Final = {
 }
 
 
-def _fate_of(what: AckAction, answer: AckVerdict | None) -> AttemptOutcome:
+def _fate_of(what: AckAction | DropAction, answer: AckVerdict | None) -> AttemptOutcome:
     return (
         AttemptOutcome.LOST if isinstance(what, DropAction) else _FATES.get(type(answer).__name__, AttemptOutcome.LOST)
     )

@@ -1,20 +1,17 @@
-"""The worker: claims jobs, runs them, keeps their leases and reports how they ended. See `docs/operating.md`."""
+"""The worker: fetches jobs, runs them, renews their leases and acknowledges the results."""
 
-from echomq.tasks.retry import Backoff
-from echomq.worker.execution.executor import RawHandler
-from echomq.worker.job import RawContext, current_job
+from echomq.worker.execution.invoke import RawHandler
+from echomq.worker.job import current_job
 from echomq.worker.log import JobLogFilter
 from echomq.worker.options import WorkerOptions
-from echomq.worker.shutdown import ShutdownReport
+from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import WorkerStats
-from echomq.worker.worker import RawWorker, Worker, run_until_signal
+from echomq.worker.worker import Worker, run_until_signal
 
 __all__ = [
-    "Backoff",
     "JobLogFilter",
-    "RawContext",
     "RawHandler",
-    "RawWorker",
+    "ShutdownPhase",
     "ShutdownReport",
     "Worker",
     "WorkerOptions",

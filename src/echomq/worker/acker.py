@@ -30,7 +30,6 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.jobs import AsyncJobs
 from echomq.errors import (
-    CANCELLED,
     ConnectionFailedError,
     EchoMQError,
     NoPermissionError,
@@ -41,13 +40,12 @@ from echomq.errors import (
     UnexpectedReplyError,
     ValidationError,
     WrongTypeError,
-    parse_dead_reason,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.worker.job import ActiveJob, ActiveJobSet
-from echomq.worker.log import COMPLETED_LOG, LOG, log_with_trace
+from echomq.worker.log import COMPLETED_LOG, LOG, log_ack
 from echomq.worker.options import WorkerOptions
 from echomq.worker.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.service import Service
@@ -105,7 +103,7 @@ class AckRecorder:
         for ending in endings:
             ending.is_recorded = True
             if is_logged:
-                COMPLETED_LOG.debug("queue %s: %r is done", self._queue, ending.job)
+                log_ack(ending.job, ending.action, Completed(ending.job.job_id))
             if self.on_acked is not None:
                 self.on_acked(ending, Completed(ending.job.job_id))
 
@@ -114,29 +112,24 @@ class AckRecorder:
         queue, hold = self._queue, ending.job
         ending.is_recorded = True
         self._holds.discard([hold])
+        if not isinstance(answer, Stale | Gone | Corrupt):
+            log_ack(hold, ending.action, answer)
         match answer:
             case Completed():
                 self._counts.completed += 1
-                COMPLETED_LOG.debug("queue %s: %r is done", queue, hold)
             case Scheduled():
                 self._counts.retried += 1
-                delay_ms, (why, trace) = _delay_ms(ending), _error_of(ending)
-                if trace:
-                    LOG.debug("%r: %s\n%s", hold, why, trace)
-                LOG.warning("queue %s: %r failed and runs again in %d ms: %s", queue, hold, delay_ms, why)
+                delay_ms = _delay_ms(ending)
                 self._on_scheduled(hold.job_id, delay_ms)
             case Dead():
                 self._counts.dead += 1
-                self._note_death(ending, *_error_of(ending))
             case Delayed():
                 self._counts.deferred += 1
                 assert isinstance(ending.action, DeferAction)
                 delay_ms = ending.action.delay_ms
-                LOG.info("queue %s: %r runs again in %d ms, the attempt is not spent", queue, hold, delay_ms)
                 self._on_scheduled(hold.job_id, delay_ms)
             case Released():
                 self._counts.released += 1
-                LOG.info("queue %s: %r was handed back, the attempt is not spent", queue, hold)
             case Stale() | Gone():
                 self._note_refused(ending, answer)
             case Corrupt():
@@ -146,16 +139,6 @@ class AckRecorder:
                 assert_never(answer)
         if self.on_acked is not None:
             self.on_acked(ending, answer)
-
-    def _note_death(self, ending: PendingAck, error: str, trace: str) -> None:
-        death = parse_dead_reason(error) if isinstance(ending.action, BuryAction) else None
-        if death is not None:
-            level = logging.INFO if death.kind == CANCELLED else logging.WARNING
-            LOG.log(level, "queue %s: %s %s: %s", self._queue, ending.job.job_id, death.summary, death.detail)
-            return
-        why = "whatever attempts are left" if isinstance(ending.action, BuryAction) else "no attempt is left"
-        line = "queue %s: %r failed and is dead, %s: %s"
-        log_with_trace(logging.ERROR, trace, line, self._queue, ending.job, why, error)
 
     def _note_refused(self, ending: PendingAck, answer: Stale | Gone) -> None:
         queue, hold = self._queue, ending.job
@@ -236,13 +219,6 @@ class AckRecorder:
 
 def _delay_ms(ending: PendingAck) -> int:
     return ending.action.delay_ms if isinstance(ending.action, RetryAction) else 0
-
-
-def _error_of(ending: PendingAck) -> tuple[str, str]:
-    """Return the first line of an attempt's error, and what follows it: notes and the traceback."""
-    assert isinstance(ending.action, RetryAction | BuryAction)
-    first, _, rest = ending.action.error.partition("\n")
-    return first, rest
 
 
 MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024

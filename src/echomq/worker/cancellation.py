@@ -31,6 +31,7 @@ __all__ = ["CancellationListener", "CancellationTracker", "_Cancellable"]
 
 _CHECK_INTERVAL_MS: Final = 1_000
 _POLL_INTERVAL_MS: Final = 5_000
+_STOP_TIMEOUT_MS: Final = 1_000
 _RECHECK_DELAYS_S: Final = (0.05, 0.5, 2.0)
 _MAX_PENDING: Final = 10_000
 
@@ -159,6 +160,13 @@ class CancellationListener(Service):
         self._by_channel = {each.channel: each for each in wishes}
         self._create_pubsub = create_pubsub
         self._repeats = LogThrottle()
+
+    async def __aenter__(self) -> None:
+        self.start()
+
+    async def __aexit__(self, *_exc_info: object) -> None:
+        self.stop()
+        await self.join(timeout_ms=_STOP_TIMEOUT_MS)
 
     async def _serve(self) -> None:
         while not self.is_stopping:

@@ -11,8 +11,7 @@ Many queues served by one worker: a shift for each, which share its slots, start
 """
 
 import asyncio
-import threading
-from abc import ABC, abstractmethod
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import fields
@@ -23,21 +22,21 @@ from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
 from echomq.protocol.ids import JobId
 from echomq.worker.acker import Acker, AckRecorder, PendingAck
-from echomq.worker.execution.executor import BaseExecutor
+from echomq.worker.execution.executor import Executor
 from echomq.worker.fetch.fetcher import Fetcher
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
-from echomq.worker.log import LOG
+from echomq.worker.log import LOG, log_job_event
 from echomq.worker.maintenance import Maintenance
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import DropAction, Outcome, ReleaseAction, resolve_action
+from echomq.worker.outcome import AckAction, DropAction, ReleaseAction, resolve_action
 from echomq.worker.scheduler import Scheduler, ScheduleRegistrar
 from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from echomq.worker.shutdown import ShutdownReport, ShutdownReportBuilder
 from echomq.worker.slots import ExclusiveSlots, JobLimit, SharedSlots, SlotAllocation, SlotPool
 from echomq.worker.stats import ConsumerHealth, WorkerStats
 
-__all__ = ["ConsumerSet", "ExecutorFactory", "QueueConsumer", "Served"]
+__all__ = ["ConsumerSet", "ExecutorFactory", "QueueConsumer"]
 
 
 MAX_PENDING_ACKS: Final = 2_000
@@ -49,38 +48,11 @@ LAST_WORDS_MS: Final = 2_000
 _THREADS_MS: Final = 100
 """How long functions in threads have, at a stop at once, to see that they are to end."""
 
-ExecutorFactory = Callable[
-    [QueueResources, Callable[[ActiveJob, Outcome], None], Callable[[KeyboardInterrupt], None] | None], BaseExecutor
-]
+ExecutorFactory = Callable[[QueueResources, Callable[[ActiveJob, AckAction], None]], Executor]
 """Makes what runs handlers: of the desk, of who is told how each ended, and of who is told an interrupt."""
 
 
-class Served(ABC):
-    """One run, from its start to its stop."""
-
-    @property
-    @abstractmethod
-    def running(self) -> int:
-        """How many handlers run now."""
-
-    @abstractmethod
-    def vitals(self) -> Sequence[ConsumerHealth]:
-        """Return how each queue stands."""
-
-    @abstractmethod
-    def asked_to_stop(self, times: int) -> None:
-        """Stop gracefully (once) or at once (twice and more)."""
-
-    @abstractmethod
-    def report_now(self) -> ShutdownReport:
-        """Return what is known of the jobs held, those whose end is not told as abandoned. From any thread."""
-
-    @abstractmethod
-    async def serve(self) -> ShutdownReport:
-        """Run until asked to stop, until a part crashes, or until cancelled; then end in order."""
-
-
-class QueueConsumer(Served):
+class QueueConsumer:
     """The state of one `Worker.run`."""
 
     def __init__(
@@ -93,7 +65,6 @@ class QueueConsumer(Served):
         *,
         clock: Clock,
         rng: RandomSource,
-        ctrl_c_raises: bool,
         slots: SlotAllocation | None = None,
         outage: OutageLogger | None = None,
         registrar: ScheduleRegistrar | None = None,
@@ -113,14 +84,11 @@ class QueueConsumer(Served):
         self._server = app.server
         self._stop_asked = asyncio.Event()
         self._at_once = asyncio.Event()
-        self._interrupt: KeyboardInterrupt | None = None
         self._fates = ShutdownReportBuilder(queue)
         jobs = app.jobs(queue)
         self._holds = ActiveJobSet()
         self._desk = QueueResources(jobs, lambda: app.jobs_sync(queue))
-        # Python raises Ctrl-C in the main thread only.
-        on_interrupt = self._interrupted if ctrl_c_raises and _is_main_thread() else None
-        self._runner = new_executor(self._desk, self._ended, on_interrupt)
+        self._runner = new_executor(self._desk, self._ended)
         self._ledger = AckRecorder(queue, self._holds, counts, on_scheduled=self._scheduled)
         self._settle = Acker(
             jobs,
@@ -145,7 +113,6 @@ class QueueConsumer(Served):
             fire=firing.step,
             outage=outage,
             registrar=registrar,
-            marks_started=self._runner.tells_begun,
         )
         self._fetch = Fetcher(
             jobs,
@@ -227,8 +194,6 @@ class QueueConsumer(Served):
         report = await self._end_uncancelled()
         if crash is not None:
             raise crash
-        if self._interrupt is not None:
-            raise self._interrupt
         return report
 
     @property
@@ -304,12 +269,12 @@ class QueueConsumer(Served):
             hold.deadline_ms = until_ms
             self._settle.add(PendingAck(hold, ReleaseAction()))
 
-    def _ended(self, hold: ActiveJob, outcome: Outcome) -> None:
+    def _ended(self, hold: ActiveJob, outcome: AckAction) -> None:
         """Decide about an attempt whose handler has ended."""
         if not hold.is_resolved:
             hold.is_resolved = True
             now_ms = self._clock.monotonic_ms()
-            what = resolve_action(hold, outcome, self._options, self._dice, now_ms=now_ms)
+            what = resolve_action(hold, outcome, now_ms=now_ms)
             if isinstance(what, DropAction):
                 self._note_lost(hold, what.reason)
             else:
@@ -347,14 +312,8 @@ class QueueConsumer(Served):
     def _note_lost(self, hold: ActiveJob, reason: str) -> None:
         self._counts.lost += 1
         self._holds.discard([hold])
-        LOG.error("queue %s: %r is lost, its result is refused: %s", self._queue, hold, reason)
+        log_job_event(logging.ERROR, "lost", hold, "Job lease lost, its result is discarded: %s", reason)
         self._fates.record("lost", hold.job_id)
-
-    def _interrupted(self, error: KeyboardInterrupt) -> None:
-        """End at once and in order, and raise it: it may be the user's Ctrl-C."""
-        LOG.warning("queue %s: a handler was interrupted, the worker stops", self._queue)
-        self._interrupt = error
-        self.asked_to_stop(2)
 
     def _lease_failed(self) -> None:
         self._counts.errors += 1
@@ -436,7 +395,11 @@ class QueueConsumer(Served):
         hurry = asyncio.ensure_future(self._at_once.wait())
         await _wait_until(until_s, {idle, hurry}, return_when=asyncio.FIRST_COMPLETED)
         if not idle.done():
-            cancelled = {hold.asyncio_task for hold in self._runner.running if hold.asyncio_task is not None}
+            cancelled = {
+                hold.asyncio_task
+                for hold in self._runner.running
+                if hold.asyncio_task is not None and not hold.in_thread
+            }
             await _wait_until(until_s, cancelled)
             moment_s = asyncio.get_running_loop().time() + _THREADS_MS / 1000
             await _wait_until(min(until_s, moment_s), {idle})
@@ -454,11 +417,7 @@ async def _wait_until(
         await asyncio.wait(waited, timeout=left_s, return_when=return_when)
 
 
-def _is_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()
-
-
-class ConsumerSet(Served):
+class ConsumerSet:
     """Serves by a shift for each queue, made by `new_shift`. When one of them ends by itself, the others are stopped.
 
     `weights` say how slots are shared under load, or with `strict` only the order of the queues. `soon`

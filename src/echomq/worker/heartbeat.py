@@ -29,10 +29,10 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.transitions.attempt import extend_many
 from echomq.protocol.transitions.queues import is_paused
+from echomq.worker.execution.tracebacks import user_frames
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import user_frames
 from echomq.worker.service import Service, is_fatal
 
 __all__ = ["Heartbeat", "LoopLagMonitor"]

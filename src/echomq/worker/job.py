@@ -1,54 +1,32 @@
-"""The attempts that a worker holds: shared by the event loop, which runs them, and the lease thread, which renews.
+"""The worker's state for each claimed job."""
 
-What a hold says about its lease is written by the lease thread and read by the loop. Everything else about it is
-decided in the loop. Each attempt has a hold of its own, since a worker may claim the next attempt of a job whose last
-handler it could not stop.
-
-One run of a task, from the reading of its payload to its end.
-
-What a handler is given: the job, and what it may do while it runs.
-"""
-
+import asyncio
 import threading
-from asyncio import Task
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Final, Self, TypeVar
+from time import monotonic
+from typing import Final, Self
 
-from msgspec import Struct
+import msgspec
 
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._sync.jobs import SyncJobs
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Claimed, Gone, Logged, Stale, Token, Updated
-from echomq.tasks import Context, TaskDefinition, TaskRequest
+from echomq.protocol.records import Claimed, Token
+from echomq.tasks.registry import TaskRequest
 
-__all__ = [
-    "CURRENT_JOB",
-    "ActiveJob",
-    "ActiveJobSet",
-    "Attempt",
-    "QueueResources",
-    "RawContext",
-    "current_hold",
-    "current_job",
-]
+__all__ = ["CURRENT_JOB", "ActiveJob", "ActiveJobSet", "QueueResources", "current_job"]
+
+_MAX_RECENTLY_SCHEDULED: Final = 1_000
 
 
-A = TypeVar("A")
+class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create than a dataclass.
+    """One attempt of a job, from its claim to its acknowledgement.
 
-
-class ActiveJob(Struct, eq=False):  # cheap to make: there is one for each job
-    """One attempt of one job.
-
-    `deadline_ms` is the local monotonic instant at which the lease must be taken for lapsed, dated from before the
-    claim or the last renewal was sent, so it is never later than the server's. `lost` is why the attempt is not ours
-    any more. `is_cancelled` says that the worker asked its handler to end. `is_ended` says that its ending is decided.
-    `told` is why its handler was asked to end for a reason of its own: its time is over, or somebody cancelled it.
-    `is_aware`: the handler has learned that it is to end, since it was cancelled or has looked.
-    `queue` and `name`, the task's, are for log records; the name is known when its handler begins.
+    Compared by identity, because a worker can claim the next attempt of a job whose previous handler is still stuck.
+    The heartbeat thread writes `deadline_ms` and `lost_reason`.
     """
 
     job_id: JobId
@@ -56,187 +34,152 @@ class ActiveJob(Struct, eq=False):  # cheap to make: there is one for each job
     payload: bytes | None
     lane: str | None
     deadline_ms: int
+    """Lease expiry on the local monotonic clock. Measured from before the request, so never later than the server's."""
     queue: str = ""
+
+    # Set while the job is prepared.
     task_name: str = ""
-    lost_reason: str | None = None
-    abort_reason: str | None = None
+    request: TaskRequest | None = None
+    """The decoded payload. None for raw handlers."""
+    timeout_ms: int | None = None
+    uncounted_attempts: int = 0
+    """The number of earlier attempts that do not count toward `max_attempts`."""
+    checkpoint_data: bytes | None = None
+    start_deadline: float | None = None
+    """The event loop time at which the job expires unless it has started."""
+
+    # Execution state.
+    asyncio_task: asyncio.Task[None] | None = None
     is_started: bool = False
-    is_awaiting_process: bool = False
-    cancelled_by_worker: bool = False
-    abort_observed: bool = False
+    """Whether preparation is over, so that middleware or the handler may be running."""
+    is_awaiting_pool: bool = False
+    """Whether the handler has yet to get a thread or a subprocess."""
+    in_thread: bool = False
+    """Whether the handler is running in a thread, where it cannot be interrupted."""
+    started_at: float | None = None
+    finished_at: float | None = None
     is_resolved: bool = False
-    asyncio_task: Task[None] | None = None
-    cancel: Callable[[str], bool] | None = None
+    """Whether the outcome is final. A stuck handler may still be running."""
+
+    # Reasons to stop early.
+    lost_reason: str | None = None
+    """Why this worker no longer holds the lease."""
+    abort_reason: str | None = None
+    """Set when the job times out or a client cancels it."""
+    cancelled_by_worker: bool = False
+    """Set when the worker stops the handler because of a shutdown or a lost lease."""
+    abort_observed: bool = False
+    """Whether the handler knows that it should stop, through `CancelledError` or `Context.cancelled`."""
 
     @classmethod
     def from_claim(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
-        """Return a hold of what was claimed."""
+        """Create the state for a newly claimed job."""
         return cls(claimed.job_id, claimed.token, claimed.payload, claimed.lane, deadline_ms, queue)
+
+    def __repr__(self) -> str:
+        lane = "" if self.lane is None else f" in lane {self.lane}"
+        return f"{self.job_id} attempt {self.token}{lane}"
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number. Every claim increments the fencing token, so the two are equal."""
+        return self.token
+
+    @property
+    def counted_attempts(self) -> int:
+        """The number of attempts that count toward `max_attempts`, including this one."""
+        return self.token - self.uncounted_attempts
 
     @property
     def never_ran(self) -> bool:
-        """Whether nothing of the handler's work has been done."""
-        return not self.is_started or self.is_awaiting_process
+        """Whether the handler has not been called."""
+        return not self.is_started or self.is_awaiting_pool
 
-    def check_verdict(self, answer: A) -> A:
-        """Return the server's answer to a report, and take the attempt for lost when that is a refusal."""
-        if isinstance(answer, Gone | Stale) and self.lost_reason is None:
-            self.lost_reason = "the server refused what it reported: the job is gone or another attempt holds it"
-        return answer
+    @property
+    def duration(self) -> float | None:
+        """The run time in seconds, or None if the job has not started."""
+        return None if self.started_at is None else (self.finished_at or monotonic()) - self.started_at
 
-    def __repr__(self) -> str:
-        lane = "" if self.lane is None else f" of lane {self.lane}"
-        return f"{self.job_id} attempt {self.token}{lane}"
+    @property
+    def timeout(self) -> float | None:
+        """The time limit in seconds."""
+        return None if self.timeout_ms is None else self.timeout_ms / 1000
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that the job was enqueued with."""
+        return {} if self.request is None else self.request.headers
+
+    @property
+    def checkpoint(self) -> object:
+        """The latest checkpoint as decoded JSON, or as bytes if another client stored a different format."""
+        if self.checkpoint_data is None:
+            return None
+        try:
+            return msgspec.json.decode(self.checkpoint_data)
+        except msgspec.DecodeError:
+            return self.checkpoint_data
+
+    def observe_abort(self) -> str | None:
+        """Return why the handler should stop, if it should, and record that the handler has seen it."""
+        reason = self.lost_reason or self.abort_reason
+        if reason is None and self.cancelled_by_worker:
+            reason = "the worker is shutting down"
+        if reason is not None:
+            self.abort_observed = True
+        return reason
 
 
 class ActiveJobSet:
-    """All attempts held now. Safe to use from both threads."""
+    """The jobs whose leases must be renewed. Shared by the event loop and the heartbeat thread."""
 
-    __slots__ = ("_held", "_lock")
+    __slots__ = ("_jobs", "_lock")
 
     def __init__(self) -> None:
-        self._held: dict[ActiveJob, None] = {}
+        self._jobs: dict[ActiveJob, None] = {}
         self._lock = threading.Lock()
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._jobs)
 
-    def add(self, holds: Iterable[ActiveJob]) -> None:
-        """Hold these."""
+    def add(self, jobs: Iterable[ActiveJob]) -> None:
+        """Add jobs to the set."""
         with self._lock:
-            self._held.update(dict.fromkeys(holds))
+            self._jobs.update(dict.fromkeys(jobs))
 
-    def discard(self, holds: Iterable[ActiveJob]) -> None:
-        """Hold these no longer: no renewal is sent for them."""
+    def discard(self, jobs: Iterable[ActiveJob]) -> None:
+        """Remove jobs from the set if they are present."""
         with self._lock:
-            for hold in holds:
-                self._held.pop(hold, None)
+            for job in jobs:
+                self._jobs.pop(job, None)
 
     def snapshot(self) -> list[ActiveJob]:
-        """Return those held now."""
+        """Return the current jobs in insertion order."""
         with self._lock:
-            return list(self._held)
+            return list(self._jobs)
 
 
-class Attempt(Struct, eq=False):  # cheap to make: there is one for each job
-    """What is known about a run while it lasts.
+@dataclass(slots=True)
+class QueueResources:
+    """The clients and state shared by all jobs of one queue."""
 
-    `spent` is how many attempts count, this one included. `checkpoint` is what an earlier attempt has left.
-    `is_watched`: its time is watched, or it has a turn. `since_lapse` is the how-manieth attempt it is since the one
-    whose lapse left the job its last; 0: it is not its last, or did not come to that by a lapse. `expires_s` is the
-    instant of the loop's clock from which it must not begin; None: there is none.
-    """
+    jobs: AsyncJobs
+    jobs_sync: Callable[[], SyncJobs]
+    is_stopping: bool = False
+    recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
+    """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
 
-    hold: ActiveJob
-    request: TaskRequest
-    definition: TaskDefinition
-    timeout_ms: int | None
-    spent: int
-    checkpoint: bytes | None = None
-    since_lapse: int = 0
-    context: Context | None = None
-    is_watched: bool = False
-    expires_s: float | None = None
-
-
-_PUT_OFF_MAX: Final = 1_000
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)
 
 
 def current_job() -> JobId | None:
-    """Return the job whose handler calls this, in its task or thread; None outside. For log records."""
-    hold = CURRENT_JOB.get()
-    return None if hold is None else hold.job_id
+    """Return the id of the job that is running the calling code.
 
+    Works in async, sync and `cpu=True` tasks, and in their middleware and dependencies.
 
-def current_hold() -> ActiveJob | None:
-    """Return the attempt whose handler calls this, as `current_job`."""
-    return CURRENT_JOB.get()
-
-
-@dataclass(slots=True)
-class QueueResources:
-    """What all runs of a worker share: the two faces of the queue, and whether the worker is stopping.
-
-    `put_off` has the last jobs whose ending has scheduled them.
+    Returns:
+        The job id, or None outside a job.
     """
-
-    jobs: AsyncJobs
-    jobs_sync: Callable[[], SyncJobs]
-    is_stopping: bool = False
-    recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_PUT_OFF_MAX))
-
-
-class RawContext:
-    """One run of one job.
-
-    Give it on, do not keep it: after the handler has returned it says nothing true. Attributes may be read from any
-    thread.
-    """
-
-    __slots__ = ("_desk", "_hold", "job_id", "payload", "token")
-
-    def __init__(self, hold: ActiveJob, desk: QueueResources) -> None:
-        self._hold = hold
-        self._desk = desk
-        self.job_id: JobId = hold.job_id
-        self.payload: bytes | None = hold.payload
-        self.token: Token = hold.token
-
-    def __repr__(self) -> str:
-        return f"Run({self.queue}, {self._hold!r})"
-
-    @property
-    def queue(self) -> str:
-        """The queue's name."""
-        return self._desk.jobs.queue
-
-    @property
-    def lane(self) -> str | None:
-        """The lane that the job waited in, None for one without a lane."""
-        return self._hold.lane
-
-    @property
-    def attempt(self) -> int:
-        """The number of this attempt, from 1 on: the token."""
-        return self.token
-
-    @property
-    def lost(self) -> bool:
-        """Whether the job is not this run's any more: stop at the next safe point, the result will be refused.
-
-        A coroutine handler is cancelled besides; a plain function has to look here from time to time.
-        """
-        return self._hold.lost_reason is not None
-
-    @property
-    def lost_because(self) -> str | None:
-        """Why it is lost, in words, or None."""
-        return self._hold.lost_reason
-
-    @property
-    def stopping(self) -> bool:
-        """Whether the worker is stopping: a long handler may save its place and return soon."""
-        return self._desk.is_stopping
-
-    @property
-    def deadline_ms(self) -> int:
-        """When the lease ends unless it is renewed again, in ms of the worker's monotonic clock."""
-        return self._hold.deadline_ms
-
-    async def progress(self, progress: bytes) -> Updated | Gone | Stale:
-        """Store and publish how far the job is. `Gone` and `Stale` mean that the run is lost. Raises as `AsyncJobs` does."""
-        return self._hold.check_verdict(await self._desk.jobs.update_progress(self.job_id, progress, token=self.token))
-
-    async def log(self, line: bytes) -> Logged | Gone | Stale:
-        """Append a line to the job's log. `Gone` and `Stale` mean that the run is lost. Raises as `AsyncJobs` does."""
-        return self._hold.check_verdict(await self._desk.jobs.add_log(self.job_id, line, token=self.token))
-
-    def progress_sync(self, progress: bytes) -> Updated | Gone | Stale:
-        """As `progress`, for plain functions. Not for coroutines: it would block their loop."""
-        return self._hold.check_verdict(self._desk.jobs_sync().update_progress(self.job_id, progress, token=self.token))
-
-    def log_sync(self, line: bytes) -> Logged | Gone | Stale:
-        """As `log`, for plain functions. Not for coroutines: it would block their loop."""
-        return self._hold.check_verdict(self._desk.jobs_sync().add_log(self.job_id, line, token=self.token))
+    job = CURRENT_JOB.get()
+    return None if job is None else job.job_id

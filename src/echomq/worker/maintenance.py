@@ -53,12 +53,10 @@ class Maintenance:
         fire: Callable[[], Awaitable[BatchResult]],
         outage: OutageLogger,
         registrar: ScheduleRegistrar | None = None,
-        marks_started: bool = False,
     ) -> None:
         self._jobs = jobs
         self._options = options
         self._stats = stats
-        self._marks_started = marks_started
         self._batch_size = options.maintenance_batch_size
         self._purge_cursor: JobId | None = None
         sweep_ms = max(_SCHEDULE_SWEEP_MS, options.poll_interval_ms)
@@ -99,7 +97,7 @@ class Maintenance:
 
     async def _reap(self) -> BatchResult:
         reaped = await self._jobs.reap(
-            limit=self._batch_size, max_attempts=self._options.max_attempts, track_starts=self._marks_started
+            limit=self._batch_size, max_attempts=self._options.max_attempts, track_starts=True
         )
         stats, queue = self._stats, self._jobs.queue
         if reaped.recovered:

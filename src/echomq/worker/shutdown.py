@@ -1,7 +1,8 @@
-"""What became of the jobs that were running when a worker was told to stop."""
+"""The phases of a worker's shutdown, and the report of what happened to its jobs."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Literal
 
 from echomq.protocol.ids import JobId
@@ -9,20 +10,37 @@ from echomq.protocol.records import Completed, Corrupt, Dead, Delayed, Gone, Rel
 from echomq.worker.acker import AckVerdict, PendingAck
 from echomq.worker.log import LOG
 
-__all__ = ["ShutdownReport", "ShutdownReportBuilder"]
+__all__ = ["ShutdownPhase", "ShutdownReport", "ShutdownReportBuilder"]
 
 _Category = Literal["completed", "failed", "released", "abandoned", "lost"]
 
 
+class ShutdownPhase(Enum):
+    """The argument of a callback registered with `Worker.add_shutdown_callback`."""
+
+    GRACEFUL = auto()
+    """`stop()` was called. Running jobs have `shutdown_timeout` to finish."""
+    IMMEDIATE = auto()
+    """`stop()` was called again. Running jobs are cancelled now."""
+    CLEANUP = auto()
+    """Job processing is over. The pools and lifespans are closed next."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShutdownReport:
-    """The jobs that were held when the stop began, each in exactly one of the first five.
+    """What happened to the jobs that a worker held when it began to shut down.
 
-    `finished` were completed. `failed` ended with an error, and run again later or are dead. `handed_back` are ready
-    for other workers, the attempt not spent. `abandoned` could not be told to the server in time: they run again when
-    their lease lapses, and the attempt counts. `lost` were not ours any more. `still_running` are those, handed back
-    or abandoned, whose handler did not end when it was asked to: plain functions cannot be ended by force, and the
-    process cannot end before they do.
+    Each job appears in exactly one of the first five attributes.
+
+    Attributes:
+        completed: Jobs that finished successfully.
+        failed: Jobs that failed and were retried or dead-lettered.
+        released: Jobs that were returned to the queue without using an attempt.
+        abandoned: Jobs that could not be acknowledged in time. They are recovered when their lease expires, which
+            uses an attempt.
+        lost: Jobs whose lease the worker had lost.
+        still_running: Jobs whose handler did not stop when cancelled. A sync task cannot be interrupted, and its
+            thread keeps the process alive until it returns.
     """
 
     completed: tuple[JobId, ...] = ()
@@ -34,70 +52,65 @@ class ShutdownReport:
 
 
 class ShutdownReportBuilder:
-    """Collects the report: what happens to jobs from `begin` on."""
+    """Builds the report for one queue. Ignores everything recorded before `start`."""
 
     def __init__(self, queue: str) -> None:
         self._queue = queue
-        self._jobs: dict[_Category, list[JobId]] | None = None
+        self._is_started = False
+        self._job_ids: dict[_Category, list[JobId]] = {}
 
     def start(self) -> None:
-        """Note from here on. May be repeated."""
-        if self._jobs is None:
-            self._jobs = {}
+        """Start recording. Idempotent."""
+        self._is_started = True
 
-    def record(self, fate: _Category, job: JobId) -> None:
-        """Note what became of a job."""
-        if self._jobs is not None:
-            self._jobs.setdefault(fate, []).append(job)
+    def record(self, category: _Category, job_id: JobId) -> None:
+        """Add a job to a category."""
+        if self._is_started:
+            self._job_ids.setdefault(category, []).append(job_id)
 
-    def record_ack(self, ending: PendingAck, answer: AckVerdict | None) -> None:
-        """Note what the server answered to an ending; None: it was given up."""
-        if self._jobs is None:
-            return
-        match answer:
+    def record_ack(self, ack: PendingAck, verdict: AckVerdict | None) -> None:
+        """Categorize a job by the server's verdict. None means that the acknowledgement was abandoned."""
+        job_id = ack.job.job_id
+        match verdict:
             case Completed():
-                self.record("completed", ending.job.job_id)
+                self.record("completed", job_id)
             case Scheduled() | Dead() | Corrupt():
-                self.record("failed", ending.job.job_id)
+                self.record("failed", job_id)
             case Released() | Delayed():
-                self.record("released", ending.job.job_id)
+                self.record("released", job_id)
             case Stale() | Gone():
-                self.record("completed" if ending.maybe_delivered else "lost", ending.job.job_id)
+                self.record("completed" if ack.maybe_delivered else "lost", job_id)
             case None:
-                self.record("abandoned", ending.job.job_id)
-
-    def finish(self, still_running: Sequence[JobId]) -> ShutdownReport:
-        """Return the report, and log it."""
-        report = self.snapshot(still_running)
-        self._log(report)
-        return report
+                self.record("abandoned", job_id)
 
     def snapshot(self, still_running: Sequence[JobId], *, held: Sequence[JobId] = ()) -> ShutdownReport:
-        """Return the report of a stop that has not ended, in which the jobs that are held are abandoned."""
-        noted = {fate: tuple(jobs) for fate, jobs in list((self._jobs or {}).items())}
-        noted["abandoned"] = (*noted.get("abandoned", ()), *held)
-        return ShutdownReport(**noted, still_running=tuple(still_running))
+        """Return the report so far, counting the `held` jobs as abandoned. Thread-safe."""
+        categories = {category: tuple(job_ids) for category, job_ids in list(self._job_ids.items())}
+        categories["abandoned"] = (*categories.get("abandoned", ()), *held)
+        return ShutdownReport(**categories, still_running=tuple(still_running))
 
-    def _log(self, report: ShutdownReport) -> None:
+    def finish(self, still_running: Sequence[JobId]) -> ShutdownReport:
+        """Log and return the final report."""
+        report = self.snapshot(still_running)
         LOG.info(
-            "queue %s: the worker has stopped; of the jobs held: %d finished, %d failed, %d lost, handed back: %s,"
-            " abandoned: %s",
+            "queue %s: worker stopped (during shutdown: %d completed, %d failed, %d released, %d abandoned, %d lost)",
             self._queue,
             len(report.completed),
             len(report.failed),
+            len(report.released),
+            len(report.abandoned),
             len(report.lost),
-            ", ".join(map(str, report.released)) or "none",
-            ", ".join(map(str, report.abandoned)) or "none",
         )
         if report.abandoned:
             LOG.error(
-                "queue %s: these could not be told to the server and run again when their lease lapses: %s",
+                "queue %s: failed to acknowledge these jobs, which may run again when their leases expire: %s",
                 self._queue,
                 ", ".join(map(str, report.abandoned)),
             )
         if report.still_running:
             LOG.error(
-                "queue %s: the handlers of these did not end and run on: %s",
+                "queue %s: these jobs did not stop and are still running: %s",
                 self._queue,
                 ", ".join(map(str, report.still_running)),
             )
+        return report

@@ -1,41 +1,13 @@
-"""The worker of an application's tasks.
-
-report = await run_until_signal(TaskWorker(app))
-
-The worker of one queue, with one function for all its jobs: payload and result are bytes.
-
-worker = Worker(app, "mail", handler)
-report = await run_until_signal(worker)
-
-What can be run until it is told to stop: the outer shape of every worker.
-
-    report = await run_until_signal(worker)
-
-Nothing runs before `run` is awaited, and nothing is left running when it has returned.
-
-Running a worker beside a block of code, in the same event loop.
-
-    async with TaskWorker(app):
-        print(await (await greet.enqueue("world")).result())
-
-For scripts, tests and small services. A worker that goes down must not leave the block waiting for what never comes:
-the block is cancelled then, and the error of the worker is what leaves it.
-
-Running a worker until the process is told to end.
-
-Enters what an application gives its tasks for as long as a worker runs, and leaves it at the end.
-"""
+"""The `Worker` class, which sets up the shared resources and one consumer per queue."""
 
 import asyncio
 import contextlib
 import os
 import signal
-from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+import threading
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -47,221 +19,59 @@ from echomq.errors import AlreadyRunningError, InvalidOptionError
 from echomq.protocol.keys import check_queue
 from echomq.tasks.periodic import source_module
 from echomq.worker.cancellation import CancellationListener, CancellationTracker
-from echomq.worker.consumer import ConsumerSet, ExecutorFactory, QueueConsumer, Served
-from echomq.worker.execution.executor import BaseExecutor, Executor, RawExecutor, RawHandler
-from echomq.worker.execution.invoke import WorkerResources
+from echomq.worker.consumer import ConsumerSet, QueueConsumer
+from echomq.worker.execution.dependencies import enter_lifespans
+from echomq.worker.execution.executor import Executor, WorkerResources
+from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.worker.execution.process_main import is_task_process
 from echomq.worker.execution.process_pool import ProcessPool, check_cpu_tasks
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import Outcome
+from echomq.worker.outcome import AckAction
 from echomq.worker.scheduler import ScheduleRegistrar
 from echomq.worker.service import OutageLogger
-from echomq.worker.shutdown import ShutdownReport
+from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.slots import JobLimit, SlotAllocation, check_weights
 from echomq.worker.stats import ConsumerHealth, WorkerStats
 
-__all__ = ["Beside", "RawWorker", "Runnable", "Worker", "enter_lifespans", "run_until_signal"]
+__all__ = ["Worker", "run_until_signal"]
+
+_DEFAULT_OPTIONS: Final = WorkerOptions()
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_MAX_LOGGED_TASKS: Final = 20
 
 
-class Beside:
-    """A run of a worker in a task of its own. Made by the task that waits for its end."""
+class Worker:
+    """Runs an app's tasks.
 
-    __slots__ = ("_cancelled", "_task", "_waits")
+    Async tasks run on the event loop, sync tasks in threads and `cpu=True` tasks in subprocesses. In production,
+    start workers with `echomq worker`. Use this class to embed a worker in your own process or in a test.
 
-    def __init__(self, run: Coroutine[Any, Any, ShutdownReport]) -> None:
-        block = asyncio.current_task()
-        assert block is not None, "only a task can wait"
-        self._waits = block
-        self._cancelled = False
-        self._task = asyncio.create_task(run, name="echomq worker")
-        self._task.add_done_callback(self._gone)
+    `stop` and `current_report` are thread-safe. Everything else must be used from the worker's event loop.
 
-    @property
-    def is_over(self) -> bool:
-        """Whether it runs no more."""
-        return self._task.done()
+    Example:
+        ```py
+        async with app, Worker(app):
+            handle = await greet.enqueue("world")
+            print(await handle.result())
+        ```
 
-    async def ended(self, error: type[BaseException] | None) -> None:
-        """Wait for its end. Raises what it went down with, in place of the cancellation that it caused.
+    Args:
+        app: The app whose tasks to run.
+        queues: A queue name, a sequence of names, or a mapping from name to weight. Defaults to every queue that has
+            a task when the worker starts. The queues share `options.concurrency` slots. When several have a backlog,
+            they start jobs in proportion to their weights.
+        strict_priority: Ignore weights, and serve a queue only while all earlier queues are empty.
+        max_jobs: Shut down gracefully after starting this many jobs. None means no limit.
+        options: Concurrency, lease, retry and shutdown settings.
+        lifespans: The lifespans to enter while the worker runs. Defaults to those registered on `app`.
+        clock: The time source, replaceable in tests.
+        rng: The source of jitter, replaceable in tests.
 
-        `error` is what left the block.
-        """
-        self._task.remove_done_callback(self._gone)
-        if self._cancelled and self._waits.uncancel() > 0:
-            return  # somebody else cancelled the block as well, and that goes on
-        if self._cancelled or error is None:
-            await self._task
-        else:
-            await asyncio.wait([self._task])
-
-    def _gone(self, task: "asyncio.Task[ShutdownReport]") -> None:
-        """Cancel the block when the worker went down while it runs."""
-        if task.cancelled() or task.exception() is not None:
-            self._cancelled = True
-            self._waits.cancel()
-
-
-class Runnable(ABC):
-    """A worker. `stop` may be called from anywhere; all else belongs to the loop that runs it."""
-
-    def __init__(self, name: str, options: WorkerOptions, clock: Clock, dice: RandomSource) -> None:
-        if not isinstance(options, WorkerOptions):
-            raise InvalidOptionError("options", options, "a WorkerOptions")
-        self._name = name
-        self._options = options
-        self._clock = clock
-        self._dice = dice
-        self._counts = WorkerStats()
-        self._served: Served | None = None
-        self._report = ShutdownReport()
-        self._is_running = False
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._stops = 0
-        self._beside: Beside | None = None
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self._name})"
-
-    @property
-    def options(self) -> WorkerOptions:
-        """What it was told."""
-        return self._options
-
-    @property
-    def stats(self) -> WorkerStats:
-        """A snapshot of the counters since the worker was made."""
-        return self._counts.copy()
-
-    @property
-    def running(self) -> int:
-        """How many handlers run now."""
-        return 0 if self._served is None else self._served.running
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether it was asked to stop, and has not ended yet."""
-        return self._stops > 0
-
-    def health(self) -> Sequence[ConsumerHealth]:
-        """Return how each queue stands; empty before it has begun and after it has ended. In the loop that runs it."""
-        return () if self._served is None else self._served.vitals()
-
-    def current_report(self) -> ShutdownReport:
-        """Return the last report; while it serves, what is known of the jobs held. From any thread.
-
-        Jobs whose end is not told to the server yet are abandoned in it: they are, if the process ends now.
-        """
-        return self._report if self._served is None else self._served.report_now()
-
-    async def run(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
-        """Serve until `stop`, and return what became of the jobs that were running then. May be run again afterwards.
-
-        When it is cancelled it stops at once, hands back what it holds and lets the cancellation go on. Raises what
-        made one of its loops crash, after the same: a client that was closed or refused for good (`ClosedError`,
-        `AuthenticationError`, …), or a bug. Other errors of the server or the link never end it. Raises `AlreadyRunningError` when
-        it runs already.
-
-        `ctrl_c_raises=False` says that this loop handles SIGINT (`loop.add_signal_handler`), as `run_until_signal`
-        does. A KeyboardInterrupt in a coroutine handler is the handler's own then, and fails its attempt like anything
-        else it raises. By default it may be the user's Ctrl-C as well: it fails the attempt, and the worker stops at
-        once, hands back what it holds and raises it.
-        """
-        if self._is_running:
-            raise AlreadyRunningError(self._name)
-        self._is_running = True
-        self._loop = asyncio.get_running_loop()
-        try:
-            async with self._begun(ctrl_c_raises=ctrl_c_raises) as served:
-                self._served = served
-                self._pass_on()
-                self._report = await served.serve()
-                self._served = None  # what was made for it is taken down now, and the report is there already
-            return self._report
-        finally:
-            self._is_running = False
-            self._served = None
-            self._loop = None
-            self._stops = 0
-
-    async def __aenter__(self) -> Self:
-        """Run beside the block: for scripts, tests and small services. At its end stop as `stop` does, and wait for it.
-
-        A worker that goes down cancels the block, and raises there what it went down with.
-        """
-        if self._beside is not None:
-            raise AlreadyRunningError(self._name)
-        self._beside = Beside(self.run())
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        beside, self._beside = self._beside, None
-        assert beside is not None
-        if not beside.is_over:
-            self.stop()
-        await beside.ended(kind)
-
-    def stop(self) -> None:
-        """Ask it to stop and return at once. From the loop, from any thread and from a signal handler.
-
-        The first call ends fetching and lets running jobs finish within `grace_ms`; a second one cancels them and
-        hands them back at once. Before `run`, it makes the next `run` end as soon as it has begun.
-        """
-        self._stops += 1
-        loop = self._loop
-        if loop is not None:
-            with contextlib.suppress(RuntimeError):  # the loop was closed: there is nothing left to stop
-                loop.call_soon_threadsafe(self._pass_on)
-
-    @abstractmethod
-    def _begun(self, *, ctrl_c_raises: bool) -> contextlib.AbstractAsyncContextManager[Served]:
-        """Make what one run needs, and take it down afterwards."""
-
-    def _pass_on(self) -> None:
-        if self._served is None:
-            return
-        if self._stops == 1 and self._options.shutdown_timeout_ms and (running := self._served.running):
-            LOG.info(  # until they have ended nothing else is seen of the stop
-                "the worker is told to stop and lets %s finish, for %g s at most; a second signal hands back at once"
-                " what still runs",
-                pluralize(running, "job"),
-                self._options.shutdown_timeout_ms / 1000,
-            )
-        self._served.asked_to_stop(self._stops)
-
-
-async def enter_lifespans(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[type, object]:
-    """Return what they give, by its type, in the order of their declaration. Raises what they raise."""
-    given: dict[type, object] = {}
-    for lifespan in lifespans:
-        value = await stack.enter_async_context(lifespan())
-        if value is None:
-            continue
-        if type(value) in given:
-            raise InvalidOptionError("lifespan", type(value).__name__, "one object of each type: it was given already")
-        given[type(value)] = value
-    return given
-
-
-_LAST_WORDS_MS: Final = 1_000
-_TOLD_MAX: Final = 20
-_GUARDED: Final = 'behind `if __name__ == "__main__":`, so that processes of `cpu=True` tasks can import the program'
-
-
-class Worker(Runnable):
-    """Runs the tasks of an application.
-
-    `queues` are those that it serves: one, some, or some by weight; None: all that the application's tasks have when
-    `run` begins. They share `options.concurrency` slots: under load by weight, in starts of jobs, and with `strict` in
-    their order alone, so that a queue waits while one before it has work. A slot that one queue has no use for is the
-    others'. Coroutines run in the event loop, plain functions in a pool of `options.concurrency` threads, those with
-    `cpu=True` in `options.cpu_processes` processes. With `jobs_max` it stops by itself, in order, when it has begun so many
-    jobs since it was made, and begins no other. Raises
-    `InvalidNameError` and `InvalidOptionError` for queues that cannot be meant; `run` raises `InvalidTaskError` for a task whose hints
-    cannot be read, and `InvalidArgumentsError` for a schedule whose arguments do not fit its task.
+    Raises:
+        InvalidNameError: A queue name is invalid.
+        InvalidOptionError: Another argument is invalid.
     """
 
     def __init__(
@@ -271,228 +81,369 @@ class Worker(Runnable):
         *,
         strict_priority: bool = False,
         max_jobs: int | None = None,
-        options: WorkerOptions = WorkerOptions(),  # noqa: B008 - frozen
+        options: WorkerOptions = _DEFAULT_OPTIONS,
+        lifespans: Sequence[Lifespan] | None = None,
         clock: Clock = SYSTEM_CLOCK,
         rng: RandomSource = SYSTEM_RANDOM,
     ) -> None:
-        self._weights = None if queues is None else _weights_of(queues)
-        super().__init__("of all queues" if self._weights is None else ", ".join(self._weights), options, clock, rng)
-        self._app = app
-        self._strict = strict_priority
+        if not isinstance(options, WorkerOptions):
+            raise InvalidOptionError("options", options, "a WorkerOptions instance")
         if max_jobs is not None:
-            check_number("jobs_max", max_jobs, minimum=1)
-        self._budget = None if max_jobs is None else JobLimit(max_jobs, self._spent)
+            check_number("max_jobs", max_jobs, minimum=1)
+        self._app = app
+        self._weights = None if queues is None else _queue_weights(queues)
+        self._name = "all queues" if self._weights is None else ", ".join(self._weights)
+        self._strict_priority = strict_priority
+        self._job_limit = None if max_jobs is None else JobLimit(max_jobs, self._stop_at_job_limit)
+        self._options = options
+        self._lifespans = lifespans
+        self._clock = clock
+        self._rng = rng
+        self._raw_invoker: RawInvoker | None = None
+        self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
+        self._stats = WorkerStats()
+        self._report = ShutdownReport()
+        self._stop_requests = 0
+        # Set only while the worker is running.
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._consumers: ConsumerSet | None = None
+        self._background: _BackgroundRun | None = None
+        self._interrupt: KeyboardInterrupt | None = None
+
+    @classmethod
+    def raw(
+        cls,
+        app: EchoMQ,
+        queue: str,
+        handler: RawHandler,
+        *,
+        options: WorkerOptions = _DEFAULT_OPTIONS,
+        clock: Clock = SYSTEM_CLOCK,
+        rng: RandomSource = SYSTEM_RANDOM,
+    ) -> Self:
+        """Create a worker that passes every job of one queue to a handler, without decoding the payload.
+
+        Use this for jobs enqueued through the low-level API or from another language. The app's tasks, lifespans and
+        middleware are not used. The worker fires all of the queue's schedules.
+
+        Args:
+            app: The app that provides the connection.
+            queue: The queue to consume.
+            handler: An async or sync function that takes a `Context`, reads `ctx.payload` and returns bytes or None.
+                If it raises, the job is retried according to `options`.
+            options: Concurrency, lease, retry and shutdown settings. Set `result_ttl` to store results.
+            clock: The time source, replaceable in tests.
+            rng: The source of jitter, replaceable in tests.
+
+        Raises:
+            InvalidNameError: The queue name is invalid.
+            InvalidOptionError: Another argument is invalid.
+        """
+        if not callable(handler):
+            raise InvalidOptionError("handler", handler, "a function that takes a Context")
+        worker = cls(app, check_queue(queue), options=options, lifespans=(), clock=clock, rng=rng)
+        worker._raw_invoker = RawInvoker(handler, options.result_ttl_ms)
+        return worker
+
+    def __repr__(self) -> str:
+        return f"Worker({self._name})"
+
+    @property
+    def options(self) -> WorkerOptions:
+        """The worker's settings."""
+        return self._options
+
+    @property
+    def stats(self) -> WorkerStats:
+        """A snapshot of the counters, which accumulate from the worker's creation."""
+        return self._stats.copy()
+
+    @property
+    def running(self) -> int:
+        """The number of jobs currently running."""
+        return 0 if self._consumers is None else self._consumers.running
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `stop` has been called and the shutdown is not yet complete."""
+        return self._stop_requests > 0
 
     @property
     def reached_max_jobs(self) -> bool:
-        """Whether it has begun `jobs_max` jobs, and so has stopped, or is about to."""
-        return self._budget is not None and not self._budget.remaining
+        """Whether the worker has started `max_jobs` jobs."""
+        return self._job_limit is not None and not self._job_limit.remaining
 
-    def _spent(self) -> None:
-        if not self.is_stopping:  # a second stop would be one at once
+    def health(self) -> Sequence[ConsumerHealth]:
+        """Return the state of each queue's consumer, or an empty sequence if the worker is not running."""
+        return () if self._consumers is None else self._consumers.vitals()
+
+    def current_report(self) -> ShutdownReport:
+        """Return the shutdown report as it would be if the process exited now.
+
+        While the worker runs, unacknowledged jobs are listed as abandoned. Afterwards, this is the final report.
+        """
+        consumers = self._consumers
+        return self._report if consumers is None else consumers.report_now()
+
+    def add_shutdown_callback(self, callback: Callable[[ShutdownPhase], None]) -> None:
+        """Register a function to call as the shutdown progresses.
+
+        Args:
+            callback: Receives the `ShutdownPhase`. It runs wherever `stop` is called, which may be another thread or
+                a signal handler, so it must not block or raise.
+        """
+        self._shutdown_callbacks.append(callback)
+
+    async def run(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
+        """Process jobs until `stop` is called. A stopped worker can be run again.
+
+        Connection failures and transient server errors are retried. If this call is cancelled or a fatal error
+        occurs, the worker releases its jobs immediately before the exception propagates.
+
+        Args:
+            ctrl_c_raises: Whether Ctrl-C raises `KeyboardInterrupt` in this process. If so, a `KeyboardInterrupt` in
+                an async task fails that attempt, stops the worker and is re-raised. Pass False if you handle SIGINT
+                yourself; it is then treated like any other exception.
+
+        Returns:
+            A report on the jobs that the worker held when it began to shut down.
+
+        Raises:
+            AlreadyRunningError: The worker is already running.
+            InvalidTaskError: A task has unusable type annotations or dependencies.
+            InvalidArgumentsError: A periodic task's arguments do not match its signature.
+            EchoMQError: A fatal error occurred, such as `AuthenticationError` or `ClosedError`.
+        """
+        if self._loop is not None:
+            raise AlreadyRunningError(self._name)
+        self._loop = asyncio.get_running_loop()
+        try:
+            if self._raw_invoker is None:
+                _check_tasks(self._app)
+            weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
+            async with contextlib.AsyncExitStack() as stack:
+                resources = await self._open_resources(stack)
+                self._consumers = await self._create_consumers(stack, resources, weights, ctrl_c_raises=ctrl_c_raises)
+                stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
+                self._forward_stop()
+                self._report = await self._consumers.serve()
+                self._consumers = None  # Makes the final report available even if the cleanup hangs.
+                if self._interrupt is not None:
+                    raise self._interrupt
+            return self._report
+        finally:
+            self._loop = self._consumers = self._interrupt = None
+            self._stop_requests = 0
+
+    def stop(self) -> None:
+        """Request a shutdown without waiting for it. Safe to call from any thread or from a signal handler.
+
+        The first call stops fetching and gives running jobs `shutdown_timeout` to finish. A second call cancels and
+        releases them immediately. If the worker is not running, the request applies to the next `run`.
+        """
+        self._stop_requests += 1
+        phase = ShutdownPhase.GRACEFUL if self._stop_requests == 1 else ShutdownPhase.IMMEDIATE
+        if (loop := self._loop) is not None:
+            with contextlib.suppress(RuntimeError):  # The loop is closed, so there is nothing left to stop.
+                loop.call_soon_threadsafe(self._forward_stop)
+        self._notify_shutdown(phase)
+
+    async def __aenter__(self) -> Self:
+        """Run the worker in the background until the block ends, then shut it down gracefully.
+
+        If the worker crashes, the block is cancelled and raises the worker's exception.
+        """
+        if self._background is not None:
+            raise AlreadyRunningError(self._name)
+        self._background = _BackgroundRun(self.run())
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        background, self._background = self._background, None
+        assert background is not None
+        if not background.task.done():
             self.stop()
+        await background.join(block_raised=exc_type is not None)
 
-    @contextlib.asynccontextmanager
-    async def _begun(self, *, ctrl_c_raises: bool) -> AsyncIterator[Served]:
-        app = self._app
-        if is_task_process():
-            raise InvalidOptionError("TaskWorker.run", "while another process imports the program", _GUARDED)
-        app.registry.check()
-        app.periodic_registry.check()
-        weights = self._weights or _weights_of(sorted(app.registry.queues))
-        check_cpu_tasks(app.registry)
-        async with contextlib.AsyncExitStack() as stack:
-            stack.enter_context(app.session_manager.keep_open())  # a task may enter it for itself
-            given = await enter_lifespans(self._lifespans(), stack)
-            threads = ThreadPoolExecutor(self._options.concurrency, thread_name_prefix="echomq-job")
-            stack.callback(threads.shutdown, wait=False, cancel_futures=True)
-            processes = self._new_processes()
-            stack.callback(processes.close)
-            wishes: list[CancellationTracker] = []
-            new_runner = partial(_new_runner, self._means(threads, processes, given), wishes)
-            # Each queue is waited for by itself: the more there are, the longer, so that all cost what one would.
-            options = replace(self._options, poll_interval=self._options.poll_interval_ms * len(weights) / 1000)
-            new_shift = partial(
-                self._new_shift, options, new_runner, OutageLogger(self._clock), ctrl_c_raises=ctrl_c_raises
-            )
-            shifts = ConsumerSet(weights, new_shift, concurrency=self._options.concurrency, strict=self._strict)
-            await stack.enter_async_context(_listening(CancellationListener(wishes, app.session.create_pubsub)))
-            yield shifts
-
-    def _lifespans(self) -> Sequence[Lifespan]:
-        return self._app.lifespans
-
-    def _new_processes(self) -> ProcessPool:
-        options = self._options
-        return ProcessPool(
-            options.cpu_processes or os.cpu_count() or 1, memory_max_bytes=options.max_process_memory_bytes
-        )
-
-    def _means(
-        self, threads: ThreadPoolExecutor, processes: ProcessPool, given: Mapping[type, object]
-    ) -> WorkerResources:
+    async def _open_resources(self, stack: contextlib.AsyncExitStack) -> WorkerResources:
+        app, options = self._app, self._options
+        stack.enter_context(app.session_manager.keep_open())  # A task that uses `with app:` must not close it.
+        lifespan_resources = await enter_lifespans(app.lifespans if self._lifespans is None else self._lifespans, stack)
+        threads = ThreadPoolExecutor(options.concurrency, thread_name_prefix="echomq-job")
+        stack.callback(threads.shutdown, wait=False, cancel_futures=True)
+        pool_size = options.cpu_processes or os.cpu_count() or 1
+        processes = ProcessPool(pool_size, max_memory_bytes=options.max_process_memory_bytes)
+        stack.callback(processes.close)
         return WorkerResources(
-            registry=self._app.registry,
+            resolver=self._raw_invoker or TaskResolver(app.registry, lifespan_resources),
+            options=options,
             threads=threads,
             processes=processes,
-            server_clock=self._app.session.server_clock,
-            counts=self._counts,
-            backoff=self._options.backoff,
-            grace_ms=self._options.cancel_timeout_ms,
-            dice=self._dice,
-            given=given,
-            middleware=self._app.middleware,
+            server_clock=app.session.server_clock,
+            stats=self._stats,
+            rng=self._rng,
+            lifespan_resources=lifespan_resources,
+            middleware=app.middleware if self._raw_invoker is None else (),
         )
 
-    def _new_shift(
+    async def _create_consumers(
         self,
-        options: WorkerOptions,
-        new_runner: ExecutorFactory,
-        outage: OutageLogger,
-        queue: str,
-        share: SlotAllocation,
+        stack: contextlib.AsyncExitStack,
+        resources: WorkerResources,
+        weights: Mapping[str, int],
         *,
         ctrl_c_raises: bool,
-    ) -> QueueConsumer:
-        return QueueConsumer(
-            self._app,
-            queue,
-            new_runner,
-            options,
-            self._counts,
-            clock=self._clock,
-            rng=self._dice,
-            ctrl_c_raises=ctrl_c_raises,
-            slots=share,
-            outage=outage,
-            registrar=_declaring(self._app, queue),
-            job_limit=self._budget,
-            knows=_describe_tasks(sorted(task.name for task in self._app.registry if task.definition.queue == queue)),
-        )
+    ) -> ConsumerSet:
+        app, is_raw = self._app, self._raw_invoker is not None
+        # Each queue polls separately. Scaling the interval keeps the idle load independent of the number of queues.
+        options = replace(self._options, poll_interval=self._options.poll_interval_ms * len(weights) / 1000)
+        outage = OutageLogger(self._clock)
+        trackers: list[CancellationTracker] = []
+        # Python delivers Ctrl-C only to the main thread.
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        on_interrupt = self._handle_interrupt if ctrl_c_raises and is_main_thread else None
+
+        def new_executor(queue: QueueResources, on_finished: Callable[[ActiveJob, AckAction], None]) -> Executor:
+            executor = Executor(resources, queue, on_finished=on_finished, on_interrupt=on_interrupt)
+            trackers.append(CancellationTracker(queue.jobs, executor, queue.recently_scheduled))
+            return executor
+
+        def new_consumer(queue: str, slots: SlotAllocation) -> QueueConsumer:
+            return QueueConsumer(
+                app,
+                queue,
+                new_executor,
+                options,
+                self._stats,
+                clock=self._clock,
+                rng=self._rng,
+                slots=slots,
+                outage=outage,
+                registrar=None if is_raw else _create_registrar(app, queue),
+                job_limit=self._job_limit,
+                knows="" if is_raw else _describe_tasks(app, queue),
+            )
+
+        consumers = ConsumerSet(weights, new_consumer, concurrency=options.concurrency, strict=self._strict_priority)
+        await stack.enter_async_context(CancellationListener(trackers, app.session.create_pubsub))
+        return consumers
+
+    def _stop_at_job_limit(self) -> None:
+        if not self.is_stopping:  # A second request would make the shutdown immediate.
+            self.stop()
+
+    def _handle_interrupt(self, error: KeyboardInterrupt) -> None:
+        """Shut down immediately, as if `stop` had been called twice. `run` re-raises the exception."""
+        LOG.warning("Shutting down: a job raised KeyboardInterrupt")
+        self._interrupt = error
+        self._stop_requests += 2
+        self._forward_stop()
+
+    def _forward_stop(self) -> None:
+        if self._consumers is None:
+            return
+        if self._stop_requests == 1 and self._options.shutdown_timeout_ms and self.running:
+            LOG.info(
+                "Shutting down: waiting up to %gs for %s to finish. Send the signal again to stop immediately.",
+                self._options.shutdown_timeout_ms / 1000,
+                pluralize(self.running, "job"),
+            )
+        self._consumers.asked_to_stop(self._stop_requests)
+
+    def _notify_shutdown(self, phase: ShutdownPhase) -> None:
+        for callback in self._shutdown_callbacks:
+            callback(phase)
 
 
-def _new_runner(
-    means: WorkerResources,
-    wishes: list[CancellationTracker],
-    desk: QueueResources,
-    on_end: Callable[[ActiveJob, Outcome], None],
-    on_interrupt: Callable[[KeyboardInterrupt], None] | None,
-) -> BaseExecutor:
-    runner = Executor(means, desk, on_end=on_end, on_interrupt=on_interrupt)
-    wishes.append(CancellationTracker(desk.jobs, runner, desk.recently_scheduled))
-    return runner
+async def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = _STOP_SIGNALS) -> ShutdownReport:
+    """Run a worker until the process receives a signal. Must be called from the main thread.
 
+    The first signal shuts the worker down gracefully and the second immediately. The previous signal handlers are
+    restored afterwards. Exceptions from `Worker.run` propagate.
 
-@contextlib.asynccontextmanager
-async def _listening(cancels: CancellationListener) -> AsyncIterator[None]:
-    cancels.start()
+    Args:
+        worker: The worker to run.
+        signals: The signals that stop it. Defaults to SIGTERM and SIGINT.
+
+    Returns:
+        The worker's shutdown report.
+    """
+    loop = asyncio.get_running_loop()
+    previous_handlers = {signum: signal.getsignal(signum) for signum in signals}
+    for signum in signals:
+        loop.add_signal_handler(signum, worker.stop)
     try:
-        yield
+        return await worker.run(ctrl_c_raises=signal.SIGINT not in signals)
     finally:
-        cancels.stop()
-        await cancels.join(timeout_ms=_LAST_WORDS_MS)
+        # remove_signal_handler installs the default action. Block the signals so that a late one cannot trigger it.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+        for signum in signals:
+            loop.remove_signal_handler(signum)
+            signal.signal(signum, previous_handlers[signum] or signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _describe_tasks(tasks: Sequence[str]) -> str:
-    """Return the end of the sentence that the worker has started: which tasks of the queue it knows."""
-    if not tasks:
-        return "; it knows no task of this queue"
-    more = f" and {len(tasks) - _TOLD_MAX} more" if len(tasks) > _TOLD_MAX else ""
-    return f"; it knows the task{'' if len(tasks) == 1 else 's'} {', '.join(tasks[:_TOLD_MAX])}{more}"
+class _BackgroundRun:
+    """The task behind `async with worker`. A crash cancels the block, which might otherwise wait forever."""
+
+    def __init__(self, run: Coroutine[Any, Any, ShutdownReport]) -> None:
+        parent = asyncio.current_task()
+        assert parent is not None
+        self._parent = parent
+        self._cancelled_parent = False
+        self.task = asyncio.create_task(run, name="echomq worker")
+        self.task.add_done_callback(self._cancel_parent_on_crash)
+
+    async def join(self, *, block_raised: bool) -> None:
+        """Wait for the worker, and raise its exception unless the block has one of its own."""
+        self.task.remove_done_callback(self._cancel_parent_on_crash)
+        if self._cancelled_parent and self._parent.uncancel() > 0:
+            return  # The block was also cancelled from outside, and that cancellation must propagate.
+        if self._cancelled_parent or not block_raised:
+            await self.task
+        else:
+            await asyncio.wait([self.task])
+
+    def _cancel_parent_on_crash(self, task: asyncio.Task[ShutdownReport]) -> None:
+        if task.cancelled() or task.exception() is not None:
+            self._cancelled_parent = True
+            self._parent.cancel()
 
 
-def _declaring(app: EchoMQ, queue: str) -> ScheduleRegistrar:
-    return ScheduleRegistrar(
-        app.schedules(queue),
-        [declared.to_schedule() for declared in app.periodic_registry.for_queue(queue)],
-        tasks=frozenset(task.name for task in app.registry),
-        sources=frozenset(source_module(task) for task in app.registry),
-    )
+def _check_tasks(app: EchoMQ) -> None:
+    if is_task_process():
+        raise RuntimeError(
+            "Cannot start a worker in the subprocess of a `cpu=True` task. These subprocesses import the main script,"
+            ' so start the worker under `if __name__ == "__main__":`.'
+        )
+    app.registry.check()
+    app.periodic_registry.check()
+    check_cpu_tasks(app.registry)
 
 
-def _weights_of(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, int]:
+def _queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, int]:
     if isinstance(queues, str):
         return check_weights({queues: 1})
     if isinstance(queues, Mapping):
         return check_weights(queues)
     if len(set(queues)) < len(queues):
-        raise InvalidOptionError("queues", list(queues), "each of them once")
+        raise InvalidOptionError("queues", list(queues), "unique")
     return check_weights(dict.fromkeys(queues, 1))
 
 
-class RawWorker(Runnable):
-    """Runs the jobs of one queue.
-
-    `handler` gets a `RawContext` and returns the result, bytes or None. A coroutine function runs in the event loop, a plain
-    function in a thread. What it raises makes the attempt fail. Raises `InvalidNameError` for a queue name outside the
-    charset. Programs with tasks use `Worker`.
-    """
-
-    def __init__(
-        self,
-        app: EchoMQ,
-        queue: str,
-        handler: RawHandler,
-        *,
-        options: WorkerOptions = WorkerOptions(),  # noqa: B008 - frozen
-        clock: Clock = SYSTEM_CLOCK,
-        rng: RandomSource = SYSTEM_RANDOM,
-    ) -> None:
-        self._queue = check_queue(queue)
-        super().__init__(repr(queue), options, clock, rng)
-        if not callable(handler):
-            raise InvalidOptionError("handler", handler, "a function that takes the Run, plain or a coroutine function")
-        self._app = app
-        self._handler = handler
-
-    @property
-    def queue(self) -> str:
-        """The queue's name."""
-        return self._queue
-
-    @contextlib.asynccontextmanager
-    async def _begun(self, *, ctrl_c_raises: bool) -> AsyncIterator[Served]:
-        with self._app.session_manager.keep_open():  # a handler may enter it for itself
-            yield QueueConsumer(
-                self._app,
-                self._queue,
-                self._new_runner,
-                self._options,
-                self._counts,
-                clock=self._clock,
-                rng=self._dice,
-                ctrl_c_raises=ctrl_c_raises,
-            )
-
-    def _new_runner(
-        self,
-        desk: QueueResources,
-        on_end: Callable[[ActiveJob, Outcome], None],
-        on_interrupt: Callable[[KeyboardInterrupt], None] | None,
-    ) -> BaseExecutor:
-        threads = self._options.concurrency
-        return RawExecutor(self._handler, desk, threads=threads, on_end=on_end, on_interrupt=on_interrupt)
+def _create_registrar(app: EchoMQ, queue: str) -> ScheduleRegistrar:
+    return ScheduleRegistrar(
+        app.schedules(queue),
+        [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(queue)],
+        tasks=frozenset(task.name for task in app.registry),
+        sources=frozenset(source_module(task) for task in app.registry),
+    )
 
 
-_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-
-
-async def run_until_signal(worker: Runnable, *, signals: Sequence[signal.Signals] = _SIGNALS) -> ShutdownReport:
-    """Run the worker until a signal comes: the first stops it gracefully, the second at once.
-
-    A signal only sets a flag; everything else happens in the loop. Must be called in the main thread. What the process
-    did with these signals before is put back at the end, without a moment between. Raises as `Worker.run` does.
-    """
-    loop = asyncio.get_running_loop()
-    before = {number: signal.getsignal(number) for number in signals}
-    for number in signals:
-        loop.add_signal_handler(number, worker.stop)
-    try:
-        return await worker.run(ctrl_c_raises=signal.SIGINT not in signals)
-    finally:
-        # Taking a handler of the loop away sets the default action: a signal that comes late must not meet it.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
-        for number in signals:
-            loop.remove_signal_handler(number)
-            signal.signal(number, before[number] or signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+def _describe_tasks(app: EchoMQ, queue: str) -> str:
+    """List a queue's tasks for the end of the startup log line."""
+    names = sorted(task.name for task in app.registry if task.definition.queue == queue)
+    more = f" and {len(names) - _MAX_LOGGED_TASKS} more" if len(names) > _MAX_LOGGED_TASKS else ""
+    return f"; tasks: {', '.join(names[:_MAX_LOGGED_TASKS]) or 'none'}{more}"

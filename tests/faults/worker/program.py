@@ -11,16 +11,16 @@ import signal
 import sys
 import time
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ, Worker
 from echomq.client._async.schedules import AsyncSchedules
-from echomq.worker import RawContext, RawWorker, WorkerOptions, run_until_signal
+from echomq.worker import WorkerOptions, run_until_signal
 
 
 def emit(text: str) -> None:
     os.write(1, f"{text}\n".encode())
 
 
-async def handle(run: RawContext) -> bytes | None:
+async def handle(run: Context) -> bytes | None:
     what, _, value = (run.payload or b"").decode().partition(" ")
     if what == "quiet":
         return None
@@ -34,7 +34,7 @@ async def handle(run: RawContext) -> bytes | None:
     return b"done by %d" % os.getpid()
 
 
-async def act(what: str, value: str, run: RawContext) -> None:
+async def act(what: str, value: str, run: Context) -> None:
     match what:
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
@@ -70,7 +70,7 @@ async def main(url: str, queue: str, options: dict[str, int]) -> None:
     if handles_signals:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # what comes when the worker has ended changes nothing any more
     async with EchoMQ(url) as app:
-        worker = RawWorker(app, queue, handle, options=WorkerOptions(**options))  # type: ignore[arg-type]  # whole numbers
+        worker = Worker.raw(app, queue, handle, options=WorkerOptions(**options))  # type: ignore[arg-type]  # whole numbers
         asyncio.get_running_loop().call_soon(emit, "ready")
         report = await (run_until_signal(worker) if handles_signals else worker.run())
         emit("report " + json.dumps({name: list(map(str, ids)) for name, ids in dataclasses.asdict(report).items()}))

@@ -5,11 +5,10 @@ import logging
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ, Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import NewJob
-from echomq.worker import RawContext, RawWorker
 from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
 
 FOREIGN = JobId.from_server(b"JOB\xff\xfe")
@@ -24,14 +23,14 @@ async def test_a_foreign_id_whose_lease_lapsed_keeps_no_other_job_from_running(a
     jobs = app.jobs(queue)
     ran: list[JobId] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.append(run.job_id)
 
     own = {answer.job_id for answer in await jobs.enqueue_many([b""] * 20)}
     lapsed = {claimed.job_id for claimed in (await jobs.claim_many(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
     await command(jobs, "HSET", jobs.keys.job(FOREIGN), "state", "active", "attempts", "1", "payload", "x")
     await command(jobs, "ZADD", jobs.keys.active, 1, FOREIGN)
-    worker = RawWorker(app, queue, handler, options=fast_options())
+    worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):
         await wait_for_counts(jobs, completed=21, pending=0, active=0, schedule=0, dead=0)
     assert len(lapsed) == 10
@@ -44,11 +43,11 @@ async def test_lanes_that_cannot_be_served_are_told_and_served_when_their_keys_a
 ) -> None:
     jobs, total = app.jobs(queue), 300  # more than an ask looks at
 
-    async def handler(run: RawContext) -> None: ...
+    async def handler(run: Context) -> None: ...
 
     await jobs.enqueue_many([NewJob(await jobs.mint(), b"", lane=f"lane-{number}") for number in range(total)])
     await command(jobs, "SET", jobs.keys.group_active, "damaged")
-    worker = RawWorker(app, queue, handler, options=fast_options(concurrency=1))
+    worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=1))
     async with running_worker(worker):
 
         async def has_told() -> bool:
@@ -68,7 +67,7 @@ async def test_a_job_whose_row_is_broken_while_it_runs_is_named_and_costs_no_oth
     runs: list[JobId] = []
     all_run, go_on = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         runs.append(run.job_id)
         if len(runs) == 51:
             all_run.set()
@@ -78,7 +77,7 @@ async def test_a_job_whose_row_is_broken_while_it_runs_is_named_and_costs_no_oth
 
     broken = (await jobs.enqueue(b"broken")).job_id
     await jobs.enqueue_many([b""] * 50)
-    worker = RawWorker(app, queue, handler, options=fast_options(concurrency=51, lease=300))
+    worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=51, lease=300))
     with caplog.at_level(logging.ERROR, "echomq.worker"):
         async with running_worker(worker), asyncio.timeout(PATIENCE_S):
             await all_run.wait()
@@ -101,13 +100,13 @@ async def test_a_damaged_key_that_stops_one_chore_stops_no_other_and_is_mended_a
     jobs = app.jobs(queue)
     ran: list[bytes | None] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.append(run.payload)
 
     lapsed = (await jobs.enqueue(b"lapsed", max_attempts=1)).job_id
     await jobs.claim(lease_ms=1)  # by somebody who never comes back: no attempt is left, so reaping needs the dead set
     await command(jobs, "SET", jobs.keys.dead, "another program was here")
-    worker = RawWorker(app, queue, handler, options=fast_options())
+    worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):
         await eventually(lambda: _is(worker.stats.errors >= 2))
         await jobs.enqueue_in(b"due", delay_ms=1)

@@ -5,12 +5,11 @@ import time
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ, Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Failed, Finished, StoredJob, Token
 from echomq.protocol.states import JobState
-from echomq.worker import RawContext, RawWorker
 from tests.support.servers import RealServer
 from tests.support.workers import PATIENCE_S, fast_options, running_worker, wait_for_counts, worker_process
 
@@ -64,13 +63,13 @@ async def test_a_delayed_job_is_run_by_one_of_three_workers(app: EchoMQ, queue: 
     runs: list[tuple[JobId, int, float]] = []
     done = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         runs.append((run.job_id, run.attempt, time.monotonic()))
         await asyncio.sleep(1.5 * LEASE_MS / 1000)  # longer than the lease, so that a second run would show
         done.set()
 
     options = fast_options(**OPTIONS)
-    workers = [RawWorker(app, queue, handler, options=options) for _ in range(3)]
+    workers = [Worker.raw(app, queue, handler, options=options) for _ in range(3)]
     due_at_s = time.monotonic() + 2 * LEASE_MS / 1000
     job = (await app.jobs(queue).enqueue_in(b"", delay_ms=2 * LEASE_MS)).job_id
     async with (

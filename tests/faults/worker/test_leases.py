@@ -7,12 +7,12 @@ import time
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ, Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Claimed, Finished
 from echomq.protocol.transitions.claim import claim
-from echomq.worker import RawContext, RawWorker, WorkerOptions
+from echomq.worker import WorkerOptions
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import (
     FAST_INTERVALS,
@@ -32,7 +32,7 @@ async def test_a_job_of_ten_lease_lengths_runs_once(app: EchoMQ, queue: str) -> 
     runs: list[int] = []
     done = asyncio.Event()
 
-    async def handler(run: RawContext) -> bytes:
+    async def handler(run: Context) -> bytes:
         runs.append(run.attempt)
         await asyncio.sleep(10 * SHORT_LEASE_MS / 1000)
         done.set()
@@ -40,7 +40,7 @@ async def test_a_job_of_ten_lease_lengths_runs_once(app: EchoMQ, queue: str) -> 
 
     options = fast_options(lease=SHORT_LEASE_MS / 1000, result_ttl=60)
     job = (await app.jobs(queue).enqueue(b"")).job_id
-    first, second = (RawWorker(app, queue, handler, options=options) for _ in range(2))
+    first, second = (Worker.raw(app, queue, handler, options=options) for _ in range(2))
     async with running_worker(first), running_worker(second), asyncio.timeout(PATIENCE_S):
         await done.wait()
     assert runs == [1]
@@ -56,7 +56,7 @@ async def test_a_handler_that_blocks_the_loop_for_three_leases_runs_once_and_is_
     runs: list[int] = []
     began, other_is_there, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         runs.append(run.attempt)
         began.set()
         await other_is_there.wait()
@@ -65,7 +65,7 @@ async def test_a_handler_that_blocks_the_loop_for_three_leases_runs_once_and_is_
 
     jobs = app.jobs(queue)
     options = fast_options(lease=LEASE_MS / 1000)
-    worker = RawWorker(app, queue, handler, options=options)
+    worker = Worker.raw(app, queue, handler, options=options)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         job = (await jobs.enqueue(b"sleep 0")).job_id
         async with running_worker(worker), asyncio.timeout(PATIENCE_S):
@@ -88,18 +88,18 @@ async def test_a_coroutine_whose_renewal_is_refused_is_told_cancelled_and_its_re
     began, told = asyncio.Event(), asyncio.Event()
     seen: list[str | None] = []
 
-    async def handler(run: RawContext) -> bytes:
+    async def handler(run: Context) -> bytes:
         began.set()
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            seen.append(run.lost_because)
+            seen.append(run.cancelled)
             told.set()
         return b"late"
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=_no_upkeep())
+    worker = Worker.raw(app, queue, handler, options=_no_upkeep())
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await began.wait()
@@ -119,16 +119,16 @@ async def test_a_function_whose_renewal_is_refused_sees_it_and_its_result_is_ref
     began = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def handler(run: RawContext) -> bytes:
+    def handler(run: Context) -> bytes:
         loop.call_soon_threadsafe(began.set)
         deadline_s = time.monotonic() + PATIENCE_S
-        while not run.lost and time.monotonic() < deadline_s:
+        while not run.cancelled and time.monotonic() < deadline_s:
             time.sleep(0.01)
         return b"late"
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=_no_upkeep())
+    worker = Worker.raw(app, queue, handler, options=_no_upkeep())
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await began.wait()
         thief = await _steal(jobs)
@@ -142,22 +142,23 @@ async def test_a_refused_report_tells_the_handler_before_any_renewal(app: EchoMQ
     began, go_on, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
     seen: list[tuple[object, bool]] = []
 
-    async def handler(run: RawContext) -> bytes:
+    async def handler(run: Context) -> bytes:
         began.set()
         await go_on.wait()
-        seen.append((type(await run.progress(b"50%")).__name__, run.lost))
+        await run.progress(0.5)
+        seen.append(run.cancelled is not None)
         done.set()
         return b"late"
 
     jobs = app.jobs(queue)
     await jobs.enqueue(b"")
-    worker = RawWorker(app, queue, handler, options=_no_upkeep(lease_ms=60_000))
+    worker = Worker.raw(app, queue, handler, options=_no_upkeep(lease_ms=60_000))
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await began.wait()
         await _steal(jobs)
         go_on.set()
         await done.wait()
-    assert seen == [("Stale", True)]
+    assert seen == [True]
     assert (worker.stats.lost, worker.stats.completed) == (1, 0)
 
 
@@ -167,7 +168,7 @@ async def test_a_server_that_is_silent_for_longer_than_the_lease_costs_the_lease
     attempts: list[int] = []
     began, lost, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         attempts.append(run.attempt)
         began.set()
         if run.attempt > 1:
@@ -181,7 +182,7 @@ async def test_a_server_that_is_silent_for_longer_than_the_lease_costs_the_lease
     with valkey_server() as silent, caplog.at_level(logging.ERROR, "echomq.worker"):
         async with EchoMQ(silent.url) as app, asyncio.timeout(PATIENCE_S):
             jobs = app.jobs("q")
-            worker = RawWorker(app, "q", handler, options=fast_options(lease=LEASE_MS / 1000, max_attempts=1_000))
+            worker = Worker.raw(app, "q", handler, options=fast_options(lease=LEASE_MS / 1000, max_attempts=1_000))
             job = (await jobs.enqueue(b"")).job_id
             async with running_worker(worker):
                 await began.wait()
@@ -223,7 +224,7 @@ async def _steal(jobs: AsyncJobs) -> Claimed:
     return claimed
 
 
-async def _is_idle(worker: RawWorker) -> bool:
+async def _is_idle(worker: Worker) -> bool:
     return worker.running == 0
 
 

@@ -14,11 +14,11 @@ from typing import Final
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ, Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.protocol.records import StoredJob
-from echomq.worker import RawContext, RawWorker, WorkerOptions
+from echomq.worker import WorkerOptions
 from tests.support.connection import RawConnection
 from tests.support.server_probe import ServerProbe, open_probe, record_commands
 from tests.support.servers import RealServer, built_module, valkey_server
@@ -38,10 +38,10 @@ class Started:
     """A handler that says when it begins."""
 
     def __init__(self) -> None:
-        self.runs: list[RawContext] = []
+        self.runs: list[Context] = []
         self._began = asyncio.Event()
 
-    async def __call__(self, run: RawContext) -> None:
+    async def __call__(self, run: Context) -> None:
         self.runs.append(run)
         self._began.set()
 
@@ -67,7 +67,7 @@ async def test_a_worker_that_stops_while_jobs_arrive_loses_none_and_spends_no_at
     jobs, rounds, burst = app.jobs(queue), 40, 20
     ran = 0
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         nonlocal ran
         ran += 1
 
@@ -80,7 +80,7 @@ async def test_a_worker_that_stops_while_jobs_arrive_loses_none_and_spends_no_at
     loop = asyncio.get_running_loop()
     with ThreadPoolExecutor(1) as pool:
         for number in range(rounds):
-            worker = RawWorker(app, queue, handler, options=WorkerOptions(poll_interval=3600))
+            worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=3600))
             async with running_worker(worker):
                 await probe.wait_for_blocked(1)
                 producing = loop.run_in_executor(pool, produce, 0.0005)
@@ -98,7 +98,7 @@ async def test_a_worker_that_may_not_unblock_itself_stops_all_the_same(
 ) -> None:
     await probe.client.command("ACL", "SETUSER", "plain", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
     async with EchoMQ(server.url.replace("unix://", "unix://plain:secret@")) as app:
-        worker = RawWorker(app, queue, Started(), options=WorkerOptions(poll_interval=3600))
+        worker = Worker.raw(app, queue, Started(), options=WorkerOptions(poll_interval=3600))
         async with running_worker(worker):
             await probe.wait_for_blocked(1)
         await probe.wait_for_blocked(0)
@@ -133,7 +133,7 @@ async def test_a_worker_that_stands_still_for_longer_than_its_lease_runs_nothing
         still.signal(signal.SIGSTOP)
         await jobs.enqueue(b"")
         await wait_for_counts(jobs, active=1)  # it was given the job
-        async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(poll_interval=0.1))):
+        async with running_worker(Worker.raw(app, queue, started, options=WorkerOptions(poll_interval=0.1))):
             await started.one()
             await wait_for_counts(jobs, completed=1)
         assert [run.attempt for run in started.runs] == [2]
@@ -159,7 +159,7 @@ async def test_where_nobody_may_wait_any_more_workers_park_and_the_module_can_be
     with valkey_server("--loadmodule", module, "--enable-module-command", "yes") as server:
         async with EchoMQ(server.url) as app, open_probe(server) as probe:
             jobs = app.jobs(queue)
-            async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(poll_interval=0.2))):
+            async with running_worker(Worker.raw(app, queue, started, options=WorkerOptions(poll_interval=0.2))):
                 await jobs.enqueue(b"")
                 await started.one()
                 await probe.client.command("CONFIG", "SET", "echomq.blocking", "no")
@@ -210,7 +210,7 @@ async def test_where_nobody_may_wait_an_idle_worker_costs_no_more_than_without_t
     options = WorkerOptions(
         poll_interval=2 * beat_ms / 1000, reap_interval=3600, promote_interval=3600, schedule_interval=3600
     )
-    async with nobody_waits(probe.client), running_worker(RawWorker(app, queue, Started(), options=options)):
+    async with nobody_waits(probe.client), running_worker(Worker.raw(app, queue, Started(), options=options)):
         await waits_with(probe, "blpop")
         loop = asyncio.get_running_loop()
         began_s = loop.time()
@@ -227,7 +227,7 @@ async def test_a_user_who_may_not_take_by_the_command_is_woken_by_tokens(
     await probe.client.command("ACL", "SETUSER", "scripts", "on", ">secret", "~*", "&*", "+@all", "-emq.take")
     started = Started()
     async with EchoMQ(server.url.replace("unix://", "unix://scripts:secret@")) as app:
-        worker = RawWorker(app, queue, started, options=WorkerOptions(poll_interval=3600))
+        worker = Worker.raw(app, queue, started, options=WorkerOptions(poll_interval=3600))
         async with running_worker(worker):
             for _ in range(3):
                 await waits_with(probe, "blpop")
@@ -244,8 +244,8 @@ async def test_while_a_queue_idles_those_that_wait_in_the_command_do_the_work(
     kept, parked = Started(), Started()
     async with (
         EchoMQ(server.url.replace("unix://", "unix://scripts:secret@")) as old,
-        running_worker(RawWorker(old, queue, parked)),
-        running_worker(RawWorker(app, queue, kept)),
+        running_worker(Worker.raw(old, queue, parked)),
+        running_worker(Worker.raw(app, queue, kept)),
     ):
         await probe.wait_for_blocked(2)
         for _ in range(10):
@@ -268,7 +268,7 @@ async def test_a_delayed_job_starts_when_it_is_due_though_the_server_looks_at_ti
     """The job is due after some waits that were too short to be told of it."""
     jobs, late_ms = app.jobs(queue), []
     started = Started()
-    async with running_worker(RawWorker(app, queue, started, options=WorkerOptions(poll_interval=0.1))):
+    async with running_worker(Worker.raw(app, queue, started, options=WorkerOptions(poll_interval=0.1))):
         for _ in range(12):
             scheduled = time.monotonic()
             await jobs.enqueue_in(b"", delay_ms=330)
@@ -282,7 +282,7 @@ async def test_a_paused_queue_is_looked_after_while_asks_are_kept(app: EchoMQ, q
     jobs, started = app.jobs(queue), Started()
     await jobs.pause()
     options = WorkerOptions(poll_interval=0.1, reap_interval=0.05, promote_interval=0.05)
-    async with running_worker(RawWorker(app, queue, started, options=options)):
+    async with running_worker(Worker.raw(app, queue, started, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.enqueue_in(b"", delay_ms=100)
         await wait_for_counts(jobs, schedule=0, pending=1)
@@ -300,7 +300,7 @@ async def test_a_queue_that_is_resumed_before_its_only_job_is_due_is_served(
     options = WorkerOptions(
         poll_interval=2 * beat_ms / 1000, reap_interval=3600, promote_interval=promote_interval_ms / 1000
     )
-    async with running_worker(RawWorker(app, queue, started, options=options)):
+    async with running_worker(Worker.raw(app, queue, started, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.enqueue_in(b"", delay_ms=500)
         await jobs.resume()
@@ -313,7 +313,7 @@ async def test_a_queue_that_is_paused_while_an_ask_is_kept_is_looked_after(
 ) -> None:
     jobs, started = app.jobs(queue), Started()
     options = WorkerOptions(poll_interval=0.1, reap_interval=0.05, promote_interval=0.05)
-    async with running_worker(RawWorker(app, queue, started, options=options)):
+    async with running_worker(Worker.raw(app, queue, started, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.pause()
         await jobs.enqueue_in(b"", delay_ms=100)

@@ -10,9 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from echomq import EchoMQ, Every, MisfirePolicy
+from echomq import Backoff, Context, EchoMQ, Every, MisfirePolicy, Worker
 from echomq.protocol.records import StoredSchedule
-from echomq.worker import Backoff, RawContext, RawWorker
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import PATIENCE_S, fast_options, running_worker, wait_for_counts
 
@@ -25,7 +24,7 @@ async def test_a_server_that_restarts_during_the_work_costs_no_job_and_workers_r
     done: dict[str, int] = {}
     all_restarts_over = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         if run.payload == b"held":  # so that the work cannot be over before the last restart
             await all_restarts_over.wait()
         await asyncio.sleep(0.001)
@@ -36,7 +35,10 @@ async def test_a_server_that_restarts_during_the_work_costs_no_job_and_workers_r
         async with EchoMQ(server.url) as app:
             jobs = app.jobs("q")
             ids = {str(answer.job_id) for answer in await jobs.enqueue_many([b"held"] * held + [b""] * (total - held))}
-            first, second = RawWorker(app, "q", handler, options=options), RawWorker(app, "q", handler, options=options)
+            first, second = (
+                Worker.raw(app, "q", handler, options=options),
+                Worker.raw(app, "q", handler, options=options),
+            )
             async with running_worker(first), running_worker(second):
                 for part in (1, 2):
                     async with asyncio.timeout(PATIENCE_S):
@@ -55,14 +57,14 @@ async def test_a_server_that_restarts_during_the_work_costs_no_job_and_workers_r
 async def test_delayed_jobs_run_when_due_although_the_server_restarted() -> None:
     late_ms: list[float] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         late_ms.append(time.time() * 1000 - float(run.payload or b"0"))
 
     options = fast_options()
     with valkey_server("--appendfsync", "always", persistent=True) as server:
         async with EchoMQ(server.url) as app:
             jobs = app.jobs("q")
-            async with running_worker(RawWorker(app, "q", handler, options=options)):
+            async with running_worker(Worker.raw(app, "q", handler, options=options)):
                 for n in range(3):
                     due_ms = int(time.time() * 1000) + 2_000 + 100 * n
                     await jobs.enqueue_at(b"%d" % due_ms, at_ms=due_ms)
@@ -78,7 +80,7 @@ async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away
 ) -> None:
     period_ms = 20
 
-    async def handler(run: RawContext) -> None: ...
+    async def handler(run: Context) -> None: ...
 
     async def has_fired(times: int) -> None:
         async with asyncio.timeout(PATIENCE_S):
@@ -88,7 +90,7 @@ async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with EchoMQ(server.url) as app:
             schedules = app.schedules("q")
-            workers = [RawWorker(app, "q", handler, options=fast_options(lease=2)) for _ in range(2)]
+            workers = [Worker.raw(app, "q", handler, options=fast_options(lease=2)) for _ in range(2)]
             registered = await schedules.register(
                 "s", Every(period_ms, 0), b"", misfire=MisfirePolicy.all(max_catch_up=1000)
             )
@@ -114,11 +116,11 @@ async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away
 async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: EchoMQ, queue: str) -> None:
     fails_first: set[str] = set()
 
-    async def handler(run: RawContext) -> bytes:
+    async def handler(run: Context) -> bytes:
         if run.payload == b"fails" and str(run.job_id) not in fails_first:
             fails_first.add(str(run.job_id))
             raise ValueError("first time")
-        await run.progress(b"half")
+        await run.progress(0.5)
         return b"x"
 
     jobs = app.jobs(queue)
@@ -126,7 +128,7 @@ async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: E
     for _ in range(20):
         await jobs.enqueue_in(b"", delay_ms=200)
     options = fast_options(concurrency=50, backoff=Backoff.fixed(0.01))
-    worker = RawWorker(app, queue, handler, options=options)
+    worker = Worker.raw(app, queue, handler, options=options)
     with _flushing(server):
         async with running_worker(worker):
             await wait_for_counts(jobs, completed=3_020, pending=0, active=0, schedule=0, dead=0)

@@ -13,11 +13,11 @@ from typing import Final
 import pytest
 from msgspec.structs import replace
 
-from echomq import EchoMQ
+from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.errors import ServerError
 from echomq.protocol.records import ClaimedMany, NewJob
 from echomq.protocol.transitions.enqueue import enqueue
-from echomq.worker import Backoff, RawContext, RawWorker, WorkerOptions
+from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_for_counts, worker_process
@@ -31,7 +31,7 @@ class Crew:
 
     def __init__(self, app: EchoMQ, queue: str, *, size: int, expected: int) -> None:
         self.expected = expected
-        self.runs: list[RawContext] = []
+        self.runs: list[Context] = []
         self.all_run = asyncio.Event()
         # Whatever a server is sent makes it look at time-outs: what comes by the clock would hide who is woken by what.
         options = WorkerOptions(
@@ -41,9 +41,9 @@ class Crew:
             promote_interval=3600,
             schedule_interval=3600,
         )
-        self.workers = [RawWorker(app, queue, self._handle, options=options) for _ in range(size)]
+        self.workers = [Worker.raw(app, queue, self._handle, options=options) for _ in range(size)]
 
-    async def _handle(self, run: RawContext) -> None:
+    async def _handle(self, run: Context) -> None:
         self.runs.append(run)
         if len(self.runs) == self.expected:
             self.all_run.set()
@@ -59,7 +59,7 @@ class Crew:
 
 
 @contextlib.asynccontextmanager
-async def serving_all(workers: list[RawWorker]) -> AsyncIterator[None]:
+async def serving_all(workers: list[Worker]) -> AsyncIterator[None]:
     async with contextlib.AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(running_worker(worker))
@@ -233,13 +233,13 @@ async def test_k_jobs_wake_k_workers_at_most_and_all_of_them_start_at_once(
 
 
 async def test_one_worker_with_room_is_woken_once_for_many_jobs(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
-    done: list[RawContext] = []
+    done: list[Context] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         done.append(run)
 
     options = WorkerOptions(concurrency=50, poll_interval=3600)
-    workers = [RawWorker(app, queue, handler, options=options) for _ in range(3)]
+    workers = [Worker.raw(app, queue, handler, options=options) for _ in range(3)]
     async with serving_all(workers):
         await probe.wait_for_blocked(3)
         await app.jobs(queue).enqueue_many([b""] * 50)
@@ -262,7 +262,7 @@ async def test_an_idle_queue_costs_one_command_a_beat_and_worker_all_in_all_and_
         schedule_interval=beat_ms / 1000,
     )
 
-    async def handler(run: RawContext) -> None: ...
+    async def handler(run: Context) -> None: ...
 
     loop = asyncio.get_running_loop()
     with valkey_server(*server_arguments) as server:
@@ -270,7 +270,7 @@ async def test_an_idle_queue_costs_one_command_a_beat_and_worker_all_in_all_and_
             probe = await stack.enter_async_context(open_probe(server))
             for _ in range(size):
                 app = await stack.enter_async_context(EchoMQ(server.url))
-                await stack.enter_async_context(running_worker(RawWorker(app, queue, handler, options=options)))
+                await stack.enter_async_context(running_worker(Worker.raw(app, queue, handler, options=options)))
             await probe.wait_for_blocked(size)
             began_s = loop.time()
             async with record_commands(server, probe) as sent:
@@ -289,11 +289,11 @@ async def test_no_seat_under_a_ceiling_stays_free_while_jobs_wait(app: EchoMQ, q
     ceiling, rounds = 5, 12
     gate = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         await gate.wait()
 
     options = WorkerOptions(concurrency=4, poll_interval=3600)
-    workers = [RawWorker(app, queue, handler, options=options) for _ in range(2)]
+    workers = [Worker.raw(app, queue, handler, options=options) for _ in range(2)]
     jobs = app.jobs(queue)
     await jobs.set_concurrency(ceiling)
     for number in range(ceiling * (rounds + 1)):
@@ -343,7 +343,7 @@ async def test_no_delayed_job_is_left_lying_however_many_workers_watch_in_turn(
 ) -> None:
     total, started, all_started = 300, 0, asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         nonlocal started
         started += 1
         if started == total:
@@ -351,7 +351,7 @@ async def test_no_delayed_job_is_left_lying_however_many_workers_watch_in_turn(
 
     jobs, dice = app.jobs(queue), random.Random(7)
     workers = [
-        RawWorker(app, queue, handler, options=WorkerOptions(concurrency=1 + number % 3, poll_interval=3600))
+        Worker.raw(app, queue, handler, options=WorkerOptions(concurrency=1 + number % 3, poll_interval=3600))
         for number in range(5)
     ]
     async with serving_all(workers):
@@ -371,14 +371,14 @@ async def test_the_first_of_many_due_jobs_starts_before_all_are_promoted(
     jobs, total = app.jobs(queue), 2_000
     left_at_first: list[int] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         if not left_at_first:
             left_at_first.append((await jobs.counts())["schedule"])
 
     await asyncio.gather(*[jobs.enqueue_at(b"", at_ms=1, lane=f"lane-{number % 10}") for number in range(total)])
     await wait_for_counts(jobs, schedule=total)
     options = WorkerOptions(concurrency=10, poll_interval=3600, promote_interval=3600)
-    async with running_worker(RawWorker(app, queue, handler, options=options)):
+    async with running_worker(Worker.raw(app, queue, handler, options=options)):
         await wait_for_counts(jobs, completed=total, schedule=0)
     assert left_at_first[0] > total / 2
 
@@ -389,14 +389,14 @@ async def test_jobs_that_a_worker_put_off_itself_start_when_they_are_due(
     attempts: list[int] = []
     second = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         attempts.append(run.attempt)
         if run.attempt == 1:
             raise ValueError("first time")
         second.set()
 
     options = WorkerOptions(poll_interval=3600, promote_interval=3600, backoff=Backoff.fixed(0.05))
-    async with running_worker(RawWorker(app, queue, handler, options=options)):
+    async with running_worker(Worker.raw(app, queue, handler, options=options)):
         await probe.wait_for_blocked(1)
         await app.jobs(queue).enqueue(b"")
         async with asyncio.timeout(PATIENCE_S):
@@ -419,10 +419,10 @@ async def test_a_job_that_wakes_nobody_is_found_by_the_beat_or_at_once_with_the_
 ) -> None:
     jobs, ran = app.jobs(queue), asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.set()
 
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(poll_interval=3600 if with_module else 0.1))
+    worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=3600 if with_module else 0.1))
     async with running_worker(worker):
         await probe.wait_for_blocked(1)
         published = enqueue(jobs.keys, await jobs.mint(), b"")
@@ -435,11 +435,11 @@ async def test_a_job_that_wakes_nobody_is_found_by_the_beat_or_at_once_with_the_
 async def test_runs_and_log_lines_name_the_lane(app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture) -> None:
     lanes: list[str | None] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         lanes.append(run.lane)
         raise ValueError("boom")
 
-    async with running_worker(RawWorker(app, queue, handler, options=WorkerOptions(max_attempts=1))):
+    async with running_worker(Worker.raw(app, queue, handler, options=WorkerOptions(max_attempts=1))):
         await app.jobs(queue).enqueue(b"", lane="acme")
         await app.jobs(queue).enqueue(b"")
         await wait_for_counts(app.jobs(queue), dead=2)
@@ -456,12 +456,12 @@ async def test_the_wake_up_of_a_worker_that_is_killed_is_made_good_within_two_be
     """With the module the job itself was served to it, and runs again when its lease is over."""
     ran = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.set()
 
     async with worker_process(server.url, queue, poll_interval=3600, lease=0.3) as killed:
         await probe.wait_for_blocked(1)
-        worker = RawWorker(app, queue, handler, options=WorkerOptions(poll_interval=0.1))
+        worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=0.1))
         async with running_worker(worker):
             await probe.wait_for_blocked(2)
             killed.signal(signal.SIGSTOP)  # it has waited longest, so the token is its
@@ -509,7 +509,7 @@ async def test_stopping_while_parked_is_prompt_and_loses_no_wake_up(
 ) -> None:
     jobs, ran = app.jobs(queue), asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.set()
 
     async def run_one() -> None:
@@ -520,10 +520,10 @@ async def test_stopping_while_parked_is_prompt_and_loses_no_wake_up(
 
     options = WorkerOptions(poll_interval=3600)
     rounds = 30
-    async with running_worker(RawWorker(app, queue, handler, options=options)):
+    async with running_worker(Worker.raw(app, queue, handler, options=options)):
         for number in range(rounds):
             await probe.wait_for_blocked(1)
-            leaving = RawWorker(app, queue, handler, options=options)
+            leaving = Worker.raw(app, queue, handler, options=options)
             async with running_worker(leaving):
                 await probe.wait_for_blocked(2)
                 await run_one()  # by the other, which has waited longer
@@ -542,17 +542,17 @@ async def test_no_job_of_a_stream_is_left_lying_while_workers_linger_and_leave(
 ) -> None:
     jobs, rounds, burst = app.jobs(queue), 10, 60
 
-    async def handler(run: RawContext) -> None: ...
+    async def handler(run: Context) -> None: ...
 
     async def produce() -> None:
         for _ in range(burst):
             await jobs.enqueue(b"")
 
     options = WorkerOptions(concurrency=10, poll_interval=3600)
-    async with serving_all([RawWorker(app, queue, handler, options=options) for _ in range(2)]):
+    async with serving_all([Worker.raw(app, queue, handler, options=options) for _ in range(2)]):
         for number in range(rounds):
             await probe.wait_for_blocked(2)
-            async with running_worker(RawWorker(app, queue, handler, options=options)):
+            async with running_worker(Worker.raw(app, queue, handler, options=options)):
                 await probe.wait_for_blocked(3)
                 producing = [asyncio.ensure_future(produce()) for _ in range(1 + number % 3)]
                 await producing[0]
@@ -569,10 +569,10 @@ async def test_a_stream_costs_a_worker_less_than_a_park_and_an_ask_for_each_job(
     )  # long, so that the jobs of a slow machine stream too
     jobs, total = app.jobs(queue), 1_000
 
-    async def handler(run: RawContext) -> None: ...
+    async def handler(run: Context) -> None: ...
 
     options = WorkerOptions(concurrency=100, poll_interval=3600, batch_window=0.1)
-    async with running_worker(RawWorker(app, queue, handler, options=options)):
+    async with running_worker(Worker.raw(app, queue, handler, options=options)):
         await probe.wait_for_blocked(1)
         async with record_commands(server, probe) as sent:
             for _ in range(total):
@@ -588,11 +588,11 @@ async def test_a_worker_that_may_not_park_finds_work_by_asking(
     await probe.client.command("ACL", "SETUSER", "polls", "on", ">secret", "~*", "&*", "+@all", *not_this)
     ran = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.set()
 
     async with EchoMQ(server.url.replace("unix://", "unix://polls:secret@")) as app:
-        worker = RawWorker(app, queue, handler, options=WorkerOptions(poll_interval=0.04))
+        worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=0.04))
         async with running_worker(worker):
 
             async def has_failed() -> bool:

@@ -7,8 +7,8 @@ import asyncio
 import json
 import sys
 
-from echomq import EchoMQ
-from echomq.worker import RawContext, RawWorker, WorkerOptions, run_until_signal
+from echomq import Context, EchoMQ, Worker
+from echomq.worker import WorkerOptions, run_until_signal
 from tests.support.connection import RawConnection
 
 STARTS = b"tests:starts"
@@ -17,12 +17,12 @@ STARTS = b"tests:starts"
 async def main(url: str, unix_path: str, queue: str, options: dict[str, int]) -> None:
     connection = RawConnection(unix_path)
 
-    async def handle(run: RawContext) -> None:
+    async def handle(run: Context) -> None:
         connection.execute(b"RPUSH", STARTS, f"{run.lane or ''} {run.job_id} {run.attempt}")
         await asyncio.sleep(float(run.payload or b"0"))
 
     async with EchoMQ(url) as app:
-        await run_until_signal(RawWorker(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]  # whole numbers
+        await run_until_signal(Worker.raw(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]  # whole numbers
     connection.close()
 
 

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.protocol.records import Failed, Finished, Logs, StoredJob
-from echomq.worker import Backoff, RawContext, RawWorker
 from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
 
 
@@ -17,7 +16,7 @@ async def test_w25_a_queue_that_is_never_empty_starves_neither_lapsed_nor_due_jo
     special: dict[bytes, int] = {}
     served = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         if run.payload in {b"lapsed", b"due"}:
             special[run.payload] = run.attempt
             if len(special) == 2:
@@ -30,7 +29,7 @@ async def test_w25_a_queue_that_is_never_empty_starves_neither_lapsed_nor_due_jo
     await jobs.enqueue_in(b"due", delay_ms=100)
     await jobs.enqueue_many([b""] * 200)
     options = fast_options(concurrency=20)
-    worker = RawWorker(app, queue, handler, options=options)
+    worker = Worker.raw(app, queue, handler, options=options)
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await served.wait()
         assert (await jobs.counts())["pending"] > 0
@@ -44,7 +43,7 @@ async def test_w24_workers_alone_take_back_lapsed_jobs_and_make_due_ones_ready(a
     ran: list[tuple[bytes | None, int]] = []
     both = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.append((run.payload, run.attempt))
         if len(ran) == 2:
             both.set()
@@ -52,7 +51,7 @@ async def test_w24_workers_alone_take_back_lapsed_jobs_and_make_due_ones_ready(a
     await jobs.enqueue(b"lapsed")
     await jobs.claim(lease_ms=1)  # by somebody who never comes back
     await jobs.enqueue_in(b"due", delay_ms=1)
-    worker = RawWorker(app, queue, handler, options=fast_options())
+    worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await both.wait()
     assert sorted(ran) == [(b"due", 1), (b"lapsed", 2)]
@@ -65,10 +64,10 @@ async def test_a_paused_queue_is_left_alone_until_it_is_resumed(app: EchoMQ, que
     job = (await jobs.enqueue(b"")).job_id
     ran: list[object] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.append(run.job_id)
 
-    worker = RawWorker(app, queue, handler, options=fast_options())
+    worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):
         due = (await jobs.enqueue_in(b"", delay_ms=1)).job_id
         await wait_for_counts(jobs, pending=2)  # upkeep goes on
@@ -84,7 +83,7 @@ POISON: dict[bytes, Any] = {b"text": "text", b"number": 5, b"dict": {"a": object
 
 @pytest.mark.parametrize("kind", ["loop", "thread"])
 async def test_no_answer_of_a_handler_hurts_the_worker(app: EchoMQ, queue: str, kind: str) -> None:
-    def act(run: RawContext) -> Any:
+    def act(run: Context) -> Any:
         if run.payload == b"exit":
             raise SystemExit(1)
         if run.payload == b"mute":
@@ -93,12 +92,12 @@ async def test_no_answer_of_a_handler_hurts_the_worker(app: EchoMQ, queue: str, 
             return b"x" * (2 * 1024 * 1024)
         return POISON.get(run.payload or b"", b"fine")
 
-    async def act_in_loop(run: RawContext) -> Any:
+    async def act_in_loop(run: Context) -> Any:
         return act(run)
 
     jobs = app.jobs(queue)
     options = fast_options(max_attempts=1, result_ttl=60)
-    worker = RawWorker(app, queue, act_in_loop if kind == "loop" else act, options=options)
+    worker = Worker.raw(app, queue, act_in_loop if kind == "loop" else act, options=options)
     poison = {name: (await jobs.enqueue(name)).job_id for name in (*POISON, b"exit", b"mute", b"large")}
     healthy = [answer.job_id for answer in await jobs.enqueue_many([b""] * 20)]
     async with running_worker(worker):
@@ -122,12 +121,12 @@ async def test_a_failed_job_runs_again_after_its_wait_and_is_dead_after_its_atte
     jobs = app.jobs(queue)
     attempts: list[int] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         attempts.append(run.attempt)
         raise ValueError(f"attempt {run.attempt}")
 
     options = fast_options(max_attempts=3, backoff=Backoff.fixed(0.01))
-    worker = RawWorker(app, queue, handler, options=options)
+    worker = Worker.raw(app, queue, handler, options=options)
     job = (await jobs.enqueue(b"")).job_id
     async with running_worker(worker):
         await wait_for_counts(jobs, dead=1)
@@ -143,25 +142,25 @@ async def test_progress_and_log_lines_of_a_run_stand_in_its_job(app: EchoMQ, que
     jobs = app.jobs(queue)
     said, go_on = threading.Event(), threading.Event()
 
-    async def in_loop(run: RawContext) -> None:
-        await run.progress(b"50%")
-        await run.log(b"half")
+    async def in_loop(run: Context) -> None:
+        await run.progress(0.5)
+        await run.log("half")
         said.set()
         await asyncio.to_thread(go_on.wait, PATIENCE_S)
 
-    def in_thread(run: RawContext) -> None:
-        run.progress_sync(b"50%")
-        run.log_sync(b"half")
+    def in_thread(run: Context) -> None:
+        run.progress_sync(0.5)
+        run.log_sync("half")
         said.set()
         go_on.wait(PATIENCE_S)
 
     job = (await jobs.enqueue(b"")).job_id
     try:
-        async with running_worker(RawWorker(app, queue, in_loop if kind == "loop" else in_thread)):
+        async with running_worker(Worker.raw(app, queue, in_loop if kind == "loop" else in_thread)):
             await asyncio.to_thread(said.wait, PATIENCE_S)
             stored = await jobs.get_job(job)
             assert isinstance(stored, StoredJob)
-            assert stored.progress == b"50%"
+            assert stored.progress == b'{"fraction":0.5}'
             assert await jobs.logs(job) == Logs((b"half",), 1)
             go_on.set()
     finally:
@@ -171,24 +170,24 @@ async def test_progress_and_log_lines_of_a_run_stand_in_its_job(app: EchoMQ, que
 async def test_as_many_functions_run_at_once_as_there_are_slots(app: EchoMQ, queue: str) -> None:
     barrier = threading.Barrier(4, timeout=PATIENCE_S)
 
-    def handler(run: RawContext) -> None:
+    def handler(run: Context) -> None:
         barrier.wait()
 
     jobs = app.jobs(queue)
     await jobs.enqueue_many([b""] * 12)
     options = fast_options(concurrency=4)
-    worker = RawWorker(app, queue, handler, options=options)
+    worker = Worker.raw(app, queue, handler, options=options)
     async with running_worker(worker):
         await wait_for_counts(jobs, completed=12)
     assert worker.stats.retried == 0
 
 
 async def test_dead_jobs_of_an_age_are_purged_when_asked_to(app: EchoMQ, queue: str) -> None:
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         raise ValueError("boom")
 
     options = fast_options(max_attempts=1, purge_dead_after=0.2, purge_interval=0.02)
-    worker = RawWorker(app, queue, handler, options=options)
+    worker = Worker.raw(app, queue, handler, options=options)
     await app.jobs(queue).enqueue_many([b""] * 5)
 
     async def all_purged() -> bool:

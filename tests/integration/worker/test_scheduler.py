@@ -9,10 +9,10 @@ from typing import Final
 
 import pytest
 
-from echomq import EchoMQ, Every, JobId, MisfirePolicy
+from echomq import Context, EchoMQ, Every, JobId, MisfirePolicy, Worker
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Failed, StoredSchedule
-from echomq.worker import RawContext, RawWorker, WorkerOptions
+from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, record_commands
 from tests.support.servers import RealServer
 from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_for_counts, worker_process
@@ -35,7 +35,7 @@ class Runs:
         self.ids: list[JobId] = []
         self._done = asyncio.Event()
 
-    async def __call__(self, run: RawContext) -> None:
+    async def __call__(self, run: Context) -> None:
         self.ids.append(run.job_id)
         if len(self.ids) == self._enough:
             self._done.set()
@@ -45,8 +45,8 @@ class Runs:
             await self._done.wait()
 
 
-def worker(app: EchoMQ, queue: str, handler: Runs, **options: float) -> RawWorker:
-    return RawWorker(app, queue, handler, options=WorkerOptions(**{**BY_ASKING_ALONE, **options}))  # type: ignore[arg-type]  # whole numbers
+def worker(app: EchoMQ, queue: str, handler: Runs, **options: float) -> Worker:
+    return Worker.raw(app, queue, handler, options=WorkerOptions(**{**BY_ASKING_ALONE, **options}))  # type: ignore[arg-type]  # whole numbers
 
 
 async def stored(app: EchoMQ, queue: str, name: str) -> StoredSchedule:
@@ -99,10 +99,10 @@ async def three_wait(app: EchoMQ, queue: str) -> None:
 async def test_a_worker_without_a_free_slot_fires_too(app: EchoMQ, queue: str) -> None:
     free = asyncio.Event()
 
-    async def handler(_: RawContext) -> None:
+    async def handler(_: Context) -> None:
         await free.wait()
 
-    busy = RawWorker(app, queue, handler, options=WorkerOptions(concurrency=1, schedule_interval=0.02))
+    busy = Worker.raw(app, queue, handler, options=WorkerOptions(concurrency=1, schedule_interval=0.02))
     await app.jobs(queue).enqueue(b"")
     async with running_worker(busy):
         await wait_for_counts(app.jobs(queue), active=1)
@@ -208,7 +208,7 @@ async def test_case_53_one_whose_runs_fail_or_do_not_overlap_goes_on(app: EchoMQ
     fails: list[JobId] = []
     go_on = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         if run.payload == b"long":
             await go_on.wait()
         fails.append(run.job_id)
@@ -220,7 +220,7 @@ async def test_case_53_one_whose_runs_fail_or_do_not_overlap_goes_on(app: EchoMQ
     schedules = app.schedules(queue)
     await schedules.register("long", Every(20), b"long", overlaps=False)
     await schedules.register("fails", Every(30), b"fails", max_attempts=1)
-    async with running_worker(RawWorker(app, queue, handler, options=options)):
+    async with running_worker(Worker.raw(app, queue, handler, options=options)):
         async with asyncio.timeout(PATIENCE_S):
             await go_on.wait()
     told = await stored(app, queue, "long")

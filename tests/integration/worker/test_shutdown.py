@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ, Worker
 from echomq.errors import AlreadyRunningError, ClosedError
 from echomq.protocol.records import Failed, StoredJob
 from echomq.protocol.states import JobState
-from echomq.worker import RawContext, RawWorker, ShutdownReport, WorkerOptions
+from echomq.worker import ShutdownReport, WorkerOptions
 from tests.support.servers import RealServer
 from tests.support.workers import (
     PATIENCE_S,
@@ -36,7 +36,7 @@ OPTIONS = {
 }
 
 
-async def forever(run: RawContext) -> None:
+async def forever(run: Context) -> None:
     await asyncio.Event().wait()
 
 
@@ -130,7 +130,7 @@ async def test_a_job_that_interrupts_a_process_that_handles_no_signals_has_spent
 async def test_running_jobs_finish_within_the_grace_and_no_more_are_claimed(app: EchoMQ, queue: str) -> None:
     began, go_on = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         assert not run.stopping
         began.set()
         await go_on.wait()
@@ -138,7 +138,7 @@ async def test_running_jobs_finish_within_the_grace_and_no_more_are_claimed(app:
 
     jobs = app.jobs(queue)
     first = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=fast_options(concurrency=1, **OPTIONS))
+    worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=1, **OPTIONS))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         second = (await jobs.enqueue(b"")).job_id
@@ -152,13 +152,13 @@ async def test_running_jobs_finish_within_the_grace_and_no_more_are_claimed(app:
 async def test_a_job_that_fails_within_the_grace_is_reported_as_failed(app: EchoMQ, queue: str) -> None:
     began, go_on = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         began.set()
         await go_on.wait()
         raise ValueError("boom")
 
     job = (await app.jobs(queue).enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler)
+    worker = Worker.raw(app, queue, handler)
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
@@ -170,13 +170,13 @@ async def test_a_job_that_fails_within_the_grace_is_reported_as_failed(app: Echo
 async def test_a_second_stop_hands_back_at_once(app: EchoMQ, queue: str) -> None:
     began = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         began.set()
         await asyncio.Event().wait()
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(shutdown_timeout=3600))
+    worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=3600))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
@@ -193,13 +193,13 @@ async def test_a_second_stop_hands_back_at_once(app: EchoMQ, queue: str) -> None
 async def test_a_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, grace_ms: int) -> None:
     began, go_on = threading.Event(), threading.Event()
 
-    def handler(run: RawContext) -> None:
+    def handler(run: Context) -> None:
         began.set()
         go_on.wait(PATIENCE_S)
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(
+    worker = Worker.raw(
         app, queue, handler, options=WorkerOptions(shutdown_timeout=grace_ms / 1000, cancel_timeout=3600)
     )
     try:
@@ -222,7 +222,7 @@ async def test_a_second_stop_leaves_cancelled_coroutines_their_time(app: EchoMQ,
     began, go_on = asyncio.Event(), asyncio.Event()
     ended: list[str] = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         began.set()
         try:
             await asyncio.Event().wait()
@@ -231,7 +231,7 @@ async def test_a_second_stop_leaves_cancelled_coroutines_their_time(app: EchoMQ,
             ended.append("in order")
 
     job = (await app.jobs(queue).enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(cancel_timeout=3600))
+    worker = Worker.raw(app, queue, handler, options=WorkerOptions(cancel_timeout=3600))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
@@ -244,7 +244,7 @@ async def test_a_second_stop_leaves_cancelled_coroutines_their_time(app: EchoMQ,
 
 
 async def test_a_stop_from_another_thread_is_heard(app: EchoMQ, queue: str) -> None:
-    worker = RawWorker(app, queue, forever)
+    worker = Worker.raw(app, queue, forever)
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         thread = threading.Thread(target=worker.stop)
         thread.start()
@@ -254,7 +254,7 @@ async def test_a_stop_from_another_thread_is_heard(app: EchoMQ, queue: str) -> N
 
 async def test_a_stop_before_the_run_ends_it_as_it_begins(app: EchoMQ, queue: str) -> None:
     job = (await app.jobs(queue).enqueue(b"")).job_id
-    worker = RawWorker(app, queue, forever)
+    worker = Worker.raw(app, queue, forever)
     worker.stop()
     worker.stop()
     async with asyncio.timeout(PATIENCE_S):
@@ -266,15 +266,15 @@ async def test_a_function_that_does_not_end_is_handed_back_and_named(app: EchoMQ
     began, go_on = threading.Event(), threading.Event()
     lost: list[str | None] = []
 
-    def handler(run: RawContext) -> bytes:
+    def handler(run: Context) -> bytes:
         began.set()
         go_on.wait(PATIENCE_S)
-        lost.append(run.lost_because)
+        lost.append(run.cancelled)
         return b"late"
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
+    worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     try:
         async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await asyncio.to_thread(began.wait, PATIENCE_S)
@@ -293,7 +293,7 @@ async def test_a_function_that_does_not_end_is_handed_back_and_named(app: EchoMQ
 async def test_a_coroutine_that_fights_its_cancelling_is_handed_back_and_named(app: EchoMQ, queue: str) -> None:
     began, go_on = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: RawContext) -> bytes:
+    async def handler(run: Context) -> bytes:
         began.set()
         while not go_on.is_set():
             try:
@@ -304,7 +304,7 @@ async def test_a_coroutine_that_fights_its_cancelling_is_handed_back_and_named(a
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    worker = RawWorker(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
+    worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         await began.wait()
         worker.stop()
@@ -317,13 +317,13 @@ async def test_a_coroutine_that_fights_its_cancelling_is_handed_back_and_named(a
 async def test_a_cancelled_run_hands_back_what_it_holds(app: EchoMQ, queue: str) -> None:
     began = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         began.set()
         await asyncio.Event().wait()
 
     jobs = app.jobs(queue)
     job = (await jobs.enqueue(b"")).job_id
-    task = asyncio.ensure_future(RawWorker(app, queue, handler).run())
+    task = asyncio.ensure_future(Worker.raw(app, queue, handler).run())
     async with asyncio.timeout(PATIENCE_S):
         await began.wait()
         task.cancel()
@@ -334,7 +334,7 @@ async def test_a_cancelled_run_hands_back_what_it_holds(app: EchoMQ, queue: str)
 
 async def test_a_worker_whose_application_was_closed_goes_down_with_the_reason(server: RealServer, queue: str) -> None:
     app = EchoMQ(server.url)
-    worker = RawWorker(app, queue, forever, options=fast_options(**OPTIONS))
+    worker = Worker.raw(app, queue, forever, options=fast_options(**OPTIONS))
     await app.open()
     task = asyncio.ensure_future(worker.run())
     await wait_for_counts(app.jobs(queue), pending=0)
@@ -347,9 +347,9 @@ async def test_a_worker_whose_application_was_closed_goes_down_with_the_reason(s
 async def test_a_worker_runs_once_at_a_time_and_again_afterwards(app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
 
-    async def handler(run: RawContext) -> None: ...
+    async def handler(run: Context) -> None: ...
 
-    worker = RawWorker(app, queue, handler, options=fast_options(**OPTIONS))
+    worker = Worker.raw(app, queue, handler, options=fast_options(**OPTIONS))
     for turn in (1, 2):
         async with running_worker(worker):
             with pytest.raises(AlreadyRunningError, match="runs already"):
@@ -360,11 +360,11 @@ async def test_a_worker_runs_once_at_a_time_and_again_afterwards(app: EchoMQ, qu
 
 
 async def test_two_hundred_starts_and_stops_leave_no_task_thread_or_socket(app: EchoMQ, queue: str) -> None:
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         await asyncio.sleep(0)
 
     jobs = app.jobs(queue)
-    worker = RawWorker(
+    worker = Worker.raw(
         app,
         queue,
         handler,
@@ -396,7 +396,7 @@ def _open_files() -> Counter[str]:
     return names
 
 
-async def _stop_soon(worker: RawWorker, turns: int) -> None:
+async def _stop_soon(worker: Worker, turns: int) -> None:
     """Stop after some turns of the loop, so that over many runs every moment of a start is met."""
     for _ in range(turns):
         await asyncio.sleep(0)

@@ -35,9 +35,9 @@ async def test_records_progress_logs_and_checkpoints() -> None:
 
 
 def test_context_reflects_job_attributes() -> None:
-    job = FakeJob(task="mail", queue="q", lane="acme", attempt=3, headers={"a": "b"}, timeout_ms=5)
+    job = FakeJob(task_name="mail", queue="q", lane="acme", attempt=3, headers={"a": "b"}, timeout=5)
     ctx = job.context
-    assert (ctx.task, ctx.queue, ctx.lane, ctx.attempt, dict(ctx.headers), ctx.timeout_ms) == (
+    assert (ctx.task, ctx.queue, ctx.lane, ctx.attempt, dict(ctx.headers), ctx.timeout) == (
         "mail",
         "q",
         "acme",
@@ -48,7 +48,7 @@ def test_context_reflects_job_attributes() -> None:
     assert (ctx.job_id, ctx.cancelled, ctx.stopping) == (job.job_id, None, False)
     job.cancelled, job.stopping = "timed out", True
     assert (ctx.cancelled, ctx.stopping) == ("timed out", True)
-    assert repr(ctx).startswith("Context(mail, JOB")
+    assert repr(ctx).startswith("Context(task='mail', job_id=JOB")
 
 
 def test_provides_lifespan_resources() -> None:
@@ -62,7 +62,7 @@ def test_validates_reports_like_a_worker() -> None:
     ctx = FakeJob().context
     with pytest.raises(InvalidOptionError, match="0 to 1"):
         ctx.progress_sync(2)
-    with pytest.raises(InvalidOptionError, match="0 to 1, and words go to `message=`"):
+    with pytest.raises(InvalidOptionError, match="`message=`"):
         ctx.progress_sync("half")  # type: ignore[arg-type]
     with pytest.raises(InvalidOptionError, match="JSON"):
         ctx.checkpoint_sync(object())

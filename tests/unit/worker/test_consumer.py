@@ -8,6 +8,7 @@ from typing import cast
 
 import pytest
 
+from echomq import Context, Worker
 from echomq.app import EchoMQ
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.ids import JobId
@@ -24,9 +25,9 @@ from echomq.protocol.records import (
     Taken,
     Token,
 )
-from echomq.worker import RawContext, RawWorker, ShutdownReport, WorkerOptions
+from echomq.worker import ShutdownReport, WorkerOptions
 from echomq.worker.consumer import MAX_PENDING_ACKS
-from echomq.worker.execution.coroutines import Crew
+from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.worker.helpers import FakeLongPoll, make_claimed, make_job_id, wait_until
@@ -41,6 +42,7 @@ class Queue:
     keys = QueueKeys("q")
 
     server = "valkey://here:1/0"
+    server_clock = None
 
     def __init__(self, clock: FakeClock) -> None:
         self.clock = clock
@@ -80,15 +82,18 @@ class Queue:
 
     session_manager = session
 
+    async def create_pubsub(self) -> None:
+        raise ClosedError("the fake has no pub/sub")
+
     async def create_long_poll(self, _queue: str) -> FakeLongPoll:
         self.parkings.append(FakeLongPoll())
         return self.parkings[-1]
 
-    async def wake(self, *, worth: int, watcher: str | None) -> bool:
-        self.woke.append((worth, watcher))
+    async def wake(self, *, wakeups: int, watcher: str | None) -> bool:
+        self.woke.append((wakeups, watcher))
         return False
 
-    async def take(self, *, lease_ms: int, size: int, worth: bytes, watcher: str, park_ms: int) -> Taken:
+    async def take(self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int) -> Taken:
         self.asks += 1
         await self.gate.wait()
         if self.trouble is not None:
@@ -104,13 +109,13 @@ class Queue:
         self.completed += [item.job_id for item in items]
         return [Completed(item.job_id) for item in items]
 
-    async def release(self, job: JobId, token: Token, *, unbegun: bool) -> Released:
+    async def release(self, job: JobId, token: Token, *, not_started: bool) -> Released:
         if self.trouble is not None:
             raise self.trouble
         self.released.append(job)
         return Released(job)
 
-    async def reap(self, *, limit: int, max_attempts: int) -> Reaped:
+    async def reap(self, *, limit: int, max_attempts: int, track_starts: bool) -> Reaped:
         return Reaped((), (), (), more=False)
 
     async def promote(self, *, limit: int) -> PromotedMany:
@@ -124,9 +129,9 @@ class Bench:
     def __init__(self) -> None:
         self.clock = FakeClock()
         self.queue = Queue(self.clock)
-        self.runs: list[RawContext] = []
+        self.runs: list[Context] = []
         self.go_on = asyncio.Event()
-        self.worker = RawWorker(
+        self.worker = Worker.raw(
             cast("EchoMQ", self.queue),
             "q",
             self._handle,
@@ -142,7 +147,7 @@ class Bench:
         await wait_until(lambda: len(self.runs) == 1)
         return task
 
-    async def _handle(self, run: RawContext) -> None:
+    async def _handle(self, run: Context) -> None:
         self.runs.append(run)
         await self.go_on.wait()
 
@@ -227,14 +232,14 @@ async def test_a_bug_in_a_loop_is_raised_and_running_jobs_are_handed_back(monkey
 async def test_jobs_behind_one_that_cannot_even_begin_are_handed_back(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
     bench.queue.ready = [make_claimed(number) for number in range(1, 6)]
-    add = Crew.add
+    start = Executor.start
 
-    def odd(crew: Crew, hold: ActiveJob) -> None:
+    def odd(executor: Executor, hold: ActiveJob) -> None:
+        start(executor, hold)
         if hold.job_id == make_job_id(2):
             raise ZeroDivisionError
-        add(crew, hold)
 
-    monkeypatch.setattr(Crew, "add", odd)
+    monkeypatch.setattr(Executor, "start", odd)
     with pytest.raises(ZeroDivisionError):
         await bench.worker.run()
     assert set(bench.queue.released) == {make_job_id(number) for number in range(1, 6)}

@@ -1,7 +1,8 @@
 import pytest
 
+from echomq import Backoff
 from echomq.protocol.records import Completion, Token
-from echomq.worker import Backoff, WorkerOptions
+from echomq.worker import WorkerOptions
 from echomq.worker.outcome import (
     AckAction,
     Cancelled,

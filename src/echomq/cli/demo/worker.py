@@ -33,7 +33,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.app import EchoMQ
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
-from echomq.worker import RawWorker, WorkerOptions
+from echomq.worker import Worker, WorkerOptions
 
 __all__ = [
     "DemoWorkerConfig",
@@ -135,12 +135,12 @@ class FileDigest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RunningJob(Protocol):
-    """What the handler needs of `echomq.worker.Run`."""
+    """What the handler needs of `echomq.Context`."""
 
     @property
     def job_id(self) -> JobId: ...  # noqa: D102 - the names say it
     @property
-    def token(self) -> Token: ...  # noqa: D102
+    def attempt(self) -> int: ...  # noqa: D102
     @property
     def payload(self) -> bytes | None: ...  # noqa: D102
 
@@ -162,7 +162,7 @@ class DigestHandler:
 
     def handle(self, run: RunningJob) -> bytes:
         """Read the job's file and return its facts. Runs in a thread, several at once."""
-        started = self._journal.append(run.job_id, run.token)
+        started = self._journal.append(run.job_id, Token(run.attempt))
         self._gate(started)
         job = msgspec.msgpack.decode(run.payload or b"", type=FileJob)
         return msgspec.msgpack.encode(digest_file(job.path))
@@ -255,14 +255,14 @@ async def serve(orders: DemoWorkerConfig, commands: IO[bytes], reader: DigestHan
         shutdown_timeout=5,
     )
     async with EchoMQ(orders.url) as app:
-        worker = RawWorker(app, orders.queue, reader.handle, options=options)
+        worker = Worker.raw(app, orders.queue, reader.handle, options=options)
         # A daemon, because a read of the input cannot be called off.
         threading.Thread(target=_obey, args=(commands, worker, holder), daemon=True).start()
         print("ready", flush=True)
         await worker.run()
 
 
-def _obey(commands: IO[bytes], worker: RawWorker, holder: KillGate) -> None:
+def _obey(commands: IO[bytes], worker: Worker, holder: KillGate) -> None:
     for line in commands:
         if line == b"go\n":
             holder.let_go()

@@ -1,1 +1,1 @@
-"""Job execution."""
+"""Runs claimed jobs on the event loop, in threads or in subprocesses. The entry point is `executor`."""

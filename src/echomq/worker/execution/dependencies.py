@@ -1,190 +1,155 @@
-"""What a task's function is given besides its arguments: its `Context`, and what its `Depends` provide.
-
-A provider is a function of nothing or of the `Context`. One that yields, once, is gone on with after the run, to put
-things in order. Providers that are coroutine functions, or asynchronous generators, are for tasks that run in the loop.
-A class of which the application's lifespan gave an object stands for that object. In one run a provider is called once.
-
-What a provider of a `Depends` takes: nothing, or the `Context`.
-"""
+"""Dependency injection: lifespan resources, the `Context` parameter and `Depends` providers."""
 
 import inspect
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from enum import Enum, auto
 from typing import Any, Final
 
-from echomq.errors import InvalidTaskError
-from echomq.tasks import Context, Depends, TaskDefinition, TaskKind
+from echomq.app import Lifespan
+from echomq.errors import InvalidOptionError, InvalidTaskError
+from echomq.tasks.context import Context, Depends, find_resource
+from echomq.tasks.definition import TaskDefinition, TaskKind
 
-__all__ = ["Injector", "find_resource", "takes_context"]
-
+__all__ = ["Injector", "enter_lifespans"]
 
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-_VARIABLE: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
-def takes_context(provider: Callable[..., Any]) -> bool:
-    """Say whether a provider takes the `Context`, and not nothing.
-
-    Raises `TypeError`, with what is to be said of the parameter that depends on it, for one that takes anything else.
-    """
-    try:
-        parameters = inspect.signature(provider).parameters.values()
-    except (TypeError, ValueError):  # a class written in C
-        return False
-    wanted = [each for each in parameters if each.default is each.empty and each.kind not in _VARIABLE]
-    if not wanted:
-        return False
-    first, *others = wanted
-    if others or first.kind not in _POSITIONAL or not _may_be_context(_hint_of(provider, first)):
-        raise TypeError(_sentence(provider, (others or wanted)[0].name))
-    return True
-
-
-def _hint_of(provider: Callable[..., Any], parameter: inspect.Parameter) -> object:
-    try:
-        called = getattr(provider, "__init__") if isinstance(provider, type) else provider  # noqa: B009 - of the class
-        return typing.get_type_hints(called)[parameter.name]
-    except Exception:  # no hint, or one that names what does not exist at run time
-        return Any
-
-
-def _may_be_context(hint: object) -> bool:
-    """Say whether a context may be meant. Only of a class, or several, can be told that it is not."""
-    if hint is Any or not isinstance(hint, type) or getattr(hint, "_is_protocol", False):
-        others = [each for each in typing.get_args(hint) if each is not type(None)]
-        return not others or any(map(_may_be_context, others))
-    return issubclass(hint, Context) or issubclass(Context, hint)
-
-
-def _sentence(provider: Callable[..., Any], parameter: str) -> str:
-    name = getattr(provider, "__qualname__", repr(provider)[:100])
-    ungiven = ", and no lifespan gives an object of it" if isinstance(provider, type) else ""
-    return f"depends on {name}, which takes `{parameter}`: what provides takes nothing or the `Context`{ungiven}"
-
-
-class _Way(Enum):
-    """How a value is come by."""
-
-    CONTEXT = auto()
-    GIVEN = auto()
-    CALL = auto()
-    AWAIT = auto()
-    YIELD = auto()
-    AWAIT_YIELD = auto()
-
-
-class _Source:
-    """Where the value of one parameter comes from."""
-
-    __slots__ = ("is_of_context", "key", "name", "provide", "value", "way")
-
-    def __init__(self, task: str, name: str, wants: type | Depends, given: Mapping[type, object]) -> None:
-        self.name = name
-        self.value: object = None
-        self.is_of_context = False
-        self.key: object = wants.provider if isinstance(wants, Depends) else wants
-        self.provide: Callable[..., Any] = Context
-        self.way = _Way.CONTEXT
-        if isinstance(wants, Depends):
-            try:
-                self._is_by(wants.provider, given)
-            except TypeError as error:
-                raise InvalidTaskError(task, str(error), parameter=name) from None
-
-    def _is_by(self, provider: Callable[..., Any], given: Mapping[type, object]) -> None:
-        self.provide = provider
-        if isinstance(provider, type) and (found := find_resource(given, provider)) is not None:
-            self.way, self.value = _Way.GIVEN, found
-            return
-        self.is_of_context = takes_context(provider)
-        if inspect.isasyncgenfunction(provider):
-            self.way, self.provide = _Way.AWAIT_YIELD, asynccontextmanager(provider)
-        elif inspect.isgeneratorfunction(provider):
-            self.way, self.provide = _Way.YIELD, contextmanager(provider)
-        else:
-            self.way = _Way.AWAIT if inspect.iscoroutinefunction(provider) else _Way.CALL
-
-    def made(self, context: Context) -> Any:
-        """Call the provider."""
-        return self.provide(context) if self.is_of_context else self.provide()
+async def enter_lifespans(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[type, object]:
+    """Enter the lifespans in order and return the objects they yield, by type."""
+    resources: dict[type, object] = {}
+    for lifespan in lifespans:
+        resource = await stack.enter_async_context(lifespan())
+        if resource is None:
+            continue
+        if type(resource) in resources:
+            expected = "of a type that no other lifespan yields"
+            raise InvalidOptionError("lifespan resource", type(resource).__name__, expected)
+        resources[type(resource)] = resource
+    return resources
 
 
 class Injector:
-    """Gives what the function of one task wants. `given` is what the lifespans gave, by type.
+    """Supplies the injected parameters of one task. Each provider is called once per attempt.
 
-    Raises `InvalidTaskError` for a provider that takes something else than a `Context`, for one that has to be awaited where
-    nothing can be, and for what is in another process than the function.
+    Raises:
+        InvalidTaskError: A dependency cannot be provided to this task.
     """
 
-    __slots__ = ("_context_as", "_sources", "is_plain", "wants_nothing")
+    __slots__ = ("_context_parameter", "_providers", "_resources")
 
-    def __init__(self, definition: TaskDefinition, given: Mapping[type, object]) -> None:
-        task = definition.name
-        self._sources = [
-            _Source(task, each.name, each.dependency, given) for each in definition.schema.signature.injected
-        ]
-        self.wants_nothing = not self._sources
-        ways = {source.way for source in self._sources}
-        # The name of the context where it is all that is wanted: the way of most.
-        self._context_as = self._sources[0].name if len(self._sources) == 1 and ways == {_Way.CONTEXT} else None
-        self.is_plain = ways <= {_Way.CONTEXT, _Way.GIVEN, _Way.CALL}
-        if definition.kind in (TaskKind.THREAD, TaskKind.PROCESS) and ways & {_Way.AWAIT, _Way.AWAIT_YIELD}:
-            awaited = next(each.name for each in self._sources if each.way in (_Way.AWAIT, _Way.AWAIT_YIELD))
-            reason = "depends on a coroutine function, and a plain function cannot wait for one"
-            raise InvalidTaskError(definition.name, reason, parameter=awaited)
-        if definition.kind is TaskKind.PROCESS and _Way.GIVEN in ways:
-            elsewhere = next(each.name for each in self._sources if each.way is _Way.GIVEN)
-            reason = (
-                "depends on what a lifespan gives, which stays in the worker's process: with `cpu=True`, make it there"
-            )
-            raise InvalidTaskError(definition.name, reason, parameter=elsewhere)
+    def __init__(self, definition: TaskDefinition, lifespan_resources: Mapping[type, object]) -> None:
+        self._context_parameter: str | None = None
+        self._resources: dict[str, object] = {}
+        self._providers: dict[Callable[..., Any], _Provider] = {}
+        for parameter in definition.schema.signature.injected:
+            if not isinstance(parameter.dependency, Depends):
+                self._context_parameter = parameter.name
+                continue
+            try:
+                self._add(parameter.name, parameter.dependency.provider, definition.kind, lifespan_resources)
+            except TypeError as error:
+                raise InvalidTaskError(definition.name, str(error), parameter=parameter.name) from None
 
-    def plain(self, context: Context) -> Mapping[str, object]:
-        """Return a value for each parameter, by its name, where `is_plain`. Raises what a provider raises."""
-        if self._context_as is not None:
-            return {self._context_as: context}
-        made: dict[Any, object] = {}
-        return {source.name: self._plain(source, context, made) for source in self._sources}
+    @property
+    def has_providers(self) -> bool:
+        """Whether the task needs more than `static_values`."""
+        return bool(self._providers)
 
-    def entered(self, context: Context, stack: ExitStack) -> Mapping[str, object]:
-        """As `plain`, and for providers that yield, which are gone on with when the stack is closed."""
-        made: dict[Any, object] = {}
-        return {source.name: self._entered(source, context, made, stack) for source in self._sources}
+    def static_values(self, context: Context) -> Mapping[str, object]:
+        """Return the context and the lifespan resources, by parameter name."""
+        if self._context_parameter is None:
+            return self._resources
+        return {self._context_parameter: context, **self._resources}
 
-    async def awaited(self, context: Context, stack: AsyncExitStack) -> Mapping[str, object]:
-        """As `entered`, in the event loop, for all providers."""
-        made: dict[Any, object] = {}
-        values: dict[str, object] = {}
-        for source in self._sources:
-            if source.way is _Way.AWAIT and source.key not in made:
-                made[source.key] = await source.made(context)
-            elif source.way is _Way.AWAIT_YIELD and source.key not in made:
-                made[source.key] = await stack.enter_async_context(source.made(context))
-            values[source.name] = self._entered(source, context, made, stack)
+    async def resolve(self, context: Context, stack: AsyncExitStack) -> Mapping[str, object]:
+        """Return all injected values by parameter name. Generator providers resume when `stack` closes."""
+        values = dict(self.static_values(context))
+        for provider in self._providers.values():
+            value = provider.call(context)
+            if provider.is_async:
+                value = await (stack.enter_async_context(value) if provider.is_generator else value)
+            elif provider.is_generator:
+                value = stack.enter_context(value)
+            for name in provider.parameters:
+                values[name] = value
         return values
 
-    def _entered(
-        self, source: _Source, context: Context, made: dict[Any, object], stack: ExitStack | AsyncExitStack
-    ) -> object:
-        if source.way is _Way.YIELD and source.key not in made:
-            made[source.key] = stack.enter_context(source.made(context))
-        return self._plain(source, context, made)
+    def resolve_sync(self, context: Context, stack: ExitStack) -> Mapping[str, object]:
+        """Synchronous version of `resolve`."""
+        values = dict(self.static_values(context))
+        for provider in self._providers.values():
+            value = provider.call(context)
+            if provider.is_generator:
+                value = stack.enter_context(value)
+            for name in provider.parameters:
+                values[name] = value
+        return values
 
-    def _plain(self, source: _Source, context: Context, made: dict[Any, object]) -> object:
-        match source.way:
-            case _Way.CONTEXT:
-                return context
-            case _Way.GIVEN:
-                return source.value
-        if source.key not in made:
-            made[source.key] = source.made(context)
-        return made[source.key]
+    def _add(self, name: str, function: Callable[..., Any], kind: TaskKind, resources: Mapping[type, object]) -> None:
+        if isinstance(function, type) and (resource := find_resource(resources, function)) is not None:
+            if kind is TaskKind.PROCESS:
+                raise TypeError(
+                    "depends on a lifespan resource, which a `cpu=True` task cannot access from its subprocess."
+                    " Use a provider function instead."
+                )
+            self._resources[name] = resource
+            return
+        provider = self._providers.setdefault(function, _Provider(function))
+        if provider.is_async and kind in (TaskKind.THREAD, TaskKind.PROCESS):
+            raise TypeError("depends on an async provider. Make the task async or the provider synchronous.")
+        provider.parameters.append(name)
 
 
-def find_resource(given: Mapping[type, object], wants: type) -> object:
-    """Return what a lifespan gave of a type, or of one derived from it; None when there is nothing."""
-    if wants in given:
-        return given[wants]
-    return next((value for kind, value in given.items() if issubclass(kind, wants)), None)
+class _Provider:
+    """A `Depends` callable and the task parameters that receive its value."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.parameters: list[str] = []
+        self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        self.is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        self._takes_context = _takes_context(function)
+        self._function = function
+        if self.is_generator:
+            self._function = asynccontextmanager(function) if self.is_async else contextmanager(function)
+
+    def call(self, context: Context) -> Any:
+        return self._function(context) if self._takes_context else self._function()
+
+
+def _takes_context(provider: Callable[..., Any]) -> bool:
+    """Return whether a provider requires the `Context`. Raise `TypeError` if it requires anything else."""
+    try:
+        parameters = inspect.signature(provider).parameters.values()
+    except (TypeError, ValueError):  # Classes written in C may have no signature.
+        return False
+    required = [param for param in parameters if param.default is param.empty and param.kind not in _VARIADIC]
+    if not required:
+        return False
+    first, *others = required
+    if not others and first.kind in _POSITIONAL and _accepts_context(_annotation(provider, first.name)):
+        return True
+    name = getattr(provider, "__qualname__", repr(provider)[:100])
+    hint = " To share one instance, yield it from a lifespan." if isinstance(provider, type) else ""
+    raise TypeError(
+        f"depends on {name}, which requires the argument `{(others or required)[0].name}`."
+        f" A provider must take no arguments or only the `Context`.{hint}"
+    )
+
+
+def _annotation(provider: Callable[..., Any], parameter: str) -> object:
+    try:
+        function = getattr(provider, "__init__") if isinstance(provider, type) else provider  # noqa: B009 - for mypy
+        return typing.get_type_hints(function)[parameter]
+    except Exception:  # The annotation is missing, or refers to a name that does not exist at run time.
+        return Any
+
+
+def _accepts_context(annotation: object) -> bool:
+    """Return False only if the annotation is a class, or a union of classes, unrelated to `Context`."""
+    if annotation is Any or not isinstance(annotation, type) or getattr(annotation, "_is_protocol", False):
+        members = [member for member in typing.get_args(annotation) if member is not type(None)]
+        return not members or any(map(_accepts_context, members))
+    return issubclass(annotation, Context) or issubclass(Context, annotation)

@@ -1,586 +1,370 @@
-"""Runs the jobs of tasks: each function where it belongs, and judges how it ended.
+"""Runs each job in its own asyncio task and turns the result or exception into an `AckAction`.
 
-    prelude --Attempt--> coroutine in the loop | function in a thread | order to a process --> judge --> Outcome
+    prepare -> middleware -> handler (event loop, thread or subprocess) -> AckAction
 
-Whatever a task raises or returns stays here, as in `run`. A run that takes longer than it may is told to end: a
-coroutine is cancelled, a process killed, a function can look at `Context.cancelled`. What has not ended after a grace
-is taken for failed, so that the job runs again elsewhere; its slot stays taken for as long as the handler really runs.
-
-Runs one job and catches what happens: every way in which a handler can end becomes an `Outcome`.
-
-Coroutine handlers run as tasks of the event loop, plain functions in a pool of as many threads as there are slots.
-Whatever a handler raises or returns stays here (weakness W29 of the protocol), with one exception: a KeyboardInterrupt
-in the event loop may be the user's Ctrl-C, which Python raises in whatever runs at that moment. Unless the loop handles
-SIGINT, so that Ctrl-C raises nothing, the worker is told, which ends in order and raises it. The attempt fails in any
-case: a job that raises it each time must not end one worker after the other for ever.
-
-The handlers that run now, whatever they are: which, when none does, and how each ended.
-
-Coroutines run as tasks of the event loop, plain functions in threads, and what computes for long in processes. Whoever
-begins a run says here that it has begun and ended, in the loop.
+A timeout, a cancellation, a lost lease or a shutdown interrupts the job: a coroutine is cancelled, a subprocess is
+killed, and a thread has to notice `Context.cancelled`. A handler that ignores this keeps its slot until it returns.
 """
 
 import asyncio
-import inspect
-from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine
+import logging
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, ClassVar, Final, cast
+from time import monotonic
+from typing import Final, TypeVar
 
 from echomq._utils.aio import create_lazy_task
-from echomq.tasks import TaskKind
-from echomq.worker.execution.coroutines import Crew
-from echomq.worker.execution.invoke import Invoker, MiddlewareChain, WorkerResources
-from echomq.worker.execution.prepare import JobPreparer
-from echomq.worker.execution.process_pool import RemoteControlFlow, RemoteTaskError, value_elsewhere
+from echomq._utils.clock import RandomSource
+from echomq.client.server_clock import ServerClock
+from echomq.protocol.records import Completion
+from echomq.tasks.context import Context
+from echomq.tasks.definition import TaskKind
+from echomq.tasks.middleware import Middleware
+from echomq.tasks.retry import ControlFlow, RetryPolicy
+from echomq.worker.execution.context import LocalContextBackend
+from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
+from echomq.worker.execution.ipc import RunRequest
+from echomq.worker.execution.prepare import JobPreparer, PoisonJobGate
+from echomq.worker.execution.process_pool import ProcessPool, RemoteTaskError
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.execution.timeouts import TimeoutTracker
-from echomq.worker.job import CURRENT_JOB, ActiveJob, Attempt, QueueResources, RawContext
-from echomq.worker.log import LOG
+from echomq.worker.job import CURRENT_JOB, ActiveJob, QueueResources
+from echomq.worker.log import log_job_event
+from echomq.worker.options import WorkerOptions
 from echomq.worker.outcome import (
-    Buried,
-    Cancelled,
-    Outcome,
-    Postponed,
-    Raised,
-    Returned,
+    AckAction,
+    BuryAction,
+    EndAttempt,
+    ReleaseAction,
+    RetryDefaults,
     action_for_cancellation,
     action_for_error,
-    action_for_result,
-    format_error,
+    dictates_action,
     is_cancellation,
-    is_decision,
-    refused_result,
 )
+from echomq.worker.stats import WorkerStats
 
-__all__ = ["BaseExecutor", "Executor", "RawExecutor", "RawHandler"]
+__all__ = ["Executor", "WorkerResources"]
+
+T = TypeVar("T")
+
+_DEFAULT_POLICY: Final = RetryPolicy()
 
 
-class BaseExecutor(ABC):
-    """Starts handlers and tells `on_end` how each ended, in the loop. Knows which are running.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerResources:
+    """Everything shared by the executors of one worker."""
 
-    `waiting` has the attempts that wait for a slot: nothing of them has begun, and who starts them takes them out.
-    `on_interrupt` is told a KeyboardInterrupt that came out of a coroutine; None when it can only be the handler's own.
-    `tells_begun`: it calls `begin` for the last attempt of a job that a lapse has brought to that.
+    resolver: Resolver
+    options: WorkerOptions
+    threads: ThreadPoolExecutor
+    processes: ProcessPool | None
+    """If None, `cpu=True` tasks run in threads."""
+    server_clock: ServerClock
+    stats: WorkerStats
+    rng: RandomSource
+    lifespan_resources: Mapping[type, object]
+    middleware: Sequence[Middleware] = ()
+    poison_gate: PoisonJobGate = field(default_factory=PoisonJobGate)
+
+
+class Executor:
+    """Runs the jobs of one queue. Must be used from the event loop.
+
+    Args:
+        resources: The state shared with the worker's other queues.
+        queue: The queue's clients.
+        on_finished: Called with each job's action. For a stuck handler it is called twice: when the executor gives
+            up on it, and when it finally returns and leaves `running`. Only the first action counts.
+        on_interrupt: Called when a job raises a `KeyboardInterrupt` on the event loop, which may be a real Ctrl-C.
+        on_error: Called with each exception that goes to a retry policy, possibly from the job's thread.
+
+    Attributes:
+        running: The jobs that occupy a slot, as an ordered set.
+        waiting: The claimed jobs that have no slot yet, as an ordered set. The consumer maintains it.
     """
-
-    tells_begun: ClassVar[bool] = False
 
     def __init__(
         self,
+        resources: WorkerResources,
+        queue: QueueResources,
         *,
-        on_end: Callable[[ActiveJob, Outcome], None],
+        on_finished: Callable[[ActiveJob, AckAction], None],
         on_interrupt: Callable[[KeyboardInterrupt], None] | None = None,
+        on_error: Callable[[ActiveJob, BaseException], None] | None = None,
     ) -> None:
-        self._on_end = on_end
-        self._on_interrupt = on_interrupt
-        self._loop = asyncio.get_running_loop()
-        self._idle = asyncio.Event()
         self.running: dict[ActiveJob, None] = {}
         self.waiting: dict[ActiveJob, None] = {}
+        self._resources = resources
+        self._on_finished = on_finished
+        self._on_interrupt = on_interrupt
+        self._on_error = on_error
+        self._loop = asyncio.get_running_loop()
+        self._idle = asyncio.Event()
+        self._new_jobs: list[ActiveJob] = []
+        self._overdue: set[ActiveJob] = set()
+        self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.backoff)
+        self._cancel_timeout_ms = resources.options.cancel_timeout_ms
+        self._preparer = JobPreparer(
+            resources.resolver, queue.jobs, resources.server_clock, resources.poison_gate, resources.rng
+        )
+        self._backend = LocalContextBackend(queue, resources.lifespan_resources, resources.stats)
+        self._middleware = MiddlewareChain(resources.middleware)
+        self._threads = ThreadPool(resources.threads, queue.jobs.queue)
+        self._timeouts = TimeoutTracker(self._handle_timeout)
+        self._cancel_timeouts = TimeoutTracker(self._handle_stuck)
 
-    def start(self, hold: ActiveJob) -> None:
-        """Run the handler for this attempt."""
-        self.running[hold] = None
-        self._begin(hold)
+    def start(self, job: ActiveJob) -> None:
+        """Schedule a job to run. No user code runs before this method returns."""
+        self.running[job] = None
+        if len(self.running) == 1:
+            self._create_task(job)
+            return
+        # The rest of a batch starts one loop iteration later. That lets the connection flush the next fetch first,
+        # so the server processes it while these jobs run.
+        if not self._new_jobs:
+            self._loop.call_soon(self._create_tasks)
+        self._new_jobs.append(job)
 
-    @abstractmethod
-    def _begin(self, hold: ActiveJob) -> None:
-        """Begin, and see that `_end` is called when it has ended.
+    def cancel(self, job: ActiveJob, reason: str) -> None:
+        """Interrupt a job because the worker is shutting down or has lost the lease."""
+        job.cancelled_by_worker = True
+        self._interrupt(job, reason)
+        if not job.is_started:
+            self._finish(job, ReleaseAction())
 
-        Whatever can end it sets `hold.task` or `hold.cancel`, or both, when it begins to run.
-        """
-
-    def cancel(self, hold: ActiveJob, why: str) -> None:
-        """Ask a running handler to end: a coroutine is cancelled, a function that has not begun never begins.
-
-        A function that has begun cannot be ended by force; it can look whether it should end.
-        """
-        hold.cancelled_by_worker = True
-        if hold.cancel is not None and not (hold.is_started and hold.asyncio_task is None):
-            hold.abort_observed = True
-            hold.cancel(why)
-        if not hold.is_started:
-            self._end(hold, Cancelled())  # what is cancelled before its first step runs nothing of its own
+    def handle_cancellation(self, job: ActiveJob, reason: str) -> None:
+        """Interrupt and dead-letter a running or waiting job that a client has cancelled."""
+        action = action_for_cancellation(reason)
+        has_timed_out = job.abort_reason is not None
+        job.abort_reason = action.error
+        if job in self.waiting:
+            self._on_finished(job, action)
+        elif not job.is_started:
+            self._interrupt(job, action.error)
+            self._finish(job, action)
+        elif not has_timed_out:  # A second CancelledError would interrupt the handler's cleanup.
+            self._interrupt(job, action.error)
+            self._cancel_timeouts.add(job, self._cancel_timeout_ms)
 
     async def wait_idle(self) -> None:
-        """Wait until nothing is running."""
+        """Wait until no job is running."""
         while self.running:
             self._idle.clear()
             await self._idle.wait()
 
-    @abstractmethod
     def close(self) -> None:
-        """Take no more jobs. Does not wait for what cannot be ended by force."""
+        """Cancel timers and stop waiting for handlers that are still running in threads."""
+        self._timeouts.close()
+        self._cancel_timeouts.close()
+        self._preparer.close()
+        self._overdue.clear()
+        for job in self.running:
+            if job.in_thread and job.asyncio_task is not None:
+                job.asyncio_task.cancel("the worker has stopped")
 
-    def _end(self, hold: ActiveJob, outcome: Outcome) -> None:
-        if self.running.pop(hold, hold) is hold:
-            return  # never started here, or ended before
+    # The job's asyncio task
+
+    def _create_tasks(self) -> None:
+        jobs, self._new_jobs = self._new_jobs, []
+        for job in jobs:
+            if job in self.running:
+                self._create_task(job)
+
+    def _create_task(self, job: ActiveJob) -> None:
+        job.asyncio_task = task = create_lazy_task(self._loop, self._run(job))
+        task.add_done_callback(self._release_unstarted)
+
+    def _release_unstarted(self, task: asyncio.Task[None]) -> None:
+        """Free the slot of a job whose task was cancelled by other code before `_run` was entered."""
+        for job in [job for job in self.running if job.asyncio_task is task]:
+            self._finish(job, ReleaseAction())
+
+    async def _run(self, job: ActiveJob) -> None:
+        assert job.asyncio_task is not None
+        job.asyncio_task.remove_done_callback(self._release_unstarted)
+        CURRENT_JOB.set(job)
+        invoker = None
+        try:
+            invoker = await self._preparer.prepare(job)
+            action = await self._execute(job, invoker)
+        except (EndAttempt, RemoteTaskError) as error:
+            action = error.action
+        except KeyboardInterrupt as error:
+            # The attempt fails even if this was Ctrl-C. Otherwise a job that always raises KeyboardInterrupt would
+            # stop one worker after another.
+            action = self._action_for_error(job, error)
+            if self._on_interrupt is not None and (invoker is None or invoker.is_async):
+                self._on_interrupt(error)
+        except asyncio.CancelledError as error:
+            is_expected = job.cancelled_by_worker or job.abort_reason is not None
+            action = self._action_for_interruption(job) if is_expected else self._action_for_error(job, error)
+        except BaseException as error:
+            action = self._action_for_error(job, error)
+        self._finish(job, action)
+
+    def _finish(self, job: ActiveJob, action: AckAction) -> None:
+        """Free the job's slot and report its action. Does nothing if the job has already finished."""
+        if job not in self.running:
+            return
+        del self.running[job]
+        job.finished_at = monotonic()
+        job.asyncio_task = None  # Break the reference cycle through CURRENT_JOB.
+        if job.timeout_ms is not None:
+            self._timeouts.discard(job, job.timeout_ms)
+        if job.token > 1:
+            self._resources.poison_gate.release(job)
+        if job.abort_reason is not None:
+            self._cancel_timeouts.discard(job, self._cancel_timeout_ms)
+            self._clear_overdue(job)
         if not self.running:
             self._idle.set()
-        self._on_end(hold, outcome)
+        self._on_finished(job, action)
 
-    def _end_and_interrupt(self, hold: ActiveJob, outcome: Outcome, error: KeyboardInterrupt) -> None:
-        self._end(hold, outcome)
-        if self._on_interrupt is not None:
-            self._on_interrupt(error)
+    # Calling the handler
 
+    async def _execute(self, job: ActiveJob, invoker: Invoker) -> AckAction:
+        job.is_started = True
+        job.is_awaiting_pool = not invoker.is_async
+        self._start_timer(job)
+        context = Context(job, self._backend)
+        if self._middleware.has_hooks:
+            return await self._execute_with_middleware(job, invoker, context)
+        if invoker.is_async:
+            return self._action_for_result(job, invoker, await invoker.call_async(job, context, self._backend))
+        if self._uses_subprocess(invoker):
+            return Completion(job.job_id, job.token, await self._run_in_subprocess(job), invoker.result_ttl_ms)
+        return await self._run_in_thread(job, partial(self._execute_sync, job, invoker, context))
 
-# Runs share tasks, so a cancel that another run left behind may hit one that has done nothing wrong: it runs again and
-# the attempt does not count. A run that cancels itself each time must end, so that holds only while few did not count.
-_STRAY_CANCELS_MAX: Final = 3
-_STRAY_CANCEL_WAIT_MS: Final = 1_000
-
-
-class Executor(BaseExecutor):
-    """Runs the tasks of a registry. Raises `InvalidTaskError` for one that depends on what it cannot be given."""
-
-    tells_begun = True
-
-    def __init__(
-        self,
-        means: WorkerResources,
-        desk: QueueResources,
-        *,
-        on_end: Callable[[ActiveJob, Outcome], None],
-        on_interrupt: Callable[[KeyboardInterrupt], None] | None = None,
-    ) -> None:
-        super().__init__(on_end=on_end, on_interrupt=on_interrupt)
-        self._means = means
-        self._desk = desk
-        self._caller = Invoker(means, desk)
-        self._hooks = MiddlewareChain(means.middleware)
-        self._is_hooked = bool(self._hooks)
-        self._overtime = TimeoutTracker(self._late)
-        self._grace = TimeoutTracker(self._still_late)
-        self._attempts: dict[ActiveJob, Attempt] = {}
-        self._overdue: dict[ActiveJob, bool] = {}  # and whether it was taken for failed
-        self._crew = Crew(self._steps, self._waits)
-        self._threads = ThreadPool(means.threads, desk.jobs.queue)
-        self._around_threads: set[asyncio.Task[None]] = set()
-        self._prelude = JobPreparer(
-            means.registry,
-            desk.jobs,
-            means.server_clock,
-            self.running,
-            turns=means.turns,
-            backoff=means.backoff,
-            dice=means.dice,
-            on_ready=self._ready,
-            on_end=self._end,
-            on_interrupt=self._end_and_interrupt,
-        )
-
-    def close(self) -> None:
-        """Take no more jobs. Does not wait for threads that are still in a handler."""
-        self._overtime.close()
-        self._grace.close()
-        self._prelude.close()
-        for hold in list(self.running):
-            if hold.asyncio_task is None and hold.cancel is not None:
-                hold.cancel("the worker has ended")  # so that the thread does not call a loop that may be closed
-
-    # --- the run ----------------------------------------------------------------------------------------------------
-
-    def _begin(self, hold: ActiveJob) -> None:
-        if hold.token == 1:
-            self._crew.add(hold)  # which reads its payload as well: a load of them must not hold up the loop
-        else:
-            self._prelude.ask(hold)
-
-    def _ready(self, attempt: Attempt) -> None:
-        """Have an attempt run that something was asked for first."""
-        self._attempts[attempt.hold] = attempt
-        self._crew.add(attempt.hold)
-
-    def _steps(self, hold: ActiveJob) -> Coroutine[Any, None, None] | None:
-        """Return what runs a hold in the loop. None: it runs elsewhere, or nothing is left to be run."""
-        attempt = self._attempts.get(hold)
-        if attempt is None:
-            attempt = self._prelude.read(hold) if hold in self.running else None
-            if attempt is None:
-                return None
-            self._attempts[hold] = attempt
-        elif hold.abort_reason is not None:
-            self._end(hold, self._told_to_end(attempt))
-            return None
-        definition = attempt.definition
-        hold.task_name = definition.name
-        if definition.kind is TaskKind.COROUTINE or definition.kind is TaskKind.GENERATOR:
-            return self._in_loop(attempt)
+    def _execute_sync(self, job: ActiveJob, invoker: Invoker, context: Context) -> AckAction:
+        """Call a sync handler and encode its result or error, all in the job's thread."""
         try:
-            self._run_elsewhere(attempt)
-        except Exception as error:  # a bug, or a machine that is out of something: it must not keep the slot for ever
-            self._end(hold, self._failed(attempt, error))
-        return None
+            return self._action_for_result(job, invoker, invoker.call_sync(job, context))
+        except BaseException as error:
+            return self._action_for_error(job, error)
 
-    def _waits(self, hold: ActiveJob, spent_s: float) -> None:
-        """Watch a coroutine from its first wait on."""
-        attempt = self._attempts.get(hold)
-        if attempt is not None and attempt.timeout_ms is not None:
-            attempt.is_watched = True
-            self._overtime.add(hold, attempt.timeout_ms, spent_s=spent_s)
+    async def _execute_with_middleware(self, job: ActiveJob, invoker: Invoker, context: Context) -> AckAction:
+        action: AckAction | None = None
 
-    def _run_elsewhere(self, attempt: Attempt) -> None:
-        hold, kind = attempt.hold, attempt.definition.kind
-        # To wait for a process is no time of the task's; its hooks are.
-        waits = kind is TaskKind.PROCESS and self._means.processes is not None
-        if attempt.timeout_ms is not None and (not waits or self._is_hooked):
-            attempt.is_watched = True
-            self._overtime.add(hold, attempt.timeout_ms)
-        match kind:
-            case TaskKind.PROCESS if self._means.processes is not None:
-                hold.asyncio_task = create_lazy_task(self._loop, self._in_process(attempt))
-                hold.cancel = hold.asyncio_task.cancel
-            case _ if self._is_hooked:
-                around = create_lazy_task(self._loop, self._around_thread(attempt))
-                self._around_threads.add(around)  # a loop holds its tasks weakly
-                around.add_done_callback(self._around_threads.discard)
-                around.add_done_callback(lambda _: self._end(hold, self._never_begun(attempt)))  # where it never began
-                hold.cancel = around.cancel
-            case _:
-                future = self._submit(partial(self._in_thread, attempt))
-                future.add_done_callback(partial(self._thread_done, hold))
-                hold.cancel = future.cancel
-
-    # --- in the loop ------------------------------------------------------------------------------------------------
-
-    async def _in_loop(self, attempt: Attempt) -> None:
-        hold = attempt.hold
-        hold.is_started = True
-        if hold.abort_reason is not None:
-            self._end(hold, self._told_to_end(attempt))
-            return
-        CURRENT_JOB.set(hold)
-        outcome: Outcome
-        try:
-            if self._is_hooked:
-                outcome = await self._hooked(attempt, partial(self._caller.in_loop, attempt))
+        async def call_handler() -> object:
+            nonlocal action
+            if invoker.is_async:
+                value = await invoker.call_async(job, context, self._backend)
+            elif self._uses_subprocess(invoker):
+                assert job.request is not None
+                result = await self._run_in_subprocess(job)
+                value = None if result is None else job.request.definition.schema.results.decode(result)
             else:
-                outcome = self._answered(attempt, await self._caller.in_loop(attempt))
-        except asyncio.CancelledError as error:
-            outcome = self._cancelled(attempt, error)
-        except KeyboardInterrupt as error:
-            self._end_and_interrupt(hold, self._failed(attempt, error), error)
-            return
-        except BaseException as error:
-            outcome = self._failed(attempt, error)
-        self._end(hold, outcome)
-
-    # --- in a thread ------------------------------------------------------------------------------------------------
-
-    def _submit(self, work: Callable[[], Any]) -> "asyncio.Future[Any]":
-        return self._threads.submit(partial(copy_context().run, work))
-
-    def _in_thread(self, attempt: Attempt) -> Outcome:
-        try:
-            ended = self._caller.in_thread(attempt)
-            return self._never_begun(attempt) if isinstance(ended, Cancelled) else self._answered(attempt, ended)
-        except BaseException as error:
-            return self._failed(attempt, error)
-
-    def _thread_done(self, hold: ActiveJob, future: "asyncio.Future[Outcome]") -> None:
-        if not future.cancelled():
-            self._end(hold, future.result())
-        elif (attempt := self._attempts.get(hold)) is not None:
-            self._end(hold, self._never_begun(attempt))
-        else:
-            self._end(hold, Cancelled())
-
-    async def _around_thread(self, attempt: Attempt) -> None:
-        """Run the hooks in the loop, and the function inside them in a thread."""
-        CURRENT_JOB.set(attempt.hold)
-        _runs_in_loop(attempt.hold)
-        outcome: Outcome
-        try:
-            outcome = await self._hooked(attempt, partial(self._thread_value, attempt))
-        except asyncio.CancelledError as error:
-            outcome = self._cancelled(attempt, error)
-        except BaseException as error:
-            outcome = self._failed(attempt, error)
-        self._end(attempt.hold, outcome)
-
-    async def _thread_value(self, attempt: Attempt) -> object:
-        hold = attempt.hold
-        hold.asyncio_task, hold.is_started = None, False  # until the thread says so
-        future = self._submit(partial(_caught, partial(self._caller.in_thread, attempt)))
-        hold.cancel = future.cancel
-        try:
-            value, error = await future
-        finally:
-            _runs_in_loop(hold)
-        if error is not None:
-            raise error
-        if isinstance(value, Cancelled):  # it was to end as its thread began, so it never did
-            raise asyncio.CancelledError(hold.abort_reason or "")
-        return value
-
-    # --- in a process -----------------------------------------------------------------------------------------------
-
-    async def _in_process(self, attempt: Attempt) -> None:
-        hold = attempt.hold
-        hold.is_started = hold.is_awaiting_process = True
-        CURRENT_JOB.set(hold)
-        outcome: Outcome
-        try:
-            if self._is_hooked:
-                outcome = await self._hooked(attempt, partial(self._process_value, attempt))
-            else:
-                outcome = await self._process_outcome(attempt)
-        except asyncio.CancelledError as error:
-            outcome = self._cancelled(attempt, error)
-        except (RemoteTaskError, RemoteControlFlow) as error:
-            outcome = error.outcome
-        except BaseException as error:
-            outcome = self._failed(attempt, error)
-        self._end(hold, outcome)
-
-    async def _process_value(self, attempt: Attempt) -> object:
-        if attempt.timeout_ms is not None:
-            self._overtime.discard(attempt.hold, attempt.timeout_ms)
-        return value_elsewhere(attempt.request, await self._process_outcome(attempt))
-
-    def _process_outcome(self, attempt: Attempt) -> Awaitable[Outcome]:
-        return self._caller.in_process(attempt, partial(self._began_in_process, attempt))
-
-    def _began_in_process(self, attempt: Attempt) -> None:
-        """Count the time from here on: a job may have waited for a process."""
-        attempt.hold.is_awaiting_process = False
-        if attempt.timeout_ms is not None:
-            attempt.is_watched = True
-            self._overtime.add(attempt.hold, attempt.timeout_ms)
-
-    # --- around it --------------------------------------------------------------------------------------------------
-
-    async def _hooked(self, attempt: Attempt, call: Callable[[], Awaitable[object]]) -> Outcome:
-        """Run a function inside the hooks. They are told as well of a value that is no result."""
-        ended: list[Outcome] = []
-
-        async def judged() -> object:
-            value = await call()
-            ended.append(self._answered(attempt, value))
+                value = await self._run_in_thread(job, partial(invoker.call_sync, job, context))
+            action = self._action_for_result(job, invoker, value)  # Encode here so that hooks see an invalid result.
             return value
 
-        await self._hooks.run(self._caller.context(attempt), judged)
-        return ended[0] if ended else self._answered(attempt, None)  # a hook has swallowed what was raised
+        await self._middleware.run(context, call_handler)
+        # If a hook suppressed the exception, the task counts as having returned None.
+        return self._action_for_result(job, invoker, None) if action is None else action
 
-    def _end(self, hold: ActiveJob, outcome: Outcome) -> None:
-        attempt = self._attempts.pop(hold, None)
-        if attempt is not None and attempt.is_watched:
-            self._overtime.discard(hold, attempt.timeout_ms or 0)
-            self._grace.discard(hold, self._means.grace_ms)
-            self._note_ended(hold)
-            self._means.turns.release(hold)
-        super()._end(hold, outcome)
+    async def _run_in_thread(self, job: ActiveJob, function: Callable[[], T]) -> T:
+        def run() -> T:
+            # The event loop sets a reason and then reads `in_thread`. Doing the reverse here guarantees that at
+            # least one side sees the other's write.
+            job.in_thread = True
+            if job.cancelled_by_worker or job.abort_reason is not None:
+                raise asyncio.CancelledError(job.abort_reason or "")
+            job.is_awaiting_pool = False
+            return function()
 
-    # --- how it ends ------------------------------------------------------------------------------------------------
+        try:
+            return await self._threads.run(run)
+        finally:
+            job.in_thread = False
 
-    def _answered(self, attempt: Attempt, value: object) -> Outcome:
-        """Return the outcome of a run that returned.
+    def _uses_subprocess(self, invoker: Invoker) -> bool:
+        return invoker.kind is TaskKind.PROCESS and self._resources.processes is not None
 
-        One that knew that it was to end, and brings nothing, has left its work: `if ctx.cancelled: return`.
-        """
-        if value is None and attempt.hold.abort_observed:
-            return self._never_begun(attempt)
-        return action_for_result(attempt.request, value)
+    async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
+        def on_started() -> None:
+            job.is_awaiting_pool = False
+            self._start_timer(job)
 
-    def _failed(self, attempt: Attempt, error: BaseException) -> Outcome:
-        """Return the outcome of a run that raised. That it was told to end overrules its policy, but no decision."""
-        hold = attempt.hold
-        if hold.abort_reason is not None and is_cancellation(hold.abort_reason):
-            return Buried(hold.abort_reason)
-        if hold.cancelled_by_worker and hold.abort_observed and not is_decision(error):
-            return Cancelled()
-        return self._judged(attempt, error)
-
-    def _judged(self, attempt: Attempt, error: BaseException) -> Outcome:
-        means = self._means
-        return action_for_error(attempt.definition.policy, error, attempt.spent, means.dice, means.backoff)
-
-    def _cancelled(self, attempt: Attempt, error: asyncio.CancelledError) -> Outcome:
-        hold = attempt.hold
-        if hold.abort_reason is not None:
-            return self._told_to_end(attempt)
-        if hold.cancelled_by_worker:
-            return Cancelled()
-        task = asyncio.current_task()
-        if task is not None and task.cancelling() and hold.token - attempt.spent < _STRAY_CANCELS_MAX:
-            queue = self._desk.jobs.queue
-            LOG.warning("queue %s: %r was cancelled by code of the program, and is put off", queue, hold)
-            return Postponed(_STRAY_CANCEL_WAIT_MS)
-        return self._failed(attempt, error)
-
-    def _never_begun(self, attempt: Attempt) -> Outcome:
-        return Cancelled() if attempt.hold.abort_reason is None else self._told_to_end(attempt)
-
-    def _told_to_end(self, attempt: Attempt) -> Outcome:
-        """Return the outcome of a run that was told to end for a reason of its own."""
-        return self._failed(attempt, TimeoutError(attempt.hold.abort_reason))
-
-    def handle_cancellation(self, hold: ActiveJob, reason: str) -> None:
-        """End a run since somebody cancelled the job: it is dead then. A function can only be told."""
-        attempt = self._attempts.get(hold)
-        was_told, hold.abort_reason = hold.abort_reason is not None, action_for_cancellation(reason).error
-        if hold in self.waiting:
-            self._on_end(hold, action_for_cancellation(reason))
-        elif attempt is None:
-            self._end(hold, action_for_cancellation(reason))
-        elif not was_told:  # one whose time is over is ending already
-            self._tell(attempt)
-
-    def _late(self, hold: ActiveJob, limit_ms: int) -> None:
-        attempt = self._attempts.get(hold)
-        if attempt is None or hold.abort_reason is not None or hold.cancelled_by_worker:
-            return
-        hold.abort_reason = f"the task {attempt.definition.name} took longer than the {limit_ms} ms that it may"
-        if (
-            hold.asyncio_task is None and hold.is_started
-        ):  # in a thread, where nothing but the function itself can end it
-            self._note_overdue(hold, is_given_up=False)
-            LOG.warning(
-                "queue %s: %r still runs, and keeps its slot: %s. It has failed unless it ends within %d ms",
-                self._desk.jobs.queue,
-                hold,
-                hold.abort_reason,
-                self._means.grace_ms,
-            )
-        self._tell(attempt)
-
-    def _tell(self, attempt: Attempt) -> None:
-        """Have a run end that was told why, and give it up when it has not ended after a grace."""
-        hold = attempt.hold
-        attempt.is_watched = True
-        self._grace.add(hold, self._means.grace_ms)
-        if hold.cancel is not None and (hold.asyncio_task is not None or not hold.is_started):
-            hold.abort_observed = True
-            hold.cancel(hold.abort_reason or "")
-            if hold.asyncio_task is not None and not hold.is_started:
-                self._end(hold, self._told_to_end(attempt))  # a task cancelled before its first step runs nothing
-
-    def _still_late(self, hold: ActiveJob, _limit_ms: int) -> None:
-        """Decide about an attempt whose handler does not end. Its slot is free when it does."""
-        attempt = self._attempts.get(hold)
-        if attempt is None or hold.is_resolved:
-            return
-        self._note_overdue(hold, is_given_up=True)
-        LOG.error(
-            "queue %s: %r does not end: %s; it keeps a slot until it does, and its result will be refused",
-            self._desk.jobs.queue,
-            hold,
-            hold.abort_reason,
+        # Waiting for a subprocess does not count toward the timeout.
+        if job.timeout_ms is not None:
+            self._timeouts.discard(job, job.timeout_ms)
+        assert self._resources.processes is not None
+        return await self._resources.processes.run(
+            RunRequest.for_job(job, self._retry_defaults),
+            on_started=on_started,
+            on_update=partial(self._backend.forward_update, job),
+            start_deadline=job.start_deadline,
         )
-        self._on_end(hold, self._told_to_end(attempt))
 
-    def _note_overdue(self, hold: ActiveJob, *, is_given_up: bool) -> None:
-        self._means.counts.stuck += hold not in self._overdue
-        self._overdue[hold] = is_given_up
+    # Choosing the action
 
-    def _note_ended(self, hold: ActiveJob) -> None:
-        if hold in self._overdue:
-            what = "its result is refused" if self._overdue.pop(hold) or hold.is_resolved else "in time for its result"
-            LOG.warning("queue %s: %r has ended at last, %s: its slot is free", self._desk.jobs.queue, hold, what)
+    def _action_for_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
+        if value is None and job.abort_observed:  # `if ctx.cancelled: return` does not complete the job.
+            return self._action_for_interruption(job)
+        return Completion(job.job_id, job.token, invoker.encode_result(value), invoker.result_ttl_ms)
 
+    def _action_for_interruption(self, job: ActiveJob) -> AckAction:
+        if job.abort_reason is None:
+            return ReleaseAction()
+        return self._action_for_error(job, TimeoutError(job.abort_reason))
 
-def _runs_in_loop(hold: ActiveJob) -> None:
-    """Note that the task that calls this runs for an attempt, and can be cancelled."""
-    hold.asyncio_task = asyncio.current_task()
-    hold.cancel = None if hold.asyncio_task is None else hold.asyncio_task.cancel
-    hold.is_started = True
+    def _action_for_error(self, job: ActiveJob, error: BaseException) -> AckAction:
+        """Apply the retry policy, unless a cancellation or shutdown explains the exception."""
+        if job.abort_reason is not None and is_cancellation(job.abort_reason):
+            return BuryAction(job.abort_reason)
+        if job.cancelled_by_worker and job.abort_observed and not dictates_action(error):
+            return ReleaseAction()
+        if self._on_error is not None and not issubclass(type(error), ControlFlow):
+            self._on_error(job, error)
+        # An error during preparation did not come from the task, so the task's rules do not apply.
+        policy = job.request.definition.policy if job.is_started and job.request is not None else _DEFAULT_POLICY
+        rng = self._resources.rng
+        return action_for_error(error, policy, self._retry_defaults, attempt=job.counted_attempts, rng=rng)
 
+    # Timeouts and interruption
 
-def _caught(work: Callable[[], object]) -> tuple[object, BaseException | None]:
-    try:
-        return work(), None
-    except BaseException as error:
-        return None, error
+    def _start_timer(self, job: ActiveJob) -> None:
+        job.started_at = monotonic()
+        if job.timeout_ms is not None:
+            self._timeouts.add(job, job.timeout_ms)
 
+    def _interrupt(self, job: ActiveJob, reason: str) -> None:
+        """Cancel the job's asyncio task, unless it must keep waiting for a thread."""
+        if job.asyncio_task is not None and not job.in_thread:
+            job.abort_observed = True
+            job.asyncio_task.remove_done_callback(self._release_unstarted)
+            job.asyncio_task.cancel(reason)
 
-RawHandler = Callable[[RawContext], Awaitable[bytes | None]] | Callable[[RawContext], bytes | None]
-
-_OUTSIDE_CANCEL: Final = "asyncio.CancelledError: the handler was cancelled, though not by the worker"
-
-
-class RawExecutor(BaseExecutor):
-    """Runs one function for all jobs."""
-
-    def __init__(
-        self,
-        handler: RawHandler,
-        desk: QueueResources,
-        *,
-        threads: int,
-        on_end: Callable[[ActiveJob, Outcome], None],
-        on_interrupt: Callable[[KeyboardInterrupt], None] | None = None,
-    ) -> None:
-        super().__init__(on_end=on_end, on_interrupt=on_interrupt)
-        self._handler = handler
-        self._desk = desk
-        self._pool = None if _is_coroutine(handler) else ThreadPoolExecutor(threads, thread_name_prefix="echomq-job")
-        self._threads = None if self._pool is None else ThreadPool(self._pool, desk.jobs.queue)
-        self._crew = Crew(self._in_loop)
-
-    @property
-    def in_loop(self) -> bool:
-        """Whether handlers run in the event loop."""
-        return self._pool is None
-
-    def _begin(self, hold: ActiveJob) -> None:
-        if self._threads is None:
-            self._crew.add(hold)
+    def _handle_timeout(self, job: ActiveJob, timeout_ms: int) -> None:
+        if job not in self.running or job.abort_reason is not None or job.cancelled_by_worker:
             return
-        future = self._threads.submit(partial(copy_context().run, self._in_thread, hold))
-        future.add_done_callback(partial(self._thread_done, hold))
-        hold.cancel = future.cancel
+        job.abort_reason = f"Job timed out after {timeout_ms / 1000:g}s"
+        self._interrupt(job, job.abort_reason)
+        self._cancel_timeouts.add(job, self._cancel_timeout_ms)
+        if job.in_thread:
+            self._mark_overdue(job)
+            message = "%s, but its thread cannot be interrupted; the attempt fails unless it returns within %gs"
+            log_job_event(logging.WARNING, "overdue", job, message, job.abort_reason, self._cancel_timeout_ms / 1000)
 
-    def close(self) -> None:
-        """Take no more jobs. Does not wait for threads that are still in a handler."""
-        if self._pool is None:
+    def _handle_stuck(self, job: ActiveJob, _timeout_ms: int) -> None:
+        """Acknowledge a job whose handler has ignored a timeout or cancellation for `cancel_timeout`."""
+        if job not in self.running or job.is_resolved:
             return
-        for hold in list(self.running):
-            if hold.cancel is not None:
-                hold.cancel("the worker has ended")  # so that the thread does not call a loop that may be closed
-        self._pool.shutdown(wait=False, cancel_futures=True)
+        self._mark_overdue(job)
+        message = "Job is stuck (%s); it occupies a slot until it returns, and its result will be discarded"
+        log_job_event(logging.ERROR, "stuck", job, message, job.abort_reason)
+        self._on_finished(job, self._action_for_interruption(job))
 
-    async def _in_loop(self, hold: ActiveJob) -> None:
-        hold.is_started = True
-        CURRENT_JOB.set(hold)
-        outcome: Outcome
-        try:
-            handler = cast("Callable[[RawContext], Awaitable[bytes | None]]", self._handler)
-            outcome = _judged(await handler(RawContext(hold, self._desk)))
-        except asyncio.CancelledError:
-            outcome = Cancelled() if hold.cancelled_by_worker else Raised(_OUTSIDE_CANCEL)
-        except KeyboardInterrupt as error:
-            self._end_and_interrupt(hold, Raised(format_error(error)), error)
-            return
-        except BaseException as error:
-            outcome = Raised(format_error(error))
-        self._end(hold, outcome)
+    def _mark_overdue(self, job: ActiveJob) -> None:
+        if job not in self._overdue:
+            self._overdue.add(job)
+            self._resources.stats.stuck += 1
 
-    def _in_thread(self, hold: ActiveJob) -> Outcome:
-        hold.is_started = True
-        if hold.cancelled_by_worker:
-            return Cancelled()
-        CURRENT_JOB.set(hold)
-        try:
-            handler = cast("Callable[[RawContext], bytes | None]", self._handler)
-            return _judged(handler(RawContext(hold, self._desk)))
-        except BaseException as error:
-            return Raised(format_error(error))
-
-    def _thread_done(self, hold: ActiveJob, future: "asyncio.Future[Outcome]") -> None:
-        self._end(hold, Cancelled() if future.cancelled() else future.result())
-
-
-def _is_coroutine(handler: RawHandler) -> bool:
-    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(getattr(handler, "__call__", None))  # noqa: B004
-
-
-def _judged(result: object) -> Outcome:
-    if result is None or type(result) is bytes:
-        return Returned(result)
-    if inspect.iscoroutine(result):
-        result.close()
-    return Buried(refused_result(result))
+    def _clear_overdue(self, job: ActiveJob) -> None:
+        if job in self._overdue:
+            self._overdue.remove(job)
+            message = "Overdue job returned and freed its slot; its result was %s"
+            log_job_event(logging.WARNING, "unstuck", job, message, "discarded" if job.is_resolved else "accepted")

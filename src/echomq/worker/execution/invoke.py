@@ -1,205 +1,247 @@
-"""Calls the function of a task with all that it wants: in the loop, in a thread, or by a process.
+"""Calls user code: task functions, raw handlers and middleware.
 
-Runs a task inside the hooks of an application's middleware. Costs nothing where there is none.
+A `Resolver` maps a job's payload to an `Invoker`, which calls the function and encodes its result. This is the only
+part of execution that differs between `Worker(...)` and `Worker.raw(...)`.
 """
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
-from dataclasses import dataclass, field
-from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Protocol, Self
 
-from echomq._utils.clock import RandomSource
-from echomq.client.server_clock import ServerClock
-from echomq.errors import ConnectionFailedError, OutcomeUnknownError, ServerError
-from echomq.tasks import Backoff, Context, TaskKind, TaskRegistry
+from echomq.errors import InvalidResultError
+from echomq.tasks.context import Context, encode_progress
+from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import Middleware
-from echomq.worker.execution.context import LocalContextBackend, encode_yielded
+from echomq.tasks.registry import TaskRegistry
+from echomq.tasks.serialization.codecs import describe_codec_error, encode
+from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.dependencies import Injector
-from echomq.worker.execution.prepare import PoisonJobGate
-from echomq.worker.execution.process_pool import ProcessPool, order_of, report
-from echomq.worker.job import CURRENT_JOB, ActiveJob, Attempt, QueueResources
+from echomq.worker.execution.tracebacks import user_traceback
+from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
-from echomq.worker.outcome import Cancelled, Outcome, reject_awaitable, user_traceback
-from echomq.worker.stats import WorkerStats
 
-__all__ = ["Invoker", "MiddlewareChain", "WorkerResources"]
+__all__ = ["Invoker", "MiddlewareChain", "RawHandler", "RawInvoker", "Resolver", "TaskInvoker", "TaskResolver"]
 
-
-_NOTHING: Final[Mapping[str, object]] = {}
+RawHandler = Callable[[Context], Awaitable[bytes | None]] | Callable[[Context], bytes | None]
+"""The function passed to `Worker.raw`. It reads `ctx.payload` and returns the result as bytes or None."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerResources:
-    """What all runs of a worker share. `given` is what the lifespans gave, by type.
+class Invoker(Protocol):
+    """Calls one handler."""
 
-    Without `processes` functions with `cpu=True` run in threads as others do.
+    kind: TaskKind
+    is_async: bool
+    result_ttl_ms: int | None
+
+    def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
+        """Call an async handler. Values that it yields are published through `backend`."""
+        ...
+
+    def call_sync(self, job: ActiveJob, context: Context) -> object:
+        """Call a sync handler in the current thread."""
+        ...
+
+    def encode_result(self, value: object) -> bytes | None:
+        """Encode the handler's return value, or raise `InvalidResultError`."""
+        ...
+
+
+class Resolver(Protocol):
+    """Finds the handler for a job."""
+
+    def resolve(self, job: ActiveJob) -> Invoker:
+        """Return the job's invoker, or raise `DecodeError` or `UnknownTaskError`."""
+        ...
+
+
+class TaskResolver:
+    """Resolves payloads to registered tasks.
+
+    Raises:
+        InvalidTaskError: A task has a dependency that cannot be provided.
     """
 
-    registry: TaskRegistry
-    threads: ThreadPoolExecutor
-    processes: ProcessPool | None
-    server_clock: ServerClock
-    counts: WorkerStats
-    backoff: Backoff
-    grace_ms: int
-    dice: RandomSource
-    given: Mapping[type, object]
-    middleware: Sequence[Middleware] = ()
-    turns: PoisonJobGate = field(default_factory=PoisonJobGate)
+    def __init__(self, registry: TaskRegistry, lifespan_resources: Mapping[type, object]) -> None:
+        self._registry = registry
+        self._invokers = {task.name: TaskInvoker(task.definition, lifespan_resources) for task in registry}
+
+    def resolve(self, job: ActiveJob) -> Invoker:
+        """Decode the payload into `job.request` and return the task's invoker."""
+        job.request = request = self._registry.decode(job.payload)
+        job.task_name = request.definition.name
+        job.timeout_ms = request.timeout_ms
+        return self._invokers[job.task_name]
 
 
-class Invoker:
-    """Calls functions for the runs of one queue. Raises `InvalidTaskError` for a task that depends on what it cannot get."""
+class TaskInvoker:
+    """Calls a task function with its decoded arguments and dependencies."""
 
-    def __init__(self, means: WorkerResources, desk: QueueResources) -> None:
-        self._means = means
-        self._desk = desk
-        self._injectors = {task.name: Injector(task.definition, means.given) for task in means.registry}
+    def __init__(self, definition: TaskDefinition, lifespan_resources: Mapping[type, object]) -> None:
+        self.kind = definition.kind
+        self.is_async = definition.kind in (TaskKind.COROUTINE, TaskKind.GENERATOR)
+        self.result_ttl_ms = definition.result_ttl_ms
+        self._definition = definition
+        self._injector = Injector(definition, lifespan_resources)
+        self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
 
-    def in_loop(self, attempt: Attempt) -> Awaitable[object]:
-        """Call a function of the loop with all that it wants, and return what to await for its value."""
-        definition = attempt.definition
-        injector = self._injectors[definition.name]
-        if definition.kind is TaskKind.COROUTINE and injector.is_plain:  # no coroutine stands around the function's own
-            args, kwargs = attempt.request.to_call_args(self._injected(attempt, injector))
-            return cast("Awaitable[object]", definition.function(*args, **kwargs))
-        return self._surrounded(attempt, injector)
+    def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
+        """Call a coroutine function, or run an async generator to its end."""
+        if self._can_call_directly:
+            coroutine: Awaitable[object] = self._call(job, self._injector.static_values(context))
+            return coroutine
+        return self._call_async_with_providers(job, context, backend)
 
-    async def _surrounded(self, attempt: Attempt, injector: Injector) -> object:
-        value: object = None  # where a provider swallows what the function raises
-        async with AsyncExitStack() as stack:
-            value = await self._result(attempt, await injector.awaited(self.context(attempt), stack))
-        return value  # noqa: RET504 - None where what was raised has been swallowed
-
-    async def _result(self, attempt: Attempt, injected: Mapping[str, object]) -> object:
-        args, kwargs = attempt.request.to_call_args(injected)
-        result = attempt.definition.function(*args, **kwargs)
-        if attempt.definition.kind is TaskKind.GENERATOR:
-            await self._stream(attempt, result)
-            return None
-        return await cast("Awaitable[object]", result)
-
-    async def _stream(self, attempt: Attempt, values: AsyncIterator[object]) -> None:
-        """Publish each value that a generator yields as the job's progress."""
-        try:
-            async for value in values:
-                await self._publish(attempt.hold, encode_yielded(attempt.request, value))
-        finally:
-            close: Callable[[], Awaitable[None]] | None = getattr(values, "aclose", None)
-            if close is not None:
-                await close()
-
-    async def _publish(self, hold: ActiveJob, progress: bytes) -> None:
-        """Tell how far a job is. What the link does not carry is passed over: it is no failure of the task."""
-        try:
-            answer = await self._desk.jobs.update_progress(hold.job_id, progress, token=hold.token)
-        except (ConnectionFailedError, ServerError, OutcomeUnknownError) as error:
-            self._means.counts.errors += 1
-            LOG.warning("queue %s: how far %r is could not be told: %s", self._desk.jobs.queue, hold, error)
-        else:
-            hold.check_verdict(answer)
-
-    def in_thread(self, attempt: Attempt) -> object:
-        """Call a plain function with all that it wants. `Cancelled`: it was to end before it began."""
-        hold, request = attempt.hold, attempt.request
-        hold.is_started = True  # from here on nobody cancels it, so whoever did, did before and said so
-        if hold.cancelled_by_worker or hold.abort_reason is not None:
-            return Cancelled()
-        CURRENT_JOB.set(hold)
-        injector = self._injectors[attempt.definition.name]
-        if injector.is_plain:
-            args, kwargs = request.to_call_args(self._injected(attempt, injector))
-            return reject_awaitable(request, attempt.definition.function(*args, **kwargs))
-        value: object = None  # where a provider swallows what the function raises
+    def call_sync(self, job: ActiveJob, context: Context) -> object:
+        """Call a sync function."""
+        if self._can_call_directly:
+            return _reject_awaitable(job.task_name, self._call(job, self._injector.static_values(context)))
         with ExitStack() as stack:
-            args, kwargs = request.to_call_args(injector.entered(self.context(attempt), stack))
-            value = reject_awaitable(request, attempt.definition.function(*args, **kwargs))
-        return value  # noqa: RET504 - None where what was raised has been swallowed
+            return _reject_awaitable(job.task_name, self._call(job, self._injector.resolve_sync(context, stack)))
+        return None  # type: ignore[unreachable]  # A provider suppressed the task's exception.
 
-    async def in_process(self, attempt: Attempt, on_begin: Callable[[], None]) -> Outcome:
-        """Have a process call a function. `on_begin` is called when it does."""
-        hold, means = attempt.hold, self._means
-        assert means.processes is not None
-        return await means.processes.run(
-            order_of(attempt, self._desk, backoff=means.backoff),
-            on_begin=on_begin,
-            tell=partial(report, self._desk, hold),
-            expires_s=attempt.expires_s,
-        )
+    def encode_result(self, value: object) -> bytes | None:
+        """Validate and encode the return value. Returns None if the task does not store results."""
+        if self.result_ttl_ms is not None:
+            return self._definition.schema.results.encode(value)
+        if value is not None:
+            self._discard_result(value)
+        return None
 
-    def _injected(self, attempt: Attempt, injector: Injector) -> Mapping[str, object]:
-        return _NOTHING if injector.wants_nothing else injector.plain(self.context(attempt))
+    def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
+        assert job.request is not None
+        args, kwargs = job.request.to_call_args(injected)
+        return self._definition.function(*args, **kwargs)
 
-    def context(self, attempt: Attempt) -> Context:
-        """Return the context of a run, which is made at its first use."""
-        if attempt.context is None:
-            seat = LocalContextBackend(attempt.hold, self._desk, attempt.request, self._means.given, attempt.checkpoint)
-            attempt.context = Context(seat)
-        return attempt.context
+    async def _call_async_with_providers(
+        self, job: ActiveJob, context: Context, backend: LocalContextBackend
+    ) -> object:
+        async with AsyncExitStack() as stack:
+            result = self._call(job, await self._injector.resolve(context, stack))
+            if self.kind is TaskKind.COROUTINE:
+                return await result
+            await _stream_progress(job, result, backend)
+        return None
+
+    def _discard_result(self, value: object) -> None:
+        codec = self._definition.schema.results
+        codec.check_encodable(value)
+        if codec.returns_none and not codec.warned_discarded:
+            codec.warned_discarded = True
+            LOG.warning(
+                "Task %s is annotated `-> None` but returned %s, which was discarded. Fix the annotation to store"
+                " the result. This warning is logged once.",
+                self._definition.name,
+                type(value).__name__,
+            )
+
+
+class RawInvoker:
+    """Calls the same handler for every job without decoding the payload. It acts as its own resolver."""
+
+    def __init__(self, handler: RawHandler, result_ttl_ms: int | None) -> None:
+        self.is_async = inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
+        self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.THREAD
+        self.result_ttl_ms = result_ttl_ms
+        self._handler: Callable[[Context], Any] = handler
+        self._name: str = getattr(handler, "__name__", type(handler).__name__)
+
+    def resolve(self, _job: ActiveJob) -> Self:
+        """Return this invoker."""
+        return self
+
+    def call_async(self, _job: ActiveJob, context: Context, _backend: LocalContextBackend) -> Awaitable[object]:
+        """Call an async handler."""
+        coroutine: Awaitable[object] = self._handler(context)
+        return coroutine
+
+    def call_sync(self, _job: ActiveJob, context: Context) -> object:
+        """Call a sync handler."""
+        return _reject_awaitable(self._name, self._handler(context))
+
+    def encode_result(self, value: object) -> bytes | None:
+        """Return the value unchanged if it is bytes or None."""
+        if value is None or type(value) is bytes:
+            return value
+        problem = f"returned {type(value).__name__}, but a raw handler must return bytes or None"
+        raise InvalidResultError(self._name, problem)
 
 
 class MiddlewareChain:
-    """The hooks that were overridden, in the order in which they run. True when there is any."""
+    """Runs the hooks of an app's middleware around a job. The middleware added first is outermost."""
 
-    __slots__ = ("_afters", "_arounds", "_befores")
+    __slots__ = ("_after", "_around", "_before", "has_hooks")
 
     def __init__(self, middleware: Sequence[Middleware]) -> None:
-        self._arounds = [each.around for each in middleware if type(each).around is not Middleware.around]
-        self._befores = [each.before for each in middleware if type(each).before is not Middleware.before]
-        self._afters = [each.after for each in reversed(middleware) if type(each).after is not Middleware.after]
+        self._around = [item.around for item in middleware if type(item).around is not Middleware.around]
+        self._before = [item.before for item in middleware if type(item).before is not Middleware.before]
+        self._after = [item.after for item in reversed(middleware) if type(item).after is not Middleware.after]
+        self.has_hooks = bool(self._around or self._before or self._after)
 
-    def __bool__(self) -> bool:
-        return bool(self._arounds or self._befores or self._afters)
-
-    async def run(self, context: Context, call: Callable[[], Awaitable[object]]) -> object:
-        """Return what `call` returns, or None where a context manager has swallowed what it raised.
-
-        Raises what `call`, `around` and `before` raise.
-        """
-        value: object = None
+    async def run(self, context: Context, call_handler: Callable[[], Awaitable[object]]) -> None:
+        """Run the handler inside the hooks. Exceptions propagate unless an `around` hook suppresses them."""
         async with AsyncExitStack() as stack:
-            for around in self._arounds:
+            for around in self._around:
                 manager = around(context)
                 if isinstance(manager, AbstractAsyncContextManager):
                     await stack.enter_async_context(manager)
                 else:
                     stack.enter_context(manager)
-            value = await self._between(context, call)
-        return value  # noqa: RET504 - None where what was raised has been swallowed
+            try:
+                for before in self._before:
+                    await _maybe_await(before(context))
+                value = await call_handler()
+            except BaseException as error:
+                await self._run_after_hooks(context, None, error)
+                raise
+            await self._run_after_hooks(context, value, None)
 
-    async def _between(self, context: Context, call: Callable[[], Awaitable[object]]) -> object:
-        value: object = None
-        error: BaseException | None = None
-        try:
-            for before in self._befores:
-                await _awaited(before(context))
-            value = await call()
-        except BaseException as raised:
-            error = raised
-            raise
-        finally:
-            for after in self._afters:
-                await _unharmed(context, after, value, error)
+    async def _run_after_hooks(self, context: Context, value: object, error: BaseException | None) -> None:
+        for after in self._after:
+            try:
+                await _maybe_await(after(context, value, error))
+            except KeyboardInterrupt:
+                raise
+            except BaseException as hook_error:  # Includes cancellation: finished work must not run again.
+                LOG.error(
+                    "Ignoring an exception from an `after` hook for task %s, job %s",
+                    context.task,
+                    context.job_id,
+                    exc_info=(type(hook_error), hook_error, user_traceback(hook_error.__traceback__)),
+                )
+
+
+async def _maybe_await(result: Awaitable[None] | None) -> None:
+    if inspect.isawaitable(result):
+        await result
+
+
+def _reject_awaitable(name: str, value: object) -> object:
+    """Return a sync function's result, unless it is an awaitable that nothing would await."""
+    if not inspect.isawaitable(value):
         return value
+    if inspect.iscoroutine(value):
+        value.close()  # Avoids the "never awaited" warning.
+    raise InvalidResultError(name, f"returned an awaitable ({type(value).__name__}). Declare it with `async def`.")
 
 
-async def _unharmed(context: Context, after: Callable[..., Any], value: object, error: BaseException | None) -> None:
+async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backend: LocalContextBackend) -> None:
     try:
-        await _awaited(after(context, value, error))
-    except KeyboardInterrupt:
-        raise
-    except BaseException as failure:  # that the run is told to end too: its work is done, and must not be done again
-        LOG.error(
-            "queue %s: a hook after a run of %s failed, which changes nothing",
-            context.queue,
-            context.task,
-            exc_info=(type(failure), failure, user_traceback(failure.__traceback__)),
-        )
+        async for value in values:
+            await backend.publish_yielded(job, _encode_yielded(job.task_name, value))
+    finally:
+        if (aclose := getattr(values, "aclose", None)) is not None:
+            await aclose()
 
 
-async def _awaited(answer: Awaitable[None] | None) -> None:
-    if inspect.isawaitable(answer):
-        await answer
+def _encode_yielded(task_name: str, value: object) -> bytes:
+    """Encode a yielded value as progress: a float from 0 to 1 is the fraction, and a string is the message."""
+    if isinstance(value, float) and 0 <= value <= 1:
+        return encode_progress(value, None)
+    if isinstance(value, str):
+        return encode_progress(None, value)
+    try:
+        return b'{"value":' + encode("json", value) + b"}"
+    except Exception as error:
+        problem = f"yielded {type(value).__name__}, which cannot be serialized: {describe_codec_error(error)}"
+        raise InvalidResultError(task_name, problem) from error

@@ -1,132 +1,164 @@
-"""What a worker and a process that runs its `cpu=True` tasks say to each other: frames of msgpack, never a pickle.
+"""Messages between a worker and its task processes, and the framing that the supervisor also uses.
 
-    worker                       process
-    Order ──────────────────────►
-          ◄────────────────────── Begun      (the module is imported, its time counts)
-          ◄────────────────────── Say        (any number: progress, log, checkpoint)
-    Told  ──────────────────────►
-          ◄────────────────────── End
+    worker                      task process
+    RunRequest  ------------->
+                <-------------  RunStarted      the task is imported and its timeout starts
+                <-------------  UpdateRequest   progress, log or checkpoint; any number of times
+    UpdateReply ------------->
+                <-------------  RunResult
 
-A frame is its length in 4 bytes, big-endian, and a message. What a process says carries the `number` of the order that
-it is about, so that nothing it says late is taken for another job's.
+A frame is a 4-byte big-endian length followed by a MessagePack body. Nothing is pickled. Every message from a task
+process carries the `run_id` of its request, so a late message cannot be attributed to the next job.
 """
 
-import dataclasses
-from typing import Any, Final, Literal
+import asyncio
+import signal
+import socket
+from typing import Final, Self
 
 import msgspec
 
-from echomq.tasks import Backoff
-from echomq.worker.outcome import Answered, Buried, Failed, Outcome, Postponed, Returned
-from echomq.worker.stats import rss_bytes
+from echomq.tasks.context import UpdateKind
+from echomq.worker.job import ActiveJob
+from echomq.worker.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 
 __all__ = [
-    "LENGTH_BYTES",
-    "FromProcess",
+    "ProcessMessage",
     "RunRequest",
     "RunResult",
     "RunStarted",
     "UpdateReply",
     "UpdateRequest",
+    "describe_exit",
     "encode_frame",
-    "length_of",
-    "read_from_process",
-    "read_to_process",
+    "read_frame",
+    "recv_frame",
 ]
 
-LENGTH_BYTES: Final = 4
 MAX_FRAME_BYTES: Final = 256 * 1024 * 1024
-"""The largest message. A length above it was written by somebody else."""
-
-_OUTCOMES: Final = {each.__name__: each for each in (Answered, Returned, Failed, Postponed, Buried)}
+_HEADER_BYTES: Final = 4
+_MAX_RECV_BYTES: Final = 1024 * 1024
 
 
 class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Run this attempt. `module` and `qualname` say where the function stands, `spent` how many attempts count.
-
-    The `number` is given as it is sent: from 1 on, for each process.
-    """
+    """Asks a task process to run one attempt. `module` and `qualname` locate the task."""
 
     module: str
     qualname: str
-    task: str
+    task_name: str
     queue: str
-    job: str
+    job_id: str
     lane: str | None
     token: int
-    spent: int
-    payload: bytes
+    counted_attempts: int
+    payload: bytes | None
     checkpoint: bytes | None
-    backoff: Backoff
-    number: int = 0
+    retry_defaults: RetryDefaults
+    run_id: int = 0
+    """Assigned when the request is sent, counting from 1 for each process."""
 
-
-class UpdateReply(msgspec.Struct, frozen=True, tag=True):
-    """The answer to a `UpdateRequest`. `lost`: why the job is not this run's any more. `error`: why it could not be told."""
-
-    lost: str | None = None
-    error: str | None = None
-
-
-class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
-    """Tell the server this about the job, and answer whether that was done."""
-
-    number: int
-    what: Literal["progress", "log", "checkpoint"]
-    value: bytes
+    @classmethod
+    def for_job(cls, job: ActiveJob, retry_defaults: RetryDefaults) -> Self:
+        """Build the request for a prepared job."""
+        assert job.request is not None
+        function = job.request.definition.function
+        return cls(
+            module=function.__module__,
+            qualname=function.__qualname__,
+            task_name=job.task_name,
+            queue=job.queue,
+            job_id=str(job.job_id),
+            lane=job.lane,
+            token=job.token,
+            counted_attempts=job.counted_attempts,
+            payload=job.payload,
+            checkpoint=job.checkpoint_data,
+            retry_defaults=retry_defaults,
+        )
 
 
 class RunStarted(msgspec.Struct, frozen=True, tag=True):
-    """The task's time counts from here on: what it depends on is made now, and the function called.
+    """Reports that the task is imported and is about to be called."""
 
-    What comes before, the import of its module, is not its time.
+    run_id: int
+
+
+class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
+    """Asks the worker to send progress, a log line or a checkpoint to the server."""
+
+    run_id: int
+    kind: UpdateKind
+    data: bytes
+
+
+class UpdateReply(msgspec.Struct, frozen=True, tag=True):
+    """Reports whether the task should stop, and whether the update failed."""
+
+    abort_reason: str | None = None
+    error: str | None = None
+
+
+class RunResult(msgspec.Struct, tag=True):
+    """Reports the outcome of an attempt, and the state that the process was left in."""
+
+    run_id: int
+    value: bytes | None = None
+    """The encoded return value, if the task stores results."""
+    failure: RetryAction | DeferAction | BuryAction | None = None
+    """The action for the task's exception, or None if the task returned."""
+    is_control_flow: bool = False
+    """Whether the failure is a deliberate retry, snooze or fail, as opposed to an error."""
+    rss_bytes: int = 0
+    has_standard_streams: bool = True
+
+
+ProcessMessage = RunStarted | UpdateRequest | RunResult
+
+
+def encode_frame(message: object) -> bytes:
+    """Encode a message as a frame. Raises `ValueError` if it is too large."""
+    body = msgspec.msgpack.encode(message)
+    return _check_length(len(body)).to_bytes(_HEADER_BYTES, "big") + body
+
+
+async def read_frame(reader: asyncio.StreamReader) -> bytes:
+    """Read one frame and return its body.
+
+    Raises:
+        EOFError: The peer closed the connection.
+        ValueError: The length is invalid, so something else has written to the socket.
     """
-
-    number: int
-
-
-class RunResult(msgspec.Struct, frozen=True, tag=True):
-    """The run has ended: the name of an outcome and its fields.
-
-    Then what the process is like after it: the memory that it uses, and whether it has its standard streams still.
-    """
-
-    number: int
-    name: str
-    fields: list[Any]
-    rss_bytes: int
-    has_streams: bool
-
-    @classmethod
-    def of(cls, number: int, outcome: Outcome, *, has_streams: bool) -> "RunResult":
-        """Return what says that a run ended so, in this process."""
-        return cls(number, type(outcome).__name__, list(dataclasses.astuple(outcome)), rss_bytes(), has_streams)
-
-    @property
-    def outcome(self) -> Outcome:
-        """How the run ended. Raises `KeyError` and `TypeError` for what is no outcome of a process."""
-        outcome: Outcome = _OUTCOMES[self.name](*self.fields)
-        return outcome
+    header = await reader.readexactly(_HEADER_BYTES)
+    return await reader.readexactly(_check_length(int.from_bytes(header, "big")))
 
 
-FromProcess = RunStarted | UpdateRequest | RunResult
+def recv_frame(sock: socket.socket) -> bytes:
+    """Synchronous version of `read_frame`, for a blocking socket."""
+    header = _recv_exactly(sock, _HEADER_BYTES)
+    return _recv_exactly(sock, _check_length(int.from_bytes(header, "big")))
 
-_encode: Final = msgspec.msgpack.Encoder().encode
-read_from_process: Final = msgspec.msgpack.Decoder(FromProcess).decode
-read_to_process: Final = msgspec.msgpack.Decoder(RunRequest | UpdateReply).decode
+
+def describe_exit(returncode: int) -> str:
+    """Describe a `Popen.returncode`, such as "exited with code 3" or "was killed by SIGKILL"."""
+    if returncode >= 0:
+        return f"exited with code {returncode}"
+    try:
+        return f"was killed by {signal.Signals(-returncode).name}"
+    except ValueError:
+        return f"was killed by signal {-returncode}"
 
 
-def length_of(head: bytes) -> int:
-    """Return the length of the message behind these bytes. Raises `ValueError` for one that nobody sends."""
-    length = int.from_bytes(head, "big")
+def _check_length(length: int) -> int:
     if length > MAX_FRAME_BYTES:
-        raise ValueError(f"a message of {length} bytes is announced")
+        raise ValueError(f"a message of {length} bytes exceeds the IPC limit of {MAX_FRAME_BYTES} bytes")
     return length
 
 
-def encode_frame(message: RunRequest | UpdateReply | FromProcess) -> bytes:
-    """Return a message as the bytes of its frame. Raises `ValueError` for one that is too large."""
-    encoded = _encode(message)
-    if len(encoded) > MAX_FRAME_BYTES:
-        raise ValueError(f"{len(encoded)} bytes are too many to leave the process, {MAX_FRAME_BYTES} is the limit")
-    return len(encoded).to_bytes(LENGTH_BYTES, "big") + encoded
+def _recv_exactly(sock: socket.socket, size: int) -> bytes:
+    data = bytearray()
+    while len(data) < size:
+        chunk = sock.recv(min(size - len(data), _MAX_RECV_BYTES))
+        if not chunk:
+            raise EOFError
+        data += chunk
+    return bytes(data)

@@ -1,19 +1,8 @@
-"""The processes that run a worker's `cpu=True` tasks: started as needed, killed and replaced when one has to end.
+"""The pool of subprocesses that run `cpu=True` tasks. The subprocess side is in `process_main`.
 
-The pools of the standard library cannot kill what runs too long, and are broken as a whole when one process dies. Here
-each process has a link and a session of its own: the death of one fails one attempt, and to end a run is to kill its
-session, with every program that the task has started.
-
-Where the machine starts no more of them (it bounds open files, processes and memory), a job waits for one that runs
-others, and is put off when there is none: another worker may have one for it, and it is no failure of its own.
-
-One process that runs `cpu=True` tasks, one at a time, and the link to it (`child` is its own end of both).
-
-The worker's end of a run in another process: what is ordered there, and what it reports to the server.
-
-Ends a session as a whole: the system can kill a group of processes at once, and a session may be of many groups.
-
-A shell with job control, and `subprocess.Popen(process_group=0)`, put what they start into groups of their own.
+The standard library's pools cannot kill a single task, and break entirely when one process dies. Here each process
+has its own socket and its own session. A crash fails one attempt, and interrupting a job kills the session,
+including any programs that the task started.
 """
 
 import asyncio
@@ -25,496 +14,373 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from typing import BinaryIO, Final, assert_never
+from collections.abc import Awaitable, Callable
+from typing import BinaryIO, Final, Self
 
 import msgspec
+import psutil
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq.errors import EXPIRED, EchoMQError, TaskProcessExitedError
-from echomq.protocol.records import Gone, Logged, Stale, Updated
-from echomq.tasks import Backoff, TaskKind, TaskRegistry, TaskRequest
-from echomq.tasks.retry import ControlFlow
+from echomq.tasks.definition import TaskKind
+from echomq.tasks.registry import TaskRegistry
 from echomq.worker.execution.ipc import (
-    LENGTH_BYTES,
-    FromProcess,
+    ProcessMessage,
     RunRequest,
     RunResult,
     RunStarted,
     UpdateReply,
     UpdateRequest,
+    describe_exit,
     encode_frame,
-    length_of,
-    read_from_process,
+    read_frame,
 )
 from echomq.worker.execution.process_main import PROCESS_MARKER, find_task
-from echomq.worker.job import ActiveJob, Attempt, QueueResources
 from echomq.worker.log import LOG
-from echomq.worker.outcome import Answered, Buried, Failed, Outcome, Postponed
+from echomq.worker.outcome import BuryAction, DeferAction, EndAttempt, RetryAction
 
-__all__ = [
-    "ProcessPool",
-    "RemoteControlFlow",
-    "RemoteTaskError",
-    "TaskProcess",
-    "_NotStartedError",
-    "check_cpu_tasks",
-    "kill_session",
-    "order_of",
-    "report",
-    "value_elsewhere",
-]
+__all__ = ["ProcessPool", "RemoteTaskError", "check_cpu_tasks"]
 
+_UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 
-_LOOKS_MAX: Final = 20
-
-
-def kill_session(leader: int) -> None:
-    """Kill all that runs in a session, whose leader is not waited for yet: until then no other has its number.
-
-    Where no directory `/proc` says which processes there are, it is the leader's group alone.
-    """
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(leader, signal.SIGKILL)
-    killed = {leader}
-    for _ in range(_LOOKS_MAX):  # one that is about to die may have started another
-        others = {pid for pid in _pids() if pid not in killed and _session_of(pid) == leader}
-        if not others:
-            return
-        for pid in others:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGKILL)
-        killed |= others
-
-
-def _pids() -> Iterator[int]:
-    with contextlib.suppress(OSError):
-        yield from (int(name) for name in os.listdir("/proc") if name.isdecimal())  # noqa: PTH208 - a tenth of the time
-
-
-def _session_of(pid: int) -> int | None:
-    try:
-        return os.getsid(pid)
-    except OSError:  # it has ended
-        return None
-
-
-_START: Final = (
-    "import json, sys; told = json.loads(sys.argv[2]); sys.path[:] = told['path']; sys.argv[:] = told['argv'];"
-    " from echomq.worker.execution.process_main import main; main(told['fd'], told['life'], told['program'],"
-    " told['package'])"
+_BOOTSTRAP: Final = (
+    "import json, sys; config = json.loads(sys.argv[2]);"
+    " sys.path[:] = config.pop('path'); sys.argv[:] = config.pop('argv');"
+    " from echomq.worker.execution.process_main import main; main(**config)"
 )
-_EXIT_TIMEOUT_S: Final = 2.0
-
-# So often is it looked whether a process that is about to end has ended. No thread waits for it: a program may have
-# filled the pool of its event loop, and a machine may start no more threads.
-_MOMENT_S: Final = 0.005
-
-# So often is it looked whether a process that runs a task has ended, which its link tells only if no fork holds it.
-_LIVENESS_INTERVAL_S: Final = 0.5
-
-# So long a process may take to start and to import the module of a task. It is no time of the task's.
 _STARTUP_TIMEOUT_S: Final = 60.0
+"""Time allowed for starting a process and importing the task. It does not count toward the task's timeout."""
+_EXIT_TIMEOUT_S: Final = 2.0
+_EXIT_POLL_INTERVAL_S: Final = 0.005
+"""Exits are polled, because no thread may be available to wait for them."""
+_LIVENESS_INTERVAL_S: Final = 0.5
+_SPAWN_RETRY_DELAY_S: Final = 1.0
+"""How long a job keeps its slot after a failed spawn, so that the worker does not defer a whole queue at once."""
+_NO_PROCESS_DEFER_MS: Final = 5_000
+_MAX_KILL_PASSES: Final = 20
+
+_decode_message: Final = msgspec.msgpack.Decoder(ProcessMessage).decode
+
+
+class RemoteTaskError(EchoMQError):
+    """A task raised an exception in its subprocess. The message is the formatted original exception."""
+
+    def __init__(self, action: RetryAction | BuryAction) -> None:
+        super().__init__(action.error)
+        self.action = action
 
 
 class _NotStartedError(TaskProcessExitedError):
-    """The process was lost before it had begun with what it was ordered."""
+    """The process failed before it started the task."""
+
+
+def check_cpu_tasks(registry: TaskRegistry) -> None:
+    """Raise `InvalidTaskError` if a subprocess would be unable to import one of the `cpu=True` tasks."""
+    for task in registry:
+        function = task.definition.function
+        if task.definition.kind is TaskKind.PROCESS and (module := sys.modules.get(function.__module__)) is not None:
+            find_task(module, function.__qualname__, task.name)
+
+
+class ProcessPool:
+    """Runs jobs in up to `size` subprocesses, which are started on demand and reused.
+
+    A process is replaced if a job leaves it above `max_memory_bytes` or closes one of its standard streams.
+    """
+
+    def __init__(self, size: int, *, max_memory_bytes: int | None = None) -> None:
+        self._max_memory_bytes = max_memory_bytes
+        self._capacity = asyncio.Semaphore(size)
+        self._processes: set[TaskProcess] = set()
+        self._idle: list[TaskProcess] = []
+        self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
+        self._is_closed = False
+        self._log_throttle = LogThrottle()
+
+    @property
+    def pids(self) -> list[int]:
+        """The ids of the pool's processes."""
+        return [process.pid for process in self._processes]
+
+    async def run(
+        self,
+        request: RunRequest,
+        *,
+        on_started: Callable[[], None],
+        on_update: _UpdateHandler,
+        start_deadline: float | None = None,
+    ) -> bytes | None:
+        """Run one attempt and return its encoded result. Cancelling this call kills the process.
+
+        Args:
+            request: The attempt to run.
+            on_started: Called when the process is about to call the task.
+            on_update: Handles the task's progress, log lines and checkpoints.
+            start_deadline: The event loop time at which the job expires if it is still waiting for a process.
+
+        Raises:
+            RemoteTaskError: The task raised an exception.
+            EndAttempt: The task raised `Retry`, `Snooze` or `Fail`, the job expired, or no process could be started.
+            TaskProcessExitedError: The process died or corrupted its socket.
+        """
+        try:
+            async with asyncio.timeout_at(start_deadline):
+                await self._capacity.acquire()
+        except TimeoutError:
+            raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+        try:
+            if (process := self._pop_idle()) is not None:
+                with contextlib.suppress(_NotStartedError):  # It broke while idle, which is not this job's fault.
+                    return await self._run_in(process, request, on_started, on_update)
+            process = await self._spawn() or self._pop_idle()
+            if process is None:  # Another worker may have the resources to run the job.
+                raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS))
+            return await self._run_in(process, request, on_started, on_update)
+        finally:
+            self._capacity.release()
+
+    def close(self) -> None:
+        """Kill and reap all processes. Idempotent."""
+        self._is_closed = True
+        for process in self._processes:
+            process.close()
+        for process in (*self._processes, *self._exiting.values()):
+            with contextlib.suppress(subprocess.TimeoutExpired):  # It is blocked in the kernel and will exit later.
+                process.wait_sync(_EXIT_TIMEOUT_S)
+        self._processes.clear()
+        self._idle.clear()
+
+    async def _run_in(
+        self, process: "TaskProcess", request: RunRequest, on_started: Callable[[], None], on_update: _UpdateHandler
+    ) -> bytes | None:
+        try:
+            result = await process.run(request, on_started, on_update)
+        except BaseException:
+            self._discard(process)
+            raise
+        if (problem := self._reason_to_replace(result)) is None:
+            self._idle.append(process)
+        else:
+            LOG.warning("Replacing task process %d after job %s: %s", process.pid, request.job_id, problem)
+            self._discard(process)
+        if result.failure is None:
+            return result.value
+        if result.is_control_flow or isinstance(result.failure, DeferAction):
+            raise EndAttempt(result.failure)
+        raise RemoteTaskError(result.failure)
+
+    def _reason_to_replace(self, result: RunResult) -> str | None:
+        if not result.has_standard_streams:
+            return "the task closed a standard stream"
+        if self._max_memory_bytes is not None and result.rss_bytes > self._max_memory_bytes:
+            return f"memory usage of {result.rss_bytes} bytes exceeds the limit of {self._max_memory_bytes}"
+        return None
+
+    def _pop_idle(self) -> "TaskProcess | None":
+        while self._idle:
+            process = self._idle.pop()
+            if process.is_alive:
+                return process
+            self._discard(process)
+        return None
+
+    async def _spawn(self) -> "TaskProcess | None":
+        """Start a process. If the system refuses, return None after a delay."""
+        if self._is_closed:
+            raise asyncio.CancelledError("the worker has stopped")
+        try:
+            process = await TaskProcess.start()
+        except OSError as error:
+            if self._log_throttle.should_log(str(error)):
+                LOG.error(
+                    "Failed to start a process for `cpu=True` tasks: %s. Their jobs are deferred without using an"
+                    " attempt. Check the limits on open files, processes and memory (`ulimit -a`).",
+                    error,
+                )
+            await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
+            return None
+        self._log_throttle.reset()
+        self._processes.add(process)
+        return process
+
+    def _discard(self, process: "TaskProcess") -> None:
+        """Kill a process and reap it in the background."""
+        process.close()
+        self._processes.discard(process)
+        waiter = asyncio.ensure_future(process.wait())
+        self._exiting[waiter] = process
+        waiter.add_done_callback(self._exiting.pop)
 
 
 class TaskProcess:
-    """One process and the link to it."""
+    """One subprocess and the worker's end of its socket."""
 
     def __init__(
         self,
         popen: subprocess.Popen[bytes],
-        life: BinaryIO,
+        liveness_pipe: BinaryIO,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
         self._popen = popen
-        self._life = life
+        self._liveness_pipe = liveness_pipe
         self._reader = reader
         self._writer = writer
-        self._number = 0
-        self.rss_bytes = 0
-        """The memory that it used after its last run."""
-        self.has_streams = True
-        """Whether its standard streams were open after its last run."""
+        self._run_id = 0
 
     @classmethod
-    async def start(cls) -> "TaskProcess":
-        """Start one, which has imported nothing of the program yet. Raises OSError."""
-        ours, theirs = socket.socketpair()
-        with theirs:
-            try:
-                popen, life = _popen(theirs)
-            except BaseException:
-                ours.close()
-                raise
-        ours.setblocking(False)  # noqa: FBT003 - no other way
-        try:
-            return cls(popen, life, *await asyncio.open_connection(sock=ours))
-        except BaseException:  # cancelled meanwhile: nobody else knows of it
-            ours.close()
-            life.close()
-            popen.kill()
-            popen.wait(_EXIT_TIMEOUT_S)
-            raise
+    async def start(cls) -> Self:
+        """Start a process. Raises `OSError` if the system is out of resources."""
+        with contextlib.ExitStack() as on_failure:
+            parent_socket, child_socket = socket.socketpair()
+            on_failure.enter_context(parent_socket)
+            with child_socket:
+                read_fd, write_fd = os.pipe()
+                liveness_pipe = on_failure.enter_context(os.fdopen(write_fd, "wb", buffering=0))
+                try:
+                    popen = _start_interpreter(child_socket.fileno(), read_fd)
+                finally:
+                    os.close(read_fd)
+            on_failure.callback(popen.wait, _EXIT_TIMEOUT_S)
+            on_failure.callback(popen.kill)
+            reader, writer = await asyncio.open_connection(sock=parent_socket)
+            on_failure.pop_all()
+        return cls(popen, liveness_pipe, reader, writer)
 
     @property
     def pid(self) -> int:
-        """Its number, and that of its session."""
+        """The process id, which is also the session id."""
         return self._popen.pid
 
     @property
     def is_alive(self) -> bool:
-        """Whether it itself has not ended; what it has started may live on."""
-        return not _has_ended(self._popen)
+        """Whether the process is running. Avoids reaping it if possible, so that its session can still be killed."""
+        if self._popen.returncode is None and hasattr(os, "waitid"):
+            with contextlib.suppress(ChildProcessError):  # Other code has already reaped it.
+                return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+        return self._popen.poll() is None
 
-    async def run(
-        self, order: RunRequest, on_begin: Callable[[], None], tell: Callable[[UpdateRequest], Awaitable[UpdateReply]]
-    ) -> Outcome:
-        """Run one attempt, as `ProcessPool.run` says. After whatever it raises, the process is of no use any more."""
-        has_begun = False
-        self._number += 1
-        looking = asyncio.ensure_future(self._leave_when_ended())
+    async def run(self, request: RunRequest, on_started: Callable[[], None], on_update: _UpdateHandler) -> RunResult:
+        """Run one attempt. If this raises, the process must not be reused."""
+        error_type: type[TaskProcessExitedError] = _NotStartedError
+        self._run_id += 1
+        monitor = asyncio.ensure_future(self._disconnect_on_exit())
         try:
-            await self._send(msgspec.structs.replace(order, number=self._number))
+            await self._send(msgspec.structs.replace(request, run_id=self._run_id))
             async with asyncio.timeout(_STARTUP_TIMEOUT_S):
                 message = await self._receive()
             while not isinstance(message, RunResult):
                 if isinstance(message, RunStarted):
-                    has_begun = True
-                    on_begin()
+                    error_type = TaskProcessExitedError
+                    on_started()
                 else:
-                    await self._send(await tell(message))
+                    await self._send(await on_update(message))
                 message = await self._receive()
-            outcome = message.outcome
-            self.rss_bytes, self.has_streams = message.rss_bytes, message.has_streams
         except TimeoutError as error:
-            raise TaskProcessExitedError(
-                f"it had not imported the task's module after {_STARTUP_TIMEOUT_S:g} s"
-            ) from error
+            raise TaskProcessExitedError(f"it did not import the task within {_STARTUP_TIMEOUT_S:g}s") from error
         except (OSError, EOFError) as error:
-            why = await self._ending()
-            raise (TaskProcessExitedError(why) if has_begun else _NotStartedError(why)) from error
-        except (ValueError, TypeError, KeyError) as error:
-            why = "it wrote to the worker's link, which is not a task's to use"
-            raise (TaskProcessExitedError(why) if has_begun else _NotStartedError(why)) from error
+            raise error_type(await self._explain_disconnect()) from error
+        except (ValueError, msgspec.DecodeError) as error:
+            raise error_type("it wrote invalid data to the worker's IPC socket") from error
         finally:
-            looking.cancel()
-        return outcome
-
-    def kill(self) -> None:
-        """End it and all that it has started. To be called before it is reaped: until then its session has its name."""
-        if self._popen.returncode is None:
-            kill_session(self.pid)
+            monitor.cancel()
+        return message
 
     def close(self) -> None:
-        """End it, and close the link."""
-        self.kill()
-        self._life.close()
-        with contextlib.suppress(RuntimeError):  # the loop was torn down, and its sockets with it
+        """Kill the session and close the socket."""
+        self._kill()
+        self._liveness_pipe.close()
+        with contextlib.suppress(RuntimeError):  # The event loop is already closed.
             self._writer.close()
 
-    def reap(self, within_s: float) -> None:
-        """Wait until it has ended. Raises `subprocess.TimeoutExpired`."""
-        self._popen.wait(within_s)
+    async def wait(self) -> None:
+        """Wait for the process to exit, and reap it."""
+        while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
+            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
 
-    async def reaped(self) -> None:
-        """Wait until it has ended, however long the system takes for that."""
-        while self._popen.poll() is None:  # noqa: ASYNC110 - not every system tells it without being asked
-            await asyncio.sleep(_MOMENT_S)
+    def wait_sync(self, timeout: float) -> None:
+        """Synchronous version of `wait`. Raises `subprocess.TimeoutExpired` after `timeout` seconds."""
+        self._popen.wait(timeout)
+
+    def _kill(self) -> None:
+        if self._popen.returncode is None:  # Once it is reaped, its id may belong to another process.
+            _kill_session(self.pid)
 
     async def _send(self, message: RunRequest | UpdateReply) -> None:
         self._writer.write(encode_frame(message))
         await self._writer.drain()
 
-    async def _receive(self) -> FromProcess:
-        length = length_of(await self._reader.readexactly(LENGTH_BYTES))
-        message: FromProcess = read_from_process(await self._reader.readexactly(length))
-        if message.number != self._number:
-            raise ValueError(f"it speaks of order {message.number}, and {self._number} is the last")
+    async def _receive(self) -> ProcessMessage:
+        message: ProcessMessage = _decode_message(await read_frame(self._reader))
+        if message.run_id != self._run_id:
+            raise ValueError(f"expected a message for run {self._run_id}, got run {message.run_id}")
         return message
 
-    async def _leave_when_ended(self) -> None:
-        """See that the link ends when the process has ended: a fork of it may hold the other end as well."""
-        while self.is_alive:  # noqa: ASYNC110 - not every system tells it without being asked
+    async def _disconnect_on_exit(self) -> None:
+        """Make sure that reads end when the process exits, even if a fork keeps the socket open."""
+        while self.is_alive:  # noqa: ASYNC110 - there is no portable exit notification
             await asyncio.sleep(_LIVENESS_INTERVAL_S)
-        self.kill()  # then the link ends by itself, and what was said before is heard
+        self._kill()  # Killing the forks closes the socket without losing buffered messages.
         await asyncio.sleep(_LIVENESS_INTERVAL_S)
-        self._writer.transport.abort()  # a fork of it has left its session
+        self._writer.transport.abort()  # A fork has left the session and survived.
 
-    async def _ending(self) -> str:
-        """Return how it has ended, in words, and end what it has started."""
-        until = time.monotonic() + _EXIT_TIMEOUT_S
+    async def _explain_disconnect(self) -> str:
+        """Wait for the process to exit, kill the rest of its session and describe the exit status."""
+        deadline = time.monotonic() + _EXIT_TIMEOUT_S
         while self.is_alive:
-            if time.monotonic() > until:
-                return "it closed the worker's link, which is not a task's to use"
-            await asyncio.sleep(_MOMENT_S)
-        self.kill()
-        code = self._popen.wait()
-        if code >= 0:
-            return f"it ended with exit code {code}"
-        name = signal.Signals(-code).name if -code in set(signal.Signals) else f"signal {-code}"
-        hint = ", as the kernel does when memory is short" if code == -signal.SIGKILL else ""
-        return f"it was killed by {name}{hint}"
+            if time.monotonic() > deadline:
+                return "it closed the worker's IPC socket"
+            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+        self._kill()
+        returncode = self._popen.wait()
+        hint = " (possibly out of memory)" if returncode == -signal.SIGKILL else ""
+        return f"it {describe_exit(returncode)}{hint}"
 
 
-def _has_ended(popen: "subprocess.Popen[bytes]") -> bool:
-    """Say whether a process has ended, and leave it to be reaped where the system can tell without."""
-    if popen.returncode is not None or not hasattr(os, "waitid"):
-        return popen.poll() is not None
-    try:
-        return os.waitid(os.P_PID, popen.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-    except ChildProcessError:  # somebody else has reaped it
-        return popen.poll() is not None
-
-
-def _popen(theirs: socket.socket) -> tuple[subprocess.Popen[bytes], BinaryIO]:
-    """Start a process, and return it with the end of a pipe that is open for as long as it may live."""
-    life, ours = os.pipe()
-    try:
-        popen = _popen_with(theirs, life)
-    except BaseException:
-        os.close(ours)
-        raise
-    finally:
-        os.close(life)
-    return popen, os.fdopen(ours, "wb", buffering=0)
-
-
-def _popen_with(theirs: socket.socket, life: int) -> subprocess.Popen[bytes]:
-    program = sys.modules["__main__"]
-    told = {
-        "fd": theirs.fileno(),
-        "life": life,
+def _start_interpreter(socket_fd: int, liveness_fd: int) -> subprocess.Popen[bytes]:
+    main_module = sys.modules["__main__"]
+    config = {
         "path": list(map(str, sys.path)),
         "argv": sys.argv,
-        "program": getattr(program, "__file__", None),
-        "package": getattr(program, "__package__", None),
+        "socket_fd": socket_fd,
+        "liveness_fd": liveness_fd,
+        "main_file": getattr(main_module, "__file__", None),
+        "main_package": getattr(main_module, "__package__", None),
     }
-    warnings = [f"-W{each}" for each in sys.warnoptions]
-    return subprocess.Popen(  # noqa: S603 - our own interpreter and line
-        [sys.executable, *warnings, "-c", _START, PROCESS_MARKER, json.dumps(told)],
-        pass_fds=[theirs.fileno(), life],
+    warning_flags = [f"-W{option}" for option in sys.warnoptions]
+    return subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
+        [sys.executable, *warning_flags, "-c", _BOOTSTRAP, PROCESS_MARKER, json.dumps(config)],
+        pass_fds=[socket_fd, liveness_fd],
         stdin=subprocess.DEVNULL,
         start_new_session=True,
     )
 
 
-_REAP_S: Final = 2.0
-"""So long the system may take to end a process that was killed."""
-
-# So long a job keeps its place where no process can be started, or a worker would put off a whole queue at once; and so
-# long it is put off then.
-_SPAWN_RETRY_DELAY_S: Final = 1.0
-_NO_PROCESS_DEFER_MS: Final = 5_000
-
-
-class ProcessPool:
-    """Runs orders, each in one of `most` processes at most. One more waits until one is free.
-
-    A process that uses more than `memory_max_bytes` after a run, or has lost its standard streams, runs no other.
-    """
-
-    def __init__(self, most: int, *, memory_max_bytes: int | None = None) -> None:
-        self._memory_max_bytes = memory_max_bytes
-        self._room = asyncio.Semaphore(most)
-        self._free: list[TaskProcess] = []
-        self._all: set[TaskProcess] = set()
-        self._reaping: dict[asyncio.Task[None], TaskProcess] = {}
-        self._is_closed = False
-        self._repeats = LogThrottle()
-
-    async def run(
-        self,
-        order: RunRequest,
-        *,
-        on_begin: Callable[[], None],
-        tell: Callable[[UpdateRequest], Awaitable[UpdateReply]],
-        expires_s: float | None = None,
-    ) -> Outcome:
-        """Run an attempt and return how it ended.
-
-        `on_begin` is called when its time begins, `tell` for what it reports. `Buried` when no process has become free
-        by `expires_s`, an instant of the loop's clock.
-        When it is cancelled, the process is killed. `Postponed` also where there is no process for it. Raises
-        `TaskProcessExitedError` when the process ended by itself, or did not say what a process says.
-        """
-        try:
-            async with asyncio.timeout_at(expires_s):
-                await self._room.acquire()
-        except TimeoutError:
-            return Buried(f"{EXPIRED}: no process for tasks with cpu=True was free in time", is_decided=True)
-        try:
-            process = self._used()
-            if process is not None:
-                with contextlib.suppress(
-                    _NotStartedError
-                ):  # it was lost while it was idle: that is no matter of this job's
-                    return await self._run_by(process, order, on_begin, tell)
-            process = await self._new() or self._used()
-            if process is None:
-                return Postponed(_NO_PROCESS_DEFER_MS)
-            return await self._run_by(process, order, on_begin, tell)
-        finally:
-            self._room.release()
-
-    async def _run_by(
-        self,
-        process: TaskProcess,
-        order: RunRequest,
-        on_begin: Callable[[], None],
-        tell: Callable[[UpdateRequest], Awaitable[UpdateReply]],
-    ) -> Outcome:
-        try:
-            outcome = await process.run(order, on_begin, tell)
-        except BaseException:
-            self._replace(process)
-            raise
-        if not process.has_streams:
-            LOG.warning("process %d has lost its standard streams in job %s: it ends", process.pid, order.job)
-            self._replace(process)
-        elif self._memory_max_bytes is None or process.rss_bytes <= self._memory_max_bytes:
-            self._free.append(process)
-        else:
-            most = self._memory_max_bytes
-            LOG.warning(
-                "process %d uses %d bytes after job %s, and may use %d: it ends",
-                process.pid,
-                process.rss_bytes,
-                order.job,
-                most,
-            )
-            self._replace(process)
-        return outcome
-
-    def _used(self) -> TaskProcess | None:
-        """Return a process that is free and lives, if there is one."""
-        while self._free:
-            process = self._free.pop()
-            if process.is_alive:
-                return process
-            self._replace(process)
-        return None
-
-    @property
-    def pids(self) -> list[int]:
-        """The processes that there are."""
-        return [process.pid for process in self._all]
-
-    def close(self) -> None:
-        """Kill all. Safe to repeat."""
-        self._is_closed = True
-        for process in list(self._all):
-            process.close()
-        for process in (*self._all, *self._reaping.values()):
-            with contextlib.suppress(subprocess.TimeoutExpired):  # stuck in the kernel: it ends when it can
-                process.reap(_REAP_S)
-        self._all.clear()
-        self._free.clear()
-
-    async def _new(self) -> TaskProcess | None:
-        """Start a process. None, after a while: the machine starts none."""
-        if self._is_closed:
-            raise asyncio.CancelledError("the worker has ended")
-        try:
-            process = await TaskProcess.start()
-        except OSError as error:
-            if self._repeats.should_log(str(error)):
-                LOG.error(
-                    "no process can be started for tasks with cpu=True: %s. Their jobs are put off and lose no attempt."
-                    " See what bounds the worker's open files, processes and memory (`ulimit -a`)",
-                    error,
-                )
-            await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
-            return None
-        self._repeats.reset()
-        self._all.add(process)
-        return process
-
-    def _replace(self, process: TaskProcess) -> None:
-        """Kill a process. The next order that needs one starts another."""
-        process.close()
-        self._all.discard(process)
-        reaping = asyncio.ensure_future(process.reaped())
-        self._reaping[reaping] = process
-        reaping.add_done_callback(self._reaping.pop)
+def _kill_session(leader: int) -> None:
+    """Kill every process in a session. `killpg` alone would miss children in their own process groups."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(leader, signal.SIGKILL)
+    killed = {leader}
+    for _ in range(_MAX_KILL_PASSES):  # A process can start another one just before it dies.
+        survivors = _session_members(leader) - killed
+        if not survivors:
+            return
+        for pid in survivors:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, signal.SIGKILL)
+        killed |= survivors
 
 
-def check_cpu_tasks(registry: TaskRegistry) -> None:
-    """Raise `InvalidTaskError` for a task with `cpu=True` that another process would not find in its module."""
-    for task in registry:
-        definition = task.definition
-        if (
-            definition.kind is TaskKind.PROCESS
-            and (module := sys.modules.get(definition.function.__module__)) is not None
-        ):
-            find_task(module, definition.function.__qualname__, definition.name)
-
-
-class RemoteTaskError(EchoMQError):
-    """A task failed in its process, where its error has stayed. `outcome` says how, the message is its text."""
-
-    def __init__(self, outcome: Failed | Buried) -> None:
-        super().__init__(outcome.error)
-        self.outcome = outcome
-
-
-class RemoteControlFlow(ControlFlow):
-    """What becomes of a task in a process was decided, as `outcome` says. Like each decision it is no `Exception`."""
-
-    def __init__(self, outcome: Outcome) -> None:
-        super().__init__(outcome.error if isinstance(outcome, Failed | Buried) else "the job is to run later")
-        self.outcome = outcome
-
-
-def value_elsewhere(request: TaskRequest, outcome: Outcome) -> object:
-    """Return the value that a task has returned in its process. Raises `RemoteTaskError` and `RemoteControlFlow`."""
-    if isinstance(outcome, Answered):
-        return None if outcome.result is None else request.definition.schema.results.decode(outcome.result)
-    if isinstance(outcome, Failed | Buried) and not outcome.is_decided:
-        raise RemoteTaskError(outcome)
-    raise RemoteControlFlow(outcome)
-
-
-def order_of(attempt: Attempt, desk: QueueResources, *, backoff: Backoff) -> RunRequest:
-    """Return what a process has to know to run an attempt."""
-    hold, definition = attempt.hold, attempt.definition
-    function = definition.function
-    return RunRequest(
-        module=function.__module__,
-        qualname=function.__qualname__,
-        task=definition.name,
-        queue=desk.jobs.queue,
-        job=str(hold.job_id),
-        lane=hold.lane,
-        token=hold.token,
-        spent=attempt.spent,
-        payload=hold.payload or b"",
-        checkpoint=attempt.checkpoint,
-        backoff=backoff,
-    )
-
-
-async def report(desk: QueueResources, hold: ActiveJob, say: UpdateRequest) -> UpdateReply:
-    """Tell the server what a process says about its job. Raises nothing of the server's or the link's."""
+def _session_members(leader: int) -> set[int]:
     try:
-        answer = await _reported(desk, hold, say)
-    except EchoMQError as error:
-        return UpdateReply(error=str(error))
-    hold.check_verdict(answer)
-    return UpdateReply(lost=hold.lost_reason or hold.abort_reason)
+        pids = psutil.pids()
+    except OSError:  # /proc is not mounted, or the worker is out of file descriptors.
+        return set()
+    return {pid for pid in pids if _session_id(pid) == leader}
 
 
-async def _reported(desk: QueueResources, hold: ActiveJob, say: UpdateRequest) -> Updated | Logged | Gone | Stale:
-    match say.what:
-        case "progress":
-            return await desk.jobs.update_progress(hold.job_id, say.value, token=hold.token)
-        case "log":
-            return await desk.jobs.add_log(hold.job_id, say.value, token=hold.token)
-        case "checkpoint":
-            return await desk.jobs.save_checkpoint(hold.job_id, hold.token, say.value)
-        case _:
-            assert_never(say.what)
+def _session_id(pid: int) -> int | None:
+    try:
+        return os.getsid(pid)
+    except OSError:  # The process has exited.
+        return None

@@ -1,73 +1,88 @@
-"""Runs plain functions in the threads of a pool, also where the machine starts no more of them.
+"""Runs sync functions in threads, even when the system temporarily refuses to start new ones.
 
-A pool that cannot start one raises (`can't start new thread`: a container bounds its processes), and keeps what it was
-given all the same, which a thread that it has may run; nobody would learn how that has ended. So what waits is known
-here, and the pool is moved now and then to start a thread for it.
+If `ThreadPoolExecutor.submit` cannot start a thread (for example, at a container's process limit), it raises but
+leaves the work queued, so the function may still run with no future to report to. `ThreadPool` therefore uses its
+own futures, and keeps prompting the executor to start a thread until the work is picked up.
 """
 
 import asyncio
+import contextlib
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Final, TypeVar
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Final, Generic, TypeVar
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq.worker.log import LOG
 
 __all__ = ["ThreadPool"]
 
-_Value = TypeVar("_Value")
+T = TypeVar("T")
 
 _RETRY_DELAY_S: Final = 1.0
 
 
-class ThreadPool:
-    """The threads of a worker, for one queue. Used in the loop."""
+class _WorkItem(Generic[T]):
+    """One function call. Its exception is stored here because an asyncio future cannot hold `StopIteration`."""
 
-    def __init__(self, pool: ThreadPoolExecutor, queue: str) -> None:
-        self._pool = pool
+    value: T
+
+    def __init__(self, function: Callable[[], T], done: asyncio.Future[None]) -> None:
+        self._function = function
+        self.done = done
+        self.is_started = False
+        self.error: BaseException | None = None
+
+    def run(self) -> None:
+        if self.done.cancelled():
+            return
+        self.is_started = True
+        try:
+            self.value = self._function()
+        except BaseException as error:
+            self.error = error
+        with contextlib.suppress(RuntimeError):  # A stuck function can outlive the event loop.
+            self.done.get_loop().call_soon_threadsafe(self._notify)
+
+    def _notify(self) -> None:
+        if not self.done.cancelled():
+            self.done.set_result(None)
+
+
+class ThreadPool:
+    """Submits one queue's sync jobs to the worker's threads."""
+
+    def __init__(self, executor: ThreadPoolExecutor, queue: str) -> None:
+        self._executor = executor
         self._queue = queue
         self._loop = asyncio.get_running_loop()
-        self._repeats = LogThrottle()
+        self._log_throttle = LogThrottle()
 
-    def submit(self, work: Callable[[], _Value]) -> "asyncio.Future[_Value]":
-        """Have a thread do this, when one is free. It returns a value and never raises.
+    async def run(self, function: Callable[[], T]) -> T:
+        """Call a function in a thread, with a copy of the current context variables.
 
-        A StopIteration could not be set on a future of the loop, and would leave the job running for ever.
+        Cancellation skips a function that is still queued, but does not stop one that is running.
         """
-        future: Future[_Value] = Future()
+        item = _WorkItem(function, self._loop.create_future())
         try:
-            self._pool.submit(_do, future, work)
+            self._executor.submit(copy_context().run, item.run)
         except RuntimeError as error:
-            self._short(future, error)
-        return asyncio.wrap_future(future, loop=self._loop)
+            self._schedule_retry(item, error)
+        await item.done
+        if item.error is not None:
+            raise item.error
+        return item.value
 
-    def _short(self, future: "Future[_Value]", error: RuntimeError) -> None:
-        if self._repeats.should_log(str(error)):
-            LOG.warning(
-                "queue %s: jobs wait for threads that run other ones, or for the next attempt to start one: %s",
-                self._queue,
-                error,
-            )
-        self._loop.call_later(_RETRY_DELAY_S, self._move, future)
+    def _schedule_retry(self, item: _WorkItem[T], error: RuntimeError) -> None:
+        if self._log_throttle.should_log(str(error)):
+            LOG.warning("queue %s: failed to start a thread; jobs wait until one is available: %s", self._queue, error)
+        self._loop.call_later(_RETRY_DELAY_S, self._retry_thread_start, item)
 
-    def _move(self, future: "Future[_Value]") -> None:
-        """Have the pool start a thread for what still waits."""
-        if future.done() or future.running():
-            self._repeats.reset()
+    def _retry_thread_start(self, item: _WorkItem[T]) -> None:
+        if item.is_started or item.done.cancelled():
+            self._log_throttle.reset()
             return
         try:
-            self._pool.submit(_nothing)
+            self._executor.submit(lambda: None)  # The item is already queued; any submission starts a thread.
         except RuntimeError as error:
-            self._short(future, error)
-
-
-def _do(future: "Future[_Value]", work: Callable[[], _Value]) -> None:
-    if not future.set_running_or_notify_cancel():
-        return
-    try:
-        future.set_result(work())
-    except BaseException as error:
-        future.set_exception(error)
-
-
-def _nothing() -> None: ...
+            self._schedule_retry(item, error)

@@ -1,8 +1,7 @@
-"""Says when a run has taken longer than it may, at next to no cost for the many that do not.
+"""Tracks job timeouts without creating a timer for every job.
 
-Runs of one time limit end in the order in which they began, so one timer for each limit is enough: that of the oldest.
-It is left to elapse when nothing is watched any more, since the next run would need it again; but only so many are,
-since a limit may be each message's own.
+Jobs with the same timeout expire in the order in which they started, so each distinct timeout needs only one timer,
+set for its oldest job.
 """
 
 import asyncio
@@ -14,57 +13,59 @@ from echomq.worker.job import ActiveJob
 __all__ = ["TimeoutTracker"]
 
 _MAX_IDLE_TIMERS: Final = 16
-"""While more limits than these have a timer, one that nothing is watched by goes at once."""
+"""A timer without jobs is kept for the next job. The number is limited because every job may have its own timeout."""
 
 
 class TimeoutTracker:
-    """Calls `on_late` in the loop for each attempt that was not dropped within its time."""
+    """Calls `on_timeout(job, timeout_ms)` for each job that is not discarded in time."""
 
-    __slots__ = ("_by_limit", "_loop", "_on_late", "_timers")
+    __slots__ = ("_deadlines", "_loop", "_on_timeout", "_timers")
 
-    def __init__(self, on_late: Callable[[ActiveJob, int], None]) -> None:
-        self._on_late = on_late
+    def __init__(self, on_timeout: Callable[[ActiveJob, int], None]) -> None:
+        self._on_timeout = on_timeout
         self._loop = asyncio.get_running_loop()
-        self._by_limit: dict[int, dict[ActiveJob, float]] = {}
+        # Both are keyed by the timeout in milliseconds.
+        self._deadlines: dict[int, dict[ActiveJob, float]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
 
-    def add(self, hold: ActiveJob, limit_ms: int, *, spent_s: float = 0.0) -> None:
-        """Watch an attempt that may take so long, and has taken `spent_s` of it."""
-        until_s = self._loop.time() + limit_ms / 1000 - spent_s
-        watched = self._by_limit.get(limit_ms)
-        if watched is None:
-            watched = self._by_limit[limit_ms] = {}
-            self._timers[limit_ms] = self._loop.call_at(until_s, self._look, limit_ms)
-        watched[hold] = until_s
+    def add(self, job: ActiveJob, timeout_ms: int) -> None:
+        """Start a job's timeout."""
+        deadline = self._loop.time() + timeout_ms / 1000
+        deadlines = self._deadlines.get(timeout_ms)
+        if deadlines is None:
+            deadlines = self._deadlines[timeout_ms] = {}
+            self._timers[timeout_ms] = self._loop.call_at(deadline, self._expire, timeout_ms)
+        deadlines[job] = deadline
 
-    def discard(self, hold: ActiveJob, limit_ms: int) -> None:
-        """Watch it no longer: it has ended. May be repeated."""
-        watched = self._by_limit.get(limit_ms)
-        if watched is None:
+    def discard(self, job: ActiveJob, timeout_ms: int) -> None:
+        """Stop tracking a job. Idempotent."""
+        deadlines = self._deadlines.get(timeout_ms)
+        if deadlines is None:
             return
-        watched.pop(hold, None)
-        if not watched and len(self._by_limit) > _MAX_IDLE_TIMERS:
-            del self._by_limit[limit_ms]
-            self._timers.pop(limit_ms).cancel()
+        deadlines.pop(job, None)
+        if not deadlines and len(self._deadlines) > _MAX_IDLE_TIMERS:
+            del self._deadlines[timeout_ms]
+            self._timers.pop(timeout_ms).cancel()
 
     def close(self) -> None:
-        """Watch nothing any more."""
+        """Cancel all timers."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
-        self._by_limit.clear()
+        self._deadlines.clear()
 
-    def _look(self, limit_ms: int) -> None:
-        del self._timers[limit_ms]
-        watched, now_s = self._by_limit[limit_ms], self._loop.time()
-        late = []
-        for hold, until_s in watched.items():
-            if until_s > now_s:
-                self._timers[limit_ms] = self._loop.call_at(until_s, self._look, limit_ms)
+    def _expire(self, timeout_ms: int) -> None:
+        del self._timers[timeout_ms]
+        deadlines, now = self._deadlines[timeout_ms], self._loop.time()
+        expired = []
+        for job, deadline in deadlines.items():
+            if deadline > now:
+                self._timers[timeout_ms] = self._loop.call_at(deadline, self._expire, timeout_ms)
                 break
-            late.append(hold)
-        for hold in late:
-            del watched[hold]
-            self._loop.call_soon(self._on_late, hold, limit_ms)  # one that raises keeps nothing from the others
-        if not watched:
-            del self._by_limit[limit_ms]
+            expired.append(job)
+        for job in expired:
+            del deadlines[job]
+            # Separate callbacks, so that an exception in one does not skip the others.
+            self._loop.call_soon(self._on_timeout, job, timeout_ms)
+        if not deadlines:
+            del self._deadlines[timeout_ms]

@@ -14,7 +14,7 @@ import contextlib
 import os
 import signal
 import traceback
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from importlib import import_module
@@ -22,10 +22,9 @@ from importlib.util import find_spec
 from types import FrameType, TracebackType
 from typing import Any, Final, TextIO, TypeVar
 
-from echomq.app import EchoMQ, Lifespan
+from echomq.app import Lifespan
 from echomq.errors import InvalidAppError, InvalidOptionError, LifespanError
-from echomq.worker import Worker, WorkerOptions
-from echomq.worker.consumer import Served
+from echomq.worker import Worker
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.control import ControlChannel, Files, Parting, WorkerReady
 from echomq.worker.runtime.exit import ExitReason, ExitReport, ForceExitTimer, WorkerExitCode, format_exit_report
@@ -42,9 +41,10 @@ from echomq.worker.runtime.monitors import (
 )
 from echomq.worker.runtime.reload import files_of_failure
 from echomq.worker.runtime.supervisor import supervise
+from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.stats import rss_bytes
 
-__all__ = ["TimelyWorker", "run_in_loop", "serve", "start", "telling"]
+__all__ = ["run_in_loop", "serve", "start", "telling"]
 
 
 T = TypeVar("T")
@@ -144,41 +144,16 @@ _LAST_S: Final = 10.0
 """What is granted after grace and cancelling, for the last endings; and after these, to tear down all else."""
 
 
-class TimelyWorker(Worker):
-    """Sets the deadline of its process: at each stop that it is asked for, and when its last job is settled."""
+def _force_exit_after_shutdown(worker: Worker, timer: ForceExitTimer) -> None:
+    """Limit how long each phase of the worker's shutdown may take."""
 
-    def __init__(
-        self,
-        app: EchoMQ,
-        queues: Mapping[str, int],
-        deadline: ForceExitTimer,
-        *,
-        strict_priority: bool,
-        max_jobs: int | None,
-        options: WorkerOptions,
-    ) -> None:
-        super().__init__(app, queues, strict_priority=strict_priority, max_jobs=max_jobs, options=options)
-        self._deadline = deadline
-        self._last_s = options.cancel_timeout_ms / 1000 + _LAST_S
+    def arm(phase: ShutdownPhase) -> None:
+        if phase is ShutdownPhase.IMMEDIATE:
+            timer.is_hurried = True
+        grace_ms = worker.options.shutdown_timeout_ms if phase is ShutdownPhase.GRACEFUL else 0
+        timer.within((grace_ms + worker.options.cancel_timeout_ms) / 1000 + _LAST_S)
 
-    def stop(self) -> None:
-        """As any worker's."""
-        super().stop()
-        if self._stops > 1:
-            self._deadline.is_hurried = True
-        grace_s = 0.0 if self._deadline.is_hurried else self.options.shutdown_timeout_ms / 1000
-        self._deadline.within(grace_s + self._last_s)
-
-    def _lifespans(self) -> Sequence[Lifespan]:
-        return [telling(each) for each in super()._lifespans()]
-
-    @contextlib.asynccontextmanager
-    async def _begun(self, *, ctrl_c_raises: bool) -> AsyncIterator[Served]:
-        async with super()._begun(ctrl_c_raises=ctrl_c_raises) as served:
-            try:
-                yield served
-            finally:
-                self._deadline.within(self._last_s)
+    worker.add_shutdown_callback(arm)
 
 
 _NAMED_MAX: Final = 10
@@ -206,7 +181,15 @@ def serve(
     options = replace(plan.options, max_process_memory_bytes=plan.max_memory_bytes)
     if plan.burst:
         options = replace(options, poll_interval=2 * BURST_BEAT_MS / 1000 / len(queues))
-    worker = TimelyWorker(app, queues, deadline, strict_priority=plan.strict, max_jobs=plan.jobs_max, options=options)
+    worker = Worker(
+        app,
+        queues,
+        strict_priority=plan.strict,
+        max_jobs=plan.jobs_max,
+        options=options,
+        lifespans=[telling(lifespan) for lifespan in app.lifespans],
+    )
+    _force_exit_after_shutdown(worker, deadline)
     ending = ExitReason(worker)
     deadline.last_words = parting = _Parting(worker, ending, tell)
     _stops_at_signals(worker)

@@ -14,6 +14,7 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import AttemptInfo
 from echomq.tasks import Context, Middleware
+from echomq.testing import FakeJob
 from echomq.worker.job import ActiveJob
 from echomq.worker.outcome import Answered, Buried, Cancelled, Failed, Outcome, Postponed
 from tests.unit.worker.execution import cpu_tasks
@@ -457,7 +458,7 @@ async def test_what_a_run_raises_when_it_is_told_to_end_is_no_failure_of_its_own
 
 async def test_a_run_that_is_told_of_a_stop_may_still_decide(bench: ExecutorHarness) -> None:
     def leave() -> None:
-        Context().fail("no such user")
+        FakeJob().context.fail("no such user")
 
     outcome = await left(bench, "stopped", "function", leave)
     assert isinstance(outcome, Buried)

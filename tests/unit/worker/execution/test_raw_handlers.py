@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
+from echomq import Context
 from echomq.worker.execution.executor import RawExecutor, RawHandler
-from echomq.worker.job import ActiveJob, RawContext, current_job
+from echomq.worker.job import ActiveJob, current_job
 from echomq.worker.outcome import Buried, Cancelled, Outcome, Raised, Returned
 from tests.unit.worker.helpers import make_active_job, make_resources, wait_until
 
@@ -20,7 +21,7 @@ class OwnBase(BaseException):
 
 
 class CallableObject:
-    async def __call__(self, run: RawContext) -> bytes:
+    async def __call__(self, run: Context) -> bytes:
         return b"from an object"
 
 
@@ -47,16 +48,16 @@ class Bench:
         return outcome
 
 
-def both(handler: Callable[[RawContext], Any]) -> list[RawHandler]:
-    async def in_loop(run: RawContext) -> bytes | None:
+def both(handler: Callable[[Context], Any]) -> list[RawHandler]:
+    async def in_loop(run: Context) -> bytes | None:
         result: bytes | None = handler(run)
         return result
 
     return [in_loop, handler]
 
 
-def raising(error: BaseException) -> Callable[[RawContext], bytes]:
-    def handler(run: RawContext) -> bytes:
+def raising(error: BaseException) -> Callable[[Context], bytes]:
+    def handler(run: Context) -> bytes:
         raise error
 
     return handler
@@ -123,7 +124,7 @@ async def test_a_plain_function_that_returns_a_coroutine_fails_and_leaves_no_war
     async def inner() -> bytes:
         return b"never"
 
-    def handler(run: RawContext) -> Awaitable[bytes]:
+    def handler(run: Context) -> Awaitable[bytes]:
         return inner()
 
     outcome = await Bench(handler).outcome()
@@ -132,7 +133,7 @@ async def test_a_plain_function_that_returns_a_coroutine_fails_and_leaves_no_war
 
 
 async def test_partials_and_objects_of_coroutines_run_in_the_loop() -> None:
-    async def handler(_extra: int, run: RawContext) -> bytes:
+    async def handler(_extra: int, run: Context) -> bytes:
         return b"from a partial"
 
     for made, result in ((functools.partial(handler, 1), b"from a partial"), (CallableObject(), b"from an object")):
@@ -144,7 +145,7 @@ async def test_partials_and_objects_of_coroutines_run_in_the_loop() -> None:
 async def test_a_handler_cancelled_by_the_worker_is_cancelled() -> None:
     began = asyncio.Event()
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         began.set()
         await asyncio.Event().wait()
 
@@ -159,7 +160,7 @@ async def test_a_handler_cancelled_by_the_worker_is_cancelled() -> None:
 async def test_a_handler_that_finishes_in_spite_of_its_cancelling_has_a_result() -> None:
     began = asyncio.Event()
 
-    async def handler(run: RawContext) -> bytes:
+    async def handler(run: Context) -> bytes:
         began.set()
         try:
             await asyncio.Event().wait()
@@ -178,7 +179,7 @@ async def test_a_handler_that_finishes_in_spite_of_its_cancelling_has_a_result()
 async def test_a_handler_that_was_never_begun_is_cancelled_once() -> None:
     ran = []
 
-    async def handler(run: RawContext) -> None:
+    async def handler(run: Context) -> None:
         ran.append(run)
 
     bench, attempt = Bench(handler), make_active_job()
@@ -194,7 +195,7 @@ async def test_a_function_that_waits_for_a_thread_can_be_cancelled_and_one_that_
     began, go_on = threading.Event(), threading.Event()
     ran = []
 
-    def handler(run: RawContext) -> None:
+    def handler(run: Context) -> None:
         ran.append(run.job_id)
         began.set()
         go_on.wait(10)

@@ -1,0 +1,123 @@
+"""Formats exceptions for storage as a job's error, and hides the worker's own frames in tracebacks.
+
+A task can raise anything, including exceptions with a broken `__str__`, huge messages or invalid Unicode.
+Formatting never raises and always produces valid UTF-8 of bounded size.
+"""
+
+import contextlib
+import os
+import traceback
+from collections.abc import Sequence
+from textwrap import indent
+from types import TracebackType
+from typing import Final
+
+from echomq.tasks.retry import ControlFlow
+
+__all__ = ["format_error", "truncate", "user_frames", "user_traceback"]
+
+_MAX_MESSAGE_LENGTH: Final = 2_000
+_MAX_TYPE_NAME_LENGTH: Final = 300
+_MAX_NOTES: Final = 10
+_MAX_NOTE_LENGTH: Final = 500
+_MAX_GROUP_MEMBERS: Final = 10
+_MAX_DETAILED_MEMBERS: Final = 3
+_MAX_MEMBER_PREVIEW_LENGTH: Final = 200
+_MAX_FRAMES: Final = 12
+_MAX_NESTED_FRAMES: Final = 3
+_MAX_TRACEBACK_LENGTH: Final = 8_000
+
+_UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
+_EXECUTION_DIR: Final = os.path.dirname(__file__) + os.sep  # noqa: PTH120 - must match co_filename exactly
+
+
+def format_error(error: BaseException) -> str:
+    """Format an exception with its notes, group members, traceback and cause.
+
+    The first line is a self-contained summary. For `Retry` and `Fail`, it is just the reason.
+    """
+    try:
+        return _format_error(error)
+    except BaseException as format_failure:
+        return f"{_type_name(type(error))}: (formatting the exception raised {_type_name(type(format_failure))})"
+
+
+def truncate(text: str, max_length: int) -> str:
+    """Shorten a long string and state its original length."""
+    return text if len(text) <= max_length else f"{text[:max_length]} … ({len(text)} characters)"
+
+
+def user_traceback(trace: TracebackType | None) -> TracebackType | None:
+    """Strip the worker's leading frames from a traceback, unless that would leave nothing."""
+    remaining = trace
+    while remaining is not None and _is_internal(remaining.tb_frame.f_code.co_filename):
+        remaining = remaining.tb_next
+    return remaining or trace
+
+
+def user_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
+    """Return the part of a stack (outermost first) that the executor called, or the whole stack if there is none."""
+    end = len(frames)
+    executor_index = next((i for i in range(end) if frames[i].filename.startswith(_EXECUTION_DIR)), end)
+    user_index = next((i for i in range(executor_index, end) if not _is_internal(frames[i].filename)), end)
+    return frames[user_index:] or frames
+
+
+def _is_internal(filename: str) -> bool:
+    return filename.startswith(_EXECUTION_DIR) or filename == contextlib.__file__
+
+
+def _format_error(error: BaseException) -> str:
+    members = error.exceptions[:_MAX_GROUP_MEMBERS] if isinstance(error, BaseExceptionGroup) else ()
+    lines = [_summary(error) + _preview_members(members), *_notes(error)]
+    for index, member in enumerate(members):
+        lines.append(f"  Sub-exception: {_summary(member)}")
+        if index < _MAX_DETAILED_MEMBERS:
+            lines.append(indent(_format_traceback(member, _MAX_NESTED_FRAMES), "  "))
+    lines.append(_format_traceback(error, _MAX_FRAMES))
+    cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+    if cause is not None:
+        lines += [f"Caused by: {_summary(cause)}", _format_traceback(cause, _MAX_NESTED_FRAMES)]
+    return "\n".join(line for line in lines if line).encode("utf-8", "replace").decode()
+
+
+def _summary(error: BaseException) -> str:
+    try:
+        message = truncate(str(error), _MAX_MESSAGE_LENGTH)
+    except BaseException as str_failure:
+        message = f"(str() raised {_type_name(type(str_failure))})"
+    if message and issubclass(type(error), ControlFlow):
+        return message
+    name = _type_name(type(error))
+    return f"{name}: {message}" if message else name
+
+
+def _preview_members(members: Sequence[BaseException]) -> str:
+    previews = [
+        _summary(member).partition("\n")[0][:_MAX_MEMBER_PREVIEW_LENGTH] for member in members[:_MAX_DETAILED_MEMBERS]
+    ]
+    if len(members) > len(previews):
+        previews.append("…")
+    return f" [{'; '.join(previews)}]" if previews else ""
+
+
+def _notes(error: BaseException) -> list[str]:
+    notes = getattr(error, "__notes__", None)
+    if not isinstance(notes, list):
+        return []
+    return [note[:_MAX_NOTE_LENGTH] for note in notes if isinstance(note, str)][:_MAX_NOTES]
+
+
+def _type_name(cls: type) -> str:
+    try:
+        name = cls.__qualname__ if cls.__module__ in _UNQUALIFIED_MODULES else f"{cls.__module__}.{cls.__qualname__}"
+    except BaseException:
+        name = "<unknown exception type>"
+    return name[:_MAX_TYPE_NAME_LENGTH]
+
+
+def _format_traceback(error: BaseException, max_frames: int) -> str:
+    with contextlib.suppress(Exception):  # Source files may have changed or disappeared.
+        lines = traceback.format_tb(user_traceback(error.__traceback__), limit=-max_frames)
+        return "".join(lines)[-_MAX_TRACEBACK_LENGTH:].rstrip()
+    return ""
