@@ -1,6 +1,6 @@
-"""A worker process for tests: ``python -m tests.faults.worker.program URL QUEUE OPTIONS``.
+"""A raw worker for subprocess tests: `python -m tests.faults.worker.program URL QUEUE OPTIONS_JSON`.
 
-The payload of a job says what its handler does. Each start and end is a line on standard output, written at once.
+A job's payload selects the handler's behavior. Events are written to standard output without buffering.
 """
 
 import asyncio
@@ -21,12 +21,12 @@ def emit(text: str) -> None:
 
 
 async def handle(run: Context) -> bytes | None:
-    what, _, value = (run.payload or b"").decode().partition(" ")
-    if what == "quiet":
+    action, _, value = (run.payload or b"").decode().partition(" ")
+    if action == "quiet":
         return None
     emit(f"start {run.job_id} {run.attempt}")
     try:
-        await act(what, value, run)
+        await perform(action, value, run)
     except asyncio.CancelledError:
         emit(f"cancelled {run.job_id} {run.attempt}")
         raise
@@ -34,8 +34,8 @@ async def handle(run: Context) -> bytes | None:
     return b"done by %d" % os.getpid()
 
 
-async def act(what: str, value: str, run: Context) -> None:
-    match what:
+async def perform(action: str, value: str, run: Context) -> None:
+    match action:
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
         case "interrupt":
@@ -44,7 +44,7 @@ async def act(what: str, value: str, run: Context) -> None:
             for _ in range(int(value)):
                 os.kill(os.getpid(), signal.SIGTERM)
         case "block":
-            time.sleep(float(value))  # noqa: ASYNC251 - the misdeed under test
+            time.sleep(float(value))  # noqa: ASYNC251 - blocks the event loop on purpose
         case "first-waits" if run.attempt == 1:
             await asyncio.Event().wait()
         case "sleep":
@@ -54,7 +54,7 @@ async def act(what: str, value: str, run: Context) -> None:
 
 
 def die_at(moment: int) -> None:
-    """Have the process killed when a schedule was found due, before it is fired (1), or right after (2)."""
+    """Kill the process just before (1) or just after (2) it fires a schedule. 0 disables this."""
 
     async def die(*_: object) -> None:
         emit("dies")
@@ -68,9 +68,9 @@ async def main(url: str, queue: str, options: dict[str, int]) -> None:
     die_at(options.pop("dies_at", 0))
     handles_signals = not options.pop("plain_run", 0)
     if handles_signals:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # what comes when the worker has ended changes nothing any more
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # ignore signals that arrive after the worker has stopped
     async with EchoMQ(url) as app:
-        worker = Worker.raw(app, queue, handle, options=WorkerOptions(**options))  # type: ignore[arg-type]  # whole numbers
+        worker = Worker.raw(app, queue, handle, options=WorkerOptions(**options))  # type: ignore[arg-type]
         asyncio.get_running_loop().call_soon(emit, "ready")
         report = await (run_until_signal(worker) if handles_signals else worker.run())
         emit("report " + json.dumps({name: list(map(str, ids)) for name, ids in dataclasses.asdict(report).items()}))
@@ -78,5 +78,5 @@ async def main(url: str, queue: str, options: dict[str, int]) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job begins with it ignored
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # shells start background jobs with SIGINT ignored
     asyncio.run(main(sys.argv[1], sys.argv[2], json.loads(sys.argv[3])))

@@ -1,4 +1,4 @@
-"""What other programs do to a queue's keys harms the jobs it is done to, and no other."""
+"""Corrupt keys affect only the jobs that depend on them."""
 
 import asyncio
 import logging
@@ -11,104 +11,102 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.records import NewJob
 from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
 
-FOREIGN = JobId.from_server(b"JOB\xff\xfe")
+NON_UTF8_ID = JobId.from_server(b"JOB\xff\xfe")
 
 
 async def command(jobs: AsyncJobs, *parts: str | bytes | int) -> None:
-    client = await jobs._executor.client()  # type: ignore[attr-defined]  # the application's link
+    client = await jobs._executor.connector()  # type: ignore[attr-defined]
     await client.command(*parts)
 
 
-async def test_a_foreign_id_whose_lease_lapsed_keeps_no_other_job_from_running(app: EchoMQ, queue: str) -> None:
+async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
     ran: list[JobId] = []
 
     async def handler(run: Context) -> None:
         ran.append(run.job_id)
 
-    own = {answer.job_id for answer in await jobs.enqueue_many([b""] * 20)}
-    lapsed = {claimed.job_id for claimed in (await jobs.claim_many(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
-    await command(jobs, "HSET", jobs.keys.job(FOREIGN), "state", "active", "attempts", "1", "payload", "x")
-    await command(jobs, "ZADD", jobs.keys.active, 1, FOREIGN)
+    enqueued = {verdict.job_id for verdict in await jobs.enqueue_many([b""] * 20)}
+    expired = {claimed.job_id for claimed in (await jobs.claim_many(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
+    await command(jobs, "HSET", jobs.keys.job(NON_UTF8_ID), "state", "active", "attempts", "1", "payload", "x")
+    await command(jobs, "ZADD", jobs.keys.active, 1, NON_UTF8_ID)
     worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):
         await wait_for_counts(jobs, completed=21, pending=0, active=0, schedule=0, dead=0)
-    assert len(lapsed) == 10
-    assert set(ran) == own | {FOREIGN}
+    assert len(expired) == 10
+    assert set(ran) == enqueued | {NON_UTF8_ID}
     assert len(ran) == 21
 
 
-async def test_lanes_that_cannot_be_served_are_told_and_served_when_their_keys_are_mended(
+async def test_corrupt_lanes_are_logged_and_resume_after_repair(
     app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    jobs, total = app.jobs(queue), 300  # more than an ask looks at
+    jobs, total = app.jobs(queue), 300  # more lanes than one fetch examines
 
     async def handler(run: Context) -> None: ...
 
     await jobs.enqueue_many([NewJob(await jobs.mint(), b"", lane=f"lane-{number}") for number in range(total)])
-    await command(jobs, "SET", jobs.keys.group_active, "damaged")
+    await command(jobs, "SET", jobs.keys.group_active, "corrupt")
     worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=1))
     async with running_worker(worker):
 
-        async def has_told() -> bool:
+        async def has_failed() -> bool:
             return worker.stats.errors >= 3
 
-        await eventually(has_told)
+        await eventually(has_failed)
         await command(jobs, "DEL", jobs.keys.group_active)
         await wait_for_counts(jobs, completed=total, active=0)
-    assert f"queue {queue}: jobs wait in lanes that cannot be served" in caplog.text
+    assert f"queue {queue}: cannot claim pending jobs" in caplog.text
 
 
-@pytest.mark.parametrize("ends", ["returns", "raises"])
-async def test_a_job_whose_row_is_broken_while_it_runs_is_named_and_costs_no_other_job_its_run(
-    app: EchoMQ, queue: str, ends: str, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("outcome", ["returns", "raises"])
+async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
+    app: EchoMQ, queue: str, outcome: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     jobs = app.jobs(queue)
     runs: list[JobId] = []
-    all_run, go_on = asyncio.Event(), asyncio.Event()
+    all_running, proceed = asyncio.Event(), asyncio.Event()
 
     async def handler(run: Context) -> None:
         runs.append(run.job_id)
         if len(runs) == 51:
-            all_run.set()
-        await go_on.wait()
-        if run.payload == b"broken" and ends == "raises":
+            all_running.set()
+        await proceed.wait()
+        if run.payload == b"corrupt" and outcome == "raises":
             raise ValueError("boom")
 
-    broken = (await jobs.enqueue(b"broken")).job_id
+    corrupt_id = (await jobs.enqueue(b"corrupt")).job_id
     await jobs.enqueue_many([b""] * 50)
     worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=51, lease=300))
     with caplog.at_level(logging.ERROR, "echomq.worker"):
         async with running_worker(worker), asyncio.timeout(PATIENCE_S):
-            await all_run.wait()
-            await command(jobs, "SET", jobs.keys.job(broken), "another program was here")
-            go_on.set()
+            await all_running.wait()
+            await command(jobs, "SET", jobs.keys.job(corrupt_id), "wrong type")
+            proceed.set()
             await wait_for_counts(jobs, completed=50)
-            await eventually(lambda: _is(worker.stats.corrupt == 1))
+            await eventually(lambda: _as_awaitable(worker.stats.corrupt == 1))
     assert len(runs) == 51
     assert (worker.stats.completed, worker.stats.corrupt, worker.stats.lost) == (50, 1, 0)
     (record,) = caplog.records
-    assert f"the row of {broken} attempt 1" in record.getMessage()
+    assert f"the row of {corrupt_id} attempt 1" in record.getMessage()
     assert "`remove`" in record.getMessage()
-    await jobs.remove(broken)
+    await jobs.remove(corrupt_id)
     await wait_for_counts(jobs, active=0)
 
 
-async def test_a_damaged_key_that_stops_one_chore_stops_no_other_and_is_mended_at_any_time(
-    app: EchoMQ, queue: str
-) -> None:
+async def test_corrupt_key_blocks_only_one_maintenance_service_until_repaired(app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
     ran: list[bytes | None] = []
 
     async def handler(run: Context) -> None:
         ran.append(run.payload)
 
-    lapsed = (await jobs.enqueue(b"lapsed", max_attempts=1)).job_id
-    await jobs.claim(lease_ms=1)  # by somebody who never comes back: no attempt is left, so reaping needs the dead set
-    await command(jobs, "SET", jobs.keys.dead, "another program was here")
+    expired = (await jobs.enqueue(b"expired", max_attempts=1)).job_id
+    await jobs.claim(lease_ms=1)  # the last attempt expires, so reaping has to write to the dead set
+    await command(jobs, "SET", jobs.keys.dead, "wrong type")
     worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):
-        await eventually(lambda: _is(worker.stats.errors >= 2))
+        await eventually(lambda: _as_awaitable(worker.stats.errors >= 2))
         await jobs.enqueue_in(b"due", delay_ms=1)
         await wait_for_counts(jobs, completed=1)
         assert ran == [b"due"]
@@ -116,8 +114,8 @@ async def test_a_damaged_key_that_stops_one_chore_stops_no_other_and_is_mended_a
         await command(jobs, "DEL", jobs.keys.dead)
         await wait_for_counts(jobs, dead=1, active=0)
     assert worker.stats.reaped_dead == 1
-    assert [each.job_id for each in (await jobs.browse("dead")).jobs] == [lapsed]
+    assert [entry.job_id for entry in (await jobs.browse("dead")).jobs] == [expired]
 
 
-async def _is(condition: bool) -> bool:
+async def _as_awaitable(condition: bool) -> bool:
     return condition

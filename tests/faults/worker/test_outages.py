@@ -1,4 +1,4 @@
-"""Servers that go away and come back, and scripts that are forgotten (cases 29, 33, 35)."""
+"""Workers survive server restarts, server crashes and script cache flushes."""
 
 import asyncio
 import contextlib
@@ -17,16 +17,14 @@ from tests.support.workers import PATIENCE_S, fast_options, running_worker, wait
 
 
 @pytest.mark.parametrize("how", ["restart", "crash"])
-async def test_a_server_that_restarts_during_the_work_costs_no_job_and_workers_resume(
-    how: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_server_restart_loses_no_jobs(how: str, caplog: pytest.LogCaptureFixture) -> None:
     total, held = 3_000, 5
     done: dict[str, int] = {}
-    all_restarts_over = asyncio.Event()
+    restarts_done = asyncio.Event()
 
     async def handler(run: Context) -> None:
-        if run.payload == b"held":  # so that the work cannot be over before the last restart
-            await all_restarts_over.wait()
+        if run.payload == b"held":  # keeps some jobs running through every restart
+            await restarts_done.wait()
         await asyncio.sleep(0.001)
         done[str(run.job_id)] = done.get(str(run.job_id), 0) + 1
 
@@ -34,27 +32,29 @@ async def test_a_server_that_restarts_during_the_work_costs_no_job_and_workers_r
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with EchoMQ(server.url) as app:
             jobs = app.jobs("q")
-            ids = {str(answer.job_id) for answer in await jobs.enqueue_many([b"held"] * held + [b""] * (total - held))}
+            ids = {
+                str(verdict.job_id) for verdict in await jobs.enqueue_many([b"held"] * held + [b""] * (total - held))
+            }
             first, second = (
                 Worker.raw(app, "q", handler, options=options),
                 Worker.raw(app, "q", handler, options=options),
             )
             async with running_worker(first), running_worker(second):
-                for part in (1, 2):
+                for quarter in (1, 2):
                     async with asyncio.timeout(PATIENCE_S):
-                        while len(done) < part * total // 4:  # noqa: ASYNC110 - the parts stay simple
+                        while len(done) < quarter * total // 4:  # noqa: ASYNC110 - polls a counter
                             await asyncio.sleep(0.001)
                     if how == "crash":
                         server.kill()
                         await asyncio.to_thread(server.start)
                     else:
                         await asyncio.to_thread(server.restart)
-                all_restarts_over.set()
+                restarts_done.set()
                 await wait_for_counts(jobs, completed=total, pending=0, active=0, schedule=0, dead=0)
     assert set(done) == ids
 
 
-async def test_delayed_jobs_run_when_due_although_the_server_restarted() -> None:
+async def test_delayed_jobs_survive_server_restart() -> None:
     late_ms: list[float] = []
 
     async def handler(run: Context) -> None:
@@ -75,16 +75,14 @@ async def test_delayed_jobs_run_when_due_although_the_server_restarted() -> None
 
 
 @pytest.mark.parametrize("how", ["restart", "crash"])
-async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away(
-    how: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.LogCaptureFixture) -> None:
     period_ms = 20
 
     async def handler(run: Context) -> None: ...
 
-    async def has_fired(times: int) -> None:
+    async def wait_until_fired(times: int) -> None:
         async with asyncio.timeout(PATIENCE_S):
-            while sum(worker.stats.fired for worker in workers) < times:  # noqa: ASYNC110 - the parts stay simple
+            while sum(worker.stats.fired for worker in workers) < times:  # noqa: ASYNC110 - polls a counter
                 await asyncio.sleep(0.001)
 
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
@@ -96,29 +94,29 @@ async def test_each_tick_of_a_schedule_has_its_job_although_the_server_goes_away
             )
             async with running_worker(workers[0]), running_worker(workers[1]):
                 for times in (20, 40):
-                    await has_fired(times)
+                    await wait_until_fired(times)
                     if how == "crash":
                         server.kill()
                         await asyncio.to_thread(server.start)
                     else:
                         await asyncio.to_thread(server.restart)
-                await has_fired(60)
+                await wait_until_fired(60)
                 await schedules.pause("s")
-                told = await schedules.get("s")
-                assert isinstance(told, StoredSchedule)
-                await wait_for_counts(app.jobs("q"), completed=told.fires, pending=0, active=0, dead=0)
-    assert told.last_tick_ms is not None
+                schedule = await schedules.get("s")
+                assert isinstance(schedule, StoredSchedule)
+                await wait_for_counts(app.jobs("q"), completed=schedule.fires, pending=0, active=0, dead=0)
+    assert schedule.last_tick_ms is not None
     assert registered.next_at_ms is not None
-    assert told.fires == (told.last_tick_ms - registered.next_at_ms) // period_ms + 1
-    assert told.dropped == 0
+    assert schedule.fires == (schedule.last_tick_ms - registered.next_at_ms) // period_ms + 1
+    assert schedule.dropped == 0
 
 
-async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: EchoMQ, queue: str) -> None:
-    fails_first: set[str] = set()
+async def test_repeated_script_flushes_do_not_affect_jobs(server: RealServer, app: EchoMQ, queue: str) -> None:
+    failed_once: set[str] = set()
 
     async def handler(run: Context) -> bytes:
-        if run.payload == b"fails" and str(run.job_id) not in fails_first:
-            fails_first.add(str(run.job_id))
+        if run.payload == b"fails" and str(run.job_id) not in failed_once:
+            failed_once.add(str(run.job_id))
             raise ValueError("first time")
         await run.progress(0.5)
         return b"x"
@@ -129,7 +127,7 @@ async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: E
         await jobs.enqueue_in(b"", delay_ms=200)
     options = fast_options(concurrency=50, backoff=Backoff.fixed(0.01))
     worker = Worker.raw(app, queue, handler, options=options)
-    with _flushing(server):
+    with _flushing_scripts(server):
         async with running_worker(worker):
             await wait_for_counts(jobs, completed=3_020, pending=0, active=0, schedule=0, dead=0)
     assert (worker.stats.retried, worker.stats.completed) == (300, 3_020)
@@ -137,7 +135,7 @@ async def test_a_storm_of_script_flushes_stops_no_job(server: RealServer, app: E
 
 
 @contextlib.contextmanager
-def _flushing(server: RealServer) -> Iterator[None]:
+def _flushing_scripts(server: RealServer) -> Iterator[None]:
     done = threading.Event()
 
     def flush() -> None:

@@ -22,7 +22,7 @@ async def main(url: str, unix_path: str, queue: str, options: dict[str, int]) ->
         await asyncio.sleep(float(run.payload or b"0"))
 
     async with EchoMQ(url) as app:
-        await run_until_signal(Worker.raw(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]  # whole numbers
+        await run_until_signal(Worker.raw(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]
     connection.close()
 
 

@@ -1,4 +1,4 @@
-"""Many queues in one worker: shared slots, by weight or in strict order, and nobody waits without need."""
+"""One worker that shares its slots among several queues."""
 
 import asyncio
 import contextlib
@@ -14,28 +14,30 @@ from tests.support.server_probe import open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
 
-Body = Callable[[], Coroutine[Any, Any, None]]
+TaskFunction = Callable[[], Coroutine[Any, Any, None]]
 
 
-class Starts:
-    """Tasks of three queues that note when they start, and wait for a gate when it is shut."""
+class Workload:
+    """Registers one task on each of three queues and records job starts. Jobs block while `gate` is cleared."""
 
     def __init__(self, app: EchoMQ, name: str) -> None:
         self.order: list[str] = []
         self.running = 0
-        self.most = 0
+        self.peak_running = 0
         self.gate = asyncio.Event()
         self.gate.set()
-        self.heard = asyncio.Event()
-        self.tasks = {kind: app.task(name=kind, queue=f"{name}-{kind}")(self._body(kind)) for kind in ("a", "b", "c")}
+        self.changed = asyncio.Event()
+        self.tasks = {
+            kind: app.task(name=kind, queue=f"{name}-{kind}")(self._make_task(kind)) for kind in ("a", "b", "c")
+        }
         self.queues = {kind: task.definition.queue for kind, task in self.tasks.items()}
 
-    def _body(self, kind: str) -> Body:
+    def _make_task(self, kind: str) -> TaskFunction:
         async def start() -> None:
             self.order.append(kind)
             self.running += 1
-            self.most = max(self.most, self.running)
-            self.heard.set()
+            self.peak_running = max(self.peak_running, self.running)
+            self.changed.set()
             try:
                 await self.gate.wait()
                 await asyncio.sleep(0)
@@ -50,91 +52,91 @@ class Starts:
     async def add(self, kind: str, jobs: int) -> None:
         await self.tasks[kind].enqueue_many([()] * jobs)
 
-    async def started(self, jobs: int) -> None:
+    async def wait_for_starts(self, jobs: int) -> None:
         async with asyncio.timeout(PATIENCE_S):
             while len(self.order) < jobs:
-                self.heard.clear()
-                await self.heard.wait()
+                self.changed.clear()
+                await self.changed.wait()
 
 
-async def test_under_load_jobs_start_by_weight(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
+async def test_backlogged_queues_start_jobs_by_weight(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
     for kind in "abc":
-        await starts.add(kind, 300)
-    worker = Worker(app, starts.weighted(6, 3, 1), options=fast_options(concurrency=4))
+        await workload.add(kind, 300)
+    worker = Worker(app, workload.weighted(6, 3, 1), options=fast_options(concurrency=4))
     async with running_worker(worker):
-        await starts.started(240)
-    first = Counter(starts.order[:200])
+        await workload.wait_for_starts(240)
+    first = Counter(workload.order[:200])
     assert 100 <= first["a"] <= 140, first
     assert 45 <= first["b"] <= 75, first
     assert 10 <= first["c"] <= 40, first
 
 
-async def test_all_jobs_of_all_queues_run_and_never_more_at_once_than_there_are_slots(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
-    starts.gate.clear()
+async def test_concurrency_is_shared_across_queues(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    workload.gate.clear()
     for kind in "abc":
-        await starts.add(kind, 200)
-    worker = Worker(app, list(starts.queues.values()), options=fast_options(concurrency=7))
+        await workload.add(kind, 200)
+    worker = Worker(app, list(workload.queues.values()), options=fast_options(concurrency=7))
     async with running_worker(worker):
-        await starts.started(7)  # however slowly the answers come
-        starts.gate.set()
-        await starts.started(600)
+        await workload.wait_for_starts(7)
+        workload.gate.set()
+        await workload.wait_for_starts(600)
         for kind in "abc":
-            await wait_for_counts(app.jobs(starts.queues[kind]), pending=0, active=0, completed=200)
-    assert Counter(starts.order) == {"a": 200, "b": 200, "c": 200}
-    assert starts.most == 7
+            await wait_for_counts(app.jobs(workload.queues[kind]), pending=0, active=0, completed=200)
+    assert Counter(workload.order) == {"a": 200, "b": 200, "c": 200}
+    assert workload.peak_running == 7
 
 
-async def test_one_queue_has_all_slots_while_the_others_have_no_work(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
-    starts.gate.clear()
-    worker = Worker(app, starts.weighted(1, 1, 100), options=fast_options(concurrency=8))
+async def test_only_busy_queue_gets_all_slots(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    workload.gate.clear()
+    worker = Worker(app, workload.weighted(1, 1, 100), options=fast_options(concurrency=8))
     async with running_worker(worker):
-        await starts.add("a", 20)
-        await starts.started(8)
-        assert starts.running == 8
-        starts.gate.set()
-        await starts.started(20)
+        await workload.add("a", 20)
+        await workload.wait_for_starts(8)
+        assert workload.running == 8
+        workload.gate.set()
+        await workload.wait_for_starts(20)
 
 
-async def test_in_strict_order_the_later_queue_starts_when_the_first_has_no_work(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
-    await starts.add("b", 100)
-    await starts.add("a", 100)
+async def test_strict_priority_drains_first_queue_first(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    await workload.add("b", 100)
+    await workload.add("a", 100)
     worker = Worker(
-        app, [starts.queues["a"], starts.queues["b"]], strict_priority=True, options=fast_options(concurrency=2)
+        app, [workload.queues["a"], workload.queues["b"]], strict_priority=True, options=fast_options(concurrency=2)
     )
     async with running_worker(worker):
-        await starts.started(200)
-    last_of_a = max(place for place, kind in enumerate(starts.order) if kind == "a")
-    before = Counter(starts.order[:last_of_a])
-    assert before["b"] <= 6, "no more than was asked for before the first answer, and one that waited for a slot"
+        await workload.wait_for_starts(200)
+    last_of_a = max(index for index, kind in enumerate(workload.order) if kind == "a")
+    before = Counter(workload.order[:last_of_a])
+    assert before["b"] <= 6, "only jobs fetched before the backlog was known may start early"
 
 
-async def test_what_arrives_at_a_calm_queue_has_the_next_slot(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
-    starts.gate.clear()
-    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=2))
+async def test_job_on_idle_queue_gets_next_free_slot(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    workload.gate.clear()
+    worker = Worker(app, workload.weighted(1, 1, 1), options=fast_options(concurrency=2))
     async with running_worker(worker):
-        await starts.add("a", 50)
-        await starts.started(2)
-        await starts.add("b", 1)
-        await wait_for_counts(app.jobs(starts.queues["b"]), pending=0, active=1)  # leased, and waits for a slot
-        assert starts.running == 2
-        starts.gate.set()
-        await starts.started(4)
-        assert "b" in starts.order[:4]
-        await starts.started(51)
-    assert starts.most == 2
+        await workload.add("a", 50)
+        await workload.wait_for_starts(2)
+        await workload.add("b", 1)
+        await wait_for_counts(app.jobs(workload.queues["b"]), pending=0, active=1)  # claimed and waiting for a slot
+        assert workload.running == 2
+        workload.gate.set()
+        await workload.wait_for_starts(4)
+        assert "b" in workload.order[:4]
+        await workload.wait_for_starts(51)
+    assert workload.peak_running == 2
 
 
-async def test_jobs_that_reach_all_queues_of_an_idle_worker_at_once_begin_all(app: EchoMQ, queue: str) -> None:
+async def test_simultaneous_jobs_on_all_queues_all_start(app: EchoMQ, queue: str) -> None:
     queues = [f"{queue}-{number}" for number in range(8)]
     running: set[str] = set()
     gate = asyncio.Event()
 
-    def task_of(name: str) -> Any:
+    def make_task(name: str) -> Any:
         @app.task(name=name, queue=name)
         async def work() -> None:
             running.add(name)
@@ -142,116 +144,116 @@ async def test_jobs_that_reach_all_queues_of_an_idle_worker_at_once_begin_all(ap
 
         return work
 
-    tasks = [task_of(name) for name in queues]
+    tasks = [make_task(name) for name in queues]
     worker = Worker(app, queues, options=WorkerOptions(concurrency=20, poll_interval=0.05))
     async with running_worker(worker):
         for _ in range(5):
-            await eventually(lambda: _is(all(each.is_idle for each in worker.health()) and bool(worker.health())))
+            await eventually(
+                lambda: _as_awaitable(all(health.is_idle for health in worker.health()) and bool(worker.health()))
+            )
             running.clear()
             gate.clear()
             await asyncio.gather(*(task.enqueue() for task in tasks))
-            await eventually(lambda: _is(running == set(queues)))
+            await eventually(lambda: _as_awaitable(running == set(queues)))
             gate.set()
 
 
-async def _is(condition: bool) -> bool:
+async def _as_awaitable(condition: bool) -> bool:
     return condition
 
 
-async def test_a_queue_that_cannot_be_served_takes_no_slot_from_the_others(
-    app: EchoMQ, server: RealServer, queue: str
-) -> None:
-    starts = Starts(app, queue)
-    held_up = starts.tasks["b"]
-    await held_up.enqueue_many([held_up.options(lane=f"lane{number}").message() for number in range(300)])
-    server.execute("SET", f"emq:{{{starts.queues['b']}}}:gactive", "another program wrote this")
-    await starts.add("a", 300)
-    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=2))
+async def test_queue_with_corrupt_lanes_does_not_hold_slots(app: EchoMQ, server: RealServer, queue: str) -> None:
+    workload = Workload(app, queue)
+    corrupt_task = workload.tasks["b"]
+    await corrupt_task.enqueue_many([corrupt_task.options(lane=f"lane{number}").message() for number in range(300)])
+    server.execute("SET", f"emq:{{{workload.queues['b']}}}:gactive", "wrong type")
+    await workload.add("a", 300)
+    worker = Worker(app, workload.weighted(1, 1, 1), options=fast_options(concurrency=2))
     async with running_worker(worker):
-        await starts.started(300)
-    assert set(starts.order) == {"a"}
+        await workload.wait_for_starts(300)
+    assert set(workload.order) == {"a"}
 
 
-async def test_a_job_that_waits_for_a_slot_is_handed_back_at_a_stop(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
-    starts.gate.clear()
-    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=1, shutdown_timeout=0))
-    async with running_worker(worker) as serves:
-        await starts.add("a", 1)
-        await starts.started(1)
-        await starts.add("b", 1)
-        await wait_for_counts(app.jobs(starts.queues["b"]), pending=0, active=1)
+async def test_job_waiting_for_slot_is_released_on_stop(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    workload.gate.clear()
+    worker = Worker(app, workload.weighted(1, 1, 1), options=fast_options(concurrency=1, shutdown_timeout=0))
+    async with running_worker(worker) as run_task:
+        await workload.add("a", 1)
+        await workload.wait_for_starts(1)
+        await workload.add("b", 1)
+        await wait_for_counts(app.jobs(workload.queues["b"]), pending=0, active=1)
         worker.stop()
         async with asyncio.timeout(PATIENCE_S):
-            report = await asyncio.shield(serves)
+            report = await asyncio.shield(run_task)
     assert len(report.released) == 2
-    await wait_for_counts(app.jobs(starts.queues["b"]), pending=1, active=0)
-    assert starts.order == ["a"]
+    await wait_for_counts(app.jobs(workload.queues["b"]), pending=1, active=0)
+    assert workload.order == ["a"]
 
 
-async def test_a_job_that_waits_for_a_slot_is_dead_at_once_when_somebody_cancels_it(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
-    starts.gate.clear()
-    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=1))
+async def test_job_waiting_for_slot_can_be_cancelled(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    workload.gate.clear()
+    worker = Worker(app, workload.weighted(1, 1, 1), options=fast_options(concurrency=1))
     async with running_worker(worker):
-        await starts.add("a", 1)
-        await starts.started(1)
-        handle = await starts.tasks["b"].enqueue()
-        await wait_for_counts(app.jobs(starts.queues["b"]), pending=0, active=1)
-        await handle.cancel("no more")
-        with pytest.raises(JobFailedError, match="no more"):
+        await workload.add("a", 1)
+        await workload.wait_for_starts(1)
+        handle = await workload.tasks["b"].enqueue()
+        await wait_for_counts(app.jobs(workload.queues["b"]), pending=0, active=1)
+        await handle.cancel("not needed")
+        with pytest.raises(JobFailedError, match="not needed"):
             await handle.result(timeout=PATIENCE_S)
-        await wait_for_counts(app.jobs(starts.queues["b"]), active=0, dead=1)
-        await starts.add("b", 1)
-        starts.gate.set()
-        await starts.started(2)
-    assert starts.order == ["a", "b"]
+        await wait_for_counts(app.jobs(workload.queues["b"]), active=0, dead=1)
+        await workload.add("b", 1)
+        workload.gate.set()
+        await workload.wait_for_starts(2)
+    assert workload.order == ["a", "b"]
 
 
-async def test_a_queue_that_is_paused_holds_no_slots_back(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
-    await starts.add("a", 50)
-    await app.jobs(starts.queues["a"]).pause()
-    worker = Worker(app, starts.weighted(100, 1, 1), options=fast_options(concurrency=3))
+async def test_paused_queue_does_not_hold_slots(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    await workload.add("a", 50)
+    await app.jobs(workload.queues["a"]).pause()
+    worker = Worker(app, workload.weighted(100, 1, 1), options=fast_options(concurrency=3))
     async with running_worker(worker):
-        await starts.add("b", 60)
-        await starts.started(60)
-        assert set(starts.order) == {"b"}
-        await app.jobs(starts.queues["a"]).resume()
-        await starts.started(110)
+        await workload.add("b", 60)
+        await workload.wait_for_starts(60)
+        assert set(workload.order) == {"b"}
+        await app.jobs(workload.queues["a"]).resume()
+        await workload.wait_for_starts(110)
 
 
-async def test_a_client_that_is_closed_ends_the_worker_of_all_queues(app: EchoMQ, queue: str) -> None:
-    starts = Starts(app, queue)
-    worker = Worker(app, starts.weighted(1, 1, 1), options=fast_options(concurrency=3))
-    serves = asyncio.ensure_future(worker.run())
-    await starts.add("a", 1)
-    await starts.started(1)
-    serves.cancel()
-    await asyncio.wait({serves})
-    assert serves.cancelled()
+async def test_cancelling_run_stops_all_queues(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    worker = Worker(app, workload.weighted(1, 1, 1), options=fast_options(concurrency=3))
+    run_task = asyncio.ensure_future(worker.run())
+    await workload.add("a", 1)
+    await workload.wait_for_starts(1)
+    run_task.cancel()
+    await asyncio.wait({run_task})
+    assert run_task.cancelled()
     assert worker.running == 0
 
     async def is_empty() -> bool:
-        return (await app.jobs(starts.queues["a"]).counts(("active",)))["active"] == 0
+        return (await app.jobs(workload.queues["a"]).counts(("active",)))["active"] == 0
 
     await eventually(is_empty)
 
 
-async def test_a_trickle_into_all_queues_ends_no_worker_and_leaves_no_job_behind(app: EchoMQ, queue: str) -> None:
-    """Slots are taken by one queue between another one's look and its ask, and while its ask is on its way."""
+async def test_queues_racing_for_slots_complete_all_jobs(app: EchoMQ, queue: str) -> None:
+    """One queue may take slots just before another sends its fetch, or while that fetch is in flight."""
     queues = [f"{queue}-{kind}" for kind in "abcdef"]
-    ended: Counter[str] = Counter()
+    completed: Counter[str] = Counter()
 
-    def task_of(name: str) -> Any:
+    def make_task(name: str) -> Any:
         @app.task(name=name, queue=name)
         async def work(n: int) -> None:
-            await asyncio.sleep(n * 7 % 20 / 100)
-            ended[name] += 1
+            await asyncio.sleep(n * 7 % 20 / 200)
+            completed[name] += 1
 
         return work
 
-    tasks = {name: task_of(name) for name in queues}
+    tasks = {name: make_task(name) for name in queues}
     worker = Worker(app, {name: weight for weight, name in enumerate(queues, 1)}, options=fast_options(concurrency=8))
     async with running_worker(worker):
         for n in range(100):
@@ -260,25 +262,25 @@ async def test_a_trickle_into_all_queues_ends_no_worker_and_leaves_no_job_behind
             await asyncio.sleep(0.01)
         for name in queues:
             await wait_for_counts(app.jobs(name), pending=0, active=0, completed=50)
-    assert set(ended.values()) == {50}
+    assert set(completed.values()) == {50}
 
 
-async def test_no_job_sees_the_context_of_the_one_that_gave_it_its_slot(app: EchoMQ, queue: str) -> None:
+async def test_context_variables_do_not_leak_to_next_job_in_slot(app: EchoMQ, queue: str) -> None:
     tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
     seen: list[str | None] = []
-    heard = asyncio.Event()
+    changed = asyncio.Event()
 
-    def task_of(name: str) -> Any:
+    def make_task(name: str) -> Any:
         @app.task(name=name, queue=name)
         async def work(n: int) -> None:
             seen.append(tenant.get())
             await asyncio.sleep(0.005)
             tenant.set(f"{name} {n}")
-            heard.set()
+            changed.set()
 
         return work
 
-    tasks = [task_of(f"{queue}-{kind}") for kind in "ab"]
+    tasks = [make_task(f"{queue}-{kind}") for kind in "ab"]
     async with running_worker(Worker(app, [f"{queue}-{kind}" for kind in "ab"], options=fast_options(concurrency=1))):
         for n in range(60):
             for task in tasks:
@@ -286,31 +288,30 @@ async def test_no_job_sees_the_context_of_the_one_that_gave_it_its_slot(app: Ech
             await asyncio.sleep(0.01)
         async with asyncio.timeout(PATIENCE_S):
             while len(seen) < 120:
-                heard.clear()
-                await heard.wait()
+                changed.clear()
+                await changed.wait()
     assert set(seen) == {None}
 
 
-async def test_an_idle_worker_of_many_queues_sends_no_more_than_one_of_a_single_queue(
+async def test_idle_command_rate_does_not_grow_with_queue_count(
     queue: str, with_module: bool, server_arguments: tuple[str, ...]
 ) -> None:
-    beat_ms, queues = 20, [f"{queue}-{number}" for number in range(5)]
+    poll_interval, queues = 0.04, [f"{queue}-{number}" for number in range(5)]
     loop = asyncio.get_running_loop()
     with valkey_server(*server_arguments) as server:
         async with contextlib.AsyncExitStack() as stack:
             probe = await stack.enter_async_context(open_probe(server))
             app = await stack.enter_async_context(EchoMQ(server.url))
             await stack.enter_async_context(
-                running_worker(Worker(app, queues, options=WorkerOptions(poll_interval=2 * beat_ms / 1000)))
+                running_worker(Worker(app, queues, options=WorkerOptions(poll_interval=poll_interval)))
             )
             await probe.wait_for_blocked(len(queues))
-            began_s = loop.time()
+            started_s = loop.time()
             async with record_commands(server, probe) as sent:
-                await asyncio.sleep(1)  # what is counted is what happens in this time
-            beats = (loop.time() - began_s) * 1000 / beat_ms
-    assert sent.count("due_schedules") <= len(queues), "each is looked at when the worker begins, and every 15 s"
-    asks = [name for name in sent if name != "due_schedules"]
-    assert set(asks) == ({"take_blocking"} if with_module else {"take", "BLPOP"})
-    # What each queue costs once in two of its beats may happen at both ends.
-    at_ends = len(queues) * (1 if with_module else 2)
-    assert len(asks) <= beats / (2 if with_module else 1) + at_ends
+                await asyncio.sleep(1)  # the measurement window
+            intervals = (loop.time() - started_s) / poll_interval
+    assert sent.count("due_schedules") <= len(queues), "each queue sweeps schedules at startup and every 15 seconds"
+    fetches = [name for name in sent if name != "due_schedules"]
+    assert set(fetches) == ({"take_blocking"} if with_module else {"take", "BLPOP"})
+    # Allow one extra poll per queue, because a poll can fall on both edges of the window.
+    assert len(fetches) <= (intervals + len(queues)) * (1 if with_module else 2)
