@@ -140,7 +140,7 @@ def expire_leases(keys: QueueKeys, jobs: Sequence[JobId]) -> Step:
 
 
 def encode(call: Call[object], mode: str) -> list[CommandPart]:
-    """Return the command of a call."""
+    """Return the command of per call."""
     if mode == "module":
         return [f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args]
     return ["EVALSHA", load_script(call.transition).sha1, len(call.keys), *call.keys, *call.args]
@@ -247,11 +247,11 @@ def measure(options: argparse.Namespace, *, lanes: int = 0, persistent: bool = F
 
 def show(title: str, costs: Costs) -> None:
     """Print the table of one server."""
-    print(f"{title:30} {'script':>9}{'module':>9}{'ratio':>8}   all told{'script':>9}{'module':>9}")
+    print(f"{title:30} {'script':>9}{'module':>9}{'ratio':>8}      total{'script':>9}{'module':>9}")
     for (name, size), by_mode in costs.items():
         lua, module = (call_us(by_mode[mode]) for mode in MODES)
         summary = "".join(f"{total_us(by_mode[mode]):9.2f}" for mode in MODES)
-        print(f"{name:16}{f'{size} a call':14} {lua:9.2f}{module:9.2f}{module / lua:8.2f}           {summary}")
+        print(f"{name:16}{f'{size} per call':14} {lua:9.2f}{module:9.2f}{module / lua:8.2f}           {summary}")
     print()
 
 
@@ -268,10 +268,10 @@ def main() -> None:
     if options.module is None:
         parser.exit(message="building the native module requires a C compiler\n")
     flat = measure(options)
-    show("µs a job: flat", flat)
-    show(f"µs a job: {LANES} lanes", measure(options, lanes=LANES))
-    show("µs a job: append-only file", measure(options, persistent=True))
-    show("µs a job: one replica", measure(options, replica=True))
+    show("µs per job: flat", flat)
+    show(f"µs per job: {LANES} lanes", measure(options, lanes=LANES))
+    show("µs per job: append-only file", measure(options, persistent=True))
+    show("µs per job: one replica", measure(options, replica=True))
     if options.json:
         summary = {name: call_us(flat[name, 1]["module"]) / call_us(flat[name, 1]["lua"]) for name in SINGLE_JOB}
         cycle = {c: sum(call_us(flat[name, BATCH][c]) for name in CYCLE) for c in MODES}

@@ -72,9 +72,9 @@ def _enqueue_us(server: RealServer, number: int, samples: int, *, use_blpop: boo
             spent_us.append((time.perf_counter() - start_s) * 1e6)
             if waiters:
                 woken = waiters[sample % number]
-                woken.wire.receive()
+                woken.connection.receive()
                 if use_blpop:
-                    woken.wire.execute(*take_command(KEYS, 60_000, 1))
+                    woken.connection.execute(*take_command(KEYS, 60_000, 1))
                 _wait(woken, use_blpop=use_blpop)
                 wait_for_blocked(connection, number)
         connection.execute("FLUSHALL")
@@ -85,7 +85,7 @@ def _enqueue_us(server: RealServer, number: int, samples: int, *, use_blpop: boo
 
 def _wait(waiter: BlockingTaker, *, use_blpop: bool) -> None:
     if use_blpop:
-        waiter.wire.send([("BLPOP", KEYS.wake, 600)])
+        waiter.connection.send([("BLPOP", KEYS.wake, 600)])
     else:
         waiter.send(KEYS, TakeRequest(park_ms=3_600_000, block_ms=3_600_000))
 

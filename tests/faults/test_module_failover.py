@@ -1,4 +1,4 @@
-"""A primary with the module hands over to a replica without it, under load: scripts go on with jobs in every state."""
+"""Failover under load from a primary with the module to a replica without it."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -25,86 +25,91 @@ EVERY_STATE = {"pending", "active", "scheduled", "dead", "lanes"}
 
 
 @contextmanager
-def pair(module: str) -> Iterator[tuple[RealServer, RealServer]]:
-    """A primary that has the module, and a replica that has not."""
+def replicated_pair(module: str) -> Iterator[tuple[RealServer, RealServer]]:
+    """Start a primary with the module and a replica without it."""
     with (
         valkey_server("--loadmodule", module, "--repl-diskless-sync-delay", "0", tcp=True) as primary,
         valkey_server("--replicaof", f"127.0.0.1 {primary.port}", tcp=True) as replica,
-        RawConnection(replica.unix_path) as wire,
+        RawConnection(replica.unix_path) as connection,
     ):
-        wait_for_replication(wire)
+        wait_for_replication(connection)
         yield primary, replica
 
 
 def catch_up(primary: RawConnection) -> None:
-    """Wait until the replica has everything: the server goes by the last write of this very connection."""
+    """Wait for the replica. Write first, because WAIT covers only writes up to this connection's last one."""
     assert primary.execute("INCR", "{emq}:joined")
     assert primary.execute("WAIT", 1, 20_000) == 1
 
 
-def unlike(one: RawConnection, other: RawConnection) -> list[bytes]:
-    """Return the keys that differ, but for what expires: one server may have forgotten it and the other not."""
+def differing_keys(one: RawConnection, other: RawConnection) -> list[bytes]:
+    """Return the keys that differ, ignoring those with a TTL."""
     keys: set[bytes] = {
         *cast("list[bytes]", one.execute("KEYS", "*")),
         *cast("list[bytes]", other.execute("KEYS", "*")),
     }
-    values = [[wire.execute("DEBUG", "DIGEST-VALUE", key) for key in keys] for wire in (one, other)]
-    lasting = [one.execute("PTTL", key) in (-1, -2) and other.execute("PTTL", key) in (-1, -2) for key in keys]
-    return [key for key, one, other, lasts in zip(keys, *values, lasting, strict=True) if lasts and one != other]
+    values = [[connection.execute("DEBUG", "DIGEST-VALUE", key) for key in keys] for connection in (one, other)]
+    persistent = [one.execute("PTTL", key) in (-1, -2) and other.execute("PTTL", key) in (-1, -2) for key in keys]
+    return [
+        key
+        for key, one, other, is_persistent in zip(keys, *values, persistent, strict=True)
+        if is_persistent and one != other
+    ]
 
 
-def role(wire: RawConnection) -> bytes:
-    return cast("list[bytes]", wire.execute("ROLE"))[0]
+def role(connection: RawConnection) -> bytes:
+    return cast("list[bytes]", connection.execute("ROLE"))[0]
 
 
-def states(wire: RawConnection, keys: QueueKeys) -> set[str]:
-    """Return in which states there are jobs."""
+def states(connection: RawConnection, keys: QueueKeys) -> set[str]:
+    """Return the states that currently have jobs."""
     sets = {"pending": keys.pending, "active": keys.active, "scheduled": keys.schedule, "dead": keys.dead}
-    found = {name for name, key in sets.items() if wire.execute("ZCARD", key)}
-    return found | ({"lanes"} if wire.execute("ZCARD", keys.lanes) else set())
+    found = {name for name, key in sets.items() if connection.execute("ZCARD", key)}
+    return found | ({"lanes"} if connection.execute("ZCARD", keys.lanes) else set())
 
 
-def go_on(load: Workload) -> None:
-    """Go on until the server lets nobody."""
+def run_until_error(workload: Workload) -> None:
+    """Run the workload until the server raises an error."""
     for _ in range(POLLS):
-        load.step()
+        workload.step()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(2))
-def test_a_failover_under_load_loses_no_job_and_doubles_none(keys: QueueKeys, seed: int, module: str) -> None:
+def test_failover_completes_every_job_exactly_once(keys: QueueKeys, seed: int, module: str) -> None:
     with ExitStack() as stack:
-        primary, replica = stack.enter_context(pair(module))
+        primary, replica = stack.enter_context(replicated_pair(module))
         old, new, idle = (stack.enter_context(RawConnection(s.unix_path)) for s in (primary, replica, primary))
         client = stack.enter_context(SyncConnector(ConnectionOptions(url=primary.url)))
-        load = Workload(client, keys, Random(seed))
-        load.begin(old)
+        workload = Workload(client, keys, Random(seed))
+        workload.set_up(old)
         for number in range(STEPS):
-            load.step()
+            workload.step()
             if number % 200 == 199:
                 catch_up(old)
-                assert unlike(new, old) == [], f"the replica differs after {number} steps"
+                assert differing_keys(new, old) == [], f"the replica differs after {number} steps"
         stats = cast("bytes", old.execute("INFO", "commandstats")).decode().lower()
         assert all(f"cmdstat_emq.{name}:" in stats for name in NATIVE_COMMANDS), "a command was not used"
         idle.send([TakeRequest(block_ms=60_000).command(QueueKeys("idle"))])
         wait_for_blocked(old, 1)
 
         while states(old, keys) != EVERY_STATE:
-            load.step()
+            workload.step()
         assert old.execute("FAILOVER") == b"OK"
         with pytest.raises(ReadOnlyError):
-            go_on(load)
+            run_until_error(workload)
         reply = idle.receive()
         assert isinstance(reply, ErrorReply)
         assert reply.code == "UNBLOCKED"
         assert any(role(new) == b"master" for _ in range(POLLS))
 
-        load.client = stack.enter_context(SyncConnector(ConnectionOptions(url=replica.url)))
+        workload.client = stack.enter_context(SyncConnector(ConnectionOptions(url=replica.url)))
         for _ in range(200):
-            load.step()
+            workload.step()
         assert "emq." not in cast("bytes", new.execute("INFO", "commandstats")).decode().lower()
-        load.finish()
-        assert load.completed.keys() == load.admitted
-        assert set(load.completed.values()) == {1}
-        assert new.execute("HGET", keys.metrics_completed, "count") == b"%d" % len(load.admitted)
+        workload.finish()
+        assert workload.completed.keys() == workload.enqueued
+        assert set(workload.completed.values()) == {1}
+        assert new.execute("HGET", keys.metrics_completed, "count") == b"%d" % len(workload.enqueued)
         assert states(new, keys) == set()
         assert not cast("list[bytes]", new.execute("KEYS", keys.base + b"job:*[^t]"))

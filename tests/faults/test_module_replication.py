@@ -1,8 +1,4 @@
-"""What the module writes is told to replicas and to the append-only file as core commands: neither needs the module.
-
-Every sample of the contract tests runs by the module's commands on a server that has a replica without it; the two are
-compared by their digests after each. Then a server without the module is started on the append-only file.
-"""
+"""The module replicates as built-in commands, so neither replicas nor the AOF need it."""
 
 from collections.abc import Iterator
 from typing import cast
@@ -35,43 +31,39 @@ def primary(module: str) -> Iterator[RealServer]:
 @pytest.fixture
 def replica(primary: RealServer) -> Iterator[RealServer]:
     with valkey_server("--replicaof", f"127.0.0.1 {primary.port}") as server:
-        with RawConnection(primary.unix_path) as wire:
-            assert wire.execute("SET", "{emq}:joined", "1") == b"OK"
-            assert wire.execute("WAIT", 1, 10_000) == 1
+        with RawConnection(primary.unix_path) as connection:
+            assert connection.execute("SET", "{emq}:joined", "1") == b"OK"
+            assert connection.execute("WAIT", 1, 10_000) == 1
         yield server
 
 
-def test_what_is_cleared_away_while_a_caller_waits_on_is_gone_from_the_replica(
-    primary: RealServer, replica: RealServer
-) -> None:
-    """A stale entry and a ghost are nothing for who waits, and must not hold back what comes next."""
+def test_cleanup_by_blocked_client_is_replicated(primary: RealServer, replica: RealServer) -> None:
+    """The client removes stale ring entries and ghosts without being unblocked."""
     keys = QueueKeys("cleared")
     stray: list[list[CommandPart]] = [["RPUSH", keys.ring, "stale"], ["ZADD", keys.pending, 0, J1]]
     with (
-        RawConnection(primary.unix_path) as wire,
+        RawConnection(primary.unix_path) as connection,
         RawConnection(primary.unix_path) as waiter,
-        RawConnection(replica.unix_path) as copy,
+        RawConnection(replica.unix_path) as replica_connection,
     ):
         waiter.send([TakeRequest(block_ms=60_000).command(keys)])
-        wait_for_blocked(wire, 1)
+        wait_for_blocked(connection, 1)
         for command in stray * 3:
-            assert wire.execute(*command) == 1
-            assert wire.execute("EXISTS", keys.ring, keys.pending) == 0
-        assert blocked_clients(wire) == 1
-        assert wire.execute("EMQ.ENQUEUE", keys.job(J2), keys.pending, keys.wake, J2, b"x") == 1
-        answer = cast("list[list[list[Reply]]]", waiter.receive())
-        assert answer[5][0][0] == bytes(J2)
-        assert wire.execute("SET", "{emq}:joined", "2") == b"OK"
-        assert wire.execute("WAIT", 1, 10_000) == 1
-        assert digest(copy) == digest(wire)
+            assert connection.execute(*command) == 1
+            assert connection.execute("EXISTS", keys.ring, keys.pending) == 0
+        assert blocked_clients(connection) == 1
+        assert connection.execute("EMQ.ENQUEUE", keys.job(J2), keys.pending, keys.wake, J2, b"x") == 1
+        reply = cast("list[list[list[Reply]]]", waiter.receive())
+        assert reply[5][0][0] == bytes(J2)
+        assert connection.execute("SET", "{emq}:joined", "2") == b"OK"
+        assert connection.execute("WAIT", 1, 10_000) == 1
+        assert digest(replica_connection) == digest(connection)
 
 
 @needs("field_ttl")
-def test_what_another_program_lets_expire_does_so_on_the_replica_alike(
-    primary: RealServer, replica: RealServer
-) -> None:
-    """A field's time to live ends when it is set, and goes on when it is raised: both must be told as what they are."""
-    body, keys = ModuleBody(primary.unix_path), QueueKeys("fleeting")
+def test_ttls_match_on_replica(primary: RealServer, replica: RealServer) -> None:
+    """HSET clears a field's TTL and HINCRBY keeps it, so the replicated command must match the actual write."""
+    body, keys = ModuleBody(primary.unix_path), QueueKeys("ttl")
     rows = [keys.job(J1), keys.job(J2)]
     fields = [(keys.metrics_completed, "count"), *[(row, name) for row in rows for name in ("attempts", "state")]]
     try:
@@ -84,38 +76,37 @@ def test_what_another_program_lets_expire_does_so_on_the_replica_alike(
         for call in (claim(keys, lease_ms=HOUR), claim(keys, lease_ms=HOUR), complete(keys, J2, Token(1))):
             assert not isinstance(body.reply(call), ErrorReply)
         assert body.connection.execute("WAIT", 1, 10_000) == 1
-        with RawConnection(replica.unix_path) as copy:
-            copy.execute("SELECT", 9)
-            told = [
-                [wire.execute("HPEXPIRETIME", *at(key, name)) for key, name in fields]
-                for wire in (body.connection, copy)
+        with RawConnection(replica.unix_path) as replica_connection:
+            replica_connection.execute("SELECT", 9)
+            field_expiries = [
+                [connection.execute("HPEXPIRETIME", *field_args(key, name)) for key, name in fields]
+                for connection in (body.connection, replica_connection)
             ]
-            left = [
-                wire.execute("PEXPIRETIME", keys.job(PARENT) + b":dependencies") for wire in (body.connection, copy)
+            key_expiries = [
+                connection.execute("PEXPIRETIME", keys.job(PARENT) + b":dependencies")
+                for connection in (body.connection, replica_connection)
             ]
-        assert told[0] == told[1]
-        assert left[0] == left[1]
-        assert left[0] != -1
+        assert field_expiries[0] == field_expiries[1]
+        assert key_expiries[0] == key_expiries[1]
+        assert key_expiries[0] != -1
     finally:
         body.flush()
         body.close()
 
 
-def at(key: bytes, field: str) -> tuple[bytes | str | int, ...]:
+def field_args(key: bytes, field: str) -> tuple[bytes | str | int, ...]:
     return (key, "FIELDS", 1, field)
 
 
-def digest(wire: RawConnection) -> object:
-    return wire.execute("DEBUG", "DIGEST")
+def digest(connection: RawConnection) -> object:
+    return connection.execute("DEBUG", "DIGEST")
 
 
-def test_a_replica_and_the_append_only_file_need_no_module(
-    primary: RealServer, replica: RealServer, module: str
-) -> None:
+def test_replica_and_aof_do_not_need_module(primary: RealServer, replica: RealServer, module: str) -> None:
     body = ModuleBody(primary.unix_path)
     ran: set[str] = set()
     try:
-        with RawConnection(replica.unix_path) as copy:
+        with RawConnection(replica.unix_path) as replica_connection:
             for number, sample in enumerate(SAMPLES):
                 case = Case(body, QueueKeys(f"q{number}"))
                 seed, call = sample.build(case)
@@ -125,22 +116,24 @@ def test_a_replica_and_the_append_only_file_need_no_module(
                 body.reply(call)
                 ran.add(call.transition.name)
                 assert body.connection.execute("WAIT", 1, 10_000) == 1
-                assert digest(copy) == digest(body.connection), f"the replica differs after {call.description}"
+                assert digest(replica_connection) == digest(body.connection), (
+                    f"the replica differs after {call.description}"
+                )
             with_module = digest(body.connection)
-            assert copy.execute("COMMAND", "INFO", "EMQ.CLAIM") == [None], (
-                "the replica has it too, so nothing was shown"
+            assert replica_connection.execute("COMMAND", "INFO", "EMQ.CLAIM") == [None], (
+                "the replica must not have the module"
             )
     finally:
         body.close()
     assert ran == NATIVE_COMMANDS, "a command has no sample"
     arguments, primary._arguments = (
         primary._arguments,
-        tuple(word for word in primary._arguments if word not in ("--loadmodule", module)),
+        tuple(arg for arg in primary._arguments if arg not in ("--loadmodule", module)),
     )
     try:
         primary.restart()
-        with RawConnection(primary.unix_path) as alone:
-            assert alone.execute("COMMAND", "INFO", "EMQ.CLAIM") == [None]
-            assert digest(alone) == with_module
+        with RawConnection(primary.unix_path) as restarted:
+            assert restarted.execute("COMMAND", "INFO", "EMQ.CLAIM") == [None]
+            assert digest(restarted) == with_module
     finally:
         primary._arguments = arguments

@@ -1,8 +1,8 @@
-"""Fuzzes EMQ.TAKE … BLOCK: callers wait in a queue that comes into being under them, damaged in every way.
+"""Fuzz EMQ.TAKE ... BLOCK by building a corrupt queue while clients are blocked on it.
 
-The adversarial queue of the fuzzer is written command by command, with calls of the module between them, while some
-wait, are answered, ask again, are killed or unblocked. After each command the server lives and no sanitizer has
-spoken; each who asked has one answer, or waits; a replica that has no module is equal in the end. `make fuzz` runs it.
+The database is written one command at a time, mixed with module calls, client kills and unblocks. The server must not
+crash, every request must get exactly one reply, and a replica without the module must end up identical. The options
+are those of differential.py.
 """
 
 import sys
@@ -19,15 +19,15 @@ from tests.fuzz.state import FuzzError, compare_replica, dump, tokens
 from tests.support.connection import RawConnection
 
 _WAITERS = 3
-_DEADLINE_S = 20.0
-_FORMS = {1: (b"paused",), 7: (b"taken", b"empty", b"full")}
+_TIMEOUT_S = 20.0
+_STATUSES_BY_LENGTH = {1: (b"paused",), 7: (b"taken", b"empty", b"full")}
 
 
 def _disturbance(rng: Random) -> list[list[bytes]]:
-    """Something that another program may do to the keys, or an operator to the server."""
+    """Return commands that another application or an operator might run."""
     keys = [BASE + b"pending", BASE + b"ring", BASE + b"wake", random_key(rng)]
     key, other, job = rng.choice(keys), rng.choice(keys), rng.choice(IDS)
-    ways: list[list[list[bytes]]] = [
+    choices: list[list[list[bytes]]] = [
         [[b"SET", key, b"text"]],
         [[b"RENAME", key, other]],
         [[b"COPY", key, other, b"REPLACE"]],
@@ -39,81 +39,82 @@ def _disturbance(rng: Random) -> list[list[bytes]]:
         [[b"EVAL", b"redis.call('ZADD', KEYS[1], 0, ARGV[1]) redis.call('DEL', KEYS[1])", b"1", key, job]],
         [[b"CONFIG", b"SET", b"echomq.blocking", rng.choice([b"yes", b"no"])]],
     ]
-    return rng.choice(ways)
+    return rng.choice(choices)
 
 
 class _Waiter:
-    """One who asks again and again."""
+    """A client that repeatedly sends a blocking take."""
 
     def __init__(self, path: str) -> None:
-        self.wire = RawConnection(path)
-        self.id = cast("int", self.wire.execute("CLIENT", "ID"))
-        self.asks = False
+        self.connection = RawConnection(path)
+        self.id = cast("int", self.connection.execute("CLIENT", "ID"))
+        self.is_waiting = False
 
 
-class WaitingFuzz(Fuzzer):
-    """One run: see the module."""
+class BlockingFuzzer(Fuzzer):
+    """Runs each random database against several blocked clients."""
 
     waiters: list[_Waiter]
-    answers = 0
+    replies = 0
 
     @property
     def summary(self) -> str:
-        return f"{self.worlds} databases, {self.calls} commands, {self.answers} answers, {self.starved} without memory"
+        return (
+            f"{self.cases} databases, {self.calls} commands, {self.replies} replies, "
+            f"{self.allocation_failures} allocation failures"
+        )
 
-    def run_world(self, number: int) -> None:
+    def run_case(self, number: int) -> None:
         rng = Random(f"{self.seed}/waiting/{number}")
-        commands = self.begin(rng)
+        commands = self.reset(rng)
         self.history = []
         self.waiters = [_Waiter(self.path) for _ in range(_WAITERS)]
         for command in commands:
-            self._everybody_asks(rng)
-            self._do(command)
+            self._send_takes(rng)
+            self._execute(command)
             if rng.random() < 0.3:
                 self._interfere(rng)
-        self._let_go()
-        self.wire.execute("CONFIG", "SET", "echomq.blocking", "yes")
-        time.sleep(0.003)  # what expires in a millisecond is gone
-        compare_replica(self.wire, self.replica)
+        self._close_waiters()
+        self.connection.execute("CONFIG", "SET", "echomq.blocking", "yes")
+        time.sleep(0.003)  # let 1 ms TTLs expire
+        compare_replica(self.connection, self.replica)
 
-    def _do(self, command: list[bytes]) -> None:
+    def _execute(self, command: list[bytes]) -> None:
         self.history.append(command)
-        reply = self.wire.execute(*command)
+        reply = self.connection.execute(*command)
         self.calls += 1
-        self.refused += isinstance(reply, ErrorReply)
-        self._read_answers()
+        self.rejected += isinstance(reply, ErrorReply)
+        self._read_replies()
 
     def _interfere(self, rng: Random) -> None:
-        """Do what is no part of the queue's coming into being."""
+        """Run a random action between two setup commands."""
         match rng.randrange(11):
             case 0:
-                self._do(
+                self._execute(
                     [b"CLIENT", b"UNBLOCK", b"%d" % rng.choice(self.waiters).id, rng.choice([b"TIMEOUT", b"ERROR"])]
                 )
             case 1:
-                gone = rng.choice(self.waiters)
-                self.waiters.remove(gone)
-                self._do([b"CLIENT", b"KILL", b"ID", b"%d" % gone.id])
-                gone.wire.close()
+                victim = rng.choice(self.waiters)
+                self.waiters.remove(victim)
+                self._execute([b"CLIENT", b"KILL", b"ID", b"%d" % victim.id])
+                victim.connection.close()
                 self.waiters.append(_Waiter(self.path))
             case 2:
-                self._do([b"DEL", BASE + rng.choice([b"pending", b"ring", b"wake", b"meta", b"active"])])
+                self._execute([b"DEL", BASE + rng.choice([b"pending", b"ring", b"wake", b"meta", b"active"])])
             case 3:
-                self._do([b"HSET", BASE + b"job:" + rng.choice(IDS), b"attempts", b"0"])
-                self._do([b"ZADD", BASE + b"pending", b"0", rng.choice(IDS)])
+                self._execute([b"HSET", BASE + b"job:" + rng.choice(IDS), b"attempts", b"0"])
+                self._execute([b"ZADD", BASE + b"pending", b"0", rng.choice(IDS)])
             case 4:
-                self._do([b"LPUSH", BASE + b"wake", rng.choice([b"1", b"7", b"beat", b"", b"x" * 70_000])])
+                self._execute([b"LPUSH", BASE + b"wake", rng.choice([b"1", b"7", b"beat", b"", b"x" * 70_000])])
             case 5 | 6:
                 for command in _disturbance(rng):
-                    self._do(command)
+                    self._execute(command)
             case _:
-                self._do(random_call(rng, self.transitions, tokens(dump(self.wire)[0])).command)
+                self._execute(random_call(rng, self.transitions, tokens(dump(self.connection)[0])).command)
 
-    # --- those who wait ---------------------------------------------------------------------------------------------
-
-    def _everybody_asks(self, rng: Random) -> None:
+    def _send_takes(self, rng: Random) -> None:
         for waiter in self.waiters:
-            if waiter.asks:
+            if waiter.is_waiting:
                 continue
             parts = random_call(rng, [TAKE], {}).parts
             parts += [b""] * (len(TAKE.keys) + len(TAKE.args) - len(parts))
@@ -123,48 +124,48 @@ class WaitingFuzz(Fuzzer):
             ]
             command = [b"EMQ.TAKE", *parts]
             self.history.append(command)
-            waiter.wire.send([command])
-            waiter.asks = True
-            self._await_calm(waiter)
+            waiter.connection.send([command])
+            waiter.is_waiting = True
+            self._wait_until_blocked(waiter)
 
-    def _await_calm(self, waiter: _Waiter) -> None:
-        """Return when it waits, or has its answer."""
-        deadline = time.monotonic() + _DEADLINE_S
-        while not waiter.wire.has_reply():
-            told = cast("bytes", self.wire.execute("CLIENT", "LIST", "ID", waiter.id))
-            if b"b" in told.partition(b" flags=")[2].partition(b" ")[0]:
+    def _wait_until_blocked(self, waiter: _Waiter) -> None:
+        """Wait until the client is blocked or has a reply."""
+        deadline = time.monotonic() + _TIMEOUT_S
+        while not waiter.connection.has_reply():
+            client_info = cast("bytes", self.connection.execute("CLIENT", "LIST", "ID", waiter.id))
+            if b"b" in client_info.partition(b" flags=")[2].partition(b" ")[0]:
                 return
             if time.monotonic() > deadline:
-                raise FuzzError(f"it neither waits nor is answered: {told!r}")
-        self._read_answers()
+                raise FuzzError(f"the client is neither blocked nor has a reply: {client_info!r}")
+        self._read_replies()
 
-    def _read_answers(self) -> None:
-        self.wire.execute("PING")
+    def _read_replies(self) -> None:
+        self.connection.execute("PING")
         for waiter in self.waiters:
-            if waiter.asks and waiter.wire.has_reply():
-                self._judge(waiter.wire.receive())
-                waiter.asks = False
+            if waiter.is_waiting and waiter.connection.has_reply():
+                self._check_reply(waiter.connection.receive())
+                waiter.is_waiting = False
 
-    def _judge(self, reply: Reply) -> None:
-        self.answers += 1
+    def _check_reply(self, reply: Reply) -> None:
+        self.replies += 1
         if isinstance(reply, ErrorReply):
-            self.starved += ALLOCATION_FAILED in reply.text
+            self.allocation_failures += ALLOCATION_FAILED in reply.text
             return
         if not isinstance(reply, list) or not isinstance(reply[-1], int):
-            raise FuzzError(f"an answer of another form: {reply!r:.500}")
-        if reply[0] not in _FORMS.get(len(reply) if len(reply) > 2 else 1, ()):
-            raise FuzzError(f"an answer of another form: {reply!r:.500}")
+            raise FuzzError(f"malformed reply: {reply!r:.500}")
+        if reply[0] not in _STATUSES_BY_LENGTH.get(len(reply) if len(reply) > 2 else 1, ()):
+            raise FuzzError(f"malformed reply: {reply!r:.500}")
 
-    def _let_go(self) -> None:
-        """Each has exactly the answers that it asked for."""
+    def _close_waiters(self) -> None:
+        """Unblock and close all clients, checking that each request got exactly one reply."""
         for waiter in self.waiters:
-            if waiter.asks:
-                self.wire.execute("CLIENT", "UNBLOCK", waiter.id)
-                self._judge(waiter.wire.receive())
-            if waiter.wire.execute("PING") != b"PONG":
-                raise FuzzError("there is an answer that nobody asked for")
-            waiter.wire.close()
+            if waiter.is_waiting:
+                self.connection.execute("CLIENT", "UNBLOCK", waiter.id)
+                self._check_reply(waiter.connection.receive())
+            if waiter.connection.execute("PING") != b"PONG":
+                raise FuzzError("unsolicited reply")
+            waiter.connection.close()
 
 
 if __name__ == "__main__":
-    sys.exit(main(WaitingFuzz))
+    sys.exit(main(BlockingFuzzer))

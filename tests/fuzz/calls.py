@@ -1,4 +1,4 @@
-"""Command vectors for the fuzzer: calls that mostly make sense, so that they reach deep, and ones that never did."""
+"""Random module calls. Most are valid so that they reach deep code paths; the rest are malformed."""
 
 from dataclasses import dataclass
 from random import Random
@@ -8,8 +8,8 @@ from tests.fuzz.databases import BASE, GROUPS, IDS, JOB_KEY_SUFFIXES, NUMBERS, r
 
 __all__ = ["FuzzCall", "random_call"]
 
-_BELOW = {"job", "lane", "base"}
-_PLAIN: dict[str, list[bytes]] = {
+_DERIVED_KEYS = {"job", "lane", "base"}
+_TYPICAL_VALUES: dict[str, list[bytes]] = {
     "payload": [b"", b"p", b"\x00\xff", b"p" * 2000],
     "result": [b"", b"r", b"\x00"],
     "reason": [b"", b"boom", b"a\x00b\r\n"],
@@ -31,31 +31,31 @@ _PLAIN: dict[str, list[bytes]] = {
 
 @dataclass(frozen=True, slots=True)
 class FuzzCall:
-    """A command, the transition it is of, and whether its keys are those that the script's caller would name."""
+    """A generated call. It is well formed if its keys are the ones a real client would pass."""
 
     transition: Transition
     parts: list[bytes]
-    is_proper: bool
+    is_well_formed: bool
 
     @property
     def command(self) -> list[bytes]:
         return [b"EMQ." + self.transition.name.upper().encode(), *self.parts]
 
 
-class _Draw:
-    """The choices of one call, which hang together: the row key is that of the id, the token that of the row."""
+class _CallGenerator:
+    """Generates consistent values for one call: the row key matches the id, and the token matches the row."""
 
     def __init__(self, rng: Random, tokens: dict[bytes, bytes]) -> None:
         self.rng, self.tokens = rng, tokens
         self.job, self.group = rng.choice(IDS), rng.choice(GROUPS)
-        self.odd = rng.choice([0.0, 0.0, 0.05, 0.3])
+        self.edge_case_rate = rng.choice([0.0, 0.0, 0.05, 0.3])
 
     def key(self, name: str) -> bytes:
-        below = {"job": b"job:" + self.job, "lane": b"g:" + self.group + b":pending", "base": b""}
-        return BASE + (below[name] if name in _BELOW else name.encode())
+        suffixes = {"job": b"job:" + self.job, "lane": b"g:" + self.group + b":pending", "base": b""}
+        return BASE + (suffixes[name] if name in _DERIVED_KEYS else name.encode())
 
     def arg(self, name: str) -> bytes:
-        if self.rng.random() < self.odd:
+        if self.rng.random() < self.edge_case_rate:
             return self.rng.choice(NUMBERS + IDS + GROUPS)
         match name:
             case "id":
@@ -66,53 +66,53 @@ class _Draw:
                 return BASE
             case "token":
                 return self.tokens.get(self.job, b"1") if self.rng.random() < 0.9 else self.rng.choice(NUMBERS)
-        return self.rng.choice(_PLAIN[name])
+        return self.rng.choice(_TYPICAL_VALUES[name])
 
-    def again(self) -> None:
+    def next_job(self) -> None:
         self.job, self.group = self.rng.choice(IDS), self.rng.choice([b"", *GROUPS])
 
 
 def random_call(rng: Random, transitions: list[Transition], tokens: dict[bytes, bytes]) -> FuzzCall:
-    """Return one call. `tokens` tells the attempts of the rows by their ids."""
-    transition, draw = rng.choice(transitions), _Draw(rng, tokens)
-    keys = [draw.key(name) for name in transition.keys]
-    args = [draw.arg(name) for name in transition.args]
+    """Return a random call. `tokens` maps job ids to their current fencing tokens."""
+    transition, generator = rng.choice(transitions), _CallGenerator(rng, tokens)
+    keys = [generator.key(name) for name in transition.keys]
+    args = [generator.arg(name) for name in transition.args]
     if transition.more_args:
         for _ in range(
             rng.choice([0, 1, 1, 2, 3, 8, 20]) if rng.random() < 0.98 else rng.choice([300, 999, 1000, 1001])
         ):
-            draw.again()
-            args += [draw.arg(name) for name in transition.more_args]
+            generator.next_job()
+            args += [generator.arg(name) for name in transition.more_args]
     elif transition.optional_args and rng.random() < 0.5:
         args = args[: len(args) - rng.randint(1, transition.optional_args)]
     if rng.random() < 0.8:
-        # Where genqueue's row is another job's, the script takes something for the base that is none.
-        is_told = transition.name != "genqueue" or keys[0] == BASE + b"job:" + args[0]
-        return FuzzCall(transition, keys + args, is_proper=is_told)
-    return FuzzCall(transition, _spoiled(rng, keys, args, draw.job), is_proper=False)
+        # The genqueue script derives the base from the row key and the id, so they must match.
+        is_consistent = transition.name != "genqueue" or keys[0] == BASE + b"job:" + args[0]
+        return FuzzCall(transition, keys + args, is_well_formed=is_consistent)
+    return FuzzCall(transition, _mutate(rng, keys, args, generator.job), is_well_formed=False)
 
 
-def _spoiled(rng: Random, keys: list[bytes], args: list[bytes], job: bytes) -> list[bytes]:
+def _mutate(rng: Random, keys: list[bytes], args: list[bytes], job: bytes) -> list[bytes]:
     parts = keys + args
     for _ in range(rng.choice([1, 1, 2, 3])):
-        at = rng.randrange(len(parts)) if parts else 0
+        index = rng.randrange(len(parts)) if parts else 0
         match rng.randrange(10):
             case 9 if parts:
                 parts[rng.randrange(min(len(keys), len(parts)))] = BASE + b"job:" + job + rng.choice(JOB_KEY_SUFFIXES)
             case 0 | 1 | 2 if parts:
-                parts[at] = random_key(rng)
+                parts[index] = random_key(rng)
             case 3 if parts:
-                parts[at] = rng.choice(parts)
+                parts[index] = rng.choice(parts)
             case 4 if parts:
-                parts[at] = rng.choice(
+                parts[index] = rng.choice(
                     [b"", b"emq:{q}", b"\x00", b"x" * rng.choice([255, 256, 257, 5000]), BASE + b"job:"]
                 )
             case 5 if parts:
-                del parts[at]
+                del parts[index]
             case 6:
                 parts += rng.choices(NUMBERS, k=rng.choice([1, 2, 3, 400]))
             case 7 if parts and rng.random() < 0.1:
-                parts[at] = b"B" * rng.choice([1 << 16, 3 << 20])
+                parts[index] = b"B" * rng.choice([1 << 16, 3 << 20])
             case _ if parts:
-                parts[at] = rng.choice(NUMBERS)
+                parts[index] = rng.choice(NUMBERS)
     return parts

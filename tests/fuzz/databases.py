@@ -1,4 +1,4 @@
-"""Adversarial databases for the fuzzer: queues as they ought to be, with damage of every kind strewn in."""
+"""Random queue contents with every kind of corruption mixed in."""
 
 from collections.abc import Callable
 from random import Random
@@ -32,7 +32,7 @@ NUMBERS = [
     ],
     *["١".encode(), b"one", b"--1", b"-", b"00", b"1\n"],
 ]
-_PLACES: list[tuple[bytes, bytes]] = [
+_QUEUE_KEYS: list[tuple[bytes, bytes]] = [
     *[(b"pending", b"zset"), (b"active", b"zset"), (b"schedule", b"zset"), (b"dead", b"zset"), (b"lanes", b"zset")],
     *[(b"ring", b"list"), (b"wake", b"list"), (b"flow:outbox", b"list"), (b"paused", b"set"), (b"fresh_next", b"set")],
     *[(b"gactive", b"hash"), (b"glimit", b"hash"), (b"gweight", b"hash"), (b"meta", b"hash"), (b"rota", b"hash")],
@@ -42,10 +42,10 @@ JOB_KEY_SUFFIXES = [b":logs", b":lock", b":dependencies", b":processed", b":fail
 
 
 def random_key(rng: Random) -> bytes:
-    """Return some key of the queue, of any type."""
+    """Return a random key of the queue."""
     row = BASE + b"job:" + rng.choice(IDS)
     kinds: list[Callable[[], bytes]] = [
-        lambda: BASE + rng.choice(_PLACES)[0],
+        lambda: BASE + rng.choice(_QUEUE_KEYS)[0],
         lambda: row,
         lambda: row + rng.choice(JOB_KEY_SUFFIXES),
         lambda: BASE + b"g:" + rng.choice(GROUPS) + b":pending",
@@ -61,8 +61,8 @@ def _score(rng: Random, now_ms: int) -> bytes:
 
 
 def _row(rng: Random, job: bytes) -> list[bytes]:
-    made = rng.choice([b"0", b"0", b"1", b"1", b"2", b"5"]) if rng.random() < 0.9 else rng.choice(NUMBERS)
-    fields = [b"attempts", made, b"state", rng.choice([b"pending", b"active", b"awaiting_children", b"dead", b"?"])]
+    attempts = rng.choice([b"0", b"0", b"1", b"1", b"2", b"5"]) if rng.random() < 0.9 else rng.choice(NUMBERS)
+    fields = [b"attempts", attempts, b"state", rng.choice([b"pending", b"active", b"awaiting_children", b"dead", b"?"])]
     extra: list[tuple[float, bytes, Callable[[], bytes]]] = [
         (0.9, b"payload", lambda: rng.choice([b"", b"p", b"p" * 100, b"\x00"])),
         (0.4, b"group", lambda: rng.choice(GROUPS)),
@@ -93,11 +93,11 @@ def _job(rng: Random, job: bytes, now_ms: int) -> list[Command]:
     commands: list[Command] = [[b"HSET", row, *fields]] if fields else []
     group = fields[fields.index(b"group") + 1] if b"group" in fields[::2] else None
     lane = BASE + b"g:" + (group if group is not None else rng.choice(GROUPS)) + b":pending"
-    home = BASE + b"pending" if group is None else lane
-    places = [home, home, BASE + b"active", BASE + b"schedule", BASE + b"pending", lane]
+    ready_set = BASE + b"pending" if group is None else lane
+    sets = [ready_set, ready_set, BASE + b"active", BASE + b"schedule", BASE + b"pending", lane]
     commands += [
-        [b"ZADD", place, b"0" if rng.random() < 0.6 else _score(rng, now_ms), job]
-        for place in rng.sample(places, rng.choice([1, 1, 2]))
+        [b"ZADD", set_key, b"0" if rng.random() < 0.6 else _score(rng, now_ms), job]
+        for set_key in rng.sample(sets, rng.choice([1, 1, 2]))
     ]
     if rng.random() < 0.15:
         commands.append([b"ZADD", BASE + b"active", _score(rng, now_ms), job])
@@ -130,51 +130,51 @@ def _job(rng: Random, job: bytes, now_ms: int) -> list[Command]:
     return commands
 
 
-def _shared(rng: Random, now_ms: int) -> list[Command]:
-    def some(chance: float, *command: bytes) -> list[Command]:
+def _queue_keys(rng: Random, now_ms: int) -> list[Command]:
+    def maybe(chance: float, *command: bytes) -> list[Command]:
         return [list(command)] if rng.random() < chance else []
 
     commands: list[Command] = []
     for group in GROUPS:
         weight, limit = (rng.choice([b"1", b"2", b"5", *NUMBERS]) for _ in range(2))
-        commands += some(0.5, b"RPUSH", BASE + b"ring", *[group] * rng.choice([1, 1, 1, 2]))
-        commands += some(0.3, b"HSET", BASE + b"gactive", group, rng.choice([b"0", b"1", b"2", *NUMBERS]))
-        commands += some(0.3, b"HSET", BASE + b"glimit", group, limit)
-        commands += some(0.3, b"HSET", BASE + b"gweight", group, weight)
-        commands += some(0.5, b"ZADD", BASE + b"lanes", b"0", group)
-        commands += some(0.1, b"SADD", BASE + b"paused", group)
-        commands += some(0.2, b"SADD", BASE + b"fresh_next", group)
-    commands += some(
+        commands += maybe(0.5, b"RPUSH", BASE + b"ring", *[group] * rng.choice([1, 1, 1, 2]))
+        commands += maybe(0.3, b"HSET", BASE + b"gactive", group, rng.choice([b"0", b"1", b"2", *NUMBERS]))
+        commands += maybe(0.3, b"HSET", BASE + b"glimit", group, limit)
+        commands += maybe(0.3, b"HSET", BASE + b"gweight", group, weight)
+        commands += maybe(0.5, b"ZADD", BASE + b"lanes", b"0", group)
+        commands += maybe(0.1, b"SADD", BASE + b"paused", group)
+        commands += maybe(0.2, b"SADD", BASE + b"fresh_next", group)
+    commands += maybe(
         0.3, b"RPUSH", BASE + b"wake", *[rng.choice([b"1", *NUMBERS]) for _ in range(rng.choice([1, 2, 63, 64, 70]))]
     )
-    commands += some(0.2, b"HSET", BASE + b"meta", b"concurrency", rng.choice([b"1", b"3", b"10", *NUMBERS]))
-    commands += some(0.03, b"HSET", BASE + b"meta", b"paused", b"1")
-    commands += some(
+    commands += maybe(0.2, b"HSET", BASE + b"meta", b"concurrency", rng.choice([b"1", b"3", b"10", *NUMBERS]))
+    commands += maybe(0.03, b"HSET", BASE + b"meta", b"paused", b"1")
+    commands += maybe(
         0.3, b"HSET", BASE + b"rota", rng.choice([b"flat", b"left"]), rng.choice([b"0", b"1", b"2", *NUMBERS])
     )
-    commands += some(
+    commands += maybe(
         0.2, b"HSET", BASE + b"rota", b"turn", rng.choice(GROUPS), b"left", rng.choice([b"1", b"3", *NUMBERS])
     )
     watch = b"%b %d" % (rng.choice([b"me", b"you", b"", b"me me"]), now_ms + rng.choice([-1000, 1000, 10**6]))
-    commands += some(
+    commands += maybe(
         0.3, b"SET", BASE + b"watch", rng.choice([watch, watch, b"", b"me", b"me ", b"me x", b"me " + b"9" * 400])
     )
     for name in (b"completed", b"failed"):
-        commands += some(0.3, b"HSET", BASE + b"metrics:" + name, b"count", rng.choice([b"5", *NUMBERS]))
-    fleeting = [(b"metrics:completed", b"count"), (b"metrics:failed", b"count"), (b"meta", b"concurrency")]
-    fleeting += [(b"rota", b"flat"), (b"rota", b"turn"), (b"rota", b"left")]
-    fleeting += [(name, rng.choice(GROUPS)) for name in (b"gactive", b"glimit", b"gweight")]
-    for key, field in fleeting:
-        commands += some(0.02, b"HPEXPIRE", BASE + key, rng.choice([b"1", b"900000"]), b"FIELDS", b"1", field)
+        commands += maybe(0.3, b"HSET", BASE + b"metrics:" + name, b"count", rng.choice([b"5", *NUMBERS]))
+    expiring_fields = [(b"metrics:completed", b"count"), (b"metrics:failed", b"count"), (b"meta", b"concurrency")]
+    expiring_fields += [(b"rota", b"flat"), (b"rota", b"turn"), (b"rota", b"left")]
+    expiring_fields += [(name, rng.choice(GROUPS)) for name in (b"gactive", b"glimit", b"gweight")]
+    for key, field in expiring_fields:
+        commands += maybe(0.02, b"HPEXPIRE", BASE + key, rng.choice([b"1", b"900000"]), b"FIELDS", b"1", field)
     return commands
 
 
-def _damage(rng: Random) -> list[Command]:
-    """A key of another type, one that is gone, one that is about to be."""
+def _corruption(rng: Random) -> list[Command]:
+    """Change the type of random keys, delete them or give them a TTL."""
     commands: list[Command] = []
     for _ in range(rng.choice([0, 0, 0, 1, 1, 2, 4])):
         key = random_key(rng)
-        ruin: list[list[Command]] = [
+        choices: list[list[Command]] = [
             [[b"SET", key, rng.choice(NUMBERS)]],
             [[b"DEL", key], [b"RPUSH", key, rng.choice(IDS)]],
             [[b"DEL", key], [b"SADD", key, rng.choice(IDS)]],
@@ -185,20 +185,20 @@ def _damage(rng: Random) -> list[Command]:
             [[b"PEXPIRE", key, b"1"]],
             [[b"PEXPIRE", key, b"900000"]],
         ]
-        commands += rng.choice(ruin)
+        commands += rng.choice(choices)
     return commands
 
 
-def _crowd(rng: Random) -> list[Command]:
-    """Now and then: more ids, or lanes, than any walk looks at, and keys in their large encodings."""
+def _backlog(rng: Random) -> list[Command]:
+    """Occasionally add enough jobs or lanes to exceed the scan limits and the compact encodings."""
     if rng.random() > 0.03:
         return []
-    many, start = rng.choice([150, 1200]), rng.choice([b"JOBx", b"JOA", b"K"])
-    ids = [start + b"%04d" % n for n in range(many)]
-    place = BASE + rng.choice([b"pending", b"active", b"schedule", b"g:a:pending"])
-    commands: list[Command] = [[b"ZADD", place, *[part for job in ids for part in (b"0", job)]]]
+    count, prefix = rng.choice([150, 1200]), rng.choice([b"JOBx", b"JOA", b"K"])
+    ids = [prefix + b"%04d" % n for n in range(count)]
+    set_key = BASE + rng.choice([b"pending", b"active", b"schedule", b"g:a:pending"])
+    commands: list[Command] = [[b"ZADD", set_key, *[part for job in ids for part in (b"0", job)]]]
     if rng.random() < 0.7:
-        group = [b"group", b"a"] if place.endswith(b"g:a:pending") or rng.random() < 0.1 else []
+        group = [b"group", b"a"] if set_key.endswith(b"g:a:pending") or rng.random() < 0.1 else []
         commands += [
             [b"HSET", BASE + b"job:" + job, b"attempts", rng.choice([b"0", b"1"]), b"payload", b"p", *group]
             for job in ids
@@ -210,8 +210,8 @@ def _crowd(rng: Random) -> list[Command]:
 
 
 def random_database(rng: Random, now_ms: int) -> list[Command]:
-    """Return commands that fill an empty database. Some of them may fail on what others made."""
-    commands = _crowd(rng) + _shared(rng, now_ms)
+    """Return commands that populate an empty database. Some may fail with WRONGTYPE."""
+    commands = _backlog(rng) + _queue_keys(rng, now_ms)
     for job in rng.sample(IDS, rng.randint(1, len(IDS))):
         commands += _job(rng, job, now_ms)
-    return commands + _damage(rng)
+    return commands + _corruption(rng)

@@ -1,19 +1,15 @@
-"""Fuzzes the module in a real server under the sanitizers (`make fuzz SECONDS=120`).
+"""Fuzz the native module against the Lua scripts, in a real server under the sanitizers. Run it with `make fuzz`.
 
-Two databases of one server hold the same adversarial queue. Each vector is run on the one by the module and on the
-other by the script, at one instant, since both stand in one transaction. After each:
+Two databases hold the same corrupt queue. Each call runs through the module on one and through Lua on the other, in one
+transaction so that both see the same clock. The fuzzer checks that:
 
-* the server lives, and no sanitizer has spoken;
-* what was refused has changed nothing;
-* where the keys are those that a caller would name, the reply and the whole state are those of the script;
-* who may use another queue, or a part of this one, is refused;
-* now and then: a replica that has no module is equal.
+* the server does not crash and the sanitizers report nothing;
+* a call that returns an error changes nothing;
+* a well-formed call has the same reply and effects as in Lua;
+* users without access to the whole queue are rejected;
+* a replica without the module stays identical.
 
-Keys are in the encodings of large or of small ones. Callers that wait have a program of their own (`fuzz_waiting`).
-
-With --starve the module asks for memory at every step, and is refused it now and then: what it then does is nothing.
-
-A finding ends the run with the seed and the vector; `--seed` and `--world` run that world again.
+To reproduce a failure, pass the reported `--seed` and `--case`.
 """
 
 import argparse
@@ -32,7 +28,7 @@ from echomq.protocol.scripts import load_script
 from tests.fuzz.calls import FuzzCall, random_call
 from tests.fuzz.databases import random_database
 from tests.fuzz.server import fuzz_server, wait_for_replication
-from tests.fuzz.state import FuzzError, State, compare_replica, difference, dump, tokens, unclaimed
+from tests.fuzz.state import FuzzError, State, comparable, compare_replica, difference, dump, tokens
 from tests.support.connection import RawConnection
 from tests.support.module_body import native_commands
 from tests.support.servers import free_port
@@ -41,17 +37,18 @@ __all__ = ["ALLOCATION_FAILED", "Fuzzer", "main"]
 
 _ROOT = Path(__file__).parents[2]
 _CALLS = 12
-_STRICTER = ("must be a whole number", "longer than 64 KiB", "is no queue's", "of another queue", "base must be")
-ALLOCATION_FAILED = "the machine gave no memory"
-_STARVE_ONE_IN = 60
+# Errors for input that the Lua scripts accept.
+_MODULE_ONLY_ERRORS = ("must be a whole number", "longer than 64 KiB", "must start with", "same queue", "base must be")
+ALLOCATION_FAILED = "memory allocation failed"
+_FAIL_ALLOC_ONE_IN = 60
 
 
-def _without_texts(reply: Reply) -> object:
-    """A reply as far as both speakers must agree: of an error the first word."""
+def _comparable_reply(reply: Reply) -> object:
+    """Reduce an error to its code, because the messages may differ."""
     return ("error", reply.code) if isinstance(reply, ErrorReply) else reply
 
 
-_USERS = {"whole": ["~emq:{q}:*"], "part": ["~emq:{q}:[a-z]*"], "stranger": ["~emq:{x}:*", "~{q}:*", "~x*"]}
+_USERS = {"whole": ["~emq:{q}:*"], "part": ["~emq:{q}:[a-z]*"], "other": ["~emq:{x}:*", "~{q}:*", "~x*"]}
 _ENCODINGS = {
     "hash-max-listpack-entries": (512, 512, 0, 3),
     "hash-max-listpack-value": (64, 64, 4),
@@ -62,167 +59,176 @@ _ENCODINGS = {
 
 
 class Fuzzer:
-    """One run: its servers' lines, and how much it has tried."""
+    """The connections and statistics of one run."""
 
-    def __init__(self, wire: RawConnection, replica: RawConnection, seed: int, path: str) -> None:
-        self.wire, self.replica, self.seed, self.path = wire, replica, seed, path
-        served = native_commands(wire)
-        self.transitions = [t for t in TRANSITIONS if t.name in served]
-        self.calls = self.compared = self.refused = self.starved = self.worlds = 0
+    def __init__(self, connection: RawConnection, replica: RawConnection, seed: int, path: str) -> None:
+        self.connection, self.replica, self.seed, self.path = connection, replica, seed, path
+        native = native_commands(connection)
+        self.transitions = [t for t in TRANSITIONS if t.name in native]
+        self.calls = self.compared = self.rejected = self.allocation_failures = self.cases = 0
         self.history: list[list[bytes]] = []
-        version = cast("bytes", wire.execute("INFO", "server")).split(b"redis_version:")[1].split(b".")
-        self.has_one_clock = (int(version[0]), int(version[1])) >= (7, 2)
-        self.lets_fields_expire = wire.execute("COMMAND", "INFO", "HPEXPIRE") != [None]
-        wire.execute("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+        version = cast("bytes", connection.execute("INFO", "server")).split(b"redis_version:")[1].split(b".")
+        self.has_transaction_clock = (int(version[0]), int(version[1])) >= (7, 2)
+        self.has_field_ttl = connection.execute("COMMAND", "INFO", "HPEXPIRE") != [None]
+        connection.execute("DEBUG", "SET-ACTIVE-EXPIRE", 0)
         for transition in self.transitions:
-            wire.execute("SCRIPT", "LOAD", load_script(transition).text)
+            connection.execute("SCRIPT", "LOAD", load_script(transition).text)
         self.users: dict[str, RawConnection] = {}
         for name, patterns in _USERS.items():
-            wire.execute("ACL", "SETUSER", name, "on", "nopass", "+@all", *patterns)
+            connection.execute("ACL", "SETUSER", name, "on", "nopass", "+@all", *patterns)
             self.users[name] = RawConnection(path)
             self.users[name].execute("AUTH", name, "")
 
     @property
     def summary(self) -> str:
-        """How much was tried, in words."""
+        """The statistics as one line."""
         return (
-            f"{self.worlds} databases, {self.calls} calls, {self.refused} refused, "
-            f"{self.compared} compared with the script, {self.starved} without memory"
+            f"{self.cases} databases, {self.calls} calls, {self.rejected} rejected, "
+            f"{self.compared} compared with Lua, {self.allocation_failures} allocation failures"
         )
 
-    def begin(self, rng: Random) -> list[list[bytes]]:
-        """Empty the databases, choose the encodings, and return the commands of a world."""
-        self.wire.execute("FLUSHALL")
+    def reset(self, rng: Random) -> list[list[bytes]]:
+        """Flush the server, choose random encodings, and return the commands for a new database."""
+        self.connection.execute("FLUSHALL")
         for name, sizes in _ENCODINGS.items():
-            self.wire.execute("CONFIG", "SET", name, rng.choice(sizes))
-        self.worlds += 1
-        commands = random_database(rng, self.wire.now_ms())
-        return [command for command in commands if self.lets_fields_expire or command[0] != b"HPEXPIRE"]
+            self.connection.execute("CONFIG", "SET", name, rng.choice(sizes))
+        self.cases += 1
+        commands = random_database(rng, self.connection.now_ms())
+        return [command for command in commands if self.has_field_ttl or command[0] != b"HPEXPIRE"]
 
-    def run_world(self, number: int) -> None:
-        """Make the database of this number and try calls on it. Raises `FuzzError`."""
+    def run_case(self, number: int) -> None:
+        """Build the database for this case number and run random calls on it. Raises `FuzzError`."""
         rng = Random(f"{self.seed}/{number}")
-        commands = self.begin(rng)
+        commands = self.reset(rng)
         self.history = commands
-        # At one instant, so that both databases forget at one as well.
-        self.wire.pipeline(
+        # Use one transaction so that TTLs expire at the same time in both databases.
+        self.connection.pipeline(
             [[b"MULTI"], [b"SELECT", 0], *commands, [b"SELECT", 1], *commands, [b"SELECT", 0], [b"EXEC"]]
         )
-        time.sleep(0.003)  # what expires in a millisecond is gone
-        before = dump(self.wire)
+        time.sleep(0.003)  # let 1 ms TTLs expire
+        before = dump(self.connection)
         for _ in range(_CALLS):
             call = random_call(rng, self.transitions, tokens(before[0]))
             self.history = [*commands, call.command]
             user = rng.choice([*_USERS]) if rng.random() < 0.05 else ""
-            before = self._try(call, before, user=user, bare=rng.random() < 0.1)
-            if before[0].keys() != before[1].keys() or unclaimed(before[0]) != unclaimed(before[1]):
+            before = self._check_call(call, before, user=user, standalone=rng.random() < 0.1)
+            if before[0].keys() != before[1].keys() or comparable(before[0]) != comparable(before[1]):
                 break
-        compare_replica(self.wire, self.replica)
+        compare_replica(self.connection, self.replica)
 
-    def _try(self, call: FuzzCall, before: list[State], *, user: str, bare: bool) -> list[State]:
+    def _check_call(self, call: FuzzCall, before: list[State], *, user: str, standalone: bool) -> list[State]:
         self.calls += 1
         transition, keys = call.transition, len(call.transition.keys)
         script: list[bytes | int] = [b"EVALSHA", load_script(transition).sha1, min(keys, len(call.parts)), *call.parts]
-        others: list[Reply] = []
+        lua_replies: list[Reply] = []
         if user:
             reply = self.users[user].execute(*call.command)
-            is_free = transition.name in ("enqueue", "extend") and user == "part"
-            if user != "whole" and not is_free and not isinstance(reply, ErrorReply):
-                raise FuzzError(f"{user} is served: {reply!r:.300}")
-        elif bare:
-            reply = self.wire.execute(*call.command)
+            declares_all_keys = transition.name in ("enqueue", "extend") and user == "part"
+            if user != "whole" and not declares_all_keys and not isinstance(reply, ErrorReply):
+                raise FuzzError(f"user {user} was not rejected: {reply!r:.300}")
+        elif standalone:
+            reply = self.connection.execute(*call.command)
         else:
-            lines: list[list[bytes | int]] = [[b"SELECT", 0], [*call.command], [b"SELECT", 1], script, [b"SELECT", 0]]
-            replies = self.wire.pipeline([[b"MULTI"], *lines, [b"EXEC"]])
-            done = replies[-1]
-            if isinstance(done, ErrorReply):
-                raise FuzzError(f"EXEC: {done}")
-            reply, others = cast("list[Reply]", done)[1], cast("list[Reply]", done)[3:4]
-        after = dump(self.wire)
+            commands: list[list[bytes | int]] = [
+                [b"SELECT", 0],
+                [*call.command],
+                [b"SELECT", 1],
+                script,
+                [b"SELECT", 0],
+            ]
+            replies = self.connection.pipeline([[b"MULTI"], *commands, [b"EXEC"]])
+            results = replies[-1]
+            if isinstance(results, ErrorReply):
+                raise FuzzError(f"EXEC: {results}")
+            reply, lua_replies = cast("list[Reply]", results)[1], cast("list[Reply]", results)[3:4]
+        after = dump(self.connection)
         if isinstance(reply, ErrorReply):
-            self.refused += 1
-            self.starved += ALLOCATION_FAILED in reply.text
-            left = {key: entry for key, entry in before[0].items() if key in after[0] or cast("int", entry[2]) < 0}
-            if left != after[0]:
-                raise FuzzError(f"refused ({reply}), and yet:{difference(left, after[0])}")
-        if others and call.is_proper and self.has_one_clock:  # else two commands of one transaction have two instants
+            self.rejected += 1
+            self.allocation_failures += ALLOCATION_FAILED in reply.text
+            expected = {key: entry for key, entry in before[0].items() if key in after[0] or cast("int", entry[2]) < 0}
+            if expected != after[0]:
+                raise FuzzError(f"state changed despite an error ({reply}):{difference(expected, after[0])}")
+        if lua_replies and call.is_well_formed and self.has_transaction_clock:
             self.compared += 1
-            self._compare(reply, others[0], after)
+            self._compare(reply, lua_replies[0], after)
         return after
 
-    def _compare(self, reply: Reply, other: Reply, after: list[State]) -> None:
-        if isinstance(reply, ErrorReply) and any(text in str(reply) for text in (*_STRICTER, ALLOCATION_FAILED)):
-            return  # of a number the scripts read more spellings; no name is that long; all keys are of one queue
-        if _without_texts(reply) != _without_texts(other):
-            raise FuzzError(f"the module says {reply!r:.2000}\n   the script says {other!r:.2000}")
-        one, two = unclaimed(after[0]), unclaimed(after[1])
-        if one != two:
-            raise FuzzError(f"the module leaves another state than the script ({reply!r:.300}):{difference(one, two)}")
+    def _compare(self, reply: Reply, lua_reply: Reply, after: list[State]) -> None:
+        if isinstance(reply, ErrorReply) and any(
+            text in str(reply) for text in (*_MODULE_ONLY_ERRORS, ALLOCATION_FAILED)
+        ):
+            return
+        if _comparable_reply(reply) != _comparable_reply(lua_reply):
+            raise FuzzError(f"module replied {reply!r:.2000}\n   Lua replied {lua_reply!r:.2000}")
+        module_state, lua_state = comparable(after[0]), comparable(after[1])
+        if module_state != lua_state:
+            raise FuzzError(f"module and Lua states differ ({reply!r:.300}):{difference(module_state, lua_state)}")
 
 
-def _told(history: list[list[bytes]]) -> str:
+def _format_history(history: list[list[bytes]]) -> str:
     return json.dumps([[part.decode("latin-1") for part in command] for command in history])
 
 
-def main(new_fuzz: type[Fuzzer] = Fuzzer) -> int:
-    """Run the program, by this class."""
+def main(fuzzer_class: type[Fuzzer] = Fuzzer) -> int:
+    """Parse the command line, run the fuzzer and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=120.0)
     parser.add_argument("--seed", type=int, default=int(time.time()))
-    parser.add_argument("--world", type=int, default=None, help="run only this world")
-    parser.add_argument("--module", default=None)
-    parser.add_argument("--starve", action="store_true", help="the module is refused memory now and then")
-    parser.add_argument("--plain", action="store_true", help="the module has no sanitizers")
-    parser.add_argument("--keep-going", action="store_true", help="tell all findings but deaths, and go on")
+    parser.add_argument("--case", type=int, default=None, help="run only this case")
+    parser.add_argument("--module", default=None, help="path of the module to load")
+    parser.add_argument("--fail-alloc", action="store_true", help="make random allocations fail")
+    parser.add_argument("--no-sanitizers", action="store_true", help="the module was built without sanitizers")
+    parser.add_argument("--keep-going", action="store_true", help="continue after failures other than crashes")
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="emq-fuzz-"))
-    sanitized, starve_one_in = not options.plain, _STARVE_ONE_IN if options.starve else 0
-    module = options.module or str(_ROOT / "module" / ("emq-starved.so" if options.starve else "emq-sanitized.so"))
-    findings, port = 0, str(free_port())
+    sanitized, fail_alloc_one_in = not options.no_sanitizers, _FAIL_ALLOC_ONE_IN if options.fail_alloc else 0
+    default_module = _ROOT / "module" / ("emq-fail-alloc.so" if options.fail_alloc else "emq-sanitized.so")
+    module = options.module or str(default_module)
+    failures, port = 0, str(free_port())
     try:
         with (
             fuzz_server(
                 *(directory / "m", "--port", port, "--loadmodule", module, "--enable-module-command", "yes"),
                 sanitized=sanitized,
-                starve_one_in=starve_one_in,
-            ) as started,
+                fail_alloc_one_in=fail_alloc_one_in,
+            ) as primary,
             fuzz_server(
                 directory / "r", "--port", "0", "--replicaof", f"127.0.0.1 {port}", sanitized=False
-            ) as following,
-            RawConnection(started[0]) as wire,
-            RawConnection(following[0]) as replica,
+            ) as replica_server,
+            RawConnection(primary[0]) as connection,
+            RawConnection(replica_server[0]) as replica,
         ):
-            process = started[1]
+            process = primary[1]
             wait_for_replication(replica)
-            fuzz = new_fuzz(wire, replica, options.seed, started[0])
-            end, number = time.monotonic() + options.seconds, 0
-            while time.monotonic() < end:
-                number = options.world if options.world is not None else number
+            fuzz = fuzzer_class(connection, replica, options.seed, primary[0])
+            deadline, number = time.monotonic() + options.seconds, 0
+            while time.monotonic() < deadline:
+                number = options.case if options.case is not None else number
                 try:
-                    fuzz.run_world(number)
-                except FuzzError as finding:
-                    findings += 1
+                    fuzz.run_case(number)
+                except FuzzError as error:
+                    failures += 1
                     print(
-                        f"FINDING seed {options.seed} world {number}: {fuzz.history[-1]!r:.1500}\n   {finding}",
+                        f"FAILURE seed {options.seed} case {number}: {fuzz.history[-1]!r:.1500}\n   {error}",
                         flush=True,
                     )
                     if not options.keep_going:
-                        print(_told(fuzz.history)[:20000])
+                        print(_format_history(fuzz.history)[:20000])
                         return 1
-                except (ConnectionError, OSError) as gone:
+                except (ConnectionError, OSError) as error:
                     process.wait(20)
-                    print(f"DEATH seed {options.seed} world {number}: {fuzz.history[-1]!r:.3000}\n   {gone!r}")
-                    print((directory / "m" / "spoken").read_text(errors="replace")[:6000])
+                    print(f"CRASH seed {options.seed} case {number}: {fuzz.history[-1]!r:.3000}\n   {error!r}")
+                    print((directory / "m" / "output").read_text(errors="replace")[:6000])
                     log = (directory / "m" / "log").read_text(errors="replace")
                     print(log[max(log.find("BUG REPORT START") - 200, 0) :][:6000])
                     return 1
-                if options.world is not None:
+                if options.case is not None:
                     break
                 number += 1
-            print(f"seed {options.seed}: {fuzz.summary}, {findings} findings, in {options.seconds:.0f} s")
+            print(f"seed {options.seed}: {fuzz.summary}, {failures} failures in {options.seconds:.0f} s")
     finally:
         shutil.rmtree(directory, ignore_errors=True)
-    return 1 if findings else 0
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

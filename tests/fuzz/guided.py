@@ -1,8 +1,7 @@
-"""Fuzzes the module by libFuzzer, which is guided by coverage, inside a real server under the sanitizers.
+"""Run libFuzzer on the module inside a real server. Skipped if clang with libFuzzer is not installed.
 
-fuzz_guided.c says what an input means and what a finding is. `make fuzz` runs it; without clang and its libFuzzer it is
-left out. Inputs that reached something new stay in build/fuzz/corpus, and the next run goes on from them. That of a
-finding is written to build/fuzz, and `--again FILE` runs it alone. Other flags are libFuzzer's (`-seed=1`).
+guided.c defines the input format and the checks. The corpus persists in build/fuzz/corpus. A failing input is saved in
+build/fuzz and can be rerun with `--replay FILE`. Other flags, such as `-seed=1`, are passed to libFuzzer.
 """
 
 import argparse
@@ -20,41 +19,45 @@ from tests.support.connection import RawConnection
 __all__ = ["main"]
 
 _ROOT = Path(__file__).parents[2]
-_KEPT = _ROOT / "build" / "fuzz"
+_OUTPUT_DIR = _ROOT / "build" / "fuzz"
 _SEEDS = 500
 _INPUT_BYTES = 576
 _FLAGS = (f"-max_len={_INPUT_BYTES}", "-len_control=0", "-timeout=30", "-detect_leaks=0", "-print_funcs=0")
 
 
 def main(arguments: list[str]) -> int:
-    """Return 1 after a finding, else 0."""
+    """Run the fuzzer and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--seconds", type=int, default=30)
-    parser.add_argument("--again", type=Path)
+    parser.add_argument("--replay", type=Path)
     options, flags = parser.parse_known_args(arguments)
     fuzzer, asan = _runtime("fuzzer_no_main", "a"), _runtime("asan", "so")
     if fuzzer is None or asan is None or _library("libstdc++.so") is None:
-        print("There is no clang with libFuzzer here: the fuzzer that is guided by coverage is left out.")
+        print("Skipping coverage-guided fuzzing: clang with libFuzzer is not installed.")
         return 0
     subprocess.run(["make", "-s", "-C", str(_ROOT / "module"), "guided", f"LIBFUZZER={fuzzer}"], check=True)
-    _sow(_KEPT / "corpus")
-    seconds = max(options.seconds, 1)  # to libFuzzer 0 is for ever
-    inputs = (options.again or _KEPT / "corpus").resolve()
-    code, said = _run(asan, [*_FLAGS, f"-max_total_time={seconds}", f"-artifact_prefix={_KEPT}/", *flags, str(inputs)])
-    print("\n".join(line for line in said.splitlines() if not line.startswith(("#", '"')) or "DONE" in line))
+    _seed_corpus(_OUTPUT_DIR / "corpus")
+    seconds = max(options.seconds, 1)  # libFuzzer treats 0 as unlimited
+    inputs = (options.replay or _OUTPUT_DIR / "corpus").resolve()
+    code, output = _run(
+        asan, [*_FLAGS, f"-max_total_time={seconds}", f"-artifact_prefix={_OUTPUT_DIR}/", *flags, str(inputs)]
+    )
+    print("\n".join(line for line in output.splitlines() if not line.startswith(("#", '"')) or "DONE" in line))
     return 0 if code == 0 else 1
 
 
-def _sow(corpus: Path) -> None:
-    """Begin with programs of dice: what libFuzzer grows from nothing is mostly one byte again and again."""
+def _seed_corpus(corpus: Path) -> None:
+    """Seed with random bytes. From an empty corpus, libFuzzer mostly generates runs of one byte."""
     corpus.mkdir(parents=True, exist_ok=True)
     for number in range(_SEEDS):
         (corpus / f"seed-{number}").write_bytes(Random(number).randbytes(_INPUT_BYTES))
 
 
-def _runtime(name: str, ending: str) -> str | None:
-    """Return the path of a library of clang's own, which are named in one of two ways."""
-    return _library(f"libclang_rt.{name}-{platform.machine()}.{ending}") or _library(f"libclang_rt.{name}.{ending}")
+def _runtime(name: str, extension: str) -> str | None:
+    """Locate a clang runtime library under either of its naming schemes."""
+    return _library(f"libclang_rt.{name}-{platform.machine()}.{extension}") or _library(
+        f"libclang_rt.{name}.{extension}"
+    )
 
 
 def _library(name: str) -> str | None:
@@ -65,15 +68,18 @@ def _library(name: str) -> str | None:
 
 
 def _run(asan: str, flags: list[str]) -> tuple[int, str]:
-    """Return how the server ended, and what was said: after a finding also the end of its log."""
+    """Return the server's exit code and output, plus the end of its log on failure."""
     settings = ("--port", "0", "--loadmodule", str(_ROOT / "module" / "emq-guided.so"), "--crash-log-enabled", "no")
     with tempfile.TemporaryDirectory(prefix="emq-") as directory:
-        home = Path(directory, "m")
-        with fuzz_server(home, *settings, sanitized=True, asan=asan) as (path, process), RawConnection(path) as wire:
-            wire.send([["FUZZ", *flags]])
+        server_dir = Path(directory, "m")
+        with (
+            fuzz_server(server_dir, *settings, sanitized=True, asan=asan) as (path, process),
+            RawConnection(path) as connection,
+        ):
+            connection.send([["FUZZ", *flags]])
             code = process.wait()
-        log = (home / "log").read_text(errors="replace")[-1000:] if code else ""
-        return code, (home / "spoken").read_text(errors="replace") + log
+        log = (server_dir / "log").read_text(errors="replace")[-1000:] if code else ""
+        return code, (server_dir / "output").read_text(errors="replace") + log
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The fuzzer's servers: one under the sanitizers that has the module, and a plain one that follows it."""
+"""Start servers for the fuzzers, optionally with the sanitizer runtime preloaded."""
 
 import subprocess
 import time
@@ -13,9 +13,9 @@ from tests.support.servers import server_binary
 __all__ = ["fuzz_server", "wait_for_replication"]
 
 
-def _preloaded(directory: Path, asan: str) -> str:
-    """Return what a server must have loaded first that loads a sanitized module."""
-    shim, source = directory / "shallow.so", Path(__file__).with_name("fuzz_shallow.c")
+def _ld_preload(directory: Path, asan: str) -> str:
+    """Return the LD_PRELOAD value needed to load a sanitized module."""
+    shim, source = directory / "no_deepbind.so", Path(__file__).with_name("no_deepbind.c")
     subprocess.run(["gcc", "-shared", "-fPIC", "-o", str(shim), str(source), "-ldl"], check=True)
     asan = asan or subprocess.check_output(["gcc", "-print-file-name=libasan.so"], text=True).strip()
     return f"{shim}:{asan}"
@@ -23,38 +23,27 @@ def _preloaded(directory: Path, asan: str) -> str:
 
 @contextmanager
 def fuzz_server(
-    directory: Path, *arguments: str, sanitized: bool, starve_one_in: int = 0, asan: str = ""
+    directory: Path, *arguments: str, sanitized: bool, fail_alloc_one_in: int = 0, asan: str = ""
 ) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
-    """Start a server. Yields its socket and its process; what it says is in the files `spoken` and `log` there.
+    """Start a server and yield its socket path and process. It writes `output` and `log` in `directory`.
 
-    `asan` is the sanitizer's library, for a module that gcc has not built.
+    `asan` is the path of the ASan runtime, and defaults to gcc's.
     """
     directory.mkdir(parents=True)
     path = str(directory / "s.sock")
-    env = {"PATH": "/usr/bin:/bin", "EMQ_STARVE_ONE_IN": str(starve_one_in)}
+    env = {"PATH": "/usr/bin:/bin", "EMQ_FAIL_ALLOC_ONE_IN": str(fail_alloc_one_in)}
     if sanitized:
-        # Freed memory is filled, so that the server, which is not instrumented, falls over it too.
+        # Overwrite freed memory, so that a use after free also crashes the uninstrumented server.
         env["ASAN_OPTIONS"] = (
             "detect_leaks=0:abort_on_error=1:max_free_fill_size=65536:free_fill_byte=253:handle_segv=0:verify_asan_link_order=0"
         )
         env["UBSAN_OPTIONS"] = "halt_on_error=1:print_stacktrace=1:abort_on_error=1"
-        env["LD_PRELOAD"] = _preloaded(directory, asan)
+        env["LD_PRELOAD"] = _ld_preload(directory, asan)
     command = [server_binary(), "--unixsocket", path, "--dir", str(directory), "--logfile", str(directory / "log")]
-    command += [
-        "--crash-memcheck-enabled",
-        "no",
-        "--save",
-        "",
-        "--appendonly",
-        "no",
-        "--enable-debug-command",
-        "yes",
-        "--bind",
-        "127.0.0.1",
-        *arguments,
-    ]
-    with (directory / "spoken").open("wb") as spoken:
-        process = subprocess.Popen(command, env=env, stdout=spoken, stderr=spoken)
+    command += ["--save", "", "--appendonly", "no", "--repl-diskless-sync-delay", "0", "--bind", "127.0.0.1"]
+    command += ["--crash-memcheck-enabled", "no", "--enable-debug-command", "yes", *arguments]
+    with (directory / "output").open("wb") as output:
+        process = subprocess.Popen(command, env=env, stdout=output, stderr=output)
     try:
         for _ in range(2000):
             try:
@@ -62,10 +51,10 @@ def fuzz_server(
                 break
             except OSError:
                 if process.poll() is not None:
-                    raise RuntimeError((directory / "spoken").read_text() + (directory / "log").read_text()) from None
-                time.sleep(0.01)  # a server that starts gives no signal to wait for
+                    raise RuntimeError((directory / "output").read_text() + (directory / "log").read_text()) from None
+                time.sleep(0.01)
         else:
-            raise RuntimeError("the server does not listen")
+            raise RuntimeError("the server did not start")
         yield path, process
     finally:
         process.kill()
@@ -73,9 +62,9 @@ def fuzz_server(
 
 
 def wait_for_replication(replica: RawConnection) -> None:
-    """Return once the replica follows."""
+    """Wait until the replica has finished its initial sync."""
     for _ in range(2000):
         if b"master_link_status:up" in cast("bytes", replica.execute("INFO", "replication")):
             return
-        time.sleep(0.01)  # a replica that catches up gives no signal to wait for
-    raise RuntimeError("the replica does not follow")
+        time.sleep(0.01)
+    raise RuntimeError("the replica did not sync")

@@ -1,4 +1,4 @@
-"""The whole state of the fuzzer's databases: reading it, comparing it, and what a difference is told as."""
+"""Dump and compare the fuzzer's databases."""
 
 import time
 from typing import cast
@@ -7,7 +7,7 @@ from echomq.protocol.call import ErrorReply, Reply
 from tests.fuzz.databases import BASE
 from tests.support.connection import RawConnection
 
-__all__ = ["FuzzError", "State", "compare_replica", "difference", "dump", "tokens", "unclaimed"]
+__all__ = ["FuzzError", "State", "comparable", "compare_replica", "difference", "dump", "tokens"]
 
 _DUMP = b"""
 local out = {}
@@ -23,8 +23,8 @@ for db = 0, 1 do
     elseif kind == 'hash' then
       value = redis.call('HGETALL', key)
       for at = 1, #value, 2 do
-        local told = redis.pcall('HPEXPIRETIME', key, 'FIELDS', 1, value[at])
-        if not told.err and told[1] >= 0 then fields[#fields + 1] = {value[at], told[1]} end
+        local expiry = redis.pcall('HPEXPIRETIME', key, 'FIELDS', 1, value[at])
+        if not expiry.err and expiry[1] >= 0 then fields[#fields + 1] = {value[at], expiry[1]} end
       end
     end
     found[#found + 1] = {key, kind, value, redis.call('PEXPIRETIME', key), fields}
@@ -37,7 +37,7 @@ State = dict[bytes, tuple[object, ...]]
 
 
 class FuzzError(Exception):
-    """What must not be."""
+    """The fuzzer found a violated invariant."""
 
 
 def _value(kind: bytes, value: Reply) -> object:
@@ -50,7 +50,7 @@ def _value(kind: bytes, value: Reply) -> object:
 
 
 def tokens(state: State) -> dict[bytes, bytes]:
-    """Return the attempts of all rows by their ids."""
+    """Return the current fencing token of every job, by id."""
     rows = BASE + b"job:"
     return {
         key[len(rows) :]: value[b"attempts"]
@@ -59,54 +59,56 @@ def tokens(state: State) -> dict[bytes, bytes]:
     }
 
 
-def dump(wire: RawConnection) -> list[State]:
-    """Return the whole of databases 0 and 1: kind, value and instant of expiry of each key, and of fields."""
-    reply = wire.execute(b"EVAL", _DUMP, 0)
+def dump(connection: RawConnection) -> list[State]:
+    """Dump databases 0 and 1: the type, value, expiry time and field expiry times of every key."""
+    reply = connection.execute(b"EVAL", _DUMP, 0)
     if isinstance(reply, ErrorReply):
         raise reply
-    found: list[State] = []
+    dumps: list[State] = []
     for rows in cast("list[list[list[Reply]]]", reply):
         state: State = {}
-        for key, kind, value, until, fields in rows:
+        for key, kind, value, expires_at, fields in rows:
             assert isinstance(key, bytes)
             assert isinstance(kind, bytes)
-            state[key] = (kind, _value(kind, value), until, sorted(cast("list[list[Reply]]", fields), key=repr))
-        found.append(state)
-    return found
+            state[key] = (kind, _value(kind, value), expires_at, sorted(cast("list[list[Reply]]", fields), key=repr))
+        dumps.append(state)
+    return dumps
 
 
-def difference(one: State, other: State) -> str:
-    names = sorted(name for name in one.keys() | other.keys() if one.get(name) != other.get(name))
-    return "".join(f"\n  {name!r:.200}\n    {one.get(name)!r:.900}\n    {other.get(name)!r:.900}" for name in names[:8])
+def difference(left: State, right: State) -> str:
+    names = sorted(name for name in left.keys() | right.keys() if left.get(name) != right.get(name))
+    return "".join(
+        f"\n  {name!r:.200}\n    {left.get(name)!r:.900}\n    {right.get(name)!r:.900}" for name in names[:8]
+    )
 
 
-def unclaimed(state: State) -> State:
-    """A state as far as both must agree: `claimed_at` is the module's own, and errors are texts for a person.
+def comparable(state: State) -> State:
+    """Remove the expected differences between the module and Lua.
 
-    A count that expires on its own goes on doing so where the script has raised it.
+    Only the module writes `claimed_at`, error messages may differ, and only Lua keeps the TTL of a metrics field.
     """
-    plain: State = {}
-    for key, (kind, value, until, fields) in state.items():
-        agreed: object = value
+    result: State = {}
+    for key, (kind, value, expires_at, fields) in state.items():
+        filtered: object = value
         if isinstance(value, dict):
-            agreed = {n: v for n, v in value.items() if n not in (b"claimed_at", b"last_error")}
-        plain[key] = (kind, agreed, until, [] if b"}:metrics:" in key else fields)
-    return plain
+            filtered = {n: v for n, v in value.items() if n not in (b"claimed_at", b"last_error")}
+        result[key] = (kind, filtered, expires_at, [] if b"}:metrics:" in key else fields)
+    return result
 
 
-def _staying(state: State, until_ms: int) -> State:
+def _without_expiring(state: State, until_ms: int) -> State:
     return {key: entry for key, entry in state.items() if not 0 <= cast("int", entry[2]) <= until_ms}
 
 
-def compare_replica(wire: RawConnection, replica: RawConnection) -> None:
-    """Raise `FuzzError` when the replica is not equal once it has everything."""
-    wire.execute("SET", "fuzz:marker", "1")  # the server waits for the writes of the line that asks
-    wire.execute("DEL", "fuzz:marker")
-    if wire.execute("WAIT", 1, 20000) != 1:
-        raise FuzzError("the replica does not follow")
-    state, found = dump(wire), dump(replica)
-    soon = int(time.time() * 1000) + 5000  # what expires by then may be gone in the later of two looks
+def compare_replica(connection: RawConnection, replica: RawConnection) -> None:
+    """Wait for the replica to catch up, and raise `FuzzError` if it differs."""
+    connection.execute("SET", "fuzz:marker", "1")  # WAIT covers only writes up to this connection's last one
+    connection.execute("DEL", "fuzz:marker")
+    if connection.execute("WAIT", 1, 20000) != 1:
+        raise FuzzError("the replica did not catch up")
+    state, dumps = dump(connection), dump(replica)
+    soon = int(time.time() * 1000) + 5000  # such keys may expire between the two dumps
     for number in (0, 1):
-        one, two = _staying(state[number], soon), _staying(found[number], soon)
-        if one != two:
-            raise FuzzError(f"the replica differs in database {number}:{difference(one, two)}")
+        left, right = _without_expiring(state[number], soon), _without_expiring(dumps[number], soon)
+        if left != right:
+            raise FuzzError(f"the replica differs in database {number}:{difference(left, right)}")

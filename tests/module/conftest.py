@@ -1,4 +1,4 @@
-"""A server that has the module, for tests that empty it and change its settings."""
+"""A dedicated server with the native module, for tests that flush or reconfigure it."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -11,30 +11,29 @@ from tests.support.servers import RealServer, valkey_server
 
 
 @pytest.fixture(scope="session")
-def own_server(module: str) -> Iterator[RealServer]:
-    """A server of this worker that has the module and may unload it."""
+def dedicated_server(module: str) -> Iterator[RealServer]:
+    """One server per test process, with MODULE commands enabled."""
     with valkey_server("--loadmodule", module, "--enable-module-command", "yes") as server:
         yield server
 
 
 @pytest.fixture
-def server(own_server: RealServer) -> Iterator[RealServer]:
-    """That server, empty, and emptied afterwards."""
-    yield own_server
-    with RawConnection(own_server.unix_path) as wire:
-        assert wire.execute("FLUSHALL") == b"OK"
+def server(dedicated_server: RealServer) -> Iterator[RealServer]:
+    """The dedicated server, flushed after each test."""
+    yield dedicated_server
+    with RawConnection(dedicated_server.unix_path) as connection:
+        assert connection.execute("FLUSHALL") == b"OK"
 
 
 @pytest.fixture
-def wire(server: RealServer) -> Iterator[RawConnection]:
-    """A line to it."""
-    with RawConnection(server.unix_path) as wire:
-        yield wire
+def connection(server: RealServer) -> Iterator[RawConnection]:
+    with RawConnection(server.unix_path) as connection:
+        yield connection
 
 
 @pytest.fixture
 def body(server: RealServer) -> Iterator[ModuleBody]:
-    """The commands of its module, over a database that is empty in the end."""
+    """Runs transitions through the module, and flushes its database afterwards."""
     with closing(ModuleBody(server.unix_path)) as body:
         yield body
         body.flush()

@@ -1,10 +1,6 @@
-"""What the module opens beside the keys that a command declares, nobody reaches who may not use the whole queue.
-
-The server asks the access list for the declared keys alone, so the module sees to the rest: docs/wire.md, Rights.
-"""
+"""ACL enforcement for undeclared keys, which the server does not check by itself."""
 
 import itertools
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,7 +18,8 @@ from echomq.protocol.scripts import load_script
 from echomq.protocol.transitions.ack import complete
 from echomq.protocol.transitions.claim import claim
 from echomq.protocol.transitions.enqueue import enqueue
-from tests.contract.samples import SAMPLES, Sample
+from tests.contract.samples import Sample
+from tests.module.helpers import NATIVE_SAMPLES, compile_c, native_command
 from tests.support.blocking_take import TakeReply, TakeRequest, wait_for_blocked
 from tests.support.case import Case
 from tests.support.connection import CommandPart, RawConnection
@@ -38,69 +35,51 @@ DATABASE = 9
 USERS = {
     "whole": ["~emq:{a}:*"],
     "any": ["~emq:{*"],
-    # All that the commands for flat jobs declare, and all but what has a `g` there.
+    # Every key that the flat-set commands declare, but not the whole queue.
     "part": [
         *(f"~emq:{{a}}:{name}" for name in ["ring", "active", "pending", "schedule", "meta", "wake", "dead", "job:*"]),
         "~emq:{a}:",
         "~{emq}:*",
     ],
-    # A claim names the base, which is no key that this pattern matches.
+    # Keys not starting with "g". The pattern does not match the base itself, which claims declare.
     "bare": ["~emq:{a}:[^g]*", "~{emq}:*"],
     "most": ["~emq:{a}:[^g]*", "~emq:{a}:", "~{emq}:*"],
 }
 HERE = Path(__file__).parent
 
 
-def command(call: Call[object]) -> list[CommandPart]:
-    return [f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args]
-
-
-def script(call: Call[object], parts: list[CommandPart]) -> list[CommandPart]:
+def lua_command(call: Call[object], parts: list[CommandPart]) -> list[CommandPart]:
     return ["EVAL", load_script(call.transition).text, len(call.keys), *parts]
 
 
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> str:
     library = tmp_path_factory.mktemp("relay") / "relay.so"
-    headers = f"-I{HERE.parents[1] / 'module'}"
-    subprocess.run(
-        ["cc", "-std=gnu11", "-fPIC", "-shared", headers, "-o", str(library), str(HERE / "relay.c")], check=True
-    )
-    return str(library)
+    return compile_c(library, "-shared", HERE / "relay.c")
 
 
 @pytest.fixture(scope="module")
 def server(module: str, relay: str) -> Iterator[RealServer]:
     with valkey_server("--loadmodule", module, "--loadmodule", relay) as server:
-        with RawConnection(server.unix_path) as wire:
+        with RawConnection(server.unix_path) as connection:
             for name, patterns in USERS.items():
-                assert wire.execute("ACL", "SETUSER", name, "on", "nopass", "+@all", *patterns) == b"OK"
+                assert connection.execute("ACL", "SETUSER", name, "on", "nopass", "+@all", *patterns) == b"OK"
         yield server
 
 
-@pytest.fixture
-def body(server: RealServer) -> Iterator[ModuleBody]:
-    body = ModuleBody(server.unix_path)
-    try:
-        yield body
-    finally:
-        body.flush()
-        body.close()
+def connect_as(server: RealServer, user: str) -> RawConnection:
+    connection = RawConnection(server.unix_path)
+    assert connection.execute("AUTH", user, "") == b"OK"
+    assert connection.execute("SELECT", DATABASE) == b"OK"
+    return connection
 
 
-def line(server: RealServer, user: str) -> RawConnection:
-    wire = RawConnection(server.unix_path)
-    assert wire.execute("AUTH", user, "") == b"OK"
-    assert wire.execute("SELECT", DATABASE) == b"OK"
-    return wire
-
-
-def of(state: State, keys: QueueKeys) -> State:
+def queue_state(state: State, keys: QueueKeys) -> State:
     return {key: entry for key, entry in state.items() if key.startswith(keys.base)}
 
 
-def both(body: ModuleBody, sample: Sample) -> tuple[Call[object], Call[object], State]:
-    """Load the sample into either queue. Return the calls, and what there is."""
+def load_both_queues(body: ModuleBody, sample: Sample) -> tuple[Call[object], Call[object], State]:
+    """Load the sample into both queues, and return both calls and the resulting state."""
     (mine, my_call), (theirs, their_call) = (sample.build(Case(body, keys)) for keys in (MINE, THEIRS))
     state = {**mine.state(), **theirs.state()}
     for key, entry in state.items():
@@ -111,102 +90,97 @@ def both(body: ModuleBody, sample: Sample) -> tuple[Call[object], Call[object], 
     return my_call, their_call, body.dump()
 
 
-def mixtures(mine: list[CommandPart], theirs: list[CommandPart]) -> Iterator[list[CommandPart]]:
-    """Yield the one call with each part, and each two, in the other's words; and the other way round."""
-    places = [at for at, (one, other) in enumerate(zip(mine, theirs, strict=True)) if one != other]
-    for count in (1, 2, len(places) - 1):
-        for chosen in itertools.combinations(places, count):
-            yield [theirs[at] if at in chosen else part for at, part in enumerate(mine)]
+def mixed_arguments(mine: list[CommandPart], theirs: list[CommandPart]) -> Iterator[list[CommandPart]]:
+    """Yield argument lists that mix the keys of the two queues."""
+    positions = [index for index, (one, other) in enumerate(zip(mine, theirs, strict=True)) if one != other]
+    for count in (1, 2, len(positions) - 1):
+        for chosen in itertools.combinations(positions, count):
+            yield [theirs[index] if index in chosen else part for index, part in enumerate(mine)]
     yield theirs
 
 
-def told(reply: Reply) -> str:
+def reply_text(reply: Reply) -> str:
     return f"{reply.text}" if isinstance(reply, ErrorReply) else repr(reply)
 
 
-SERVED = [sample for sample in SAMPLES if sample.name.split()[0] in NATIVE_COMMANDS]
-
-
-@pytest.mark.parametrize("sample", SERVED, ids=str)
-def test_who_may_use_one_queue_reaches_no_other(server: RealServer, body: ModuleBody, sample: Sample) -> None:
-    mine, theirs, before = both(body, sample)
+@pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+def test_user_cannot_reach_another_queue(server: RealServer, body: ModuleBody, sample: Sample) -> None:
+    mine, theirs, before = load_both_queues(body, sample)
     tried = 0
-    with line(server, "whole") as wire:
-        for parts in mixtures([*mine.keys, *mine.args], [*theirs.keys, *theirs.args]):
-            for words in ([f"EMQ.{mine.transition.name.upper()}", *parts], script(mine, parts)):
+    with connect_as(server, "whole") as connection:
+        for parts in mixed_arguments([*mine.keys, *mine.args], [*theirs.keys, *theirs.args]):
+            for args in ([f"EMQ.{mine.transition.name.upper()}", *parts], lua_command(mine, parts)):
                 tried += 1
-                reply = wire.execute(*words)
-                assert SECRET.decode() not in told(reply)
+                reply = connection.execute(*args)
+                assert SECRET.decode() not in reply_text(reply)
                 after = body.dump()
-                assert of(after, THEIRS) == of(before, THEIRS), words
-                if words[0] != "EVAL":
-                    assert isinstance(reply, ErrorReply), words
-                    assert of(after, MINE) == of(before, MINE), words
+                assert queue_state(after, THEIRS) == queue_state(before, THEIRS), args
+                if args[0] != "EVAL":
+                    assert isinstance(reply, ErrorReply), args
+                    assert queue_state(after, MINE) == queue_state(before, MINE), args
                 body.flush()
                 body.load(before)
     assert tried >= 4
 
 
-def test_the_samples_are_of_every_command() -> None:
-    names = {sample.build(Case(cast("ModuleBody", _Clock()), MINE))[1].transition.name for sample in SERVED}
+def test_samples_cover_every_command() -> None:
+    names = {sample.build(Case(cast("ModuleBody", _Clock()), MINE))[1].transition.name for sample in NATIVE_SAMPLES}
     assert names == NATIVE_COMMANDS
 
 
 class _Clock:
-    def at_ms(self, instant: int) -> int:
-        return instant
+    def at_ms(self, time_ms: int) -> int:
+        return time_ms
 
 
 @pytest.mark.parametrize("user", ["whole", "any"])
-@pytest.mark.parametrize("sample", SERVED, ids=str)
-def test_who_may_use_a_whole_queue_is_served_as_by_the_script(
+@pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+def test_user_with_whole_queue_access_is_allowed(
     server: RealServer, body: ModuleBody, sample: Sample, user: str
 ) -> None:
-    call, _, before = both(body, sample)
-    with line(server, user) as wire:
-        reply = wire.execute(*command(call))
+    call, _, before = load_both_queues(body, sample)
+    with connect_as(server, user) as connection:
+        reply = connection.execute(*native_command(call))
         assert not isinstance(reply, ErrorReply), reply.text
-        after = of(body.dump(), MINE)
+        after = queue_state(body.dump(), MINE)
         body.flush()
         body.load(before)
-        reply = wire.execute(*script(call, [*call.keys, *call.args]))
+        reply = connection.execute(*lua_command(call, [*call.keys, *call.args]))
         assert not isinstance(reply, ErrorReply), reply.text
-    assert of(body.dump(), MINE).keys() == after.keys()
+    assert queue_state(body.dump(), MINE).keys() == after.keys()
 
 
 @pytest.mark.parametrize("user", ["part", pytest.param("most", marks=needs("prefix_rights"))])
-@pytest.mark.parametrize("sample", SERVED, ids=str)
-def test_who_may_use_a_part_is_sent_to_the_script_and_nothing_is_changed(
-    server: RealServer, body: ModuleBody, sample: Sample, user: str
-) -> None:
-    call, _, before = both(body, sample)
-    with line(server, user) as wire:
-        reply = wire.execute(*command(call))
+@pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+def test_user_with_partial_access_gets_noperm(server: RealServer, body: ModuleBody, sample: Sample, user: str) -> None:
+    call, _, before = load_both_queues(body, sample)
+    with connect_as(server, user) as connection:
+        reply = connection.execute(*native_command(call))
         if call.transition.name in ("enqueue", "extend"):
-            assert not isinstance(reply, ErrorReply), "it opens nothing that it does not declare"
+            assert not isinstance(reply, ErrorReply), "this command declares all its keys"
             return
         assert isinstance(reply, ErrorReply)
         assert reply.code == "NOPERM"
         assert body.dump() == before
 
 
-def test_the_connector_goes_on_by_the_script_for_who_may_use_a_part(server: RealServer, body: ModuleBody) -> None:
+def test_connector_falls_back_to_lua_with_partial_access(server: RealServer, body: ModuleBody) -> None:
     body.load(Case(body, MINE).seed().pending(J1).state())
     options = ConnectionOptions(url=f"unix://part:x@{server.unix_path}?db={DATABASE}")
     with SyncConnector(options) as client:
-        answer = client.run(claim(MINE, lease_ms=HOUR))
-    assert isinstance(answer, Claimed)
-    assert answer.job_id == J1
+        verdict = client.run(claim(MINE, lease_ms=HOUR))
+    assert isinstance(verdict, Claimed)
+    assert verdict.job_id == J1
 
 
 @pytest.mark.parametrize("by", [pytest.param("command", marks=needs("prefix_rights")), "script"])
-def test_a_claim_needs_the_base_too_and_adding_a_flat_job_does_not(
-    server: RealServer, body: ModuleBody, by: str
-) -> None:
-    with line(server, "bare") as wire:
+def test_claim_requires_base_key_but_enqueue_does_not(server: RealServer, body: ModuleBody, by: str) -> None:
+    with connect_as(server, "bare") as connection:
         calls: list[Call[object]] = [enqueue(MINE, J1, b"x"), claim(MINE, lease_ms=HOUR)]
         added, claimed = (
-            wire.execute(*(command(call) if by == "command" else script(call, [*call.keys, *call.args])))
+            connection.execute(
+                *(native_command(call) if by == "command" else lua_command(call, [*call.keys, *call.args]))
+            )
             for call in calls
         )
     assert added == 1
@@ -215,110 +189,100 @@ def test_a_claim_needs_the_base_too_and_adding_a_flat_job_does_not(
 
 
 @pytest.mark.parametrize("by", ["command", "script", "transaction"])
-def test_a_parent_in_another_queue_is_told_by_the_own_outbox_alone(
-    server: RealServer, body: ModuleBody, by: str
-) -> None:
-    """So nobody writes into a queue that he may not write, whatever a row says."""
-    case, there = Case(body, MINE), Case(body, THEIRS)
+def test_parent_in_another_queue_is_notified_only_through_outbox(server: RealServer, body: ModuleBody, by: str) -> None:
+    """Row contents must not let a user write to another queue."""
+    case, other_case = Case(body, MINE), Case(body, THEIRS)
     own = case.seed().active(J1, 1, expires=1, parent=bytes(PARENT), parent_queue=b"b")
-    body.load({**own.state(), **there.seed().row(PARENT, state=b"awaiting_children").state()})
+    body.load({**own.state(), **other_case.seed().row(PARENT, state=b"awaiting_children").state()})
     before, call = body.dump(), complete(MINE, J1, Token(1), result=b"r")
-    with line(server, "whole") as wire:
+    with connect_as(server, "whole") as connection:
         match by:
             case "command":
-                reply = wire.execute(*command(call))
+                reply = connection.execute(*native_command(call))
             case "script":
-                reply = wire.execute(*script(call, [*call.keys, *call.args]))
+                reply = connection.execute(*lua_command(call, [*call.keys, *call.args]))
             case _:
-                reply = cast("list[Reply]", wire.pipeline([["MULTI"], command(call), ["EXEC"]])[-1])[0]
+                reply = cast("list[Reply]", connection.pipeline([["MULTI"], native_command(call), ["EXEC"]])[-1])[0]
     assert reply == 1
     after = body.dump()
-    assert of(after, THEIRS) == of(before, THEIRS)
+    assert queue_state(after, THEIRS) == queue_state(before, THEIRS)
     assert after[MINE.flow_outbox].value == (b"b\0%b\0%b\0r" % (PARENT, J1),)
 
 
-# --- keys of another form ---------------------------------------------------------------------------------------------
-
-ODD: dict[str, list[CommandPart]] = {
-    "is no queue's": ["pending", "emq:{a}:active", "emq:{a}:"],
-    "is no queue's: ": ["emq:{}:pending", "emq:{}:active", "emq:{}:"],
-    "is no queue's: it": ["emq:{a}", "emq:{a}:active", "emq:{a}:"],
-    "is no queue's: it does": ["", "", ""],
-    "is no queue's: it does not": ["emq:{}x}:pending", "emq:{}x}:active", "emq:{}x}:"],
-    "is no queue's: it does not begin": ["emq:{}}:pending", "emq:{}}:active", "emq:{}}:"],
-    "of another queue than the first": ["emq:{a}:pending", "emq:{a}", "emq:{a}:"],
-    "of another queue than": ["emq:{a}:pending", "emq:{a}:active", "emq:{a}"],
-    "of another queue": ["emq:{a}:pending", "emq:{a}:active", ""],
-    "base must be": ["emq:{a}:pending", "emq:{a}:active", "emq:{a}:job:"],
-}
-
-
-@pytest.mark.parametrize("sentence", ODD)
-def test_keys_of_no_queue_are_refused(server: RealServer, body: ModuleBody, sentence: str) -> None:
+@pytest.mark.parametrize(
+    ("key_names", "message"),
+    [
+        (["pending", "emq:{a}:active", "emq:{a}:"], "must start with"),
+        (["emq:{}:pending", "emq:{}:active", "emq:{}:"], "must start with"),
+        (["emq:{a}", "emq:{a}:active", "emq:{a}:"], "must start with"),
+        (["", "", ""], "must start with"),
+        (["emq:{}x}:pending", "emq:{}x}:active", "emq:{}x}:"], "must start with"),
+        (["emq:{}}:pending", "emq:{}}:active", "emq:{}}:"], "must start with"),
+        (["emq:{a}:pending", "emq:{a}", "emq:{a}:"], "same queue"),
+        (["emq:{a}:pending", "emq:{a}:active", "emq:{a}"], "same queue"),
+        (["emq:{a}:pending", "emq:{a}:active", ""], "same queue"),
+        (["emq:{a}:pending", "emq:{a}:active", "emq:{a}:job:"], "base must be"),
+    ],
+)
+def test_rejects_keys_without_common_queue_prefix(body: ModuleBody, key_names: list[str], message: str) -> None:
     body.load(Case(body, MINE).seed().pending(J1).state())
     before = body.dump()
-    reply = body.connection.execute("EMQ.CLAIM", *ODD[sentence], "1000")
+    reply = body.connection.execute("EMQ.CLAIM", *key_names, "1000")
     assert isinstance(reply, ErrorReply)
-    assert sentence in reply.text
+    assert message in reply.text
     assert body.dump() == before
 
 
-def test_a_name_ends_at_the_first_brace_and_colon(server: RealServer, body: ModuleBody) -> None:
-    """So a key of one queue that has the end of another name in it is of the first."""
-    with line(server, "whole") as wire:
+def test_queue_name_ends_at_first_brace_and_colon(server: RealServer, body: ModuleBody) -> None:
+    with connect_as(server, "whole") as connection:
         inner = "emq:{a}:job:x}:"
-        reply = wire.execute("EMQ.CLAIM", f"{inner}pending", f"{inner}active", inner, "1000")
+        reply = connection.execute("EMQ.CLAIM", f"{inner}pending", f"{inner}active", inner, "1000")
         assert isinstance(reply, ErrorReply)
         assert "base must be" in reply.text
 
 
-# --- nobody's calls ---------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("inside", [False, True])
-def test_another_module_is_served_without_a_user(server: RealServer, body: ModuleBody, inside: bool) -> None:
+@pytest.mark.parametrize("in_script", [False, True])
+def test_other_module_can_call_without_user(server: RealServer, body: ModuleBody, in_script: bool) -> None:
     body.load(Case(body, MINE).seed().pending(J1).state())
-    words: list[CommandPart] = ["RELAY", *command(claim(MINE, lease_ms=HOUR))]
-    if inside:
-        words = ["EVAL", "return redis.call(unpack(ARGV))", 0, *words]
-    reply = body.connection.execute(*words)
+    args: list[CommandPart] = ["RELAY", *native_command(claim(MINE, lease_ms=HOUR))]
+    if in_script:
+        args = ["EVAL", "return redis.call(unpack(ARGV))", 0, *args]
+    reply = body.connection.execute(*args)
     assert not isinstance(reply, ErrorReply), reply.text
     assert cast("list[Reply]", reply)[0] == bytes(J1)
 
 
 @needs("module_categories")
-def test_another_module_that_takes_a_promise_is_answered_at_once(server: RealServer, body: ModuleBody) -> None:
-    """Servers fall over a promise that is given up while a command of a module waits."""
-    told = TakeReply.decode(body.connection.execute("RELAYK", *TakeRequest(block_ms=60_000).command(MINE)))
-    assert told.waited_ms == -1
+def test_other_module_is_never_blocked(server: RealServer, body: ModuleBody) -> None:
+    """Servers crash if a module abandons the promise for a blocked module command."""
+    reply = TakeReply.decode(body.connection.execute("RELAYK", *TakeRequest(block_ms=60_000).command(MINE)))
+    assert reply.waited_ms == -1
     assert body.connection.execute("INFO", "clients") is not None
 
 
 @contextmanager
-def waiting_guest(server: RealServer, admin: RawConnection) -> Iterator[RawConnection]:
+def blocked_guest(server: RealServer, admin: RawConnection) -> Iterator[RawConnection]:
     assert admin.execute("ACL", "SETUSER", "guest", "on", "nopass", "+@all", "~emq:{a}:*") == b"OK"
     try:
-        with line(server, "guest") as wire:
-            wire.send([TakeRequest(block_ms=60_000).command(MINE)])
+        with connect_as(server, "guest") as connection:
+            connection.send([TakeRequest(block_ms=60_000).command(MINE)])
             wait_for_blocked(admin, 1)
-            yield wire
+            yield connection
     finally:
         admin.execute("ACL", "DELUSER", "guest")
 
 
 @needs("database_rights")
-def test_a_user_that_is_limited_to_its_database_is_served_when_it_has_waited(
-    server: RealServer, body: ModuleBody
-) -> None:
+def test_blocked_user_limited_to_current_database_is_served(server: RealServer, body: ModuleBody) -> None:
     admin = body.connection
-    with waiting_guest(server, admin) as wire:
+    with blocked_guest(server, admin) as connection:
         assert admin.execute("ACL", "SETUSER", "guest", "resetdbs", f"db={DATABASE}") == b"OK"
-        assert admin.execute(*command(enqueue(MINE, J1, b"x"))) == 1
-        assert TakeReply.decode(wire.receive()).ids == [J1]
+        assert admin.execute(*native_command(enqueue(MINE, J1, b"x"))) == 1
+        assert TakeReply.decode(connection.receive()).ids == [J1]
 
 
 @pytest.mark.parametrize(
-    "less",
+    "rules",
     [
         "resetkeys ~emq:{a}:p*",
         "resetkeys",
@@ -327,39 +291,37 @@ def test_a_user_that_is_limited_to_its_database_is_served_when_it_has_waited(
         pytest.param("resetdbs db=0", marks=needs("database_rights")),
     ],
 )
-def test_rights_that_were_taken_away_meanwhile_end_a_wait(server: RealServer, body: ModuleBody, less: str) -> None:
+def test_revoked_permissions_unblock_with_noperm(server: RealServer, body: ModuleBody, rules: str) -> None:
     admin = body.connection
-    with waiting_guest(server, admin) as wire:
-        assert admin.execute("ACL", "SETUSER", "guest", *less.split()) == b"OK"
-        assert admin.execute(*command(enqueue(MINE, J1, b"x"))) == 1
-        reply = wire.receive()
+    with blocked_guest(server, admin) as connection:
+        assert admin.execute("ACL", "SETUSER", "guest", *rules.split()) == b"OK"
+        assert admin.execute(*native_command(enqueue(MINE, J1, b"x"))) == 1
+        reply = connection.receive()
     assert isinstance(reply, ErrorReply)
     assert reply.code == "NOPERM"
     assert "EMQ.TAKE" in reply.text
     assert set(body.dump()) == {MINE.job(J1), MINE.pending, MINE.wake}
 
 
-def test_a_user_that_is_deleted_in_the_transaction_that_admits_takes_nothing(
-    server: RealServer, body: ModuleBody
-) -> None:
-    """Until its link is closed it belongs to the default user, who may do everything."""
+def test_deleted_user_takes_nothing(server: RealServer, body: ModuleBody) -> None:
+    """Until it is disconnected, the client belongs to the unrestricted default user."""
     admin = body.connection
-    with waiting_guest(server, admin):
-        words: list[list[CommandPart]] = [
+    with blocked_guest(server, admin):
+        args: list[list[CommandPart]] = [
             ["MULTI"],
             ["ACL", "DELUSER", "guest"],
-            command(enqueue(MINE, J1, b"x")),
+            native_command(enqueue(MINE, J1, b"x")),
             ["EXEC"],
         ]
-        assert admin.pipeline(words)[-1] == [1, 1]
+        assert admin.pipeline(args)[-1] == [1, 1]
         wait_for_blocked(admin, 0)
     assert set(body.dump()) == {MINE.job(J1), MINE.pending, MINE.wake}
 
 
-def test_a_user_that_is_turned_off_meanwhile_is_served_on_its_link(server: RealServer, body: ModuleBody) -> None:
-    """As with each other command of a link that is there."""
+def test_disabled_user_is_still_served(server: RealServer, body: ModuleBody) -> None:
+    """Disabling a user does not affect existing connections, as for built-in commands."""
     admin = body.connection
-    with waiting_guest(server, admin) as wire:
+    with blocked_guest(server, admin) as connection:
         assert admin.execute("ACL", "SETUSER", "guest", "off") == b"OK"
-        assert admin.execute(*command(enqueue(MINE, J1, b"x"))) == 1
-        assert TakeReply.decode(wire.receive()).ids == [J1]
+        assert admin.execute(*native_command(enqueue(MINE, J1, b"x"))) == 1
+        assert TakeReply.decode(connection.receive()).ids == [J1]

@@ -1,4 +1,4 @@
-"""The commands are in the server's categories of rights, so `-@write` takes them from a user like any other write."""
+"""Module commands belong to ACL categories, so rules such as `-@write` apply to them."""
 
 import re
 from collections.abc import Iterator
@@ -32,53 +32,51 @@ def server(module: str) -> Iterator[RealServer]:
 
 @pytest.fixture
 def admin(server: RealServer) -> Iterator[RawConnection]:
-    with RawConnection(server.unix_path) as wire:
-        yield wire
-        wire.execute("FLUSHALL")
-        wire.execute("ACL", "DELUSER", "guest")
-        wire.execute("CONFIG", "RESETSTAT")
+    with RawConnection(server.unix_path) as connection:
+        yield connection
+        connection.execute("FLUSHALL")
+        connection.execute("ACL", "DELUSER", "guest")
+        connection.execute("CONFIG", "RESETSTAT")
 
 
-def guest(server: RealServer, admin: RawConnection, *rights: str) -> SyncConnector:
-    """Connect as a user with these rights."""
-    assert admin.execute("ACL", "SETUSER", "guest", "on", "nopass", *rights) == b"OK"
+def connect_guest(server: RealServer, admin: RawConnection, *rules: str) -> SyncConnector:
+    """Connect as a user with these ACL rules."""
+    assert admin.execute("ACL", "SETUSER", "guest", "on", "nopass", *rules) == b"OK"
     return SyncConnector(ConnectionOptions(url=f"unix://guest:x@{server.unix_path}"))
 
 
-def of_category(admin: RawConnection, category: str) -> set[str]:
+def commands_in(admin: RawConnection, category: str) -> set[str]:
     """Return the module's commands in a category."""
-    named = admin.execute("ACL", "CAT", category)
-    assert isinstance(named, list)
-    names = {name.decode().lower() for name in named if isinstance(name, bytes)}
+    members = admin.execute("ACL", "CAT", category)
+    assert isinstance(members, list)
+    names = {name.decode().lower() for name in members if isinstance(name, bytes)}
     return {name.removeprefix("emq.") for name in names if name.startswith("emq.")}
 
 
 @needs("module_categories")
-def test_each_command_is_in_its_categories(admin: RawConnection) -> None:
-    assert of_category(admin, "write") == NATIVE_COMMANDS
-    assert of_category(admin, "fast") == FAST
-    assert of_category(admin, "slow") == NATIVE_COMMANDS - FAST
-    assert of_category(admin, "blocking") == {"take"}
+def test_command_categories(admin: RawConnection) -> None:
+    assert commands_in(admin, "write") == NATIVE_COMMANDS
+    assert commands_in(admin, "fast") == FAST
+    assert commands_in(admin, "slow") == NATIVE_COMMANDS - FAST
+    assert commands_in(admin, "blocking") == {"take"}
 
 
 @needs("module_categories")
-def test_who_may_not_write_runs_none_of_them_and_its_scripts_change_nothing(
-    server: RealServer, admin: RawConnection
-) -> None:
-    with guest(server, admin, "~*", "+@all", "-@write") as client, pytest.raises(NoPermissionError):
+def test_denying_write_denies_all_commands(server: RealServer, admin: RawConnection) -> None:
+    with connect_guest(server, admin, "~*", "+@all", "-@write") as client, pytest.raises(NoPermissionError):
         client.run(enqueue(KEYS, J1, b"x"))
     assert admin.execute("DBSIZE") == 0
-    with RawConnection(server.unix_path) as wire:
-        assert wire.execute("AUTH", "guest", "x") == b"OK"
+    with RawConnection(server.unix_path) as connection:
+        assert connection.execute("AUTH", "guest", "x") == b"OK"
         for name in sorted(NATIVE_COMMANDS):
-            reply = wire.execute(f"EMQ.{name}")
+            reply = connection.execute(f"EMQ.{name}")
             assert isinstance(reply, ErrorReply)
             assert reply.code == "NOPERM", name
 
 
 @needs("module_categories")
-def test_a_right_that_is_given_after_the_category_holds(server: RealServer, admin: RawConnection) -> None:
-    with guest(server, admin, "~*", "+@all", "-@write", "+emq.enqueue") as client:
+def test_explicit_grant_overrides_category(server: RealServer, admin: RawConnection) -> None:
+    with connect_guest(server, admin, "~*", "+@all", "-@write", "+emq.enqueue") as client:
         client.run(enqueue(KEYS, J1, b"x"))
         with pytest.raises(NoPermissionError):
             client.run(claim(KEYS, lease_ms=1000))
@@ -86,8 +84,8 @@ def test_a_right_that_is_given_after_the_category_holds(server: RealServer, admi
 
 
 @needs("module_categories")
-def test_who_may_not_wait_takes_by_the_script(server: RealServer, admin: RawConnection) -> None:
-    with guest(server, admin, "~*", "+@all", "-@blocking") as client:
+def test_denying_blocking_makes_take_use_lua(server: RealServer, admin: RawConnection) -> None:
+    with connect_guest(server, admin, "~*", "+@all", "-@blocking") as client:
         client.run(enqueue(KEYS, J1, b"x"))
         taken = client.run(take(KEYS, lease_ms=1000, size=1))
         assert isinstance(taken, Taken)
@@ -99,24 +97,24 @@ def test_who_may_not_wait_takes_by_the_script(server: RealServer, admin: RawConn
 
 
 @needs("module_categories")
-def test_a_user_with_a_category_does_not_keep_the_module_loaded(admin: RawConnection, module: str) -> None:
+def test_category_rule_survives_module_reload(admin: RawConnection, module: str) -> None:
     assert admin.execute("ACL", "SETUSER", "guest", "on", "nopass", "~*", "+@all", "-@write") == b"OK"
     assert unload(admin) == b"OK"
     assert admin.execute("MODULE", "LOAD", module) == b"OK"
-    refused = admin.execute("ACL", "DRYRUN", "guest", "EMQ.CLAIM", KEYS.pending, KEYS.active, KEYS.base, "1000")
-    assert isinstance(refused, bytes)
-    assert b"no permissions to run" in refused
+    denial = admin.execute("ACL", "DRYRUN", "guest", "EMQ.CLAIM", KEYS.pending, KEYS.active, KEYS.base, "1000")
+    assert isinstance(denial, bytes)
+    assert b"no permissions to run" in denial
 
 
-@pytest.mark.parametrize("rights", [("%R~*", "+@all"), ("~*", "+@read")], ids=str)
-def test_a_reader_of_any_server_runs_none_of_them(
-    server: RealServer, admin: RawConnection, rights: tuple[str, ...]
+@pytest.mark.parametrize("rules", [("%R~*", "+@all"), ("~*", "+@read")], ids=str)
+def test_read_only_user_is_denied_on_every_server(
+    server: RealServer, admin: RawConnection, rules: tuple[str, ...]
 ) -> None:
-    admin.execute("ACL", "SETUSER", "guest", "on", "nopass", *rights)
+    admin.execute("ACL", "SETUSER", "guest", "on", "nopass", *rules)
     call = enqueue(KEYS, J1, b"x")
-    with RawConnection(server.unix_path) as wire:
-        assert wire.execute("AUTH", "guest", "x") == b"OK"
-        reply = wire.execute("EMQ.ENQUEUE", *call.keys, *call.args)
+    with RawConnection(server.unix_path) as connection:
+        assert connection.execute("AUTH", "guest", "x") == b"OK"
+        reply = connection.execute("EMQ.ENQUEUE", *call.keys, *call.args)
     assert isinstance(reply, ErrorReply)
     assert reply.code == "NOPERM"
     assert admin.execute("DBSIZE") == 0

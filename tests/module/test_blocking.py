@@ -1,4 +1,4 @@
-"""EMQ.TAKE … BLOCK (docs/wire.md): whoever finds nothing waits on the server, and what makes jobs servable wakes it."""
+"""Everything that makes a job servable wakes a client blocked in EMQ.TAKE ... BLOCK."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -23,14 +23,14 @@ from tests.support.jobs import J1, J2, J3, RED
 from tests.support.servers import RealServer
 from tests.support.state import make_job_id
 
-ONE = TakeRequest()
+TAKE_ONE = TakeRequest()
 
 
-class Speaker:
-    """Somebody who makes jobs servable, beside a raw line for what other programs do."""
+class Peer:
+    """Another client of the queue."""
 
-    def __init__(self, client: SyncConnector, wire: RawConnection, keys: QueueKeys) -> None:
-        self.client, self.wire, self.keys = client, wire, keys
+    def __init__(self, client: SyncConnector, connection: RawConnection, keys: QueueKeys) -> None:
+        self.client, self.connection, self.keys = client, connection, keys
 
     def enqueue(self, *jobs: JobId) -> None:
         for job in jobs:
@@ -38,340 +38,344 @@ class Speaker:
 
     def take(self) -> None:
         """Lease the oldest job."""
-        assert self.wire.execute(*take_command(self.keys, 60_000, 1)) != []
+        assert self.connection.execute(*take_command(self.keys, 60_000, 1)) != []
 
 
 @pytest.fixture(params=[ModuleDispatcher, LuaDispatcher])
-def speaker(
-    server: RealServer, wire: RawConnection, keys: QueueKeys, request: pytest.FixtureRequest
-) -> Iterator[Speaker]:
-    """Who makes jobs servable: by the module's commands, and by the scripts."""
+def peer(
+    server: RealServer, connection: RawConnection, keys: QueueKeys, request: pytest.FixtureRequest
+) -> Iterator[Peer]:
+    """Parametrized to use both the module and Lua."""
     with SyncConnector(ConnectionOptions(url=server.url), dispatcher_factory=request.param) as client:
-        yield Speaker(client, wire, keys)
+        yield Peer(client, connection, keys)
 
 
-def plain_job(wire: RawConnection, keys: QueueKeys, job: JobId) -> None:
-    """Admission by a speaker that leaves no token."""
-    wire.execute("HSET", keys.job(job), "state", "pending", "attempts", 0, "payload", "x")
-    wire.execute("ZADD", keys.pending, 0, job)
+def enqueue_raw(connection: RawConnection, keys: QueueKeys, job: JobId) -> None:
+    """Enqueue a job with raw commands, without pushing a wake-up token."""
+    connection.execute("HSET", keys.job(job), "state", "pending", "attempts", 0, "payload", "x")
+    connection.execute("ZADD", keys.pending, 0, job)
 
 
-# --- arrivals --------------------------------------------------------------------------------------------------------
+# New jobs
 
 
 @pytest.mark.parametrize("group", ["", RED])
-def test_a_job_that_is_admitted_is_taken_by_whoever_waits(
-    server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker, group: str
+def test_enqueue_wakes_client(
+    server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer, group: str
 ) -> None:
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        speaker.client.run(genqueue(keys, J1, b"x", lane=group) if group else enqueue(keys, J1, b"x"))
-        told = waiter.receive()
-    assert (told.status, told.more, told.corrupt, told.jobs) == (b"taken", False, (), ((J1, 1, group.encode()),))
-    assert 0 <= told.waited_ms < 30_000
-    lapses = wire.execute("ZSCORE", keys.active, J1)
-    assert isinstance(lapses, bytes)
-    assert wire.now_ms() + 30_000 < float(lapses) <= wire.now_ms() + 60_000, "the lease is not counted from the claim"
-    assert wire.execute("EXISTS", keys.wake, keys.pending, keys.ring) == 0
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(genqueue(keys, J1, b"x", lane=group) if group else enqueue(keys, J1, b"x"))
+        reply = waiter.receive()
+    assert (reply.status, reply.more, reply.corrupt, reply.jobs) == (b"taken", False, (), ((J1, 1, group.encode()),))
+    assert 0 <= reply.waited_ms < 30_000
+    deadline = connection.execute("ZSCORE", keys.active, J1)
+    assert isinstance(deadline, bytes)
+    assert connection.now_ms() + 30_000 < float(deadline) <= connection.now_ms() + 60_000, (
+        "the lease must start at the claim"
+    )
+    assert connection.execute("EXISTS", keys.wake, keys.pending, keys.ring) == 0
 
 
-def test_a_job_of_a_speaker_that_leaves_no_token_is_taken(
-    server: RealServer, wire: RawConnection, keys: QueueKeys
-) -> None:
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        plain_job(wire, keys, J1)
+def test_job_without_wakeup_token_is_taken(server: RealServer, connection: RawConnection, keys: QueueKeys) -> None:
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        enqueue_raw(connection, keys, J1)
         assert waiter.receive().ids == [J1]
 
 
-def test_a_ghost_is_cleared_away_and_the_caller_waits_on(
-    server: RealServer, wire: RawConnection, keys: QueueKeys
+def test_ghost_is_removed_and_client_stays_blocked(
+    server: RealServer, connection: RawConnection, keys: QueueKeys
 ) -> None:
-    """Else the key would stay, and not come into being with the job after it."""
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        wire.execute("ZADD", keys.pending, 0, J1)
-        assert wire.execute("EXISTS", keys.pending) == 0
+    """Otherwise the key would still exist, and the next job would not trigger a wake-up by creating it."""
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        connection.execute("ZADD", keys.pending, 0, J1)
+        assert connection.execute("EXISTS", keys.pending) == 0
         assert not waiter.has_reply()
-        plain_job(wire, keys, J2)
+        enqueue_raw(connection, keys, J2)
         assert waiter.receive().ids == [J2]
 
 
-def test_a_broken_row_is_told(server: RealServer, wire: RawConnection, keys: QueueKeys) -> None:
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        wire.execute("SET", keys.job(J1), "no hash")
-        wire.execute("ZADD", keys.pending, 0, J1)
+def test_corrupt_row_is_reported(server: RealServer, connection: RawConnection, keys: QueueKeys) -> None:
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        connection.execute("SET", keys.job(J1), "not a hash")
+        connection.execute("ZADD", keys.pending, 0, J1)
         assert waiter.receive().corrupt == (J1,)
-    assert wire.execute("ZSCORE", keys.dead, J1) is not None
+    assert connection.execute("ZSCORE", keys.dead, J1) is not None
 
 
-def test_a_job_of_a_lane_in_the_flat_set_goes_home_and_is_taken_there(
-    server: RealServer, wire: RawConnection, keys: QueueKeys
-) -> None:
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        wire.execute("HSET", keys.job(J1), "state", "pending", "attempts", 0, "payload", "x", "group", RED)
-        wire.execute("ZADD", keys.pending, 0, J1)
-        told = waiter.receive()
-        assert (told.status, told.more, told.ids) == (b"empty", True, [])
+def test_misplaced_job_is_moved_to_its_lane(server: RealServer, connection: RawConnection, keys: QueueKeys) -> None:
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        connection.execute("HSET", keys.job(J1), "state", "pending", "attempts", 0, "payload", "x", "group", RED)
+        connection.execute("ZADD", keys.pending, 0, J1)
+        reply = waiter.receive()
+        assert (reply.status, reply.more, reply.ids) == (b"empty", True, [])
         waiter.send(keys)
         assert waiter.receive().jobs == ((J1, 1, RED.encode()),)
 
 
-def test_lanes_that_cannot_be_served_keep_nobody_from_those_behind_them(
-    server: RealServer, wire: RawConnection, keys: QueueKeys
-) -> None:
-    """More lanes are damaged than a look comes by: it is answered that there is more, and the next one finds it."""
-    damaged = [f"lane{number}" for number in range(150)]
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        wire.pipeline([("SET", keys.lane(lane), "no set") for lane in damaged])
-        wire.execute("HSET", keys.job(J1), "state", "pending", "attempts", 0, "payload", "x", "group", RED)
-        wire.execute("ZADD", keys.lane(RED), 0, J1)
-        wire.execute("RPUSH", keys.ring, *damaged, RED)
-        told = waiter.receive()
-        assert (told.status, told.more, told.ids) == (b"empty", True, [])
+def test_corrupt_lanes_do_not_hide_later_lanes(server: RealServer, connection: RawConnection, keys: QueueKeys) -> None:
+    """There are more corrupt lanes than one take scans, so it replies with `more` and the next take finds the job."""
+    corrupt_lanes = [f"lane{number}" for number in range(150)]
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        connection.pipeline([("SET", keys.lane(lane), "not a set") for lane in corrupt_lanes])
+        connection.execute("HSET", keys.job(J1), "state", "pending", "attempts", 0, "payload", "x", "group", RED)
+        connection.execute("ZADD", keys.lane(RED), 0, J1)
+        connection.execute("RPUSH", keys.ring, *corrupt_lanes, RED)
+        reply = waiter.receive()
+        assert (reply.status, reply.more, reply.ids) == (b"empty", True, [])
         waiter.send(keys)
         assert waiter.receive().ids == [J1]
 
 
-def test_the_worth_that_a_caller_brought_is_spent_with_its_first_look(
-    server: RealServer, wire: RawConnection, keys: QueueKeys
+def test_wakeups_argument_is_not_reused_after_blocking(
+    server: RealServer, connection: RawConnection, keys: QueueKeys
 ) -> None:
     with blocked_takers(server, keys, TakeRequest(wakeups=b"9")) as (waiter,):
         for job in (J1, J2):
-            wire.execute("HSET", keys.job(job), "state", "pending", "attempts", 0, "payload", "x")
-        wire.execute("ZADD", keys.pending, 0, J1, 0, J2)
-        told = waiter.receive()
-        assert (told.more, told.ids) == (True, [J1])
-    assert wire.execute("EXISTS", keys.wake) == 0, "nobody gave it for these jobs"
+            connection.execute("HSET", keys.job(job), "state", "pending", "attempts", 0, "payload", "x")
+        connection.execute("ZADD", keys.pending, 0, J1, 0, J2)
+        reply = waiter.receive()
+        assert (reply.more, reply.ids) == (True, [J1])
+    assert connection.execute("EXISTS", keys.wake) == 0
 
 
 @pytest.mark.parametrize(
-    "how",
+    "create",
     [
-        lambda wire, keys: wire.execute("RENAME", b"%bother" % keys.base, keys.pending),
-        lambda wire, keys: wire.execute("COPY", b"%bother" % keys.base, keys.pending),
-        lambda wire, keys: wire.execute("RESTORE", keys.pending, 0, wire.execute("DUMP", b"%bother" % keys.base)),
-        lambda wire, keys: wire.execute("EVAL", "redis.call('ZUNIONSTORE', KEYS[2], 1, KEYS[1])", 2, b"%bother" % keys.base,
-                                    keys.pending),
-        lambda wire, keys: wire.pipeline([("MULTI",), ("ZADD", keys.pending, 0, J1), ("EXEC",)]),
+        lambda connection, source, target: connection.execute("RENAME", source, target),
+        lambda connection, source, target: connection.execute("COPY", source, target),
+        lambda connection, source, target: connection.execute("RESTORE", target, 0, connection.execute("DUMP", source)),
+        lambda connection, source, target: connection.execute(
+            "EVAL", "redis.call('ZUNIONSTORE', KEYS[2], 1, KEYS[1])", 2, source, target
+        ),
+        lambda connection, _, target: connection.pipeline([("MULTI",), ("ZADD", target, 0, J1), ("EXEC",)]),
     ],
     ids=["rename", "copy", "restore", "script", "transaction"],
-)  # fmt: skip
-def test_it_does_not_matter_how_the_set_comes_into_being(
-    server: RealServer, wire: RawConnection, keys: QueueKeys, how: Callable[[RawConnection, QueueKeys], object]
+)
+def test_any_command_that_creates_pending_wakes_client(
+    server: RealServer,
+    connection: RawConnection,
+    keys: QueueKeys,
+    create: Callable[[RawConnection, bytes, bytes], object],
 ) -> None:
-    plain_job(wire, keys, J1)
-    wire.execute("RENAME", keys.pending, b"%bother" % keys.base)
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        how(wire, keys)
+    enqueue_raw(connection, keys, J1)
+    connection.execute("RENAME", keys.pending, keys.base + b"other")
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        create(connection, keys.base + b"other", keys.pending)
         assert waiter.receive().ids == [J1]
 
 
-# --- what holds jobs up, and lets them go ----------------------------------------------------------------------------
+# Pauses and concurrency limits
 
 
-def test_a_queue_that_is_resumed(server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker) -> None:
-    speaker.client.run(pause(keys))
-    with blocked_takers(server, keys, ONE, ONE) as (first, second):
-        speaker.enqueue(J1, J2)
-        assert first.receive().status == b"paused", "a token is answered, whatever there is"
-        assert second.receive().status == b"paused", "a token is answered, whatever there is"
+def test_resume_wakes_clients(server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer) -> None:
+    peer.client.run(pause(keys))
+    with blocked_takers(server, keys, TAKE_ONE, TAKE_ONE) as (first, second):
+        peer.enqueue(J1, J2)
+        # A wake-up token always produces a reply.
+        assert first.receive().status == b"paused"
+        assert second.receive().status == b"paused"
         for waiter in (first, second):
             waiter.send(keys)
-        wait_for_blocked(wire, 2)
-        speaker.client.run(resume(keys))
+        wait_for_blocked(connection, 2)
+        peer.client.run(resume(keys))
         assert sorted([*first.receive().ids, *second.receive().ids]) == [J1, J2]
 
 
-def test_tokens_that_lie_in_a_paused_queue_are_taken_off_before_anybody_waits(
-    server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker
+def test_paused_queue_consumes_wakeup_tokens_before_blocking(
+    server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer
 ) -> None:
-    """While one lies there no other brings the key into being, and nobody would be woken."""
-    speaker.client.run(pause(keys))
-    speaker.enqueue(J1)
-    wire.execute("LPUSH", keys.wake, 1)
-    before = wire.execute("LLEN", keys.wake)
+    """While the list exists, pushing another token would not wake anyone."""
+    peer.client.run(pause(keys))
+    peer.enqueue(J1)
+    connection.execute("LPUSH", keys.wake, 1)
+    before = connection.execute("LLEN", keys.wake)
     assert isinstance(before, int)
     for _ in range(before):
-        assert wire.execute(*TakeRequest().command(keys)) == [b"paused", 0]
-    assert wire.execute("EXISTS", keys.wake) == 0
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        speaker.client.run(resume(keys))
+        assert connection.execute(*TakeRequest().command(keys)) == [b"paused", 0]
+    assert connection.execute("EXISTS", keys.wake) == 0
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(resume(keys))
         assert waiter.receive().ids == [J1]
 
 
-def test_a_ceiling_that_is_raised(server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker) -> None:
-    speaker.client.run(set_concurrency(keys, 1))
-    speaker.enqueue(J1, J2, J3)
-    speaker.take()
-    with blocked_takers(server, keys, ONE, ONE) as waiters:
-        speaker.client.run(set_concurrency(keys, 3))
+def test_raising_queue_limit_wakes_clients(
+    server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer
+) -> None:
+    peer.client.run(set_concurrency(keys, 1))
+    peer.enqueue(J1, J2, J3)
+    peer.take()
+    with blocked_takers(server, keys, TAKE_ONE, TAKE_ONE) as waiters:
+        peer.client.run(set_concurrency(keys, 3))
         assert [waiter.receive().ids for waiter in waiters] == [[J2], [J3]]
 
 
-def test_a_lease_that_ends_under_a_ceiling(server: RealServer, keys: QueueKeys, speaker: Speaker) -> None:
-    speaker.client.run(set_concurrency(keys, 1))
-    speaker.enqueue(J1, J2)
-    speaker.take()
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        speaker.client.run(complete(keys, J1, Token(1)))
+def test_completion_at_queue_limit_wakes_client(server: RealServer, keys: QueueKeys, peer: Peer) -> None:
+    peer.client.run(set_concurrency(keys, 1))
+    peer.enqueue(J1, J2)
+    peer.take()
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(complete(keys, J1, Token(1)))
         assert waiter.receive().ids == [J2]
 
 
-def test_at_a_ceiling_a_job_that_arrives_wakes_nobody(server: RealServer, wire: RawConnection, keys: QueueKeys) -> None:
-    wire.execute("HSET", keys.meta, "concurrency", 1)
-    plain_job(wire, keys, J1)
-    wire.execute(*take_command(keys, 60_000, 1))
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        plain_job(wire, keys, J2)
-        assert wire.execute("ZCARD", keys.pending) == 1
+def test_new_job_at_queue_limit_does_not_wake_client(
+    server: RealServer, connection: RawConnection, keys: QueueKeys
+) -> None:
+    connection.execute("HSET", keys.meta, "concurrency", 1)
+    enqueue_raw(connection, keys, J1)
+    connection.execute(*take_command(keys, 60_000, 1))
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        enqueue_raw(connection, keys, J2)
+        assert connection.execute("ZCARD", keys.pending) == 1
         assert not waiter.has_reply()
 
 
-def test_a_lane_that_is_let_go(server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker) -> None:
-    speaker.client.run(gpause(keys, RED))
-    speaker.client.run(genqueue(keys, J1, b"x", lane=RED))
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        speaker.client.run(gresume(keys, RED))
+def test_resuming_lane_wakes_client(server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer) -> None:
+    peer.client.run(gpause(keys, RED))
+    peer.client.run(genqueue(keys, J1, b"x", lane=RED))
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(gresume(keys, RED))
         assert waiter.receive().ids == [J1]
 
 
-def test_a_limit_that_is_raised(server: RealServer, keys: QueueKeys, speaker: Speaker) -> None:
-    speaker.client.run(glimit(keys, RED, 1))
+def test_raising_lane_limit_wakes_client(server: RealServer, keys: QueueKeys, peer: Peer) -> None:
+    peer.client.run(glimit(keys, RED, 1))
     for job in (J1, J2):
-        speaker.client.run(genqueue(keys, job, b"x", lane=RED))
-    speaker.take()
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        speaker.client.run(glimit(keys, RED, 2))
+        peer.client.run(genqueue(keys, job, b"x", lane=RED))
+    peer.take()
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(glimit(keys, RED, 2))
         assert waiter.receive().ids == [J2]
 
 
-def test_a_job_of_a_full_lane_that_ends(server: RealServer, keys: QueueKeys, speaker: Speaker) -> None:
-    speaker.client.run(glimit(keys, RED, 1))
+def test_completion_at_lane_limit_wakes_client(server: RealServer, keys: QueueKeys, peer: Peer) -> None:
+    peer.client.run(glimit(keys, RED, 1))
     for job in (J1, J2):
-        speaker.client.run(genqueue(keys, job, b"x", lane=RED))
-    speaker.take()
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        speaker.client.run(complete(keys, J1, Token(1)))
+        peer.client.run(genqueue(keys, job, b"x", lane=RED))
+    peer.take()
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(complete(keys, J1, Token(1)))
         assert waiter.receive().ids == [J2]
 
 
-# --- jobs that become ready ------------------------------------------------------------------------------------------
+# Scheduled and requeued jobs
 
 
-def test_the_first_job_of_the_schedule_is_told_so_that_somebody_watches(
-    server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker
+def test_first_scheduled_job_makes_client_the_watcher(
+    server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer
 ) -> None:
     with blocked_takers(server, keys, TakeRequest(watcher="me")) as (waiter,):
-        at_ms = wire.now_ms() + 40_000
-        speaker.client.run(enqueue_at(keys, J1, b"x", at_ms=at_ms))
-        told = waiter.receive()
-        assert (told.status, told.due, told.ids) == (b"empty", False, [])
-        assert 0 < told.wait_ms <= 40_000
-    assert wire.execute("GET", keys.watch) == b"me %d" % at_ms
+        at_ms = connection.now_ms() + 40_000
+        peer.client.run(enqueue_at(keys, J1, b"x", at_ms=at_ms))
+        reply = waiter.receive()
+        assert (reply.status, reply.due, reply.ids) == (b"empty", False, [])
+        assert 0 < reply.wait_ms <= 40_000
+    assert connection.execute("GET", keys.watch) == b"me %d" % at_ms
 
 
-def test_whoever_begins_to_watch_is_told_and_waits_from_then_on_until_something_is_due(
-    server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker
+def test_watcher_gets_deadline_once_and_then_blocks(
+    server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer
 ) -> None:
-    speaker.client.run(enqueue_at(keys, J1, b"x", at_ms=wire.now_ms() + 500))
-    wire.execute("DEL", keys.wake)
+    peer.client.run(enqueue_at(keys, J1, b"x", at_ms=connection.now_ms() + 40_000))
+    connection.execute("DEL", keys.wake)
     with closing(BlockingTaker(server.unix_path)) as waiter:
-        told = waiter.take(keys, TakeRequest(watcher="me"))
-        assert (told.status, told.due, told.waited_ms) == (b"empty", False, 0)
-        assert 0 < told.wait_ms <= 500
-        told = waiter.take(keys, TakeRequest(watcher="me"))
-        assert (told.status, told.due, told.wait_ms) == (b"empty", False, 0)
-        assert told.waited_ms > 0
-        told = waiter.take(keys, TakeRequest(watcher="me"))
-        assert (told.due, told.wait_ms, told.waited_ms) == (True, 0, 0)
+        reply = waiter.take(keys, TakeRequest(watcher="me"))
+        assert (reply.status, reply.due, reply.waited_ms) == (b"empty", False, 0)
+        assert 0 < reply.wait_ms <= 40_000
+        reply = waiter.take(keys, TakeRequest(watcher="me", block_ms=50))
+        assert (reply.status, reply.due, reply.wait_ms) == (b"empty", False, 0)
+        assert reply.waited_ms > 0
+        connection.execute("ZADD", keys.schedule, 1, J1)
+        reply = waiter.take(keys, TakeRequest(watcher="me"))
+        assert (reply.due, reply.wait_ms, reply.waited_ms) == (True, 0, 0)
 
 
-def test_whoever_watches_for_an_earlier_instant_than_before_is_told(
-    server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker
+def test_watcher_gets_earlier_deadline_immediately(
+    server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer
 ) -> None:
     with closing(BlockingTaker(server.unix_path)) as waiter:
         for job, ms in ((J1, 40_000), (J2, 20_000)):
-            speaker.client.run(enqueue_at(keys, job, b"x", at_ms=wire.now_ms() + ms))
-            wire.execute("DEL", keys.wake)
-            told = waiter.take(keys, TakeRequest(watcher="me"))
-            assert (told.status, told.waited_ms) == (b"empty", 0)
-            assert ms - 20_000 < told.wait_ms <= ms
+            peer.client.run(enqueue_at(keys, job, b"x", at_ms=connection.now_ms() + ms))
+            connection.execute("DEL", keys.wake)
+            reply = waiter.take(keys, TakeRequest(watcher="me"))
+            assert (reply.status, reply.waited_ms) == (b"empty", 0)
+            assert ms - 20_000 < reply.wait_ms <= ms
 
 
-def test_a_job_that_is_promoted(server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker) -> None:
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        wire.execute("HSET", keys.job(J1), "state", "scheduled", "attempts", 0, "payload", "x")
-        wire.execute("ZADD", keys.schedule, 1, J1)
-        speaker.client.run(promote(keys))
+def test_promote_wakes_client(server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer) -> None:
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        connection.execute("HSET", keys.job(J1), "state", "scheduled", "attempts", 0, "payload", "x")
+        connection.execute("ZADD", keys.schedule, 1, J1)
+        peer.client.run(promote(keys))
         assert waiter.receive().ids == [J1]
 
 
-def test_a_job_that_is_reaped(server: RealServer, wire: RawConnection, keys: QueueKeys, speaker: Speaker) -> None:
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        wire.execute("HSET", keys.job(J1), "state", "active", "attempts", 1, "payload", "x")
-        wire.execute("ZADD", keys.active, 1, J1)
-        speaker.client.run(reap(keys))
+def test_reap_wakes_client(server: RealServer, connection: RawConnection, keys: QueueKeys, peer: Peer) -> None:
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        connection.execute("HSET", keys.job(J1), "state", "active", "attempts", 1, "payload", "x")
+        connection.execute("ZADD", keys.active, 1, J1)
+        peer.client.run(reap(keys))
         assert waiter.receive().jobs == ((J1, 2, b""),)
 
 
-def test_a_job_that_is_handed_back(server: RealServer, keys: QueueKeys, speaker: Speaker) -> None:
-    speaker.enqueue(J1)
-    speaker.take()
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        speaker.client.run(release(keys, J1, Token(1)))
+def test_release_wakes_client(server: RealServer, keys: QueueKeys, peer: Peer) -> None:
+    peer.enqueue(J1)
+    peer.take()
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(release(keys, J1, Token(1)))
         assert waiter.receive().jobs == ((J1, 2, b""),)
 
 
-def test_a_job_that_is_brought_back_from_the_dead(server: RealServer, keys: QueueKeys, speaker: Speaker) -> None:
-    speaker.enqueue(J1)
-    speaker.take()
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        speaker.client.run(retry(keys, J1, Token(1), delay_ms=0, max_attempts=0, error="x"))
+def test_reprocess_wakes_client(server: RealServer, keys: QueueKeys, peer: Peer) -> None:
+    peer.enqueue(J1)
+    peer.take()
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(retry(keys, J1, Token(1), delay_ms=0, max_attempts=0, error="x"))
         assert not waiter.has_reply()
-        speaker.client.run(reprocess(keys, J1))
+        peer.client.run(reprocess(keys, J1))
         assert waiter.receive().ids == [J1]
 
 
-# --- who is first ----------------------------------------------------------------------------------------------------
+# Several blocked clients
 
 
-def test_whoever_has_waited_longest_is_served_first(server: RealServer, keys: QueueKeys, speaker: Speaker) -> None:
-    with blocked_takers(server, keys, ONE, ONE, ONE) as (first, second, third):
-        speaker.enqueue(J1)
+def test_clients_are_served_in_arrival_order(server: RealServer, keys: QueueKeys, peer: Peer) -> None:
+    with blocked_takers(server, keys, TAKE_ONE, TAKE_ONE, TAKE_ONE) as (first, second, third):
+        peer.enqueue(J1)
         assert first.receive().ids == [J1]
-        speaker.enqueue(J2)
+        peer.enqueue(J2)
         assert second.receive().ids == [J2]
-        speaker.enqueue(J3)
+        peer.enqueue(J3)
         assert third.receive().ids == [J3]
 
 
-def test_jobs_that_come_at_once_are_shared_by_those_who_wait(
-    server: RealServer, wire: RawConnection, keys: QueueKeys
+def test_jobs_from_one_transaction_wake_all_clients(
+    server: RealServer, connection: RawConnection, keys: QueueKeys
 ) -> None:
-    """Also when fewer tokens than jobs are left: here one, since a token lay there when the second job came."""
-    with blocked_takers(server, keys, ONE, ONE, ONE) as waiters:
-        admissions = [("EMQ.ENQUEUE", keys.job(job), keys.pending, keys.wake, job, "x") for job in (J1, J2, J3)]
-        wire.pipeline([("MULTI",), *admissions, ("EXEC",)])
+    """The three enqueues push only one wake-up token."""
+    with blocked_takers(server, keys, TAKE_ONE, TAKE_ONE, TAKE_ONE) as waiters:
+        commands = [("EMQ.ENQUEUE", keys.job(job), keys.pending, keys.wake, job, "x") for job in (J1, J2, J3)]
+        connection.pipeline([("MULTI",), *commands, ("EXEC",)])
         assert [waiter.receive().ids for waiter in waiters] == [[J1], [J2], [J3]]
 
 
-def test_the_worth_of_a_token_goes_on_to_those_who_are_parked_on_the_list(
-    server: RealServer, wire: RawConnection, keys: QueueKeys
+def test_remaining_wakeups_are_forwarded_to_blpop_clients(
+    server: RealServer, connection: RawConnection, keys: QueueKeys
 ) -> None:
-    """Two who wait get a token each, of 7 and of 3; what these are worth beyond their jobs is left for the others."""
-    with blocked_takers(server, keys, ONE, ONE) as waiters, ExitStack() as stack:
+    """The blocked clients consume tokens of 7 and 3 wake-ups, and forward what they do not use."""
+    with blocked_takers(server, keys, TAKE_ONE, TAKE_ONE) as waiters, ExitStack() as stack:
         parked = [stack.enter_context(RawConnection(server.unix_path)) for _ in range(3)]
-        for number, line in enumerate(parked, 3):
-            line.send([("BLPOP", keys.wake, 30)])
-            wait_for_blocked(wire, number)
+        for number, client in enumerate(parked, 3):
+            client.send([("BLPOP", keys.wake, 30)])
+            wait_for_blocked(connection, number)
         batch: list[CommandPart] = [part for number in range(7) for part in (make_job_id(number), "x", "", "")]
-        assert wire.execute("EMQ.ENQUEUE_MANY", keys.pending, keys.base, *batch) == [1] * 7
+        assert connection.execute("EMQ.ENQUEUE_MANY", keys.pending, keys.base, *batch) == [1] * 7
         assert [waiter.receive().ids for waiter in waiters] == [[make_job_id(0)], [make_job_id(1)]]
-        assert [line.receive() for line in parked] == [[keys.wake, worth] for worth in (b"1", b"1", b"3")]
+        assert [client.receive() for client in parked] == [[keys.wake, count] for count in (b"1", b"1", b"3")]
 
 
-def test_tokens_that_lie_there_for_nothing_go_with_the_answer(
-    server: RealServer, wire: RawConnection, keys: QueueKeys
-) -> None:
-    with blocked_takers(server, keys, ONE) as (waiter,):
-        wire.execute("LPUSH", keys.wake, 1, 1, 1)
+def test_empty_reply_clears_stale_wakeup_tokens(server: RealServer, connection: RawConnection, keys: QueueKeys) -> None:
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        connection.execute("LPUSH", keys.wake, 1, 1, 1)
         assert waiter.receive().status == b"empty"
-        assert wire.execute("EXISTS", keys.wake) == 0
+        assert connection.execute("EXISTS", keys.wake) == 0

@@ -1,4 +1,4 @@
-"""Nobody waits in EMQ.TAKE … BLOCK for what is there, whatever the others do (docs/wire.md)."""
+"""Random operations never leave a worker blocked while a job is servable."""
 
 from random import Random
 
@@ -11,19 +11,22 @@ from tests.support.servers import RealServer
 _STEPS = 120
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("others", ["waiting alone", "parked ones", "every speaker"])
-def test_nobody_waits_for_what_is_there(server: RealServer, keys: QueueKeys, others: str, seed: int) -> None:
-    with Simulation(server, keys, Random(f"{others} {seed}"), exact=others != "every speaker") as program:
+@pytest.mark.parametrize("scenario", ["blocking only", "with BLPOP", "with raw writes"])
+def test_no_wakeup_is_lost(server: RealServer, keys: QueueKeys, scenario: str, seed: int) -> None:
+    with Simulation(
+        server, keys, Random(f"{scenario} {seed}"), reliable_wakeups=scenario != "with raw writes"
+    ) as simulation:
         for _ in range(4):
-            program.hire(on_list=False)
-        for _ in range(0 if others == "waiting alone" else 3):
-            program.hire(on_list=True)
+            simulation.add_worker(uses_blpop=False)
+        for _ in range(0 if scenario == "blocking only" else 3):
+            simulation.add_worker(uses_blpop=True)
         try:
             for _ in range(_STEPS):
-                program.step()
-                program.settle()
-            program.finish()
+                simulation.step()
+                simulation.process_replies()
+            simulation.finish()
         except AssertionError as error:
-            error.add_note(f"after {len(program.done)} steps: {', '.join(program.done[-8:])}")
+            error.add_note(f"after {len(simulation.history)} steps: {', '.join(simulation.history[-8:])}")
             raise

@@ -1,4 +1,4 @@
-"""While its slot moves from one node to another, a queue lies on both, and what a node lacks of it is not gone."""
+"""During slot migration, keys on the other node must not be mistaken for deleted ones."""
 
 import time
 from collections.abc import Iterator
@@ -33,16 +33,16 @@ CALLS: dict[str, tuple[CommandPart, ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Two nodes, and a line to each. The source has all slots."""
+    """Two nodes with a connection to each. The source owns all slots."""
 
     servers: list[RealServer]
     source: RawConnection
     target: RawConnection
 
     @contextmanager
-    def moving(self, keys: list[bytes]) -> Iterator[None]:
-        """The slot of the queue is on its way, and these keys have arrived."""
-        source, target = (cast("bytes", name) for name in self.ask_both("CLUSTER", "MYID"))
+    def migrating(self, keys: list[bytes]) -> Iterator[None]:
+        """Start migrating the queue's slot, and move only these keys."""
+        source, target = (cast("bytes", name) for name in self.execute_on_both("CLUSTER", "MYID"))
         assert self.target.execute(*SETSLOT, "IMPORTING", source) == b"OK"
         assert self.source.execute(*SETSLOT, "MIGRATING", target) == b"OK"
         try:
@@ -51,34 +51,34 @@ class Cluster:
             )
             yield
         finally:
-            self.ask_both(*SETSLOT, "STABLE")
+            self.execute_on_both(*SETSLOT, "STABLE")
 
-    def ask_both(self, *words: CommandPart) -> list[Reply]:
-        return [self.source.execute(*words), self.target.execute(*words)]
+    def execute_on_both(self, *args: CommandPart) -> list[Reply]:
+        return [self.source.execute(*args), self.target.execute(*args)]
 
 
 @pytest.fixture(scope="module")
 def nodes(module: str) -> Iterator[Cluster]:
     with ExitStack() as stack:
-        servers, buses = [], []
+        servers, bus_ports = [], []
         for _ in range(2):
-            buses.append(free_port())
-            settings = ("--loadmodule", module, "--cluster-enabled", "yes", "--cluster-port", str(buses[-1]))
+            bus_ports.append(free_port())
+            settings = ("--loadmodule", module, "--cluster-enabled", "yes", "--cluster-port", str(bus_ports[-1]))
             servers.append(stack.enter_context(valkey_server(*settings, tcp=True)))
         nodes = Cluster(servers, *(stack.enter_context(RawConnection(server.unix_path)) for server in servers))
         assert nodes.source.execute("CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
-        assert nodes.source.execute("CLUSTER", "MEET", "127.0.0.1", servers[1].port, buses[1]) == b"OK"
+        assert nodes.source.execute("CLUSTER", "MEET", "127.0.0.1", servers[1].port, bus_ports[1]) == b"OK"
         deadline = time.monotonic() + 30
-        while not all(b"cluster_state:ok" in cast("bytes", told) for told in nodes.ask_both("CLUSTER", "INFO")):
-            assert time.monotonic() < deadline, "the nodes do not meet"
-            time.sleep(0.01)  # a cluster that forms gives no signal to wait for
+        while not all(b"cluster_state:ok" in cast("bytes", info) for info in nodes.execute_on_both("CLUSTER", "INFO")):
+            assert time.monotonic() < deadline, "the cluster did not form"
+            time.sleep(0.01)
         yield nodes
 
 
 @pytest.fixture
 def cluster(nodes: Cluster) -> Cluster:
-    """The source has a job that is due, one whose lease has lapsed, one in a lane, and a ghost in the flat set."""
-    nodes.ask_both("FLUSHALL")
+    """Populate the source with a due job, an expired lease, a job in a lane and a ghost."""
+    nodes.execute_on_both("FLUSHALL")
     nodes.source.pipeline(
         [
             ["HSET", KEYS.job(J1), "state", "scheduled", "attempts", 0, "payload", "p"],
@@ -97,33 +97,33 @@ def cluster(nodes: Cluster) -> Cluster:
 
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.parametrize("node", ["source", "target"])
-def test_a_node_that_has_the_sets_and_not_the_rows_changes_nothing(cluster: Cluster, node: str, name: str) -> None:
-    wire, moved = (cluster.source, ROWS) if node == "source" else (cluster.target, SETS)
-    with cluster.moving(moved):
-        before = cluster.ask_both("DEBUG", "DIGEST")
-        assert wire.execute("ASKING") == b"OK"
-        reply = wire.execute(*CALLS[name])
-        assert cluster.ask_both("DEBUG", "DIGEST") == before
+def test_node_without_rows_replies_tryagain(cluster: Cluster, node: str, name: str) -> None:
+    connection, moved = (cluster.source, ROWS) if node == "source" else (cluster.target, SETS)
+    with cluster.migrating(moved):
+        before = cluster.execute_on_both("DEBUG", "DIGEST")
+        assert connection.execute("ASKING") == b"OK"
+        reply = connection.execute(*CALLS[name])
+        assert cluster.execute_on_both("DEBUG", "DIGEST") == before
     assert isinstance(reply, ErrorReply)
     assert reply.code == "TRYAGAIN"
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_queue_whose_slot_rests_is_served(cluster: Cluster, name: str) -> None:
+def test_commands_work_on_stable_slot(cluster: Cluster, name: str) -> None:
     assert not isinstance(cluster.source.execute(*CALLS[name]), ErrorReply)
 
 
-def test_who_waits_is_served_while_the_slot_rests(cluster: Cluster) -> None:
+def test_blocking_take_works_on_stable_slot(cluster: Cluster) -> None:
     cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
     with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter]:
         assert cluster.source.execute("ZADD", KEYS.pending, 0, J1) == 1
         assert waiter.receive().ids == [J1]
 
 
-def test_who_is_woken_while_the_slot_moves_drops_no_job(cluster: Cluster) -> None:
-    """No key is made in a slot that leaves. So it rests for a transaction, after which the caller is looked at."""
+def test_wakeup_during_migration_drops_no_job(cluster: Cluster) -> None:
+    """Keys cannot be created in a migrating slot, so one transaction creates the key and resumes the migration."""
     cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
-    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter], cluster.moving(ROWS):
+    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter], cluster.migrating(ROWS):
         target = cast("bytes", cluster.target.execute("CLUSTER", "MYID"))
         cluster.source.execute(*SETSLOT, "STABLE")
         cluster.source.pipeline([["MULTI"], ["ZADD", KEYS.pending, 0, J1], [*SETSLOT, "MIGRATING", target], ["EXEC"]])
@@ -131,8 +131,8 @@ def test_who_is_woken_while_the_slot_moves_drops_no_job(cluster: Cluster) -> Non
         assert waiter.receive_error().code == "TRYAGAIN"
 
 
-def test_who_leaves_while_the_slot_moves_is_told_so(cluster: Cluster) -> None:
+def test_unblock_during_migration_replies_tryagain(cluster: Cluster) -> None:
     cluster.source.execute("DEL", KEYS.ring, KEYS.pending, KEYS.schedule, KEYS.active)
-    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter], cluster.moving([KEYS.meta]):
+    with blocked_takers(cluster.servers[0], KEYS, TakeRequest()) as [waiter], cluster.migrating([KEYS.meta]):
         assert cluster.source.execute("CLIENT", "UNBLOCK", waiter.id) == 1
         assert waiter.receive_error().code == "TRYAGAIN"

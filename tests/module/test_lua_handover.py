@@ -1,4 +1,4 @@
-"""What the module leaves behind is anybody's: a log that it wrote loads without it, and scripts go on after it."""
+"""Data written by the module loads without it, and the Lua scripts can continue from there."""
 
 from pathlib import Path
 from random import Random
@@ -17,72 +17,75 @@ from tests.support.module_body import native_commands
 from tests.support.servers import RealServer
 from tests.support.unloading import assert_server_survives, unload
 
-_BY_SCRIPT = ("enqueue", "claim", "gclaim", "complete", "retry", "reap", "promote")
-_LOG = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
+_LUA_TRANSITIONS = ("enqueue", "claim", "gclaim", "complete", "retry", "reap", "promote")
+_AOF_ARGS = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
 
 
-def _load(wire: RawConnection, rng: Random, calls: int) -> None:
-    """Run a mixed load by the module over a world of every state."""
-    served = [t for t in TRANSITIONS if t.name in native_commands(wire)]
-    wire.pipeline(random_database(rng, wire.now_ms()))
+def _run_native_calls(connection: RawConnection, rng: Random, calls: int) -> None:
+    """Populate a random database and run random module calls on it."""
+    native = [t for t in TRANSITIONS if t.name in native_commands(connection)]
+    connection.pipeline(random_database(rng, connection.now_ms()))
     for _ in range(calls):
-        wire.execute(*random_call(rng, served, tokens(dump(wire)[0])).command)
+        connection.execute(*random_call(rng, native, tokens(dump(connection)[0])).command)
 
 
 def _server(directory: Path, *arguments: str) -> RealServer:
-    return RealServer(directory, port=0, persistent=False, arguments=(*_LOG, *arguments))
+    return RealServer(directory, port=0, persistent=False, arguments=(*_AOF_ARGS, *arguments))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
-def test_a_log_of_the_module_loads_without_it_and_scripts_go_on(tmp_path: Path, seed: int, module: str) -> None:
+def test_lua_continues_from_aof_written_by_module(tmp_path: Path, seed: int, module: str) -> None:
     rng = Random(seed)
     server = _server(tmp_path, "--loadmodule", module)
     server.start()
     try:
-        with RawConnection(server.unix_path) as wire:
-            _load(wire, rng, 150)
-            left = dump(wire)
+        with RawConnection(server.unix_path) as connection:
+            _run_native_calls(connection, rng, 150)
+            before = dump(connection)
         server.kill()
         server = _server(tmp_path)
         server.start()
-        with RawConnection(server.unix_path) as wire:
-            assert "unknown command" in str(wire.execute("EMQ.WAKE"))
-            assert _lasting(dump(wire)[0]) == _lasting(left[0])
-            _go_on(wire, rng)
+        with RawConnection(server.unix_path) as connection:
+            assert "unknown command" in str(connection.execute("EMQ.WAKE"))
+            assert _without_ttl(dump(connection)[0]) == _without_ttl(before[0])
+            _run_lua_calls(connection, rng)
     finally:
         server.kill()
 
 
-def test_the_module_is_unloaded_with_jobs_in_every_state_and_comes_back(tmp_path: Path, module: str) -> None:
+def test_module_can_be_unloaded_and_reloaded_with_jobs(tmp_path: Path, module: str) -> None:
     rng = Random(7)
     server = _server(tmp_path, "--loadmodule", module, "--enable-module-command", "yes")
     server.start()
     try:
-        with RawConnection(server.unix_path) as wire:
+        with RawConnection(server.unix_path) as connection:
             for _ in range(3):
-                _load(wire, rng, 60)
-                left = dump(wire)
-                assert unload(wire) == b"OK"
-                assert_server_survives(wire)
-                assert _lasting(dump(wire)[0]) == _lasting(left[0])
-                assert "unknown command" in str(wire.execute("EMQ.WAKE"))
-                _go_on(wire, rng)
-                assert wire.execute("MODULE", "LOAD", module) in (b"OK", "OK")
+                _run_native_calls(connection, rng, 60)
+                before = dump(connection)
+                assert unload(connection) == b"OK"
+                assert_server_survives(connection)
+                assert _without_ttl(dump(connection)[0]) == _without_ttl(before[0])
+                assert "unknown command" in str(connection.execute("EMQ.WAKE"))
+                _run_lua_calls(connection, rng)
+                assert connection.execute("MODULE", "LOAD", module) in (b"OK", "OK")
     finally:
         server.kill()
 
 
-def _lasting(state: State) -> State:
-    """Return what does not expire: the rest may do so between two looks."""
+def _without_ttl(state: State) -> State:
+    """Drop keys with a TTL, which may expire between two dumps."""
     return {key: entry for key, entry in state.items() if cast("int", entry[2]) < 0}
 
 
-def _go_on(wire: RawConnection, rng: Random) -> None:
-    """Run scripts over whatever was left: a call in its usual form is answered, or refused for what is damaged."""
-    transitions = [t for t in TRANSITIONS if t.name in _BY_SCRIPT]
+def _run_lua_calls(connection: RawConnection, rng: Random) -> None:
+    """Run random Lua calls, and check that well-formed ones fail only with expected error codes."""
+    transitions = [t for t in TRANSITIONS if t.name in _LUA_TRANSITIONS]
     for _ in range(60):
-        call = random_call(rng, transitions, tokens(dump(wire)[0]))
+        call = random_call(rng, transitions, tokens(dump(connection)[0]))
         keys = len(call.transition.keys)
-        reply: Reply = wire.execute(b"EVAL", load_script(call.transition).text, min(keys, len(call.parts)), *call.parts)
-        if call.is_proper and isinstance(reply, ErrorReply):
+        reply: Reply = connection.execute(
+            b"EVAL", load_script(call.transition).text, min(keys, len(call.parts)), *call.parts
+        )
+        if call.is_well_formed and isinstance(reply, ErrorReply):
             assert reply.code in ("ERR", "EMQSTALE", "EMQKIND", "WRONGTYPE"), reply

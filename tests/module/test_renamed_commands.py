@@ -1,4 +1,4 @@
-"""The module does not load where a command is renamed that it cannot do without."""
+"""The module does not load if a command that it requires has been renamed."""
 
 import re
 from pathlib import Path
@@ -7,40 +7,41 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from tests.fuzz.server import fuzz_server
+from tests.module.helpers import SOURCES
 from tests.support.connection import RawConnection
 from tests.support.features import has_feature
 from tests.support.servers import free_port
 
-SOURCES = "".join(path.read_text(encoding="utf-8") for path in (Path(__file__).parents[2] / "module").glob("*.c"))
-CALLED = set(re.findall(r'RedisModule_(?:Call|Replicate)\([^,]+, "(\w+)"', SOURCES))
-SPARED = {
-    "CLIENT",  # then it is not unloaded
-    "EXISTS",  # outside of a cluster
-    "PUBLISH",  # then nobody is told, as by a script
+SOURCE_TEXT = "".join(path.read_text(encoding="utf-8") for path in SOURCES)
+CALLED = set(re.findall(r'RedisModule_(?:Call|Replicate)\([^,]+,\s+"(\w+)"', SOURCE_TEXT))
+OPTIONAL = {
+    "CLIENT",  # only for unloading
+    "EXISTS",  # only in a cluster
+    "PUBLISH",  # only for result notifications, as in Lua
 }
 
 
 def loads_without(module: str, command: str, *settings: str) -> bool:
-    """The server is the fuzzer's, which is not asked for a PING when it starts."""
+    """Try to load the module with `command` renamed. Uses `fuzz_server`, which starts without sending PING."""
     renamed = ("--port", "0", "--enable-module-command", "yes", "--rename-command", command, "OTHER", *settings)
     with (
         TemporaryDirectory(prefix="emq-") as directory,
         fuzz_server(Path(directory, "m"), *renamed, sanitized=False) as (path, _),
-        RawConnection(path) as wire,
+        RawConnection(path) as connection,
     ):
-        loads = wire.execute("MODULE", "LOAD", module) == b"OK"
-        assert loads or f"the command {command} is renamed" in Path(directory, "m", "log").read_text(encoding="utf-8")
-    return loads
+        loaded = connection.execute("MODULE", "LOAD", module) == b"OK"
+        assert loaded or f"command {command} is renamed" in Path(directory, "m", "log").read_text(encoding="utf-8")
+    return loaded
 
 
 @pytest.mark.parametrize("command", sorted(CALLED - {"PING"}))
-def test_what_it_calls_or_tells_replicas_must_be_there(module: str, command: str) -> None:
-    assert loads_without(module, command) == (command in SPARED)
+def test_requires_commands_it_calls_or_replicates(module: str, command: str) -> None:
+    assert loads_without(module, command) == (command in OPTIONAL)
 
 
-def test_ping_must_be_there_on_the_servers_where_it_is_called(module: str) -> None:
+def test_requires_ping_on_older_servers(module: str) -> None:
     assert loads_without(module, "PING") == has_feature("prefix_rights")
 
 
-def test_exists_must_be_there_in_a_cluster(module: str) -> None:
+def test_requires_exists_in_cluster(module: str) -> None:
     assert not loads_without(module, "EXISTS", "--cluster-enabled", "yes", "--cluster-port", str(free_port()))

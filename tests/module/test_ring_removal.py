@@ -1,7 +1,6 @@
-"""Lanes leave the ring as by the script and in time of its order, wherever they stand and however many leave at once.
+"""Removing lanes from the ring matches Lua in result and cost, for any position and number of lanes.
 
-They leave here by late completions: each lane has one job, whose lease lapsed, so it waits again, and whoever held it
-completes it.
+Each lane holds one reaped job. Completing that job empties the lane, which removes it from the ring.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,16 +16,16 @@ from echomq.protocol.transitions.ack import COMPLETE_MANY
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.servers import valkey_server
 
-BY_MODULE, BY_SCRIPT = QueueKeys("module"), QueueKeys("script")
+NATIVE_QUEUE, LUA_QUEUE = QueueKeys("module"), QueueKeys("script")
 _CHUNK = 5000
 
 
 @pytest.fixture
-def wire(module: str) -> Iterator[RawConnection]:
-    """A line to a server of its own that writes an append-only file."""
-    words = ("--loadmodule", module, "--enable-debug-command", "yes", "--save", "", "--appendonly", "yes")
-    with valkey_server(*words) as server, RawConnection(server.unix_path) as wire:
-        yield wire
+def connection(module: str) -> Iterator[RawConnection]:
+    """A connection to a new server with AOF enabled."""
+    args = ("--loadmodule", module, "--enable-debug-command", "yes", "--save", "", "--appendonly", "yes")
+    with valkey_server(*args) as server, RawConnection(server.unix_path) as connection:
+        yield connection
 
 
 def job(number: int) -> JobId:
@@ -37,90 +36,93 @@ def lane(number: int) -> bytes:
     return b"lane%d" % number
 
 
-def fill(wire: RawConnection, keys: QueueKeys, ring: Sequence[int]) -> None:
-    """Make a queue of lanes with one job each, which was claimed once. The ring names them in this order."""
+def fill(connection: RawConnection, keys: QueueKeys, ring: Sequence[int]) -> None:
+    """Create lanes with one previously claimed job each, in this order on the ring."""
     lanes = sorted(set(ring))
-    for at in range(0, len(lanes), _CHUNK):
-        words: list[tuple[CommandPart, ...]] = []
-        for number in lanes[at : at + _CHUNK]:
+    for start in range(0, len(lanes), _CHUNK):
+        args: list[tuple[CommandPart, ...]] = []
+        for number in lanes[start : start + _CHUNK]:
             row = ("payload", "x", "state", "pending", "attempts", 1, "group", lane(number))
-            words.append(("HSET", keys.job(job(number)), *row))
-            words.append(("ZADD", keys.base + b"g:%b:pending" % lane(number), 0, job(number)))
-        names = [lane(number) for number in lanes[at : at + _CHUNK]]
-        wire.pipeline([*words, ("ZADD", keys.base + b"lanes", *[part for name in names for part in (0, name)])])
-    for at in range(0, len(ring), _CHUNK):
-        wire.execute("RPUSH", keys.ring, *[lane(number) for number in ring[at : at + _CHUNK]])
+            args.append(("HSET", keys.job(job(number)), *row))
+            args.append(("ZADD", keys.base + b"g:%b:pending" % lane(number), 0, job(number)))
+        names = [lane(number) for number in lanes[start : start + _CHUNK]]
+        connection.pipeline([*args, ("ZADD", keys.base + b"lanes", *[part for name in names for part in (0, name)])])
+    for start in range(0, len(ring), _CHUNK):
+        connection.execute("RPUSH", keys.ring, *[lane(number) for number in ring[start : start + _CHUNK]])
 
 
-def complete(wire: RawConnection, keys: QueueKeys, leaving: Sequence[int]) -> Reply:
-    settlings = [part for number in leaving for part in (job(number), 1, "", "")]
-    if keys is BY_MODULE:
-        return wire.execute("EMQ.COMPLETE_MANY", keys.active, keys.base, *settlings)
-    return wire.execute("EVAL", load_script(COMPLETE_MANY).text, 2, keys.active, keys.base, *settlings)
+def complete(connection: RawConnection, keys: QueueKeys, leaving: Sequence[int]) -> Reply:
+    completions = [part for number in leaving for part in (job(number), 1, "", "")]
+    if keys is NATIVE_QUEUE:
+        return connection.execute("EMQ.COMPLETE_MANY", keys.active, keys.base, *completions)
+    return connection.execute("EVAL", load_script(COMPLETE_MANY).text, 2, keys.active, keys.base, *completions)
 
 
-def spent_us(wire: RawConnection, keys: QueueKeys, leaving: Sequence[int]) -> int:
-    """Return the server's own time for it."""
-    wire.execute("CONFIG", "RESETSTAT")
-    complete(wire, keys, leaving)
-    stats = cast("bytes", wire.execute("INFO", "commandstats")).lower()
-    name = b"emq.complete_many" if keys is BY_MODULE else b"eval"
+def server_time_us(connection: RawConnection, keys: QueueKeys, leaving: Sequence[int]) -> int:
+    """Complete the jobs and return the server time in microseconds."""
+    connection.execute("CONFIG", "RESETSTAT")
+    complete(connection, keys, leaving)
+    stats = cast("bytes", connection.execute("INFO", "commandstats")).lower()
+    name = b"emq.complete_many" if keys is NATIVE_QUEUE else b"eval"
     return int(stats.split(b"cmdstat_%b:calls=1,usec=" % name)[1].split(b",")[0])
 
 
-def ring_of(wire: RawConnection, keys: QueueKeys) -> Reply:
-    return wire.execute("LRANGE", keys.ring, 0, -1)
+def ring_of(connection: RawConnection, keys: QueueKeys) -> Reply:
+    return connection.execute("LRANGE", keys.ring, 0, -1)
 
 
-FAR = list(range(300))
+LONG_RING = list(range(300))
 
 
 @pytest.mark.parametrize(
     ("ring", "leaving"),
     [
         (list(range(20)), list(range(20))),
-        (FAR, FAR),
-        (FAR, list(range(295, 300))),
-        (FAR, [0]),
-        (FAR, [0, 1, 150, 299]),
-        (FAR, [150, 3, 299, 7, 251, 249, 0, 298, 151]),
-        (FAR, list(range(0, 300, 2))),
-        (FAR + FAR[::-1] + FAR[:20], [0, 5, 19, 20, 150, 299, 298, 7]),
-        (FAR + FAR[::-1] + FAR[:20], [250, 150, 5]),
-        ([number for number in FAR for _ in range(3)], [299, 0, 1, 2, 3, 4, 5, 6, 7]),
+        (LONG_RING, LONG_RING),
+        (LONG_RING, list(range(295, 300))),
+        (LONG_RING, [0]),
+        (LONG_RING, [0, 1, 150, 299]),
+        (LONG_RING, [150, 3, 299, 7, 251, 249, 0, 298, 151]),
+        (LONG_RING, list(range(0, 300, 2))),
+        (LONG_RING + LONG_RING[::-1] + LONG_RING[:20], [0, 5, 19, 20, 150, 299, 298, 7]),
+        (LONG_RING + LONG_RING[::-1] + LONG_RING[:20], [250, 150, 5]),
+        ([number for number in LONG_RING for _ in range(3)], [299, 0, 1, 2, 3, 4, 5, 6, 7]),
     ],
     ids=["all", "all of many", "near", "far", "few", "more", "half", "twice", "twice and few", "thrice"],
 )
-def test_the_ring_is_what_the_script_leaves(wire: RawConnection, ring: list[int], leaving: list[int]) -> None:
-    for keys in (BY_MODULE, BY_SCRIPT):
-        fill(wire, keys, ring)
-    replies = [complete(wire, keys, leaving) for keys in (BY_MODULE, BY_SCRIPT)]
+def test_resulting_ring_matches_lua(connection: RawConnection, ring: list[int], leaving: list[int]) -> None:
+    for keys in (NATIVE_QUEUE, LUA_QUEUE):
+        fill(connection, keys, ring)
+    replies = [complete(connection, keys, leaving) for keys in (NATIVE_QUEUE, LUA_QUEUE)]
     assert replies == [[b"completed"] * len(leaving)] * 2
-    left = ring_of(wire, BY_SCRIPT)
-    assert ring_of(wire, BY_MODULE) == left
+    left = ring_of(connection, LUA_QUEUE)
+    assert ring_of(connection, NATIVE_QUEUE) == left
     assert isinstance(left, list)
     assert len(left) == len(ring) - len(leaving)
-    wire.execute("DEBUG", "LOADAOF")
-    assert ring_of(wire, BY_MODULE) == left
+    connection.execute("DEBUG", "LOADAOF")
+    assert ring_of(connection, NATIVE_QUEUE) == left
 
 
-def test_a_lane_that_does_not_stand_on_the_ring_is_looked_for_and_nothing_else_leaves(wire: RawConnection) -> None:
-    for keys in (BY_MODULE, BY_SCRIPT):
-        fill(wire, keys, FAR)
+def test_lane_missing_from_ring_removes_nothing_else(connection: RawConnection) -> None:
+    for keys in (NATIVE_QUEUE, LUA_QUEUE):
+        fill(connection, keys, LONG_RING)
         for number in (0, 10, 20):
-            wire.execute("LREM", keys.ring, 0, lane(number))
+            connection.execute("LREM", keys.ring, 0, lane(number))
         for leaving in ([0], [10, *range(30, 40)], list(range(20, 30))):
-            assert complete(wire, keys, leaving) == [b"completed"] * len(leaving)
-    assert ring_of(wire, BY_MODULE) == ring_of(wire, BY_SCRIPT)
+            assert complete(connection, keys, leaving) == [b"completed"] * len(leaving)
+    assert ring_of(connection, NATIVE_QUEUE) == ring_of(connection, LUA_QUEUE)
 
 
-@pytest.mark.parametrize("leaves", [1, 4, 300])
-def test_it_costs_the_server_no_other_order_than_the_script(wire: RawConnection, leaves: int) -> None:
-    """Each lane stands at the head, which is farthest from where the search begins: 20 000 steps away."""
-    wire.execute("CONFIG", "SET", "appendonly", "no")
+@pytest.mark.extended
+@pytest.mark.parametrize("count", [1, 4, 300])
+def test_cost_is_comparable_to_lua(connection: RawConnection, count: int) -> None:
+    """The worst case: the lanes are at the head, 20,000 entries from where the search starts."""
+    connection.execute("CONFIG", "SET", "appendonly", "no")
     lanes = list(range(20_000))
-    for keys in (BY_MODULE, BY_SCRIPT):
-        fill(wire, keys, lanes)
-    rounds = [lanes[at : at + leaves] for at in range(0, 5 * leaves, leaves)]
-    module, script = (min(spent_us(wire, keys, each) for each in rounds) for keys in (BY_MODULE, BY_SCRIPT))
-    assert module < 5 * script  # it is about as much; on a busy machine each may seem to take twice its time
+    for keys in (NATIVE_QUEUE, LUA_QUEUE):
+        fill(connection, keys, lanes)
+    rounds = [lanes[start : start + count] for start in range(0, 5 * count, count)]
+    module, script = (
+        min(server_time_us(connection, keys, batch) for batch in rounds) for keys in (NATIVE_QUEUE, LUA_QUEUE)
+    )
+    assert module < 5 * script  # about equal, with a margin for noise

@@ -1,7 +1,7 @@
-"""The module lets itself be unloaded while nobody is connected but who asks (docs/module.md, "Take it out").
+"""The module can be unloaded only while no other client is connected.
 
-A server keeps pointers to the commands that a client ran last, has queued or has sent ahead, and falls over them after
-an unload. The servers here tell every link that ends, which is one of the moments.
+The server keeps pointers to each client's last, queued and prefetched commands, which dangle after an unload. Verbose
+logging dereferences them on every disconnect, so these servers enable it.
 """
 
 from collections.abc import Iterator
@@ -11,6 +11,7 @@ import pytest
 
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import QueueKeys
+from tests.fuzz.server import wait_for_replication
 from tests.support.blocking_take import TakeRequest, wait_for_blocked
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.jobs import J1
@@ -19,12 +20,12 @@ from tests.support.unloading import assert_server_survives, unload
 
 KEYS = QueueKeys("leaving")
 ENQUEUE: tuple[CommandPart, ...] = ("EMQ.ENQUEUE", KEYS.job(J1), KEYS.pending, KEYS.wake, J1, "x")
-_COMMANDS = ("--enable-module-command", "yes", "--loglevel", "verbose")
+_SERVER_ARGS = ("--enable-module-command", "yes", "--loglevel", "verbose")
 
 
 @pytest.fixture
 def server(module: str) -> Iterator[RealServer]:
-    with valkey_server("--loadmodule", module, *_COMMANDS, exclusive=True) as server:
+    with valkey_server("--loadmodule", module, *_SERVER_ARGS, exclusive=True) as server:
         yield server
 
 
@@ -38,143 +39,147 @@ def log(server: RealServer) -> str:
     return (server.directory / "server.log").read_text(encoding="utf-8")
 
 
-def is_there(wire: RawConnection) -> bool:
-    listed = wire.execute("MODULE", "LIST")
-    return b"echomq" in repr(listed).encode()
+def is_loaded(connection: RawConnection) -> bool:
+    modules = connection.execute("MODULE", "LIST")
+    return b"echomq" in repr(modules).encode()
 
 
-def refused(server: RealServer, wire: RawConnection, *, named: str, kind: str = "normal") -> None:
-    """Be refused, find the reason in the log, and find module and server sound."""
-    reply = wire.execute("MODULE", "UNLOAD", "echomq")
+def assert_unload_rejected(
+    server: RealServer, connection: RawConnection, *, last_command: str, client_type: str = "normal"
+) -> None:
+    """Assert that unloading fails, that the log explains why, and that the server is healthy."""
+    reply = connection.execute("MODULE", "UNLOAD", "echomq")
     assert isinstance(reply, ErrorReply)
     assert "Error unloading module: operation not possible." in reply.text
-    assert f"connected (its last command: {named})" in log(server)
-    assert f"CLIENT KILL TYPE {kind}, MODULE UNLOAD echomq" in log(server)
-    assert is_there(wire)
-    assert_server_survives(wire)
+    assert f"connected (last command: {last_command})" in log(server)
+    assert f"CLIENT KILL TYPE {client_type}, MODULE UNLOAD echomq" in log(server)
+    assert is_loaded(connection)
+    assert_server_survives(connection)
 
 
-def test_while_a_client_has_run_a_command_of_it(server: RealServer, wire: RawConnection, other: RawConnection) -> None:
+def test_rejected_after_client_ran_module_command(
+    server: RealServer, connection: RawConnection, other: RawConnection
+) -> None:
     assert other.execute(*ENQUEUE) == 1
-    refused(server, wire, named="EMQ.ENQUEUE")
+    assert_unload_rejected(server, connection, last_command="EMQ.ENQUEUE")
     assert other.execute("PING") == b"PONG"
 
 
-def test_while_a_client_has_queued_a_command_of_it(
-    server: RealServer, wire: RawConnection, other: RawConnection
+def test_rejected_while_module_command_is_queued(
+    server: RealServer, connection: RawConnection, other: RawConnection
 ) -> None:
     assert other.pipeline([("MULTI",), ENQUEUE, ("ECHO", "x")])[1:] == [b"QUEUED", b"QUEUED"]
-    refused(server, wire, named="echo")
+    assert_unload_rejected(server, connection, last_command="echo")
     assert other.execute("EXEC") == [1, b"x"]
 
 
-def test_while_a_client_that_waits_has_sent_a_command_of_it_ahead(
-    server: RealServer, wire: RawConnection, other: RawConnection
+def test_rejected_while_module_command_is_pipelined(
+    server: RealServer, connection: RawConnection, other: RawConnection
 ) -> None:
-    """A server that reads ahead knows the command already, and tells nobody."""
+    """The server may have prefetched the command, which CLIENT LIST does not show."""
     other.send([("BLPOP", "list", 0), ENQUEUE])
-    wait_for_blocked(wire, 1)
-    refused(server, wire, named="blpop")
-    wire.execute("LPUSH", "list", "x")
+    wait_for_blocked(connection, 1)
+    assert_unload_rejected(server, connection, last_command="blpop")
+    connection.execute("LPUSH", "list", "x")
     assert [other.receive(), other.receive()] == [[b"list", b"x"], 1]
 
 
-def test_while_a_client_is_connected_that_has_run_nothing_of_it(
-    server: RealServer, wire: RawConnection, other: RawConnection
+def test_rejected_while_unrelated_client_is_connected(
+    server: RealServer, connection: RawConnection, other: RawConnection
 ) -> None:
     other.execute("PING")
-    refused(server, wire, named="ping")
+    assert_unload_rejected(server, connection, last_command="ping")
 
 
-def test_while_a_subscriber_has_run_a_command_of_it(
-    server: RealServer, wire: RawConnection, other: RawConnection
+def test_rejected_after_subscriber_ran_module_command(
+    server: RealServer, connection: RawConnection, other: RawConnection
 ) -> None:
-    """It is of another type, and is told so: only who speaks RESP3 subscribes and does more besides."""
+    """RESP3 lets a subscriber run commands. The log must name its client type."""
     other.pipeline([("HELLO", 3), ("SUBSCRIBE", "x")])
     assert other.execute(*ENQUEUE) == 1
-    refused(server, wire, named="EMQ.ENQUEUE", kind="pubsub")
-    assert wire.execute("CLIENT", "KILL", "TYPE", "pubsub") == 1
-    assert wire.execute("MODULE", "UNLOAD", "echomq") == b"OK"
-    assert_server_survives(wire)
+    assert_unload_rejected(server, connection, last_command="EMQ.ENQUEUE", client_type="pubsub")
+    assert connection.execute("CLIENT", "KILL", "TYPE", "pubsub") == 1
+    assert connection.execute("MODULE", "UNLOAD", "echomq") == b"OK"
+    assert_server_survives(connection)
 
 
-def test_a_subscriber_may_stay(server: RealServer, wire: RawConnection, other: RawConnection) -> None:
+def test_allowed_with_subscriber(server: RealServer, connection: RawConnection, other: RawConnection) -> None:
     other.execute("SUBSCRIBE", "x")
-    assert wire.execute("MODULE", "UNLOAD", "echomq") == b"OK"
-    assert_server_survives(wire)
-    assert wire.execute("PUBLISH", "x", "still there") == 1
+    assert connection.execute("MODULE", "UNLOAD", "echomq") == b"OK"
+    assert_server_survives(connection)
+    assert connection.execute("PUBLISH", "x", "still there") == 1
     assert other.receive() == [b"message", b"x", b"still there"]
 
 
-def test_replica_and_primary_may_stay(module: str) -> None:
+def test_allowed_with_replication(module: str) -> None:
     with (
-        valkey_server("--loadmodule", module, *_COMMANDS, tcp=True) as first,
-        valkey_server("--loadmodule", module, *_COMMANDS) as second,
+        valkey_server("--loadmodule", module, *_SERVER_ARGS, "--repl-diskless-sync-delay", "0", tcp=True) as first,
+        valkey_server("--loadmodule", module, *_SERVER_ARGS) as second,
         RawConnection(first.unix_path) as primary,
         RawConnection(second.unix_path) as replica,
     ):
         replica.execute("REPLICAOF", "127.0.0.1", first.port)
-        while b"master_link_status:up" not in (replica.execute("INFO", "replication") or b""):  # type: ignore[operator]  # text
-            pass
+        wait_for_replication(replica)
         assert primary.execute(*ENQUEUE) == 1
         assert primary.execute("WAIT", 1, 10_000) == 1
-        for each in (replica, primary):
-            assert unload(each) == b"OK"
-            assert_server_survives(each) if each is primary else each.execute("CLIENT", "LIST")
+        assert unload(replica) == b"OK"
+        replica.execute("CLIENT", "LIST")
+        assert unload(primary) == b"OK"
+        assert_server_survives(primary)
         primary.execute("SET", "x", "y")
         assert primary.execute("WAIT", 1, 10_000) == 1
 
 
-@pytest.mark.parametrize("again", [False, True], ids=["out", "anew"])
-def test_in_the_transaction_that_cuts_everybody_off(
-    server: RealServer, wire: RawConnection, module: str, again: bool
+@pytest.mark.parametrize("reload", [False, True])
+def test_allowed_in_transaction_that_kills_clients(
+    server: RealServer, connection: RawConnection, module: str, reload: bool
 ) -> None:
     with ExitStack() as stack:
-        ran, queued, ahead = (stack.enter_context(RawConnection(server.unix_path)) for _ in range(3))
+        ran, queued, pipelined = (stack.enter_context(RawConnection(server.unix_path)) for _ in range(3))
         ran.execute(*ENQUEUE)
         queued.pipeline([("MULTI",), ENQUEUE])
-        ahead.send([("BLPOP", "list", 0), ENQUEUE])
-        wait_for_blocked(wire, 1)
-        wire.execute(*ENQUEUE)
-        assert unload(wire) == b"OK"
-        if again:
-            assert wire.execute("MODULE", "LOAD", module) == b"OK"
-        wire.execute("LPUSH", "list", "x")
-        assert_server_survives(wire)
-        for each in (ran, queued, ahead):
+        pipelined.send([("BLPOP", "list", 0), ENQUEUE])
+        wait_for_blocked(connection, 1)
+        connection.execute(*ENQUEUE)
+        assert unload(connection) == b"OK"
+        if reload:
+            assert connection.execute("MODULE", "LOAD", module) == b"OK"
+        connection.execute("LPUSH", "list", "x")
+        assert_server_survives(connection)
+        for client in (ran, queued, pipelined):
             with pytest.raises(OSError):
-                each.execute("EXEC")
-        assert_server_survives(wire)
-    with RawConnection(server.unix_path) as late:
-        reply = late.execute(*ENQUEUE)
-        assert reply == 0 if again else isinstance(reply, ErrorReply)
-    assert_server_survives(wire)
+                client.execute("EXEC")
+        assert_server_survives(connection)
+    with RawConnection(server.unix_path) as new_client:
+        reply = new_client.execute(*ENQUEUE)
+        assert reply == 0 if reload else isinstance(reply, ErrorReply)
+    assert_server_survives(connection)
 
 
-def test_whoever_waits_for_jobs_is_cut_off_and_the_second_attempt_succeeds(
-    server: RealServer, wire: RawConnection, other: RawConnection
+def test_blocked_client_requires_second_attempt(
+    server: RealServer, connection: RawConnection, other: RawConnection
 ) -> None:
     other.send([TakeRequest().command(KEYS)])
-    wait_for_blocked(wire, 1)
-    reply = unload(wire)
+    wait_for_blocked(connection, 1)
+    reply = unload(connection)
     assert isinstance(reply, ErrorReply)
     assert "the module has blocked clients" in reply.text
-    assert unload(wire) == b"OK"
-    assert_server_survives(wire)
+    assert unload(connection) == b"OK"
+    assert_server_survives(connection)
 
 
-def test_a_load_with_settings_that_it_does_not_have_leaves_nothing_behind(wire: RawConnection, module: str) -> None:
-    assert unload(wire) == b"OK"
-    assert isinstance(wire.execute("MODULE", "LOADEX", module, "CONFIG", "echomq.none", "1"), ErrorReply)
-    assert not is_there(wire)
-    assert wire.execute("MODULE", "LOAD", module) == b"OK"
+def test_loadex_with_unknown_setting_unloads_cleanly(connection: RawConnection, module: str) -> None:
+    assert unload(connection) == b"OK"
+    assert isinstance(connection.execute("MODULE", "LOADEX", module, "CONFIG", "echomq.none", "1"), ErrorReply)
+    assert not is_loaded(connection)
+    assert connection.execute("MODULE", "LOAD", module) == b"OK"
 
 
-def test_where_nobody_can_be_asked_who_is_connected_it_stays(module: str) -> None:
+def test_rejected_if_client_command_is_disabled(module: str) -> None:
     with (
-        valkey_server("--loadmodule", module, *_COMMANDS, "--rename-command", "CLIENT", "") as server,
-        RawConnection(server.unix_path) as wire,
+        valkey_server("--loadmodule", module, *_SERVER_ARGS, "--rename-command", "CLIENT", "") as server,
+        RawConnection(server.unix_path) as connection,
     ):
-        assert isinstance(wire.execute("MODULE", "UNLOAD", "echomq"), ErrorReply)
-        assert "CLIENT LIST cannot be asked who is connected. Restart the server" in log(server)
-        assert is_there(wire)
+        assert isinstance(connection.execute("MODULE", "UNLOAD", "echomq"), ErrorReply)
+        assert "CLIENT LIST is unavailable. Restart the server" in log(server)
+        assert is_loaded(connection)

@@ -83,22 +83,22 @@ class BlockingTaker:
     """One connection that asks with BLOCK, and reads the reply when it comes."""
 
     def __init__(self, unix_path: str, *, db: int = 0) -> None:
-        self.wire = RawConnection(unix_path)
-        self.id = cast("int", self.wire.execute("CLIENT", "ID"))
+        self.connection = RawConnection(unix_path)
+        self.id = cast("int", self.connection.execute("CLIENT", "ID"))
         if db:
-            assert self.wire.execute("SELECT", db) == b"OK"
+            assert self.connection.execute("SELECT", db) == b"OK"
 
     def send(self, keys: QueueKeys, asked: TakeRequest | None = None) -> None:
         """Send the command; nothing is read."""
-        self.wire.send([(asked or TakeRequest()).command(keys)])
+        self.connection.send([(asked or TakeRequest()).command(keys)])
 
     def has_reply(self) -> bool:
         """Whether a reply lies there. The server has to have gone round since: ask it something before."""
-        return self.wire.has_reply()
+        return self.connection.has_reply()
 
     def receive(self) -> TakeReply:
         """Return the reply, once there is one, which is no error."""
-        return TakeReply.decode(self.wire.receive())
+        return TakeReply.decode(self.connection.receive())
 
     def take(self, keys: QueueKeys, asked: TakeRequest) -> TakeReply:
         """Ask, and return the answer, once there is one."""
@@ -107,24 +107,24 @@ class BlockingTaker:
 
     def receive_error(self) -> ErrorReply:
         """Return the reply, once there is one, which is an error."""
-        reply = self.wire.receive()
+        reply = self.connection.receive()
         assert isinstance(reply, ErrorReply), reply
         return reply
 
     def close(self) -> None:
-        self.wire.close()
+        self.connection.close()
 
 
-def blocked_clients(wire: RawConnection) -> int:
+def blocked_clients(connection: RawConnection) -> int:
     """Return how many clients of the server wait for keys."""
-    told = cast("bytes", wire.execute("INFO", "clients"))
+    told = cast("bytes", connection.execute("INFO", "clients"))
     return int(told.split(b"blocked_clients:")[1].split()[0])
 
 
-def wait_for_blocked(wire: RawConnection, count: int) -> None:
+def wait_for_blocked(connection: RawConnection, count: int) -> None:
     """Return once so many clients wait; raise when the server never says so."""
     deadline = time.monotonic() + _DEADLINE_S
-    while (now := blocked_clients(wire)) != count:
+    while (now := blocked_clients(connection)) != count:
         assert time.monotonic() < deadline, f"{now} clients wait in place of {count}"
 
 
@@ -133,11 +133,11 @@ def blocked_takers(
     server: RealServer, keys: QueueKeys, *asked: TakeRequest, db: int = 0
 ) -> Iterator[list[BlockingTaker]]:
     """Callers that wait, in this order."""
-    with ExitStack() as stack, RawConnection(server.unix_path) as wire:
-        before, waiters = blocked_clients(wire), []
+    with ExitStack() as stack, RawConnection(server.unix_path) as connection:
+        before, waiters = blocked_clients(connection), []
         for number, each in enumerate(asked, 1):
             waiter = stack.enter_context(closing(BlockingTaker(server.unix_path, db=db)))
             waiter.send(keys, each)
-            wait_for_blocked(wire, before + number)
+            wait_for_blocked(connection, before + number)
             waiters.append(waiter)
         yield waiters

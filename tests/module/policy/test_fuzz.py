@@ -1,22 +1,15 @@
-"""The module's policy code (numbers, lanes, rota, manners, parking, bags) without a server, under the sanitizers."""
+"""A short run of tests/fuzz/policy.c, which fuzzes the util and policy layers under the sanitizers."""
 
-import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
+from tests.module.helpers import POLICY_SOURCES, UBSAN_FLAGS, compile_c
 
-_HERE = Path(__file__).parent
-_MODULE = _HERE.parents[1] / "module"
-_SOURCES = ("bag", "lanes", "manners", "parking", "parse", "rota")
+HARNESS = Path(__file__).parents[2] / "fuzz" / "policy.c"
 
 
-@pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc, so no sanitizers")
-def test_policy_holds_for_random_worlds_under_the_sanitizers(tmp_path: Path) -> None:
-    program = tmp_path / "policy"
-    command = ["gcc", "-std=c11", "-O1", "-g", "-Wall", "-Wextra", "-Werror", "-fsanitize=address,undefined"]
-    command += ["-fno-sanitize-recover=all", "-I", str(_MODULE), "-o", str(program), str(_HERE / "fuzz_policy.c")]
-    subprocess.run([*command, *[str(_MODULE / f"{name}.c") for name in _SOURCES]], check=True)
+def test_invariants_hold_for_random_input(tmp_path: Path) -> None:
+    program = compile_c(tmp_path / "policy", *UBSAN_FLAGS, "-g", "-fsanitize=address", HARNESS, *POLICY_SOURCES)
     for seed in range(3):
-        done = subprocess.run([program, str(seed), "1500"], capture_output=True, text=True, check=False)
-        assert done.returncode == 0, f"seed {seed}: {done.stderr[-3000:]}"
+        result = subprocess.run([program, str(seed), "1500"], capture_output=True, text=True, check=False)
+        assert result.returncode == 0, f"seed {seed}: {result.stderr[-3000:]}"
