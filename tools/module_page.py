@@ -1,14 +1,10 @@
-"""Keeps docs/module.md true: the list of commands and the rights are those of module/src/module.c, the figures are measured.
+"""Update the generated sections of the native module's guide and reference.
 
-    python tools/module_page.py            writes the list and the lines of rights
-    python tools/module_page.py --check    exits with 1 when one is stale
-    python tools/module_page.py --figures  measures, for 2 or 3 minutes, and writes the figures too
-
-The rights of a user without the commands are those of docs/wire.md.
-
-What is written stands between `<!-- name: … -->` and `<!-- end -->`.
+A generated section is enclosed in `<!-- name: source -->` and `<!-- end -->`. The command list and ACL rules are
+derived from module/src/module.c and the protocol reference. The performance tables come from the benchmarks.
 """
 
+import argparse
 import json
 import os
 import platform
@@ -17,151 +13,128 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PAGE: Final = ROOT / "docs" / "module.md"
-WIRE: Final = ROOT / "docs" / "protocol" / "connections.md"
+GUIDE: Final = ROOT / "docs" / "how-to" / "native-module.md"
+REFERENCE: Final = ROOT / "docs" / "reference" / "module.md"
+BASE_ACL_PAGE: Final = ROOT / "docs" / "protocol" / "connections.md"
 
-_ENTRY: Final = re.compile(r'X\("(EMQ\.\w+)",(.*?"\s*)\)(?=\s*(?:X\(|$))', re.DOTALL)
-_MORE: Final = {"EMQ.TAKE": " [BLOCK block_ms]"}
-"""What no script takes, so that it does not stand among the arguments of the transition."""
-
-_TITLE: Final = re.compile(r"^µs a job: (.+?)  .*script +module", re.MULTILINE)
-_ROW: Final = re.compile(r"^(\w+) +(\d+) a call +([\d.]+) +([\d.]+) +[\d.]+ +([\d.]+) +([\d.]+)$", re.MULTILINE)
-
-SHOWN: Final = (
-    ("enqueue", 1),
-    ("claim", 1),
-    ("complete", 1),
-    ("take", 1),
-    ("retry", 1),
-    ("enqueue_many", 100),
-    ("take", 100),
-    ("complete_many", 100),
-    ("promote", 100),
-    ("reap", 100),
+TRANSITIONS: Final = (
+    *((name, 1) for name in ("enqueue", "claim", "complete", "take", "retry")),
+    *((name, 100) for name in ("enqueue_many", "take", "complete_many", "promote", "reap")),
 )
-"""The steps of the page, and how many jobs are in one call."""
+"""The rows of the per-transition table, as (name, jobs per call)."""
 
-LIFE: Final = ("enqueue_many", "take", "complete_many")
+_LIFECYCLE: Final = ("enqueue_many", "take", "complete_many")
+_COMMAND_ENTRY: Final = re.compile(r'X\("(EMQ\.\w+)",(.*?"\s*)\)(?=\s*(?:X\(|$))', re.DOTALL)
+_BENCH_TITLE: Final = re.compile(r"^µs per job: (.+?)  .*script +module", re.MULTILINE)
+_BENCH_ROW: Final = re.compile(r"^(\w+) +(\d+) per call +([\d.]+) +([\d.]+) +[\d.]+ +([\d.]+) +([\d.]+)$", re.MULTILINE)
 
-Costs = dict[tuple[str, int], tuple[float, float, float, float]]
+Costs = dict[tuple[str, int], tuple[float, ...]]
+"""Microseconds per job by (name, jobs per call): Lua, module, Lua total and module total."""
 
 
-def commands_of(source: str) -> dict[str, tuple[str, str, str]]:
-    """Return the commands of module/src/module.c: keys, arguments and summary of each, in the order of the table."""
+class Command(NamedTuple):
+    """An entry of the module's command table."""
+
+    name: str
+    usage: str
+    summary: str
+
+
+def read_commands() -> list[Command]:
+    """Parse the command table in module.c."""
+    source = (ROOT / "module" / "src" / "module.c").read_text(encoding="utf-8")
     table = source.partition("#define EMQ_COMMANDS(X)")[2].partition("\n\n")[0].replace("\\\n", "\n")
-    found: dict[str, tuple[str, str, str]] = {}
-    for name, rest in _ENTRY.findall(table.strip()):
-        keys, arguments, summary = re.findall(r'"([^"]*)"', rest)[-3:]
-        found[name] = (re.sub(r"[\[\]]", "", keys), arguments, summary)
-    return found
+    commands = []
+    for name, fields in _COMMAND_ENTRY.findall(table.strip()):
+        keys, arguments, summary = re.findall(r'"([^"]*)"', fields)[-3:]
+        required_keys = re.sub(r"[\[\]]", "", keys)  # keys are optional only in Lua
+        block = " [BLOCK block_ms]" if name == "EMQ.TAKE" else ""
+        commands.append(Command(name, f"{required_keys} {arguments}{block}", summary))
+    return commands
 
 
-def list_of(commands: dict[str, tuple[str, str, str]]) -> str:
-    """Return the list of commands as a table."""
-    rows = [
-        f"| `{name} {keys} {arguments}{_MORE.get(name, '')}` | {summary} |"
-        for name, (keys, arguments, summary) in commands.items()
-    ]
-    return "\n".join(["| command | what it does |", "| --- | --- |", *rows])
-
-
-def rights_of(commands: dict[str, tuple[str, str, str]]) -> str:
-    """Return the line that permits all commands to a user, in addition to what it has."""
-    return _line(f"+{name.lower()}" for name in sorted(commands))
-
-
-def without_commands(wire: str) -> str:
-    """Return the line that gives a user the rights of docs/wire.md, and none to a command of the module.
-
-    Raises `ValueError` when that page has no such line.
-    """
-    found = re.search(r"^ACL SETUSER app (.*)$", wire, re.MULTILINE)
-    if found is None:
-        raise ValueError("docs/wire.md has no line of rights")
-    return _line(["nocommands", *(word for word in found[1].split() if word.startswith("+"))])
-
-
-def _line(rights: Iterable[str]) -> str:
-    return f"```\nACL SETUSER app {' '.join(rights)}\n```"
-
-
-def costs_of(output: str) -> dict[str, Costs]:
-    """Return what bench/transitions.py printed, by server: script, module, and all told script, module."""
-    parts = _TITLE.split(output)[1:]
-    return {
-        title: {
-            (name, int(size)): (float(a), float(b), float(c), float(d)) for name, size, a, b, c, d in _ROW.findall(text)
-        }
-        for title, text in zip(parts[::2], parts[1::2], strict=True)
+def update_guide(page: str) -> str:
+    """Return the guide with current commands for granting and revoking permissions."""
+    (base_rules,) = re.findall(r"^ACL SETUSER app (.*)$", BASE_ACL_PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    sections = {
+        "grant": sorted(f"+{command.name.lower()}" for command in read_commands()),
+        "revoke": ["nocommands", *(rule for rule in base_rules.split() if rule.startswith("+"))],
     }
-
-
-def steps_table(costs: dict[str, Costs]) -> str:
-    """Return what each step costs on the first server."""
-    flat = next(iter(costs.values()))
-    rows = [
-        f"| {name} | {size} | {script:.1f} | {module:.1f} | {script / module:.1f} |"
-        for name, size in SHOWN
-        for script, module, *_ in [flat[name, size]]
-    ]
-    return "\n".join(["| step | jobs in a call | script | module | times |", "| --- | --: | --: | --: | --: |", *rows])
-
-
-def lives_table(costs: dict[str, Costs]) -> str:
-    """Return what the life of a job costs on each server, in calls for 100 jobs."""
-    rows = []
-    for title, found in costs.items():
-        sums = [sum(found[name, 100][place] for name in LIFE) for place in range(4)]
-        rows.append(f"| {title} | {' | '.join(f'{each:.1f}' for each in sums)} |")
-    head = "| server | script | module | all told: script | module |"
-    return "\n".join([head, "| --- | --: | --: | --: | --: |", *rows])
-
-
-def waits_table(output: str) -> str:
-    """Return how soon a job starts that arrives at an idle worker, of bench/waking.py."""
-    told = json.loads(output.splitlines()[-1])
-    rows = [
-        f"| {what} | {' | '.join(f'{told[carrier][name]:.2f}' for carrier in ('lua', 'module'))} |"
-        for what, name in (
-            ("half of the jobs start within, ms", "flat_p50_ms"),
-            ("commands of an idle worker in a beat", "idle_commands_per_beat_and_worker"),
-        )
-    ]
-    return "\n".join(["| | scripts | module |", "| --- | --: | --: |", *rows])
-
-
-def machine() -> str:
-    """Return what the figures were measured on."""
-    load = os.getloadavg()[0]
-    return f"{os.cpu_count()} cores ({platform.machine()}), with a load of {load:.1f} by other programs."
-
-
-def replaced(page: str, name: str, text: str) -> str:
-    """Return the page with another text under a name. Raises `ValueError` when it has no such place, or two."""
-    pattern = re.compile(rf"(<!-- {name}: [^>]*-->\n).*?(<!-- end -->\n)", re.DOTALL)
-    page, count = pattern.subn(lambda match: f"{match[1]}{text}\n{match[2]}", page)
-    if count != 1:
-        raise ValueError(f"docs/module.md has {count} places for {name}")
+    for name, rules in sections.items():
+        page = _replace_section(page, name, f"```\nACL SETUSER app {' '.join(rules)}\n```")
     return page
 
 
-def with_commands(page: str) -> str:
-    """Return the page with the list of module/src/module.c, and the lines of rights with and without its commands."""
-    commands = commands_of((ROOT / "module" / "src" / "module.c").read_text(encoding="utf-8"))
-    page = replaced(page, "without", without_commands(WIRE.read_text(encoding="utf-8")))
-    return replaced(replaced(page, "commands", list_of(commands)), "rights", rights_of(commands))
+def update_reference(page: str) -> str:
+    """Return the reference with the current command list."""
+    rows = [(f"`{name} {usage}`", summary) for name, usage, summary in read_commands()]
+    return _replace_section(page, "commands", _table(["Command", "Description"], rows, align="---"))
 
 
-def with_figures(page: str) -> str:
-    """Measure, and return the page with the figures."""
-    on = machine()
-    costs = costs_of(_run("bench/transitions.py"))
-    page = replaced(replaced(page, "steps", steps_table(costs)), "lives", lives_table(costs))
-    page = replaced(page, "waits", waits_table(_run("bench/waking.py", "--stream", "0", "--json")))
-    return replaced(page, "machine", f"Measured on {on}")
+def update_measurements(page: str) -> str:
+    """Run the benchmarks and return the reference with their results."""
+    machine = f"{os.cpu_count()} cores ({platform.machine()}) at a load average of {os.getloadavg()[0]:.1f}"
+    costs = parse_costs(_run("bench/transitions.py"))
+    sections = {
+        "transitions": _transitions_table(costs["flat"]),
+        "lifecycle": _lifecycle_table(costs),
+        "latency": _latency_table(_run("bench/waking.py", "--stream", "0", "--json")),
+        "machine": f"Measured on {machine}.",
+    }
+    for name, text in sections.items():
+        page = _replace_section(page, name, text)
+    return page
+
+
+def parse_costs(output: str) -> dict[str, Costs]:
+    """Parse the output of bench/transitions.py into costs by server setup."""
+    parts = _BENCH_TITLE.split(output)[1:]
+    return {
+        setup: {(name, int(size)): tuple(map(float, values)) for name, size, *values in _BENCH_ROW.findall(text)}
+        for setup, text in zip(parts[::2], parts[1::2], strict=True)
+    }
+
+
+def _transitions_table(costs: Costs) -> str:
+    rows = []
+    for name, size in TRANSITIONS:
+        lua, module, *_ = costs[name, size]
+        rows.append((name, str(size), f"{lua:.1f}", f"{module:.1f}", f"{lua / module:.1f}"))
+    return _table(["Transition", "Jobs per call", "Lua", "Module", "Ratio"], rows)
+
+
+def _lifecycle_table(costs_by_setup: dict[str, Costs]) -> str:
+    rows = []
+    for setup, costs in costs_by_setup.items():
+        columns = zip(*(costs[name, 100] for name in _LIFECYCLE), strict=True)
+        rows.append((setup, *(f"{sum(column):.1f}" for column in columns)))
+    return _table(["Setup", "Lua", "Module", "Lua, total", "Module, total"], rows)
+
+
+def _latency_table(output: str) -> str:
+    results = json.loads(output.splitlines()[-1])
+    labels = {
+        "flat_p50_ms": "Median time from enqueue to start (ms)",
+        "idle_commands_per_poll": "Commands per poll interval",
+    }
+    rows = [(label, f"{results['lua'][key]:.2f}", f"{results['module'][key]:.2f}") for key, label in labels.items()]
+    return _table(["", "Lua", "Module"], rows)
+
+
+def _table(header: list[str], rows: Iterable[tuple[str, ...]], *, align: str = "--:") -> str:
+    rule = ["---", *[align] * (len(header) - 1)]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in [header, rule, *rows])
+
+
+def _replace_section(page: str, name: str, text: str) -> str:
+    pattern = re.compile(rf"(<!-- {name}: [^>]*-->\n).*?(<!-- end -->\n)", re.DOTALL)
+    page, count = pattern.subn(lambda match: f"{match[1]}{text}\n{match[2]}", page)
+    if count != 1:
+        raise ValueError(f"expected one generated section named {name!r}, found {count}")
+    return page
 
 
 def _run(*command: str) -> str:
@@ -169,17 +142,22 @@ def _run(*command: str) -> str:
 
 
 def main() -> int:
-    """Write or check the page."""
-    page = PAGE.read_text(encoding="utf-8")
-    current = with_commands(page)
-    if "--figures" in sys.argv:
-        current = with_figures(current)
-    if "--check" not in sys.argv:
-        PAGE.write_text(current, encoding="utf-8")
-        return 0
-    if page != current:
-        sys.stderr.write("stale: module.md; run make tables\n")
-    return 1 if page != current else 0
+    """Update or check both pages, and return the exit code."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--check", action="store_true", help="exit with 1 if a page is out of date")
+    mode.add_argument("--measure", action="store_true", help="also rerun the benchmarks (a few minutes)")
+    options = parser.parse_args()
+    for path, update in ((GUIDE, update_guide), (REFERENCE, update_reference)):
+        page = path.read_text(encoding="utf-8")
+        if not options.check:
+            path.write_text(update(page), encoding="utf-8")
+        elif update(page) != page:
+            sys.stderr.write(f"{path.relative_to(ROOT)} is out of date; run python tools/module_page.py\n")
+            return 1
+    if options.measure:
+        REFERENCE.write_text(update_measurements(REFERENCE.read_text(encoding="utf-8")), encoding="utf-8")
+    return 0
 
 
 if __name__ == "__main__":

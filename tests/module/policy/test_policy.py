@@ -10,6 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from echomq.testing.model.lib.claiming import park
+from echomq.testing.model.lib.lanes import KeyNames
 from echomq.testing.model.lib.rotation import (
     EntryKind,
     LaneName,
@@ -21,7 +22,6 @@ from echomq.testing.model.lib.rotation import (
     rotate,
 )
 from echomq.testing.model.lib.script import MAX_WAKEUPS_PER_TOKEN, split_wakeups, wakeup_count
-from echomq.testing.model.lib.lanes import KeyNames
 from echomq.testing.model.store.keyspace import Keyspace
 from tests.module.helpers import POLICY_SOURCES, UBSAN_FLAGS, compile_c
 
