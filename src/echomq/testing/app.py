@@ -174,8 +174,8 @@ class AppUnderTest:
     async def _drain(
         self, queues: tuple[str, ...], *, raise_errors: bool, limit: int, options: WorkerOptions
     ) -> DrainReport:
-        drain = Drain(self.app, self._queues(queues), options, limit=limit, clock=self._clock, dice=self._rng)
-        return await drain.run(raise_errors=raise_errors)
+        drain = Drain(self.app, self._queues(queues), options, limit=limit, clock=self._clock, rng=self._rng)
+        return await drain.run(stop_on_error=raise_errors)
 
     def _queues(self, queues: tuple[str, ...]) -> list[str]:
         return sorted(queues or self.app.registry.queues)

@@ -1,30 +1,18 @@
-"""Runs what is ready, as a worker would, until nothing is ready any more.
+"""Run all ready jobs in the test's thread and report what happened.
 
-    take --> Executor --outcome--> verdict --> tell --> report
-     ^ reap, promote, fire                 `-- the error of a handler, raised to the test
-
-What runs a task, judges how it ended and decides what follows is the worker's own. What is missing is all that goes by
-itself: nothing is fetched ahead, no lease is renewed, and nothing waits for a time to come.
-
-Runs tasks as a worker does, in the thread of the test, and keeps what they raise.
-
-Runs functions where they are submitted, so that what a test does and what a plain task does share one thread.
-
-A worker runs plain functions in threads, where there is no event loop. So none is to be seen here either: a function
-may use `asyncio.run`, and libraries that refuse to block a running loop, such as Django's database layer, do not. A
-connection or a transaction that belongs to the test's thread can be used by the task.
-
-What a drain ran, and how each job ended.
+A drain uses the worker's executor and acknowledgement code, but does not prefetch, renew leases or wait for delayed
+jobs.
 """
 
 import asyncio
 import contextlib
 from asyncio.events import _get_running_loop, _set_running_loop
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -32,7 +20,7 @@ from echomq._utils.clock import Clock, RandomSource
 from echomq.app import EchoMQ
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Claimed, Paused
+from echomq.protocol.records import Claimed, Completed, Completion, Dead, Delayed, Paused, Released, Scheduled
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks import Task
 from echomq.tasks.serialization.envelope import peek_task_name
@@ -54,15 +42,22 @@ __all__ = ["AttemptOutcome", "Drain", "DrainReport", "DrainedAttempt", "InlinePo
 P = ParamSpec("P")
 R = TypeVar("R")
 
+# Leases are not renewed, and a task may advance the clock by any amount.
+_LEASE_MS: Final = MAX_LEASE_MS
+
 
 class InlinePool(ThreadPoolExecutor):
-    """A pool of no threads."""
+    """Runs sync tasks in the calling thread, so that they can share the test's database transaction.
+
+    The event loop is hidden during the call, as it would be in a worker thread. Otherwise `asyncio.run` and Django's
+    ORM would raise an error.
+    """
 
     def __init__(self) -> None:
-        super().__init__(1)  # a thread would be started by the first `submit`, which is replaced
+        super().__init__(1)  # No thread is started, because submit() is overridden.
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> "Future[R]":
-        """Run the function now, and return what it gave."""
+        """Call the function immediately and return a finished future."""
         future: Future[R] = Future()
         future.set_running_or_notify_cancel()
         loop = _get_running_loop()
@@ -77,22 +72,49 @@ class InlinePool(ThreadPoolExecutor):
 
 
 class AttemptOutcome(StrEnum):
-    """What became of a job when its attempt ended."""
+    """What happened to a job after an attempt.
+
+    Attributes:
+        COMPLETED: The job succeeded.
+        RETRIED: The attempt failed and a retry is scheduled.
+        DEFERRED: The job will run later and the attempt is not counted.
+        DEAD: The job was dead-lettered.
+        RELEASED: The drain was interrupted and returned the job to the queue.
+        LOST: The job was removed, or claimed by another worker, while it ran.
+    """
 
     COMPLETED = "completed"
-    RETRIED = "retried"  # the attempt failed, and the job runs again after a while
-    DEFERRED = "postponed"  # the job runs again after a while, and the attempt is not spent
+    RETRIED = "retried"
+    DEFERRED = "deferred"
     DEAD = "dead"
-    RELEASED = "handed back"  # the drain was broken off: the job is ready again, and the attempt is not spent
-    LOST = "refused"  # somebody else decides about the job, or it was removed while it ran
+    RELEASED = "released"
+    LOST = "lost"
+
+
+_OUTCOME_BY_VERDICT: Final[dict[type, AttemptOutcome]] = {
+    Completed: AttemptOutcome.COMPLETED,
+    Scheduled: AttemptOutcome.RETRIED,
+    Delayed: AttemptOutcome.DEFERRED,
+    Dead: AttemptOutcome.DEAD,
+    Released: AttemptOutcome.RELEASED,
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainedAttempt:
-    """One attempt that a drain ran.
+    """One attempt in a `DrainReport`.
 
-    `task` is None where the payload names none. `error` is what its handler raised, and `error_text` what is stored of
-    a failure. `retry_in_ms` is after how long the job runs again.
+    Attributes:
+        job_id: The id of the job.
+        queue: The job's queue.
+        lane: The job's lane, if any.
+        task: The task name, or None if the payload is not an envelope.
+        attempt: The attempt number, counting from 1.
+        outcome: What happened to the job.
+        result: The serialized result, if one was stored.
+        error: The exception raised by the task or while decoding the payload.
+        error_text: The error stored on the server.
+        retry_in_ms: The delay before a retried or deferred job runs again.
     """
 
     job_id: JobId
@@ -107,18 +129,17 @@ class DrainedAttempt:
     retry_in_ms: int | None = None
 
     def __str__(self) -> str:
-        again = "" if self.retry_in_ms is None else f", runs again in {self.retry_in_ms} ms"
-        why = "" if self.error_text is None else f": {self.error_text.splitlines()[0]}"
-        return (
-            f"{self.task or 'a payload of no task'}, {self.job_id} attempt {self.attempt}: {self.outcome}{again}{why}"
-        )
+        text = f"{self.task or '<unknown task>'} {self.job_id} attempt {self.attempt}: {self.outcome}"
+        if self.retry_in_ms is not None:
+            text += f" (next attempt in {self.retry_in_ms / 1000:g}s)"
+        return f"{text}: {self.error_text.splitlines()[0]}" if self.error_text else text
 
 
 @dataclass(frozen=True, slots=True)
 class DrainReport:
-    """What a drain ran, in the order in which it ended."""
+    """The attempts of a drain, in the order they finished. Supports `len()`, iteration and `print()`."""
 
-    attempts: tuple[DrainedAttempt, ...] = field(default=())
+    attempts: tuple[DrainedAttempt, ...] = ()
 
     def __len__(self) -> int:
         return len(self.attempts)
@@ -130,213 +151,191 @@ class DrainReport:
         return DrainReport(self.attempts + other.attempts)
 
     def __str__(self) -> str:
-        return "\n".join(map(str, self.attempts)) or "nothing was ready"
+        return "\n".join(map(str, self.attempts)) or "no jobs were ready"
 
     @property
     def outcomes(self) -> dict[AttemptOutcome, int]:
-        """How many attempts ended in which way."""
-        return dict(Counter(each.outcome for each in self.attempts))
+        """The number of attempts with each outcome."""
+        return dict(Counter(attempt.outcome for attempt in self.attempts))
 
     @property
     def errors(self) -> tuple[BaseException, ...]:
-        """What handlers raised, but for their decisions (`snooze`, `retry`, `fail`)."""
-        return tuple(each.error for each in self.attempts if each.error is not None)
+        """The exceptions raised, excluding `Retry`, `Snooze` and `Fail`."""
+        return tuple(attempt.error for attempt in self.attempts if attempt.error is not None)
 
     def for_task(self, task: Task[..., Any]) -> tuple[DrainedAttempt, ...]:
         """Return the attempts of one task."""
-        return tuple(each for each in self.attempts if each.task == task.name)
-
-
-# Nobody renews a lease here, and a handler may move the clock far.
-_LEASE_MS: Final = MAX_LEASE_MS
+        return tuple(attempt for attempt in self.attempts if attempt.task == task.name)
 
 
 class Drain:
-    """One drain of an application's queues.
-
-    `options` are those of the worker whose place it takes: `concurrency` jobs run at once.
-    """
+    """A single run over an application's queues. `AppUnderTest.drain` documents the arguments."""
 
     def __init__(
-        self,
-        app: EchoMQ,
-        queues: Sequence[str],
-        options: WorkerOptions,
-        *,
-        limit: int,
-        clock: Clock,
-        dice: RandomSource,
+        self, app: EchoMQ, queues: Sequence[str], options: WorkerOptions, *, limit: int, clock: Clock, rng: RandomSource
     ) -> None:
         self._app = app
+        self._queue_names = queues
         self._options = options
         self._limit = limit
         self._clock = clock
-        self._dice = dice
-        self._news = asyncio.Event()
-        self._ended: list[tuple[_DrainedQueue, ActiveJob, AckAction]] = []
-        self._queues = queues
-        self._lines: list[_DrainedQueue] = []
+        self._rng = rng
+        self._queues: list[_DrainedQueue] = []
         self._started = 0
-        self._ran: list[DrainedAttempt] = []
+        self._job_finished = asyncio.Event()
+        self._unacked: list[tuple[_DrainedQueue, ActiveJob, AckAction]] = []
+        self._attempts: list[DrainedAttempt] = []
+        self._has_errors = False
 
-    async def run(self, *, raise_errors: bool) -> DrainReport:
-        """Run until nothing is ready. With `raise_errors` no more is taken after a handler has raised."""
+    async def run(self, *, stop_on_error: bool) -> DrainReport:
+        """Run jobs until none is ready. Errors from tasks are returned in the report, not raised."""
         self._app.registry.check()
         self._app.periodic_registry.check()
         async with contextlib.AsyncExitStack() as stack:
-            means = self._means(await enter_lifespans(self._app.lifespans, stack))
-            self._lines = [_DrainedQueue(self, self._app, queue, means, self._options) for queue in self._queues]
-            for line in self._lines:
-                await line.declare()
-            await stack.enter_async_context(self._hearing_cancels())
+            await self._set_up(stack)
             try:
-                while not (raise_errors and self.errors) and await self._take():
-                    await self._settle_next()
-                while self._running() or self._ended:
-                    await self._settle_next()
+                while not (stop_on_error and self._has_errors):
+                    await self._fill_slots()
+                    if not self._is_busy():
+                        break
+                    await self._wait_and_ack()
+                while self._is_busy():
+                    await self._wait_and_ack()
             except BaseException:
-                await self._break_off()
+                await self._abort()
                 raise
             finally:
-                for line in self._lines:
-                    line.runner.close()
-        return DrainReport(tuple(self._ran))
+                for queue in self._queues:
+                    queue.executor.close()
+        return DrainReport(tuple(self._attempts))
 
-    @property
-    def errors(self) -> list[BaseException]:
-        """What handlers raised, and what is wrong with payloads."""
-        return [each.error for each in self._ran if each.error is not None]
+    async def _set_up(self, stack: contextlib.AsyncExitStack) -> None:
+        app = self._app
+        lifespan_resources = await enter_lifespans(app.lifespans, stack)
+        resources = WorkerResources(
+            resolver=TaskResolver(app.registry, lifespan_resources),
+            threads=InlinePool(),
+            processes=None,
+            server_clock=app.session.server_clock,
+            stats=WorkerStats(),
+            options=self._options,
+            rng=self._rng,
+            lifespan_resources=lifespan_resources,
+            middleware=app.middleware,
+        )
+        self._queues = [_DrainedQueue(app, name, resources, self._on_finished) for name in self._queue_names]
+        for name in self._queue_names:
+            if schedules := [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(name)]:
+                await app.schedules(name).register_many(schedules)
+        if trackers := [CancellationTracker(queue.jobs, queue.executor) for queue in self._queues]:
+            await stack.enter_async_context(CancellationListener(trackers, app.session.create_pubsub))
 
-    async def _take(self) -> bool:
-        """Begin what is ready while there are slots, a job of each queue in turn. False: nothing runs."""
-        missed = 0
-        while missed < len(self._lines) and self._running() < self._options.concurrency:
-            line = self._lines.pop(0)
-            self._lines.append(line)
-            claimed = await line.next()
-            missed = missed + 1 if claimed is None else 0
-            if claimed is not None:
-                await self._begin(line, claimed)
-        return self._running() > 0 or bool(self._ended)
+    def _running_count(self) -> int:
+        return sum(len(queue.executor.running) for queue in self._queues)
 
-    async def _begin(self, line: "_DrainedQueue", claimed: Claimed) -> None:
+    def _is_busy(self) -> bool:
+        return bool(self._running_count() or self._unacked)
+
+    async def _fill_slots(self) -> None:
+        """Start jobs from the queues in round-robin order, until all slots are used or all queues are empty."""
+        empty_queues = 0
+        while empty_queues < len(self._queues) and self._running_count() < self._options.concurrency:
+            queue = self._queues.pop(0)
+            self._queues.append(queue)
+            claimed = await queue.claim()
+            if claimed is None:
+                empty_queues += 1
+            else:
+                empty_queues = 0
+                await self._start(queue, claimed)
+
+    async def _start(self, queue: "_DrainedQueue", claimed: Claimed) -> None:
         if self._started >= self._limit:
-            await line.jobs.release(claimed.job_id, claimed.token)
+            await queue.jobs.release(claimed.job_id, claimed.token)
             raise DrainLimitError(self._started)
         self._started += 1
-        line.runner.start(
-            ActiveJob.from_claim(claimed, deadline_ms=self._clock.monotonic_ms() + _LEASE_MS, queue=line.queue)
-        )
+        deadline_ms = self._clock.monotonic_ms() + _LEASE_MS
+        queue.executor.start(ActiveJob.from_claim(claimed, deadline_ms=deadline_ms, queue=queue.name))
 
-    def _running(self) -> int:
-        return sum(len(line.runner.running) for line in self._lines)
+    def _on_finished(self, queue: "_DrainedQueue", job: ActiveJob, action: AckAction) -> None:
+        if not job.is_resolved:
+            job.is_resolved = True
+            self._unacked.append((queue, job, action))
+        self._job_finished.set()
 
-    # --- endings ----------------------------------------------------------------------------------------------------
+    async def _wait_and_ack(self) -> None:
+        """Wait for a job to finish, then acknowledge all finished jobs."""
+        if not self._unacked:
+            self._job_finished.clear()
+            await self._job_finished.wait()
+        while self._unacked:
+            await self._ack(*self._unacked.pop(0))
 
-    def note(self, line: "_DrainedQueue", hold: ActiveJob, outcome: AckAction) -> None:
-        """Take note that a handler has ended."""
-        if not hold.is_resolved:
-            hold.is_resolved = True
-            self._ended.append((line, hold, outcome))
-        self._news.set()
-
-    async def _settle_next(self) -> None:
-        """Wait for an ending, and tell all that there are."""
-        if not self._ended:
-            self._news.clear()
-            await self._news.wait()
-        while self._ended:
-            await self._settle(*self._ended.pop(0))
-
-    async def _settle(self, line: "_DrainedQueue", hold: ActiveJob, outcome: AckAction) -> None:
-        what = resolve_action(hold, outcome, now_ms=self._clock.monotonic_ms())
-        answer = None if isinstance(what, DropAction) else await send_ack(line.jobs, PendingAck(hold, what))
-        error = line.raised.pop(hold, None) or self._misread(hold)
-        ran = _ran(line.queue, hold, outcome, what, answer, error)
+    async def _ack(self, queue: "_DrainedQueue", job: ActiveJob, requested: AckAction) -> None:
+        action = resolve_action(job, requested, now_ms=self._clock.monotonic_ms())
+        verdict = None if isinstance(action, DropAction) else await send_ack(queue.jobs, PendingAck(job, action))
+        error = queue.errors.pop(job, None) or self._decode_error(job)
+        attempt = _describe_attempt(job, action, verdict, error)
         if error is not None:
-            error.__traceback__ = _of_the_task(error.__traceback__)
-            error.add_note(f"echomq: {ran}")
-        self._ran.append(ran)
+            self._has_errors = True
+            error.__traceback__ = _strip_worker_frames(error.__traceback__)
+            error.add_note(f"echomq: {attempt}")
+        self._attempts.append(attempt)
 
-    def _misread(self, hold: ActiveJob) -> EchoMQError | None:
-        """Return what is wrong with a payload that could not be run at all."""
-        if hold.is_started:
+    def _decode_error(self, job: ActiveJob) -> EchoMQError | None:
+        """Reproduce the error of a job that never started because its payload is invalid."""
+        if job.is_started:
             return None
         try:
-            self._app.registry.decode(hold.payload)
+            self._app.registry.decode(job.payload)
         except EchoMQError as error:
             return error
         return None
 
-    @contextlib.asynccontextmanager
-    async def _hearing_cancels(self) -> AsyncIterator[None]:
-        """Have a job end that somebody cancels while it runs, as the worker does."""
-        queues = [line.queue for line in self._lines]
-        if not queues:
-            yield
-            return
-        cancels = CancellationListener([line.wishes for line in self._lines], self._app.session.create_pubsub)
-        async with cancels:
-            yield
-
-    async def _break_off(self) -> None:
-        """Cancel what runs, and hand it back: what has ended within the worker's patience."""
-        for line in self._lines:
-            for hold in list(line.runner.running):
-                line.runner.cancel(hold, "the drain was broken off")
+    async def _abort(self) -> None:
+        """Cancel the running jobs, and release those that stop within `cancel_timeout`."""
+        for queue in self._queues:
+            for job in list(queue.executor.running):
+                queue.executor.cancel(job, "the drain was interrupted")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._options.cancel_timeout_ms / 1000):
-                for line in self._lines:
-                    await line.runner.wait_idle()
-        with contextlib.suppress(EchoMQError):  # what made it break off is told
-            while self._ended:
-                await self._settle(*self._ended.pop(0))
-
-    def _means(self, given: Mapping[type, object]) -> WorkerResources:
-        return WorkerResources(
-            resolver=TaskResolver(self._app.registry, given),
-            threads=InlinePool(),
-            processes=None,
-            server_clock=self._app.session.server_clock,
-            stats=WorkerStats(),
-            options=self._options,
-            rng=self._dice,
-            lifespan_resources=given,
-            middleware=self._app.middleware,
-        )
+                for queue in self._queues:
+                    await queue.executor.wait_idle()
+        with contextlib.suppress(EchoMQError):  # Do not mask the exception that interrupted the drain.
+            while self._unacked:
+                await self._ack(*self._unacked.pop(0))
 
 
 class _DrainedQueue:
-    """One queue that is drained."""
+    """The client, executor and scheduler for one queue."""
 
-    def __init__(self, drain: Drain, app: EchoMQ, queue: str, means: WorkerResources, options: WorkerOptions) -> None:
-        self.queue = queue
-        self.jobs = app.jobs(queue)
-        self._options = options
-        self._schedules = app.schedules(queue)
-        self._declared = [declared.to_schedule() for declared in app.periodic_registry.for_queue(queue)]
-        strangers = KnownTaskFilter(queue, frozenset(task.name for task in app.registry))
-        self._firing = Scheduler(
-            self._schedules, means.stats, batch_size=options.maintenance_batch_size, task_filter=strangers
+    def __init__(
+        self,
+        app: EchoMQ,
+        name: str,
+        resources: WorkerResources,
+        on_finished: Callable[["_DrainedQueue", ActiveJob, AckAction], None],
+    ) -> None:
+        self.name = name
+        self.jobs = app.jobs(name)
+        self.errors: dict[ActiveJob, BaseException] = {}
+        self.executor = Executor(
+            resources,
+            QueueResources(self.jobs, lambda: app.jobs_sync(name)),
+            on_error=self.errors.__setitem__,
+            on_finished=partial(on_finished, self),
         )
-        desk = QueueResources(self.jobs, lambda: app.jobs_sync(queue))
-        self.raised: dict[ActiveJob, BaseException] = {}
-        self.runner = Executor(
-            means,
-            desk,
-            on_error=self.raised.__setitem__,
-            on_finished=lambda hold, outcome: drain.note(self, hold, outcome),
+        self._options = resources.options
+        self._scheduler = Scheduler(
+            app.schedules(name),
+            resources.stats,
+            batch_size=self._options.maintenance_batch_size,
+            task_filter=KnownTaskFilter(name, frozenset(task.name for task in app.registry)),
         )
-        self.wishes = CancellationTracker(self.jobs, self.runner)
 
-    async def declare(self) -> None:
-        """Register the schedules that the code declares, as a worker does when it starts."""
-        if self._declared:
-            await self._schedules.register_many(self._declared)
-
-    async def next(self) -> Claimed | None:
-        """Make ready whatever is due, and take the next job. None: there is none, or the queue is paused."""
-        await self._catch_up()
+    async def claim(self) -> Claimed | None:
+        """Claim the next job that is due, or return None if the queue is empty or paused."""
+        await self._run_maintenance()
         while True:
             taken = await self.jobs.take(lease_ms=_LEASE_MS, size=1)
             if isinstance(taken, Paused):
@@ -346,59 +345,38 @@ class _DrainedQueue:
             if not taken.more or taken.full:
                 return None
 
-    async def _catch_up(self) -> None:
-        """Take back lapsed leases, make due jobs ready, and fire what repeats."""
-        options, is_more = self._options, True
-        while is_more:
+    async def _run_maintenance(self) -> None:
+        """Reap expired leases, promote due jobs and fire due schedules."""
+        options, has_more = self._options, True
+        while has_more:
             reaped = await self.jobs.reap(limit=options.maintenance_batch_size, max_attempts=options.max_attempts)
             promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
-            fired = await self._firing.step()
-            is_more = reaped.more or promoted.more or (fired.more and fired.moved)
+            fired = await self._scheduler.step()
+            has_more = reaped.more or promoted.more or (fired.more and fired.moved)
 
 
-def _ran(
-    queue: str,
-    hold: ActiveJob,
-    outcome: AckAction,
-    what: AckAction | DropAction,
-    answer: AckVerdict | None,
-    error: BaseException | None,
+def _describe_attempt(
+    job: ActiveJob, action: AckAction | DropAction, verdict: AckVerdict | None, error: BaseException | None
 ) -> DrainedAttempt:
-    fate = _fate_of(what, answer)
+    outcome = _OUTCOME_BY_VERDICT.get(type(verdict), AttemptOutcome.LOST)
+    runs_again = outcome in (AttemptOutcome.RETRIED, AttemptOutcome.DEFERRED)
     return DrainedAttempt(
-        job_id=hold.job_id,
-        queue=queue,
-        lane=hold.lane,
-        task=peek_task_name(hold.payload),
-        attempt=hold.token,
-        outcome=fate,
-        result=getattr(outcome, "result", None) if fate is AttemptOutcome.COMPLETED else None,
+        job_id=job.job_id,
+        queue=job.queue,
+        lane=job.lane,
+        task=peek_task_name(job.payload),
+        attempt=job.token,
+        outcome=outcome,
+        result=action.result if isinstance(action, Completion) and outcome is AttemptOutcome.COMPLETED else None,
         error=error,
-        error_text=what.error if isinstance(what, RetryAction | BuryAction) else None,
-        retry_in_ms=what.delay_ms
-        if isinstance(what, RetryAction | DeferAction) and fate in (AttemptOutcome.RETRIED, AttemptOutcome.DEFERRED)
-        else None,
+        error_text=action.error if isinstance(action, RetryAction | BuryAction) else None,
+        retry_in_ms=action.delay_ms if isinstance(action, RetryAction | DeferAction) and runs_again else None,
     )
 
 
-_FATES: Final = {
-    "Completed": AttemptOutcome.COMPLETED,
-    "Scheduled": AttemptOutcome.RETRIED,
-    "Delayed": AttemptOutcome.DEFERRED,
-    "Dead": AttemptOutcome.DEAD,
-    "Released": AttemptOutcome.RELEASED,
-}
-
-
-def _fate_of(what: AckAction | DropAction, answer: AckVerdict | None) -> AttemptOutcome:
-    return (
-        AttemptOutcome.LOST if isinstance(what, DropAction) else _FATES.get(type(answer).__name__, AttemptOutcome.LOST)
-    )
-
-
-def _of_the_task(trace: TracebackType | None) -> TracebackType | None:
-    """Return a traceback from where the task's code begins, or all of it where none of that is in it."""
-    own = trace
-    while own is not None and own.tb_frame.f_globals.get("__name__", "").startswith("echomq.worker."):
-        own = own.tb_next
-    return own or trace
+def _strip_worker_frames(traceback: TracebackType | None) -> TracebackType | None:
+    """Drop the leading frames that belong to the worker, unless no others would remain."""
+    first = traceback
+    while first is not None and first.tb_frame.f_globals.get("__name__", "").startswith("echomq.worker."):
+        first = first.tb_next
+    return first or traceback

@@ -162,7 +162,7 @@ class TestOutcomes:
             await asyncio.sleep(60)
 
         slow.enqueue_sync()
-        with pytest.raises(TimeoutError, match="longer than the 1 ms"):
+        with pytest.raises(TimeoutError, match="timed out"):
             test.drain_sync()
 
     def test_expired_job_is_dead_lettered_without_raising(self, test: MemoryApp) -> None:
