@@ -52,13 +52,11 @@ class TaskDecorator:
 
     # A first parameter of type `object` or `Any` would be mistaken for a Context, so leave these arguments untyped.
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__(
         self, function: Callable[Concatenate[object, P], Coroutine[Any, Any, R]], /
     ) -> TaskFunction[..., R, ..., Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(  # type: ignore[overload-overlap]
-        self, function: Callable[Concatenate[object, P], G], /
-    ) -> TaskFunction[..., None, ..., G]: ...
+    def __call__(self, function: Callable[Concatenate[object, P], G], /) -> TaskFunction[..., None, ..., G]: ...
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[object, P], R], /
