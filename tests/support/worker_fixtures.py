@@ -41,7 +41,7 @@ def server(server_arguments: tuple[str, ...]) -> Iterator[RealServer]:
 @pytest.fixture(autouse=True)
 def long_shutdown_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stopping worker from mistaking a busy machine for an unresponsive server."""
-    monkeypatch.setattr(consumer, "LAST_WORDS_MS", int(PATIENCE_S * 1000))
+    monkeypatch.setattr(consumer, "SERVICE_STOP_TIMEOUT_MS", int(PATIENCE_S * 1000))
     monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", PATIENCE_S)
     monkeypatch.setattr(fetcher, "_FORWARD_TIMEOUT_S", PATIENCE_S)
 

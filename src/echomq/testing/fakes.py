@@ -216,8 +216,9 @@ class MemorySyncConnector(SyncConnector):
         del reply_timeout_ms
         return call.decode(self._server.reply(call))
 
-    def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
+    def run_all(self, calls: Sequence[Call[A]], *, reply_timeout_ms: int | None = None) -> list[A | EchoMQError]:
         """Execute calls in order and return a verdict or an error for each."""
+        del reply_timeout_ms
         return [decode_or_error(call, self._server.reply(call)) for call in calls]
 
     def command(self, *parts: CommandArg, reply_timeout_ms: int | None = None) -> Reply:

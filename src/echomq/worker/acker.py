@@ -1,30 +1,26 @@
-"""Tells the server how attempts ended: collects endings and sends them as batches.
+"""Acknowledges finished attempts in batches.
 
-All endings that come together within `batch_window_ms` are one `complete_many`, with failures and hand-backs beside it in the
-same write. While a batch is on its way the next one gathers, so a busy worker pays one round trip for many jobs and a
-lone job pays no wait.
+Completions that arrive within `batch_window` share one `complete_many` call, and other acks are pipelined with it. The
+next batch accumulates while one is in flight.
 
-A batch that failed is sent again, with growing waits, for as long as the attempt can still be ours: the lease thread
-goes on renewing what waits here, so a short outage costs nothing but time. Repeating is safe, since each ending carries
-its token. When the first answer was lost and the repeat is refused, the first one most likely counted; that is logged
-as "unconfirmed", because nobody can know.
+After a connection or server-wide error, a batch is retried with backoff for as long as its leases are valid. Fencing
+tokens make this safe. If a reply was lost and the retry is then rejected, the first try probably succeeded, and the ack
+is counted as unconfirmed.
 
-A batch that the server refuses may have one damaged job in it, so it is halved until the refused endings stand alone.
-Those wait by themselves from there on, each for its own time, and hold up nobody else. Refusals that are the server's
-own (it is full, a replica, still loading, …) meet every ending alike: such a batch waits as a whole.
-
-What is noted about each ending: the counters, the log line, the hold, and whoever else wants to know.
+Any other error may be caused by one corrupt job. The batch is bisected to isolate that job's ack, which is then retried
+separately.
 """
 
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, assert_never
 
 from msgspec import Struct
 
-from echomq._utils.backoff import backoff_delay_ms
+from echomq._utils.aio import wait_event
+from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
@@ -45,201 +41,64 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.worker.job import ActiveJob, ActiveJobSet
-from echomq.worker.log import COMPLETED_LOG, LOG, log_ack
+from echomq.worker.log import COMPLETED_LOG, LOG, log_ack, log_job_event
 from echomq.worker.options import WorkerOptions
-from echomq.worker.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
+from echomq.worker.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["MAX_ACK_BATCH_BYTES", "AckRecorder", "AckVerdict", "Acker", "PendingAck", "send_ack"]
 
+MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
+"""The maximum total size of the results in a batch. A larger result is sent on its own."""
+
+_INITIAL_BACKOFF_MS: Final = 50
+_MAX_BACKOFF_MS: Final = 5_000
+
+# Errors that describe the state of the server rather than a problem with a particular job.
+_SERVER_WIDE_ERRORS: Final = (NoPermissionError, OutOfMemoryError, ReadOnlyError, ServerLoadingError)
+_SERVER_WIDE_CODES: Final = ("BUSY", "CLUSTERDOWN", "MASTERDOWN", "MISCONF", "NOAUTH", "NOREPLICAS", "TRYAGAIN")
 
 AckVerdict = Completed | Gone | Stale | Corrupt | Scheduled | Dead | Released | Delayed
 
 
 class PendingAck(Struct, eq=False):
-    """What is to be told about one attempt.
+    """An acknowledgement that the server has not confirmed yet.
 
-    `is_repeated`: a first telling may have arrived. `refusals`: how often the server refused it when it was told alone.
-    `is_noted`: nothing more is to be told. `repeats`: which of its refusals to log, None before the first.
+    Attributes:
+        job: The attempt being acknowledged.
+        action: What the server should do with the job.
+        is_recorded: Whether the ack has received a verdict or has been abandoned.
+        maybe_delivered: Whether an earlier try may have reached the server.
+        rejections: How many error replies the ack has received when sent on its own.
+        log_throttle: Throttles the logging of those errors.
     """
 
     job: ActiveJob
-    action: Completion | RetryAction | ReleaseAction | DeferAction | BuryAction
+    action: AckAction
     is_recorded: bool = False
     maybe_delivered: bool = False
     rejections: int = 0
     log_throttle: LogThrottle | None = None
 
 
-class AckRecorder:
-    """Notes how endings were received.
-
-    `on_settled` is told each answer, or None when the ending was given up, while there is such a listener;
-    `on_scheduled`, a job that was put off, and after how many ms it is due.
-    """
-
-    def __init__(
-        self,
-        queue: str,
-        holds: ActiveJobSet,
-        counts: WorkerStats,
-        *,
-        on_acked: Callable[[PendingAck, AckVerdict | None], None] | None = None,
-        on_scheduled: Callable[[JobId, int], None],
-    ) -> None:
-        self._queue = queue
-        self._holds = holds
-        self._counts = counts
-        self.on_acked = on_acked
-        self._on_scheduled = on_scheduled
-        self._repeats = LogThrottle()
-
-    def record_completed(self, endings: Sequence[PendingAck]) -> None:
-        """Note many ordinary endings."""
-        self._counts.completed += len(endings)
-        self._holds.discard([ending.job for ending in endings])
-        is_logged = COMPLETED_LOG.isEnabledFor(logging.DEBUG)
-        for ending in endings:
-            ending.is_recorded = True
-            if is_logged:
-                log_ack(ending.job, ending.action, Completed(ending.job.job_id))
-            if self.on_acked is not None:
-                self.on_acked(ending, Completed(ending.job.job_id))
-
-    def record(self, ending: PendingAck, answer: AckVerdict) -> None:
-        """Note the server's answer to an ending."""
-        queue, hold = self._queue, ending.job
-        ending.is_recorded = True
-        self._holds.discard([hold])
-        if not isinstance(answer, Stale | Gone | Corrupt):
-            log_ack(hold, ending.action, answer)
-        match answer:
-            case Completed():
-                self._counts.completed += 1
-            case Scheduled():
-                self._counts.retried += 1
-                delay_ms = _delay_ms(ending)
-                self._on_scheduled(hold.job_id, delay_ms)
-            case Dead():
-                self._counts.dead += 1
-            case Delayed():
-                self._counts.deferred += 1
-                assert isinstance(ending.action, DeferAction)
-                delay_ms = ending.action.delay_ms
-                self._on_scheduled(hold.job_id, delay_ms)
-            case Released():
-                self._counts.released += 1
-            case Stale() | Gone():
-                self._note_refused(ending, answer)
-            case Corrupt():
-                self._counts.corrupt += 1
-                LOG.error("queue %s: the row of %r is no job's: `remove` clears it away", queue, hold)
-            case _:
-                assert_never(answer)
-        if self.on_acked is not None:
-            self.on_acked(ending, answer)
-
-    def _note_refused(self, ending: PendingAck, answer: Stale | Gone) -> None:
-        queue, hold = self._queue, ending.job
-        if ending.maybe_delivered:
-            self._counts.unconfirmed += 1
-            LOG.warning(
-                "queue %s: the ending of %r is unconfirmed: the link was lost before the first answer, and the repeat"
-                " was refused (%s), most likely because the first one counted",
-                queue,
-                hold,
-                type(answer).__name__,
-            )
-            return
-        self._counts.stale += 1
-        why = "another attempt decides about the job" if isinstance(answer, Stale) else "the job is gone"
-        LOG.warning("queue %s: the ending of %r was refused, %s", queue, hold, why)
-
-    def record_send_failure(self, batch: list[PendingAck], error: EchoMQError) -> list[PendingAck]:
-        """Note that a batch failed, and return it, to be told again. A row of failures is not logged line by line."""
-        self._counts.errors += 1
-        LOG.log(
-            logging.WARNING if self._repeats.should_log(type(error).__name__) else logging.DEBUG,
-            "queue %s: not told yet, and sent again: the ending of %r%s: %s",
-            self._queue,
-            batch[0].job,
-            f" and {pluralize(len(batch) - 1, 'more ending')}" if len(batch) > 1 else "",
-            error,
-        )
-        self._may_have_arrived(batch, error)
-        return batch
-
-    def record_send_success(self) -> None:
-        """Note that what failed before goes through again."""
-        self._repeats.reset()
-
-    def record_split(self, batch: list[PendingAck], error: EchoMQError) -> None:
-        """Note that a batch was refused as a whole, and that its parts are told apart."""
-        self._counts.errors += 1
-        LOG.debug("queue %s: %d endings were refused together and are told apart: %s", self._queue, len(batch), error)
-        self._may_have_arrived(batch, error)
-
-    def record_rejection(self, ending: PendingAck, error: EchoMQError, *, retry_in_ms: float) -> None:
-        """Note that the server refuses one ending, told alone."""
-        self._counts.errors += 1
-        ending.log_throttle = ending.log_throttle or LogThrottle()
-        LOG.log(
-            logging.ERROR if ending.log_throttle.should_log(str(error)) else logging.DEBUG,
-            "queue %s: the ending of %r is refused by the server and is told again in %d ms: %s",
-            self._queue,
-            ending.job,
-            retry_in_ms,
-            error,
-        )
-        self._may_have_arrived([ending], error)
-
-    @staticmethod
-    def _may_have_arrived(batch: list[PendingAck], error: EchoMQError) -> None:
-        if not isinstance(
-            error, ConnectionFailedError | ServerError
-        ):  # these say that nothing happened; others do not know
-            for ending in batch:
-                ending.maybe_delivered = True
-
-    def record_abandoned(self, ending: PendingAck) -> None:
-        """Note that an ending can be told no more."""
-        ending.is_recorded = True
-        self._counts.lost += 1
-        self._holds.discard([ending.job])
-        LOG.error(
-            "queue %s: the ending of %r (%s) could not be told before its lease ran out: the job runs again",
-            self._queue,
-            ending.job,
-            type(ending.action).__name__,
-        )
-        if self.on_acked is not None:
-            self.on_acked(ending, None)
-
-
-def _delay_ms(ending: PendingAck) -> int:
-    return ending.action.delay_ms if isinstance(ending.action, RetryAction) else 0
-
-
-MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
-"""Results of one batch, in bytes; a single larger one goes alone."""
-
-_WAIT_MAX_MS: Final = 5_000
-
-# First words of replies that say something about the server, not about what was asked.
-_SERVERS_OWN: Final = frozenset({"BUSY", "CLUSTERDOWN", "MASTERDOWN", "MISCONF", "NOAUTH", "NOREPLICAS", "TRYAGAIN"})
-
-
 class Acker(Service):
-    """Sends endings and has the ledger note each answer.
+    """Batches, sends and retries the acknowledgements of one queue.
 
-    `is_last` says that nothing runs, so no company will come. `on_told` is called after each batch: fewer may wait now.
+    Args:
+        jobs: The client for the queue.
+        recorder: Receives every verdict and error.
+        options: The worker's options.
+        clock: Source of monotonic time.
+        rng: Source of jitter.
+        is_last: Returns true if no job is running, in which case waiting would not make the batch larger.
+        on_flushed: Called after each batch, since `pending_count` may have dropped.
     """
 
     def __init__(
         self,
         jobs: AsyncJobs,
-        recorder: AckRecorder,
+        recorder: "AckRecorder",
         options: WorkerOptions,
         *,
         clock: Clock,
@@ -247,218 +106,319 @@ class Acker(Service):
         is_last: Callable[[], bool],
         on_flushed: Callable[[], None],
     ) -> None:
-        super().__init__("settle")
+        super().__init__("acker")
         self._jobs = jobs
-        self._ledger = recorder
-        self._options = options
+        self._recorder = recorder
+        self._batch_window_s = options.batch_window_ms / 1000
         self._clock = clock
-        self._dice = rng
+        self._rng = rng
         self._is_last = is_last
-        self._on_told = on_flushed
-        self._waiting: deque[PendingAck] = deque()
-        self._refused: dict[PendingAck, asyncio.TimerHandle] = {}
-        self._sending = 0
-        self._some = asyncio.Event()
-        self._enough = asyncio.Event()
-        self._failures = 0
-
-    def add(self, ending: PendingAck) -> None:
-        """Take an ending to be told."""
-        self._waiting.append(ending)
-        if len(self._waiting) == 1:
-            self._some.set()
-        if len(self._waiting) >= MAX_BATCH_SIZE or self._is_last():
-            self._enough.set()
-
-    @property
-    def unacknowledged(self) -> list[ActiveJob]:
-        """The attempts whose ending waits, or is on its way."""
-        return [ending.job for ending in (*self._waiting, *self._refused)]
+        self._on_flushed = on_flushed
+        self._queued: deque[PendingAck] = deque()
+        self._retry_timers: dict[PendingAck, asyncio.TimerHandle] = {}
+        self._in_flight = 0
+        self._not_empty = asyncio.Event()
+        self._flush_now = asyncio.Event()
+        self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=_MAX_BACKOFF_MS)
 
     @property
     def pending_count(self) -> int:
-        """How many endings wait, or are on their way."""
-        return len(self._waiting) + len(self._refused) + self._sending
+        """The number of acks that are queued, in flight or waiting for a retry."""
+        return len(self._queued) + len(self._retry_timers) + self._in_flight
+
+    @property
+    def unacknowledged(self) -> list[ActiveJob]:
+        """The jobs whose ack was not confirmed. Complete only after the service has exited."""
+        return [ack.job for ack in (*self._queued, *self._retry_timers)]
+
+    def add(self, ack: PendingAck) -> None:
+        """Queue an ack for the next batch."""
+        self._queued.append(ack)
+        if len(self._queued) == 1:
+            self._not_empty.set()
+        if len(self._queued) >= MAX_BATCH_SIZE or self._is_last():
+            self._flush_now.set()
 
     def stop(self) -> None:
-        """Tell what is left and end."""
+        """Send the remaining acks and then exit."""
         super().stop()
-        self._some.set()
-        self._enough.set()
+        self._not_empty.set()
+        self._flush_now.set()
 
     async def _serve(self) -> None:
         try:
-            await self._tell_all()
+            while self._queued or self._retry_timers or not self.is_stopping:
+                await self._wait_for_batch()
+                await self._flush()
         finally:
-            for timer in self._refused.values():
+            for timer in self._retry_timers.values():
                 timer.cancel()
 
-    async def _tell_all(self) -> None:
-        while await self._gathered():
-            batch = self._next_batch()
-            self._sending = len(batch)
-            try:
-                failed = await self._send(batch)
-            except BaseException:  # cancelled: nobody knows what arrived, so it is unsettled still
-                left = [ending for ending in batch if not ending.is_recorded and ending not in self._refused]
-                self._waiting.extendleft(reversed(left))
-                raise
-            finally:
-                self._sending = 0
-            self._waiting.extendleft(reversed(failed))
-            self._on_told()
-            if failed:
-                await self._back_off()
-            else:
-                self._failures = 0
-                self._ledger.record_send_success()
-
-    async def _gathered(self) -> bool:
-        """Wait for an ending, and a little for its company. False when there is none and none will come."""
-        if not self._waiting:
-            if self.is_stopping and not self._refused:
-                return False
-            self._some.clear()
-            self._enough.clear()
-            await self._some.wait()
-        if not self._enough.is_set() and self._options.batch_window_ms:
-            try:
-                async with asyncio.timeout(self._options.batch_window_ms / 1000):
-                    await self._enough.wait()
-            except TimeoutError:
-                pass
+    async def _wait_for_batch(self) -> None:
+        if not self._queued:
+            self._not_empty.clear()
+            self._flush_now.clear()
+            await self._not_empty.wait()
+        if self._batch_window_s:
+            await wait_event(self._flush_now, self._batch_window_s)
         if not self.is_stopping:
-            self._enough.clear()
-        return bool(self._waiting or self._refused) or not self.is_stopping
+            self._flush_now.clear()
 
-    async def _back_off(self) -> None:
-        wait_ms = backoff_delay_ms(self._failures, self._dice, initial_ms=50, max_ms=_WAIT_MAX_MS)
-        self._failures += 1
-        await asyncio.sleep(wait_ms / 1000)
+    async def _flush(self) -> None:
+        batch = self._take_batch()
+        self._in_flight = len(batch)
+        try:
+            failed = await self._send_batch(batch)
+        except BaseException:
+            # Cancelled during shutdown. Requeue the unconfirmed acks so that they show up in `unacknowledged`.
+            unconfirmed = [ack for ack in batch if not ack.is_recorded and ack not in self._retry_timers]
+            self._queued.extendleft(reversed(unconfirmed))
+            raise
+        finally:
+            self._in_flight = 0
+        self._queued.extendleft(reversed(failed))
+        self._on_flushed()
+        if failed:
+            await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
+        elif self._backoff.failures:
+            self._backoff.reset()
+            self._recorder.record_send_success()
 
-    def _next_batch(self) -> list[PendingAck]:
-        """Take endings that can still be told, up to the bounds of a batch; give up those that cannot."""
+    def _take_batch(self) -> list[PendingAck]:
+        """Dequeue acks up to the batch limits, abandoning those whose lease has expired."""
         batch: list[PendingAck] = []
         size_bytes = 0
         now_ms = self._clock.monotonic_ms()
-        waiting = self._waiting
-        while waiting and len(batch) < MAX_BATCH_SIZE:
-            ending = waiting[0]
-            what = ending.action
-            if isinstance(what, Completion) and what.result is not None:
-                size_bytes += len(what.result)
+        queued = self._queued
+        while queued and len(batch) < MAX_BATCH_SIZE:
+            ack = queued[0]
+            action = ack.action
+            if isinstance(action, Completion) and action.result is not None:
+                size_bytes += len(action.result)
                 if batch and size_bytes > MAX_ACK_BATCH_BYTES:
                     break
-            waiting.popleft()
-            if ending.job.deadline_ms <= now_ms:
-                self._ledger.record_abandoned(ending)
+            queued.popleft()
+            if ack.job.deadline_ms <= now_ms:
+                self._recorder.record_abandoned(ack)
             else:
-                batch.append(ending)
+                batch.append(ack)
         return batch
 
-    async def _send(self, batch: list[PendingAck]) -> list[PendingAck]:
-        """Send a batch and note the answers. Returns those endings that have to be told again."""
-        together = [ending for ending in batch if isinstance(ending.action, Completion) and not ending.rejections]
-        if len(together) == len(batch):
-            return await self._complete(batch) if batch else []
-        # Calls that are made in one turn of the loop share one write.
-        sent = [self._complete(together)] if together else []
-        for ending in batch:
-            if not isinstance(ending.action, Completion):
-                sent.append(self._report(ending))
-            elif ending.rejections:
-                sent.append(self._complete([ending]))
-        return _joined(await asyncio.gather(*sent))
+    # The following coroutines return the acks that have to be sent again with the next batch.
 
-    async def _complete(self, batch: list[PendingAck]) -> list[PendingAck]:
-        items = [ending.action for ending in batch if isinstance(ending.action, Completion)]
+    async def _send_batch(self, batch: list[PendingAck]) -> list[PendingAck]:
+        completions = [ack for ack in batch if isinstance(ack.action, Completion) and not ack.rejections]
+        if len(completions) == len(batch):
+            return await self._send_completions(batch) if batch else []
+        # The connection coalesces calls made in the same event loop iteration into one write.
+        calls = [self._send_completions(completions)] if completions else []
+        calls += [self._send_one(ack) for ack in batch if not isinstance(ack.action, Completion) or ack.rejections]
+        return [ack for failed in await asyncio.gather(*calls) for ack in failed]
+
+    async def _send_completions(self, batch: list[PendingAck]) -> list[PendingAck]:
+        completions = [ack.action for ack in batch if isinstance(ack.action, Completion)]
         try:
-            answers = await self._jobs.complete_many(items)
-        except ValidationError as error:  # one of the results is too large: it must not hold up the others
+            verdicts = await self._jobs.complete_many(completions)
+        except ValidationError as error:  # one of the results is too large
             if len(batch) > 1:
-                return await self._apart(batch)
-            batch[0].action = BuryAction(f"{error}. The work of the job was done, so it does not run again")
-            return await self._report(batch[0])
+                return await self._bisect(batch)
+            batch[0].action = BuryAction(f"The job ran, but its result cannot be stored: {error}")
+            return await self._send_one(batch[0])
         except EchoMQError as error:
-            if not _is_about_items(error):
-                return self._ledger.record_send_failure(batch, error)
-            if len(batch) == 1:
-                return self._refuse(batch[0], error)
-            self._ledger.record_split(batch, error)
-            return await self._apart(batch)
-        done = [ending for ending, answer in zip(batch, answers, strict=True) if isinstance(answer, Completed)]
-        self._ledger.record_completed(done)
-        if len(done) < len(batch):
-            for ending, answer in zip(batch, answers, strict=True):
-                if not isinstance(answer, Completed):
-                    self._ledger.record(ending, answer)
+            return await self._handle_error(batch, error)
+        completed = [ack for ack, verdict in zip(batch, verdicts, strict=True) if isinstance(verdict, Completed)]
+        self._recorder.record_completed(completed)
+        if len(completed) < len(batch):
+            for ack, verdict in zip(batch, verdicts, strict=True):
+                if not isinstance(verdict, Completed):
+                    self._recorder.record(ack, verdict)
         return []
 
-    async def _apart(self, batch: list[PendingAck]) -> list[PendingAck]:
-        middle = len(batch) // 2
-        return _joined(await asyncio.gather(self._complete(batch[:middle]), self._complete(batch[middle:])))
-
-    async def _report(self, ending: PendingAck) -> list[PendingAck]:
+    async def _send_one(self, ack: PendingAck) -> list[PendingAck]:
         try:
-            self._ledger.record(ending, await send_ack(self._jobs, ending))
+            verdict = await send_ack(self._jobs, ack)
         except EchoMQError as error:
-            return (
-                self._refuse(ending, error)
-                if _is_about_items(error)
-                else self._ledger.record_send_failure([ending], error)
-            )
+            return await self._handle_error([ack], error)
+        self._recorder.record(ack, verdict)
         return []
 
-    def _refuse(self, ending: PendingAck, error: EchoMQError) -> list[PendingAck]:
-        """Note what the server refused alone. A broken row is final; anything else is told again, apart from others."""
-        if _is_broken_row(error):
-            self._ledger.record(ending, Corrupt(ending.job.job_id))
-            return []
-        wait_ms = backoff_delay_ms(ending.rejections, self._dice, initial_ms=50, max_ms=_WAIT_MAX_MS)
-        ending.rejections += 1
-        self._sending -= 1
-        self._ledger.record_rejection(ending, error, retry_in_ms=wait_ms)
-        loop = asyncio.get_running_loop()
-        self._refused[ending] = loop.call_later(wait_ms / 1000, self._tell_again, ending)
+    async def _bisect(self, batch: list[PendingAck]) -> list[PendingAck]:
+        middle = len(batch) // 2
+        halves = await asyncio.gather(self._send_completions(batch[:middle]), self._send_completions(batch[middle:]))
+        return halves[0] + halves[1]
+
+    async def _handle_error(self, batch: list[PendingAck], error: EchoMQError) -> list[PendingAck]:
+        if not isinstance(error, ConnectionFailedError | ServerError):  # only these guarantee that nothing was written
+            for ack in batch:
+                ack.maybe_delivered = True
+        if not _may_be_caused_by_job(error):
+            self._recorder.record_send_failure(batch, error)
+            return batch
+        if len(batch) > 1:
+            self._recorder.record_split(batch, error)
+            return await self._bisect(batch)
+        (ack,) = batch
+        if _is_corrupt_row(error):
+            self._recorder.record(ack, Corrupt(ack.job.job_id))
+        else:
+            self._retry_later(ack, error)
         return []
 
-    def _tell_again(self, ending: PendingAck) -> None:
-        del self._refused[ending]
-        self.add(ending)
+    def _retry_later(self, ack: PendingAck, error: EchoMQError) -> None:
+        """Retry a rejected ack on its own timer, so that it does not delay the others."""
+        delay_ms = backoff_delay_ms(ack.rejections, self._rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=_MAX_BACKOFF_MS)
+        ack.rejections += 1
+        self._in_flight -= 1
+        self._recorder.record_rejection(ack, error, retry_in_ms=delay_ms)
+        self._retry_timers[ack] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._requeue, ack)
+
+    def _requeue(self, ack: PendingAck) -> None:
+        del self._retry_timers[ack]
+        self.add(ack)
 
 
-async def send_ack(jobs: AsyncJobs, ending: PendingAck) -> AckVerdict:
-    """Tell one ending, by the call of its kind, and return the answer. Raises what that call raises."""
-    job, token, what = ending.job.job_id, ending.job.token, ending.action
-    match what:
-        case RetryAction(delay_ms, max_attempts, error):
-            return await jobs.retry(job, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error)
-        case ReleaseAction():
-            return await jobs.release(job, token, not_started=ending.job.never_ran)
-        case DeferAction(delay_ms, unknown):
-            return await jobs.delay(job, token, delay_ms=delay_ms, uncounted=True, unknown_deferrals=unknown)
-        case BuryAction(error):
-            return await jobs.bury(job, token, error=error)
+async def send_ack(jobs: AsyncJobs, ack: PendingAck) -> AckVerdict:
+    """Send a single ack, without retries, and return the server's verdict."""
+    job_id, token, action = ack.job.job_id, ack.job.token, ack.action
+    match action:
         case Completion():
-            (answer,) = await jobs.complete_many([what])
-            return answer
+            (verdict,) = await jobs.complete_many([action])
+            return verdict
+        case RetryAction(delay_ms, max_attempts, error):
+            return await jobs.retry(job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error)
+        case ReleaseAction():
+            return await jobs.release(job_id, token, not_started=ack.job.never_ran)
+        case DeferAction(delay_ms, deferrals):
+            return await jobs.delay(job_id, token, delay_ms=delay_ms, uncounted=True, unknown_deferrals=deferrals)
+        case BuryAction(error):
+            return await jobs.bury(job_id, token, error=error)
         case _:
-            assert_never(what)
+            assert_never(action)
 
 
-def _is_about_items(error: EchoMQError) -> bool:
-    """Say whether one of the items may be why the server refused them all."""
-    if isinstance(error, OutOfMemoryError | ReadOnlyError | ServerLoadingError | NoPermissionError):
-        return False
-    return isinstance(error, UnexpectedReplyError) or (
-        isinstance(error, ServerError) and error.code not in _SERVERS_OWN
-    )
+def _may_be_caused_by_job(error: EchoMQError) -> bool:
+    if isinstance(error, ServerError):
+        return not isinstance(error, _SERVER_WIDE_ERRORS) and error.code not in _SERVER_WIDE_CODES
+    return isinstance(error, UnexpectedReplyError)
 
 
-def _is_broken_row(error: EchoMQError) -> bool:
-    """Say whether a transition of one job was refused because its row is no hash (docs/wire.md, rule 3)."""
+def _is_corrupt_row(error: EchoMQError) -> bool:
+    """Return whether the job's key is not a hash. This message prefix is part of the wire protocol."""
     return isinstance(error, WrongTypeError) and error.reply.startswith("WRONGTYPE the row of ")
 
 
-def _joined(parts: Iterable[list[PendingAck]]) -> list[PendingAck]:
-    return [ending for part in parts for ending in part]
+class AckRecorder:
+    """Applies the result of each ack: stops renewing the job's lease, updates the counters and logs the outcome.
+
+    Args:
+        queue: The queue name, for logging.
+        active: The jobs whose leases are being renewed.
+        stats: The worker's counters.
+        on_scheduled: Called with the id and the delay in milliseconds of each retried or deferred job.
+
+    Attributes:
+        on_acked: If set, called with each ack and its verdict, or None if the ack was abandoned.
+    """
+
+    def __init__(
+        self, queue: str, active: ActiveJobSet, stats: WorkerStats, *, on_scheduled: Callable[[JobId, int], None]
+    ) -> None:
+        self._queue = queue
+        self._active = active
+        self._stats = stats
+        self._on_scheduled = on_scheduled
+        self._log_throttle = LogThrottle()
+        self.on_acked: Callable[[PendingAck, AckVerdict | None], None] | None = None
+
+    def record_completed(self, acks: Sequence[PendingAck]) -> None:
+        """Record accepted completions. This is a faster equivalent of calling `record` for each."""
+        self._stats.completed += len(acks)
+        self._active.discard([ack.job for ack in acks])
+        is_logged = COMPLETED_LOG.isEnabledFor(logging.DEBUG)
+        for ack in acks:
+            ack.is_recorded = True
+            if is_logged:
+                log_ack(ack.job, ack.action, Completed(ack.job.job_id))
+            if self.on_acked is not None:
+                self.on_acked(ack, Completed(ack.job.job_id))
+
+    def record(self, ack: PendingAck, verdict: AckVerdict) -> None:
+        """Record the server's verdict on an ack."""
+        if isinstance(verdict, Stale | Gone | Corrupt):
+            self._record_not_applied(ack, verdict)
+        else:
+            self._record_applied(ack, verdict)
+        self._finish(ack, verdict)
+
+    def record_abandoned(self, ack: PendingAck) -> None:
+        """Record that the lease expired before the ack could be delivered."""
+        self._stats.lost += 1
+        log_job_event(logging.ERROR, "lost", ack.job, "Job not acknowledged before its lease expired; it may run again")
+        self._finish(ack, None)
+
+    def record_send_failure(self, batch: Sequence[PendingAck], error: EchoMQError) -> None:
+        """Record a connection or server-wide error, after which the whole batch is retried."""
+        self._stats.errors += 1
+        LOG.log(
+            self._log_throttle.level(type(error).__name__),
+            "Queue %s: failed to acknowledge %r%s, retrying: %s",
+            self._queue,
+            batch[0].job,
+            f" and {pluralize(len(batch) - 1, 'more job')}" if len(batch) > 1 else "",
+            error,
+        )
+
+    def record_send_success(self) -> None:
+        """Record that sending works again."""
+        self._log_throttle.reset()
+
+    def record_split(self, batch: Sequence[PendingAck], error: EchoMQError) -> None:
+        """Record an error reply to a batch that is about to be bisected."""
+        self._stats.errors += 1
+        LOG.debug("Queue %s: splitting a rejected batch of %d acknowledgements: %s", self._queue, len(batch), error)
+
+    def record_rejection(self, ack: PendingAck, error: EchoMQError, *, retry_in_ms: float) -> None:
+        """Record an error reply to a single ack."""
+        self._stats.errors += 1
+        ack.log_throttle = ack.log_throttle or LogThrottle()
+        level = ack.log_throttle.level(error, logging.ERROR)
+        log_job_event(level, "ack_failed", ack.job, "Acknowledgement failed, retrying in %d ms: %s", retry_in_ms, error)
+
+    def _record_applied(self, ack: PendingAck, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
+        log_ack(ack.job, ack.action, verdict)
+        match verdict:
+            case Completed():
+                self._stats.completed += 1
+            case Scheduled():
+                self._stats.retried += 1
+            case Dead():
+                self._stats.dead += 1
+            case Delayed():
+                self._stats.deferred += 1
+            case Released():
+                self._stats.released += 1
+        if isinstance(verdict, Scheduled | Delayed):
+            delay_ms = ack.action.delay_ms if isinstance(ack.action, RetryAction | DeferAction) else 0
+            self._on_scheduled(ack.job.job_id, delay_ms)
+
+    def _record_not_applied(self, ack: PendingAck, verdict: Stale | Gone | Corrupt) -> None:
+        job = ack.job
+        if isinstance(verdict, Corrupt):
+            self._stats.corrupt += 1
+            log_job_event(logging.ERROR, "corrupt", job, "Job data is corrupt; delete it with `echomq job remove`")
+        elif ack.maybe_delivered:
+            self._stats.unconfirmed += 1
+            message = "Acknowledgement unconfirmed: its reply was lost, but it was probably applied"
+            log_job_event(logging.WARNING, "unconfirmed", job, message)
+        else:
+            self._stats.stale += 1
+            reason = (
+                "this attempt no longer holds the lease" if isinstance(verdict, Stale) else "the job no longer exists"
+            )
+            log_job_event(logging.WARNING, "stale", job, "Acknowledgement ignored: %s", reason)
+
+    def _finish(self, ack: PendingAck, verdict: AckVerdict | None) -> None:
+        ack.is_recorded = True
+        self._active.discard([ack.job])
+        if self.on_acked is not None:
+            self.on_acked(ack, verdict)

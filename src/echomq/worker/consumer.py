@@ -1,21 +1,19 @@
-"""One run of a worker, from its start to its stop: the parts, what they tell one another, and the order of ending.
+"""Connects the components that process a queue, and coordinates their shutdown.
 
-    fetch --claimed--> runner --outcome--> verdict --ending--> settle --answer--> report
-     |^  ^ slots freed ---'                   lease renews all that is held and says what is lost
-     |'--'------------- due in ... ms ---------------------------'
-     '--- due now --> upkeep
+    Fetcher --claimed jobs--> Executor --outcomes--> Acker
+       ^                         |                     |
+       +-------freed slots-------+                     |
+       +-------due times of retries--------------------+
 
-Everything here happens in the event loop; only the lease keeper has a thread.
-
-Many queues served by one worker: a shift for each, which share its slots, start together and end together.
+`Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` runs alongside.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import fields
-from typing import Any, Final
+from typing import Final
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.text import pluralize
@@ -38,22 +36,37 @@ from echomq.worker.stats import ConsumerHealth, WorkerStats
 
 __all__ = ["ConsumerSet", "ExecutorFactory", "QueueConsumer"]
 
-
 MAX_PENDING_ACKS: Final = 2_000
-"""No more is fetched while so many endings, and those of a full load besides, wait to be told."""
+"""Fetching pauses when the number of pending acknowledgements exceeds the concurrency by this much."""
 
-LAST_WORDS_MS: Final = 2_000
-"""How long, at the least, each of these may take at a stop: the last ask, the last endings, the last renewal."""
+SERVICE_STOP_TIMEOUT_MS: Final = 2_000
+"""The minimum time that a service gets to finish its last server call during shutdown."""
 
-_THREADS_MS: Final = 100
-"""How long functions in threads have, at a stop at once, to see that they are to end."""
+# How long an immediate shutdown waits for sync handlers, which cannot be interrupted.
+_THREAD_EXIT_TIMEOUT_S: Final = 0.1
 
 ExecutorFactory = Callable[[QueueResources, Callable[[ActiveJob, AckAction], None]], Executor]
-"""Makes what runs handlers: of the desk, of who is told how each ended, and of who is told an interrupt."""
+"""Creates a queue's executor from the queue's resources and a callback for finished jobs."""
 
 
 class QueueConsumer:
-    """The state of one `Worker.run`."""
+    """Fetches, executes and acknowledges the jobs of one queue during one `Worker.run`.
+
+    Args:
+        app: Provides the server connections.
+        queue: The queue name.
+        new_executor: Creates the executor that runs the handlers.
+        options: The worker's options.
+        stats: The worker's counters.
+        clock: Source of monotonic time.
+        rng: Source of jitter.
+        slots: This queue's share of the worker's slots.
+        heartbeat: The worker's heartbeat, which `ConsumerSet` starts and stops.
+        outage: Logs connection failures.
+        registrar: Registers the application's schedules. None for a raw worker, which fires all schedules.
+        job_limit: The worker's `max_jobs` limit, if any.
+        task_summary: Appended to the startup log message.
+    """
 
     def __init__(
         self,
@@ -61,439 +74,400 @@ class QueueConsumer:
         queue: str,
         new_executor: ExecutorFactory,
         options: WorkerOptions,
-        counts: WorkerStats,
+        stats: WorkerStats,
         *,
         clock: Clock,
         rng: RandomSource,
-        slots: SlotAllocation | None = None,
-        outage: OutageLogger | None = None,
-        registrar: ScheduleRegistrar | None = None,
-        job_limit: JobLimit | None = None,
-        knows: str = "",
+        slots: SlotAllocation,
+        heartbeat: Heartbeat,
+        outage: OutageLogger,
+        registrar: ScheduleRegistrar | None,
+        job_limit: JobLimit | None,
+        task_summary: str,
     ) -> None:
-        self._knows = knows
-        self._budget = job_limit
-        self._crash = ""
-        self._share = ExclusiveSlots(options.concurrency) if slots is None else slots
-        self._context = copy_context()
-        self._options = options
-        self._counts = counts
-        self._clock = clock
-        self._dice = rng
         self._queue = queue
         self._server = app.server
-        self._stop_asked = asyncio.Event()
-        self._at_once = asyncio.Event()
-        self._fates = ShutdownReportBuilder(queue)
+        self._options = options
+        self._stats = stats
+        self._clock = clock
+        self._slots = slots
+        self._heartbeat = heartbeat
+        self._job_limit = job_limit
+        self._task_summary = task_summary
+        self._context = copy_context()
+        self._stop_requested = asyncio.Event()
+        self._stop_immediately = asyncio.Event()
+        self._crash: BaseException | None = None
+        self._report = ShutdownReportBuilder(queue)
+
         jobs = app.jobs(queue)
-        self._holds = ActiveJobSet()
-        self._desk = QueueResources(jobs, lambda: app.jobs_sync(queue))
-        self._runner = new_executor(self._desk, self._ended)
-        self._ledger = AckRecorder(queue, self._holds, counts, on_scheduled=self._scheduled)
-        self._settle = Acker(
+        self._active = ActiveJobSet()
+        heartbeat.add_queue(jobs.keys, self._active, self._on_lease_lost)
+        self._resources = QueueResources(jobs, lambda: app.jobs_sync(queue))
+        self._executor = new_executor(self._resources, self._on_finished)
+        self._recorder = AckRecorder(queue, self._active, stats, on_scheduled=self._on_scheduled)
+        self._acker = Acker(
             jobs,
-            self._ledger,
+            self._recorder,
             options,
             clock=clock,
             rng=rng,
-            is_last=lambda: not self._runner.running,
-            on_flushed=self._has_room,
+            is_last=lambda: not self._executor.running,
+            on_flushed=self.wake_fetcher,
         )
-        outage = outage or OutageLogger(clock)
-        strangers = None if registrar is None else registrar.task_filter
-        firing = Scheduler(
-            app.schedules(queue), counts, batch_size=options.maintenance_batch_size, task_filter=strangers
+        scheduler = Scheduler(
+            app.schedules(queue),
+            stats,
+            batch_size=options.maintenance_batch_size,
+            task_filter=None if registrar is None else registrar.task_filter,
         )
-        self._upkeep = Maintenance(
+        self._maintenance = Maintenance(
             jobs,
             options,
-            counts,
+            stats,
             rng=rng,
-            is_idle=lambda: self._fetch.is_idle,
-            fire=firing.step,
+            is_idle=lambda: self._fetcher.is_idle,
+            fire=scheduler.step,
             outage=outage,
             registrar=registrar,
         )
-        self._fetch = Fetcher(
+        self._fetcher = Fetcher(
             jobs,
             options,
-            counts,
-            self._upkeep,
+            stats,
+            self._maintenance,
             clock=clock,
             rng=rng,
             new_long_poll=lambda: app.session.create_long_poll(queue),
-            slots=self._share,
+            slots=slots,
             outage=outage,
-            free=self._free,
-            on_claimed=self._claimed,
-        )
-        self._lease = Heartbeat(
-            jobs.keys,
-            self._holds,
-            options,
-            clock=clock,
-            new_connector=app.session.create_sync_connector,
-            on_lost=self._lost,
-            on_error=self._lease_failed,
+            free=self._free_capacity,
+            on_claimed=self._on_claimed,
         )
 
     @property
     def running(self) -> int:
-        """How many handlers run now."""
-        return len(self._runner.running)
+        """The number of running handlers."""
+        return len(self._executor.running)
 
-    def vitals(self) -> Sequence[ConsumerHealth]:
-        """Return how the queue stands."""
-        fetch = self._fetch
-        stuck = sum(hold.is_resolved for hold in self._runner.running)
-        works = self.running > stuck or self._runner.waiting or self._settle.pending_count
-        return [
-            ConsumerHealth(
-                queue=self._queue,
-                last_fetch_ms=fetch.last_fetch_ms,
-                last_successful_fetch_ms=fetch.last_successful_fetch_ms,
-                has_capacity=self._free() > 0,
-                is_idle=fetch.is_queue_empty and not works,
-                crash=self._crash,
-                stuck=stuck,
-                slots=self._options.concurrency,
-            )
-        ]
+    def health(self) -> ConsumerHealth:
+        """Return a snapshot for health checks."""
+        stuck = sum(job.is_resolved for job in self._executor.running)
+        is_busy = self.running > stuck or self._executor.waiting or self._acker.pending_count
+        return ConsumerHealth(
+            queue=self._queue,
+            last_fetch_ms=self._fetcher.last_fetch_ms,
+            last_successful_fetch_ms=self._fetcher.last_successful_fetch_ms,
+            has_capacity=self._free_capacity() > 0,
+            is_idle=self._fetcher.is_queue_empty and not is_busy,
+            crash="" if self._crash is None else repr(self._crash),
+            stuck=stuck,
+            slots=self._options.concurrency,
+        )
 
-    def asked_to_stop(self, times: int) -> None:
-        """Stop gracefully (once) or at once (twice and more)."""
-        if times >= 1:
-            self._begin_to_stop()
-            self._stop_asked.set()
-        if times >= 2:
-            self._at_once.set()
+    def current_report(self) -> ShutdownReport:
+        """Return the shutdown report so far, listing unacknowledged jobs as abandoned. Thread-safe."""
+        held = [job.job_id for job in self._active.snapshot()]
+        return self._report.snapshot([job.job_id for job in list(self._executor.running)], held=held)
 
-    def report_now(self) -> ShutdownReport:
-        """Return what is known of the jobs held, those whose end is not told as abandoned. From any thread."""
-        held = [hold.job_id for hold in self._holds.snapshot()]
-        return self._fates.snapshot([hold.job_id for hold in list(self._runner.running)], held=held)
+    async def run(self) -> ShutdownReport:
+        """Process jobs until `stop` is called, then shut down.
 
-    async def serve(self) -> ShutdownReport:
-        """Run until asked to stop, until a part crashes, or until cancelled; then end in order."""
-        services = self._services
+        If a service crashes or this coroutine is cancelled, the consumer shuts down immediately and re-raises.
+        """
+        services = [self._acker, self._fetcher, *self._maintenance.services]
         for service in services:
             service.start()
-        slots = self._options.concurrency
-        LOG.info("queue %s: the worker has started on %s, %d slots%s", self._queue, self._server, slots, self._knows)
-        crash: BaseException | None = None
+        LOG.info(
+            "Worker started on queue %s (server %s, concurrency %d)%s",
+            self._queue,
+            self._server,
+            self._options.concurrency,
+            self._task_summary,
+        )
         try:
-            crash = await self._until_stopped(services)
+            await _wait_for_any(self._stop_requested.wait(), self._watch_for_crash([self._heartbeat, *services]))
         except asyncio.CancelledError:
-            self._at_once.set()
-            await self._end_uncancelled()
+            self.stop(immediate=True)
+            await self._shut_down_shielded()
             raise
-        if crash is not None:
-            LOG.critical("queue %s: the worker goes down: %r", self._queue, crash)
-            self._crash = repr(crash)
-            self._at_once.set()
-        report = await self._end_uncancelled()
-        if crash is not None:
-            raise crash
+        report = await self._shut_down_shielded()
+        if self._crash is not None:
+            raise self._crash
         return report
 
-    @property
-    def _services(self) -> list[Service]:
-        return [self._lease, self._settle, self._fetch, *self._upkeep.services]
+    def stop(self, *, immediate: bool) -> None:
+        """Stop fetching and begin the shutdown. If `immediate`, do not wait for running jobs. Idempotent."""
+        self._report.start()
+        self._recorder.on_acked = self._report.record_ack
+        self._resources.is_stopping = True
+        for service in (self._fetcher, *self._maintenance.services):
+            service.stop()
+        self._stop_requested.set()
+        if immediate:
+            self._stop_immediately.set()
 
-    async def _until_stopped(self, services: Sequence[Service]) -> BaseException | None:
-        stop = asyncio.ensure_future(self._stop_asked.wait())
-        crash = asyncio.ensure_future(wait_for_first_crash(services))
-        try:
-            await asyncio.wait({stop, crash}, return_when=asyncio.FIRST_COMPLETED)
-            return crash.result() if crash.done() else None
-        finally:
-            for watcher in (stop, crash):
-                watcher.cancel()
-            await asyncio.gather(stop, crash, return_exceptions=True)
-
-    # --- what the parts tell one another ----------------------------------------------------------------------------
-
-    def _free(self) -> int:
-        options = self._options
-        return min(self._share.free(), MAX_PENDING_ACKS + options.concurrency - self._settle.pending_count)
-
-    def _claimed(self, holds: Sequence[ActiveJob]) -> None:
-        now_ms = self._clock.monotonic_ms()
-        if now_ms >= holds[0].deadline_ms:
-            LOG.warning(
-                "queue %s: handed back, since the answer came after the lease: %s",
-                self._queue,
-                pluralize(len(holds), "job"),
-            )
-            self._hand_back(holds, until_ms=now_ms + self._options.lease_ms)
-            return
-        self._holds.add(holds)
-        if self._fetch.is_stopping:
-            self._hand_back(holds, until_ms=holds[0].deadline_ms)
-            return
-        if self._budget is not None:
-            most = self._budget.take(len(holds))
-            self._hand_back(holds[most:], until_ms=holds[0].deadline_ms)
-            holds = holds[:most]
-        start = self._share.acquire
-        for place, hold in enumerate(holds, 1):
-            try:
-                if start():
-                    self._runner.start(hold)
-                else:
-                    self._runner.waiting[hold] = None
-            except BaseException:  # the worker goes down with it, and those behind it lose no attempt
-                self._hand_back(holds[place:], until_ms=holds[0].deadline_ms)
-                raise
-
-    def slot_freed(self) -> None:
-        """Look whether more can be asked for, since a queue gave a slot back."""
-        self._has_room()
-
-    def _has_room(self) -> None:
-        """Look whether more can be asked for, since a handler ended, or what else stood against it is gone."""
-        self._fetch.slot_freed(is_last=not self._runner.running)
+    def wake_fetcher(self) -> None:
+        """Notify the fetcher that capacity may have become available."""
+        self._fetcher.slot_freed(is_last=not self._executor.running)
 
     def start_waiting_job(self) -> None:
-        """Begin the job that waits for a slot, which it has been given."""
-        # We are called in the context of the job that gave the slot back: its variables are no business of this one.
-        hold = next(iter(self._runner.waiting))
-        del self._runner.waiting[hold]
-        self._context.copy().run(self._runner.start, hold)
-        self._has_room()  # while a job waits, no other one is asked for
+        """Start the oldest job that is waiting for a slot. The caller has already acquired the slot."""
+        job = next(iter(self._executor.waiting))
+        del self._executor.waiting[job]
+        # This runs in the context of the job that freed the slot, whose context variables must not be inherited.
+        self._context.copy().run(self._executor.start, job)
+        self.wake_fetcher()  # fetching is suspended while a job is waiting
 
-    def _hand_back(self, holds: Sequence[ActiveJob], *, until_ms: int) -> None:
-        """Hand back attempts that never began; give that up at `until_ms`. The token makes it safe at any time."""
-        for hold in holds:
-            hold.is_resolved = True
-            hold.deadline_ms = until_ms
-            self._settle.add(PendingAck(hold, ReleaseAction()))
+    # Job life cycle
 
-    def _ended(self, hold: ActiveJob, outcome: AckAction) -> None:
-        """Decide about an attempt whose handler has ended."""
-        if not hold.is_resolved:
-            hold.is_resolved = True
-            now_ms = self._clock.monotonic_ms()
-            what = resolve_action(hold, outcome, now_ms=now_ms)
-            if isinstance(what, DropAction):
-                self._note_lost(hold, what.reason)
+    def _free_capacity(self) -> int:
+        return min(self._slots.free(), MAX_PENDING_ACKS + self._options.concurrency - self._acker.pending_count)
+
+    def _on_claimed(self, jobs: Sequence[ActiveJob]) -> None:
+        now_ms = self._clock.monotonic_ms()
+        if now_ms >= jobs[0].deadline_ms:
+            count = pluralize(len(jobs), "job")
+            LOG.warning("Queue %s: releasing %s received after the lease had expired", self._queue, count)
+            for job in jobs:
+                # The acker drops acks that are past the deadline. The fencing token makes a late release safe.
+                job.deadline_ms = now_ms + self._options.lease_ms
+            self._release(jobs)
+            return
+        self._active.add(jobs)
+        if self._fetcher.is_stopping:
+            self._release(jobs)
+            return
+        if self._job_limit is not None:
+            allowed = self._job_limit.take(len(jobs))
+            self._release(jobs[allowed:])
+            jobs = jobs[:allowed]
+        acquire_slot = self._slots.acquire
+        for index, job in enumerate(jobs):
+            try:
+                if acquire_slot():
+                    self._executor.start(job)
+                else:
+                    self._executor.waiting[job] = None
+            except BaseException:
+                self._release(jobs[index + 1 :])  # the worker is about to crash, which must not cost them an attempt
+                raise
+
+    def _on_finished(self, job: ActiveJob, action: AckAction) -> None:
+        """Acknowledge a job and free its slot. Called twice for a stuck handler: when abandoned and when it exits."""
+        if not job.is_resolved:
+            job.is_resolved = True
+            resolved = resolve_action(job, action, now_ms=self._clock.monotonic_ms())
+            if isinstance(resolved, DropAction):
+                self._record_lost(job, resolved.reason)
             else:
-                self._settle.add(PendingAck(hold, what))
-        if hold in self._runner.waiting:
-            self._forget_waiting(hold)
-        elif hold not in self._runner.running:  # its slot is free only when its handler has ended
-            self._share.release()
-            if self._share.notifies_on_release:
+                self._acker.add(PendingAck(job, resolved))
+        if job in self._executor.waiting:
+            self._discard_waiting(job)
+        elif job not in self._executor.running:
+            self._slots.release()
+            if self._slots.notifies_on_release:
                 return
-        self._has_room()
+        self.wake_fetcher()
 
-    def _forget_waiting(self, hold: ActiveJob) -> None:
-        """Give up an attempt that waits for a slot."""
-        del self._runner.waiting[hold]
-        self._share.discard_waiting()
+    def _on_scheduled(self, job_id: JobId, delay_ms: int) -> None:
+        self._resources.recently_scheduled.append(job_id)
+        self._fetcher.job_scheduled(delay_ms)
 
-    def _scheduled(self, job: JobId, delay_ms: int) -> None:
-        self._desk.recently_scheduled.append(job)
-        self._fetch.job_scheduled(delay_ms)
-
-    def _lost(self, hold: ActiveJob) -> None:
-        """Give up an attempt that is not ours any more, while its handler may still run."""
-        if hold.is_resolved:
+    def _on_lease_lost(self, job: ActiveJob) -> None:
+        if job.is_resolved:
             return
-        hold.is_resolved = True
-        assert hold.lost_reason is not None
-        self._note_lost(hold, hold.lost_reason)
-        if hold in self._runner.waiting:
-            self._forget_waiting(hold)
-            self._has_room()
-            return
-        self._runner.cancel(hold, hold.lost_reason)
+        job.is_resolved = True
+        assert job.lost_reason is not None
+        self._record_lost(job, job.lost_reason)
+        if job in self._executor.waiting:
+            self._discard_waiting(job)
+            self.wake_fetcher()
+        else:
+            self._executor.cancel(job, job.lost_reason)
 
-    def _note_lost(self, hold: ActiveJob, reason: str) -> None:
-        self._counts.lost += 1
-        self._holds.discard([hold])
-        log_job_event(logging.ERROR, "lost", hold, "Job lease lost, its result is discarded: %s", reason)
-        self._fates.record("lost", hold.job_id)
+    def _record_lost(self, job: ActiveJob, reason: str) -> None:
+        self._stats.lost += 1
+        self._active.discard([job])
+        log_job_event(logging.ERROR, "lost", job, "Job lease lost, its result is discarded: %s", reason)
+        self._report.record("lost", job.job_id)
 
-    def _lease_failed(self) -> None:
-        self._counts.errors += 1
+    def _release(self, jobs: Sequence[ActiveJob]) -> None:
+        """Return jobs to the queue without counting the attempt."""
+        for job in jobs:
+            job.is_resolved = True
+            self._acker.add(PendingAck(job, ReleaseAction()))
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    def _discard_waiting(self, job: ActiveJob) -> None:
+        del self._executor.waiting[job]
+        self._slots.discard_waiting()
 
-    def _begin_to_stop(self) -> None:
-        """Ask for no more work, tell handlers, and note from here on what becomes of each job. May be repeated."""
-        self._fates.start()
-        self._ledger.on_acked = self._fates.record_ack
-        self._desk.is_stopping = True
-        for service in (self._fetch, *self._upkeep.services):
-            service.stop()
+    # Shutdown
 
-    async def _end_uncancelled(self) -> ShutdownReport:
-        """End in order, and faster when cancelled meanwhile."""
-        ending = asyncio.ensure_future(self._end_in_order())
+    async def _watch_for_crash(self, services: Sequence[Service]) -> None:
+        self._crash = await wait_for_first_crash(services)
+        LOG.critical("Queue %s: shutting down after a fatal error: %r", self._queue, self._crash)
+        self.stop(immediate=True)
+
+    async def _shut_down_shielded(self) -> ShutdownReport:
+        """Run the shutdown to completion. Cancellation makes it immediate instead of aborting it."""
+        shutdown = asyncio.ensure_future(self._shut_down())
         try:
-            return await asyncio.shield(ending)
+            return await asyncio.shield(shutdown)
         except asyncio.CancelledError:
-            self._at_once.set()
-            await asyncio.wait({ending})
+            self._stop_immediately.set()
+            await asyncio.wait({shutdown})
             raise
 
-    async def _end_in_order(self) -> ShutdownReport:
-        """Ask for no more, let jobs finish, hand back the rest, tell the last endings, and take down the parts."""
-        cancel_timeout_ms = self._options.cancel_timeout_ms
-        self._begin_to_stop()
-        for hold in list(self._runner.waiting):
-            self._forget_waiting(hold)
-            self._hand_back([hold], until_ms=hold.deadline_ms)
-        await self._grace()
-        for hold in list(self._runner.running):
-            self._runner.cancel(hold, "the worker is stopping")
-        # An ask that is on its way may still bring jobs, which are leased: they are handed back.
-        if not await self._fetch.join(timeout_ms=max(cancel_timeout_ms, LAST_WORDS_MS)):
-            LOG.warning("queue %s: an ask for work got no answer; what it leased runs after its lease", self._queue)
-        still_running = await self._hand_back_rest()
-        self._settle.stop()
-        await self._settle.join(timeout_ms=max(cancel_timeout_ms, LAST_WORDS_MS))
-        for hold in self._settle.unacknowledged:
-            self._fates.record("abandoned", hold.job_id)
-        self._lease.stop()
-        within_ms = max(cancel_timeout_ms, LAST_WORDS_MS)
-        await asyncio.gather(*(each.join(timeout_ms=within_ms) for each in (self._lease, *self._upkeep.services)))
-        self._runner.close()
-        return self._fates.finish(still_running)
+    async def _shut_down(self) -> ShutdownReport:
+        executor = self._executor
+        timeout_ms = max(self._options.cancel_timeout_ms, SERVICE_STOP_TIMEOUT_MS)
+        for job in list(executor.waiting):
+            self._discard_waiting(job)
+            self._release([job])
 
-    async def _grace(self) -> None:
-        """Wait until all handlers have ended, the grace is over, or a second stop was asked for."""
-        if self._at_once.is_set() or not self._options.shutdown_timeout_ms:
-            return
-        idle = asyncio.ensure_future(self._runner.wait_idle())
-        hurry = asyncio.ensure_future(self._at_once.wait())
-        await asyncio.wait(
-            {idle, hurry}, timeout=self._options.shutdown_timeout_ms / 1000, return_when=asyncio.FIRST_COMPLETED
-        )
-        for waiter in (idle, hurry):
-            waiter.cancel()
-        await asyncio.gather(idle, hurry, return_exceptions=True)
+        await self._wait_for_running_jobs(self._options.shutdown_timeout_ms)
+        for job in list(executor.running):
+            executor.cancel(job, "the worker is stopping")
+        # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
+        if not await self._fetcher.join(timeout_ms=timeout_ms):
+            LOG.warning(
+                "Queue %s: last fetch timed out, any jobs it claimed run after their lease expires", self._queue
+            )
+        await self._wait_for_cancelled_jobs()
 
-    async def _hand_back_rest(self) -> list[JobId]:
-        """Wait a little for cancelled handlers; hand back the jobs of those that do not end, and return them."""
-        if self._runner.running:
-            await self._last_steps()
-        still_running = []
-        for hold in self._runner.running:
-            still_running.append(hold.job_id)
-            if not hold.is_resolved:
-                hold.is_resolved = True
-                hold.lost_reason = "the worker stopped and handed the job back"
-                self._settle.add(PendingAck(hold, ReleaseAction()))
-        return still_running
+        still_running = list(executor.running)
+        for job in still_running:
+            if not job.is_resolved:
+                job.lost_reason = "the worker stopped and released the job"
+                self._release([job])
 
-    async def _last_steps(self) -> None:
-        """Give handlers time to end; when it is to be at once, next to none to those in threads, which may never do."""
-        until_s = asyncio.get_running_loop().time() + self._options.cancel_timeout_ms / 1000
-        idle = asyncio.ensure_future(self._runner.wait_idle())
-        hurry = asyncio.ensure_future(self._at_once.wait())
-        await _wait_until(until_s, {idle, hurry}, return_when=asyncio.FIRST_COMPLETED)
-        if not idle.done():
-            cancelled = {
-                hold.asyncio_task
-                for hold in self._runner.running
-                if hold.asyncio_task is not None and not hold.in_thread
-            }
-            await _wait_until(until_s, cancelled)
-            moment_s = asyncio.get_running_loop().time() + _THREADS_MS / 1000
-            await _wait_until(min(until_s, moment_s), {idle})
-        for waiter in (idle, hurry):
-            waiter.cancel()
-        await asyncio.gather(idle, hurry, return_exceptions=True)
+        self._acker.stop()
+        services = (self._acker, *self._maintenance.services)
+        await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
+        for job in self._acker.unacknowledged:
+            self._report.record("abandoned", job.job_id)
+            self._active.discard([job])  # stop renewing its lease while other queues are still shutting down
+        executor.close()
+        return self._report.finish([job.job_id for job in still_running])
 
+    async def _wait_for_running_jobs(self, timeout_ms: int) -> None:
+        """Wait until all handlers have exited, the timeout expires, or the shutdown becomes immediate."""
+        if timeout_ms and not self._stop_immediately.is_set():
+            await _wait_for_any(self._executor.wait_idle(), self._stop_immediately.wait(), timeout_s=timeout_ms / 1000)
 
-async def _wait_until(
-    until_s: float, waited: Collection["asyncio.Future[Any]"], *, return_when: str = asyncio.ALL_COMPLETED
-) -> None:
-    """Wait for these, until an instant of the loop's clock at the latest."""
-    if waited:
-        left_s = max(0.0, until_s - asyncio.get_running_loop().time())
-        await asyncio.wait(waited, timeout=left_s, return_when=return_when)
+    async def _wait_for_cancelled_jobs(self) -> None:
+        """Give cancelled handlers `cancel_timeout` to exit. An immediate shutdown waits only briefly for threads."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
+        await self._wait_for_running_jobs(self._options.cancel_timeout_ms)
+        running = self._executor.running
+        if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None and not job.in_thread}:
+            await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))
+        if running:
+            remaining_s = max(0.0, deadline_s - loop.time())
+            await _wait_for_any(self._executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))
 
 
 class ConsumerSet:
-    """Serves by a shift for each queue, made by `new_shift`. When one of them ends by itself, the others are stopped.
+    """Runs one `QueueConsumer` per queue. The consumers share slots and a heartbeat, and they stop together.
 
-    `weights` say how slots are shared under load, or with `strict` only the order of the queues. `soon`
-    is the loop's `call_soon`.
+    Args:
+        weights: The weight of each queue, in priority order.
+        new_consumer: Creates the consumer for a queue.
+        heartbeat: Runs for as long as any consumer does.
+        concurrency: The total number of slots.
+        strict: Allocate slots by queue order instead of by weight.
+        call_soon: Schedules a callback. Defaults to the running event loop's `call_soon`.
     """
 
     def __init__(
         self,
         weights: Mapping[str, int],
         new_consumer: Callable[[str, SlotAllocation], QueueConsumer],
+        heartbeat: Heartbeat,
         *,
         concurrency: int,
         strict: bool,
         call_soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
-        self._slots = SlotPool(weights, concurrency=concurrency, strict=strict)
-        self._shifts: dict[str, QueueConsumer] = {}
-        self._soon = asyncio.get_running_loop().call_soon if call_soon is None else call_soon
-        self._is_telling = False
+        self._heartbeat = heartbeat
+        self._pool = SlotPool(weights, concurrency=concurrency, strict=strict)
+        self._call_soon = asyncio.get_running_loop().call_soon if call_soon is None else call_soon
+        self._is_wake_scheduled = False
+        self._consumers: dict[str, QueueConsumer] = {}
+        is_shared = len(weights) > 1
         for queue in weights:
-            alone = len(weights) == 1
-            share = ExclusiveSlots(concurrency) if alone else SharedSlots(self._slots, queue, self._changed)
-            self._shifts[queue] = new_consumer(queue, share)
+            slots = SharedSlots(self._pool, queue, self._on_slots_changed) if is_shared else ExclusiveSlots(concurrency)
+            self._consumers[queue] = new_consumer(queue, slots)
 
     @property
     def running(self) -> int:
-        """How many handlers run now."""
-        return sum(shift.running for shift in self._shifts.values())
+        """The number of running handlers across all queues."""
+        return sum(consumer.running for consumer in self._consumers.values())
 
-    def vitals(self) -> Sequence[ConsumerHealth]:
-        """Return how each queue stands."""
-        return [each for shift in self._shifts.values() for each in shift.vitals()]
+    def health(self) -> Sequence[ConsumerHealth]:
+        """Return a health snapshot for each queue."""
+        return [consumer.health() for consumer in self._consumers.values()]
 
-    def asked_to_stop(self, times: int) -> None:
-        """Stop gracefully (once) or at once (twice and more)."""
-        for shift in self._shifts.values():
-            shift.asked_to_stop(times)
+    def current_report(self) -> ShutdownReport:
+        """Return the combined shutdown report so far. Thread-safe."""
+        return _merge_reports([consumer.current_report() for consumer in self._consumers.values()])
 
-    def report_now(self) -> ShutdownReport:
-        """Return what is known of the jobs held, those whose end is not told as abandoned. From any thread."""
-        return _together([shift.report_now() for shift in self._shifts.values()])
+    def stop(self, *, immediate: bool) -> None:
+        """Begin shutting down all consumers."""
+        for consumer in self._consumers.values():
+            consumer.stop(immediate=immediate)
 
-    async def serve(self) -> ShutdownReport:
-        """Run until all have ended. Raises what made one of them crash, when all have."""
-        serving = [asyncio.ensure_future(shift.serve()) for shift in self._shifts.values()]
+    async def run(self) -> ShutdownReport:
+        """Run until all consumers have stopped. If one crashes, stop the others immediately and raise its error."""
+        self._heartbeat.start()
+        tasks = [asyncio.ensure_future(consumer.run()) for consumer in self._consumers.values()]
         try:
-            done, _ = await asyncio.wait(serving, return_when=asyncio.FIRST_COMPLETED)
-            crashed = any(task.cancelled() or task.exception() is not None for task in done)
-            self.asked_to_stop(2 if crashed else 1)
-            await asyncio.wait(serving)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            self.stop(immediate=any(task.cancelled() or task.exception() is not None for task in done))
+            await asyncio.wait(tasks)
         except asyncio.CancelledError:
-            for task in serving:
+            for task in tasks:
                 task.cancel()
-            await asyncio.wait(serving)
+            await asyncio.wait(tasks)
             raise
-        return _together([task.result() for task in serving])
+        finally:
+            self._heartbeat.stop()
+            await self._heartbeat.join(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
+        # `gather` raises the first error and marks the others as retrieved.
+        return _merge_reports(await asyncio.gather(*tasks))
 
-    def _changed(self) -> None:
-        """Give slots to all jobs that wait for one, as far as they go, and have the queues that want more look.
+    def _on_slots_changed(self) -> None:
+        """Give free slots to waiting jobs first, then offer the rest to the fetchers."""
+        while (queue := self._pool.next_waiting()) is not None:
+            self._consumers[queue].start_waiting_job()
+        # Recomputing the shares is costly, so do it once per event loop iteration rather than once per job.
+        if not self._is_wake_scheduled:
+            self._is_wake_scheduled = True
+            self._call_soon(self._wake_fetchers)
 
-        Those look once in a turn of the loop, however many jobs end in it.
-        """
-        while (name := self._slots.next_waiting()) is not None:
-            self._shifts[name].start_waiting_job()
-        if not self._is_telling:
-            self._is_telling = True
-            self._soon(self._tell)
-
-    def _tell(self) -> None:
-        self._is_telling = False
-        for queue, share in self._slots.shares().items():
+    def _wake_fetchers(self) -> None:
+        self._is_wake_scheduled = False
+        for queue, share in self._pool.shares().items():
             if share:
-                self._shifts[queue].slot_freed()
+                self._consumers[queue].wake_fetcher()
 
 
-def _together(reports: Sequence[ShutdownReport]) -> ShutdownReport:
-    """Return one report of all."""
-    names = [field.name for field in fields(ShutdownReport)]
-    return ShutdownReport(**{name: tuple(job for each in reports for job in getattr(each, name)) for name in names})
+async def _wait_for_any(*awaitables: Awaitable[object], timeout_s: float | None = None) -> None:
+    """Wait until one awaitable finishes or the timeout expires, then cancel the rest."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
+    try:
+        await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _merge_reports(reports: Sequence[ShutdownReport]) -> ShutdownReport:
+    merged = {
+        field.name: tuple(job_id for report in reports for job_id in getattr(report, field.name))
+        for field in fields(ShutdownReport)
+    }
+    return ShutdownReport(**merged)

@@ -1,32 +1,29 @@
-"""Keeps leases alive, from its own thread with its own connection.
+"""Lease renewal and event loop monitoring.
 
-A handler that blocks the event loop, or a loop that is overloaded, therefore does not lose its jobs. The thread is
-started by `Worker.run` and ends with it.
+Each worker has one heartbeat thread with a dedicated connection, so jobs keep their leases even if a handler blocks the
+event loop. A lease is renewed before a third of it has elapsed.
 
-A lease is renewed before a third of it has passed, all that are due in one call. Its local deadline is dated from
-before the claim or the renewal was sent, on the monotonic clock, so that we take it for lapsed no later than the server
-does.
-An attempt whose renewal is refused, or whose deadline passes without one, is lost: its handler is told, and its result
-is refused here as well as by the server.
-
-Measures from another thread how long the event loop does not turn, and says which job holds it up, and where.
+The local deadline of a lease is measured from just before the claim or renewal was sent, so it is never later than the
+server's deadline. If it passes, or the server rejects a renewal, the lease is lost: the handler is cancelled and its
+result is discarded.
 """
 
 import asyncio
-import logging
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import dataclass
 from typing import Final
 
 from echomq._utils.clock import Clock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import EchoMQError
+from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.records import NotExtended
 from echomq.protocol.transitions.attempt import extend_many
 from echomq.protocol.transitions.queues import is_paused
 from echomq.worker.execution.tracebacks import user_frames
@@ -34,223 +31,238 @@ from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service, is_fatal
+from echomq.worker.stats import WorkerStats
 
 __all__ = ["Heartbeat", "LoopLagMonitor"]
 
+_MAX_TICK_MS: Final = 500
+_MAX_REPLY_TIMEOUT_MS: Final = 5_000
 
-_JOBS_NAMED_MAX: Final = 10
-_FRAMES_MAX: Final = 12
-_STACK_MAX: Final = 4_000
-
-
-class LoopLagMonitor:
-    """Sends the loop a ping and looks whether it came back. `look` is called by the watching thread, again and again.
-
-    A warning is logged when the loop did not answer for `warn_ms`, again each time the lag has doubled, and once more
-    when the loop is back. Made in the loop's thread.
-    """
-
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, thread_id: int, *, queue: str, warn_ms: int, clock: Clock
-    ) -> None:
-        self._loop = loop
-        self._thread_id = thread_id
-        self._queue = queue
-        self._warn_ms = warn_ms
-        self._clock = clock
-        self._sent_ms: int | None = None
-        self._back_ms: int | None = None
-        self._next_warning_ms = warn_ms
-        self._stack_told = ""
-        self.largest_ms = 0
-
-    def check(self, running: Callable[[], list[ActiveJob]]) -> None:
-        """Send a ping, or judge the one on its way. `running` gives the jobs to name. Raises on a closed loop."""
-        now_ms = self._clock.monotonic_ms()
-        if self._sent_ms is not None:
-            lag_ms = (now_ms if self._back_ms is None else self._back_ms) - self._sent_ms
-            self.largest_ms = max(self.largest_ms, lag_ms)
-            if self._back_ms is None:
-                if lag_ms >= self._next_warning_ms:
-                    self._next_warning_ms = 2 * lag_ms
-                    self._warn(lag_ms, running())
-                return
-            if self._next_warning_ms > self._warn_ms:
-                LOG.warning("queue %s: the event loop turns again, after %d ms", self._queue, lag_ms)
-                self._next_warning_ms = self._warn_ms
-                self._stack_told = ""
-        self._sent_ms, self._back_ms = now_ms, None
-        self._loop.call_soon_threadsafe(self._answer)
-
-    def _answer(self) -> None:
-        self._back_ms = self._clock.monotonic_ms()
-
-    def _warn(self, lag_ms: int, running: list[ActiveJob]) -> None:
-        current = asyncio.current_task(self._loop)
-        culprits = [
-            hold for hold in running if hold.asyncio_task is not None and hold.asyncio_task is current
-        ] or running
-        names = ", ".join(map(repr, culprits[:_JOBS_NAMED_MAX]))
-        more = "" if len(culprits) <= _JOBS_NAMED_MAX else f" and {len(culprits) - _JOBS_NAMED_MAX} more"
-        stack = self._stack()
-        where = "where it stood before" if stack == self._stack_told else f"at\n{stack}"
-        self._stack_told = stack
-        LOG.warning(
-            "queue %s: the event loop has not turned for %d ms while it ran %s%s; leases are renewed all the same, but"
-            " nothing else runs: use a plain function for blocking work. It stands %s",
-            self._queue,
-            lag_ms,
-            names or "no job",
-            more,
-            where,
-        )
-
-    def _stack(self) -> str:
-        """Return where the loop stands, the innermost frame last: the program's own frames, where it has some."""
-        frame = sys._current_frames().get(self._thread_id)  # noqa: SLF001 - documented, and there is no other way
-        if frame is None:
-            return "an unknown place"
-        stack = traceback.StackSummary.extract(traceback.walk_stack(frame), lookup_lines=False)
-        own = user_frames(stack[::-1])[-_FRAMES_MAX:]
-        return "".join(traceback.format_list(own))[-_STACK_MAX:].rstrip()
+_MAX_LOGGED_JOBS: Final = 10
+_MAX_STACK_FRAMES: Final = 12
+_MAX_STACK_CHARS: Final = 4_000
 
 
-_TICK_MS_MAX: Final = 500
-_PATIENCE_MS_MAX: Final = 5_000
+@dataclass(frozen=True, slots=True, eq=False)
+class _QueueLeases:
+    keys: QueueKeys
+    active: ActiveJobSet
+    on_lost: Callable[[ActiveJob], None]
 
 
 class Heartbeat(Service):
-    """Renews what is in `holds`. `on_lost` and `on_error` are called in the loop."""
+    """Renews the leases of a worker's active jobs. Renewals for different queues are pipelined."""
 
     def __init__(
-        self,
-        keys: QueueKeys,
-        holds: ActiveJobSet,
-        options: WorkerOptions,
-        *,
-        clock: Clock,
-        new_connector: Callable[[], SyncConnector],
-        on_lost: Callable[[ActiveJob], None],
-        on_error: Callable[[], None],
+        self, options: WorkerOptions, stats: WorkerStats, *, clock: Clock, new_connector: Callable[[], SyncConnector]
     ) -> None:
-        super().__init__("lease")
-        self._keys = keys
-        self._holds = holds
+        super().__init__("heartbeat")
         self._lease_ms = options.lease_ms
+        self._stats = stats
         self._clock = clock
-        self._new_client = new_connector
-        self._on_lost = on_lost
-        self._on_error = on_error
+        self._new_connector = new_connector
         self._loop = asyncio.get_running_loop()
-        self._client: SyncConnector | None = None
-        self._told_to_stop = threading.Event()
-        self._repeats = LogThrottle()
-        warn_ms = options.loop_lag_threshold_ms or min(1_000, options.lease_ms // 3)
-        # A silent server is given up in time for a second try.
-        self._patience_ms = min(max(100, options.lease_ms // 3), _PATIENCE_MS_MAX)
-        self._tick_ms = min(options.lease_ms // 6, warn_ms, _TICK_MS_MAX)
-        self._lag = LoopLagMonitor(self._loop, threading.get_ident(), queue=keys.queue, warn_ms=warn_ms, clock=clock)
+        self._queues: list[_QueueLeases] = []
+        self._stop_thread = threading.Event()
+        self._log_throttle = LogThrottle()
+        lag_threshold_ms = options.loop_lag_threshold_ms or min(1_000, options.lease_ms // 3)
+        self._lag_monitor = LoopLagMonitor(self._async_jobs, threshold_ms=lag_threshold_ms, clock=clock)
+        self._tick_ms = min(options.lease_ms // 6, lag_threshold_ms, _MAX_TICK_MS)
+        # Short enough to leave time for a second try before the lease expires.
+        self._reply_timeout_ms = min(options.lease_ms // 3, _MAX_REPLY_TIMEOUT_MS)
+
+    def add_queue(self, keys: QueueKeys, active: ActiveJobSet, on_lost: Callable[[ActiveJob], None]) -> None:
+        """Register a queue. Must be called at least once, and before `start`.
+
+        Args:
+            keys: The queue's keys.
+            active: The jobs whose leases are renewed. The caller keeps this set up to date.
+            on_lost: Called on the event loop when a job loses its lease, possibly more than once.
+        """
+        self._queues.append(_QueueLeases(keys, active, on_lost))
 
     def stop(self) -> None:
-        """Renew no more."""
+        """Stop renewing leases."""
         super().stop()
-        self._told_to_stop.set()
+        self._stop_thread.set()
 
     async def _serve(self) -> None:
-        ended: asyncio.Future[None] = self._loop.create_future()
-        # A daemon, so that a process whose loop was torn down can end all the same.
-        thread = threading.Thread(target=self._run, args=(ended,), name="echomq-lease", daemon=True)
+        exited: asyncio.Future[BaseException | None] = self._loop.create_future()
+        # A daemon thread lets the process exit even if the event loop is closed without stopping the worker.
+        thread = threading.Thread(target=self._run_thread, args=(exited,), name="echomq-heartbeat", daemon=True)
         thread.start()
         try:
-            while not ended.done():
-                # The thread may be waiting for a silent server, so lapsed leases are looked for here as well. It gets
-                # one tick more: after a pause of the whole process it may still renew what nobody else took.
-                await asyncio.wait({ended}, timeout=self._tick_ms / 1000)
-                self._find_lost(slack_ms=self._tick_ms)
-            thread.join()  # it has said its last word
-            ended.result()
+            while not exited.done():
+                # The thread may be blocked on an unresponsive server, so check the deadlines here too. Allow one extra
+                # tick: if the whole process was suspended, the thread can still renew leases that were not reaped.
+                await asyncio.wait({exited}, timeout=self._tick_ms / 1000)
+                self._check_deadlines(grace_ms=self._tick_ms)
+            thread.join()
+            if (error := exited.result()) is not None:
+                raise error
         finally:
-            self._told_to_stop.set()
+            self._stop_thread.set()
 
-    # --- in the thread ----------------------------------------------------------------------------------------------
+    def _count_error(self) -> None:
+        self._stats.errors += 1
 
-    def _run(self, ended: "asyncio.Future[None]") -> None:
+    # The methods below run in the heartbeat thread.
+
+    def _run_thread(self, exited: "asyncio.Future[BaseException | None]") -> None:
         crash: BaseException | None = None
         try:
-            self._connect()
-            while not self._told_to_stop.wait(self._tick_ms / 1000):
-                self._lag.check(self._running_in_loop)
-                self._renew_due()
-                self._find_lost()
+            with closing(self._new_connector()) as connector:
+                # Connect before the first renewal is due. If this fails, that renewal tries again.
+                with suppress(EchoMQError):
+                    connector.run(is_paused(self._queues[0].keys), reply_timeout_ms=self._reply_timeout_ms)
+                while not self._stop_thread.wait(self._tick_ms / 1000):
+                    self._lag_monitor.check()
+                    self._renew_due_leases(connector)
+                    self._check_deadlines()
         except BaseException as error:
             crash = error
-        finally:
-            if self._client is not None:
-                self._client.close()
-        with suppress(RuntimeError):  # the loop was closed under us: nobody is left to be told
-            self._loop.call_soon_threadsafe(_end, ended, crash)
+        with suppress(RuntimeError):  # the event loop is already closed
+            self._loop.call_soon_threadsafe(exited.set_result, crash)
 
-    def _connect(self) -> None:
-        """Connect before the first lease is due. A failure is nothing yet: the first renewal tries again."""
-        self._client = self._new_client()
-        with suppress(EchoMQError):
-            self._client.run(is_paused(self._keys), reply_timeout_ms=self._patience_ms)
-
-    def _renew_due(self) -> None:
-        # What is due before the next look is due now: a third of the lease is the latest, not the earliest.
-        due_ms = self._clock.monotonic_ms() + self._lease_ms * 2 // 3 + self._tick_ms
-        due = [hold for hold in self._holds.snapshot() if hold.deadline_ms <= due_ms and hold.lost_reason is None]
+    def _renew_due_leases(self, connector: SyncConnector) -> None:
+        # Include the leases that would pass the one-third mark before the next tick.
+        cutoff_ms = self._clock.monotonic_ms() + self._lease_ms * 2 // 3 + self._tick_ms
+        due = [
+            (queue, job)
+            for queue in self._queues
+            for job in queue.active.snapshot()
+            if job.deadline_ms <= cutoff_ms and job.lost_reason is None
+        ]
+        errors: list[EchoMQError] = []
         for start in range(0, len(due), MAX_BATCH_SIZE):
-            if self._told_to_stop.is_set():
-                return
-            try:
-                self._renew(due[start : start + MAX_BATCH_SIZE])
-            except EchoMQError as error:
-                if is_fatal(error):
-                    raise
-                level = (
-                    logging.WARNING if self._repeats.should_log(f"{type(error).__name__} {error}") else logging.DEBUG
-                )
-                LOG.log(level, "queue %s: renewing leases failed and is tried again: %s", self._keys.queue, error)
-                self._loop.call_soon_threadsafe(self._on_error)
-                return
-        if due:
-            self._repeats.reset()
+            # An error reply may affect only one queue. After a connection error, wait for the next tick.
+            if self._stop_thread.is_set() or any(not isinstance(error, ServerError) for error in errors):
+                break
+            errors += self._renew_batch(connector, due[start : start + MAX_BATCH_SIZE])
+        if errors:
+            self._record_errors(errors)
+        elif due:
+            self._log_throttle.reset()
 
-    def _renew(self, holds: Sequence[ActiveJob]) -> None:
-        call = extend_many(self._keys, [(hold.job_id, hold.token) for hold in holds], lease_ms=self._lease_ms)
-        assert self._client is not None
+    def _renew_batch(
+        self, connector: SyncConnector, batch: Sequence[tuple[_QueueLeases, ActiveJob]]
+    ) -> list[EchoMQError]:
+        """Renew leases in one round trip, with one call per queue, and return the errors."""
+        by_queue: dict[_QueueLeases, list[ActiveJob]] = {}
+        for queue, job in batch:
+            by_queue.setdefault(queue, []).append(job)
+        calls = [
+            extend_many(queue.keys, [(job.job_id, job.token) for job in jobs], lease_ms=self._lease_ms)
+            for queue, jobs in by_queue.items()
+        ]
         sent_ms = self._clock.monotonic_ms()
-        answer = self._client.run(call, reply_timeout_ms=self._patience_ms)
-        taken_ms = self._clock.monotonic_ms() - sent_ms
-        LOG.debug("queue %s: %d leases renewed in %d ms", self._keys.queue, len(holds), taken_ms)
-        refused = set(answer.job_ids)
-        for hold in holds:
-            if hold.job_id not in refused:
-                hold.deadline_ms = sent_ms + self._lease_ms
-            elif not hold.is_resolved:
-                self._lose(hold, "its renewal was refused: the job is gone or another attempt holds it")
+        try:
+            verdicts = connector.run_all(calls, reply_timeout_ms=self._reply_timeout_ms)
+        except EchoMQError as error:
+            return [error]
+        for (queue, jobs), verdict in zip(by_queue.items(), verdicts, strict=True):
+            if isinstance(verdict, NotExtended):
+                self._apply_renewal(queue, jobs, verdict, sent_ms)
+        return [verdict for verdict in verdicts if isinstance(verdict, EchoMQError)]
 
-    def _find_lost(self, *, slack_ms: int = 0) -> None:
-        now_ms = self._clock.monotonic_ms() - slack_ms
-        for hold in self._holds.snapshot():
-            # One whose report was refused is lost already, and nobody else has its handler ended.
-            if not hold.is_resolved and (hold.lost_reason is not None or hold.deadline_ms <= now_ms):
-                self._lose(hold, hold.lost_reason or "its lease ran out before it could be renewed")
+    def _apply_renewal(self, queue: _QueueLeases, jobs: list[ActiveJob], verdict: NotExtended, sent_ms: int) -> None:
+        elapsed_ms = self._clock.monotonic_ms() - sent_ms
+        LOG.debug("Queue %s: %d leases renewed in %d ms", queue.keys.queue, len(jobs), elapsed_ms)
+        rejected = set(verdict.job_ids)
+        for job in jobs:
+            if job.job_id not in rejected:
+                job.deadline_ms = sent_ms + self._lease_ms
+            elif not job.is_resolved:
+                self._mark_lost(queue, job, "the renewal was rejected because the job was removed or claimed again")
 
-    def _lose(self, hold: ActiveJob, why: str) -> None:
-        hold.lost_reason = why
-        self._holds.discard([hold])
-        self._loop.call_soon_threadsafe(self._on_lost, hold)
+    def _record_errors(self, errors: Sequence[EchoMQError]) -> None:
+        for error in errors:
+            if is_fatal(error):
+                raise error
+        LOG.log(self._log_throttle.level(errors[0]), "Lease renewal failed, retrying: %s", errors[0])
+        self._loop.call_soon_threadsafe(self._count_error)
 
-    def _running_in_loop(self) -> list[ActiveJob]:
-        return [hold for hold in self._holds.snapshot() if hold.asyncio_task is not None and not hold.is_resolved]
+    def _check_deadlines(self, *, grace_ms: int = 0) -> None:
+        """Report lost leases. Also called from the event loop."""
+        now_ms = self._clock.monotonic_ms() - grace_ms
+        for queue in self._queues:
+            for job in queue.active.snapshot():
+                # A rejected progress update sets `lost_reason` but relies on this check to cancel the handler.
+                if not job.is_resolved and (job.lost_reason is not None or job.deadline_ms <= now_ms):
+                    self._mark_lost(queue, job, job.lost_reason or "the lease expired before it could be renewed")
+
+    def _mark_lost(self, queue: _QueueLeases, job: ActiveJob, reason: str) -> None:
+        job.lost_reason = reason
+        queue.active.discard([job])
+        self._loop.call_soon_threadsafe(queue.on_lost, job)
+
+    def _async_jobs(self) -> list[ActiveJob]:
+        jobs = (job for queue in self._queues for job in queue.active.snapshot())
+        return [job for job in jobs if job.asyncio_task is not None and not job.in_thread and not job.is_resolved]
 
 
-def _end(ended: "asyncio.Future[None]", crash: BaseException | None) -> None:
-    if ended.done():
-        return
-    if crash is None:
-        ended.set_result(None)
-    else:
-        ended.set_exception(crash)
+class LoopLagMonitor:
+    """Detects a blocked event loop and logs the responsible job with its stack trace.
+
+    Create the monitor on the event loop, then call `check` periodically from another thread.
+
+    Args:
+        running_jobs: Returns the jobs that are running on the event loop.
+        threshold_ms: The lag at which the first warning is logged. Another follows each time the lag doubles.
+        clock: Source of monotonic time.
+    """
+
+    def __init__(self, running_jobs: Callable[[], list[ActiveJob]], *, threshold_ms: int, clock: Clock) -> None:
+        self._running_jobs = running_jobs
+        self._threshold_ms = threshold_ms
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread_id = threading.get_ident()
+        self._ping_ms: int | None = None
+        self._pong_ms: int | None = None
+        self._next_warning_ms = threshold_ms
+        self._last_stack = ""
+
+    def check(self) -> None:
+        """Warn if the previous ping is overdue, or send a new one if the event loop has responded."""
+        now_ms = self._clock.monotonic_ms()
+        if self._ping_ms is not None:
+            if self._pong_ms is None:
+                if (lag_ms := now_ms - self._ping_ms) >= self._next_warning_ms:
+                    self._next_warning_ms = 2 * lag_ms
+                    self._warn(lag_ms)
+                return
+            if self._next_warning_ms > self._threshold_ms:
+                LOG.warning("Event loop resumed after %d ms", self._pong_ms - self._ping_ms)
+                self._next_warning_ms = self._threshold_ms
+                self._last_stack = ""
+        self._ping_ms, self._pong_ms = now_ms, None
+        self._loop.call_soon_threadsafe(self._pong)
+
+    def _pong(self) -> None:
+        self._pong_ms = self._clock.monotonic_ms()
+
+    def _warn(self, lag_ms: int) -> None:
+        running = self._running_jobs()
+        current = asyncio.current_task(self._loop)
+        suspects = [job for job in running if job.asyncio_task is current] or running
+        names = ", ".join(map(repr, suspects[:_MAX_LOGGED_JOBS]))
+        if len(suspects) > _MAX_LOGGED_JOBS:
+            names += f" and {len(suspects) - _MAX_LOGGED_JOBS} more"
+        stack = self._format_stack()
+        LOG.warning(
+            "Event loop blocked for %d ms while running %s; move blocking calls to a sync task or a thread. Stack:%s",
+            lag_ms,
+            names or "no job",
+            " unchanged" if stack == self._last_stack else f"\n{stack}",
+        )
+        self._last_stack = stack
+
+    def _format_stack(self) -> str:
+        """Format the application's frames in the event loop thread, innermost last."""
+        frame = sys._current_frames().get(self._loop_thread_id)  # noqa: SLF001 - documented despite the underscore
+        if frame is None:
+            return "unavailable"
+        stack = traceback.StackSummary.extract(traceback.walk_stack(frame), lookup_lines=False)
+        frames = user_frames(stack[::-1])[-_MAX_STACK_FRAMES:]
+        return "".join(traceback.format_list(frames))[-_MAX_STACK_CHARS:].rstrip()

@@ -102,20 +102,20 @@ class Maintenance:
         stats, queue = self._stats, self._jobs.queue
         if reaped.recovered:
             stats.recovered += len(reaped.recovered)
-            LOG.warning("queue %s: lease expired, requeued: %s", queue, _join_ids(reaped.recovered))
+            LOG.warning("Queue %s: lease expired, requeued: %s", queue, _join_ids(reaped.recovered))
         if reaped.dead:
             stats.reaped_dead += len(reaped.dead)
-            LOG.error("queue %s: lease expired on the last attempt, dead-lettered: %s", queue, _join_ids(reaped.dead))
+            LOG.error("Queue %s: lease expired on the last attempt, dead-lettered: %s", queue, _join_ids(reaped.dead))
         if reaped.ghosts:
             stats.corrupt += len(reaped.ghosts)
-            LOG.warning("queue %s: removed leases that have no job data: %s", queue, _join_ids(reaped.ghosts))
+            LOG.warning("Queue %s: removed leases that have no job data: %s", queue, _join_ids(reaped.ghosts))
         return BatchResult(moved=bool(reaped.recovered or reaped.dead or reaped.ghosts), more=reaped.more)
 
     async def _promote(self) -> BatchResult:
         promoted = await self._jobs.promote(limit=self._batch_size)
         if promoted.count:
             self._stats.promoted += promoted.count
-            LOG.debug("queue %s: promoted %s", self._jobs.queue, pluralize(promoted.count, "due job"))
+            LOG.debug("Queue %s: promoted %s", self._jobs.queue, pluralize(promoted.count, "due job"))
         return BatchResult(moved=promoted.count > 0, more=promoted.more)
 
     async def _purge(self, age_ms: int) -> BatchResult:
@@ -123,7 +123,7 @@ class Maintenance:
         self._purge_cursor = purged.after
         if purged.count:
             self._stats.purged += purged.count
-            LOG.info("queue %s: purged %s", self._jobs.queue, pluralize(purged.count, "dead job"))
+            LOG.info("Queue %s: purged %s", self._jobs.queue, pluralize(purged.count, "dead job"))
         return BatchResult(moved=purged.count > 0, more=purged.after is not None)
 
 

@@ -64,7 +64,7 @@ class KnownTaskFilter:
         if schedule.name not in self._skipped:
             self._skipped.add(schedule.name)
             LOG.warning(
-                "queue %s: skipping schedule %s because task %s is not registered in this worker; "
+                "Queue %s: skipping schedule %s because task %s is not registered in this worker; "
                 "if the task no longer exists, run `echomq schedule remove %s %s`",
                 self._queue,
                 schedule.name,
@@ -143,7 +143,7 @@ class Scheduler:
         result = await self._schedules.fire_repeats(limit=limit)
         self._stats.fired += len(result.occurrences)
         for name, job_id in result.occurrences:
-            LOG.debug("queue %s: repeatable job %r enqueued %s", self._queue, _decode_name(name), job_id)
+            LOG.debug("Queue %s: repeatable job %r enqueued %s", self._queue, _decode_name(name), job_id)
         if result.corrupt:
             self._warn(f"skipping corrupt repeatable jobs: {', '.join(map(_decode_name, result.corrupt))}")
         return BatchResult(moved=bool(result.occurrences), more=result.more)
@@ -159,23 +159,23 @@ class Scheduler:
             self._unlogged_misses[fired.name] += fired.dropped
             if self._miss_throttles[fired.name].should_log(now=now_ms):
                 missed = pluralize(self._unlogged_misses.pop(fired.name), "missed tick")
-                LOG.warning("queue %s: schedule %s skipped %s", self._queue, fired.name, missed)
+                LOG.warning("Queue %s: schedule %s skipped %s", self._queue, fired.name, missed)
 
     def _log_occurrence(self, name: str, occurrence: Occurrence) -> None:
         queue, job_id, tick_ms = self._queue, occurrence.job_id, occurrence.tick_ms
         match occurrence.outcome:
             case OccurrenceOutcome.ENQUEUED:
-                LOG.debug("queue %s: schedule %s enqueued %s for tick %d", queue, name, job_id, tick_ms)
+                LOG.debug("Queue %s: schedule %s enqueued %s for tick %d", queue, name, job_id, tick_ms)
             case OccurrenceOutcome.OVERLAP:
-                LOG.info("queue %s: schedule %s skipped tick %d: its previous job is unfinished", queue, name, tick_ms)
+                LOG.info("Queue %s: schedule %s skipped tick %d: its previous job is unfinished", queue, name, tick_ms)
             case OccurrenceOutcome.DEAD:
-                LOG.error("queue %s: schedule %s has a corrupt lane; dead-lettered %s", queue, name, job_id)
+                LOG.error("Queue %s: schedule %s has a corrupt lane; dead-lettered %s", queue, name, job_id)
             case _:
-                LOG.error("queue %s: schedule %s failed to create a job for tick %d", queue, name, tick_ms)
+                LOG.error("Queue %s: schedule %s failed to create a job for tick %d", queue, name, tick_ms)
 
     def _record_failures(self, result: FireDueResult) -> None:
         for name in result.corrupt:
-            LOG.error("queue %s: schedule %s is corrupt and was disabled; register it again", self._queue, name)
+            LOG.error("Queue %s: schedule %s is corrupt and was disabled; register it again", self._queue, name)
         self._stats.corrupt += len(result.corrupt)
         self._stats.errors += len(result.failed)
         problems = [f"failed to fire schedule {name}, retrying: {error}" for name, error in result.failed]
@@ -186,7 +186,7 @@ class Scheduler:
             self._log_throttle.reset()
 
     def _warn(self, message: str) -> None:
-        LOG.log(self._log_throttle.level(message), "queue %s: %s", self._queue, message)
+        LOG.log(self._log_throttle.level(message), "Queue %s: %s", self._queue, message)
 
 
 class ScheduleRegistrar:
@@ -271,11 +271,11 @@ class ScheduleRegistrar:
             details += f", previously in {previous.source}"
         if verdict.next_at_ms is None:
             details += ", paused"
-        LOG.info("queue %s: schedule %s %s (%s)", self._queue, verdict.name, verdict.change, details)
+        LOG.info("Queue %s: schedule %s %s (%s)", self._queue, verdict.name, verdict.change, details)
 
     def _log_orphan(self, schedule: StoredSchedule) -> None:
         LOG.warning(
-            "queue %s: schedule %s is no longer declared in %s but is still active; "
+            "Queue %s: schedule %s is no longer declared in %s but is still active; "
             "to remove it, run `echomq schedule remove %s %s`",
             self._queue,
             schedule.name,

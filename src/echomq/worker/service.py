@@ -138,7 +138,7 @@ class OutageLogger:
         elapsed_s = (now_ms - self._started_ms) // 1000
         LOG.log(
             logging.WARNING if self._log_throttle.should_log(now=now_ms) else logging.DEBUG,
-            "server unreachable%s, retrying; %s failed: %s",
+            "Server unreachable%s, retrying; %s failed: %s",
             f" for {elapsed_s}s" if elapsed_s else "",
             operation,
             error,
@@ -148,7 +148,7 @@ class OutageLogger:
     def recovered(self) -> None:
         """Record a successful call, which ends the current outage."""
         if self._started_ms is not None:
-            LOG.info("server connection restored after %d ms", self._clock.monotonic_ms() - self._started_ms)
+            LOG.info("Server connection restored after %d ms", self._clock.monotonic_ms() - self._started_ms)
             self._started_ms = None
             self._log_throttle.reset()
 
@@ -286,11 +286,11 @@ class PeriodicService(Service):
         if isinstance(error, EchoMQError):
             if self._outage.report(f"{self.name} on queue {self._queue}", error):
                 return
-            LOG.log(self._log_throttle.level(error), "queue %s: %s failed, retrying: %s", self._queue, self.name, error)
+            LOG.log(self._log_throttle.level(error), "Queue %s: %s failed, retrying: %s", self._queue, self.name, error)
         else:
             LOG.log(
                 self._log_throttle.level(error, logging.ERROR),
-                "queue %s: unexpected error in %s, retrying; please report this bug: %r",
+                "Queue %s: unexpected error in %s, retrying; please report this bug: %r",
                 self._queue,
                 self.name,
                 error,
@@ -301,7 +301,7 @@ class PeriodicService(Service):
     def _record_recovery(self) -> None:
         self._outage.recovered()
         if self._has_logged_failure:
-            LOG.info("queue %s: %s recovered after %s", self._queue, self.name, pluralize(self._failures, "failure"))
+            LOG.info("Queue %s: %s recovered after %s", self._queue, self.name, pluralize(self._failures, "failure"))
         self._failures = 0
         self._has_logged_failure = False
         self._log_throttle.reset()

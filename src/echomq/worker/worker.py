@@ -25,6 +25,7 @@ from echomq.worker.execution.executor import Executor, WorkerResources
 from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.worker.execution.process_main import is_task_process
 from echomq.worker.execution.process_pool import ProcessPool, check_cpu_tasks
+from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
@@ -175,7 +176,7 @@ class Worker:
 
     def health(self) -> Sequence[ConsumerHealth]:
         """Return the state of each queue's consumer, or an empty sequence if the worker is not running."""
-        return () if self._consumers is None else self._consumers.vitals()
+        return () if self._consumers is None else self._consumers.health()
 
     def current_report(self) -> ShutdownReport:
         """Return the shutdown report as it would be if the process exited now.
@@ -183,7 +184,7 @@ class Worker:
         While the worker runs, unacknowledged jobs are listed as abandoned. Afterwards, this is the final report.
         """
         consumers = self._consumers
-        return self._report if consumers is None else consumers.report_now()
+        return self._report if consumers is None else consumers.current_report()
 
     def add_shutdown_callback(self, callback: Callable[[ShutdownPhase], None]) -> None:
         """Register a function to call as the shutdown progresses.
@@ -226,7 +227,7 @@ class Worker:
                 self._consumers = await self._create_consumers(stack, resources, weights, ctrl_c_raises=ctrl_c_raises)
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
                 self._forward_stop()
-                self._report = await self._consumers.serve()
+                self._report = await self._consumers.run()
                 self._consumers = None  # Makes the final report available even if the cleanup hangs.
                 if self._interrupt is not None:
                     raise self._interrupt
@@ -299,6 +300,7 @@ class Worker:
         app, is_raw = self._app, self._raw_invoker is not None
         # Each queue polls separately. Scaling the interval keeps the idle load independent of the number of queues.
         options = replace(self._options, poll_interval=self._options.poll_interval_ms * len(weights) / 1000)
+        heartbeat = Heartbeat(options, self._stats, clock=self._clock, new_connector=app.session.create_sync_connector)
         outage = OutageLogger(self._clock)
         trackers: list[CancellationTracker] = []
         # Python delivers Ctrl-C only to the main thread.
@@ -320,13 +322,16 @@ class Worker:
                 clock=self._clock,
                 rng=self._rng,
                 slots=slots,
+                heartbeat=heartbeat,
                 outage=outage,
                 registrar=None if is_raw else _create_registrar(app, queue),
                 job_limit=self._job_limit,
-                knows="" if is_raw else _describe_tasks(app, queue),
+                task_summary="" if is_raw else _describe_tasks(app, queue),
             )
 
-        consumers = ConsumerSet(weights, new_consumer, concurrency=options.concurrency, strict=self._strict_priority)
+        consumers = ConsumerSet(
+            weights, new_consumer, heartbeat, concurrency=options.concurrency, strict=self._strict_priority
+        )
         await stack.enter_async_context(CancellationListener(trackers, app.session.create_pubsub))
         return consumers
 
@@ -342,7 +347,7 @@ class Worker:
         self._forward_stop()
 
     def _forward_stop(self) -> None:
-        if self._consumers is None:
+        if self._consumers is None or not self._stop_requests:
             return
         if self._stop_requests == 1 and self._options.shutdown_timeout_ms and self.running:
             LOG.info(
@@ -350,7 +355,7 @@ class Worker:
                 self._options.shutdown_timeout_ms / 1000,
                 pluralize(self.running, "job"),
             )
-        self._consumers.asked_to_stop(self._stop_requests)
+        self._consumers.stop(immediate=self._stop_requests > 1)
 
     def _notify_shutdown(self, phase: ShutdownPhase) -> None:
         for callback in self._shutdown_callbacks:

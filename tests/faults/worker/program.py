@@ -20,21 +20,21 @@ def emit(text: str) -> None:
     os.write(1, f"{text}\n".encode())
 
 
-async def handle(run: Context) -> bytes | None:
-    action, _, value = (run.payload or b"").decode().partition(" ")
+async def handle(ctx: Context) -> bytes | None:
+    action, _, value = (ctx.payload or b"").decode().partition(" ")
     if action == "quiet":
         return None
-    emit(f"start {run.job_id} {run.attempt}")
+    emit(f"start {ctx.job_id} {ctx.attempt}")
     try:
-        await perform(action, value, run)
+        await perform(action, value, ctx)
     except asyncio.CancelledError:
-        emit(f"cancelled {run.job_id} {run.attempt}")
+        emit(f"cancelled {ctx.job_id} {ctx.attempt}")
         raise
-    emit(f"end {run.job_id} {run.attempt}")
+    emit(f"end {ctx.job_id} {ctx.attempt}")
     return b"done by %d" % os.getpid()
 
 
-async def perform(action: str, value: str, run: Context) -> None:
+async def perform(action: str, value: str, ctx: Context) -> None:
     match action:
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
@@ -45,7 +45,7 @@ async def perform(action: str, value: str, run: Context) -> None:
                 os.kill(os.getpid(), signal.SIGTERM)
         case "block":
             time.sleep(float(value))  # noqa: ASYNC251 - blocks the event loop on purpose
-        case "first-waits" if run.attempt == 1:
+        case "first-waits" if ctx.attempt == 1:
             await asyncio.Event().wait()
         case "sleep":
             await asyncio.sleep(float(value))

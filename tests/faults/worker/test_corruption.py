@@ -23,8 +23,8 @@ async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(app: EchoM
     jobs = app.jobs(queue)
     ran: list[JobId] = []
 
-    async def handler(run: Context) -> None:
-        ran.append(run.job_id)
+    async def handler(ctx: Context) -> None:
+        ran.append(ctx.job_id)
 
     enqueued = {verdict.job_id for verdict in await jobs.enqueue_many([b""] * 20)}
     expired = {claimed.job_id for claimed in (await jobs.claim_many(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
@@ -43,7 +43,7 @@ async def test_corrupt_lanes_are_logged_and_resume_after_repair(
 ) -> None:
     jobs, total = app.jobs(queue), 300  # more lanes than one fetch examines
 
-    async def handler(run: Context) -> None: ...
+    async def handler(ctx: Context) -> None: ...
 
     await jobs.enqueue_many([NewJob(await jobs.mint(), b"", lane=f"lane-{number}") for number in range(total)])
     await command(jobs, "SET", jobs.keys.group_active, "corrupt")
@@ -56,7 +56,7 @@ async def test_corrupt_lanes_are_logged_and_resume_after_repair(
         await eventually(has_failed)
         await command(jobs, "DEL", jobs.keys.group_active)
         await wait_for_counts(jobs, completed=total, active=0)
-    assert f"queue {queue}: cannot claim pending jobs" in caplog.text
+    assert f"Queue {queue}: cannot claim pending jobs" in caplog.text
 
 
 @pytest.mark.parametrize("outcome", ["returns", "raises"])
@@ -67,12 +67,12 @@ async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
     runs: list[JobId] = []
     all_running, proceed = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        runs.append(run.job_id)
+    async def handler(ctx: Context) -> None:
+        runs.append(ctx.job_id)
         if len(runs) == 51:
             all_running.set()
         await proceed.wait()
-        if run.payload == b"corrupt" and outcome == "raises":
+        if ctx.payload == b"corrupt" and outcome == "raises":
             raise ValueError("boom")
 
     corrupt_id = (await jobs.enqueue(b"corrupt")).job_id
@@ -88,8 +88,8 @@ async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
     assert len(runs) == 51
     assert (worker.stats.completed, worker.stats.corrupt, worker.stats.lost) == (50, 1, 0)
     (record,) = caplog.records
-    assert f"the row of {corrupt_id} attempt 1" in record.getMessage()
-    assert "`remove`" in record.getMessage()
+    assert (vars(record)["event"], vars(record)["job_id"]) == ("corrupt", str(corrupt_id))
+    assert "echomq job remove" in record.getMessage()
     await jobs.remove(corrupt_id)
     await wait_for_counts(jobs, active=0)
 
@@ -98,8 +98,8 @@ async def test_corrupt_key_blocks_only_one_maintenance_service_until_repaired(ap
     jobs = app.jobs(queue)
     ran: list[bytes | None] = []
 
-    async def handler(run: Context) -> None:
-        ran.append(run.payload)
+    async def handler(ctx: Context) -> None:
+        ran.append(ctx.payload)
 
     expired = (await jobs.enqueue(b"expired", max_attempts=1)).job_id
     await jobs.claim(lease_ms=1)  # the last attempt expires, so reaping has to write to the dead set

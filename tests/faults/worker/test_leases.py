@@ -33,8 +33,8 @@ async def test_job_that_outlasts_its_lease_runs_once(app: EchoMQ, queue: str, le
     runs: list[int] = []
     done = asyncio.Event()
 
-    async def handler(run: Context) -> bytes:
-        runs.append(run.attempt)
+    async def handler(ctx: Context) -> bytes:
+        runs.append(ctx.attempt)
         await asyncio.sleep(lease_lengths * SHORT_LEASE_MS / 1000)
         done.set()
         return b"once"
@@ -59,8 +59,8 @@ async def test_handler_blocking_event_loop_keeps_lease_and_is_logged(
     runs: list[int] = []
     started, other_is_ready, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        runs.append(run.attempt)
+    async def handler(ctx: Context) -> None:
+        runs.append(ctx.attempt)
         started.set()
         await other_is_ready.wait()
         time.sleep(lease_lengths * LEASE_MS / 1000)  # noqa: ASYNC251 - blocks the event loop on purpose
@@ -80,7 +80,7 @@ async def test_handler_blocking_event_loop_keeps_lease_and_is_logged(
                 assert other.count("start") == 0
     assert runs == [1]
     assert worker.stats.lost == 0
-    warnings = [record.getMessage() for record in caplog.records if "event loop blocked" in record.getMessage()]
+    warnings = [record.getMessage() for record in caplog.records if "Event loop blocked" in record.getMessage()]
     first = next(warning for warning in warnings if f"{job_id} attempt 1" in warning and "Stack:\n" in warning)
     assert re.findall(r'File "(.*?)"', first) == [__file__], "only application frames are shown"
 
@@ -91,12 +91,12 @@ async def test_rejected_renewal_cancels_async_handler_and_discards_result(
     started, cancelled = asyncio.Event(), asyncio.Event()
     seen: list[str | None] = []
 
-    async def handler(run: Context) -> bytes:
+    async def handler(ctx: Context) -> bytes:
         started.set()
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            seen.append(run.cancelled)
+            seen.append(ctx.cancelled)
             cancelled.set()
         return b"late"
 
@@ -122,10 +122,10 @@ async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(a
     started = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def handler(run: Context) -> bytes:
+    def handler(ctx: Context) -> bytes:
         loop.call_soon_threadsafe(started.set)
         deadline_s = time.monotonic() + PATIENCE_S
-        while not run.cancelled and time.monotonic() < deadline_s:
+        while not ctx.cancelled and time.monotonic() < deadline_s:
             time.sleep(0.01)
         return b"late"
 
@@ -145,11 +145,11 @@ async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str
     started, proceed, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
     seen: list[tuple[object, bool]] = []
 
-    async def handler(run: Context) -> bytes:
+    async def handler(ctx: Context) -> bytes:
         started.set()
         await proceed.wait()
-        await run.progress(0.5)
-        seen.append(run.cancelled is not None)
+        await ctx.progress(0.5)
+        seen.append(ctx.cancelled is not None)
         done.set()
         return b"late"
 
@@ -171,10 +171,10 @@ async def test_unresponsive_server_causes_lease_loss_and_rerun(
     attempts: list[int] = []
     started, lost, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        attempts.append(run.attempt)
+    async def handler(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
         started.set()
-        if run.attempt > 1:
+        if ctx.attempt > 1:
             done.set()
             return
         try:

@@ -37,8 +37,8 @@ class RecordingHandler:
         self.runs: list[Context] = []
         self._called = asyncio.Event()
 
-    async def __call__(self, run: Context) -> None:
-        self.runs.append(run)
+    async def __call__(self, ctx: Context) -> None:
+        self.runs.append(ctx)
         self._called.set()
 
     async def wait_for_call(self) -> None:
@@ -63,7 +63,7 @@ async def test_stopping_while_jobs_arrive_loses_no_job_or_attempt(
     jobs, rounds, burst = app.jobs(queue), 40, 20
     ran = 0
 
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         nonlocal ran
         ran += 1
 
@@ -128,7 +128,7 @@ async def test_worker_suspended_past_lease_does_not_run_delivered_job(
         async with running_worker(Worker.raw(app, queue, recorder, options=WorkerOptions(poll_interval=0.1))):
             await recorder.wait_for_call()
             await wait_for_counts(jobs, completed=1)
-        assert [run.attempt for run in recorder.runs] == [2]
+        assert [ctx.attempt for ctx in recorder.runs] == [2]
         suspended.signal(signal.SIGCONT)
         await probe.wait_for_blocked(1)
         assert suspended.count("start") == 0

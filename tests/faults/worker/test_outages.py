@@ -22,11 +22,11 @@ async def test_server_restart_loses_no_jobs(how: str, caplog: pytest.LogCaptureF
     done: dict[str, int] = {}
     restarts_done = asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        if run.payload == b"held":  # keeps some jobs running through every restart
+    async def handler(ctx: Context) -> None:
+        if ctx.payload == b"held":  # keeps some jobs running through every restart
             await restarts_done.wait()
         await asyncio.sleep(0.001)
-        done[str(run.job_id)] = done.get(str(run.job_id), 0) + 1
+        done[str(ctx.job_id)] = done.get(str(ctx.job_id), 0) + 1
 
     options = fast_options(lease=2, concurrency=20, max_attempts=1_000)
     with valkey_server("--appendfsync", "always", persistent=True) as server, caplog.at_level(logging.CRITICAL):
@@ -57,8 +57,8 @@ async def test_server_restart_loses_no_jobs(how: str, caplog: pytest.LogCaptureF
 async def test_delayed_jobs_survive_server_restart() -> None:
     late_ms: list[float] = []
 
-    async def handler(run: Context) -> None:
-        late_ms.append(time.time() * 1000 - float(run.payload or b"0"))
+    async def handler(ctx: Context) -> None:
+        late_ms.append(time.time() * 1000 - float(ctx.payload or b"0"))
 
     options = fast_options()
     with valkey_server("--appendfsync", "always", persistent=True) as server:
@@ -78,7 +78,7 @@ async def test_delayed_jobs_survive_server_restart() -> None:
 async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.LogCaptureFixture) -> None:
     period_ms = 20
 
-    async def handler(run: Context) -> None: ...
+    async def handler(ctx: Context) -> None: ...
 
     async def wait_until_fired(times: int) -> None:
         async with asyncio.timeout(PATIENCE_S):
@@ -114,11 +114,11 @@ async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.L
 async def test_repeated_script_flushes_do_not_affect_jobs(server: RealServer, app: EchoMQ, queue: str) -> None:
     failed_once: set[str] = set()
 
-    async def handler(run: Context) -> bytes:
-        if run.payload == b"fails" and str(run.job_id) not in failed_once:
-            failed_once.add(str(run.job_id))
+    async def handler(ctx: Context) -> bytes:
+        if ctx.payload == b"fails" and str(ctx.job_id) not in failed_once:
+            failed_once.add(str(ctx.job_id))
             raise ValueError("first time")
-        await run.progress(0.5)
+        await ctx.progress(0.5)
         return b"x"
 
     jobs = app.jobs(queue)

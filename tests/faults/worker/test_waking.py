@@ -43,8 +43,8 @@ class Fleet:
         )
         self.workers = [Worker.raw(app, queue, self._handle, options=options) for _ in range(size)]
 
-    async def _handle(self, run: Context) -> None:
-        self.runs.append(run)
+    async def _handle(self, ctx: Context) -> None:
+        self.runs.append(ctx)
         if len(self.runs) == self.expected:
             self.all_running.set()
         await self.all_running.wait()
@@ -235,8 +235,8 @@ async def test_k_jobs_start_concurrently_and_wake_at_most_k_workers(
 async def test_batch_that_fits_one_worker_causes_one_wakeup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     done: list[Context] = []
 
-    async def handler(run: Context) -> None:
-        done.append(run)
+    async def handler(ctx: Context) -> None:
+        done.append(ctx)
 
     options = WorkerOptions(concurrency=50, poll_interval=3600)
     workers = [Worker.raw(app, queue, handler, options=options) for _ in range(3)]
@@ -257,7 +257,7 @@ async def test_idle_worker_sends_one_or_two_commands_per_poll_interval(
     poll_interval, size = 0.2, 5
     options = WorkerOptions(poll_interval=poll_interval, reap_interval=0.1, promote_interval=0.1, schedule_interval=0.1)
 
-    async def handler(run: Context) -> None: ...
+    async def handler(ctx: Context) -> None: ...
 
     loop = asyncio.get_running_loop()
     with valkey_server(*server_arguments) as server:
@@ -284,7 +284,7 @@ async def test_queue_concurrency_limit_stays_saturated(app: EchoMQ, queue: str) 
     limit, rounds = 5, 12
     gate = asyncio.Event()
 
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         await gate.wait()
 
     options = WorkerOptions(concurrency=4, poll_interval=3600)
@@ -336,7 +336,7 @@ async def test_only_one_worker_watches_for_delayed_job(
 async def test_all_delayed_jobs_run_as_watcher_role_moves(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     total, started, all_started = 300, 0, asyncio.Event()
 
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         nonlocal started
         started += 1
         if started == total:
@@ -362,7 +362,7 @@ async def test_first_due_job_starts_before_all_are_promoted(app: EchoMQ, queue: 
     jobs, total = app.jobs(queue), 2_000
     scheduled_at_first_start: list[int] = []
 
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         if not scheduled_at_first_start:
             scheduled_at_first_start.append((await jobs.counts())["schedule"])
 
@@ -378,9 +378,9 @@ async def test_worker_tracks_due_time_of_its_own_retries(app: EchoMQ, queue: str
     attempts: list[int] = []
     second = asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        attempts.append(run.attempt)
-        if run.attempt == 1:
+    async def handler(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        if ctx.attempt == 1:
             raise ValueError("first time")
         second.set()
 
@@ -408,7 +408,7 @@ async def test_finds_job_enqueued_without_wakeup(
 ) -> None:
     jobs, ran = app.jobs(queue), asyncio.Event()
 
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         ran.set()
 
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(poll_interval=3600 if with_module else 0.1))
@@ -424,8 +424,8 @@ async def test_finds_job_enqueued_without_wakeup(
 async def test_lane_appears_in_context_and_log(app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture) -> None:
     lanes: list[str | None] = []
 
-    async def handler(run: Context) -> None:
-        lanes.append(run.lane)
+    async def handler(ctx: Context) -> None:
+        lanes.append(ctx.lane)
         raise ValueError("boom")
 
     async with running_worker(Worker.raw(app, queue, handler, options=WorkerOptions(max_attempts=1))):
@@ -445,7 +445,7 @@ async def test_job_runs_even_if_woken_worker_is_killed(
     """A lost token is covered by the next poll. With the module, the job itself is lost until its lease expires."""
     ran = asyncio.Event()
 
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         ran.set()
 
     async with worker_process(server.url, queue, poll_interval=3600, lease=0.3) as victim:
@@ -497,7 +497,7 @@ async def test_blocking_connection_is_reopened_after_being_killed(
 async def test_stopping_idle_worker_loses_no_wakeup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, ran = app.jobs(queue), asyncio.Event()
 
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         ran.set()
 
     async def run_one() -> None:
@@ -528,7 +528,7 @@ async def test_stopping_idle_worker_loses_no_wakeup(app: EchoMQ, queue: str, pro
 async def test_stopping_lingering_worker_strands_no_job(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, rounds, burst = app.jobs(queue), 10, 60
 
-    async def handler(run: Context) -> None: ...
+    async def handler(ctx: Context) -> None: ...
 
     async def produce() -> None:
         for _ in range(burst):
@@ -554,7 +554,7 @@ async def test_stream_needs_less_than_one_fetch_command_per_job(
     monkeypatch.setattr("echomq.worker.fetch.batching.MAX_LINGER_MS", 100)
     jobs, total = app.jobs(queue), 1_000
 
-    async def handler(run: Context) -> None: ...
+    async def handler(ctx: Context) -> None: ...
 
     options = WorkerOptions(concurrency=100, poll_interval=3600, batch_window=0.1)
     async with running_worker(Worker.raw(app, queue, handler, options=options)):
@@ -573,7 +573,7 @@ async def test_falls_back_to_polling_without_blpop_permission(
     await probe.client.command("ACL", "SETUSER", "polls", "on", ">secret", "~*", "&*", "+@all", *denied)
     ran = asyncio.Event()
 
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         ran.set()
 
     async with EchoMQ(server.url.replace("unix://", "unix://polls:secret@")) as app:

@@ -17,9 +17,9 @@ STARTS = b"tests:starts"
 async def main(url: str, unix_path: str, queue: str, options: dict[str, int]) -> None:
     connection = RawConnection(unix_path)
 
-    async def handle(run: Context) -> None:
-        connection.execute(b"RPUSH", STARTS, f"{run.lane or ''} {run.job_id} {run.attempt}")
-        await asyncio.sleep(float(run.payload or b"0"))
+    async def handle(ctx: Context) -> None:
+        connection.execute(b"RPUSH", STARTS, f"{ctx.lane or ''} {ctx.job_id} {ctx.attempt}")
+        await asyncio.sleep(float(ctx.payload or b"0"))
 
     async with EchoMQ(url) as app:
         await run_until_signal(Worker.raw(app, queue, handle, options=WorkerOptions(**options)))  # type: ignore[arg-type]

@@ -16,9 +16,9 @@ async def test_busy_queue_does_not_starve_maintenance(app: EchoMQ, queue: str) -
     attempts: dict[bytes, int] = {}
     both_ran = asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        if run.payload in {b"expired", b"due"}:
-            attempts[run.payload] = run.attempt
+    async def handler(ctx: Context) -> None:
+        if ctx.payload in {b"expired", b"due"}:
+            attempts[ctx.payload] = ctx.attempt
             if len(attempts) == 2:
                 both_ran.set()
         else:
@@ -42,8 +42,8 @@ async def test_worker_reaps_and_promotes_without_separate_process(app: EchoMQ, q
     ran: list[tuple[bytes | None, int]] = []
     both_ran = asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        ran.append((run.payload, run.attempt))
+    async def handler(ctx: Context) -> None:
+        ran.append((ctx.payload, ctx.attempt))
         if len(ran) == 2:
             both_ran.set()
 
@@ -63,8 +63,8 @@ async def test_paused_queue_runs_no_jobs_until_resumed(app: EchoMQ, queue: str) 
     job_id = (await jobs.enqueue(b"")).job_id
     ran: list[object] = []
 
-    async def handler(run: Context) -> None:
-        ran.append(run.job_id)
+    async def handler(ctx: Context) -> None:
+        ran.append(ctx.job_id)
 
     worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):
@@ -87,17 +87,17 @@ INVALID_RESULTS: dict[bytes, Any] = {
 
 @pytest.mark.parametrize("kind", ["loop", "thread"])
 async def test_invalid_results_and_exceptions_do_not_affect_worker(app: EchoMQ, queue: str, kind: str) -> None:
-    def sync_handler(run: Context) -> Any:
-        if run.payload == b"exit":
+    def sync_handler(ctx: Context) -> Any:
+        if ctx.payload == b"exit":
             raise SystemExit(1)
-        if run.payload == b"surrogates":
+        if ctx.payload == b"surrogates":
             raise ValueError("\udcff\udcfe")
-        if run.payload == b"large":
+        if ctx.payload == b"large":
             return b"x" * (2 * 1024 * 1024)
-        return INVALID_RESULTS.get(run.payload or b"", b"fine")
+        return INVALID_RESULTS.get(ctx.payload or b"", b"fine")
 
-    async def async_handler(run: Context) -> Any:
-        return sync_handler(run)
+    async def async_handler(ctx: Context) -> Any:
+        return sync_handler(ctx)
 
     jobs = app.jobs(queue)
     options = fast_options(max_attempts=1, result_ttl=60)
@@ -125,9 +125,9 @@ async def test_failing_job_is_retried_then_dead_lettered(app: EchoMQ, queue: str
     jobs = app.jobs(queue)
     attempts: list[int] = []
 
-    async def handler(run: Context) -> None:
-        attempts.append(run.attempt)
-        raise ValueError(f"attempt {run.attempt}")
+    async def handler(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        raise ValueError(f"attempt {ctx.attempt}")
 
     options = fast_options(max_attempts=3, backoff=Backoff.fixed(0.01))
     worker = Worker.raw(app, queue, handler, options=options)
@@ -146,15 +146,15 @@ async def test_progress_and_logs_are_stored_on_job(app: EchoMQ, queue: str, kind
     jobs = app.jobs(queue)
     reported, proceed = threading.Event(), threading.Event()
 
-    async def async_handler(run: Context) -> None:
-        await run.progress(0.5)
-        await run.log("half")
+    async def async_handler(ctx: Context) -> None:
+        await ctx.progress(0.5)
+        await ctx.log("half")
         reported.set()
         await asyncio.to_thread(proceed.wait, PATIENCE_S)
 
-    def sync_handler(run: Context) -> None:
-        run.progress_sync(0.5)
-        run.log_sync("half")
+    def sync_handler(ctx: Context) -> None:
+        ctx.progress_sync(0.5)
+        ctx.log_sync("half")
         reported.set()
         proceed.wait(PATIENCE_S)
 
@@ -174,7 +174,7 @@ async def test_progress_and_logs_are_stored_on_job(app: EchoMQ, queue: str, kind
 async def test_sync_handlers_use_all_slots(app: EchoMQ, queue: str) -> None:
     barrier = threading.Barrier(4, timeout=PATIENCE_S)
 
-    def handler(run: Context) -> None:
+    def handler(ctx: Context) -> None:
         barrier.wait()
 
     jobs = app.jobs(queue)
@@ -187,7 +187,7 @@ async def test_sync_handlers_use_all_slots(app: EchoMQ, queue: str) -> None:
 
 
 async def test_purges_old_dead_jobs(app: EchoMQ, queue: str) -> None:
-    async def handler(run: Context) -> None:
+    async def handler(ctx: Context) -> None:
         raise ValueError("boom")
 
     options = fast_options(max_attempts=1, purge_dead_after=0.2, purge_interval=0.02)

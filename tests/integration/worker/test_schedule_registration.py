@@ -97,7 +97,7 @@ async def test_undeclared_schedule_is_logged_but_kept(
                 while "no longer declared" not in caplog.text:  # noqa: ASYNC110 - polls the log
                     await asyncio.sleep(0.01)
     (warning,) = [message for message in caplog.messages if "no longer declared" in message]
-    assert warning.startswith(f"queue {queue}: schedule obsolete is no longer declared in {__name__}")
+    assert warning.startswith(f"Queue {queue}: schedule obsolete is no longer declared in {__name__}")
     assert f"`echomq schedule remove {queue} obsolete`" in warning
     assert set(await load_schedules(app, queue)) == {"tidy", "obsolete", "manual"}
 
@@ -110,7 +110,7 @@ async def test_takeover_logs_previous_source(app: EchoMQ, queue: str, caplog: py
     with caplog.at_level(logging.INFO, "echomq.worker"):
         await run_until_registered(app, queue, "tidy")
     expected = f"schedule tidy retimed (declared in {__name__}, previously in another.program)"
-    assert f"queue {queue}: {expected}" in caplog.messages
+    assert f"Queue {queue}: {expected}" in caplog.messages
 
 
 async def test_corrupt_schedule_does_not_block_registration_of_others(

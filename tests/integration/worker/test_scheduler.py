@@ -34,8 +34,8 @@ class RecordingHandler:
         self.ids: list[JobId] = []
         self._done = asyncio.Event()
 
-    async def __call__(self, run: Context) -> None:
-        self.ids.append(run.job_id)
+    async def __call__(self, ctx: Context) -> None:
+        self.ids.append(ctx.job_id)
         if len(self.ids) == self._expected:
             self._done.set()
 
@@ -202,10 +202,10 @@ async def test_schedule_continues_after_failed_or_overlapping_runs(app: EchoMQ, 
     failed: list[JobId] = []
     proceed = asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        if run.payload == b"long":
+    async def handler(ctx: Context) -> None:
+        if ctx.payload == b"long":
             await proceed.wait()
-        failed.append(run.job_id)
+        failed.append(ctx.job_id)
         if len(failed) >= 3:
             proceed.set()
         raise ValueError

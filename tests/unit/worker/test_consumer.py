@@ -1,4 +1,4 @@
-"""The parts together, on a queue whose clock is in the test's hand."""
+"""Tests for a complete worker running against a fake application with a manual clock."""
 
 import asyncio
 import contextlib
@@ -35,8 +35,8 @@ from tests.unit.worker.helpers import FakeLongPoll, make_claimed, make_job_id, w
 LEASE_MS = 60_000
 
 
-class Queue:
-    """A queue of jobs that are ready, and the application around it."""
+class FakeApp:
+    """Stands in for the application, its session and all of its clients."""
 
     queue = "q"
     keys = QueueKeys("q")
@@ -47,37 +47,42 @@ class Queue:
     def __init__(self, clock: FakeClock) -> None:
         self.clock = clock
         self.ready: list[Claimed] = []
-        self.answers_take_ms = 0
+        self.fetch_latency_ms = 0
         self.released: list[JobId] = []
-        self.parkings: list[FakeLongPoll] = []
-        self.woke: list[tuple[int, str | None]] = []
+        self.long_polls: list[FakeLongPoll] = []
+        self.wake_calls: list[tuple[int, str | None]] = []
         self.completed: list[JobId] = []
-        self.trouble: EchoMQError | None = None
-        self.asks = 0
-        self.gate = asyncio.Event()
-        self.gate.set()
-        self.completes = asyncio.Event()
-        self.completes.set()
+        self.error: EchoMQError | None = None
+        self.renewal_error: EchoMQError | None = None
+        self.fetches = 0
+        self.fetch_gate = asyncio.Event()
+        self.fetch_gate.set()
+        self.ack_gate = asyncio.Event()
+        self.ack_gate.set()
 
-    def jobs(self, _queue: str) -> "Queue":
+    def jobs(self, _queue: str) -> "FakeApp":
         return self
 
     def keep_open(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
-    def schedules(self, _queue: str) -> "Queue":
+    def schedules(self, _queue: str) -> "FakeApp":
         return self
 
-    def create_sync_connector(self) -> "Queue":
+    def create_sync_connector(self) -> "FakeApp":
         return self
 
-    def run(self, _call: object, *, reply_timeout_ms: int) -> NotExtended:
-        return NotExtended(())
+    def run(self, _call: object, *, reply_timeout_ms: int) -> None: ...
+
+    def run_all(self, calls: Sequence[object], *, reply_timeout_ms: int) -> list[NotExtended]:
+        if self.renewal_error is not None:
+            raise self.renewal_error
+        return [NotExtended(())] * len(calls)
 
     def close(self) -> None: ...
 
     @property
-    def session(self) -> "Queue":
+    def session(self) -> "FakeApp":
         return self
 
     session_manager = session
@@ -86,32 +91,32 @@ class Queue:
         raise ClosedError("the fake has no pub/sub")
 
     async def create_long_poll(self, _queue: str) -> FakeLongPoll:
-        self.parkings.append(FakeLongPoll())
-        return self.parkings[-1]
+        self.long_polls.append(FakeLongPoll())
+        return self.long_polls[-1]
 
     async def wake(self, *, wakeups: int, watcher: str | None) -> bool:
-        self.woke.append((wakeups, watcher))
+        self.wake_calls.append((wakeups, watcher))
         return False
 
     async def take(self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int) -> Taken:
-        self.asks += 1
-        await self.gate.wait()
-        if self.trouble is not None:
-            raise self.trouble
+        self.fetches += 1
+        await self.fetch_gate.wait()
+        if self.error is not None:
+            raise self.error
         jobs, self.ready = tuple(self.ready[:size]), self.ready[size:]
-        self.clock.now_ms += self.answers_take_ms
+        self.clock.now_ms += self.fetch_latency_ms
         return Taken(jobs, more=bool(self.ready), full=False, due=False, wait_ms=park_ms)
 
     async def complete_many(self, items: Sequence[Completion]) -> list[Completed]:
-        await self.completes.wait()
-        if self.trouble is not None:
-            raise self.trouble
+        await self.ack_gate.wait()
+        if self.error is not None:
+            raise self.error
         self.completed += [item.job_id for item in items]
         return [Completed(item.job_id) for item in items]
 
     async def release(self, job: JobId, token: Token, *, not_started: bool) -> Released:
-        if self.trouble is not None:
-            raise self.trouble
+        if self.error is not None:
+            raise self.error
         self.released.append(job)
         return Released(job)
 
@@ -125,14 +130,14 @@ class Queue:
         return FireDueResult((), more=False, now_ms=0, next_at_ms=None)
 
 
-class Bench:
+class WorkerHarness:
     def __init__(self) -> None:
         self.clock = FakeClock()
-        self.queue = Queue(self.clock)
+        self.app = FakeApp(self.clock)
         self.runs: list[Context] = []
-        self.go_on = asyncio.Event()
+        self.proceed = asyncio.Event()
         self.worker = Worker.raw(
-            cast("EchoMQ", self.queue),
+            cast("EchoMQ", self.app),
             "q",
             self._handle,
             options=WorkerOptions(lease=LEASE_MS / 1000, cancel_timeout=0.2, poll_interval=0.002),
@@ -140,123 +145,134 @@ class Bench:
             rng=FixedRandom(0.0),
         )
 
-    async def running_one(self) -> "asyncio.Task[ShutdownReport]":
-        """Run the worker, and return when it runs one job, which does not end before it is told to go on."""
-        self.queue.ready = [make_claimed(1)]
+    async def start_with_running_job(self) -> "asyncio.Task[ShutdownReport]":
+        """Start the worker and wait until it runs one job, which blocks until `proceed` is set."""
+        self.app.ready = [make_claimed(1)]
         task = asyncio.ensure_future(self.worker.run())
         await wait_until(lambda: len(self.runs) == 1)
         return task
 
-    async def _handle(self, run: Context) -> None:
-        self.runs.append(run)
-        await self.go_on.wait()
+    async def _handle(self, ctx: Context) -> None:
+        self.runs.append(ctx)
+        await self.proceed.wait()
 
 
-async def test_jobs_whose_claim_was_answered_after_their_lease_are_handed_back_unrun(
+async def test_jobs_received_after_lease_expiry_are_released(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    bench = Bench()
-    bench.queue.ready = [make_claimed(1), make_claimed(2)]
-    bench.queue.answers_take_ms = LEASE_MS
-    task = asyncio.ensure_future(bench.worker.run())
+    harness = WorkerHarness()
+    harness.app.ready = [make_claimed(1), make_claimed(2)]
+    harness.app.fetch_latency_ms = LEASE_MS
+    task = asyncio.ensure_future(harness.worker.run())
     with caplog.at_level(logging.WARNING, "echomq.worker"):
-        await wait_until(lambda: len(bench.queue.released) == 2)
-    bench.worker.stop()
+        await wait_until(lambda: len(harness.app.released) == 2)
+    harness.worker.stop()
     await task
-    assert not bench.runs
-    assert "the answer came after the lease" in caplog.text
-    assert bench.worker.stats.released == 2
+    assert not harness.runs
+    assert "received after the lease had expired" in caplog.text
+    assert harness.worker.stats.released == 2
 
 
-async def test_jobs_of_an_ask_that_is_answered_during_the_stop_are_handed_back_unrun() -> None:
-    bench = Bench()
-    bench.queue.ready = [make_claimed(1), make_claimed(2)]
-    bench.queue.gate.clear()
-    task = asyncio.ensure_future(bench.worker.run())
-    await wait_until(lambda: bench.queue.asks == 1)
-    bench.worker.stop()
+async def test_jobs_received_during_shutdown_are_released() -> None:
+    harness = WorkerHarness()
+    harness.app.ready = [make_claimed(1), make_claimed(2)]
+    harness.app.fetch_gate.clear()
+    task = asyncio.ensure_future(harness.worker.run())
+    await wait_until(lambda: harness.app.fetches == 1)
+    harness.worker.stop()
     await asyncio.sleep(0)
-    bench.queue.gate.set()
+    harness.app.fetch_gate.set()
     assert await task == ShutdownReport(released=(make_job_id(1), make_job_id(2)))
-    assert not bench.runs
+    assert not harness.runs
 
 
-async def test_an_ending_that_cannot_be_told_before_the_end_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
-    bench = Bench()
-    task = await bench.running_one()
-    bench.queue.trouble = DisconnectedError("no link")
+async def test_undeliverable_ack_is_reported_as_abandoned(caplog: pytest.LogCaptureFixture) -> None:
+    harness = WorkerHarness()
+    task = await harness.start_with_running_job()
+    harness.app.error = DisconnectedError("not connected")
     with caplog.at_level(logging.ERROR, "echomq.worker"):
-        bench.go_on.set()
-        bench.worker.stop()
+        harness.proceed.set()
+        harness.worker.stop()
         assert await task == ShutdownReport(abandoned=(make_job_id(1),))
     assert str(make_job_id(1)) in caplog.text
 
 
-async def test_a_result_that_comes_after_the_deadline_is_refused_here() -> None:
-    bench = Bench()
-    task = await bench.running_one()
-    bench.clock.now_ms += LEASE_MS
-    bench.go_on.set()
-    await wait_until(lambda: bench.worker.stats.lost == 1)
-    bench.worker.stop()
+async def test_result_after_lease_deadline_is_discarded() -> None:
+    harness = WorkerHarness()
+    task = await harness.start_with_running_job()
+    harness.app.renewal_error = DisconnectedError("not connected")
+    harness.clock.now_ms += LEASE_MS
+    harness.proceed.set()
+    await wait_until(lambda: harness.worker.stats.lost == 1)
+    harness.worker.stop()
     await task
-    assert bench.queue.completed == []
+    assert harness.app.completed == []
 
 
-async def test_a_crash_hands_back_and_is_raised() -> None:
-    bench = Bench()
-    task = await bench.running_one()
-    bench.queue.trouble = ClosedError("closed")
-    bench.queue.parkings[0].end_park()
+async def test_fatal_fetch_error_stops_worker_and_is_raised() -> None:
+    harness = WorkerHarness()
+    task = await harness.start_with_running_job()
+    harness.app.error = ClosedError("closed")
+    harness.app.long_polls[0].end_park()
     async with asyncio.timeout(60):
         with pytest.raises(ClosedError):
             await task
-    assert bench.worker.running == 0
+    assert harness.worker.running == 0
 
 
-async def test_a_bug_in_a_loop_is_raised_and_running_jobs_are_handed_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench()
-    task = await bench.running_one()
+async def test_heartbeat_crash_releases_running_jobs_and_is_raised() -> None:
+    harness = WorkerHarness()
+    task = await harness.start_with_running_job()
+    harness.app.renewal_error = ClosedError("closed")
+    harness.clock.now_ms += LEASE_MS // 2
+    with pytest.raises(ClosedError):
+        await asyncio.wait_for(task, 60)
+    assert harness.app.released == [make_job_id(1)]
+
+
+async def test_unexpected_exception_releases_running_jobs_and_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = WorkerHarness()
+    task = await harness.start_with_running_job()
 
     async def bug(**_: object) -> Taken:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(bench.queue, "take", bug)
-    bench.queue.parkings[0].end_park()
+    monkeypatch.setattr(harness.app, "take", bug)
+    harness.app.long_polls[0].end_park()
     async with asyncio.timeout(60):
         with pytest.raises(ZeroDivisionError):
             await task
-    assert bench.queue.released == [make_job_id(1)]
+    assert harness.app.released == [make_job_id(1)]
 
 
-async def test_jobs_behind_one_that_cannot_even_begin_are_handed_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench()
-    bench.queue.ready = [make_claimed(number) for number in range(1, 6)]
+async def test_crash_while_starting_batch_releases_remaining_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = WorkerHarness()
+    harness.app.ready = [make_claimed(number) for number in range(1, 6)]
     start = Executor.start
 
-    def odd(executor: Executor, hold: ActiveJob) -> None:
-        start(executor, hold)
-        if hold.job_id == make_job_id(2):
+    def start_then_crash(executor: Executor, job: ActiveJob) -> None:
+        start(executor, job)
+        if job.job_id == make_job_id(2):
             raise ZeroDivisionError
 
-    monkeypatch.setattr(Executor, "start", odd)
+    monkeypatch.setattr(Executor, "start", start_then_crash)
     with pytest.raises(ZeroDivisionError):
-        await bench.worker.run()
-    assert set(bench.queue.released) == {make_job_id(number) for number in range(1, 6)}
+        await harness.worker.run()
+    assert set(harness.app.released) == {make_job_id(number) for number in range(1, 6)}
 
 
-async def test_a_worker_whose_endings_were_held_up_asks_again_when_they_are_told() -> None:
-    """No handler runs any more by then, so that none is there to give a slot back."""
-    bench = Bench()
-    bench.go_on.set()
-    bench.queue.completes.clear()
+async def test_fetching_resumes_after_ack_backlog_clears() -> None:
+    """No handler is running by then, so the acker itself has to wake the fetcher."""
+    harness = WorkerHarness()
+    harness.proceed.set()
+    harness.app.ack_gate.clear()
     jobs = MAX_PENDING_ACKS + 1_000
-    bench.queue.ready = [make_claimed(number) for number in range(jobs)]
-    task = asyncio.ensure_future(bench.worker.run())
-    await wait_until(lambda: len(bench.runs) >= MAX_PENDING_ACKS and not bench.worker.health()[0].has_capacity)
-    await wait_until(lambda: bench.worker.running == 0)
-    assert len(bench.runs) < jobs, "no more is fetched while so many endings wait to be told"
-    bench.queue.completes.set()
-    await wait_until(lambda: len(bench.queue.completed) == jobs)
-    bench.worker.stop()
+    harness.app.ready = [make_claimed(number) for number in range(jobs)]
+    task = asyncio.ensure_future(harness.worker.run())
+    await wait_until(lambda: len(harness.runs) >= MAX_PENDING_ACKS and not harness.worker.health()[0].has_capacity)
+    await wait_until(lambda: harness.worker.running == 0)
+    assert len(harness.runs) < jobs, "fetching pauses while too many acks are pending"
+    harness.app.ack_gate.set()
+    await wait_until(lambda: len(harness.app.completed) == jobs)
+    harness.worker.stop()
     await task

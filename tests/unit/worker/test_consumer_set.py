@@ -1,8 +1,9 @@
-"""Shifts that share slots: in whatever order things happen, no job waits beside a free slot, nor a queue unheard."""
+"""Slot sharing between consumers: under any order of events, no slot is wasted and no fetcher misses a wake-up."""
 
 from collections.abc import Callable
 from functools import partial
 from typing import cast
+from unittest.mock import Mock
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -11,170 +12,178 @@ from echomq.worker.consumer import ConsumerSet, QueueConsumer
 from echomq.worker.slots import SlotAllocation
 
 
-class FakeShift:
-    """Asks as a real one does: at once when it may, else when it is told to look again."""
+class FakeConsumer:
+    """Models a consumer, which fetches if it has slots and otherwise sleeps until it is woken."""
 
-    def __init__(self, share: SlotAllocation) -> None:
-        self.share = share
-        self.running = self.waiting = self.promised = 0
-        self.size: int | None = None
-        """Of the ask that is on its way."""
-        self.may_look = True
-        self.told = 0
-        self.is_stuck = False
-        """Whether something else than the slots stands against an ask."""
+    def __init__(self, slots: SlotAllocation) -> None:
+        self.slots = slots
+        self.running = self.waiting = self.reserved = 0
+        self.size: int | None = None  # of the fetch in flight
+        self.is_awake = True
+        self.wakeups = 0
+        self.is_blocked = False  # unable to fetch for a reason other than slots
 
-    def begin_waiting(self) -> None:
+    def start_waiting_job(self) -> None:
         self.waiting -= 1
         self.running += 1
-        self.may_look = True
+        self.is_awake = True
 
-    def slot_freed(self) -> None:
-        self.told += 1
-        self.may_look = True
+    def wake_fetcher(self) -> None:
+        self.wakeups += 1
+        self.is_awake = True
 
-    def look(self, free: int, *, is_kept: bool) -> None:
-        """Ask, if the share lets it. `free`: as many slots there are in all that are not taken and not promised."""
-        self.may_look = False
-        most = self.share.free()
-        if self.is_stuck:
-            self.share.yield_share()
-        elif most and is_kept:
+    def try_fetch(self, free: int, *, long_poll: bool) -> None:
+        """Send a fetch if this queue may. `free` is the number of slots that are neither used nor reserved."""
+        self.is_awake = False
+        limit = self.slots.free()
+        if self.is_blocked:
+            self.slots.yield_share()
+        elif limit and long_poll:
             self.size = 1
-        elif most:
-            self.size, self.promised = most, min(most, max(0, free))
-            self.share.reserve(most)
+        elif limit:
+            self.size, self.reserved = limit, min(limit, max(0, free))
+            self.slots.reserve(limit)
 
-    def answer(self, jobs: int, *, is_backlogged: bool) -> None:
+    def receive(self, jobs: int, *, is_backlogged: bool) -> None:
         assert self.size is not None
         for _ in range(min(self.size, jobs)):
-            if self.share.acquire():
+            if self.slots.acquire():
                 self.running += 1
-                self.promised -= self.promised > 0
+                self.reserved -= self.reserved > 0
             else:
                 self.waiting += 1
-        self.size, self.promised, self.may_look = None, 0, True
-        self.share.fetch_finished(is_backlogged=is_backlogged)
+        self.size, self.reserved, self.is_awake = None, 0, True
+        self.slots.fetch_finished(is_backlogged=is_backlogged)
 
 
-class Scene:
+class Simulation:
     def __init__(self, concurrency: int, weights: list[int], *, strict: bool) -> None:
         self.concurrency = concurrency
-        self.all: list[FakeShift] = []
+        self.consumers: list[FakeConsumer] = []
         queues = dict(zip("abcd", weights, strict=False))
-        self.soon: list[Callable[[], None]] = []
-        ConsumerSet(queues, self._new_shift, concurrency=concurrency, strict=strict, call_soon=self.soon.append)
+        self.callbacks: list[Callable[[], None]] = []
+        ConsumerSet(
+            queues, self._new_consumer, Mock(), concurrency=concurrency, strict=strict, call_soon=self.callbacks.append
+        )
 
-    def _new_shift(self, _queue: str, share: SlotAllocation) -> QueueConsumer:
-        self.all.append(FakeShift(share))
-        return cast("QueueConsumer", self.all[-1])
+    def _new_consumer(self, _queue: str, slots: SlotAllocation) -> QueueConsumer:
+        self.consumers.append(FakeConsumer(slots))
+        return cast("QueueConsumer", self.consumers[-1])
 
     @property
     def free(self) -> int:
-        return self.concurrency - sum(shift.running + shift.promised for shift in self.all)
+        return self.concurrency - sum(consumer.running + consumer.reserved for consumer in self.consumers)
 
-    def moves(self, number: int, *, yes: bool) -> list[Callable[[], None]]:
-        """Return all that may happen next."""
-        moves: list[Callable[[], None]] = [partial(self._turn, self.all[number % len(self.all)])]
-        for shift in self.all:
-            if shift.size is not None:
-                moves.append(partial(shift.answer, number, is_backlogged=yes))
-            elif shift.may_look:
-                moves.append(partial(shift.look, self.free, is_kept=True))
-                moves.append(partial(shift.look, self.free, is_kept=False))
-            if shift.running:
-                moves.append(partial(self._end, shift))
-            if shift.waiting:
-                moves.append(partial(self._lose, shift))
-        return moves
+    def events(self, number: int, *, is_backlogged: bool) -> list[Callable[[], None]]:
+        """Return every event that could happen next."""
+        events: list[Callable[[], None]] = [partial(self._toggle_blocked, self.consumers[number % len(self.consumers)])]
+        for consumer in self.consumers:
+            if consumer.size is not None:
+                events.append(partial(consumer.receive, number, is_backlogged=is_backlogged))
+            elif consumer.is_awake:
+                events.append(partial(consumer.try_fetch, self.free, long_poll=True))
+                events.append(partial(consumer.try_fetch, self.free, long_poll=False))
+            if consumer.running:
+                events.append(partial(self._finish_job, consumer))
+            if consumer.waiting:
+                events.append(partial(self._discard_waiting_job, consumer))
+        return events
 
-    def _turn(self, shift: FakeShift) -> None:
-        shift.is_stuck, shift.may_look = not shift.is_stuck, True
+    def _toggle_blocked(self, consumer: FakeConsumer) -> None:
+        consumer.is_blocked, consumer.is_awake = not consumer.is_blocked, True
 
-    def _end(self, shift: FakeShift) -> None:
-        shift.running -= 1
-        shift.share.release()  # all that may ask are told, this one too
+    def _finish_job(self, consumer: FakeConsumer) -> None:
+        consumer.running -= 1
+        consumer.slots.release()
 
-    def _lose(self, shift: FakeShift) -> None:
-        shift.waiting -= 1
-        shift.share.discard_waiting()
-        shift.may_look = True
+    def _discard_waiting_job(self, consumer: FakeConsumer) -> None:
+        consumer.waiting -= 1
+        consumer.slots.discard_waiting()
+        consumer.is_awake = True
 
-    def turn(self) -> None:
-        """Have the loop turn once."""
-        now, self.soon[:] = [*self.soon], []
-        for act in now:
-            act()
+    def run_callbacks(self) -> None:
+        """Simulate one event loop iteration."""
+        ready, self.callbacks[:] = [*self.callbacks], []
+        for callback in ready:
+            callback()
 
     def check(self) -> None:
-        assert sum(shift.running for shift in self.all) <= self.concurrency
-        assert self.free <= 0 or not any(shift.waiting for shift in self.all), "a job waits beside a free slot"
-        for shift in self.all:
-            looks = shift.size is not None or shift.may_look or shift.is_stuck
-            assert looks or not shift.share.free(), "a queue might ask, and nobody told it"
-        at_rest = not any(shift.size is not None or shift.may_look for shift in self.all)
-        if at_rest and self.free > 0:
-            assert all(shift.is_stuck for shift in self.all), "a slot is kept for one that cannot use it"
+        assert sum(consumer.running for consumer in self.consumers) <= self.concurrency
+        assert self.free <= 0 or not any(consumer.waiting for consumer in self.consumers), (
+            "a job is waiting although a slot is free"
+        )
+        for consumer in self.consumers:
+            is_active = consumer.size is not None or consumer.is_awake or consumer.is_blocked
+            assert is_active or not consumer.slots.free(), "a consumer could fetch but was not woken"
+        all_asleep = not any(consumer.size is not None or consumer.is_awake for consumer in self.consumers)
+        if all_asleep and self.free > 0:
+            assert all(consumer.is_blocked for consumer in self.consumers), (
+                "a slot is held for a queue that cannot use it"
+            )
 
 
 STEPS = st.lists(st.tuples(st.integers(0, 999), st.integers(0, 9), st.booleans()), min_size=40, max_size=60)
 
 
-@settings(max_examples=500)
+@settings(max_examples=5 * settings().max_examples)
 @given(st.integers(1, 9), st.lists(st.integers(1, 9), min_size=2, max_size=4), st.booleans(), STEPS)
-def test_whatever_happens_every_slot_is_used(
+def test_no_slot_is_wasted_under_any_event_order(
     concurrency: int,
     weights: list[int],
     strict: bool,
     steps: list[tuple[int, int, bool]],
 ) -> None:
-    scene = Scene(concurrency, weights, strict=strict)
-    for choice, number, yes in steps:
-        moves = scene.moves(number, yes=yes)
-        moves[choice % len(moves)]()
-        scene.turn()
-        scene.check()
+    simulation = Simulation(concurrency, weights, strict=strict)
+    for choice, number, is_backlogged in steps:
+        events = simulation.events(number, is_backlogged=is_backlogged)
+        events[choice % len(events)]()
+        simulation.run_callbacks()
+        simulation.check()
 
 
-def test_all_jobs_that_wait_begin_when_a_promise_is_over() -> None:
-    scene = Scene(5, [1, 1, 1], strict=False)
-    asks, *calm = scene.all
-    asks.look(5, is_kept=False)
-    for shift in calm:
-        shift.look(0, is_kept=True)
-        shift.answer(1, is_backlogged=True)
-    assert [shift.waiting for shift in calm] == [1, 1]
-    asks.answer(0, is_backlogged=False)
-    assert [shift.running for shift in calm] == [1, 1]
+def test_waiting_jobs_start_when_reservation_is_released() -> None:
+    simulation = Simulation(5, [1, 1, 1], strict=False)
+    fetching, *idle = simulation.consumers
+    fetching.try_fetch(5, long_poll=False)
+    for consumer in idle:
+        consumer.try_fetch(0, long_poll=True)
+        consumer.receive(1, is_backlogged=True)
+    assert [consumer.waiting for consumer in idle] == [1, 1]
+    fetching.receive(0, is_backlogged=False)
+    assert [consumer.running for consumer in idle] == [1, 1]
 
 
-def test_a_queue_that_cannot_ask_leaves_the_slots_to_the_others() -> None:
-    scene = Scene(2, [1, 1], strict=False)
-    stuck, other = scene.all
-    for shift in scene.all:
-        shift.look(scene.free, is_kept=False)
-        shift.answer(0, is_backlogged=True)
-    scene.all[1].share.acquire()  # so that the first one is dealt the next slot
+def test_blocked_queue_yields_its_share() -> None:
+    simulation = Simulation(2, [1, 1], strict=False)
+    blocked, other = simulation.consumers
+    for consumer in simulation.consumers:
+        consumer.try_fetch(simulation.free, long_poll=False)
+        consumer.receive(0, is_backlogged=True)
+    simulation.consumers[1].slots.acquire()  # puts the first queue next in line
     other.running += 1
-    assert other.share.free() == 0
-    stuck.is_stuck = True
-    stuck.look(1, is_kept=False)
-    scene.turn()
-    assert other.share.free() == 1
-    assert other.may_look
+    assert other.slots.free() == 0
+    blocked.is_blocked = True
+    blocked.try_fetch(1, long_poll=False)
+    simulation.run_callbacks()
+    assert other.slots.free() == 1
+    assert other.is_awake
 
 
-def test_of_many_jobs_that_end_in_one_turn_of_the_loop_each_queue_is_told_once() -> None:
-    scene = Scene(8, [1, 1, 1], strict=False)
-    for shift in scene.all:
-        shift.look(scene.free, is_kept=False)
-        shift.answer(9, is_backlogged=True)
-    scene.turn()
-    busy = scene.all[0]
+def test_fetchers_are_woken_once_per_loop_iteration() -> None:
+    simulation = Simulation(8, [1, 1, 1], strict=False)
+    for consumer in simulation.consumers:
+        consumer.try_fetch(simulation.free, long_poll=False)
+        consumer.receive(9, is_backlogged=True)
+    simulation.run_callbacks()
+    busy = simulation.consumers[0]
     assert busy.running == 8
-    before = [shift.told for shift in scene.all]
+    before = [consumer.wakeups for consumer in simulation.consumers]
     for _ in range(8):
         busy.running -= 1
-        busy.share.release()
-    scene.turn()
-    assert [shift.told - was for shift, was in zip(scene.all, before, strict=True)] == [1, 1, 1]
+        busy.slots.release()
+    simulation.run_callbacks()
+    assert [consumer.wakeups - previous for consumer, previous in zip(simulation.consumers, before, strict=True)] == [
+        1,
+        1,
+        1,
+    ]

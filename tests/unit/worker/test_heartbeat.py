@@ -1,16 +1,16 @@
-"""The lease thread, with a client that answers as it is told."""
+"""Tests for the heartbeat thread, using a fake connector and a manual clock."""
 
 import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import cast
 
 import pytest
 
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import ClosedError, DisconnectedError, EchoMQError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, WrongTypeError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -18,194 +18,216 @@ from echomq.protocol.records import NotExtended
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet
 from echomq.worker.options import WorkerOptions
+from echomq.worker.stats import WorkerStats
 from tests.support.fakes import FakeClock
 from tests.unit.worker.helpers import make_active_job, make_job_id, wait_until
 
 LEASE_MS = 900
 
 
-class Client:
-    """Extends everything but `refused`, or raises `trouble`."""
+class FakeConnector:
+    """Renews every lease except the `rejected` ones. Raises `error` if set, and fails calls that use `corrupt_key`."""
 
     def __init__(self) -> None:
-        self.refused: tuple[JobId, ...] = ()
-        self.trouble: EchoMQError | None = None
-        self.calls = 0
+        self.rejected: tuple[JobId, ...] = ()
+        self.error: EchoMQError | None = None
+        self.corrupt_key = b""
+        self.pipeline_sizes: list[int] = []
         self.threads: set[str] = set()
         self.is_closed = False
 
-    def run(self, call: Call[NotExtended], *, reply_timeout_ms: int) -> NotExtended:
+    def run(self, call: Call[object], *, reply_timeout_ms: int) -> None:
         assert reply_timeout_ms <= LEASE_MS // 3
-        if call.transition.name == "is_paused":
-            return NotExtended(())  # only warms the connection
-        self.calls += 1
+
+    def run_all(self, calls: Sequence[Call[NotExtended]], *, reply_timeout_ms: int) -> list[NotExtended | EchoMQError]:
+        assert reply_timeout_ms <= LEASE_MS // 3
+        self.pipeline_sizes.append(len(calls))
         self.threads.add(threading.current_thread().name)
-        if self.trouble is not None:
-            raise self.trouble
-        return NotExtended(self.refused)
+        if (error := self.error) is not None:
+            raise error
+        wrong_type = WrongTypeError("WRONGTYPE", operation="extend_many")
+        return [wrong_type if self.corrupt_key in call.keys else NotExtended(self.rejected) for call in calls]
 
     def close(self) -> None:
         self.is_closed = True
 
 
-class Bench:
+class HeartbeatHarness:
+    """A heartbeat for two queues, "a" and "b"."""
+
     def __init__(self) -> None:
-        self.client = Client()
+        self.connector = FakeConnector()
         self.clock = FakeClock()
-        self.holds = ActiveJobSet()
-        self.lost: list[ActiveJob] = []
-        self.errors = 0
-        self.keeper = Heartbeat(
-            QueueKeys("q"),
-            self.holds,
+        self.stats = WorkerStats()
+        self.active = {"a": ActiveJobSet(), "b": ActiveJobSet()}
+        self.lost: set[ActiveJob] = set()
+        self.heartbeat = Heartbeat(
             WorkerOptions(lease=LEASE_MS / 1000),
+            self.stats,
             clock=self.clock,
-            new_connector=lambda: cast("SyncConnector", self.client),
-            on_lost=self.lost.append,
-            on_error=self._failed,
+            new_connector=lambda: cast("SyncConnector", self.connector),
         )
+        for queue, active in self.active.items():
+            self.heartbeat.add_queue(QueueKeys(queue), active, self.lost.add)
 
-    def _failed(self) -> None:
-        self.errors += 1
+    def add_job(self, number: int = 1, queue: str = "a") -> ActiveJob:
+        job = make_active_job(number, deadline_ms=self.clock.now_ms + LEASE_MS)
+        self.active[queue].add([job])
+        return job
 
-    def hold(self, number: int = 1) -> ActiveJob:
-        made = make_active_job(number, deadline_ms=self.clock.now_ms + LEASE_MS)
-        self.holds.add([made])
-        return made
-
-    def a_third_passes(self) -> None:
-        """Let a third of a lease pass, by when a renewal is due. How long the thread takes to see it costs nothing."""
+    def advance_to_renewal(self) -> None:
         self.clock.now_ms += LEASE_MS // 3
 
-    async def end(self) -> None:
-        self.keeper.stop()
-        assert await self.keeper.join(timeout_ms=60_000)
+    async def stop(self) -> None:
+        self.heartbeat.stop()
+        assert await self.heartbeat.join(timeout_ms=60_000)
 
 
 @pytest.fixture(autouse=True)
-def _no_thread_stays() -> Iterator[None]:
+def _assert_thread_exits() -> Iterator[None]:
     before = set(threading.enumerate())
     yield
     for thread in set(threading.enumerate()) - before:
-        if thread.name == "echomq-lease":
+        if thread.name == "echomq-heartbeat":
             thread.join(10)
             assert not thread.is_alive()
 
 
-async def test_leases_are_renewed_before_they_end_and_nobody_is_lost() -> None:
-    bench = Bench()
-    held = bench.hold()
-    bench.keeper.start()
+async def test_renews_leases_from_dedicated_thread() -> None:
+    harness = HeartbeatHarness()
+    job = harness.add_job()
+    harness.heartbeat.start()
     for _ in range(6):
-        bench.a_third_passes()
-        await wait_until(lambda: held.deadline_ms == bench.clock.now_ms + LEASE_MS)
-    await bench.end()
-    assert not bench.lost
-    assert bench.client.threads == {"echomq-lease"}
-    assert bench.client.is_closed
+        harness.advance_to_renewal()
+        await wait_until(lambda: job.deadline_ms == harness.clock.now_ms + LEASE_MS)
+    await harness.stop()
+    assert not harness.lost
+    assert harness.connector.threads == {"echomq-heartbeat"}
+    assert harness.connector.is_closed
 
 
-async def test_nothing_held_costs_no_call() -> None:
-    bench = Bench()
-    bench.keeper.start()
-    held = bench.hold()
-    bench.holds.discard([held])
-    renewed = bench.hold(2)
+async def test_renewals_of_all_queues_share_one_round_trip() -> None:
+    harness = HeartbeatHarness()
+    jobs = [harness.add_job(number, queue) for number, queue in enumerate("aab")]
+    harness.advance_to_renewal()
+    harness.heartbeat.start()
+    await wait_until(lambda: all(job.deadline_ms == harness.clock.now_ms + LEASE_MS for job in jobs))
+    await harness.stop()
+    assert harness.connector.pipeline_sizes == [2]
+
+
+@pytest.mark.parametrize("failing_jobs", [1, 1_000], ids=["same-batch", "earlier-batch"])
+async def test_error_on_one_queue_does_not_affect_another(failing_jobs: int) -> None:
+    harness = HeartbeatHarness()
+    harness.connector.corrupt_key = QueueKeys("a").active
+    failing = [harness.add_job(number, "a") for number in range(failing_jobs)]
+    healthy = harness.add_job(queue="b")
+    harness.advance_to_renewal()
+    harness.heartbeat.start()
+    await wait_until(lambda: harness.stats.errors > 0)
+    await harness.stop()
+    assert failing[0].deadline_ms < healthy.deadline_ms == harness.clock.now_ms + LEASE_MS
+
+
+async def test_discarded_job_is_not_renewed() -> None:
+    harness = HeartbeatHarness()
+    harness.heartbeat.start()
+    job = harness.add_job()
+    harness.active["a"].discard([job])
+    renewed = harness.add_job(2)
     deadline_ms = renewed.deadline_ms
-    bench.a_third_passes()
+    harness.advance_to_renewal()
     await wait_until(lambda: renewed.deadline_ms > deadline_ms)
-    assert held.deadline_ms <= deadline_ms
-    await bench.end()
+    assert job.deadline_ms <= deadline_ms
+    await harness.stop()
 
 
-async def test_a_refused_renewal_is_a_lost_lease() -> None:
-    bench = Bench()
-    bench.client.refused = (make_job_id(1),)
-    held, other = bench.hold(1), bench.hold(2)
-    bench.keeper.start()
-    bench.a_third_passes()
-    await wait_until(lambda: bench.lost == [held])
-    assert held.lost_reason is not None
-    assert "refused" in held.lost_reason
+async def test_rejected_renewal_marks_lease_lost() -> None:
+    harness = HeartbeatHarness()
+    harness.connector.rejected = (make_job_id(1),)
+    job, other = harness.add_job(1), harness.add_job(2)
+    harness.heartbeat.start()
+    harness.advance_to_renewal()
+    await wait_until(lambda: harness.lost == {job})
+    assert job.lost_reason is not None
+    assert "rejected" in job.lost_reason
     assert other.lost_reason is None
-    await bench.end()
+    await harness.stop()
 
 
-async def test_a_refused_renewal_of_an_ended_attempt_is_nothing() -> None:
-    bench = Bench()
-    bench.client.refused = (make_job_id(1),)
-    held = bench.hold(1)
-    held.is_resolved = True
-    bench.keeper.start()
-    bench.a_third_passes()
-    await wait_until(lambda: bench.client.calls >= 2)
-    await bench.end()
-    assert held.lost_reason is None
-    assert not bench.lost
+async def test_rejected_renewal_of_finished_job_is_ignored() -> None:
+    harness = HeartbeatHarness()
+    harness.connector.rejected = (make_job_id(1),)
+    job = harness.add_job(1)
+    job.is_resolved = True
+    harness.heartbeat.start()
+    harness.advance_to_renewal()
+    await wait_until(lambda: len(harness.connector.pipeline_sizes) >= 2)
+    await harness.stop()
+    assert job.lost_reason is None
+    assert not harness.lost
 
 
-async def test_a_lease_that_cannot_be_renewed_is_lost_at_its_deadline() -> None:
-    bench = Bench()
-    bench.client.trouble = DisconnectedError("no link")
-    held = bench.hold()
-    bench.keeper.start()
-    bench.a_third_passes()
-    await wait_until(lambda: bench.errors > 0)
-    assert not bench.lost
-    bench.clock.now_ms = held.deadline_ms
-    await wait_until(lambda: bench.lost == [held])
-    assert held.lost_reason is not None
-    assert "ran out" in held.lost_reason
-    assert bench.errors > 0
-    await bench.end()
+async def test_unrenewed_lease_is_lost_at_deadline() -> None:
+    harness = HeartbeatHarness()
+    harness.connector.error = DisconnectedError("not connected")
+    job = harness.add_job()
+    harness.heartbeat.start()
+    harness.advance_to_renewal()
+    await wait_until(lambda: harness.stats.errors > 0)
+    assert not harness.lost
+    harness.clock.now_ms = job.deadline_ms
+    await wait_until(lambda: harness.lost == {job})
+    assert job.lost_reason is not None
+    assert "expired" in job.lost_reason
+    assert harness.stats.errors > 0
+    await harness.stop()
 
 
-async def test_an_outage_shorter_than_the_lease_loses_nothing() -> None:
-    bench = Bench()
-    bench.client.trouble = DisconnectedError("no link")
-    held = bench.hold()
-    first_deadline_ms = held.deadline_ms
-    bench.keeper.start()
-    bench.a_third_passes()
-    await wait_until(lambda: bench.errors > 0)
-    bench.client.trouble = None
-    await wait_until(lambda: held.deadline_ms > first_deadline_ms)
-    await bench.end()
-    assert not bench.lost
+async def test_outage_shorter_than_lease_loses_nothing() -> None:
+    harness = HeartbeatHarness()
+    harness.connector.error = DisconnectedError("not connected")
+    job = harness.add_job()
+    first_deadline_ms = job.deadline_ms
+    harness.heartbeat.start()
+    harness.advance_to_renewal()
+    await wait_until(lambda: harness.stats.errors > 0)
+    harness.connector.error = None
+    await wait_until(lambda: job.deadline_ms > first_deadline_ms)
+    await harness.stop()
+    assert not harness.lost
 
 
-async def test_a_client_closed_for_good_takes_the_keeper_down() -> None:
-    bench = Bench()
-    bench.client.trouble = ClosedError("closed")
-    bench.hold()
-    bench.keeper.start()
-    bench.a_third_passes()
+async def test_fatal_error_crashes_heartbeat() -> None:
+    harness = HeartbeatHarness()
+    harness.connector.error = ClosedError("closed")
+    harness.add_job()
+    harness.heartbeat.start()
+    harness.advance_to_renewal()
     async with asyncio.timeout(60):
-        assert isinstance(await bench.keeper.wait_for_crash(), ClosedError)
+        assert isinstance(await harness.heartbeat.wait_for_crash(), ClosedError)
 
 
-async def test_a_blocked_loop_is_warned_about_with_job_lag_and_stack(caplog: pytest.LogCaptureFixture) -> None:
-    bench = Bench()
-    held = bench.hold()
-    held.asyncio_task = asyncio.current_task()  # whatever runs now is the culprit
-    bench.hold(2)
+async def test_blocked_loop_is_logged_with_job_and_stack(caplog: pytest.LogCaptureFixture) -> None:
+    harness = HeartbeatHarness()
+    job = harness.add_job()
+    job.asyncio_task = asyncio.current_task()  # this test plays the job that blocks the loop
+    harness.add_job(2)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
-        bench.keeper.start()
-        bench.a_third_passes()
-        await wait_until(lambda: held.deadline_ms == bench.clock.now_ms + LEASE_MS)
-        for _ in range(9):  # three leases pass while the loop does not turn, and the thread renews all the same
-            bench.a_third_passes()
-            _block_until(lambda: held.deadline_ms == bench.clock.now_ms + LEASE_MS)
-        await wait_until(lambda: "turns again" in caplog.text)
-    warning = next(each.getMessage() for each in caplog.records if "has not turned" in each.getMessage())
-    assert f"it ran {held.job_id} attempt 1; leases" in warning
-    stack = warning.partition("It stands at")[2]
-    assert stack.index("in test_a_blocked_loop") < stack.index("in _block_until")  # the innermost frame is the last
-    again = [each.getMessage() for each in caplog.records if "has not turned" in each.getMessage()][1:]
-    assert all(each.count("It stands") == 1 for each in again)
-    assert any(each.endswith("It stands where it stood before") for each in again), again
-    assert not bench.lost
-    await bench.end()
+        harness.heartbeat.start()
+        harness.advance_to_renewal()
+        await wait_until(lambda: job.deadline_ms == harness.clock.now_ms + LEASE_MS)
+        for _ in range(9):  # block the loop for three leases while the thread keeps renewing
+            harness.advance_to_renewal()
+            _block_until(lambda: job.deadline_ms == harness.clock.now_ms + LEASE_MS)
+        await wait_until(lambda: "Event loop resumed" in caplog.text)
+    first, *later = [message for message in caplog.messages if "Event loop blocked" in message]
+    assert f"while running {job!r};" in first
+    assert first.index("in test_blocked_loop") < first.index("in _block_until"), "innermost frame last"
+    assert all(message.count("Stack:") == 1 for message in later)
+    assert any(message.endswith("Stack: unchanged") for message in later), later
+    assert not harness.lost
+    await harness.stop()
 
 
 def _block_until(condition: Callable[[], bool]) -> None:

@@ -221,8 +221,8 @@ async def test_retries_after_server_and_connection_errors(caplog: pytest.LogCapt
         harness.start()
         await wait_until(lambda: harness.stats.recovered == 1)
     assert harness.stats.errors == 2
-    assert "server unreachable, retrying; reap on queue q failed: not connected" in caplog.text
-    assert "queue q: reap failed, retrying: " in caplog.text
+    assert "Server unreachable, retrying; reap on queue q failed: not connected" in caplog.text
+    assert "Queue q: reap failed, retrying: " in caplog.text
     await harness.stop()
 
 
@@ -237,10 +237,10 @@ async def test_unexpected_exception_is_logged_with_traceback_and_retried(
         await wait_until(lambda: harness.stats.recovered == 1)
     assert harness.stats.errors == 1
     assert caplog.records[0].levelno == logging.ERROR
-    assert "queue q: unexpected error in reap" in caplog.text
+    assert "Queue q: unexpected error in reap" in caplog.text
     assert "Traceback" in caplog.text
     assert __file__ in caplog.text
-    assert "queue q: reap recovered after 1 failure" in caplog.messages
+    assert "Queue q: reap recovered after 1 failure" in caplog.messages
     await harness.stop()
 
 

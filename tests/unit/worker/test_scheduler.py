@@ -83,7 +83,7 @@ async def test_skipped_ticks_are_counted_and_logged(caplog: pytest.LogCaptureFix
     assert (harness.stats.fired, harness.stats.skipped) == (2, 6)
     levels = [(record.levelname, record.getMessage()) for record in caplog.records]
     assert [level for level, _ in levels] == ["INFO", "ERROR", "ERROR", "WARNING"]
-    assert all("queue q: schedule nightly " in text for _, text in levels)
+    assert all("Queue q: schedule nightly " in text for _, text in levels)
     assert levels[-1][1].endswith("skipped 4 missed ticks")
 
 
@@ -95,10 +95,10 @@ async def test_missed_ticks_are_logged_once_per_minute_per_schedule(
         both = fired("fast", dropped=3), fired("other", dropped=1 if now_ms == 20_000 else 0)
         await harness.step(FireDueResult(both, more=False, now_ms=now_ms, next_at_ms=None))
     assert [record.getMessage() for record in caplog.records] == [
-        "queue q: schedule fast skipped 3 missed ticks",
-        "queue q: schedule other skipped 1 missed tick",
-        "queue q: schedule fast skipped 9 missed ticks",
-        "queue q: schedule fast skipped 9 missed ticks",
+        "Queue q: schedule fast skipped 3 missed ticks",
+        "Queue q: schedule other skipped 1 missed tick",
+        "Queue q: schedule fast skipped 9 missed ticks",
+        "Queue q: schedule fast skipped 9 missed ticks",
     ]
     assert harness.stats.skipped == 22
 

@@ -140,12 +140,12 @@ def test_outage_is_logged_once_for_all_services_at_growing_intervals(caplog: pyt
         clock.now_ms += 1_000
     assert logged_at_s == [0, 10, 30, 70, 150]
     assert caplog.messages[:2] == [
-        "server unreachable, retrying; reap failed: not connected",
-        "server unreachable for 10s, retrying; reap failed: not connected",
+        "Server unreachable, retrying; reap failed: not connected",
+        "Server unreachable for 10s, retrying; reap failed: not connected",
     ]
     outage.recovered()
     outage.recovered()
-    assert caplog.messages[5:] == ["server connection restored after 200000 ms"]
+    assert caplog.messages[5:] == ["Server connection restored after 200000 ms"]
     outage.report("reap", ConnectTimeoutError("not connected"))
     assert len(caplog.records) == 7, "a new outage is logged immediately"
 

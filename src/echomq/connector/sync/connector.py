@@ -78,7 +78,7 @@ class SyncConnector:
             raise reply
         return call.decode(reply)
 
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def run_all(self, calls: Sequence[Call[T]], *, reply_timeout_ms: int | None = None) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each, in order.
 
         The batch is not atomic, and its calls may execute out of order. Raises only if nothing was sent.
@@ -88,7 +88,7 @@ class SyncConnector:
         for start in range(0, len(calls), batch_size):
             batch = calls[start : start + batch_size]
             try:
-                replies = self._exchange(batch, None, is_raw=False)
+                replies = self._exchange(batch, reply_timeout_ms, is_raw=False)
             except EchoMQError as error:
                 if not results:
                     raise

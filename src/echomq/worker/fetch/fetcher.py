@@ -331,7 +331,7 @@ class Fetcher(Service):
             async with asyncio.timeout(_FORWARD_TIMEOUT_S):
                 await self._jobs.wake(wakeups=parse_wakeup_count(wakeups), watcher=watcher)
         except (EchoMQError, TimeoutError) as error:
-            LOG.debug("queue %s: failed to forward a wake-up: %r", self._queue, error)
+            LOG.debug("Queue %s: failed to forward a wake-up: %r", self._queue, error)
 
     # Replies. `waited_ms` is how long a long poll blocked on the server, and None for a non-blocking fetch.
 
@@ -407,7 +407,7 @@ class Fetcher(Service):
         if delay_ms := self._corrupt_lane_backoff.next_delay_ms():
             self._stats.errors += 1
             level = logging.ERROR if self._corrupt_lane_throttle.should_log() else logging.DEBUG
-            LOG.log(level, "queue %s: cannot claim pending jobs because their lane keys are corrupt", self._queue)
+            LOG.log(level, "Queue %s: cannot claim pending jobs because their lane keys are corrupt", self._queue)
             self._slots.yield_share()
             # Parking would spin: the server pushes the unused token again, and this worker would receive it.
             await self._back_off(delay_ms)
@@ -420,7 +420,7 @@ class Fetcher(Service):
                 problem = "fetch reply lost, any jobs it claimed will run after their lease expires"
             else:
                 problem = "fetch failed, retrying"
-            LOG.log(self._error_throttle.level(error), "queue %s: %s: %s", self._queue, problem, error)
+            LOG.log(self._error_throttle.level(error), "Queue %s: %s: %s", self._queue, problem, error)
         self._slots.fetch_finished(is_backlogged=False)
         if not self.is_stopping:  # an error caused by the shutdown itself must not count as a server failure
             await self._back_off(self._error_backoff.next_delay_ms())
@@ -447,7 +447,7 @@ class Fetcher(Service):
             self._stats.spurious_wakeups += 1
         if verdict.corrupt:
             self._stats.corrupt += len(verdict.corrupt)
-            LOG.error("queue %s: dead-lettered corrupt jobs: %s", self._queue, ", ".join(map(str, verdict.corrupt)))
+            LOG.error("Queue %s: dead-lettered corrupt jobs: %s", self._queue, ", ".join(map(str, verdict.corrupt)))
 
     def _update_pacing(self, verdict: Taken, waited_ms: int | None) -> None:
         """Update the arrival rate estimate and reset the backoffs whose cause has gone away."""

@@ -143,7 +143,7 @@ class IdleWaiter:
                 return  # the whole client is closed, which the next fetch reports
         self._stats.errors += 1
         level = self._log_throttle.level(error)
-        LOG.log(level, "queue %s: cannot wait for wake-ups, falling back to polling: %s", self._queue, error)
+        LOG.log(level, "Queue %s: cannot wait for wake-ups, falling back to polling: %s", self._queue, error)
         await wait_event(self._interrupted, deadline_s - asyncio.get_running_loop().time())
 
     def _consume(self, token: bytes | None) -> bytes:

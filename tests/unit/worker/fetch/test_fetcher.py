@@ -238,7 +238,7 @@ async def test_corrupt_lanes_cause_backoff_and_throttled_errors(
         await harness.wait_until_parked()
     assert waits_ms == [20, 40, 80, 100, 100, 100, 20]
     assert harness.stats.errors == 7
-    lines = [line for line in caplog.messages if line.startswith("queue q: cannot claim pending jobs")]
+    lines = [line for line in caplog.messages if line.startswith("Queue q: cannot claim pending jobs")]
     assert len(lines) == 4, "failures 1, 2 and 4, then the first one after the reset"
     await harness.stop()
 
@@ -364,7 +364,7 @@ async def test_stop_forwards_nothing_if_worker_never_waited() -> None:
 @pytest.mark.parametrize(
     ("error", "message"),
     [
-        (DisconnectedError("not connected"), "server unreachable"),
+        (DisconnectedError("not connected"), "Server unreachable"),
         (OutcomeUnknownError("take of q", idempotent=False, reason="connection lost"), "fetch reply lost"),
     ],
 )
