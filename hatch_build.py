@@ -1,11 +1,11 @@
-"""Compiles the module into the wheel, as echomq/_native/emq.so, when there is a C compiler.
+"""Build hook that compiles the native module into the wheel as `echomq/_native/emq.so`.
 
-Without one the wheel is built without it, says so, and everything works through the scripts. The reason stands in the
-wheel, as echomq/_native/why_not.txt, since pip shows nothing of a build that succeeds. The compiler is `$CC`, or the
-first of cc, gcc and clang. `ECHOMQ_BUILD_MODULE` decides otherwise: `no` leaves the module out, `require` lets the
-build fail where it cannot be compiled. An editable install compiles it to module/emq.so.
+The module is optional. If it cannot be compiled, the reason is stored in the wheel for `echomq doctor`, because pip
+hides the output of a successful build. An editable install writes `module/emq.so` instead.
 
-The pages of docs/ go into the wheel too, as echomq/_docs.
+Environment variables:
+    CC: The compiler. Defaults to the first of cc, gcc and clang.
+    ECHOMQ_BUILD_MODULE: `no` skips the module; `require` fails the build if it cannot be compiled.
 """
 
 import os
@@ -19,37 +19,35 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 FLAGS = ("-std=c11", "-O2", "-fPIC", "-fvisibility=hidden", "-shared")
-"""Those of module/Makefile, without its warnings: what a compiler of tomorrow warns of is no reason to have none."""
+"""The flags of module/Makefile, without warnings: a newer compiler's warnings must not break an install."""
 
-_LEFT_OUT = "it was left out when it was built, since ECHOMQ_BUILD_MODULE was no"
+_DISABLED = "it was built with ECHOMQ_BUILD_MODULE=no"
 
 
-class ModuleHook(BuildHookInterface):  # type: ignore[type-arg]  # hatchling gives the parameter no name
-    """The build hook of wheels."""
+class ModuleHook(BuildHookInterface):  # type: ignore[type-arg]
+    """Adds the native module to wheels."""
 
     PLUGIN_NAME = "custom"
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile, and add what was compiled to the wheel."""
-        wish = os.environ.get("ECHOMQ_BUILD_MODULE", "").lower()
+        """Compile the module and add it to the wheel."""
+        mode = os.environ.get("ECHOMQ_BUILD_MODULE", "").lower()
         if self.target_name != "wheel":
             return
         root, is_editable = Path(self.root), version == "editable"
-        if not is_editable and (root / "docs").is_dir():
-            build_data["force_include"][str(root / "docs")] = "echomq/_docs"  # for `echomq docs`
         target = root / ("module/emq.so" if is_editable else "build/emq.so")
         reason = target.with_name("why_not.txt")
         reason.unlink(missing_ok=True)
-        trouble = _LEFT_OUT if wish == "no" else compile_module(root / "module" / "src", target)
-        if trouble is not None:
-            if wish == "require":
-                raise RuntimeError(f"the module cannot be built: {trouble}")
-            self.app.display_warning(f"echomq is built without its module, so all goes by scripts: {trouble}")
+        failure = _DISABLED if mode == "no" else compile_module(root / "module" / "src", target)
+        if failure is not None:
+            if mode == "require":
+                raise RuntimeError(f"the module cannot be built: {failure}")
+            self.app.display_warning(f"Building echomq without the native module: {failure}")
             reason.parent.mkdir(parents=True, exist_ok=True)
-            reason.write_text(first_lines(trouble), "utf-8")
+            reason.write_text(summarize_failure(failure), "utf-8")
         if is_editable:
             return
-        if trouble is not None:
+        if failure is not None:
             build_data["force_include"][str(reason)] = "echomq/_native/why_not.txt"
             return
         build_data["force_include"][str(target)] = "echomq/_native/emq.so"
@@ -58,37 +56,37 @@ class ModuleHook(BuildHookInterface):  # type: ignore[type-arg]  # hatchling giv
         build_data["tag"] = f"py3-none-{platform}"
 
 
-def first_lines(trouble: str) -> str:
-    """Return a reason in one line: of a compiler's many lines the first that tells of an error."""
-    what, _, lines = trouble.partition(": ")
-    told = [line.strip() for line in lines.splitlines() if line.strip()]
-    error = next((line for line in told if "error" in line.lower()), told[0] if told else "")
-    return f"{what}: {error[:300]}" if error else what
+def summarize_failure(failure: str) -> str:
+    """Reduce compiler output to its first error line."""
+    summary, _, lines = failure.partition(": ")
+    messages = [line.strip() for line in lines.splitlines() if line.strip()]
+    error = next((line for line in messages if "error" in line.lower()), messages[0] if messages else "")
+    return f"{summary}: {error[:300]}" if error else summary
 
 
 def compile_module(sources: Path, target: Path) -> str | None:
-    """Compile all C files of a directory into one shared object. Return why it cannot be done, or None."""
+    """Compile all C files under `sources` into a shared object. Return an error message on failure."""
     compiler = _compiler()
     if os.name != "posix":
-        return "servers that load modules do not run on this system"
+        return "server modules are not supported on this platform"
     if compiler is None:
-        return "no C compiler was there when it was built (cc, gcc, clang, or the one that CC names)"
+        return "no C compiler was found at build time (tried $CC, cc, gcc and clang)"
     files = sorted(str(path) for path in sources.rglob("*.c"))
     if not files:
-        return f"its sources were not in {sources} when it was built"
+        return f"no C sources were found in {sources}"
     target.parent.mkdir(parents=True, exist_ok=True)
-    fresh = target.with_name(f"{target.name}.{os.getpid()}")
-    done = subprocess.run(
-        [*compiler, *FLAGS, f"-I{sources}", "-o", str(fresh), *files], capture_output=True, text=True, check=False
+    temporary = target.with_name(f"{target.name}.{os.getpid()}")
+    result = subprocess.run(
+        [*compiler, *FLAGS, f"-I{sources}", "-o", str(temporary), *files], capture_output=True, text=True, check=False
     )
-    if done.returncode:
-        return f"the C compiler {compiler[0]} failed when it was built: {done.stderr.strip()[:2000]}"
-    fresh.replace(target)  # a server may have the old one loaded: its pages must not change under it
+    if result.returncode:
+        return f"compilation with {compiler[0]} failed: {result.stderr.strip()[:2000]}"
+    temporary.replace(target)  # never overwrite in place: a running server may have the file mapped
     return None
 
 
 def _compiler() -> list[str] | None:
-    named = shlex.split(os.environ.get("CC", ""))
-    if named:
-        return named if shutil.which(named[0]) else None
+    configured = shlex.split(os.environ.get("CC", ""))
+    if configured:
+        return configured if shutil.which(configured[0]) else None
     return next(([name] for name in ("cc", "gcc", "clang") if shutil.which(name)), None)

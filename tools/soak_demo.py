@@ -1,10 +1,9 @@
-"""Play the demo again and again, each time with a worker killed, and fail if any run loses anything.
+"""Run the demo repeatedly, killing a worker each time.
 
     python tools/soak_demo.py --times 20
     python tools/soak_demo.py --times 200 --directory src --url unix:///run/valkey.sock
 
-Prints one line for each run and the sums at the end. Exit status 1 if a run lost, doubled wrongly or changed a result,
-did not kill a worker, or did not end.
+Exits with status 1 if any run loses a job, produces a wrong result, fails to kill a worker or times out.
 """
 
 import argparse
@@ -13,67 +12,67 @@ import subprocess
 import sys
 import time
 
-_RUN_S_MAX = 120.0
+_TIMEOUT_S = 120.0
 
 
 def main() -> int:
-    """Run the demo so many times and return the exit status."""
+    """Run the demos and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--times", type=int, default=20, help="how many runs (20)")
-    parser.add_argument("--directory", help="whose files to read; Python's own library if left out")
-    parser.add_argument("--url", help="the server; the embedded one if left out")
-    given = parser.parse_args()
+    parser.add_argument("--times", type=int, default=20, help="number of runs (default: 20)")
+    parser.add_argument("--directory", help="directory to process (default: the Python standard library)")
+    parser.add_argument("--url", help="server URL (default: the embedded server)")
+    args = parser.parse_args()
     command = [sys.executable, "-m", "echomq.cli.main", "demo", "--json"]
-    command += [given.directory] if given.directory else []
-    command += ["--url", given.url] if given.url else []
-    began = time.monotonic()
+    command += [args.directory] if args.directory else []
+    command += ["--url", args.url] if args.url else []
+    start = time.monotonic()
     failed = results = recovered = 0
-    for number in range(1, given.times + 1):
-        figures = play(command)
-        good = figures is not None and bool(figures["good"] and figures["killed"] and figures["held"])
+    for number in range(1, args.times + 1):
+        report = run_demo(command)
+        good = report is not None and bool(report["good"] and report["killed"] and report["held"])
         failed += not good
-        if figures is not None:
-            results += number_in(figures, "results")
-            recovered += number_in(figures, "recovered")
-        print(f"{number:4} {line_of(figures, good=good)}", flush=True)
+        if report is not None:
+            results += get_int(report, "results")
+            recovered += get_int(report, "recovered")
+        print(f"{number:4} {format_run(report, good=good)}", flush=True)
     print(
-        f"{given.times} runs, {results:,} results, {recovered:,} recovered,"
-        f" {failed} runs that failed, {time.monotonic() - began:.0f} s"
+        f"{args.times} runs, {results:,} results, {recovered:,} recovered,"
+        f" {failed} runs that failed, {time.monotonic() - start:.0f} s"
     )
     return 1 if failed else 0
 
 
-def play(command: list[str]) -> dict[str, object] | None:
-    """Play once and return the figures, or None when there are none; then the demo's words are shown."""
+def run_demo(command: list[str]) -> dict[str, object] | None:
+    """Run the demo once. Return its report, or None if it produced none."""
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=_RUN_S_MAX, check=False)
-    except subprocess.TimeoutExpired as late:
-        print(f"the demo did not end within {_RUN_S_MAX:.0f} s:\n{late.stderr!r}", file=sys.stderr)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired as error:
+        print(f"the demo did not end within {_TIMEOUT_S:.0f} s:\n{error.stderr!r}", file=sys.stderr)
         return None
     try:
-        figures = json.loads(done.stdout)
+        report = json.loads(result.stdout)
     except ValueError:
-        print(f"the demo ended with {done.returncode}:\n{done.stderr}", file=sys.stderr)
+        print(f"the demo exited with status {result.returncode}:\n{result.stderr}", file=sys.stderr)
         return None
-    if done.returncode or not isinstance(figures, dict):
-        print(f"the demo ended with {done.returncode}:\n{done.stderr}\n{done.stdout}", file=sys.stderr)
-    return figures if isinstance(figures, dict) else None
+    if result.returncode or not isinstance(report, dict):
+        print(f"the demo exited with status {result.returncode}:\n{result.stderr}\n{result.stdout}", file=sys.stderr)
+    return report if isinstance(report, dict) else None
 
 
-def number_in(figures: dict[str, object], name: str) -> int:
-    """Return a whole number of the figures."""
-    value = figures[name]
+def get_int(report: dict[str, object], name: str) -> int:
+    """Return an integer field of the report."""
+    value = report[name]
     assert isinstance(value, int), (name, value)
     return value
 
 
-def line_of(figures: dict[str, object] | None, *, good: bool) -> str:
-    """Return what a run showed in one line."""
-    if figures is None:
+def format_run(report: dict[str, object] | None, *, good: bool) -> str:
+    """Format a one-line summary of a run."""
+    if report is None:
         return "FAILED"
     names = ("files", "results", "lost", "different", "failed", "killed_at", "held", "held_back", "recovered")
-    shown = "  ".join(f"{name} {figures[name]}" for name in (*names, "jobs_per_s", "total_s"))
-    fairness = figures["fairness"]
+    shown = "  ".join(f"{name} {report[name]}" for name in (*names, "jobs_per_s", "total_s"))
+    fairness = report["fairness"]
     if isinstance(fairness, dict):
         shown += f"  fairness {fairness['median']} worst {fairness['worst']}"
     return f"{'good  ' if good else 'FAILED'}  {shown}"

@@ -1,4 +1,4 @@
-"""The wheel has the module where a C compiler is there, and is built without it, and says so, where none is."""
+"""Wheel builds with a working, broken or missing C compiler."""
 
 import os
 import shutil
@@ -14,12 +14,12 @@ from tests.support.servers import built_module
 ROOT = Path(__file__).parents[2]
 SO = "echomq/_native/emq.so"
 WHY_NOT = "echomq/_native/why_not.txt"
-PARTS = ("src", "docs", "module", "pyproject.toml", "hatch_build.py", "README.md", "LICENSE")
+PARTS = ("src", "module", "pyproject.toml", "hatch_build.py", "README.md", "LICENSE")
 
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    """The sources alone, so that nothing is written beside the ones under test."""
+    """A copy of the sources, so that builds do not touch the checkout."""
     tree = tmp_path / "tree"
     tree.mkdir()
     for part in PARTS:
@@ -32,33 +32,33 @@ def tree(tmp_path: Path) -> Path:
 
 def build(tree: Path, **env: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", str(tree / "out"), str(tree)]
-    plain = {name: text for name, text in os.environ.items() if name not in ("CC", "ECHOMQ_BUILD_MODULE")}
-    return subprocess.run(command, env={**plain, **env}, capture_output=True, text=True, timeout=120, check=False)
+    inherited = {name: text for name, text in os.environ.items() if name not in ("CC", "ECHOMQ_BUILD_MODULE")}
+    return subprocess.run(command, env={**inherited, **env}, capture_output=True, text=True, timeout=120, check=False)
 
 
 def wheel(tree: Path) -> tuple[str, list[str]]:
     [path] = (tree / "out").glob("*.whl")
-    with zipfile.ZipFile(path) as opened:
-        return path.name, opened.namelist()
+    with zipfile.ZipFile(path) as archive:
+        return path.name, archive.namelist()
 
 
-def told(tree: Path) -> str:
+def recorded_reason(tree: Path) -> str:
     [path] = (tree / "out").glob("*.whl")
-    with zipfile.ZipFile(path) as opened:
-        return opened.read(WHY_NOT).decode()
+    with zipfile.ZipFile(path) as archive:
+        return archive.read(WHY_NOT).decode()
 
 
-def test_without_a_compiler_there_is_no_module_and_the_build_says_so(tree: Path) -> None:
-    done = build(tree, CC="/nonexistent")
-    assert done.returncode == 0, done.stderr
-    assert "echomq is built without its module" in done.stdout + done.stderr
-    name, held = wheel(tree)
+def test_builds_pure_wheel_without_compiler(tree: Path) -> None:
+    result = build(tree, CC="/nonexistent")
+    assert result.returncode == 0, result.stderr
+    assert "without the native module" in result.stdout + result.stderr
+    name, contents = wheel(tree)
     assert name.endswith("-py3-none-any.whl")
-    assert SO not in held
-    assert told(tree) == "no C compiler was there when it was built (cc, gcc, clang, or the one that CC names)"
+    assert SO not in contents
+    assert "no C compiler" in recorded_reason(tree)
 
 
-def test_of_a_compiler_that_fails_the_first_error_is_kept_and_told_by_the_installation(tree: Path) -> None:
+def test_cli_reports_first_compiler_error(tree: Path) -> None:
     compiler = tree / "broken-cc"
     compiler.write_text(
         "#!/bin/sh\necho 'emq.c: in function x:' >&2; echo 'emq.c:7: error: no such header' >&2; exit 1\n"
@@ -66,17 +66,17 @@ def test_of_a_compiler_that_fails_the_first_error_is_kept_and_told_by_the_instal
     compiler.chmod(0o755)
 
     assert build(tree, CC=str(compiler)).returncode == 0
-    why = f"the C compiler {compiler} failed when it was built: emq.c:7: error: no such header"
-    assert told(tree) == why
+    reason = f"compilation with {compiler} failed: emq.c:7: error: no such header"
+    assert recorded_reason(tree) == reason
 
-    done = build(tree, CC=str(compiler), ECHOMQ_BUILD_MODULE="require")
-    assert done.returncode != 0
-    assert "no such header" in done.stdout + done.stderr
+    result = build(tree, CC=str(compiler), ECHOMQ_BUILD_MODULE="require")
+    assert result.returncode != 0
+    assert "no such header" in result.stdout + result.stderr
 
     [path] = (tree / "out").glob("*.whl")
-    with zipfile.ZipFile(path) as opened:
-        opened.extractall(tree / "installed")
-    asked = subprocess.run(
+    with zipfile.ZipFile(path) as archive:
+        archive.extractall(tree / "installed")
+    cli = subprocess.run(
         [sys.executable, "-m", "echomq", "module", "path"],
         env={**os.environ, "PYTHONPATH": str(tree / "installed")},
         cwd=tree / "installed",
@@ -84,30 +84,26 @@ def test_of_a_compiler_that_fails_the_first_error_is_kept_and_told_by_the_instal
         text=True,
         check=False,
     )
-    assert asked.returncode == 3
-    assert asked.stderr.startswith(
-        f"echomq: this installation has no module: {why}. Everything works through scripts; "
-    )
+    assert cli.returncode == 3
+    assert reason in cli.stderr
 
 
-def test_the_module_may_be_required_or_left_out(tree: Path) -> None:
-    done = build(tree, CC="/nonexistent", ECHOMQ_BUILD_MODULE="require")
-    assert done.returncode != 0
-    assert "the module cannot be built" in done.stdout + done.stderr
+def test_module_can_be_required_or_disabled(tree: Path) -> None:
+    result = build(tree, CC="/nonexistent", ECHOMQ_BUILD_MODULE="require")
+    assert result.returncode != 0
+    assert "the module cannot be built" in result.stdout + result.stderr
     assert build(tree, ECHOMQ_BUILD_MODULE="no").returncode == 0
     assert SO not in wheel(tree)[1]
-    assert told(tree) == "it was left out when it was built, since ECHOMQ_BUILD_MODULE was no"
+    assert "ECHOMQ_BUILD_MODULE=no" in recorded_reason(tree)
 
 
-def test_with_a_compiler_the_wheel_has_the_module_and_is_for_this_platform(tree: Path) -> None:
+def test_builds_platform_wheel_with_module(tree: Path) -> None:
     if built_module() is None:
-        pytest.skip("no C compiler, so there is no module")
-    done = build(tree, ECHOMQ_BUILD_MODULE="require")
-    assert done.returncode == 0, done.stderr
-    name, held = wheel(tree)
+        pytest.skip("the native module needs a C compiler")
+    result = build(tree, ECHOMQ_BUILD_MODULE="require")
+    assert result.returncode == 0, result.stderr
+    name, contents = wheel(tree)
     assert "-py3-none-" in name
     assert not name.endswith("-any.whl")
-    assert SO in held
-    assert WHY_NOT not in held
-    pages = {f"echomq/_docs/{path.relative_to(ROOT / 'docs')}" for path in (ROOT / "docs").rglob("*.*")}
-    assert pages <= set(held)
+    assert SO in contents
+    assert WHY_NOT not in contents

@@ -1,4 +1,4 @@
-"""What is installed is what the source tree holds: no script, type marker or module is missing from the wheel."""
+"""The installed package matches the source tree."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ SOURCE = Path(__file__).resolve().parents[2] / "src" / "echomq"
 INSTALLED = Path(echomq.__file__).parent
 
 
-def test_every_file_of_the_source_tree_is_installed() -> None:
+def test_all_source_files_are_installed() -> None:
     wanted = {
         path.relative_to(SOURCE)
         for path in SOURCE.rglob("*")
@@ -20,7 +20,7 @@ def test_every_file_of_the_source_tree_is_installed() -> None:
     assert not missing
 
 
-def test_the_installed_text_is_that_of_the_source_tree() -> None:
+def test_installed_files_are_up_to_date() -> None:
     stale = [
         path.relative_to(SOURCE)
         for path in (*SOURCE.rglob("*.py"), *SOURCE.rglob("*.lua"))

@@ -1,0 +1,102 @@
+# Read by Zensical; see `make docs`.
+site_name: echomq
+site_description: A job queue for Python on Valkey and Redis
+
+theme:
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.tabs, navigation.sections, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: lucide/sun, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: lucide/moon, name: Switch to light mode }
+
+markdown_extensions:
+  - admonition
+  - tables
+  - toc: { permalink: true }
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            show_bases: true
+
+nav:
+  - Home: index.md
+  - Tutorial: tutorial.md
+  - How-to guides:
+      - Write tasks:
+          - how-to/tasks.md
+          - how-to/results.md
+          - how-to/retries.md
+          - how-to/timeouts.md
+          - how-to/dependencies.md
+          - how-to/schedules.md
+          - how-to/lanes.md
+          - how-to/testing.md
+      - Integrate:
+          - how-to/celery.md
+          - how-to/frameworks.md
+          - how-to/connections.md
+          - how-to/embedded-server.md
+          - how-to/low-level-api.md
+      - Operate:
+          - how-to/worker-command.md
+          - how-to/workers.md
+          - how-to/production.md
+          - how-to/cli.md
+          - how-to/native-module.md
+  - Concepts:
+      - concepts/job-lifecycle.md
+      - concepts/leases.md
+      - concepts/lanes.md
+      - architecture.md
+      - benchmarks.md
+  - Reference:
+      - reference/cli.md
+      - reference/worker-options.md
+      - reference/errors.md
+      - reference/module.md
+      - Python API:
+          - reference/api/application.md
+          - reference/api/tasks.md
+          - reference/api/jobs.md
+          - reference/api/schedules.md
+          - reference/api/worker.md
+          - reference/api/testing.md
+          - reference/api/client.md
+          - reference/api/verdicts.md
+          - reference/api/exceptions.md
+  - Protocol:
+      - protocol/index.md
+      - protocol/connections.md
+      - protocol/ids.md
+      - protocol/keys.md
+      - protocol/jobs.md
+      - protocol/states.md
+      - protocol/claiming.md
+      - protocol/schedules.md
+      - protocol/events.md
+      - protocol/envelope.md
+      - protocol/transitions.md
+      - protocol/interoperability.md
