@@ -1,4 +1,4 @@
-"""Both drivers in turn, and a client of the server of the file."""
+"""Connector fixtures for fault tests."""
 
 from collections.abc import AsyncIterator
 
@@ -17,7 +17,7 @@ def factory(request: pytest.FixtureRequest) -> ConnectorFactory:
 
 @pytest.fixture
 async def client(server: RealServer) -> AsyncIterator[AsyncConnector]:
-    """A client of an empty server, which is back at once after a break."""
-    async with AsyncConnector(ConnectionOptions(url=server.url, reconnect_delay=0.001)) as opened:
-        await opened.command("FLUSHALL")
-        yield opened
+    """A connector to an empty server, with a minimal reconnect delay."""
+    async with AsyncConnector(ConnectionOptions(url=server.url, reconnect_delay=0.001)) as connector:
+        await connector.command("FLUSHALL")
+        yield connector

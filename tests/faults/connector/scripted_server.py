@@ -1,7 +1,7 @@
-"""A server that follows a script to the byte, for faults that no real server makes on demand.
+"""A scripted RESP server for faults that a real server cannot produce on demand.
 
-Each connection is handled by the next function of the script, and further ones by the last. It runs in a thread, so
-both drivers can talk to it, and what it meets that it does not expect fails the test at the end.
+Each connection runs the next script in its own thread, and the last script repeats. An exception in a script fails the
+test when the server stops.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from echomq.protocol.transitions.enqueue import ENQUEUE
 __all__ = ["HELLO", "SHA1", "VERSION", "Script", "ScriptedConnection", "ScriptedServer", "scripted_server"]
 
 HELLO = b"%1\r\n$5\r\nproto\r\n:3\r\n"
-# The peer's module, and the number of the connection.
+# Reports the native module and a client id.
 HELLO_WITH_MODULE = (
     b"%3\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:7\r\n"
     b"$7\r\nmodules\r\n*1\r\n%2\r\n$4\r\nname\r\n$6\r\nechomq\r\n$3\r\nver\r\n:1\r\n"
@@ -31,7 +31,7 @@ _TIMEOUT_S = 20.0
 
 
 class ScriptedConnection:
-    """One connection, seen from the server."""
+    """The server side of one connection."""
 
     def __init__(self, peer: socket.socket) -> None:
         self._socket = peer
@@ -39,43 +39,43 @@ class ScriptedConnection:
         peer.settimeout(_TIMEOUT_S)
 
     def read_command(self) -> list[bytes]:
-        """Wait for one whole command."""
-        while (words := self._reader.gets()) is False:
+        """Read the next command."""
+        while (command := self._reader.gets()) is False:
             data = self._socket.recv(65536)
             if not data:
                 raise EOFError
             self._reader.feed(data)
-        assert isinstance(words, list)
-        return words
+        assert isinstance(command, list)
+        return command
 
     def expect(self, *names: bytes) -> None:
-        """Wait for commands of these names, in this order."""
+        """Read commands and assert their names."""
         for name in names:
-            words = self.read_command()
-            assert words[0] == name, f"expected {name!r}, got {words!r:.200}"
+            command = self.read_command()
+            assert command[0] == name, f"expected {name!r}, got {command!r:.200}"
 
     def send(self, data: bytes) -> None:
         self._socket.sendall(data)
 
     def handshake(self, *, module: bool = False) -> None:
-        """Play the ordinary greeting."""
+        """Complete a successful handshake."""
         self.expect(b"HELLO")
         self.send(HELLO_WITH_MODULE if module else HELLO)
         self.expect(b"GET")
         self.send(VERSION)
 
     def accept_script_load(self) -> None:
-        """Take the script of the first enqueue of a connection."""
+        """Accept the SCRIPT LOAD that precedes the first enqueue."""
         self.expect(b"SCRIPT")
         self.send(b"$40\r\n%b\r\n" % SHA1)
 
     def serve(self) -> None:
-        """Greet, then answer everything as if all went well, until the client goes away."""
+        """Act as a healthy server."""
         self.handshake()
         self.reply_until_closed()
 
     def reply_until_closed(self) -> None:
-        """Answer everything as if all went well, until the client goes away."""
+        """Reply successfully to every command until the client disconnects."""
         with contextlib.suppress(EOFError):
             while True:
                 match self.read_command():
@@ -83,30 +83,30 @@ class ScriptedConnection:
                         self.send(b":1\r\n")
                     case [b"SCRIPT", *_]:
                         self.send(b"$40\r\n%b\r\n" % SHA1)
-                    case [b"ECHO", word]:
-                        self.send(b"$%d\r\n%b\r\n" % (len(word), word))
+                    case [b"ECHO", message]:
+                        self.send(b"$%d\r\n%b\r\n" % (len(message), message))
                     case _:
                         self.send(b"+PONG\r\n")
 
     def wait_closed(self) -> None:
-        """Read and answer nothing until the client closes."""
+        """Discard commands until the client disconnects."""
         with contextlib.suppress(EOFError, ConnectionResetError):
             while True:
                 self.read_command()
 
     def stop_replying(self, *after: bytes) -> None:
-        """Greet, take commands of these names, and answer nothing until the client closes."""
+        """Complete the handshake, expect the given commands, and never reply again."""
         self.handshake()
         self.expect(*after)
         self.wait_closed()
 
     def half_close(self) -> None:
-        """End the link behind all that was sent: a plain close would lose it, where commands are still unread."""
+        """Send EOF. Closing with unread commands would reset the connection and drop the replies already sent."""
         self._socket.shutdown(socket.SHUT_WR)
         self.wait_closed()
 
     def reset(self) -> None:
-        """Break the connection off with a TCP reset."""
+        """Make the connection end with a TCP reset."""
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
@@ -114,7 +114,7 @@ Script = Callable[[ScriptedConnection], None]
 
 
 class ScriptedServer:
-    """The scripted server. `connections` counts how many were made."""
+    """Accepts connections and counts them in `connections`."""
 
     def __init__(self, listener: socket.socket, url: str, scripts: tuple[Script, ...]) -> None:
         self.url = url
@@ -127,7 +127,7 @@ class ScriptedServer:
         self._accepting.start()
 
     def stop(self) -> None:
-        """End the listener, wait for the connections, and raise what a script met."""
+        """Stop accepting, wait for all scripts, and raise the first failure."""
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._accepting.join()
@@ -138,7 +138,7 @@ class ScriptedServer:
             raise self.failures[0]
 
     def wait_first_closed(self) -> None:
-        """Return when the first connection has been closed from here."""
+        """Wait until the first script has finished and closed its connection."""
         self._threads[0].join(_TIMEOUT_S)
 
     def _accept(self) -> None:
@@ -158,14 +158,14 @@ class ScriptedServer:
             try:
                 script(ScriptedConnection(connection))
             except (EOFError, ConnectionError):
-                pass  # the client went away, which each test judges from its own side
+                pass  # The client disconnected. Tests assert on that from the client side.
             except BaseException as error:
                 self.failures.append(error)
 
 
 @contextlib.contextmanager
 def scripted_server(*scripts: Script, tcp: bool = False) -> Iterator[ScriptedServer]:
-    """Run a scripted server. The client must be closed before it ends."""
+    """Run a scripted server. Close the client before leaving the context."""
     with tempfile.TemporaryDirectory(prefix="emq-") as directory:
         if tcp:
             listener = socket.create_server(("127.0.0.1", 0))

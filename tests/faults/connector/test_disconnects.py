@@ -1,4 +1,4 @@
-"""Links that break at a chosen byte, and peers that fall silent or speak nonsense."""
+"""Both connectors against servers that disconnect, stop replying or send invalid data."""
 
 import pytest
 
@@ -25,42 +25,44 @@ JOBS = [JobId.from_snowflake(number) for number in range(1, 6)]
 CALLS: list[Call[Enqueued | Duplicate]] = [enqueue(KEYS, job, b"x") for job in JOBS]
 
 
-def serve(talk: ScriptedConnection) -> None:
-    talk.serve()
+def serve(conn: ScriptedConnection) -> None:
+    conn.serve()
 
 
-class TestBreaks:
+class TestDisconnects:
     @pytest.mark.parametrize("tcp", [False, True])
-    async def test_before_the_write_the_call_goes_over_a_new_link(self, factory: ConnectorFactory, tcp: bool) -> None:
+    async def test_disconnect_before_write_is_retried(self, factory: ConnectorFactory, tcp: bool) -> None:
         seen: list[bytes] = []
 
-        def close_idle(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.expect(b"PING")
-            talk.send(b"+PONG\r\n")
+        def close_idle(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.expect(b"PING")
+            conn.send(b"+PONG\r\n")
 
-        def count(talk: ScriptedConnection) -> None:
-            talk.handshake()
+        def count(conn: ScriptedConnection) -> None:
+            conn.handshake()
             while True:
-                seen.append(talk.read_command()[0])
-                talk.send(b"+PONG\r\n")
+                seen.append(conn.read_command()[0])
+                conn.send(b"+PONG\r\n")
 
         with scripted_server(close_idle, count, tcp=tcp) as peer:
             async with open_connector(factory, peer.url) as client:
                 await client.command("PING")
-                peer.wait_first_closed()  # holds the loop up too, so its driver cannot have read the end yet
+                peer.wait_first_closed()  # Blocks the loop, so the connector has not seen the EOF yet.
                 assert await client.command("ONCE") == b"PONG"
         assert seen == [b"ONCE"]
 
-    @pytest.mark.parametrize("answer", [b"", b":", b":1\r"])
-    async def test_after_the_write_it_is_unknown_what_happened(self, factory: ConnectorFactory, answer: bytes) -> None:
-        def break_off(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.accept_script_load()
-            talk.expect(b"EVALSHA")
-            talk.send(answer)
+    @pytest.mark.parametrize("partial_reply", [b"", b":", b":1\r"])
+    async def test_disconnect_after_write_has_unknown_outcome(
+        self, factory: ConnectorFactory, partial_reply: bytes
+    ) -> None:
+        def disconnect(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.accept_script_load()
+            conn.expect(b"EVALSHA")
+            conn.send(partial_reply)
 
-        with scripted_server(break_off, serve) as peer:
+        with scripted_server(disconnect, serve) as peer:
             async with open_connector(factory, peer.url) as client:
                 with pytest.raises(OutcomeUnknownError) as caught:
                     await client.run(CALLS[0])
@@ -69,36 +71,36 @@ class TestBreaks:
                 assert not isinstance(caught.value, ReplyTimeoutError)
                 assert await client.run(CALLS[0]) == Enqueued(JOBS[0])
 
-    async def test_an_unknown_plain_command_is_not_called_repeatable(self, factory: ConnectorFactory) -> None:
-        def break_off(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.expect(b"INCR")
+    async def test_raw_command_is_not_idempotent(self, factory: ConnectorFactory) -> None:
+        def disconnect(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.expect(b"INCR")
 
-        with scripted_server(break_off, serve) as peer:
+        with scripted_server(disconnect, serve) as peer:
             async with open_connector(factory, peer.url) as client:
                 with pytest.raises(OutcomeUnknownError) as caught:
                     await client.command("INCR", "a")
         assert not caught.value.idempotent
 
-    async def test_inside_a_batch_the_answered_calls_keep_their_answers(self, factory: ConnectorFactory) -> None:
-        def break_off(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.accept_script_load()
-            talk.expect(*[b"EVALSHA"] * 5)
-            talk.send(b":1\r\n:0\r\n$3\r\nab")
+    async def test_disconnect_in_batch_keeps_earlier_verdicts(self, factory: ConnectorFactory) -> None:
+        def disconnect(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.accept_script_load()
+            conn.expect(*[b"EVALSHA"] * 5)
+            conn.send(b":1\r\n:0\r\n$3\r\nab")
 
-        with scripted_server(break_off, serve) as peer:
+        with scripted_server(disconnect, serve) as peer:
             async with open_connector(factory, peer.url) as client:
-                answers = await client.run_all(CALLS)
-        assert answers[:2] == [Enqueued(JOBS[0]), Duplicate(JOBS[1])]
-        assert [type(answer) for answer in answers[2:]] == [OutcomeUnknownError] * 3
+                results = await client.run_all(CALLS)
+        assert results[:2] == [Enqueued(JOBS[0]), Duplicate(JOBS[1])]
+        assert [type(verdict) for verdict in results[2:]] == [OutcomeUnknownError] * 3
 
-    async def test_a_reset_is_a_break_like_any_other(self, factory: ConnectorFactory) -> None:
-        def reset(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.accept_script_load()
-            talk.expect(b"EVALSHA")
-            talk.reset()
+    async def test_tcp_reset_has_unknown_outcome(self, factory: ConnectorFactory) -> None:
+        def reset(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.accept_script_load()
+            conn.expect(b"EVALSHA")
+            conn.reset()
 
         with scripted_server(reset, serve, tcp=True) as peer:
             async with open_connector(factory, peer.url) as client:
@@ -106,40 +108,40 @@ class TestBreaks:
                     await client.run(CALLS[0])
                 assert await client.run(CALLS[0]) == Enqueued(JOBS[0])
 
-    async def test_five_resets_and_then_a_job(self, factory: ConnectorFactory) -> None:
-        def reset(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.reset()
+    async def test_recovers_from_repeated_resets(self, factory: ConnectorFactory) -> None:
+        def reset(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.reset()
 
         with scripted_server(*[reset] * 5, serve, tcp=True) as peer:
             async with open_connector(factory, peer.url) as client:
-                while isinstance(answer := (await client.run_all(CALLS[:1]))[0], OutcomeUnknownError):
-                    assert answer.idempotent
-                assert answer == Enqueued(JOBS[0])
+                while isinstance(verdict := (await client.run_all(CALLS[:1]))[0], OutcomeUnknownError):
+                    assert verdict.idempotent
+                assert verdict == Enqueued(JOBS[0])
             assert peer.connections == 6
 
     @pytest.mark.parametrize("steps", [0, 1, 2])
-    async def test_a_break_while_greeting_is_tried_again(self, factory: ConnectorFactory, steps: int) -> None:
-        def break_off(talk: ScriptedConnection) -> None:
+    async def test_disconnect_during_handshake_is_retried(self, factory: ConnectorFactory, steps: int) -> None:
+        def disconnect(conn: ScriptedConnection) -> None:
             for name, reply in [(b"HELLO", HELLO), (b"GET", VERSION[:5])][:steps]:
-                talk.expect(name)
-                talk.send(reply)
+                conn.expect(name)
+                conn.send(reply)
 
-        with scripted_server(break_off, break_off, serve) as peer:
+        with scripted_server(disconnect, disconnect, serve) as peer:
             async with open_connector(factory, peer.url) as client:
                 assert await client.command("PING") == b"PONG"
             assert peer.connections == 3
 
 
-class TestSilence:
-    async def test_the_late_call_is_told_so_and_the_next_goes_over_a_new_link(self, factory: ConnectorFactory) -> None:
-        def fall_silent(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.expect(b"PING")
-            talk.send(b"+PONG\r\n")
-            talk.wait_closed()
+class TestTimeouts:
+    async def test_reconnects_after_reply_timeout(self, factory: ConnectorFactory) -> None:
+        def stop_replying(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.expect(b"PING")
+            conn.send(b"+PONG\r\n")
+            conn.wait_closed()
 
-        with scripted_server(fall_silent, serve) as peer:
+        with scripted_server(stop_replying, serve) as peer:
             async with open_connector(factory, peer.url, reply_timeout=0.05) as client:
                 await client.command("PING", reply_timeout_ms=10_000)
                 with pytest.raises(ReplyTimeoutError) as caught:
@@ -147,156 +149,156 @@ class TestSilence:
                 assert caught.value.idempotent
                 assert await client.run(CALLS[0], reply_timeout_ms=10_000) == Enqueued(JOBS[0])
 
-    async def test_silence_inside_a_batch_leaves_the_answered_calls_answered(self, factory: ConnectorFactory) -> None:
-        def fall_silent(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.accept_script_load()
-            talk.expect(*[b"EVALSHA"] * 5)
-            talk.send(b":1\r\n:1\r\n")
-            talk.wait_closed()
+    async def test_timeout_in_batch_keeps_earlier_verdicts(self, factory: ConnectorFactory) -> None:
+        def stop_replying(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.accept_script_load()
+            conn.expect(*[b"EVALSHA"] * 5)
+            conn.send(b":1\r\n:1\r\n")
+            conn.wait_closed()
 
-        with scripted_server(fall_silent, serve) as peer:
+        with scripted_server(stop_replying, serve) as peer:
             async with open_connector(factory, peer.url, reply_timeout=1) as client:
-                answers = await client.run_all(CALLS)
-        assert answers[:2] == [Enqueued(JOBS[0]), Enqueued(JOBS[1])]
-        assert [type(answer) for answer in answers[2:]] == [ReplyTimeoutError] * 3
+                results = await client.run_all(CALLS)
+        assert results[:2] == [Enqueued(JOBS[0]), Enqueued(JOBS[1])]
+        assert [type(verdict) for verdict in results[2:]] == [ReplyTimeoutError] * 3
 
-    async def test_silence_while_greeting_ends_with_the_time_of_the_call(self, factory: ConnectorFactory) -> None:
-        def say_nothing(talk: ScriptedConnection) -> None:
-            talk.wait_closed()
+    async def test_handshake_is_retried_until_reply_timeout(self, factory: ConnectorFactory) -> None:
+        def never_reply(conn: ScriptedConnection) -> None:
+            conn.wait_closed()
 
-        with scripted_server(say_nothing) as peer:
+        with scripted_server(never_reply) as peer:
             async with open_connector(factory, peer.url, reply_timeout=0.4, connect_timeout=0.02) as client:
                 with pytest.raises(DisconnectedError) as caught:
                     await client.command("PING")
         assert isinstance(caught.value.__cause__, ConnectTimeoutError)
 
 
-class TestNonsense:
-    async def test_a_broken_reply_ends_the_link_and_the_next_call_has_another(self, factory: ConnectorFactory) -> None:
-        def babble(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.accept_script_load()
-            talk.expect(*[b"EVALSHA"] * 5)
-            talk.send(b":1\r\n?what\r\n:1\r\n")
-            talk.wait_closed()
+class TestProtocolErrors:
+    async def test_reconnects_after_malformed_reply(self, factory: ConnectorFactory) -> None:
+        def send_garbage(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.accept_script_load()
+            conn.expect(*[b"EVALSHA"] * 5)
+            conn.send(b":1\r\n?what\r\n:1\r\n")
+            conn.wait_closed()
 
-        with scripted_server(babble, serve) as peer:
+        with scripted_server(send_garbage, serve) as peer:
             async with open_connector(factory, peer.url) as client:
-                answers = await client.run_all(CALLS)
-                assert answers[0] == Enqueued(JOBS[0])
-                assert [type(answer) for answer in answers[1:]] == [OutcomeUnknownError] * 4
+                results = await client.run_all(CALLS)
+                assert results[0] == Enqueued(JOBS[0])
+                assert [type(verdict) for verdict in results[1:]] == [OutcomeUnknownError] * 4
                 assert await client.run(CALLS[0]) == Enqueued(JOBS[0])
 
-    async def test_a_reply_too_many_ends_the_link(self, factory: ConnectorFactory) -> None:
-        def stutter(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.expect(b"PING")
-            talk.send(b"+PONG\r\n+PONG\r\n")
-            talk.wait_closed()
+    async def test_reconnects_after_unsolicited_reply(self, factory: ConnectorFactory) -> None:
+        def reply_twice(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.expect(b"PING")
+            conn.send(b"+PONG\r\n+PONG\r\n")
+            conn.wait_closed()
 
-        with scripted_server(stutter, serve) as peer:
+        with scripted_server(reply_twice, serve) as peer:
             async with open_connector(factory, peer.url) as client:
                 assert await client.command("PING") == b"PONG"
-                assert await client.command("ECHO", "mine") == b"mine", "no reply is ever handed to the wrong call"
+                assert await client.command("ECHO", "mine") == b"mine", "the extra reply must not reach this call"
             assert peer.connections == 2
 
-    async def test_a_wrong_digest_ends_the_link(self, factory: ConnectorFactory) -> None:
-        def lie(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.expect(b"SCRIPT")
-            talk.send(b"$40\r\n%b\r\n" % SHA1[::-1])
-            talk.wait_closed()
+    async def test_reconnects_after_wrong_script_digest(self, factory: ConnectorFactory) -> None:
+        def send_wrong_digest(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.expect(b"SCRIPT")
+            conn.send(b"$40\r\n%b\r\n" % SHA1[::-1])
+            conn.wait_closed()
 
-        with scripted_server(lie, serve) as peer:
+        with scripted_server(send_wrong_digest, serve) as peer:
             async with open_connector(factory, peer.url) as client:
                 with pytest.raises(OutcomeUnknownError, match="digest"):
                     await client.run(CALLS[0])
                 assert await client.run(CALLS[0]) == Enqueued(JOBS[0])
 
-    async def test_another_protocol_is_final(self, factory: ConnectorFactory) -> None:
-        def speak_http(talk: ScriptedConnection) -> None:
-            talk.expect(b"HELLO")
-            talk.send(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+    async def test_non_resp_server_is_fatal(self, factory: ConnectorFactory) -> None:
+        def reply_with_http(conn: ScriptedConnection) -> None:
+            conn.expect(b"HELLO")
+            conn.send(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
-        with scripted_server(speak_http) as peer:
+        with scripted_server(reply_with_http) as peer:
             async with open_connector(factory, peer.url) as client:
                 with pytest.raises(UnexpectedHelloError, match="HTTP"):
                     await client.command("PING")
 
 
 class TestServerStates:
-    async def test_noscript_in_a_pipeline_repeats_that_call_only(self, factory: ConnectorFactory) -> None:
-        repeated: list[list[bytes]] = []
+    async def test_noscript_resends_only_the_affected_call(self, factory: ConnectorFactory) -> None:
+        resent: list[list[bytes]] = []
 
-        def forget_one(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.accept_script_load()
-            talk.expect(*[b"EVALSHA"] * 5)
-            talk.send(b":1\r\n:0\r\n-NOSCRIPT No matching script.\r\n-EMQKIND no\r\n:1\r\n")
-            repeated.append(talk.read_command())
-            talk.send(b":0\r\n")
-            talk.reply_until_closed()
+        def noscript_once(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.accept_script_load()
+            conn.expect(*[b"EVALSHA"] * 5)
+            conn.send(b":1\r\n:0\r\n-NOSCRIPT No matching script.\r\n-EMQKIND no\r\n:1\r\n")
+            resent.append(conn.read_command())
+            conn.send(b":0\r\n")
+            conn.reply_until_closed()
 
-        with scripted_server(forget_one) as peer:
+        with scripted_server(noscript_once) as peer:
             async with open_connector(factory, peer.url) as client:
-                answers = await client.run_all(CALLS)
-        assert answers[:3] == [Enqueued(JOBS[0]), Duplicate(JOBS[1]), Duplicate(JOBS[2])]
-        assert isinstance(answers[3], ServerError)
-        assert answers[4] == Enqueued(JOBS[4])
-        ((verb, _, _, key, *_),) = repeated
-        assert (verb, key) == (b"EVAL", KEYS.job(JOBS[2]))
+                results = await client.run_all(CALLS)
+        assert results[:3] == [Enqueued(JOBS[0]), Duplicate(JOBS[1]), Duplicate(JOBS[2])]
+        assert isinstance(results[3], ServerError)
+        assert results[4] == Enqueued(JOBS[4])
+        ((command, _, _, key, *_),) = resent
+        assert (command, key) == (b"EVAL", KEYS.job(JOBS[2]))
 
-    async def test_a_link_lost_after_the_repetition_is_unknown(self, factory: ConnectorFactory) -> None:
-        def forget_and_break(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.accept_script_load()
-            talk.expect(b"EVALSHA")
-            talk.send(b"-NOSCRIPT No matching script.\r\n")
-            talk.expect(b"EVAL")
+    async def test_disconnect_after_eval_fallback_has_unknown_outcome(self, factory: ConnectorFactory) -> None:
+        def noscript_then_disconnect(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.accept_script_load()
+            conn.expect(b"EVALSHA")
+            conn.send(b"-NOSCRIPT No matching script.\r\n")
+            conn.expect(b"EVAL")
 
-        with scripted_server(forget_and_break) as peer:
+        with scripted_server(noscript_then_disconnect) as peer:
             async with open_connector(factory, peer.url) as client:
                 with pytest.raises(OutcomeUnknownError):
                     await client.run(CALLS[0])
 
-    async def test_pushes_between_replies_disturb_nobody(self, factory: ConnectorFactory) -> None:
+    async def test_ignores_pushes_between_replies(self, factory: ConnectorFactory) -> None:
         push = b">2\r\n+invalidate\r\n*1\r\n+key\r\n"
 
-        def push_around(talk: ScriptedConnection) -> None:
-            talk.expect(b"HELLO")
-            talk.send(push + HELLO)
-            talk.expect(b"GET")
-            talk.send(VERSION + push)
-            talk.accept_script_load()
-            talk.expect(*[b"EVALSHA"] * 5)
-            talk.send(push + (b":1\r\n" + push) * 5)
-            talk.reply_until_closed()
+        def interleave_pushes(conn: ScriptedConnection) -> None:
+            conn.expect(b"HELLO")
+            conn.send(push + HELLO)
+            conn.expect(b"GET")
+            conn.send(VERSION + push)
+            conn.accept_script_load()
+            conn.expect(*[b"EVALSHA"] * 5)
+            conn.send(push + (b":1\r\n" + push) * 5)
+            conn.reply_until_closed()
 
-        with scripted_server(push_around) as peer:
+        with scripted_server(interleave_pushes) as peer:
             async with open_connector(factory, peer.url) as client:
                 assert await client.run_all(CALLS) == [Enqueued(job) for job in JOBS]
                 assert await client.command("ECHO", "a") == b"a"
 
-    async def test_loading_while_greeting_is_waited_for(self, factory: ConnectorFactory) -> None:
-        def load(talk: ScriptedConnection) -> None:
-            talk.expect(b"HELLO")
-            talk.send(HELLO)
-            talk.expect(b"GET")
-            talk.send(b"-LOADING Valkey is loading the dataset in memory\r\n")
-            talk.wait_closed()
+    async def test_loading_during_handshake_is_retried(self, factory: ConnectorFactory) -> None:
+        def load(conn: ScriptedConnection) -> None:
+            conn.expect(b"HELLO")
+            conn.send(HELLO)
+            conn.expect(b"GET")
+            conn.send(b"-LOADING Valkey is loading the dataset in memory\r\n")
+            conn.wait_closed()
 
         with scripted_server(load, load, serve) as peer:
             async with open_connector(factory, peer.url) as client:
                 assert await client.command("PING") == b"PONG"
             assert peer.connections == 3
 
-    async def test_loading_in_service_leads_to_a_new_link(self, factory: ConnectorFactory) -> None:
-        def load(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.expect(b"PING")
-            talk.send(b"-LOADING Valkey is loading the dataset in memory\r\n")
-            talk.wait_closed()
+    async def test_reconnects_after_loading_error(self, factory: ConnectorFactory) -> None:
+        def load(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.expect(b"PING")
+            conn.send(b"-LOADING Valkey is loading the dataset in memory\r\n")
+            conn.wait_closed()
 
         with scripted_server(load, serve) as peer:
             async with open_connector(factory, peer.url) as client:
@@ -305,12 +307,12 @@ class TestServerStates:
                 assert await client.command("PING") == b"PONG"
             assert peer.connections == 2
 
-    async def test_a_moved_key_is_an_error_of_its_call_alone(self, factory: ConnectorFactory) -> None:
-        def move(talk: ScriptedConnection) -> None:
-            talk.handshake()
-            talk.expect(b"GET")
-            talk.send(b"-MOVED 9051 127.0.0.1:7001\r\n")
-            talk.reply_until_closed()
+    async def test_moved_error_keeps_the_connection(self, factory: ConnectorFactory) -> None:
+        def move(conn: ScriptedConnection) -> None:
+            conn.handshake()
+            conn.expect(b"GET")
+            conn.send(b"-MOVED 9051 127.0.0.1:7001\r\n")
+            conn.reply_until_closed()
 
         with scripted_server(move) as peer:
             async with open_connector(factory, peer.url) as client:
@@ -319,12 +321,12 @@ class TestServerStates:
                 assert await client.command("PING") == b"PONG"
             assert peer.connections == 1
 
-    async def test_refused_credentials_are_not_tried_again_and_again(self, factory: ConnectorFactory) -> None:
-        def refuse(talk: ScriptedConnection) -> None:
-            talk.expect(b"HELLO")
-            talk.send(b"-WRONGPASS invalid username-password pair\r\n")
+    async def test_authentication_failure_is_not_retried(self, factory: ConnectorFactory) -> None:
+        def reject(conn: ScriptedConnection) -> None:
+            conn.expect(b"HELLO")
+            conn.send(b"-WRONGPASS invalid username-password pair\r\n")
 
-        with scripted_server(refuse) as peer:
+        with scripted_server(reject) as peer:
             async with open_connector(factory, peer.url) as client:
                 with pytest.raises(AuthenticationError):
                     await client.command("PING")

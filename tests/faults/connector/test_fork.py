@@ -1,4 +1,4 @@
-"""A client that was used before a fork: the child gets connections of its own and leaves the parent's alone."""
+"""A forked child opens its own connections and does not disturb those of its parent."""
 
 import asyncio
 import os
@@ -28,7 +28,7 @@ def server() -> Iterator[RealServer]:
 
 
 def in_child(work: Callable[[], object]) -> int:
-    """Run something in a forked child and return its process id; the child ends with 0 if it went well."""
+    """Run `work` in a forked child and return its pid. The child exits with 0 on success."""
     child = os.fork()
     if child:
         return child
@@ -42,86 +42,86 @@ def in_child(work: Callable[[], object]) -> int:
         os._exit(code)
 
 
-def ended_well(children: list[int]) -> bool:
+def all_succeeded(children: list[int]) -> bool:
     return [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children] == [0] * len(children)
 
 
-def jobs_of(child: int) -> list[JobId]:
+def job_ids_for(child: int) -> list[JobId]:
     return [JobId.from_snowflake(child * 1_000_000 + number) for number in range(CALLS)]
 
 
-def test_four_children_of_a_blocking_client_each_run_their_own_calls(server: RealServer) -> None:
+def test_sync_connector_works_in_forked_children(server: RealServer) -> None:
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
-        own = client.command("CLIENT", "ID")
+        parent_client_id = client.command("CLIENT", "ID")
 
         def work(number: int) -> None:
-            assert client.command("CLIENT", "ID") != own
-            for job in jobs_of(number):
+            assert client.command("CLIENT", "ID") != parent_client_id
+            for job in job_ids_for(number):
                 assert client.run(enqueue(KEYS, job, bytes(job))) == Enqueued(job)
                 assert client.command("HGET", KEYS.job(job), "payload") == bytes(job)
             client.close()
 
-        children = [in_child(lambda number=number: work(number)) for number in range(1, CHILDREN + 1)]  # type: ignore[misc]  # the default binds the number
+        children = [in_child(lambda number=number: work(number)) for number in range(1, CHILDREN + 1)]  # type: ignore[misc]
         for number in range(CALLS):
             assert client.command("ECHO", str(number)) == b"%d" % number
-        assert ended_well(children)
-        assert client.command("CLIENT", "ID") == own, "the parent's connection is untouched"
+        assert all_succeeded(children)
+        assert client.command("CLIENT", "ID") == parent_client_id, "the parent's connection is untouched"
         assert client.command("ZCARD", KEYS.pending) == CHILDREN * CALLS
 
 
-def test_a_child_does_not_inherit_a_lock_that_was_held(server: RealServer) -> None:
+def test_child_does_not_inherit_held_lock(server: RealServer) -> None:
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
         client.command("PING")
         with client._lock:
             child = in_child(lambda: client.command("PING", reply_timeout_ms=5_000))
-            assert ended_well([child])
+            assert all_succeeded([child])
 
 
-def test_four_children_of_an_asyncio_client_each_run_their_own_calls(server: RealServer) -> None:
+def test_async_connector_works_in_forked_children(server: RealServer) -> None:
     async def parent() -> None:
         async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:
-            own = await client.command("CLIENT", "ID")
+            parent_client_id = await client.command("CLIENT", "ID")
 
             async def work(number: int) -> None:
-                assert await client.command("CLIENT", "ID") != own
-                answers = await client.run_all([enqueue(KEYS, job, bytes(job)) for job in jobs_of(number)])
-                assert answers == [Enqueued(job) for job in jobs_of(number)]
-                for job in jobs_of(number)[::100]:
+                assert await client.command("CLIENT", "ID") != parent_client_id
+                results = await client.run_all([enqueue(KEYS, job, bytes(job)) for job in job_ids_for(number)])
+                assert results == [Enqueued(job) for job in job_ids_for(number)]
+                for job in job_ids_for(number)[::100]:
                     assert await client.command("HGET", KEYS.job(job), "payload") == bytes(job)
                 await client.close()
 
             def child(number: int) -> None:
-                # The child is inside the parent's loop, which it must not run; its own begins with a clean slate.
+                # The child inherits the parent's running loop and must clear it to start its own.
                 asyncio.events._set_running_loop(None)
                 asyncio.run(work(number))
 
-            children = [in_child(lambda number=number: child(number)) for number in range(1, CHILDREN + 1)]  # type: ignore[misc]  # the default binds the number
+            children = [in_child(lambda number=number: child(number)) for number in range(1, CHILDREN + 1)]  # type: ignore[misc]
             for number in range(CALLS):
                 assert await client.command("ECHO", str(number)) == b"%d" % number
-            assert await asyncio.to_thread(ended_well, children)
-            assert await client.command("CLIENT", "ID") == own, "the parent's connection is untouched"
+            assert await asyncio.to_thread(all_succeeded, children)
+            assert await client.command("CLIENT", "ID") == parent_client_id, "the parent's connection is untouched"
             assert await client.command("ZCARD", KEYS.pending) == CHILDREN * CALLS
 
     asyncio.run(parent())
 
 
-def test_a_child_that_never_uses_the_client_harms_nobody(server: RealServer) -> None:
+def test_idle_child_does_not_affect_parent(server: RealServer) -> None:
     async def parent() -> None:
         async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as client:
-            own = await client.command("CLIENT", "ID")
-            assert await asyncio.to_thread(ended_well, [in_child(lambda: None)])
-            assert await client.command("CLIENT", "ID") == own
+            parent_client_id = await client.command("CLIENT", "ID")
+            assert await asyncio.to_thread(all_succeeded, [in_child(lambda: None)])
+            assert await client.command("CLIENT", "ID") == parent_client_id
 
     asyncio.run(parent())
 
 
-def test_a_child_lets_go_of_the_parents_socket(server: RealServer) -> None:
-    """Else the server would keep the parent's connection for as long as the child lives."""
+def test_child_releases_inherited_socket(server: RealServer) -> None:
+    """Otherwise the server would keep the parent's connection until the child exits."""
     ready, done = os.pipe(), os.pipe()
 
     async def parent() -> int:
         client = await AsyncConnector.connect(ConnectionOptions(url=server.url))
-        own = await client.command("CLIENT", "ID")
+        parent_client_id = await client.command("CLIENT", "ID")
 
         def child() -> None:
             asyncio.events._set_running_loop(None)
@@ -129,17 +129,17 @@ def test_a_child_lets_go_of_the_parents_socket(server: RealServer) -> None:
             os.write(ready[1], b"x")
             os.read(done[0], 1)
 
-        number = in_child(child)
+        pid = in_child(child)
         os.read(ready[0], 1)
         await client.close()
         async with await AsyncConnector.connect(ConnectionOptions(url=server.url)) as other:
-            while f"id={own} " in str(await other.command("CLIENT", "LIST")):
+            while f"id={parent_client_id} " in str(await other.command("CLIENT", "LIST")):
                 pass
         os.write(done[1], b"x")
-        return number
+        return pid
 
     try:
-        assert ended_well([asyncio.run(asyncio.wait_for(parent(), 20))])
+        assert all_succeeded([asyncio.run(asyncio.wait_for(parent(), 20))])
     finally:
-        for end in (*ready, *done):
-            os.close(end)
+        for descriptor in (*ready, *done):
+            os.close(descriptor)

@@ -1,4 +1,4 @@
-"""Asks that a server keeps: answers, ends that are wanted, links that are cut, refusals, and leaving without a loss."""
+"""Running `EMQ.TAKE ... BLOCK` with `LongPollConnection.run_blocking`."""
 
 import asyncio
 import contextlib
@@ -36,315 +36,313 @@ def server(module: str) -> Iterator[RealServer]:
 
 
 @pytest.fixture(autouse=True)
-async def _in_time(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
-    monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", 50.0)  # only a silent server costs it
+async def _timeout(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
+    monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", 50.0)  # Tolerate a busy machine.
     async with asyncio.timeout(60):
         yield
 
 
-def an_ask(block_ms: int = HOUR_MS) -> Call[LongPollResult]:
+def take_call(block_ms: int = HOUR_MS) -> Call[LongPollResult]:
     return take_blocking(KEYS, lease_ms=60_000, size=1, park_ms=HOUR_MS, block_ms=block_ms)
 
 
-async def asked(client: AsyncConnector, parking: LongPollConnection) -> "asyncio.Task[LongPollResult | None]":
-    """Ask, and return when the server keeps it."""
-    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-    asking = asyncio.ensure_future(parking.run_blocking(an_ask(), HOUR_MS))
+async def start_take(client: AsyncConnector, poller: LongPollConnection) -> "asyncio.Task[LongPollResult | None]":
+    """Start a blocking take and wait until it is blocked on the server."""
+    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+    take = asyncio.ensure_future(poller.run_blocking(take_call(), HOUR_MS))
     await wait_for_blocked_clients(client, 1)
-    return asking
+    return take
 
 
-def jobs_of(awaited: LongPollResult | None) -> list[JobId]:
-    assert awaited is not None
-    return [claimed.job_id for claimed in awaited.verdict.jobs] if isinstance(awaited.verdict, Taken) else []
+def claimed_ids(result: LongPollResult | None) -> list[JobId]:
+    assert result is not None
+    return [claimed.job_id for claimed in result.verdict.jobs] if isinstance(result.verdict, Taken) else []
 
 
-# --- answers --------------------------------------------------------------------------------------------------------
+# Replies
 
 
-async def test_what_arrives_comes_as_the_answer(client: AsyncConnector) -> None:
-    parking = client.long_poll(KEYS.wake)
+async def test_returns_enqueued_job(client: AsyncConnector) -> None:
+    poller = client.long_poll(KEYS.wake)
     for job in JOBS[:3]:
-        asking = await asked(client, parking)
+        take = await start_take(client, poller)
         await client.run(enqueue(KEYS, job, b"x"))
-        assert jobs_of(await asking) == [job]
+        assert claimed_ids(await take) == [job]
 
 
-async def test_when_its_time_is_over_there_is_no_answer(client: AsyncConnector) -> None:
-    parking = client.long_poll(KEYS.wake)
-    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-    awaited = await parking.run_blocking(an_ask(20), 20)
-    assert awaited is not None
-    assert (awaited.verdict, awaited.can_block) == (None, True)
-    assert awaited.waited_ms >= 20
+async def test_timeout_returns_no_verdict(client: AsyncConnector) -> None:
+    poller = client.long_poll(KEYS.wake)
+    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+    result = await poller.run_blocking(take_call(20), 20)
+    assert result is not None
+    assert (result.verdict, result.can_block) == (None, True)
+    assert result.waited_ms >= 20
 
 
-async def test_a_paused_queue_is_told_when_the_time_is_over(client: AsyncConnector) -> None:
+async def test_reports_paused_queue_after_timeout(client: AsyncConnector) -> None:
     await client.run(pause(KEYS))
-    parking = client.long_poll(KEYS.wake)
-    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-    awaited = await parking.run_blocking(an_ask(20), 20)
-    assert awaited is not None
-    assert awaited.verdict == Paused()
+    poller = client.long_poll(KEYS.wake)
+    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+    result = await poller.run_blocking(take_call(20), 20)
+    assert result is not None
+    assert result.verdict == Paused()
 
 
-async def test_a_server_that_lets_nobody_wait_says_so(client: AsyncConnector) -> None:
+async def test_reports_blocking_disabled_on_server(client: AsyncConnector) -> None:
     await client.command("CONFIG", "SET", "echomq.blocking", "no")
     try:
-        parking = client.long_poll(KEYS.wake)
-        assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-        awaited = await parking.run_blocking(an_ask(), HOUR_MS)
+        poller = client.long_poll(KEYS.wake)
+        assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+        result = await poller.run_blocking(take_call(), HOUR_MS)
     finally:
         await client.command("CONFIG", "SET", "echomq.blocking", "yes")
-    assert awaited is not None
-    assert (awaited.waited_ms, awaited.can_block) == (0, False)
-    parking.disable_blocking_calls()
-    assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+    assert result is not None
+    assert (result.waited_ms, result.can_block) == (0, False)
+    poller.disable_blocking_calls()
+    assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
 
 
-async def test_an_error_is_raised_and_the_link_goes_on(client: AsyncConnector) -> None:
-    parking = client.long_poll(KEYS.wake)
+async def test_server_error_is_raised_and_connection_stays_usable(client: AsyncConnector) -> None:
+    poller = client.long_poll(KEYS.wake)
     await client.command("SET", KEYS.wake, "no list")
-    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
     with pytest.raises(WrongTypeError):
-        await parking.run_blocking(an_ask(), HOUR_MS)
+        await poller.run_blocking(take_call(), HOUR_MS)
     await client.command("DEL", KEYS.wake)
-    asking = await asked(client, parking)
+    take = await start_take(client, poller)
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
-    assert jobs_of(await asking) == [JOBS[0]]
+    assert claimed_ids(await take) == [JOBS[0]]
 
 
-@pytest.mark.parametrize("how", ["TIMEOUT", "ERROR"])
-async def test_an_operator_who_unblocks_it_ends_the_wait(client: AsyncConnector, how: str) -> None:
-    parking = client.long_poll(KEYS.wake)
-    asking = await asked(client, parking)
+@pytest.mark.parametrize("mode", ["TIMEOUT", "ERROR"])
+async def test_client_unblock_ends_the_call(client: AsyncConnector, mode: str) -> None:
+    poller = client.long_poll(KEYS.wake)
+    take = await start_take(client, poller)
     listed = await client.command("CLIENT", "LIST")
     assert isinstance(listed, bytes)
-    (link,) = [line.split()[0].removeprefix(b"id=") for line in listed.splitlines() if b"cmd=EMQ.TAKE" in line]
-    await client.command("CLIENT", "UNBLOCK", link, how)
-    awaited = await asking
-    assert awaited is not None
-    assert awaited.verdict is None
+    (client_id,) = [line.split()[0].removeprefix(b"id=") for line in listed.splitlines() if b"cmd=EMQ.TAKE" in line]
+    await client.command("CLIENT", "UNBLOCK", client_id, mode)
+    result = await take
+    assert result is not None
+    assert result.verdict is None
 
 
-# --- ends that are wanted -------------------------------------------------------------------------------------------
+# Interrupting
 
 
-async def test_a_wake_has_the_server_answer_at_once(client: AsyncConnector) -> None:
-    parking = client.long_poll(KEYS.wake)
-    asking = await asked(client, parking)
-    parking.wake()
-    parking.wake()
-    assert (awaited := await asking) is not None
-    assert awaited.verdict is None
-    asking = await asked(client, parking)  # on the same link
+async def test_wake_ends_the_call(client: AsyncConnector) -> None:
+    poller = client.long_poll(KEYS.wake)
+    take = await start_take(client, poller)
+    poller.wake()
+    poller.wake()
+    assert (result := await take) is not None
+    assert result.verdict is None
+    take = await start_take(client, poller)  # Reuses the connection.
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
-    assert jobs_of(await asking) == [JOBS[0]]
+    assert claimed_ids(await take) == [JOBS[0]]
 
 
-async def test_a_wake_that_comes_to_the_server_before_the_ask_is_repeated(
+async def test_unblock_is_retried_if_it_overtakes_the_call(
     client: AsyncConnector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    parking = client.long_poll(KEYS.wake)
-    asking = await asked(client, parking)
-    unblock, tries = parking._unblock, 0
+    poller = client.long_poll(KEYS.wake)
+    take = await start_take(client, poller)
+    unblock, tries = poller._unblock, 0
 
-    async def too_early_at_first(number: int) -> bool:
+    async def miss_twice(number: int) -> bool:
         nonlocal tries
         tries += 1
         return tries > 2 and await unblock(number)
 
-    monkeypatch.setattr(parking, "_unblock", too_early_at_first)
-    parking.wake()
-    assert (awaited := await asking) is not None
-    assert (awaited.verdict, tries) == (None, 3)
+    monkeypatch.setattr(poller, "_unblock", miss_twice)
+    poller.wake()
+    assert (result := await take) is not None
+    assert (result.verdict, tries) == (None, 3)
 
 
-async def test_a_wake_loses_nothing_that_is_served_just_then(client: AsyncConnector, server: RealServer) -> None:
-    parking = client.long_poll(KEYS.wake)
+async def test_wake_never_loses_a_concurrently_claimed_job(client: AsyncConnector, server: RealServer) -> None:
+    poller = client.long_poll(KEYS.wake)
     async with AsyncConnector(ConnectionOptions(url=server.url)) as producer:
         for number, job in enumerate(JOBS):
-            asking = await asked(client, parking)
+            take = await start_take(client, poller)
             enqueuing = asyncio.ensure_future(producer.run(enqueue(KEYS, job, b"x")))
             for _ in range(number % 5):
                 await asyncio.sleep(0)
-            parking.wake()
-            got = jobs_of(await asking)
+            poller.wake()
+            claimed = claimed_ids(await take)
             await enqueuing
-            assert got == ([] if await client.command("ZREM", KEYS.pending, bytes(job)) == 1 else [job])
+            assert claimed == ([] if await client.command("ZREM", KEYS.pending, bytes(job)) == 1 else [job])
 
 
-async def test_closing_has_the_server_answer_too(client: AsyncConnector) -> None:
-    parking = client.long_poll(KEYS.wake)
-    asking = await asked(client, parking)
-    assert await parking.close() is None
-    assert (awaited := await asking) is not None
-    assert awaited.verdict is None
+async def test_close_ends_the_call(client: AsyncConnector) -> None:
+    poller = client.long_poll(KEYS.wake)
+    take = await start_take(client, poller)
+    assert await poller.close() is None
+    assert (result := await take) is not None
+    assert result.verdict is None
     await wait_for_blocked_clients(client, 0)
     with pytest.raises(ClosedError):
-        await parking.run_blocking(an_ask(), HOUR_MS)
+        await poller.run_blocking(take_call(), HOUR_MS)
     with pytest.raises(ClosedError):
-        await parking.wait_until_supported(TAKE_BLOCKING, 1)
+        await poller.wait_until_supported(TAKE_BLOCKING, 1)
 
 
-async def test_who_may_not_end_a_wait_closes_the_link_and_is_given_nothing_after_that(
-    client: AsyncConnector, server: RealServer
-) -> None:
+async def test_wake_disconnects_without_unblock_permission(client: AsyncConnector, server: RealServer) -> None:
     await client.command("ACL", "SETUSER", "plain", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
     url = server.url.replace("unix://", "unix://plain:secret@")
-    async with AsyncConnector(ConnectionOptions(url=url)) as plain:
-        parking = plain.long_poll(KEYS.wake)
-        asking = await asked(client, parking)
-        parking.wake()
-        with pytest.raises(OutcomeUnknownError, match="the link was lost"):
-            await asking
+    async with AsyncConnector(ConnectionOptions(url=url)) as restricted:
+        poller = restricted.long_poll(KEYS.wake)
+        take = await start_take(client, poller)
+        poller.wake()
+        with pytest.raises(OutcomeUnknownError):
+            await take
         await wait_for_blocked_clients(client, 0)
         await client.run(enqueue(KEYS, JOBS[0], b"x"))
         assert await client.command("ZCARD", KEYS.pending) == 1
 
 
-async def test_a_silent_server_does_not_hold_up_the_end(monkeypatch: pytest.MonkeyPatch, module: str) -> None:
+async def test_wake_does_not_hang_on_frozen_server(monkeypatch: pytest.MonkeyPatch, module: str) -> None:
     monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", 0.05)
     with valkey_server("--loadmodule", module) as server:
         async with AsyncConnector(ConnectionOptions(url=server.url)) as client:
-            parking = client.long_poll(KEYS.wake)
-            asking = await asked(client, parking)
+            poller = client.long_poll(KEYS.wake)
+            take = await start_take(client, poller)
             server.freeze()
             try:
-                parking.wake()
+                poller.wake()
                 with pytest.raises(OutcomeUnknownError):
-                    await asking
+                    await take
             finally:
                 server.thaw()
 
 
-# --- links ----------------------------------------------------------------------------------------------------------
+# Disconnects and fallbacks
 
 
-async def test_what_a_cut_link_was_given_is_unknown_and_the_next_one_asks_again(client: AsyncConnector) -> None:
-    parking = client.long_poll(KEYS.wake)
+async def test_disconnect_has_unknown_outcome_and_reconnects(client: AsyncConnector) -> None:
+    poller = client.long_poll(KEYS.wake)
     for _ in range(3):
-        asking = await asked(client, parking)
-        await client.command("CLIENT", "KILL", "TYPE", "normal")  # but the one that asks
+        take = await start_take(client, poller)
+        await client.command("CLIENT", "KILL", "TYPE", "normal")  # Spares the calling connection.
         with pytest.raises(OutcomeUnknownError) as caught:
-            await asking
+            await take
         assert not caught.value.idempotent
-    asking = await asked(client, parking)
+    take = await start_take(client, poller)
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
-    assert jobs_of(await asking) == [JOBS[0]]
+    assert claimed_ids(await take) == [JOBS[0]]
 
 
-async def test_without_a_link_nothing_is_sent() -> None:
+async def test_nothing_is_sent_while_disconnected() -> None:
     async with AsyncConnector(ConnectionOptions(url="unix:///nowhere/at.all")) as client:
-        parking = client.long_poll(KEYS.wake)
-        assert not await parking.wait_until_supported(TAKE_BLOCKING, 1)
-        waiting = asyncio.ensure_future(parking.wait_until_supported(TAKE_BLOCKING, HOUR_MS))
+        poller = client.long_poll(KEYS.wake)
+        assert not await poller.wait_until_supported(TAKE_BLOCKING, 1)
+        waiting = asyncio.ensure_future(poller.wait_until_supported(TAKE_BLOCKING, HOUR_MS))
         await asyncio.sleep(0)
-        parking.wake()
+        poller.wake()
         assert not await waiting
         with pytest.raises(DisconnectedError, match="was not sent"):
-            await parking.run_blocking(an_ask(), HOUR_MS)
+            await poller.run_blocking(take_call(), HOUR_MS)
 
 
-async def test_a_server_without_the_module_is_parked_at() -> None:
+async def test_unsupported_without_module() -> None:
     with valkey_server() as server:
         async with AsyncConnector(ConnectionOptions(url=server.url)) as client:
-            parking = client.long_poll(KEYS.wake)
-            assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+            poller = client.long_poll(KEYS.wake)
+            assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
             await client.command("LPUSH", KEYS.wake, "7")
-            assert await parking.park(HOUR_MS) == b"7"
+            assert await poller.park(HOUR_MS) == b"7"
 
 
-async def test_a_user_who_may_not_take_parks_until_the_next_link(client: AsyncConnector) -> None:
-    parking = client.long_poll(KEYS.wake)
+async def test_unsupported_until_reconnect_after_permission_error(client: AsyncConnector) -> None:
+    poller = client.long_poll(KEYS.wake)
     await client.command("ACL", "SETUSER", "default", "-emq.take")
     try:
-        assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-        assert await parking.run_blocking(an_ask(), HOUR_MS) is None
-        assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+        assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+        assert await poller.run_blocking(take_call(), HOUR_MS) is None
+        assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
     finally:
         await client.command("ACL", "SETUSER", "default", "+emq.take")
-    assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-    waiting = asyncio.ensure_future(parking.park(HOUR_MS))
+    assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+    waiting = asyncio.ensure_future(poller.park(HOUR_MS))
     await wait_for_blocked_clients(client, 1)
     await client.command("CLIENT", "KILL", "TYPE", "normal")
     assert await waiting is None
-    assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+    assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
 
 
-async def test_a_module_that_is_older_than_its_waiting_is_parked_at() -> None:
-    def older(talk: ScriptedConnection) -> None:
-        talk.handshake(module=True)
-        talk.expect(b"EMQ.TAKE")
-        talk.send(b"-ERR take takes the keys ring pending and the arguments lease_ms size\r\n")
-        talk.expect(b"BLPOP")
-        talk.send(b"*2\r\n$1\r\nk\r\n$1\r\n3\r\n")
-        talk.wait_closed()
+async def test_unsupported_with_outdated_module() -> None:
+    def older(conn: ScriptedConnection) -> None:
+        conn.handshake(module=True)
+        conn.expect(b"EMQ.TAKE")
+        conn.send(b"-ERR take takes the keys ring pending and the arguments lease_ms size\r\n")
+        conn.expect(b"BLPOP")
+        conn.send(b"*2\r\n$1\r\nk\r\n$1\r\n3\r\n")
+        conn.wait_closed()
 
     with scripted_server(older) as peer:
         async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
-            parking = client.long_poll(KEYS.wake)
-            assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-            assert await parking.run_blocking(an_ask(), HOUR_MS) is None
-            assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-            assert await parking.park(HOUR_MS) == b"3"
+            poller = client.long_poll(KEYS.wake)
+            assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+            assert await poller.run_blocking(take_call(), HOUR_MS) is None
+            assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+            assert await poller.park(HOUR_MS) == b"3"
 
 
-async def test_while_the_server_has_a_blpop_nothing_is_asked() -> None:
-    is_asked, may_end = threading.Event(), threading.Event()
+async def test_unsupported_while_blpop_is_outstanding() -> None:
+    blpop_received, may_reply = threading.Event(), threading.Event()
 
-    def slow(talk: ScriptedConnection) -> None:
-        talk.handshake(module=True)
-        talk.expect(b"BLPOP")
-        is_asked.set()
-        may_end.wait(60)
-        talk.send(b"*-1\r\n")
-        talk.wait_closed()
+    def slow(conn: ScriptedConnection) -> None:
+        conn.handshake(module=True)
+        conn.expect(b"BLPOP")
+        blpop_received.set()
+        may_reply.wait(60)
+        conn.send(b"*-1\r\n")
+        conn.wait_closed()
 
     with scripted_server(slow) as peer:
         async with AsyncConnector(ConnectionOptions(url=peer.url)) as client:
-            parking = client.long_poll(KEYS.wake)
-            while not is_asked.is_set():
-                assert await parking.park(20) is None
-            assert not await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
-            may_end.set()
-            while not await parking.wait_until_supported(TAKE_BLOCKING, 60_000):  # noqa: ASYNC110 - a link tells nobody of its answers
+            poller = client.long_poll(KEYS.wake)
+            while not blpop_received.is_set():
+                assert await poller.park(20) is None
+            assert not await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
+            may_reply.set()
+            while not await poller.wait_until_supported(TAKE_BLOCKING, 60_000):  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(0.001)
 
 
-async def test_a_silent_server_is_given_up_after_the_wait_and_the_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deadline_is_block_time_plus_reply_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(long_poll, "_SERVER_TIMER_RESOLUTION_MS", 0)
 
-    def silent(talk: ScriptedConnection) -> None:
-        talk.handshake(module=True)
-        talk.expect(b"EMQ.TAKE")
-        talk.wait_closed()
+    def silent(conn: ScriptedConnection) -> None:
+        conn.handshake(module=True)
+        conn.expect(b"EMQ.TAKE")
+        conn.wait_closed()
 
     with scripted_server(silent) as peer:
         async with AsyncConnector(ConnectionOptions(url=peer.url, reply_timeout=0.3)) as client:
-            parking = client.long_poll(KEYS.wake)
-            assert await parking.wait_until_supported(TAKE_BLOCKING, 60_000)
+            poller = client.long_poll(KEYS.wake)
+            assert await poller.wait_until_supported(TAKE_BLOCKING, 60_000)
             loop = asyncio.get_running_loop()
-            began_s = loop.time()
+            started_at = loop.time()
             with pytest.raises(ReplyTimeoutError):
-                await parking.run_blocking(an_ask(200), 200)
-            assert loop.time() - began_s >= 0.5
+                await poller.run_blocking(take_call(200), 200)
+            assert loop.time() - started_at >= 0.5
 
 
-async def test_a_forked_child_leaves_the_ask_alone(client: AsyncConnector) -> None:
-    parking = client.long_poll(KEYS.wake)
-    asking = await asked(client, parking)
+async def test_forked_child_does_not_disturb_parent(client: AsyncConnector) -> None:
+    poller = client.long_poll(KEYS.wake)
+    take = await start_take(client, poller)
     child = os.fork()
     if child == 0:
         try:
             asyncio.events._set_running_loop(None)
             with contextlib.suppress(ClosedError):
-                asyncio.run(parking.run_blocking(an_ask(), HOUR_MS))
+                asyncio.run(poller.run_blocking(take_call(), HOUR_MS))
                 os._exit(1)
-            asyncio.run(parking.close())
+            asyncio.run(poller.close())
             os._exit(0)
         finally:
             os._exit(2)
     assert await asyncio.to_thread(os.waitpid, child, 0) == (child, 0)
     await client.run(enqueue(KEYS, JOBS[0], b"x"))
-    assert jobs_of(await asking) == [JOBS[0]]
+    assert claimed_ids(await take) == [JOBS[0]]

@@ -1,4 +1,4 @@
-"""Listening to channels that come and go, over links that are lost."""
+"""Changing subscriptions and losing pub/sub connections."""
 
 import asyncio
 import threading
@@ -21,197 +21,201 @@ _numbers = count()
 
 @pytest.fixture
 def channel() -> bytes:
-    return b"listening%d" % next(_numbers)
+    return b"channel%d" % next(_numbers)
 
 
-def options(url: str, **more: int) -> ConnectionOptions:
-    return ConnectionOptions(url=url, reconnect_delay=0.001, max_reconnect_delay=0.02, **more)  # type: ignore[arg-type]
+def options(url: str, **overrides: float) -> ConnectionOptions:
+    return ConnectionOptions(url=url, reconnect_delay=0.001, max_reconnect_delay=0.02, **overrides)  # type: ignore[arg-type]
 
 
-class Ear:
-    """What was heard, and how often the link was lost."""
+class Recorder:
+    """Records the messages and disconnects of an `AsyncPubSub`."""
 
-    def __init__(self) -> None:
-        self.heard: list[PubSubMessage] = []
-        self.losses = 0
-        self.news = asyncio.Event()
+    def __init__(self, pubsub: AsyncPubSub) -> None:
+        self.pubsub = pubsub
+        self.payloads: list[bytes] = []
+        self.disconnects = 0
+        self._changed = asyncio.Event()
+        pubsub.add_disconnect_handler(self._on_disconnect)
 
-    def hear(self, message: PubSubMessage) -> None:
-        self.heard.append(message)
-        self.news.set()
+    async def subscribe(self, *channels: bytes) -> int:
+        for channel in channels:
+            self.pubsub.add_handler(channel, self.on_message)
+        return await self.pubsub.subscribe()
 
-    def lose(self) -> None:
-        self.losses += 1
-        self.news.set()
-
-    async def until(self, heard: int = 0, losses: int = 0) -> None:
+    async def wait_for(self, *, messages: int = 0, disconnects: int = 0) -> None:
         async with asyncio.timeout(20):
-            while len(self.heard) < heard or self.losses < losses:
-                self.news.clear()
-                await self.news.wait()
+            while len(self.payloads) < messages or self.disconnects < disconnects:
+                self._changed.clear()
+                await self._changed.wait()
 
-    @property
-    def payloads(self) -> list[bytes]:
-        return [message.payload for message in self.heard]
+    def on_message(self, payload: bytes) -> None:
+        self.payloads.append(payload)
+        self._changed.set()
+
+    def _on_disconnect(self) -> None:
+        self.disconnects += 1
+        self._changed.set()
 
 
 @asynccontextmanager
-async def listening(url: str, **more: int) -> AsyncIterator[tuple[AsyncConnector, AsyncPubSub, Ear]]:
-    async with AsyncConnector(options(url, **more)) as client:
-        ear = Ear()
-        yield client, client.pubsub(ear.hear, ear.lose), ear
+async def open_pubsub(url: str, **overrides: float) -> AsyncIterator[tuple[AsyncConnector, Recorder]]:
+    async with AsyncConnector(options(url, **overrides)) as client:
+        yield client, Recorder(client.pubsub())
 
 
-async def test_channels_are_taken_and_left_as_it_goes(server: RealServer, channel: bytes) -> None:
-    async with listening(server.url) as (client, ears, ear):
-        one, two = channel, channel + b"b"
-        assert await ears.listen([one]) == await ears.listen([one]) == 1
-        assert await client.command("PUBLISH", one, "1") == 1
-        assert await client.command("PUBLISH", two, "not heard") == 0
-        assert await ears.listen([two]) == 1
-        assert await client.command("PUBLISH", two, "2") == 1
-        ears.leave([one, b"never taken"])
-        assert await ears.listen([]) == 1
-        # Leaving is told to the server and not waited for.
-        assert 0 in [await client.command("PUBLISH", one, "perhaps") for _ in range(100)]
-        assert await client.command("PUBLISH", two, "3") == 1
-        await ear.until(heard=3)
-        assert [payload for payload in ear.payloads if payload != b"perhaps"] == [b"1", b"2", b"3"]
-        assert await ears.listen([one]) == 1
-        assert await client.command("PUBLISH", one, "4") == 1
-        assert ear.losses == 0
+async def test_channels_can_be_added_and_removed(server: RealServer, channel: bytes) -> None:
+    async with open_pubsub(server.url) as (client, recorder):
+        first, second = channel, channel + b"b"
+        assert await recorder.subscribe(first) == await recorder.subscribe() == 1
+        assert await client.command("PUBLISH", first, "1") == 1
+        assert await client.command("PUBLISH", second, "missed") == 0
+        assert await recorder.subscribe(second) == 1
+        assert await client.command("PUBLISH", second, "2") == 1
+        recorder.pubsub.remove_handler(first, recorder.on_message)
+        assert await recorder.subscribe() == 1
+        # UNSUBSCRIBE is sent in the background.
+        assert 0 in [await client.command("PUBLISH", first, "ignored") for _ in range(100)]
+        assert await client.command("PUBLISH", second, "3") == 1
+        await recorder.wait_for(messages=3)
+        assert recorder.payloads == [b"1", b"2", b"3"]
+        assert await recorder.subscribe(first) == 1
+        assert await client.command("PUBLISH", first, "4") == 1
+        assert recorder.disconnects == 0
 
 
-async def test_many_who_listen_at_once_share_the_link(server: RealServer, channel: bytes) -> None:
-    async with listening(server.url) as (client, ears, ear):
-        channels = [channel + b"%d" % at for at in range(100)]
-        assert set(await asyncio.gather(*(ears.listen([each]) for each in channels))) == {1}
-        for each in channels:
-            assert await client.command("PUBLISH", each, "x") == 1
-        await ear.until(heard=100)
-        assert [message.channel for message in ear.heard] == channels
+async def test_concurrent_subscribers_share_one_connection(server: RealServer, channel: bytes) -> None:
+    async with open_pubsub(server.url) as (client, recorder):
+        channels = [channel + b"%d" % index for index in range(100)]
+        assert set(await asyncio.gather(*map(recorder.subscribe, channels))) == {1}
+        for name in channels:
+            assert await client.command("PUBLISH", name, name) == 1
+        await recorder.wait_for(messages=100)
+        assert recorder.payloads == channels
 
 
-async def test_a_lost_link_is_told_and_the_next_one_has_another_number(server: RealServer, channel: bytes) -> None:
-    async with listening(server.url) as (client, ears, ear):
-        numbers = [await ears.listen([channel])]
-        for at in range(10):
+async def test_reconnect_restores_channels_and_increments_generation(server: RealServer, channel: bytes) -> None:
+    async with open_pubsub(server.url) as (client, recorder):
+        generations = [await recorder.subscribe(channel)]
+        for index in range(10):
             await client.command("CLIENT", "KILL", "TYPE", "pubsub")
-            await ear.until(losses=at + 1)
-            numbers.append(await ears.listen([]))
-            assert await client.command("PUBLISH", channel, "x") == 1, "what was listened to before is again"
-        assert numbers == list(range(1, 12))
-        await ear.until(heard=10)
+            await recorder.wait_for(disconnects=index + 1)
+            generations.append(await recorder.subscribe())
+            assert await client.command("PUBLISH", channel, "x") == 1
+        assert generations == list(range(1, 12))
+        await recorder.wait_for(messages=10)
 
 
-async def test_a_link_that_is_lost_under_subscribing_is_made_again(server: RealServer, channel: bytes) -> None:
-    async with listening(server.url) as (client, ears, _):
-        await ears.listen([channel])
-        for at in range(20):
-            taking = asyncio.ensure_future(ears.listen([channel + b"%d" % at]))
+async def test_disconnect_during_subscribe_is_retried(server: RealServer, channel: bytes) -> None:
+    async with open_pubsub(server.url) as (client, recorder):
+        await recorder.subscribe(channel)
+        for index in range(20):
+            subscribing = asyncio.ensure_future(recorder.subscribe(channel + b"%d" % index))
             await asyncio.sleep(0)
             await client.command("CLIENT", "KILL", "TYPE", "pubsub")
-            await taking
-            await ears.listen([])
-            assert await client.command("PUBLISH", channel + b"%d" % at, "x") == 1
+            await subscribing
+            await recorder.wait_for(disconnects=index + 1)
+            await recorder.subscribe()
+            assert await client.command("PUBLISH", channel + b"%d" % index, "x") == 1
 
 
-async def test_whoever_is_cancelled_while_it_subscribes_disturbs_nobody(channel: bytes) -> None:
-    """Confirmations carry no number: the next one would take the first's for its own."""
-    with valkey_server() as own:
-        async with listening(own.url, reply_timeout=60) as (client, ears, ear):
-            await ears.listen([channel])
-            own.freeze()
-            taking = asyncio.ensure_future(ears.listen([channel + b"b"]))
-            for _ in range(3):  # turns of the loop, in which it is written
+async def test_cancelled_subscribe_does_not_affect_the_next(channel: bytes) -> None:
+    """Confirmations have no request id, so the next SUBSCRIBE could consume those of the cancelled one."""
+    with valkey_server() as server:
+        async with open_pubsub(server.url, reply_timeout=60) as (client, recorder):
+            await recorder.subscribe(channel)
+            server.freeze()
+            cancelled = asyncio.ensure_future(recorder.subscribe(channel + b"b"))
+            for _ in range(3):  # Let the command be written.
                 await asyncio.sleep(0)
-            taking.cancel()
-            await asyncio.wait([taking])
-            other = asyncio.ensure_future(ears.listen([channel]))
+            cancelled.cancel()
+            await asyncio.wait([cancelled])
+            other = asyncio.ensure_future(recorder.subscribe())
             for _ in range(3):
                 await asyncio.sleep(0)
-            own.thaw()
+            server.thaw()
             async with asyncio.timeout(20):
                 await other
             assert await client.command("PUBLISH", channel, "x") == 1
-            await ear.until(heard=1)
+            await recorder.wait_for(messages=1)
 
 
-async def test_a_channel_that_is_refused_is_left_and_the_others_stay(server: RealServer, channel: bytes) -> None:
+async def test_rejected_channel_does_not_affect_others(server: RealServer, channel: bytes) -> None:
     server.execute("ACL", "SETUSER", "some", "on", ">x", "~*", "+@all", "resetchannels", f"&{channel.decode()}")
     try:
-        async with listening(f"unix://some:x@{server.unix_path}") as (client, ears, ear):
-            await ears.listen([channel])
+        async with open_pubsub(f"unix://some:x@{server.unix_path}") as (client, recorder):
+            await recorder.subscribe(channel)
             with pytest.raises(ServerError, match="NOPERM"):
-                await ears.listen([b"forbidden"])
-            await ears.listen([])
+                await recorder.subscribe(b"forbidden")
+            recorder.pubsub.remove_handler(b"forbidden", recorder.on_message)
+            await recorder.subscribe()
             await client.command("PUBLISH", channel, "x")
-            await ear.until(heard=1)
+            await recorder.wait_for(messages=1)
     finally:
         server.execute("ACL", "DELUSER", "some")
 
 
-async def test_resp2_cannot_listen(server: RealServer, channel: bytes) -> None:
-    async with listening(server.url, resp=2) as (_, ears, _ear):
+async def test_requires_resp3(server: RealServer, channel: bytes) -> None:
+    async with open_pubsub(server.url, resp=2) as (_, recorder):
         with pytest.raises(RequiresResp3Error):
-            await ears.listen([channel])
+            await recorder.subscribe(channel)
 
 
-async def test_without_a_server_it_says_so_in_time_and_goes_on_with_the_next(channel: bytes) -> None:
-    with valkey_server() as own:
-        async with listening(own.url, reply_timeout=0.2) as (client, ears, ear):
-            await ears.listen([channel])
-            own.kill()
-            await ear.until(losses=1)
+async def test_subscribe_times_out_during_outage_and_recovers(channel: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    with valkey_server() as server:
+        async with open_pubsub(server.url) as (client, recorder):
+            await recorder.subscribe(channel)
+            server.kill()
+            await recorder.wait_for(disconnects=1)
+            monkeypatch.setattr(recorder.pubsub, "_reply_timeout", 0.05)
             with pytest.raises(DisconnectedError):
-                await ears.listen([])
-            own.start()
-            assert await ears.listen([]) == 2
+                await recorder.subscribe()
+            monkeypatch.undo()
+            server.start()
+            assert await recorder.subscribe() == 2
             assert await client.command("PUBLISH", channel, "x") == 1
-            await ear.until(heard=1)
+            await recorder.wait_for(messages=1)
 
 
-async def test_closing_tells_whoever_listens(server: RealServer, channel: bytes) -> None:
-    async with listening(server.url) as (client, ears, ear):
-        await ears.listen([channel])
+async def test_closing_the_connector_runs_disconnect_handlers(server: RealServer, channel: bytes) -> None:
+    async with open_pubsub(server.url) as (client, recorder):
+        await recorder.subscribe(channel)
         await client.close()
-        assert ears.is_closed
-        await ear.until(losses=1)
+        assert recorder.pubsub.is_closed
+        await recorder.wait_for(disconnects=1)
         with pytest.raises(ClosedError):
-            await ears.listen([])
+            await recorder.subscribe()
         with pytest.raises(ClosedError):
-            client.pubsub(ear.hear, ear.lose)
+            client.pubsub()
 
 
-class TestOfPlainCode:
-    def test_a_channel_is_added_to_a_subscription(self, server: RealServer, channel: bytes) -> None:
+class TestSyncPubSub:
+    def test_add_channel(self, server: RealServer, channel: bytes) -> None:
         with SyncConnector(options(server.url)) as client, client.subscribe(channel) as messages:
             messages.add(channel, channel + b"b")
             assert client.command("PUBLISH", channel + b"b", "x") == 1
             assert client.command("PUBLISH", channel, "y") == 1
-            heard = [messages.get(timeout_ms=10_000) for _ in range(2)]
-            assert [each and each.payload for each in heard] == [b"x", b"y"]
+            received = [messages.get(timeout_ms=10_000) for _ in range(2)]
+            assert [message and message.payload for message in received] == [b"x", b"y"]
 
-    def test_what_was_added_is_listened_to_on_the_next_link_too(self, server: RealServer, channel: bytes) -> None:
+    def test_added_channel_survives_reconnect(self, server: RealServer, channel: bytes) -> None:
         with SyncConnector(options(server.url)) as client, client.subscribe(channel) as messages:
             messages.add(channel + b"b")
-            for at in range(5):
+            for index in range(5):
                 client.command("CLIENT", "KILL", "TYPE", "pubsub")
-                assert messages.get(timeout_ms=10_000, return_on_reconnect=True) is None, (
-                    "it ends with the gap, not with the time"
-                )
-                assert messages.reconnects == at + 1
+                assert messages.get(timeout_ms=10_000, return_on_reconnect=True) is None
+                assert messages.reconnects == index + 1
                 assert client.command("PUBLISH", channel + b"b", "x") == 1
                 assert messages.get(timeout_ms=10_000, return_on_reconnect=True) is not None
 
-    def test_a_channel_may_be_added_while_the_link_is_lost(self, server: RealServer, channel: bytes) -> None:
+    def test_add_channel_while_disconnected(self, server: RealServer, channel: bytes) -> None:
         with SyncConnector(options(server.url)) as client, client.subscribe(channel) as messages:
             client.command("CLIENT", "KILL", "TYPE", "pubsub")
             messages.add(channel + b"b")
             assert messages.get(timeout_ms=10_000, return_on_reconnect=True) is None
             assert client.command("PUBLISH", channel + b"b", "x") == 1
 
-    def test_a_channel_that_is_refused_is_left(self, server: RealServer, channel: bytes) -> None:
+    def test_rejected_channel_is_not_added(self, server: RealServer, channel: bytes) -> None:
         server.execute("ACL", "SETUSER", "some", "on", ">x", "~*", "+@all", "resetchannels", f"&{channel.decode()}")
         try:
             url = f"unix://some:x@{server.unix_path}"
@@ -224,13 +228,13 @@ class TestOfPlainCode:
         finally:
             server.execute("ACL", "DELUSER", "some")
 
-    def test_a_message_ends_the_wait_of_another_thread(self, server: RealServer, channel: bytes) -> None:
+    def test_message_wakes_reader_thread(self, server: RealServer, channel: bytes) -> None:
         with SyncConnector(options(server.url)) as client, client.subscribe(channel) as messages:
-            heard: list[PubSubMessage | None] = []
+            received: list[PubSubMessage | None] = []
             reader = threading.Thread(
-                target=lambda: heard.append(messages.get(timeout_ms=None, return_on_reconnect=True))
+                target=lambda: received.append(messages.get(timeout_ms=None, return_on_reconnect=True))
             )
             reader.start()
             assert client.command("PUBLISH", channel, "x") == 1
             reader.join(10)
-            assert heard == [PubSubMessage(channel=channel, payload=b"x")]
+            assert received == [PubSubMessage(channel=channel, payload=b"x")]

@@ -1,44 +1,48 @@
-"""Faults that only plain threads can meet."""
+"""Faults specific to the synchronous connector."""
 
+import socket
 import threading
 import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connection import SyncConnection
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import DisconnectedError
 from tests.faults.connector.scripted_server import ScriptedConnection, scripted_server
+from tests.support.fakes import FixedRandom
 from tests.support.servers import RealServer
 
 
-def test_threads_share_a_client(server: RealServer) -> None:
-    wrong: list[object] = []
+def test_threads_share_a_connector(server: RealServer) -> None:
+    mismatches: list[object] = []
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
 
         def work(name: int) -> None:
             for number in range(200):
                 text = b"%d-%d" % (name, number)
-                if (got := client.command("ECHO", text)) != text:
-                    wrong.append(got)
+                if (reply := client.command("ECHO", text)) != text:
+                    mismatches.append(reply)
 
         threads = [threading.Thread(target=work, args=(name,)) for name in range(8)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-    assert wrong == []
+    assert mismatches == []
 
 
-def test_a_call_behind_a_long_one_waits_no_longer_than_its_own_time(server: RealServer) -> None:
+def test_waiting_for_the_lock_respects_reply_timeout(server: RealServer) -> None:
     with (
         SyncConnector(ConnectionOptions(url=server.url)) as client,
         SyncConnector(ConnectionOptions(url=server.url)) as other,
     ):
         thread = threading.Thread(target=lambda: client.command("BLPOP", "held", 0, reply_timeout_ms=60_000))
         thread.start()
-        while client._lock.acquire(False):  # until the thread has it
+        while client._lock.acquire(False):  # Wait until the thread holds the lock.
             client._lock.release()
         with pytest.raises(DisconnectedError, match="other threads"):
             client.command("PING", reply_timeout_ms=20)
@@ -46,106 +50,88 @@ def test_a_call_behind_a_long_one_waits_no_longer_than_its_own_time(server: Real
         thread.join()
 
 
-def test_an_idle_link_that_died_in_silence_is_found_by_ping_before_the_call() -> None:
+def test_ping_detects_dead_idle_connection_before_the_call() -> None:
     options: dict[str, Any] = {"ping_interval": 0.001, "reply_timeout": 0.1, "reconnect_delay": 0.001}
-    with scripted_server(lambda talk: talk.stop_replying(b"PING"), ScriptedConnection.serve) as peer:
+    with scripted_server(lambda conn: conn.stop_replying(b"PING"), ScriptedConnection.serve) as peer:
         with SyncConnector.connect(ConnectionOptions(url=peer.url, **options)) as client:
-            time.sleep(0.002)  # the idle time itself is what is tested
+            time.sleep(0.002)  # Exceed the ping interval.
             assert client.command("ECHO", "a", reply_timeout_ms=10_000) == b"a"
         assert peer.connections == 2
 
 
-def test_the_pauses_between_two_connects_grow() -> None:
-    pauses: list[float] = []
-
-    class Still:
-        def fraction(self) -> float:
-            return 0.0
+def test_reconnect_delay_grows_exponentially() -> None:
+    delays: list[float] = []
 
     options = ConnectionOptions(url="unix:///nowhere", reply_timeout=10)
-    client = SyncConnector(options, rng=Still(), sleep=pauses.append)
 
     def stop_after_seven(seconds: float) -> None:
-        pauses.append(seconds)
-        if len(pauses) == 7:
+        delays.append(seconds)
+        if len(delays) == 7:
             raise KeyboardInterrupt
 
-    client._sleep = stop_after_seven
+    client = SyncConnector(options, rng=FixedRandom(0.0), sleep=stop_after_seven)
     with client, pytest.raises(KeyboardInterrupt):
         client.command("PING")
-    assert pauses == [0.1, 0.2, 0.4, 0.8, 1.6, 2.0, 2.0]
+    assert delays == [0.1, 0.2, 0.4, 0.8, 1.6, 2.0, 2.0]
 
 
-def test_an_exchange_that_is_broken_off_leaves_no_reply_behind(server: RealServer) -> None:
+def test_interrupted_call_leaves_no_stale_reply(server: RealServer) -> None:
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
         client.command("PING")
-        (link,) = client._connections.values()
-        plain = link._feed
+        (connection,) = client._connections.values()
+        original = connection._feed
 
         def interrupted(data: bytes) -> object:
-            plain(data)
+            original(data)
             raise KeyboardInterrupt
 
-        link._feed = interrupted  # type: ignore[method-assign, assignment]  # Ctrl-C at the worst moment
+        connection._feed = interrupted  # type: ignore[method-assign, assignment]
         with pytest.raises(KeyboardInterrupt):
             client.command("ECHO", "theirs")
         assert client.command("ECHO", "mine") == b"mine"
 
 
-def test_a_far_server_is_slept_for() -> None:
-    def answer_late(talk: ScriptedConnection) -> None:
-        talk.handshake()
-        for _ in range(20):
-            talk.expect(b"PING")
-            time.sleep(0.001)  # the distance itself is what is tested
-            talk.send(b"+PONG\r\n")
+def simulate_latency(client: SyncConnector) -> SyncConnection:
+    """Make non-blocking reads and polls find nothing, as with a remote server."""
+    (connection,) = client._connections.values()
+    sock = connection._socket
 
-    with scripted_server(answer_late) as peer, SyncConnector.connect(ConnectionOptions(url=peer.url)) as client:
-        (link,) = client._connections.values()
-        looked = 0
-        plain = link._spin_and_receive
+    def recv(size: int, flags: int = 0) -> bytes:
+        if flags == socket.MSG_DONTWAIT:
+            raise BlockingIOError
+        return sock.recv(size)
 
-        def count() -> list[Any]:
-            nonlocal looked
-            looked += link._spins_to_skip == 0
-            return plain()
+    connection._socket = Mock(wraps=sock, recv=recv)
+    connection._poll = lambda *_: []
+    return connection
 
-        link._spin_and_receive = count  # type: ignore[method-assign]  # what is counted
-        for _ in range(20):
+
+def test_spinning_backs_off_for_a_slow_server(server: RealServer) -> None:
+    with SyncConnector.connect(ConnectionOptions(url=server.url)) as client:
+        connection = simulate_latency(client)
+        spinning_calls = []
+        for index in range(20):
+            if connection._spins_to_skip == 0:
+                spinning_calls.append(index)
             client.command("PING")
-    assert looked <= 5, "one, three, seven, fifteen calls are slept for in between"
+    assert spinning_calls == [0, 2, 6, 14]
 
 
-def test_a_server_that_had_answered_before_the_first_look_is_slept_for_when_it_has_not() -> None:
-    def answer_late(talk: ScriptedConnection) -> None:
-        talk.handshake()
-        for _ in range(3):
-            talk.expect(b"PING")
-            time.sleep(0.001)  # so the first look finds nothing
-            talk.send(b"+PONG\r\n")
-
-    with scripted_server(answer_late) as peer, SyncConnector.connect(ConnectionOptions(url=peer.url)) as client:
-        (link,) = client._connections.values()
-        link._shared_core_skips = 2  # as after an answer that was there at once
-        looked: list[int] = []
-        plain = link._spin
-
-        def look() -> None:
-            looked.append(link._shared_core_skips)
-            plain()
-
-        link._spin = look  # type: ignore[method-assign]  # what is counted
-        for _ in range(3):
+def test_spinning_is_skipped_twice_after_an_immediate_reply(server: RealServer) -> None:
+    with SyncConnector.connect(ConnectionOptions(url=server.url)) as client:
+        connection = simulate_latency(client)
+        connection._shared_core_skips = 2
+        for expected_spins in (0, 0, 1):
             client.command("PING")
-    assert looked == [0], "twice it sleeps at once, then it looks again"
+            assert connection._failed_spins == expected_spins
 
 
-def test_a_call_gives_up_connecting_to_a_silent_server_when_its_own_time_is_over(server: RealServer) -> None:
+def test_connecting_respects_reply_timeout(server: RealServer) -> None:
     options = ConnectionOptions(url=server.url, connect_timeout=60, reply_timeout=60)
     with SyncConnector(options) as client:
         server.freeze()
         try:
-            with pytest.raises(DisconnectedError, match="within"):
+            with pytest.raises(DisconnectedError, match="Timed out connecting"):
                 client.command("PING", reply_timeout_ms=100)
         finally:
             server.thaw()

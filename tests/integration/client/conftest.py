@@ -1,4 +1,4 @@
-"""An application on the server of the file, and queues that no other test uses."""
+"""An open application and a unique queue name for each test."""
 
 import itertools
 from collections.abc import Iterator

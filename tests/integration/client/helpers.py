@@ -1,4 +1,4 @@
-"""Tasks whose results are awaited, and who works them off."""
+"""Sample tasks, and helpers that stand in for a worker."""
 
 from echomq import EchoMQ
 from echomq.protocol.records import Claimed, Taken
@@ -17,9 +17,9 @@ def define_double(app: EchoMQ, queue: str) -> Task[..., int]:
 
 def define_no_result(app: EchoMQ, queue: str) -> Task[..., None]:
     @app.task(queue=queue)
-    def forget(number: int) -> None: ...
+    def no_result(number: int) -> None: ...
 
-    return forget
+    return no_result
 
 
 def claim_one(app: EchoMQ, queue: str) -> Claimed:
@@ -29,15 +29,15 @@ def claim_one(app: EchoMQ, queue: str) -> Claimed:
 
 
 def run_ready_jobs(app: EchoMQ, queue: str) -> int:
-    """Run all jobs that are ready, as a worker would; return how many."""
+    """Run and complete all pending jobs, and return their number."""
     jobs = app.jobs_sync(queue)
     done = 0
     while isinstance(taken := jobs.take(lease_ms=LEASE_MS, size=1000), Taken) and taken.jobs:
-        for one in taken.jobs:
-            request = app.registry.decode(one.payload)
+        for job in taken.jobs:
+            request = app.registry.decode(job.payload)
             args, kwargs = request.to_call_args({})
             value = request.definition.function(*args, **kwargs)
             result = request.definition.schema.results.encode(value)
-            jobs.complete(one.job_id, one.token, result=result, result_ttl_ms=request.definition.result_ttl_ms)
+            jobs.complete(job.job_id, job.token, result=result, result_ttl_ms=request.definition.result_ttl_ms)
         done += len(taken.jobs)
     return done

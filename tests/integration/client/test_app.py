@@ -1,4 +1,4 @@
-"""The application object under loops, threads, forks, cancellations and mistakes."""
+"""Opening, closing and sharing the application."""
 
 import asyncio
 import contextlib
@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker
-from echomq.app import connect, connect_blocking
 from echomq.errors import (
     ClosedError,
     ConnectionFailedError,
@@ -23,16 +22,16 @@ from echomq.errors import (
 )
 from echomq.protocol.records import Enqueued
 from echomq.protocol.states import JobState
-from tests.support.servers import RealServer, valkey_server
+from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 
 
-def test_one_loop_after_the_other_leaves_no_connection_and_no_warning(server: RealServer) -> None:
-    """Frameworks that call asynchronous code from plain code run a loop for each call."""
+def test_successive_event_loops_leak_nothing(server: RealServer) -> None:
+    """Sync-to-async bridges may run a new event loop for every call."""
     program = (
         "import asyncio, logging, os, sys\n"
         "from echomq import EchoMQ\n"
-        "logging.getLogger('asyncio').setLevel(logging.ERROR)\n"  # a turn may be slow on a busy machine
+        "logging.getLogger('asyncio').setLevel(logging.ERROR)\n"  # Ignore slow-callback warnings.
         "app = EchoMQ(sys.argv[1])\n"
         "jobs = app.jobs('loops')\n"
         "async def once(): await jobs.enqueue(b'x')\n"
@@ -44,44 +43,44 @@ def test_one_loop_after_the_other_leaves_no_connection_and_no_warning(server: Re
     run_python("-X", "dev", "-W", "error", "-c", program, server.url)
 
 
-def test_loops_of_several_threads_use_one_application_side_by_side(server: RealServer) -> None:
+def test_shared_by_event_loops_in_several_threads(server: RealServer) -> None:
     app = EchoMQ(server.url)
-    answers: list[object] = []
+    results: list[object] = []
 
     async def enqueue() -> None:
-        answers.extend(await asyncio.gather(*(app.jobs("threads").enqueue(b"x") for _ in range(50))))
+        results.extend(await asyncio.gather(*(app.jobs("threads").enqueue(b"x") for _ in range(50))))
 
     threads = [threading.Thread(target=lambda: asyncio.run(enqueue())) for _ in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert [type(answer) for answer in answers] == [Enqueued] * 200
+    assert [type(verdict) for verdict in results] == [Enqueued] * 200
     app.close()
 
 
-async def test_a_closed_application_says_so_on_both_faces(server: RealServer) -> None:
-    app = await connect(server.url)
-    jobs, blocking = app.jobs("closed"), app.jobs_sync("closed")
+async def test_async_and_sync_calls_fail_after_aclose(server: RealServer) -> None:
+    app = await EchoMQ(server.url).open()
+    jobs, jobs_sync = app.jobs("closed"), app.jobs_sync("closed")
     await jobs.enqueue(b"x")
     await app.aclose()
     await app.aclose()
-    with pytest.raises(ClosedError, match="enter it again"):
+    with pytest.raises(ClosedError, match="Reopen it"):
         await jobs.enqueue(b"x")
-    with pytest.raises(ClosedError, match="enter it again"):
-        blocking.enqueue(b"x")
+    with pytest.raises(ClosedError, match="Reopen it"):
+        jobs_sync.enqueue(b"x")
 
 
-async def test_closing_from_plain_code_closes_the_other_face_too(server: RealServer) -> None:
+async def test_sync_close_also_closes_async_connections(server: RealServer) -> None:
     app = EchoMQ(server.url)
     jobs = app.jobs("closed")
     await jobs.enqueue(b"x")
     await asyncio.to_thread(app.close)
-    with pytest.raises(ClosedError, match="enter it again"):
+    with pytest.raises(ClosedError, match="Reopen it"):
         await jobs.enqueue(b"x")
 
 
-def test_a_closed_application_that_is_entered_again_works_on_both_faces(server: RealServer) -> None:
+def test_tasks_work_after_reopening(server: RealServer) -> None:
     app = EchoMQ(server.url)
 
     @app.task(queue="again")
@@ -89,7 +88,7 @@ def test_a_closed_application_that_is_entered_again_works_on_both_faces(server: 
         return 2 * number
 
     async def main(number: int) -> None:
-        for _ in range(2):  # in one loop, too
+        for _ in range(2):  # Also reopen within the same loop.
             async with app, Worker(app):
                 assert await (await double.enqueue(number)).result(timeout=30) == 2 * number
             with pytest.raises(ClosedError):
@@ -107,7 +106,7 @@ def test_a_closed_application_that_is_entered_again_works_on_both_faces(server: 
             double.enqueue_sync(number)
 
 
-def test_of_many_threads_that_enter_it_again_one_opens_it_and_all_use_it(server: RealServer) -> None:
+def test_concurrent_reopening_from_threads(server: RealServer) -> None:
     app = EchoMQ(server.url)
     jobs = app.jobs_sync("opened")
     jobs.enqueue(b"x")
@@ -123,58 +122,65 @@ def test_of_many_threads_that_enter_it_again_one_opens_it_and_all_use_it(server:
     app.close()
 
 
-def test_the_embedded_server_is_joined_again(tmp_path: Path) -> None:
+def test_reopening_reattaches_to_embedded_server(tmp_path: Path) -> None:
     app = EchoMQ(home=tmp_path, environ={})
     for _ in range(2):
         with app:
             assert app.jobs_sync("q").counts()["pending"] == 0
 
 
-def test_how_long_a_call_waits_for_an_absent_server_is_a_setting() -> None:
-    with valkey_server(persistent=True) as server:
-        app = EchoMQ(server.url, connection=ConnectionOptions(reply_timeout=0.3))
+def test_reopening_with_a_fixed_node_id_never_repeats_job_ids(server: RealServer) -> None:
+    app = EchoMQ(server.url, node_id=7)
+    with app:
+        first_session, first_id = app.session, app.jobs_sync("q").mint()
+    with app:
+        assert app.session is not first_session
+        assert app.session.node_lease is first_session.node_lease, "a new minter could repeat ids within a millisecond"
+        assert app.jobs_sync("q").mint() > first_id
+
+
+def test_reply_timeout_limits_the_wait_for_an_unreachable_server() -> None:
+    """With the default timeout, the call would sleep through its first reconnect delay and fail twice."""
+    options = ConnectionOptions(reply_timeout=0.3, reconnect_delay=1)
+    with contextlib.closing(EchoMQ("unix:///nowhere", connection=options)) as app:
 
         @app.task(queue="absent")
         def task() -> None: ...
 
-        with app:
-            task.enqueue_sync()
-            server.kill()
-            for _ in range(3):
-                began = time.monotonic()
-                with pytest.raises(ConnectionFailedError):
-                    task.enqueue_sync()
-                assert time.monotonic() - began < 2.0
+        for attempts in (1, 2, 3):
+            with pytest.raises(ConnectionFailedError):
+                task.enqueue_sync()
+            assert app.session.sync.connector()._backoff.failures == attempts
 
 
-def test_an_address_comes_from_the_call_the_options_or_the_environment(server: RealServer) -> None:
+def test_url_from_argument_options_or_environment(server: RealServer) -> None:
     options = ConnectionOptions(url=server.url)
     with EchoMQ(connection=options) as app:
         assert app.jobs_sync("q").counts()["pending"] == 0
     with EchoMQ(environ={"ECHOMQ_URL": server.url}) as app:
         assert app.jobs_sync("q").counts()["pending"] == 0
-    with connect_blocking(server.url) as app:
+    with EchoMQ(server.url) as app:
         assert app.jobs_sync("q").counts()["pending"] == 0
-    with pytest.raises(InvalidOptionError, match="one address"):
+    with pytest.raises(InvalidOptionError, match="either EchoMQ or ConnectionOptions"):
         EchoMQ(server.url, connection=options)
 
 
-def test_opening_raises_at_once_what_prevents_it(tmp_path: Path) -> None:
+def test_open_raises_if_unreachable(tmp_path: Path) -> None:
     with pytest.raises(DisconnectedError), EchoMQ(f"unix://{tmp_path}/nobody.sock"):
         pass
 
 
-def test_an_open_that_is_refused_gives_up_its_share_of_the_embedded_server(tmp_path: Path) -> None:
+def test_failed_open_detaches_from_embedded_server(tmp_path: Path) -> None:
     with EchoMQ(home=tmp_path, environ={}) as app:
         assert app.jobs_sync("q").counts()["pending"] == 0
         other = ConnectionOptions(version="echomq:9.0.0", accepted_versions=("echomq:9.*",))
         with pytest.raises(ProtocolVersionError), EchoMQ(connection=other, home=tmp_path, environ={}):
             pass
-    assert _nobody_shares(tmp_path)
+    assert _is_detached(tmp_path)
 
 
-async def test_an_open_that_is_cancelled_gives_up_its_share_of_the_embedded_server(tmp_path: Path) -> None:
-    async with EchoMQ(home=tmp_path, environ={}) as app:  # the server runs, so that joining is quick
+async def test_cancelled_open_detaches_from_embedded_server(tmp_path: Path) -> None:
+    async with EchoMQ(home=tmp_path, environ={}) as app:  # Keep the server running so that attaching is fast.
         assert (await app.jobs("q").counts())["pending"] == 0
         for _ in range(20):
             opening = asyncio.ensure_future(EchoMQ(home=tmp_path, environ={}).__aenter__())
@@ -182,11 +188,11 @@ async def test_an_open_that_is_cancelled_gives_up_its_share_of_the_embedded_serv
             opening.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await opening
-    assert _nobody_shares(tmp_path)
+    assert _is_detached(tmp_path)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_child_uses_the_application_with_connections_of_its_own(server: RealServer) -> None:
+def test_works_in_forked_children(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
         jobs = app.jobs_sync("forks")
         jobs.enqueue(b"parent")
@@ -196,8 +202,8 @@ def test_a_forked_child_uses_the_application_with_connections_of_its_own(server:
             if pid == 0:
                 status = 1
                 try:
-                    answers = [jobs.enqueue(b"child") for _ in range(1000)]
-                    status = int(not all(jobs.get_job(answer.job_id) for answer in answers))
+                    results = [jobs.enqueue(b"child") for _ in range(1000)]
+                    status = int(not all(jobs.get_job(verdict.job_id) for verdict in results))
                 finally:
                     os._exit(status)
             children.append(pid)
@@ -205,67 +211,62 @@ def test_a_forked_child_uses_the_application_with_connections_of_its_own(server:
         assert jobs.counts()["pending"] == 4001
 
 
-def _nobody_shares(home: Path) -> bool:
-    """Whether this process holds no file of the home open, so that the server may stop."""
-    held = [link.readlink() for link in Path("/proc/self/fd").iterdir() if link.is_symlink()]
-    return not any(path.is_relative_to(home) for path in held)
+def _is_detached(home: Path) -> bool:
+    """Return whether this process has no open files in the state directory."""
+    open_files = [descriptor.readlink() for descriptor in Path("/proc/self/fd").iterdir() if descriptor.is_symlink()]
+    return not any(path.is_relative_to(home) for path in open_files)
 
 
-@pytest.mark.parametrize("node", ["1", 1.5, True, -1, 1024])
-def test_a_node_that_cannot_be_is_refused_where_it_is_given(node: int) -> None:
+@pytest.mark.parametrize("node_id", ["1", 1.5, True, -1, 1024])
+def test_rejects_invalid_node_id(node_id: int) -> None:
     with pytest.raises(InvalidOptionError, match="node"):
-        EchoMQ("unix:///nowhere", node_id=node)
-
-
-def test_a_wait_longer_than_a_week_is_refused() -> None:
-    with pytest.raises(InvalidOptionError, match="connect_timeout_ms"):
-        ConnectionOptions(connect_timeout=1e12)
+        EchoMQ("unix:///nowhere", node_id=node_id)
 
 
 @pytest.mark.parametrize("url", ["", "http://x", "localhost:6379", "valkey://x/abc", 5, b"valkey://x"])
-def test_an_address_that_cannot_be_is_refused_where_it_is_given(url: str) -> None:
+def test_rejects_invalid_url(url: str) -> None:
     with pytest.raises(InvalidOptionError):
         EchoMQ(url)
 
 
-def test_a_lone_program_gets_its_embedded_server_back_after_keeper_and_server_were_killed(tmp_path: Path) -> None:
-    quick = ConnectionOptions(reply_timeout=0.5, max_reconnect_delay=0.1)
-    with EchoMQ(connection=quick, home=tmp_path, environ={}) as app:
+def test_restarts_embedded_server_after_daemon_is_killed(tmp_path: Path) -> None:
+    options = ConnectionOptions(reconnect_delay=60, max_reconnect_delay=60)  # Give up after one attempt.
+    with EchoMQ(connection=options, home=tmp_path, environ={}) as app:
         jobs = app.jobs_sync("q")
         jobs.enqueue(b"before")
         with app.session.create_sync_connector() as client:
             assert client.command("WAITAOF", 1, 0, 5000) == [1, 0]
-        _kill_everybody(tmp_path)
+        _kill_embedded(tmp_path)
         assert isinstance(jobs.enqueue(b"after"), Enqueued)
         assert jobs.counts()["pending"] == 2
 
 
-def _kill_everybody(home: Path) -> None:
-    """Kill the keeper, then the server, of a home."""
+def _kill_embedded(home: Path) -> None:
+    """Kill the embedded daemon and then its server."""
     for command in (b"echomq.embedded.daemon", b"valkey-server"):
         for process in Path("/proc").iterdir():
             if not process.name.isdigit():
                 continue
             with contextlib.suppress(OSError):
                 line = (process / "cmdline").read_bytes()
-                if command in line and (os.fsencode(home) in line or _works_in(process, home)):
+                if command in line and (os.fsencode(home) in line or _has_cwd_in(process, home)):
                     os.kill(int(process.name), signal.SIGKILL)
-                    _wait_for_the_end(process)
+                    _wait_for_exit(process)
 
 
-def _works_in(process: Path, home: Path) -> bool:
+def _has_cwd_in(process: Path, home: Path) -> bool:
     return (process / "cwd").readlink().is_relative_to(home)
 
 
-def _wait_for_the_end(process: Path) -> None:
-    """Wait until a process has let go of its sockets: a dead leader's threads may hold them a moment longer."""
+def _wait_for_exit(process: Path) -> None:
+    """Wait until all threads have exited, because they keep the sockets open."""
     deadline = time.monotonic() + 10
-    while not _has_ended(process):
+    while not _has_exited(process):
         assert time.monotonic() < deadline
-        time.sleep(0.005)  # the end of a process that is no child of ours gives no signal
+        time.sleep(0.005)  # Not our child process, so waitpid() is unavailable.
 
 
-def _has_ended(process: Path) -> bool:
+def _has_exited(process: Path) -> bool:
     try:
         return b") Z " in (process / "stat").read_bytes() and len(list((process / "task").iterdir())) == 1
     except OSError:

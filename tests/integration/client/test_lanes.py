@@ -1,4 +1,4 @@
-"""The lanes of one queue through the application: both faces on a real server, and mistakes that are never sent."""
+"""The lanes clients against a real server."""
 
 import asyncio
 from functools import cache
@@ -34,7 +34,7 @@ from tests.support.servers import RealServer
 
 @pytest.fixture
 def app(server: RealServer, app: EchoMQ) -> EchoMQ:
-    """An application on an empty server: all tests here use one queue."""
+    """An application on an empty server, because all tests here share one queue."""
     server.execute("FLUSHALL")
     return app
 
@@ -51,13 +51,13 @@ def taken_lanes(app: EchoMQ, size: int) -> list[str | None]:
     return [job.lane for job in taken.jobs]
 
 
-def test_every_admission_takes_a_lane(app: EchoMQ) -> None:
+def test_every_enqueue_method_accepts_a_lane(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     ready = mail.enqueue(b"1", lane="acme", max_attempts=2)
     later = mail.enqueue_in(b"2", delay_ms=60_000, lane="acme")
     due = mail.enqueue_at(b"3", at_ms=0, lane="zoo")
-    assert [type(answer) for answer in (ready, later, due)] == [Enqueued, Scheduled, Scheduled]
-    assert [lane_of(app, answer.job_id) for answer in (ready, later, due)] == ["acme", "acme", "zoo"]
+    assert [type(verdict) for verdict in (ready, later, due)] == [Enqueued, Scheduled, Scheduled]
+    assert [lane_of(app, verdict.job_id) for verdict in (ready, later, due)] == ["acme", "acme", "zoo"]
     assert (lanes.depth("acme"), lanes.depth("zoo")) == (1, 0)
 
     assert mail.promote().count == 1
@@ -65,19 +65,19 @@ def test_every_admission_takes_a_lane(app: EchoMQ) -> None:
     assert mail.counts()["pending"] == 0, "none of them is in the flat set"
 
 
-def test_one_call_fills_many_lanes_and_says_which_jobs_were_there(app: EchoMQ) -> None:
+def test_enqueue_many_spans_lanes_and_reports_duplicates(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
-    own = mail.mint()
+    job_id = mail.mint()
 
-    answers = mail.enqueue_many([b"1", NewJob(own, b"2", lane="zoo"), NewJob(mail.mint(), b"3"), b"4"], lane="acme")
-    again = mail.enqueue_many([NewJob(own, b"2", lane="acme")])
+    results = mail.enqueue_many([b"1", NewJob(job_id, b"2", lane="zoo"), NewJob(mail.mint(), b"3"), b"4"], lane="acme")
+    repeated = mail.enqueue_many([NewJob(job_id, b"2", lane="acme")])
 
-    assert [lane_of(app, answer.job_id) for answer in answers] == ["acme", "zoo", None, "acme"]
-    assert again == [Duplicate(own)]
+    assert [lane_of(app, verdict.job_id) for verdict in results] == ["acme", "zoo", None, "acme"]
+    assert repeated == [Duplicate(job_id)]
     assert (lanes.depth("acme"), lanes.depth("zoo"), mail.counts()["pending"]) == (2, 1, 1)
 
 
-def test_a_job_that_exists_stays_in_its_lane_when_it_is_enqueued_into_another(app: EchoMQ) -> None:
+def test_duplicate_enqueue_keeps_original_lane(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     job = mail.enqueue(b"1", lane="acme").job_id
 
@@ -85,8 +85,8 @@ def test_a_job_that_exists_stays_in_its_lane_when_it_is_enqueued_into_another(ap
     assert (lanes.depth("acme"), lanes.depth("zoo")) == (1, 0)
 
 
-class Twice(NodeIdLease):
-    """Mints one id that exists already, and then new ones."""
+class CollidingLease(NodeIdLease):
+    """Mints an existing id once, and then new ones."""
 
     __slots__ = ("_first",)
 
@@ -103,21 +103,25 @@ class Twice(NodeIdLease):
 
 
 @pytest.mark.parametrize("lane", ["acme", None])
-def test_an_id_that_was_minted_twice_is_minted_anew_in_a_lane_too(app: EchoMQ, lane: str | None) -> None:
-    theirs = app.jobs_sync("mail").enqueue(b"theirs", lane="zoo").job_id
-    ours = SyncJobs("mail", app.session_manager.sync_executor, cache(lambda: Twice(theirs)), max_payload_bytes=10)
-    many = SyncJobs("mail", app.session_manager.sync_executor, cache(lambda: Twice(theirs)), max_payload_bytes=10)
+def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None) -> None:
+    existing_id = app.jobs_sync("mail").enqueue(b"theirs", lane="zoo").job_id
+    single_client = SyncJobs(
+        "mail", app.session_manager.sync_executor, cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
+    )
+    batch_client = SyncJobs(
+        "mail", app.session_manager.sync_executor, cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
+    )
 
-    one = ours.enqueue(b"ours", lane=lane)
-    others = many.enqueue_many([b"ours", b"ours"], lane=lane)
+    single = single_client.enqueue(b"ours", lane=lane)
+    others = batch_client.enqueue_many([b"ours", b"ours"], lane=lane)
 
-    assert [type(answer) for answer in (one, *others)] == [Enqueued] * 3
-    assert theirs not in [answer.job_id for answer in (one, *others)]
-    assert [lane_of(app, answer.job_id) for answer in (one, *others)] == [lane] * 3
-    assert lane_of(app, theirs) == "zoo"
+    assert [type(verdict) for verdict in (single, *others)] == [Enqueued] * 3
+    assert existing_id not in [verdict.job_id for verdict in (single, *others)]
+    assert [lane_of(app, verdict.job_id) for verdict in (single, *others)] == [lane] * 3
+    assert lane_of(app, existing_id) == "zoo"
 
 
-def test_lanes_have_turns_and_settings_change_them(app: EchoMQ) -> None:
+def test_weight_limit_and_pause_change_the_rotation(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     mail.enqueue_many([b"x"] * 20, lane="acme")
     mail.enqueue_many([b"x"] * 20, lane="zoo")
@@ -135,7 +139,7 @@ def test_lanes_have_turns_and_settings_change_them(app: EchoMQ) -> None:
     assert sorted(map(str, taken_lanes(app, 2))) == ["acme", "zoo"]
 
 
-def test_a_ceiling_holds_for_all_lanes_together(app: EchoMQ) -> None:
+def test_queue_concurrency_limit_covers_all_lanes(app: EchoMQ) -> None:
     mail = app.jobs_sync("mail")
     mail.enqueue_many([b"x"] * 3, lane="acme")
     mail.enqueue_many([b"x"] * 3)
@@ -149,20 +153,20 @@ def test_a_ceiling_holds_for_all_lanes_together(app: EchoMQ) -> None:
     assert len(taken_lanes(app, 10)) == 4
 
 
-def test_claims_by_hand_name_the_lane_and_are_settled_like_any_other(app: EchoMQ) -> None:
+def test_manual_claims(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     assert lanes.claim(lease_ms=1000) == Empty()
     assert lanes.claim_weighted(lease_ms=1000) == ()
     mail.enqueue_many([b"x"] * 9, lane="acme")
     lanes.set_weight("acme", 2)
 
-    one = lanes.claim(lease_ms=60_000)
-    two, rest = lanes.claim_weighted(lease_ms=60_000), lanes.claim_lane(lease_ms=60_000, size=5)
-    assert isinstance(one, Claimed)
-    assert not isinstance(two, Paused)
-    assert not isinstance(rest, Paused)
-    assert (one.lane, len(two), len(rest)) == ("acme", 2, 5)
-    assert mail.complete(one.job_id, one.token) == Completed(one.job_id)
+    claimed = lanes.claim(lease_ms=60_000)
+    weighted, batch = lanes.claim_weighted(lease_ms=60_000), lanes.claim_lane(lease_ms=60_000, size=5)
+    assert isinstance(claimed, Claimed)
+    assert not isinstance(weighted, Paused)
+    assert not isinstance(batch, Paused)
+    assert (claimed.lane, len(weighted), len(batch)) == ("acme", 2, 5)
+    assert mail.complete(claimed.job_id, claimed.token) == Completed(claimed.job_id)
 
     mail.pause()
     assert lanes.claim(lease_ms=1000) == lanes.claim_weighted(lease_ms=1000) == lanes.claim_lane(lease_ms=1000)
@@ -170,7 +174,7 @@ def test_claims_by_hand_name_the_lane_and_are_settled_like_any_other(app: EchoMQ
     assert lanes.depth("acme") == 1
 
 
-def test_a_lane_takes_back_its_own_lapsed_jobs_only(app: EchoMQ) -> None:
+def test_reap_only_affects_the_given_lane(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     mail.enqueue(b"x", lane="acme")
     mail.enqueue(b"x", lane="zoo")
@@ -178,13 +182,13 @@ def test_a_lane_takes_back_its_own_lapsed_jobs_only(app: EchoMQ) -> None:
         for _ in range(2):
             claimed = lanes.claim(lease_ms=60_000)
             assert isinstance(claimed, Claimed)
-            client.command("ZADD", mail.keys.active, 1, bytes(claimed.job_id))  # its lease has lapsed long ago
+            client.command("ZADD", mail.keys.active, 1, bytes(claimed.job_id))  # Expire the lease.
 
     assert lanes.reap("acme", max_attempts=5) == 1
     assert (lanes.depth("acme"), lanes.depth("zoo"), mail.counts()["active"]) == (1, 0, 1)
 
 
-def test_a_waiting_job_moves_to_another_lane(app: EchoMQ) -> None:
+def test_reassign(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     job = mail.enqueue(b"x", lane="acme").job_id
 
@@ -196,7 +200,7 @@ def test_a_waiting_job_moves_to_another_lane(app: EchoMQ) -> None:
     assert (lanes.reassign(flat, "zoo"), lanes.reassign(absent, "zoo")) == (Gone(flat), Gone(absent))
 
 
-def test_a_lane_is_emptied_in_slices_and_its_settings_stay(app: EchoMQ) -> None:
+def test_drain_works_in_batches_and_keeps_settings(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     mail.enqueue_many([b"x"] * 1500, lane="acme")
     lanes.set_weight("acme", 5)
@@ -210,9 +214,9 @@ def test_a_lane_is_emptied_in_slices_and_its_settings_stay(app: EchoMQ) -> None:
     assert list(lanes.list_all()) == []
 
 
-async def test_the_face_for_asyncio_walks_more_lanes_than_a_slice_has(server: RealServer, app: EchoMQ) -> None:
-    async with EchoMQ(server.url) as aio:
-        mail, lanes = aio.jobs("mail"), aio.lanes("mail")
+async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> None:
+    async with EchoMQ(server.url) as async_app:
+        mail, lanes = async_app.jobs("mail"), async_app.lanes("mail")
         names = [f"t{n:04}" for n in range(2500)]
         await mail.enqueue_many([NewJob(await mail.mint(), b"x", lane=name) for name in names])
         await asyncio.gather(lanes.pause("t0001"), lanes.set_limit("t0002", 3))
@@ -233,14 +237,14 @@ async def test_the_face_for_asyncio_walks_more_lanes_than_a_slice_has(server: Re
             break
 
 
-def test_settings_without_jobs_and_lanes_of_other_speakers_are_listed_once_each(app: EchoMQ) -> None:
+def test_lists_empty_and_unregistered_lanes_once(app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     mail.enqueue(b"x", lane="t0007")
     with app.session.create_sync_connector() as client:
         for name in (f"t{n:04}" for n in range(1200)):
             client.command("HSET", mail.keys.group_weight, name, 2)
             client.command("SADD", mail.keys.paused, name)
-        # As another speaker leaves them: it keeps no registry of lanes, and may use any bytes.
+        # Another client implementation does not register its lanes and may use arbitrary bytes as names.
         client.command("ZADD", mail.keys.base + b"g:\xff\x1b:pending", 0, bytes(mail.mint()))
         client.command("RPUSH", mail.keys.ring, b"\xff\x1b")
 
@@ -251,7 +255,7 @@ def test_settings_without_jobs_and_lanes_of_other_speakers_are_listed_once_each(
         assert {f"t{n:04}" for n in range(1200)} < set(found)
 
 
-def test_pages_of_different_sizes_tell_each_setting_once(app: EchoMQ) -> None:
+def test_page_size_may_change_between_pages(app: EchoMQ) -> None:
     lanes, names = app.lanes_sync("mail"), [f"t{n:04}" for n in range(3000)]
     with app.session.create_sync_connector() as client:
         client.command("SADD", app.jobs_sync("mail").keys.paused, *names)
@@ -261,44 +265,44 @@ def test_pages_of_different_sizes_tell_each_setting_once(app: EchoMQ) -> None:
     assert sorted(info.lane for page in pages for info in page.lanes) == names
 
 
-async def test_one_lane_and_its_jobs_are_read_by_both_faces(server: RealServer, app: EchoMQ) -> None:
+async def test_get_and_browse(server: RealServer, app: EchoMQ) -> None:
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
-    ids = [answer.job_id for answer in mail.enqueue_many([b"x"] * 5, lane="acme")]
+    ids = [verdict.job_id for verdict in mail.enqueue_many([b"x"] * 5, lane="acme")]
     mail.enqueue(b"x", lane="zoo")
     lanes.set_limit("acme", 3)
     running = lanes.claim(lease_ms=60_000)
     assert isinstance(running, Claimed)
     assert running.job_id == ids[0]
 
-    told = LaneInfo(lane="acme", depth=4, in_flight=1, limit=3, weight=1, paused=False, oldest=ids[1])
-    nobody = LaneInfo(lane="nobody", depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None)
-    assert (lanes.get("acme"), lanes.get("nobody")) == (told, nobody)
+    expected = LaneInfo(lane="acme", depth=4, in_flight=1, limit=3, weight=1, paused=False, oldest=ids[1])
+    unknown_lane = LaneInfo(lane="nobody", depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None)
+    assert (lanes.get("acme"), lanes.get("nobody")) == (expected, unknown_lane)
     page = lanes.browse("acme", limit=3)
     assert [job.job_id for job in page.jobs] == ids[:1:-1]
     assert [job.job_id for job in lanes.browse("acme", limit=3, after=page.after).jobs] == [ids[1]]
     assert mail.browse("pending").jobs == ()
-    async with EchoMQ(server.url) as aio:
-        assert await aio.lanes("mail").get("acme") == told
-        oldest = await aio.lanes("mail").browse("acme", newest_first=False)
+    async with EchoMQ(server.url) as async_app:
+        assert await async_app.lanes("mail").get("acme") == expected
+        oldest = await async_app.lanes("mail").browse("acme", newest_first=False)
         assert [job.job_id for job in oldest.jobs] == ids[1:]
-        assert await aio.jobs("mail").browse("pending", lane="acme", newest_first=False) == oldest
-        with pytest.raises(InvalidOptionError, match="pending only"):
-            await aio.jobs("mail").browse("dead", lane="acme")
+        assert await async_app.jobs("mail").browse("pending", lane="acme", newest_first=False) == oldest
+        with pytest.raises(InvalidOptionError, match="pending"):
+            await async_app.jobs("mail").browse("dead", lane="acme")
 
 
-def test_a_wake_up_is_passed_on_where_something_waits_and_none_lies_there(app: EchoMQ) -> None:
+def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
     mail = app.jobs_sync("mail")
-    assert mail.wake(wakeups=3) is False, "nothing waits"
+    assert mail.wake(wakeups=3) is False, "no pending jobs"
     mail.enqueue_many([b"x"] * 3, lane="acme")
     with app.session.create_sync_connector() as client:
         client.command("DEL", mail.keys.wake)
         assert mail.wake(wakeups=3, watcher="w") is True
-        assert mail.wake(wakeups=3) is False, "one lies there already"
+        assert mail.wake(wakeups=3) is False, "a token already exists"
         assert client.command("LRANGE", mail.keys.wake, 0, -1) == [b"3"]
 
 
 @pytest.mark.parametrize("name", ["", "a b", "{x}", "a:b", "é", "x" * 129])
-def test_a_name_that_no_lane_can_have_is_refused_before_anything_is_sent(name: str) -> None:
+def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
     app = EchoMQ("unix:///nowhere", node_id=1)
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     for call in (
@@ -324,7 +328,7 @@ def test_a_name_that_no_lane_can_have_is_refused_before_anything_is_sent(name: s
     app.close()
 
 
-def test_numbers_that_cannot_be_are_refused_before_anything_is_sent() -> None:
+def test_invalid_numbers_are_rejected_before_sending() -> None:
     app = EchoMQ("unix:///nowhere", node_id=1)
     mail, lanes = app.jobs_sync("mail"), app.lanes_sync("mail")
     for call in (
@@ -347,12 +351,12 @@ def test_numbers_that_cannot_be_are_refused_before_anything_is_sent() -> None:
     app.close()
 
 
-async def test_the_lanes_of_a_closed_application_say_so(server: RealServer) -> None:
+async def test_calls_fail_after_close(server: RealServer) -> None:
     app = EchoMQ(server.url)
-    lanes, blocking = app.lanes("closed"), app.lanes_sync("closed")
-    assert await lanes.depth("acme") == blocking.depth("acme") == 0
+    lanes, lanes_sync = app.lanes("closed"), app.lanes_sync("closed")
+    assert await lanes.depth("acme") == lanes_sync.depth("acme") == 0
     await app.aclose()
-    with pytest.raises(ClosedError, match="enter it again"):
+    with pytest.raises(ClosedError, match="Reopen it"):
         await lanes.depth("acme")
-    with pytest.raises(ClosedError, match="enter it again"):
-        blocking.depth("acme")
+    with pytest.raises(ClosedError, match="Reopen it"):
+        lanes_sync.depth("acme")

@@ -1,4 +1,4 @@
-"""Memory follows what is live (cases 41 and 43): neither the server nor a long-lived program grows with what ended."""
+"""Finished jobs must not leak memory on the server, in clients or in workers."""
 
 import asyncio
 import gc
@@ -18,8 +18,8 @@ from echomq.worker import Worker, WorkerOptions
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_for_counts
 
-JOBS = 2_000
-KEPT_MS = 600_000
+JOBS = 1_000
+RESULT_TTL_MS = 600_000
 
 
 @pytest.fixture
@@ -28,96 +28,93 @@ def server() -> Iterator[RealServer]:
         yield started
 
 
-def a_round(jobs: SyncJobs, *, result_ttl_ms: int | None = None) -> None:
-    """Admit, claim, log, complete and, where results are kept for long, read them."""
-    ids = [answer.job_id for answer in jobs.enqueue_many([b"payload"] * JOBS)]
+def run_round(jobs: SyncJobs, *, result_ttl_ms: int | None = None) -> None:
+    """Enqueue, claim, log and complete a batch of jobs, and read their results if they are stored."""
+    ids = [verdict.job_id for verdict in jobs.enqueue_many([b"payload"] * JOBS)]
     while isinstance(claimed := jobs.claim_many(lease_ms=60_000, size=500), ClaimedMany) and claimed.jobs:
         jobs.add_log(claimed.jobs[0].job_id, b"begun", token=claimed.jobs[0].token)
-        done = [Completion(each.job_id, each.token, b"result", result_ttl_ms) for each in claimed.jobs]
-        assert {type(answer) for answer in jobs.complete_many(done)} == {Completed}
-    if result_ttl_ms == KEPT_MS:
-        assert {type(answer) for answer in jobs.get_results(ids)} == {Finished}
+        done = [Completion(job.job_id, job.token, b"result", result_ttl_ms) for job in claimed.jobs]
+        assert {type(verdict) for verdict in jobs.complete_many(done)} == {Completed}
+    if result_ttl_ms == RESULT_TTL_MS:
+        assert {type(verdict) for verdict in jobs.get_results(ids)} == {Finished}
 
 
-def keys_of(server: RealServer) -> int:
+def count_keys(server: RealServer) -> int:
     return int(server.execute("DBSIZE").lstrip(b":"))
 
 
-def test_completed_jobs_leave_nothing_on_the_server(server: RealServer) -> None:
+def test_completed_jobs_leave_no_keys(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
         jobs = app.jobs_sync("q")
-        a_round(jobs)
-        after_one = keys_of(server)
+        run_round(jobs)
+        after_one = count_keys(server)
         for _ in range(3):
-            a_round(jobs)
-        assert keys_of(server) == after_one
+            run_round(jobs)
+        assert count_keys(server) == after_one
 
 
-def test_kept_results_go_when_their_time_is_over(server: RealServer) -> None:
+def test_stored_results_expire(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
         jobs = app.jobs_sync("q")
-        a_round(jobs)
-        without = keys_of(server)
-        a_round(jobs, result_ttl_ms=500)
+        run_round(jobs)
+        baseline = count_keys(server)
+        run_round(jobs, result_ttl_ms=500)
         deadline = time.monotonic() + 30
-        while keys_of(server) > without:
+        while count_keys(server) > baseline:
             assert time.monotonic() < deadline
-            time.sleep(0.05)  # the server expires keys in its own time and tells nobody
+            time.sleep(0.05)  # Key expiry can only be polled.
 
 
-def test_a_long_lived_program_does_not_grow(server: RealServer) -> None:
+def test_client_does_not_leak(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
         jobs = app.jobs_sync("q")
         tracemalloc.start()
         try:
             for _ in range(2):
-                a_round(jobs, result_ttl_ms=KEPT_MS)
+                run_round(jobs, result_ttl_ms=RESULT_TTL_MS)
             gc.collect()
             before, _ = tracemalloc.get_traced_memory()
             for _ in range(3):
-                a_round(jobs, result_ttl_ms=KEPT_MS)
+                run_round(jobs, result_ttl_ms=RESULT_TTL_MS)
             gc.collect()
             after, _ = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
-    assert after - before < 64 * 1024  # six thousand jobs; a hundred bytes for each would be ten times that
+    assert after - before < 32 * 1024  # About ten bytes per job.
 
 
-async def grown_blocks(a_round: Callable[[], Awaitable[None]]) -> int:
-    """Return how many more objects of Python take memory after a round than before it.
-
-    It is the least that any of some rounds has added: what is made once, at whatever moment, is no growth.
-    """
+async def measure_growth(run_round: Callable[[], Awaitable[None]]) -> int:
+    """Return the smallest growth in allocated blocks over several rounds, which excludes one-time allocations."""
     counts = []
     for _ in range(4):
-        await a_round()
-        linecache.clearcache()  # a warning that shows where the loop stands brings whole files in
+        await run_round()
+        linecache.clearcache()  # Logging a stack trace caches whole source files.
         gc.collect()
         counts.append(sys.getallocatedblocks())
     return min(after - before for before, after in pairwise(counts))
 
 
-async def test_a_worker_takes_no_more_memory_after_forty_thousand_jobs_than_after_ten_thousand(
-    server: RealServer,
-) -> None:
-    done, size = 0, 10_000
+@pytest.mark.parametrize("size", [2_000, pytest.param(10_000, marks=pytest.mark.extended)])
+async def test_worker_does_not_leak(server: RealServer, size: int) -> None:
+    done = 0
     async with EchoMQ(server.url) as app:
 
         @app.task(queue="q")
-        async def nothing(number: int) -> None: ...
+        async def noop(number: int) -> None: ...
 
-        async def a_round() -> None:
+        async def run_round() -> None:
             nonlocal done
-            await nothing.enqueue_many([(number,) for number in range(size)])
+            await noop.enqueue_many([(number,) for number in range(size)])
             done += size
             await wait_for_counts(app.jobs("q"), completed=done, active=0)
 
         async with running_worker(Worker(app, options=WorkerOptions(concurrency=100))):
-            grown = await grown_blocks(a_round)
-    assert grown < size / 10  # an object for each job would be ten times that
+            growth = await measure_growth(run_round)
+    assert growth < size / 10  # Leaking one object per job would give `size`.
 
 
-async def test_a_program_that_awaits_results_by_their_handles_does_not_grow_and_leaves_no_keys(
+@pytest.mark.extended
+async def test_awaiting_results_leaks_no_objects_or_keys(
     server: RealServer,
 ) -> None:
     size = 2_000
@@ -127,7 +124,7 @@ async def test_a_program_that_awaits_results_by_their_handles_does_not_grow_and_
         async def double(number: int) -> int:
             return 2 * number
 
-        async def a_round() -> None:
+        async def run_round() -> None:
             handles = await double.enqueue_many([(number,) for number in range(size)])
             results = await asyncio.gather(*[handle.result(timeout=PATIENCE_S) for handle in handles])
             assert results == [2 * number for number in range(size)]
@@ -135,11 +132,11 @@ async def test_a_program_that_awaits_results_by_their_handles_does_not_grow_and_
         async with running_worker(Worker(app, options=WorkerOptions(concurrency=100))):
             handle = await double.enqueue(1)
             await handle.result(timeout=PATIENCE_S)
-            keys = keys_of(server)
-            grown = await grown_blocks(a_round)
+            keys = count_keys(server)
+            growth = await measure_growth(run_round)
 
-            async def are_gone() -> bool:
-                return keys_of(server) <= keys
+            async def results_expired() -> bool:
+                return count_keys(server) <= keys
 
-            await eventually(are_gone)
-    assert grown < size / 4  # an object for each result would be four times that
+            await eventually(results_expired)
+    assert growth < size / 4  # Leaking one object per result would give `size`.

@@ -1,4 +1,4 @@
-"""Calls for many jobs that fail in the middle: the caller learns what is in the queue, and enqueues the rest safely."""
+"""A bulk enqueue that fails partway reports what was enqueued, so that the rest can be retried safely."""
 
 import contextlib
 import socket
@@ -16,20 +16,20 @@ from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
 from tests.support.servers import RealServer
 
-TOTAL = 3_000  # steps of equal size, whichever comes first
-PATIENT = ConnectionOptions(reply_timeout=60)  # each command takes its time on its way through the relay
-MARK = b'"note"'  # stands in the payload of each job
+TOTAL = 3_000  # Three full batches.
+OPTIONS = ConnectionOptions(reply_timeout=60)  # The proxy is slow.
+MARKER = b'"note"'  # Appears in every payload.
 
 
-def relay(server: RealServer, *, cut_after: int | None = None, lands: bool = False) -> Script:
-    """Hand everything on to a server, and cut the link at the step after so many that admitted jobs.
+def proxy(server: RealServer, *, cut_after: int | None = None, is_applied: bool = False) -> Script:
+    """Proxy to a real server, and disconnect after `cut_after` successful enqueue calls.
 
-    With `lands` that one happens, and its answer is lost.
+    With `is_applied`, the next call still reaches the server and only its reply is lost.
     """
 
-    def ask(upstream: socket.socket, words: list[bytes]) -> tuple[bytes, bool]:
-        """Return the raw reply, and whether it is none of an error."""
-        upstream.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
+    def forward(upstream: socket.socket, command: list[bytes]) -> tuple[bytes, bool]:
+        """Return the raw reply and whether it was successful."""
+        upstream.sendall(b"*%d\r\n" % len(command) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in command))
         reader, raw = hiredis.Reader(), b""
         while (reply := reader.gets()) is False:
             if not (data := upstream.recv(65536)):
@@ -38,26 +38,26 @@ def relay(server: RealServer, *, cut_after: int | None = None, lands: bool = Fal
             reader.feed(data)
         return raw, not isinstance(reply, hiredis.ReplyError)
 
-    def follow(talk: ScriptedConnection) -> None:
-        left = cut_after
+    def script(conn: ScriptedConnection) -> None:
+        calls_left = cut_after
         with socket.socket(socket.AF_UNIX) as upstream, contextlib.suppress(EOFError):
             upstream.connect(server.unix_path)
             while True:
-                words = talk.read_command()
-                admits = words[0] in (b"EVALSHA", b"EVAL") and any(MARK in word for word in words[-4:])
-                if admits and left == 0 and not lands:
-                    return talk.half_close()
-                raw, is_done = ask(upstream, words)
-                if admits and is_done and left is not None:  # else the server has forgotten the script
-                    if left == 0:
-                        return talk.half_close()
-                    left -= 1
-                talk.send(raw)
+                command = conn.read_command()
+                is_enqueue = command[0] in (b"EVALSHA", b"EVAL") and any(MARKER in arg for arg in command[-4:])
+                if is_enqueue and calls_left == 0 and not is_applied:
+                    return conn.half_close()
+                raw, succeeded = forward(upstream, command)
+                if is_enqueue and succeeded and calls_left is not None:  # Do not count NOSCRIPT errors.
+                    if calls_left == 0:
+                        return conn.half_close()
+                    calls_left -= 1
+                conn.send(raw)
 
-    return follow
+    return script
 
 
-def noting(app: EchoMQ, queue: str) -> Task[..., None]:
+def define_note(app: EchoMQ, queue: str) -> Task[..., None]:
     @app.task(queue=queue)
     async def note(number: int) -> None: ...
 
@@ -65,38 +65,42 @@ def noting(app: EchoMQ, queue: str) -> Task[..., None]:
 
 
 Items = Callable[[Task[..., None]], Sequence[Any]]
-KINDS: dict[str, tuple[Items, int, int]] = {
-    # What is enqueued, after how many steps the link is cut, and how many jobs a step has.
+SCENARIOS: dict[str, tuple[Items, int, int]] = {
+    # The items to enqueue, the number of calls before the disconnect, and the jobs per call.
     "tuples": (lambda note: [(number,) for number in range(TOTAL)], 1, 1_000),
     "messages": (lambda note: [note.options(lane="a").message(number) for number in range(TOTAL)], 2, 1_000),
     "later": (lambda note: [note.options(delay=60).message(number) for number in range(TOTAL // 10)], 130, 1),
 }
 
 
-@pytest.mark.parametrize("lands", [False, True], ids=["not-sent", "not-answered"])
-@pytest.mark.parametrize("kind", KINDS)
-async def test_a_link_that_dies_between_the_steps_leaves_handles_and_a_rest_that_can_be_enqueued(
-    server: RealServer, queue: str, kind: str, lands: bool
+@pytest.mark.parametrize("is_applied", [False, True], ids=["not-sent", "reply-lost"])
+@pytest.mark.parametrize("scenario", SCENARIOS)
+async def test_remaining_messages_can_be_enqueued_after_disconnect(
+    server: RealServer, queue: str, scenario: str, is_applied: bool
 ) -> None:
-    items, steps, step = KINDS[kind]
-    with scripted_server(relay(server, cut_after=steps, lands=lands), relay(server)) as peer:
-        async with EchoMQ(peer.url, connection=PATIENT) as app:
-            note = noting(app, queue)
-            given = items(note)
-            total = len(given)
-            with pytest.raises(PartialEnqueueError, match=f"{steps * step} of {total} jobs are known") as caught:
-                await note.enqueue_many(given)
+    items, calls, batch_size = SCENARIOS[scenario]
+    with scripted_server(proxy(server, cut_after=calls, is_applied=is_applied), proxy(server)) as peer:
+        async with EchoMQ(peer.url, connection=OPTIONS) as app:
+            note = define_note(app, queue)
+            inputs = items(note)
+            total = len(inputs)
+            with pytest.raises(PartialEnqueueError, match=f"{calls * batch_size} of {total} jobs") as caught:
+                await note.enqueue_many(inputs)
             error = caught.value
             assert isinstance(error.cause, OutcomeUnknownError)
             assert error.__cause__ is error.cause
-            known = [handle for handle in error.results if handle is not None]
-            assert (len(error.results), len(known), len(error.remaining)) == (total, steps * step, total - steps * step)
+            confirmed = [handle for handle in error.results if handle is not None]
+            assert (len(error.results), len(confirmed), len(error.remaining)) == (
+                total,
+                calls * batch_size,
+                total - calls * batch_size,
+            )
 
-            rest = await note.enqueue_many(error.remaining)
-            landed = min(step, len(rest)) if lands else 0
-            assert sum(not handle.is_new for handle in rest) == landed
-            again = iter(rest)
-            handles = [handle or next(again) for handle in error.results]
+            remaining = await note.enqueue_many(error.remaining)
+            duplicates = min(batch_size, len(remaining)) if is_applied else 0
+            assert sum(not handle.is_new for handle in remaining) == duplicates
+            retried = iter(remaining)
+            handles = [handle or next(retried) for handle in error.results]
             rows = [await app.jobs(queue).get_job(handle.job_id) for handle in handles[:: total // 50]]
             numbers = [
                 app.registry.decode(row.payload).to_call_args({})[1] for row in rows if isinstance(row, StoredJob)
@@ -106,25 +110,25 @@ async def test_a_link_that_dies_between_the_steps_leaves_handles_and_a_rest_that
             assert counts["pending"] + counts["schedule"] + (await app.lanes(queue).depth("a")) == total
 
 
-def test_plain_code_learns_the_same_of_jobs_of_bytes(server: RealServer, queue: str) -> None:
+def test_remaining_raw_jobs_can_be_enqueued_after_disconnect(server: RealServer, queue: str) -> None:
     with (
-        scripted_server(relay(server, cut_after=1), relay(server)) as peer,
-        EchoMQ(peer.url, connection=PATIENT) as app,
+        scripted_server(proxy(server, cut_after=1), proxy(server)) as peer,
+        EchoMQ(peer.url, connection=OPTIONS) as app,
     ):
         jobs = app.jobs_sync(queue)
-        payloads = [MARK + b"%d" % number for number in range(TOTAL)]
+        payloads = [MARKER + b"%d" % number for number in range(TOTAL)]
         with pytest.raises(PartialEnqueueError) as caught:
             jobs.enqueue_many(payloads)
-        rest = caught.value.remaining
-        assert Counter(map(type, rest)) == {NewJob: TOTAL - 1_000}
-        assert {one.payload for one in rest} < set(payloads)
-        assert len(jobs.enqueue_many(rest)) == len(rest)
+        remaining = caught.value.remaining
+        assert Counter(map(type, remaining)) == {NewJob: TOTAL - 1_000}
+        assert {job.payload for job in remaining} < set(payloads)
+        assert len(jobs.enqueue_many(remaining)) == len(remaining)
         assert jobs.counts()["pending"] == TOTAL
 
 
-async def test_a_call_of_which_nothing_was_enqueued_raises_the_plain_reason(server: RealServer, queue: str) -> None:
+async def test_original_error_is_raised_if_nothing_was_enqueued(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url) as app:
-        jobs, note = app.jobs(queue), noting(app, queue)
+        jobs, note = app.jobs(queue), define_note(app, queue)
         server.execute("SET", jobs.keys.pending.decode(), "no set")
         try:
             for items in ([(1,)] * TOTAL, [note.options(lane="a").message(1), note.message(1)]):

@@ -1,13 +1,12 @@
-"""A signal handler, or a `__del__`, that enqueues while it interrupts another call of its thread never waits for it."""
+"""Enqueueing from a signal handler or `__del__` during another call must never deadlock."""
 
 import asyncio
 from collections.abc import Callable
 
 import pytest
 
-import echomq.client.connections
-import echomq.client.node_lease
 from echomq import EchoMQ
+from echomq.client import session
 from echomq.client.connections import ServerAddress
 from echomq.client.node_lease import NodeIdLease
 from echomq.connector.sync.connection import SyncConnection
@@ -18,26 +17,26 @@ from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 
 
-def interrupted(patch: pytest.MonkeyPatch, place: type, step: str, call: Callable[[], object]) -> list[object]:
-    """Have this call made once as a step begins, as a signal handler would, and return what comes of it."""
-    plain = getattr(place, step)
-    came: list[object] = []
+def interrupt_once(patch: pytest.MonkeyPatch, cls: type, method: str, call: Callable[[], object]) -> list[object]:
+    """Run `call` once on entry to a method, as a signal handler could. The returned list receives the outcome."""
+    original = getattr(cls, method)
+    outcomes: list[object] = []
 
-    def first_calls(*args: object, **more: object) -> object:
-        if not came:
-            came.append(None)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        if not outcomes:
+            outcomes.append(None)
             try:
-                came[0] = call()
+                outcomes[0] = call()
             except ReentrantCallError as error:
-                came[0] = error
-        return plain(*args, **more)
+                outcomes[0] = error
+        return original(*args, **kwargs)
 
-    patch.setattr(place, step, first_calls)
-    return came
+    patch.setattr(cls, method, wrapper)
+    return outcomes
 
 
 @pytest.mark.parametrize(
-    ("place", "step", "is_served"),
+    ("cls", "method", "succeeds"),
     [
         (ServerAddress, "resolve", False),
         (SyncConnection, "exchange", False),
@@ -46,24 +45,24 @@ def interrupted(patch: pytest.MonkeyPatch, place: type, step: str, call: Callabl
         (NodeIdLease, "mint", True),
     ],
 )
-def test_a_call_that_interrupts_the_first_one_is_served_or_refused(
-    server: RealServer, monkeypatch: pytest.MonkeyPatch, place: type, step: str, is_served: bool
+def test_nested_enqueue_succeeds_or_raises(
+    server: RealServer, monkeypatch: pytest.MonkeyPatch, cls: type, method: str, succeeds: bool
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(echomq.client.connections, "LEASE_WAIT_MS", 1)  # nobody is to wait at all
+        patch.setattr(session, "LEASE_WAIT_MS", 1)  # Fail quickly if the call does wait.
         app = EchoMQ(server.url)
         jobs = app.jobs_sync("interrupted")
-        came = interrupted(patch, place, step, lambda: jobs.enqueue(b"of the handler"))
+        outcomes = interrupt_once(patch, cls, method, lambda: jobs.enqueue(b"of the handler"))
         assert isinstance(jobs.enqueue(b"x"), Enqueued)
-    (answer,) = came
-    assert isinstance(answer, Enqueued if is_served else ReentrantCallError)
+    (outcome,) = outcomes
+    assert isinstance(outcome, Enqueued if succeeds else ReentrantCallError)
     assert isinstance(jobs.enqueue(b"x"), Enqueued)
     app.close()
 
 
-def test_an_id_that_is_minted_in_the_middle_of_another_is_none_twice() -> None:
-    class Interrupts:
-        """A clock that stands, and mints once in the middle of each other mint."""
+def test_nested_mint_produces_unique_ids() -> None:
+    class ReentrantClock:
+        """A frozen clock that mints an id in the middle of every outer mint."""
 
         is_busy = True
 
@@ -78,7 +77,7 @@ def test_an_id_that_is_minted_in_the_middle_of_another_is_none_twice() -> None:
             return 0
 
     ids: list[bytes] = []
-    clock = Interrupts()
+    clock = ReentrantClock()
     minter = Minter(1, clock=clock)
     clock.is_busy = False
     for _ in range(100):
@@ -87,13 +86,13 @@ def test_an_id_that_is_minted_in_the_middle_of_another_is_none_twice() -> None:
     assert len(set(ids)) == len(ids) == 600
 
 
-async def test_plain_code_in_a_loop_does_not_wait_for_a_coroutine_of_the_loop(
+async def test_sync_call_does_not_wait_for_lease_request_on_its_own_loop(
     server: RealServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(echomq.client.connections, "LEASE_WAIT_MS", 1)
+    monkeypatch.setattr(session, "LEASE_WAIT_MS", 1)
     async with EchoMQ(server.url) as app:
         leasing = asyncio.create_task(app.jobs("interrupted").enqueue(b"x"))
-        while app.session.node_lease._state._in_flight is None:  # noqa: ASYNC110 - nobody tells
+        while app.session.node_lease._state._in_flight is None:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0)
         assert isinstance(app.jobs_sync("interrupted").enqueue(b"x"), Enqueued)
         assert isinstance(await leasing, Enqueued)
@@ -105,20 +104,20 @@ from echomq import EchoMQ
 from echomq.errors import ReentrantCallError
 
 app = EchoMQ(sys.argv[1])
-came = []
+outcomes = []
 
 @app.task(queue="interrupted")
 def work() -> None: ...
 
 def handle(*_):
     try:
-        came.append(work.enqueue_sync())
+        outcomes.append(work.enqueue_sync())
     except ReentrantCallError as error:
-        came.append(error)
+        outcomes.append(error)
 
 signal.signal(signal.SIGALRM, handle)
 signal.setitimer(signal.ITIMER_REAL, 0.0001, 0.0013)
-while len(came) < 300:
+while len(outcomes) < 300:
     work.enqueue_sync()
 signal.setitimer(signal.ITIMER_REAL, 0)
 work.enqueue_sync()
@@ -126,5 +125,5 @@ app.close()
 """
 
 
-def test_a_signal_handler_that_enqueues_stops_nothing(server: RealServer) -> None:
+def test_enqueue_from_real_signal_handler(server: RealServer) -> None:
     run_python("-W", "error", "-c", HANDLER, server.url)

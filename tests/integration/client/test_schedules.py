@@ -1,6 +1,6 @@
-"""The schedules of one queue through the application: both faces on a real server, wrong clocks, and many who fire.
+"""The schedules clients against a real server.
 
-Time passes as in the contract tests: every instant in the database is moved back (tests/support/lua_body.py).
+Time is advanced by shifting every timestamp in the database back. See tests/support/lua_body.py.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ def url(server: RealServer) -> str:
 
 @pytest.fixture
 def time(server: RealServer) -> Iterator[LuaBody]:
-    """What lets time pass, and stops with an empty database."""
+    """Control over the time of an empty database."""
     body = LuaBody(server.unix_path)
     body.flush()
     yield body
@@ -85,11 +85,11 @@ def row_of(app: EchoMQ, job: JobId) -> StoredJob:
     return row
 
 
-# --- declaring --------------------------------------------------------------------------------------------------------
+# Registering
 
 
-def test_a_declaration_stands_as_it_was_made(schedules: SyncSchedules, time: LuaBody) -> None:
-    made = schedules.register(
+def test_register_stores_all_fields(schedules: SyncSchedules, time: LuaBody) -> None:
+    registered = schedules.register(
         "nightly",
         Cron("30 2 * * *", "Europe/Berlin"),
         b"report",
@@ -97,7 +97,7 @@ def test_a_declaration_stands_as_it_was_made(schedules: SyncSchedules, time: Lua
         max_attempts=2,
         misfire=MisfirePolicy.skip(),
     )
-    assert made.change is ScheduleChange.CREATED
+    assert registered.change is ScheduleChange.CREATED
     found = stored(schedules, "nightly")
     assert found.trigger == Cron("30 2 * * *", "Europe/Berlin")
     assert (found.payload, found.lane, found.max_attempts, found.misfire) == (
@@ -106,60 +106,62 @@ def test_a_declaration_stands_as_it_was_made(schedules: SyncSchedules, time: Lua
         2,
         MisfirePolicy.skip(),
     )
-    assert found.next_at_ms == made.next_at_ms == next(Cron("30 2 * * *", "Europe/Berlin").runs_after(server_now(time)))
+    assert (
+        found.next_at_ms
+        == registered.next_at_ms
+        == next(Cron("30 2 * * *", "Europe/Berlin").runs_after(server_now(time)))
+    )
     assert found.next_runs(3) == tuple(islice(Cron("30 2 * * *", "Europe/Berlin").runs_after(server_now(time)), 3))
 
 
-def test_many_are_declared_in_one_round_trip_and_again_by_every_worker(app: EchoMQ, time: LuaBody) -> None:
+def test_concurrent_register_many_is_idempotent(app: EchoMQ, time: LuaBody) -> None:
     new = [NewSchedule(name=f"s{number}", trigger=QUARTERS, payload=b"") for number in range(30)]
     new += [NewSchedule(name=f"p{number}", trigger=Every(HOUR + number), payload=b"") for number in range(30)]
 
-    async def declare() -> list[ScheduleRegistered]:
+    async def register() -> list[ScheduleRegistered]:
         return await app.schedules("mail").register_many(new)
 
-    async def all_at_once() -> list[list[ScheduleRegistered]]:
-        return await asyncio.gather(*[declare() for _ in range(5)])
+    async def register_concurrently() -> list[list[ScheduleRegistered]]:
+        return await asyncio.gather(*[register() for _ in range(5)])
 
-    first, *others = asyncio.run(all_at_once())
-    assert {one.change for one in first} == {ScheduleChange.CREATED}
-    for told in others:
-        assert {one.change for one in told} == {ScheduleChange.KEPT}
-        assert [one.next_at_ms for one in told] == [one.next_at_ms for one in first]
+    first, *others = asyncio.run(register_concurrently())
+    assert {schedule.change for schedule in first} == {ScheduleChange.CREATED}
+    for registrations in others:
+        assert {schedule.change for schedule in registrations} == {ScheduleChange.KEPT}
+        assert [schedule.next_at_ms for schedule in registrations] == [schedule.next_at_ms for schedule in first]
 
 
-class WrongClock:
-    def __init__(self, off_ms: int, time: LuaBody) -> None:
-        self._off_ms, self._time = off_ms, time
+class SkewedClock:
+    def __init__(self, skew_ms: int, time: LuaBody) -> None:
+        self._skew_ms, self._time = skew_ms, time
 
     def unix_ms(self) -> int:
-        return self._time.connection.now_ms() + self._off_ms
+        return self._time.connection.now_ms() + self._skew_ms
 
     def monotonic_ms(self) -> int:
         return 0
 
 
-@pytest.mark.parametrize("off_ms", [-30 * 24 * HOUR, -5 * MINUTE, 5 * MINUTE, 30 * 24 * HOUR])
-def test_case_65_a_host_whose_clock_is_wrong_declares_and_resumes_by_the_servers(
-    app: EchoMQ, time: LuaBody, off_ms: int
-) -> None:
+@pytest.mark.parametrize("skew_ms", [-30 * 24 * HOUR, -5 * MINUTE, 5 * MINUTE, 30 * 24 * HOUR])
+def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody, skew_ms: int) -> None:
     jobs = app.jobs_sync("mail")
     schedules = SyncSchedules(
         jobs,
         app.session_manager.sync_executor,
         lambda: app.session.node_lease,
         max_payload_bytes=10,
-        clock=WrongClock(off_ms, time),
+        clock=SkewedClock(skew_ms, time),
     )
-    made = schedules.register("quarters", QUARTERS, b"")
-    assert made.next_at_ms is not None
-    assert 0 <= made.next_at_ms - server_now(time) <= 15 * MINUTE
+    registered = schedules.register("quarters", QUARTERS, b"")
+    assert registered.next_at_ms is not None
+    assert 0 <= registered.next_at_ms - server_now(time) <= 15 * MINUTE
     schedules.pause("quarters")
     resumed = schedules.resume("quarters")
     assert isinstance(resumed, ScheduleResumed)
     assert 0 <= resumed.next_at_ms - server_now(time) <= 15 * MINUTE
 
 
-def test_what_cannot_be_is_not_sent(app: EchoMQ) -> None:
+def test_invalid_arguments_are_rejected(app: EchoMQ) -> None:
     schedules = app.schedules_sync("mail")
     for call in (schedules.pause, schedules.resume, schedules.remove, schedules.get, schedules.run_now):
         with pytest.raises(InvalidNameError):
@@ -168,10 +170,10 @@ def test_what_cannot_be_is_not_sent(app: EchoMQ) -> None:
         schedules.register("s", QUARTERS, b"x" * (2 << 20))
 
 
-# --- looking after ----------------------------------------------------------------------------------------------------
+# Managing
 
 
-def test_a_pause_lasts_until_it_is_ended_and_nothing_is_made_up_for(schedules: SyncSchedules, time: LuaBody) -> None:
+def test_pause_survives_registration_and_skips_ticks(schedules: SyncSchedules, time: LuaBody) -> None:
     first = schedules.register("hourly", Every(HOUR), b"").next_at_ms
     assert first is not None
     assert schedules.pause("hourly") == SchedulePaused("hourly")
@@ -181,87 +183,87 @@ def test_a_pause_lasts_until_it_is_ended_and_nothing_is_made_up_for(schedules: S
     assert schedules.register("hourly", Every(HOUR), b"").next_at_ms is None
     resumed = schedules.resume("hourly")
     assert isinstance(resumed, ScheduleResumed)
-    assert (resumed.next_at_ms - first) % HOUR == 0, "the phase is another"
+    assert (resumed.next_at_ms - first) % HOUR == 0, "the phase must be preserved"
     assert 0 <= resumed.next_at_ms - server_now(time) <= HOUR
 
 
-def test_one_is_run_by_hand(app: EchoMQ, schedules: SyncSchedules) -> None:
+def test_run_now(app: EchoMQ, schedules: SyncSchedules) -> None:
     schedules.register("hourly", Every(HOUR), b"x", lane="acme")
     before = stored(schedules, "hourly").next_at_ms
-    made = schedules.run_now("hourly")
-    assert isinstance(made, Occurrence)
-    row = row_of(app, made.job_id)
-    assert (row.schedule, row.tick_ms, row.lane, row.payload) == ("hourly", made.tick_ms, "acme", b"x")
-    assert schedules.run_now("hourly", job_id=made.job_id) == Duplicate(made.job_id)
+    occurrence = schedules.run_now("hourly")
+    assert isinstance(occurrence, Occurrence)
+    row = row_of(app, occurrence.job_id)
+    assert (row.schedule, row.tick_ms, row.lane, row.payload) == ("hourly", occurrence.tick_ms, "acme", b"x")
+    assert schedules.run_now("hourly", job_id=occurrence.job_id) == Duplicate(occurrence.job_id)
     after = stored(schedules, "hourly")
-    assert (after.next_at_ms, after.fires, after.last_job_id) == (before, 1, made.job_id)
+    assert (after.next_at_ms, after.fires, after.last_job_id) == (before, 1, occurrence.job_id)
 
 
-def test_one_is_removed(schedules: SyncSchedules) -> None:
+def test_remove(schedules: SyncSchedules) -> None:
     schedules.register("hourly", Every(HOUR), b"")
     assert schedules.remove("hourly") == ScheduleRemoved("hourly")
     for call in (schedules.remove, schedules.pause, schedules.resume, schedules.get, schedules.run_now):
         assert call("hourly") == ScheduleGone("hourly")
 
 
-def test_all_are_walked_the_soonest_first(app: EchoMQ, schedules: SyncSchedules) -> None:
+def test_list_orders_by_next_run(app: EchoMQ, schedules: SyncSchedules) -> None:
     for number in range(7):
         schedules.register(f"s{number}", Every((7 - number) * HOUR), b"")
     schedules.pause("s3")
     names = ["s6", "s5", "s4", "s2", "s1", "s0", "s3"]
-    assert [one.name for one in schedules.list_all(limit=2)] == names
+    assert [schedule.name for schedule in schedules.list_all(limit=2)] == names
     page = schedules.list(limit=3)
-    assert [one.name for one in page.schedules] == names[:3]
-    assert [one.name for one in schedules.list(after=page.after).schedules] == names[3:]
+    assert [schedule.name for schedule in page.schedules] == names[:3]
+    assert [schedule.name for schedule in schedules.list(after=page.after).schedules] == names[3:]
 
-    async def walk() -> list[str]:
-        return [one.name async for one in app.schedules("mail").list_all(limit=3)]
+    async def list_names() -> list[str]:
+        return [schedule.name async for schedule in app.schedules("mail").list_all(limit=3)]
 
-    assert asyncio.run(walk()) == names
-
-
-# --- firing -----------------------------------------------------------------------------------------------------------
+    assert asyncio.run(list_names()) == names
 
 
-def test_what_is_due_is_fired_and_the_next_run_is_told(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
-    at = schedules.register("hourly", Every(HOUR), b"x", misfire=MisfirePolicy.all()).next_at_ms
+# Firing
+
+
+def test_fire_due_enqueues_ticks_and_reports_next_run(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+    next_at_ms = schedules.register("hourly", Every(HOUR), b"x", misfire=MisfirePolicy.all()).next_at_ms
     idle = schedules.fire_due()
-    assert idle == FireDueResult((), more=False, now_ms=idle.now_ms, next_at_ms=at)
-    assert at is not None
-    assert 0 < at - idle.now_ms <= HOUR
+    assert idle == FireDueResult((), more=False, now_ms=idle.now_ms, next_at_ms=next_at_ms)
+    assert next_at_ms is not None
+    assert 0 < next_at_ms - idle.now_ms <= HOUR
     time.advance(3)
-    done = schedules.fire_due()
-    assert [len(one.occurrences) for one in done.fired] == [3]
-    assert done.next_at_ms == at
-    assert not done.more
-    for earlier, later in zip(done.fired[0].occurrences, done.fired[0].occurrences[1:], strict=False):
+    result = schedules.fire_due()
+    assert [len(schedule.occurrences) for schedule in result.fired] == [3]
+    assert result.next_at_ms == next_at_ms
+    assert not result.more
+    for earlier, later in zip(result.fired[0].occurrences, result.fired[0].occurrences[1:], strict=False):
         assert later.tick_ms - earlier.tick_ms == HOUR
         assert earlier.job_id < later.job_id
-    assert row_of(app, done.fired[0].occurrences[0].job_id).tick_ms == done.fired[0].occurrences[0].tick_ms
+    assert row_of(app, result.fired[0].occurrences[0].job_id).tick_ms == result.fired[0].occurrences[0].tick_ms
 
 
-def test_case_63_the_next_occurrence_hangs_on_no_earlier_one(
+def test_removing_an_occurrence_does_not_stop_the_schedule(
     app: EchoMQ, schedules: SyncSchedules, time: LuaBody
 ) -> None:
     schedules.register("hourly", Every(HOUR), b"", overlaps=False)
     for _ in range(3):
         time.advance(1)
-        done = schedules.fire_due()
-        assert [one.outcome for one in done.fired[0].occurrences] == [OccurrenceOutcome.ENQUEUED]
-        app.jobs_sync("mail").remove(done.fired[0].occurrences[0].job_id)
+        result = schedules.fire_due()
+        assert [occurrence.outcome for occurrence in result.fired[0].occurrences] == [OccurrenceOutcome.ENQUEUED]
+        app.jobs_sync("mail").remove(result.fired[0].occurrences[0].job_id)
 
 
-def test_a_step_inserts_a_bounded_number_of_jobs(schedules: SyncSchedules, time: LuaBody) -> None:
+def test_fire_due_limits_jobs_per_call(schedules: SyncSchedules, time: LuaBody) -> None:
     for name in ("a", "b"):
         schedules.register(name, Every(MINUTE), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     time.advance(12)
-    done = schedules.fire_due()
-    assert [len(one.occurrences) for one in done.fired] == [720]
-    assert done.more
-    assert [len(one.occurrences) for one in schedules.fire_due().fired] == [720]
+    result = schedules.fire_due()
+    assert [len(schedule.occurrences) for schedule in result.fired] == [720]
+    assert result.more
+    assert [len(schedule.occurrences) for schedule in schedules.fire_due().fired] == [720]
 
 
-def test_one_that_cannot_be_fired_keeps_nobody_from_it(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
     schedules.register("flat", Every(HOUR), b"")
     schedules.register("lane", Every(HOUR), b"", lane="acme")
     schedules.register("broken", Every(HOUR), b"")
@@ -269,109 +271,110 @@ def test_one_that_cannot_be_fired_keeps_nobody_from_it(app: EchoMQ, schedules: S
         client.command("SET", schedules.keys.pending, "another program's")
         client.command("HSET", schedules.keys.schedule_record("broken"), "every_ms", "often")
         time.advance(1)
-        done = schedules.fire_due()
-        assert [one.name for one in done.fired] == ["lane"]
-        assert [(name, type(error)) for name, error in done.failed] == [("flat", WrongTypeError)]
-        assert done.corrupt == ("broken",)
+        result = schedules.fire_due()
+        assert [schedule.name for schedule in result.fired] == ["lane"]
+        assert [(name, type(error)) for name, error in result.failed] == [("flat", WrongTypeError)]
+        assert result.corrupt == ("broken",)
         client.command("DEL", schedules.keys.pending)
-    assert [one.name for one in schedules.fire_due().fired] == ["flat"]
+    assert [schedule.name for schedule in schedules.fire_due().fired] == ["flat"]
 
 
-def test_an_id_that_was_minted_twice_costs_no_tick(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
-    """A server that has lost its node leases lets two processes mint the same ids."""
-    taken = app.jobs_sync("mail").enqueue(b"another's").job_id
+def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+    """Two processes can mint the same id after the server has lost its node id leases."""
+    existing_id = app.jobs_sync("mail").enqueue(b"another's").job_id
 
-    class Minting(SyncJobs):
+    class CollidingJobs(SyncJobs):
         def mint(self) -> JobId:
-            fresh.append(super().mint())
-            return taken if len(fresh) in (1, 3) else fresh[-1]
+            minted.append(super().mint())
+            return existing_id if len(minted) in (1, 3) else minted[-1]
 
-    fresh: list[JobId] = []
-    nodes = NodeIdLease(node_id=7)
-    twice = Minting("mail", app.session_manager.sync_executor, lambda: nodes, max_payload_bytes=10)
-    other = SyncSchedules(twice, app.session_manager.sync_executor, lambda: nodes, max_payload_bytes=10)
+    minted: list[JobId] = []
+    lease = NodeIdLease(node_id=7)
+    colliding = CollidingJobs("mail", app.session_manager.sync_executor, lambda: lease, max_payload_bytes=10)
+    other = SyncSchedules(colliding, app.session_manager.sync_executor, lambda: lease, max_payload_bytes=10)
     other.register("hourly", Every(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired
-    (one,) = fired.occurrences
-    assert (one.job_id, one.outcome) == (fresh[-1], OccurrenceOutcome.ENQUEUED)
-    assert len(fresh) == 2
-    made = other.run_now("hourly")
-    assert isinstance(made, Occurrence)
-    assert made.job_id == fresh[-1] != taken
+    (retried,) = fired.occurrences
+    assert (retried.job_id, retried.outcome) == (minted[-1], OccurrenceOutcome.ENQUEUED)
+    assert len(minted) == 2
+    occurrence = other.run_now("hourly")
+    assert isinstance(occurrence, Occurrence)
+    assert occurrence.job_id == minted[-1] != existing_id
 
 
-def test_what_other_speakers_have_registered_is_fired_too(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
+def test_fires_repeatable_jobs_of_other_clients(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
     keys = schedules.keys
     with app.session.create_sync_connector() as client:
         client.command("HSET", keys.repeatable(b"theirs"), "every_ms", HOUR, "template", "x")
         client.command("ZADD", keys.repeat, server_now(time) - 1, "theirs")
-    done = schedules.fire_repeats()
-    ((name, job),) = done.occurrences
+    result = schedules.fire_repeats()
+    ((name, job),) = result.occurrences
     assert name == b"theirs"
     assert row_of(app, job).payload == b"x"
     assert schedules.fire_repeats().occurrences == ()
 
 
-# --- many who fire ----------------------------------------------------------------------------------------------------
+# Concurrent firing
 
 WORKERS = 20
 SCHEDULES = 50
 LANES = [None, "red", "blue"]
 LONG_AGO = 400_000 * HOUR
 JUMPS_H = [1, 2, -1, 1, 3, -2, 2, 1, -3, 4] * 2
-"""How the clock jumps, in hours."""
+"""Successive clock jumps, in hours."""
 
 
-def fifty() -> list[NewSchedule]:
-    """Periods of a quarter of an hour to two hours, of odd lengths too, and cron texts of whole quarters."""
+def sample_schedules() -> list[NewSchedule]:
+    """Return a mix of cron schedules and irregular intervals from 15 minutes to 2 hours."""
     periods = [Every((15 + 3 * number) * MINUTE + 7 * number) for number in range(36)]
-    texts = [QUARTERS, Cron("0 * * * *"), Cron("*/20 * * * *", "Asia/Kolkata"), Cron("5,50 * * * *")]
-    timings = periods + texts * 3 + [Every(20 * MINUTE, LONG_AGO + MINUTE), Every(HOUR, LONG_AGO)]
+    crons = [QUARTERS, Cron("0 * * * *"), Cron("*/20 * * * *", "Asia/Kolkata"), Cron("5,50 * * * *")]
+    triggers = periods + crons * 3 + [Every(20 * MINUTE, LONG_AGO + MINUTE), Every(HOUR, LONG_AGO)]
     return [
         NewSchedule(
-            name=f"s{at:02}",
-            trigger=timing,
+            name=f"s{index:02}",
+            trigger=trigger,
             payload=b"",
-            lane=LANES[at % 3],
+            lane=LANES[index % 3],
             misfire=MisfirePolicy.all(max_catch_up=1000),
         )
-        for at, timing in enumerate(timings)
+        for index, trigger in enumerate(triggers)
     ]
 
 
-async def test_w35_each_occurrence_is_inserted_exactly_once_however_many_fire(url: str, time: LuaBody) -> None:
-    """Twenty programs fire the same fifty schedules while the clock jumps forth and back: none twice, none missed."""
-    patient = ConnectionOptions(url=url, reply_timeout=120)  # each waits behind the calls of all others
-    apps = [await EchoMQ(connection=patient).open() for _ in range(WORKERS)]
-    dice = random.Random(1)
+@pytest.mark.extended
+async def test_each_tick_fires_exactly_once_despite_clock_jumps(url: str, time: LuaBody) -> None:
+    """Twenty clients fire the same fifty schedules while the clock jumps in both directions."""
+    options = ConnectionOptions(url=url, reply_timeout=120)  # The clients compete for one server.
+    apps = [await EchoMQ(connection=options).open() for _ in range(WORKERS)]
+    rng = random.Random(1)
     try:
-        new = fifty()
+        new = sample_schedules()
         assert len(new) == SCHEDULES
-        told = await asyncio.gather(*[app.schedules("mail").register_many(new) for app in apps])
-        first = {one.name: one.next_at_ms for one in told[0]}
-        assert all({one.name: one.next_at_ms for one in each} == first for each in told)
+        registrations = await asyncio.gather(*[app.schedules("mail").register_many(new) for app in apps])
+        first = {schedule.name: schedule.next_at_ms for schedule in registrations[0]}
+        assert all({schedule.name: schedule.next_at_ms for schedule in verdicts} == first for verdicts in registrations)
 
         async def fire(app: EchoMQ) -> int:
-            """Fire until the clock has ended its jumps and nothing is due."""
+            """Fire until the clock has stopped jumping and nothing is due."""
             schedules, count = app.schedules("mail"), 0
             while True:
-                ended = over.is_set()
-                done = await schedules.fire_due(limit=dice.choice([1, 7, 100]))
-                count += sum(len(one.occurrences) for one in done.fired)
-                assert not done.failed
-                if ended and not done.more:
+                ended = jumps_done.is_set()
+                result = await schedules.fire_due(limit=rng.choice([1, 7, 100]))
+                count += sum(len(schedule.occurrences) for schedule in result.fired)
+                assert not result.failed
+                if ended and not result.more:
                     return count
 
-        over = asyncio.Event()
+        jumps_done = asyncio.Event()
         firing = [asyncio.create_task(fire(app)) for app in apps]
         for hours in JUMPS_H:
             await asyncio.to_thread(time.advance, hours)
             await asyncio.sleep(0)
-        over.set()
+        jumps_done.set()
         counts = await asyncio.gather(*firing)
-        jobs = [job async for job in waiting(apps[0])]
-        after = {one.name: one async for one in apps[0].schedules("mail").list_all()}
+        jobs = [job async for job in pending_jobs(apps[0])]
+        after = {schedule.name: schedule async for schedule in apps[0].schedules("mail").list_all()}
     finally:
         for app in apps:
             await app.aclose()
@@ -382,60 +385,62 @@ async def test_w35_each_occurrence_is_inserted_exactly_once_however_many_fire(ur
         assert job.schedule is not None
         assert job.tick_ms is not None
         ticks[job.schedule].append(job.tick_ms)
-    for one in new:
-        begun, end = first[one.name], after[one.name].next_at_ms
-        assert begun is not None
+    for schedule in new:
+        start, end = first[schedule.name], after[schedule.name].next_at_ms
+        assert start is not None
         assert end is not None
-        step = after[one.name].trigger
-        assert step is not None
-        begun -= moved_ms  # as the database says it by now
-        wanted = [begun, *[tick for tick in islice(step.runs_after(begun), 200) if tick < end]]
-        assert sorted(ticks[one.name]) == wanted, f"{one.name} has other occurrences than ticks"
-        assert next(step.runs_after(wanted[-1])) == end, f"{one.name} has lost its phase"
-        assert after[one.name].fires == len(wanted)
-        assert after[one.name].dropped == 0
+        trigger = after[schedule.name].trigger
+        assert trigger is not None
+        start -= moved_ms  # Timestamps in the database were shifted.
+        expected = [start, *[tick for tick in islice(trigger.runs_after(start), 200) if tick < end]]
+        assert sorted(ticks[schedule.name]) == expected, f"{schedule.name} has missing or duplicate jobs"
+        assert next(trigger.runs_after(expected[-1])) == end, f"{schedule.name} has lost its phase"
+        assert after[schedule.name].fires == len(expected)
+        assert after[schedule.name].dropped == 0
     assert sum(counts) == len(jobs)
 
 
-async def test_w35_of_twenty_who_have_seen_the_same_ticks_one_fires_each(url: str, time: LuaBody) -> None:
-    patient = ConnectionOptions(url=url, reply_timeout=120)  # each waits behind the calls of all others
-    apps = [await EchoMQ(connection=patient).open() for _ in range(WORKERS)]
+async def test_only_one_concurrent_client_fires_each_schedule(url: str, time: LuaBody) -> None:
+    options = ConnectionOptions(url=url, reply_timeout=120)  # The clients compete for one server.
+    apps = [await EchoMQ(connection=options).open() for _ in range(WORKERS)]
     try:
-        await apps[0].schedules("mail").register_many(fifty())
+        await apps[0].schedules("mail").register_many(sample_schedules())
         time.advance(3)
         seen = await asyncio.gather(*[app.schedules("mail").due(limit=100) for app in apps])
         assert {len(due.schedules) for due in seen} == {SCHEDULES}
-        answers = await asyncio.gather(
+        results = await asyncio.gather(
             *[fire_all(app, due.schedules, due.now_ms) for app, due in zip(apps, seen, strict=True)]
         )
-        assert [sum(column) for column in zip(*answers, strict=True)] == [1] * SCHEDULES
-        after = [one async for one in apps[0].schedules("mail").list_all()]
-        jobs = [job async for job in waiting(apps[0])]
-        assert len({(job.schedule, job.tick_ms) for job in jobs}) == len(jobs) == sum(one.fires for one in after)
+        assert [sum(column) for column in zip(*results, strict=True)] == [1] * SCHEDULES
+        after = [schedule async for schedule in apps[0].schedules("mail").list_all()]
+        jobs = [job async for job in pending_jobs(apps[0])]
+        assert (
+            len({(job.schedule, job.tick_ms) for job in jobs}) == len(jobs) == sum(schedule.fires for schedule in after)
+        )
     finally:
         for app in apps:
             await app.aclose()
 
 
 async def fire_all(app: EchoMQ, schedules: Sequence[DueSchedule], now_ms: int) -> list[bool]:
-    """Fire these, whoever else does, and say of each whether it was fired by this call."""
+    """Try to fire each schedule, and return whether this client won."""
     mail, calls = app.jobs("mail"), []
-    for one in schedules:
-        made = plan_firing(one.trigger, one.misfire, due_ms=one.due_at_ms, now_ms=now_ms)
-        ids = [await mail.mint() for _ in made.ticks]
-        told = made if isinstance(one.trigger, Cron) else None
-        calls.append(fire_schedule(mail.keys, one.name, due_ms=one.due_at_ms, jobs=ids, plan=told))
-    return [isinstance(answer, ScheduleFired) for answer in await app.session.aio.run_all(calls)]
+    for schedule in schedules:
+        plan = plan_firing(schedule.trigger, schedule.misfire, due_ms=schedule.due_at_ms, now_ms=now_ms)
+        ids = [await mail.mint() for _ in plan.ticks]
+        cron_plan = plan if isinstance(schedule.trigger, Cron) else None
+        calls.append(fire_schedule(mail.keys, schedule.name, due_ms=schedule.due_at_ms, jobs=ids, plan=cron_plan))
+    return [isinstance(verdict, ScheduleFired) for verdict in await app.session.aio.run_all(calls)]
 
 
-async def waiting(app: EchoMQ) -> AsyncIterator[StoredJob]:
+async def pending_jobs(app: EchoMQ) -> AsyncIterator[StoredJob]:
     mail = app.jobs("mail")
     for lane in LANES:
         after = None
         while True:
             page = await mail.browse("pending", lane=lane, limit=500, after=after)
-            for one in page.jobs:
-                row = await mail.get_job(one.job_id)
+            for job in page.jobs:
+                row = await mail.get_job(job.job_id)
                 assert isinstance(row, StoredJob)
                 yield row
             after = page.after

@@ -1,4 +1,4 @@
-"""Tasks that are cancelled at the edge of a block (`async with app:`) leave the application fit for the next one."""
+"""Cancellation while entering or exiting `async with app:` must leave the application usable."""
 
 import asyncio
 import threading
@@ -11,7 +11,7 @@ from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import ClosedError
 from tests.support.servers import RealServer
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 @pytest.fixture
@@ -24,26 +24,26 @@ async def request(app: EchoMQ, queue: str) -> None:
         await app.jobs(queue).enqueue(b"x")
 
 
-async def turns(count: int) -> None:
+async def run_iterations(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def test_a_cancel_as_the_node_number_is_returned_closes_all_the_same(app: EchoMQ, queue: str) -> None:
+async def test_cancel_during_node_id_release_still_closes(app: EchoMQ, queue: str) -> None:
     async def cancelled() -> None:
         async with app:
             await app.jobs(queue).enqueue(b"x")
-            leaving.cancel()
+            exiting.cancel()
 
-    leaving = asyncio.create_task(cancelled())
-    await asyncio.wait([leaving])
-    assert leaving.cancelled()
+    exiting = asyncio.create_task(cancelled())
+    await asyncio.wait([exiting])
+    assert exiting.cancelled()
     with pytest.raises(ClosedError):
         await app.jobs(queue).enqueue(b"x")
     await request(app, queue)
 
 
-async def test_a_cancel_as_the_client_closes_leaves_it_closed_and_the_next_block_open(
+async def test_cancel_during_connector_close_still_closes(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     close, clients = AsyncConnector.close, list[AsyncConnector]()
@@ -51,60 +51,60 @@ async def test_a_cancel_as_the_client_closes_leaves_it_closed_and_the_next_block
     async def cancelled(client: AsyncConnector) -> None:
         if not clients:
             clients.append(client)
-            leaving.cancel()
-            await turns(1)
+            exiting.cancel()
+            await run_iterations(1)
         await close(client)
 
     monkeypatch.setattr(AsyncConnector, "close", cancelled)
-    leaving = asyncio.create_task(request(app, queue))
-    await asyncio.wait([leaving])
-    assert leaving.cancelled()
+    exiting = asyncio.create_task(request(app, queue))
+    await asyncio.wait([exiting])
+    assert exiting.cancelled()
     await request(app, queue)
     with pytest.raises(ClosedError):
         await clients[0].command("PING")
 
 
-async def test_cancels_wait_for_the_thread_that_would_close_the_next_block(
+async def test_cancel_is_deferred_until_disconnect_finishes(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    has_begun, may_end = threading.Event(), threading.Event()
+    started, may_finish = threading.Event(), threading.Event()
 
     def slow(_: ServerAddress) -> None:
-        has_begun.set()
-        may_end.wait(PATIENCE_S)
+        started.set()
+        may_finish.wait(TIMEOUT_S)
 
     monkeypatch.setattr(ServerAddress, "close", slow)
-    leaving = asyncio.create_task(request(app, queue))
-    assert await asyncio.to_thread(has_begun.wait, PATIENCE_S)
+    exiting = asyncio.create_task(request(app, queue))
+    assert await asyncio.to_thread(started.wait, TIMEOUT_S)
     for _ in range(2):
-        leaving.cancel()
-        await turns(5)
-    following = asyncio.create_task(request(app, queue))
-    await turns(5)
-    may_end.set()
-    await following
-    assert leaving.cancelled()
+        exiting.cancel()
+        await run_iterations(5)
+    next_request = asyncio.create_task(request(app, queue))
+    await run_iterations(5)
+    may_finish.set()
+    await next_request
+    assert exiting.cancelled()
 
 
-async def test_who_is_cancelled_while_waiting_for_a_closing_begins_no_second_one(
+async def test_cancelled_enter_does_not_start_a_second_close(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The second would end first and let the next block in, which the first then closes."""
-    close, has_begun, may_end = AsyncConnector.close, asyncio.Event(), asyncio.Event()
+    """A second close could finish first and admit a new scope while the first is still running."""
+    close, started, may_finish = AsyncConnector.close, asyncio.Event(), asyncio.Event()
 
     async def slow(client: AsyncConnector) -> None:
-        has_begun.set()
-        await may_end.wait()
+        started.set()
+        await may_finish.wait()
         await close(client)
 
     monkeypatch.setattr(AsyncConnector, "close", slow)
-    leaving = asyncio.create_task(request(app, queue))
-    await has_begun.wait()
+    exiting = asyncio.create_task(request(app, queue))
+    await started.wait()
     entering = asyncio.create_task(request(app, queue))
-    await turns(1)
+    await run_iterations(1)
     entering.cancel()
     await asyncio.wait([entering])
-    may_end.set()
+    may_finish.set()
     async with app:
-        await leaving
+        await exiting
         await app.jobs(queue).enqueue(b"x")

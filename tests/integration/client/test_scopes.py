@@ -1,4 +1,4 @@
-"""Blocks that enter one application (`with app:`) inside each other, beside each other, and in tasks."""
+"""Reference counting of nested and concurrent `with app:` scopes."""
 
 import asyncio
 import threading
@@ -12,7 +12,7 @@ from echomq.errors import ClosedError
 from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 @pytest.fixture
@@ -20,46 +20,46 @@ def app(server: RealServer) -> EchoMQ:
     return EchoMQ(server.url)
 
 
-def test_a_block_inside_another_one_does_not_close(app: EchoMQ, queue: str) -> None:
+def test_inner_scope_does_not_close(app: EchoMQ, queue: str) -> None:
     with app:
         with app:
             app.jobs_sync(queue).enqueue(b"inner")
         app.jobs_sync(queue).enqueue(b"outer")
-    with pytest.raises(ClosedError, match="enter it again"):
+    with pytest.raises(ClosedError, match="Reopen it"):
         app.jobs_sync(queue).enqueue(b"after")
 
 
-async def test_blocks_of_both_faces_hold_it_open_together(app: EchoMQ, queue: str) -> None:
+async def test_async_and_sync_scopes_share_one_count(app: EchoMQ, queue: str) -> None:
     async with app:
         async with app:
             with app:
                 await app.jobs(queue).enqueue(b"inner")
             await app.jobs(queue).enqueue(b"between")
         await app.jobs(queue).enqueue(b"outer")
-    with pytest.raises(ClosedError, match="enter it again"):
+    with pytest.raises(ClosedError, match="Reopen it"):
         await app.jobs(queue).enqueue(b"after")
 
 
-def test_a_thread_that_ends_its_block_ends_no_other_ones(app: EchoMQ, queue: str) -> None:
+def test_scope_in_another_thread_keeps_app_open(app: EchoMQ, queue: str) -> None:
     has_entered, has_left = threading.Event(), threading.Event()
 
     def other() -> None:
         with app:
             has_entered.set()
-            assert has_left.wait(PATIENCE_S)
+            assert has_left.wait(TIMEOUT_S)
             app.jobs_sync(queue).enqueue(b"x")
 
     with ThreadPoolExecutor(1) as threads:
         with app:
             done = threads.submit(other)
-            assert has_entered.wait(PATIENCE_S)
+            assert has_entered.wait(TIMEOUT_S)
         has_left.set()
-        done.result(PATIENCE_S)
+        done.result(TIMEOUT_S)
     with pytest.raises(ClosedError):
         app.jobs_sync(queue).enqueue(b"x")
 
 
-def test_threads_and_loops_that_come_and_go_never_find_it_closed(app: EchoMQ, queue: str) -> None:
+def test_concurrent_scopes_never_see_a_closed_app(app: EchoMQ, queue: str) -> None:
     async def in_loop() -> None:
         for _ in range(10):
             async with app:
@@ -79,7 +79,7 @@ def test_threads_and_loops_that_come_and_go_never_find_it_closed(app: EchoMQ, qu
         assert app.jobs_sync(queue).counts()["pending"] == 60
 
 
-async def test_a_loop_enters_again_after_a_block_of_plain_code_was_the_last(app: EchoMQ, queue: str) -> None:
+async def test_async_scope_reopens_after_sync_scope(app: EchoMQ, queue: str) -> None:
     with app:
         await app.jobs(queue).enqueue(b"before")
     async with app:
@@ -88,7 +88,7 @@ async def test_a_loop_enters_again_after_a_block_of_plain_code_was_the_last(app:
             assert app.session.is_connected
 
 
-def test_a_close_is_for_all_and_later_blocks_count_anew(app: EchoMQ, queue: str) -> None:
+def test_explicit_close_resets_the_count(app: EchoMQ, queue: str) -> None:
     with app:
         app.close()
         with pytest.raises(ClosedError):
@@ -99,7 +99,7 @@ def test_a_close_is_for_all_and_later_blocks_count_anew(app: EchoMQ, queue: str)
         app.jobs_sync(queue).enqueue(b"x")
 
 
-def test_one_that_cannot_be_opened_is_left_closed(tmp_path: Path) -> None:
+def test_failed_enter_leaves_app_closed(tmp_path: Path) -> None:
     app = EchoMQ(f"unix://{tmp_path}/nobody")
     for _ in range(2):
         with pytest.raises(Exception, match="nobody"), app:
@@ -139,7 +139,7 @@ def later_in_process(number: int) -> None:
     second.enqueue_sync(number)
 
 async def main() -> None:
-    async with Worker(app, options=WorkerOptions(processes=1)) as worker:
+    async with Worker(app, options=WorkerOptions(cpu_processes=1)) as worker:
         for task in (in_thread, in_loop, in_process, later_in_process):
             print(await (await task.enqueue(1)).result(timeout=60))
         while worker.counts.completed < 8:
@@ -151,7 +151,7 @@ if __name__ == "__main__":
 """
 
 
-def test_a_task_may_enter_the_application_that_its_worker_serves(server: RealServer, tmp_path: Path) -> None:
+def test_task_may_enter_the_app_of_its_worker(server: RealServer, tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
     *values, cancelled = run_python(str(program), ECHOMQ_URL=server.url)

@@ -1,6 +1,5 @@
-"""A call that a signal handler breaks off by what it raises (Ctrl-C, a time limit) leaves nothing behind, wherever."""
+"""An exception from a signal handler, such as Ctrl-C, may interrupt a call anywhere without corrupting the client."""
 
-import os
 import threading
 import time
 
@@ -8,7 +7,7 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.client.results import sync_waiter
-from echomq.client.results.sync_waiter import BlockingResults, SyncResultWaiter, WaitingThread
+from echomq.client.results.sync_waiter import SyncResultWaiter, WaitingThread
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ResultNotFoundError
@@ -19,53 +18,51 @@ from tests.support.interrupts import interrupt_at_every_point
 from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 
-# A socket that was just made, and that nobody has yet, is closed as it is collected, with this warning.
+# A socket interrupted before it is assigned to anything is closed by the garbage collector, with a warning.
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 
 
-def test_the_next_call_of_a_client_gets_its_own_reply(server: RealServer) -> None:
+def test_next_call_gets_its_own_reply(server: RealServer) -> None:
     with SyncConnector(ConnectionOptions(url=server.url)) as client:
         client.command("PING")
-        for place in interrupt_at_every_point(lambda: client.command("ECHO", "broken off")):
-            assert client.command("ECHO", str(place)) == str(place).encode()
+        for point in interrupt_at_every_point(lambda: client.command("ECHO", "interrupted")):
+            assert client.command("ECHO", str(point)) == str(point).encode()
 
 
-def test_an_application_whose_first_call_was_broken_off_enqueues(server: RealServer) -> None:
+@pytest.mark.extended
+def test_app_works_after_interrupted_first_call(server: RealServer) -> None:
     apps = [EchoMQ(server.url)]
-    for _ in interrupt_at_every_point(lambda: apps[-1].jobs_sync("broken-off").enqueue(b"x")):
+    for _ in interrupt_at_every_point(lambda: apps[-1].jobs_sync("interrupted").enqueue(b"x")):
         with apps[-1] as app:
-            assert app.jobs_sync("broken-off").enqueue(b"y").job_id
+            assert app.jobs_sync("interrupted").enqueue(b"y").job_id
         apps.append(EchoMQ(server.url))
     apps[-1].close()
 
 
-def test_whoever_led_the_waiting_threads_wakes_another(
-    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    led: list[WaitingThread] = []
-    plain = SyncResultWaiter._try_lead
+def test_interrupted_leader_wakes_a_follower(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    leaders: list[WaitingThread] = []
+    original = SyncResultWaiter._try_lead
 
-    def leads(self: SyncResultWaiter, waiter: WaitingThread) -> bool:
-        led.append(waiter)
-        return plain(self, waiter)
+    def try_lead(self: SyncResultWaiter, waiter: WaitingThread) -> bool:
+        leaders.append(waiter)
+        return original(self, waiter)
 
-    monkeypatch.setattr(SyncResultWaiter, "_try_lead", leads)
+    monkeypatch.setattr(SyncResultWaiter, "_try_lead", try_lead)
     double, keys = define_double(app, queue), app.jobs_sync(queue).keys
     done = double.enqueue_sync(1)
     run_ready_jobs(app, queue)
-    results = BlockingResults(app.session_manager.sync_executor)
-    threads = results._by_process[os.getpid()] = SyncResultWaiter(app.session_manager.sync_executor)
-    other = WaitingThread(keys, double.enqueue_sync(2).job_id, time.monotonic() + 3_600)
-    threads._register(other)
-    for _ in interrupt_at_every_point(lambda: results.wait(keys, done.job_id, deadline=time.monotonic() + 60)):
-        assert threads._leader is None
-        assert other._wakeup.acquire(blocking=False) or not led
-        assert list(threads._waiting) == [other.key]
-        led.clear()
-    results.close()
+    result_waiter = SyncResultWaiter(app.session.sync)
+    follower = WaitingThread(keys, double.enqueue_sync(2).job_id, time.monotonic() + 3_600)
+    result_waiter._register(follower)
+    for _ in interrupt_at_every_point(lambda: result_waiter.wait(keys, done.job_id, deadline=time.monotonic() + 60)):
+        assert result_waiter._leader is None
+        assert follower._wakeup.acquire(blocking=False) or not leaders
+        assert list(result_waiter._waiting) == [follower.key]
+        leaders.clear()
+    result_waiter.close()
 
 
-def test_whoever_waits_next_is_told(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notifications_work_after_interrupted_wait(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_waiter, "RECHECK_INTERVAL_S", 3_600.0)
     double = define_double(app, queue)
     done = double.enqueue_sync(1)
@@ -75,8 +72,8 @@ def test_whoever_waits_next_is_told(app: EchoMQ, queue: str, monkeypatch: pytest
         until_watched_sync(app, handle)
         app.jobs_sync(queue).remove(handle.job_id)
 
-    for place in interrupt_at_every_point(lambda: done.result_sync(timeout=60)):
-        handle = double.enqueue_sync(place)
+    for point in interrupt_at_every_point(lambda: done.result_sync(timeout=60)):
+        handle = double.enqueue_sync(point)
 
         remover = threading.Thread(target=remove, args=(handle,))
         remover.start()
@@ -89,21 +86,21 @@ PACKING = """
 import signal
 from echomq.connector.resp import pack
 
-class Late(BaseException): ...
+class Interrupt(BaseException): ...
 
-def late(*_):
-    raise Late
+def interrupt(*_):
+    raise Interrupt
 
-signal.signal(signal.SIGALRM, late)
+signal.signal(signal.SIGALRM, interrupt)
 for _ in range(3_000):
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.00002)
         while True:
             pack((b"HELLO", 3, 3, 3, 3, 3, 3, 3, 3))
-    except Late:
+    except Interrupt:
         pass
 """
 
 
-def test_a_command_that_is_packed_meanwhile_does_not_crash_the_program() -> None:
+def test_interrupted_pack_does_not_crash() -> None:
     run_python("-c", PACKING)

@@ -1,28 +1,27 @@
-"""Both drivers behind one face, so that each promise is written once and held by both.
-
-The blocking client runs in a worker thread; everything else is the client as users have it.
-"""
+"""Adapters that give both connectors one async interface, so that each test covers both."""
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from echomq.connector.aio.connector import AsyncConnector
+from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage
 from echomq.connector.sync.connector import SyncConnector
+from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call, Reply
 
 T = TypeVar("T")
-Result = TypeVar("Result")
 
 OPTIONS: dict[str, Any] = {"reconnect_delay": 0.001, "max_reconnect_delay": 0.02}
 
 
 class Connector(Protocol):
-    """A client."""
+    """The interface shared by both adapters."""
 
     async def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T: ...
 
@@ -30,104 +29,108 @@ class Connector(Protocol):
 
     async def command(self, *parts: bytes | str | int, reply_timeout_ms: int | None = None) -> Reply: ...
 
-    def listen(self, *channels: str) -> "contextlib.AbstractAsyncContextManager[Subscriber]": ...
+    def subscribe(self, *channels: str) -> "contextlib.AbstractAsyncContextManager[Subscriber]": ...
 
     async def close(self) -> None: ...
 
 
 class Subscriber(Protocol):
-    """A subscription."""
+    """Reads pub/sub messages one at a time."""
+
+    reconnects: int
 
     async def next(self) -> PubSubMessage: ...
 
-    @property
-    def gaps(self) -> int: ...
+
+class _AsyncSubscriber:
+    def __init__(self, pubsub: AsyncPubSub, channels: Sequence[str]) -> None:
+        self.reconnects = 0
+        self._pubsub = pubsub
+        self._inbox = asyncio.Queue[PubSubMessage | None]()  # None marks a disconnect.
+        pubsub.add_disconnect_handler(lambda: self._inbox.put_nowait(None))
+        for channel in map(str.encode, channels):
+            pubsub.add_handler(channel, partial(self._receive, channel))
+
+    async def next(self) -> PubSubMessage:
+        async with asyncio.timeout(10):
+            while (message := await self._inbox.get()) is None:
+                self.reconnects = await self._pubsub.subscribe() - 1
+        return message
+
+    def _receive(self, channel: bytes, payload: bytes) -> None:
+        self._inbox.put_nowait(PubSubMessage(channel=channel, payload=payload))
+
+
+class _SyncSubscriber:
+    def __init__(self, pubsub: SyncPubSub) -> None:
+        self.reconnects = 0
+        self._pubsub = pubsub
+
+    async def next(self) -> PubSubMessage:
+        message = await asyncio.to_thread(self._pubsub.get, timeout_ms=10_000)
+        assert message is not None, "no message within ten seconds"
+        self.reconnects = self._pubsub.reconnects
+        return message
 
 
 class AsyncAdapter(AsyncConnector):
-    """The asyncio client as it is."""
+    """The asyncio connector with a pull-style subscription."""
 
     @contextlib.asynccontextmanager
-    async def listen(self, *channels: str) -> AsyncIterator[Subscriber]:
-        async with self.subscribe(*channels) as subscription:
-
-            class Reader:
-                async def next(self) -> PubSubMessage:
-                    async with asyncio.timeout(10):
-                        return await anext(subscription)
-
-                @property
-                def gaps(self) -> int:
-                    return subscription.reconnects
-
-            yield Reader()
+    async def subscribe(self, *channels: str) -> AsyncIterator[Subscriber]:
+        async with self.pubsub() as pubsub:
+            subscriber = _AsyncSubscriber(pubsub, channels)
+            await pubsub.subscribe()
+            yield subscriber
 
 
 class SyncAdapter:
-    """The blocking client, one call in a thread at a time or many."""
+    """Runs each call of the synchronous connector in a thread."""
 
     def __init__(self, options: ConnectionOptions) -> None:
-        self.client = SyncConnector(options)
+        self._connector = SyncConnector(options)
 
     async def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
-        return await _threaded(lambda: self.client.run(call, reply_timeout_ms=reply_timeout_ms))
+        return await asyncio.to_thread(self._connector.run, call, reply_timeout_ms=reply_timeout_ms)
 
     async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
-        return await _threaded(lambda: self.client.run_all(calls))
+        return await asyncio.to_thread(self._connector.run_all, calls)
 
     async def command(self, *parts: bytes | str | int, reply_timeout_ms: int | None = None) -> Reply:
-        return await _threaded(lambda: self.client.command(*parts, reply_timeout_ms=reply_timeout_ms))
+        return await asyncio.to_thread(self._connector.command, *parts, reply_timeout_ms=reply_timeout_ms)
 
     @contextlib.asynccontextmanager
-    async def listen(self, *channels: str) -> AsyncIterator[Subscriber]:
-        subscription = self.client.subscribe(*channels)
-        await _threaded(subscription.__enter__)
-
-        class Reader:
-            async def next(self) -> PubSubMessage:
-                message = await _threaded(lambda: subscription.get(timeout_ms=10_000))
-                assert message is not None, "no message within ten seconds"
-                return message
-
-            @property
-            def gaps(self) -> int:
-                return subscription.reconnects
-
-        try:
-            yield Reader()
-        finally:
-            subscription.close()
+    async def subscribe(self, *channels: str) -> AsyncIterator[Subscriber]:
+        with contextlib.closing(self._connector.subscribe(*channels)) as pubsub:
+            await asyncio.to_thread(pubsub.__enter__)
+            yield _SyncSubscriber(pubsub)
 
     async def close(self) -> None:
-        await _threaded(self.client.close)
+        await asyncio.to_thread(self._connector.close)
 
 
 ConnectorFactory = Callable[[ConnectionOptions], Connector]
-CONNECTOR_FACTORIES: dict[str, ConnectorFactory] = {"aio": AsyncAdapter, "blocking": SyncAdapter}
+CONNECTOR_FACTORIES: dict[str, ConnectorFactory] = {"async": AsyncAdapter, "sync": SyncAdapter}
 
 
 @contextlib.asynccontextmanager
-async def open_connector(factory: ConnectorFactory, url: str, **options: Any) -> AsyncIterator[Connector]:
-    """A client that connects at its first use, closed at the end."""
-    speaker = factory(ConnectionOptions(url=url, **{**OPTIONS, **options}))
+async def open_connector(factory: ConnectorFactory, url: str, **overrides: Any) -> AsyncIterator[Connector]:
+    """Yield a connector that connects on first use."""
+    connector = factory(ConnectionOptions(url=url, **{**OPTIONS, **overrides}))
     try:
-        yield speaker
+        yield connector
     finally:
-        await speaker.close()
+        await connector.close()
 
 
-async def connect_error(factory: ConnectorFactory, url: str, **more: Any) -> EchoMQError:
-    """Why a client that connects at once cannot."""
-    options = ConnectionOptions(url=url, **OPTIONS, **more)
+async def connect_error(factory: ConnectorFactory, url: str, **overrides: Any) -> EchoMQError:
+    """Make one connection attempt and return its error."""
+    options = ConnectionOptions(url=url, **OPTIONS, **overrides)
     try:
         if factory is AsyncAdapter:
             await (await AsyncConnector.connect(options)).close()
         else:
-            (await _threaded(lambda: SyncConnector.connect(options))).close()
+            (await asyncio.to_thread(SyncConnector.connect, options)).close()
     except EchoMQError as error:
         return error
-    raise AssertionError(f"{url} was expected to refuse")
-
-
-async def _threaded(work: Callable[[], Result]) -> Result:
-    return await asyncio.to_thread(work)
+    raise AssertionError(f"connecting to {url} should have failed")

@@ -1,4 +1,4 @@
-"""A server of this suite's own, since it changes settings of the whole server, and both drivers in turn."""
+"""A server that also listens on TCP, and a factory parametrized over both connectors."""
 
 from collections.abc import Iterator
 

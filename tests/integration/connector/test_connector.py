@@ -1,4 +1,4 @@
-"""What both drivers promise, on a real server."""
+"""Behavior shared by both connectors, against a real server."""
 
 import asyncio
 import itertools
@@ -28,11 +28,11 @@ from echomq.protocol.transitions.enqueue import ENQUEUE, enqueue
 from tests.integration.connector.adapters import ConnectorFactory, connect_error, open_connector
 from tests.support.servers import RealServer, free_port, valkey_server
 
-KEYS = QueueKeys("drivers")
+KEYS = QueueKeys("connector")
 _numbers = itertools.count(1)
 
 
-def jobs(count: int) -> list[JobId]:
+def new_ids(count: int) -> list[JobId]:
     return [JobId.from_snowflake(next(_numbers)) for _ in range(count)]
 
 
@@ -42,48 +42,50 @@ def url(server: RealServer, request: pytest.FixtureRequest) -> str:
 
 
 class TestCalls:
-    async def test_a_call_is_answered(self, factory: ConnectorFactory, url: str) -> None:
-        (job,) = jobs(1)
+    async def test_run_returns_verdict(self, factory: ConnectorFactory, url: str) -> None:
+        (job_id,) = new_ids(1)
         async with open_connector(factory, url) as client:
-            assert await client.run(enqueue(KEYS, job, b"x")) == Enqueued(job)
-            assert await client.run(enqueue(KEYS, job, b"x")) == Duplicate(job)
+            assert await client.run(enqueue(KEYS, job_id, b"x")) == Enqueued(job_id)
+            assert await client.run(enqueue(KEYS, job_id, b"x")) == Duplicate(job_id)
 
-    async def test_a_batch_is_answered_in_order(self, factory: ConnectorFactory, url: str) -> None:
-        many = jobs(300)
+    async def test_run_all_preserves_order(self, factory: ConnectorFactory, url: str) -> None:
+        job_ids = new_ids(300)
         async with open_connector(factory, url) as client:
-            answers = await client.run_all([enqueue(KEYS, job, b"x" * 1000) for job in many])
-        assert answers == [Enqueued(job) for job in many]
+            results = await client.run_all([enqueue(KEYS, job_id, b"x" * 1000) for job_id in job_ids])
+        assert results == [Enqueued(job_id) for job_id in job_ids]
 
-    async def test_a_batch_beyond_the_bound_goes_in_parts(self, factory: ConnectorFactory, server: RealServer) -> None:
-        many = jobs(25)
+    async def test_run_all_splits_at_max_in_flight(self, factory: ConnectorFactory, server: RealServer) -> None:
+        job_ids = new_ids(25)
         async with open_connector(factory, server.url, max_in_flight=10) as client:
-            assert await client.run_all([enqueue(KEYS, job, b"x") for job in many]) == [Enqueued(job) for job in many]
+            assert await client.run_all([enqueue(KEYS, job_id, b"x") for job_id in job_ids]) == [
+                Enqueued(job_id) for job_id in job_ids
+            ]
 
-    async def test_an_empty_batch_sends_nothing(self, factory: ConnectorFactory) -> None:
+    async def test_empty_batch_does_not_connect(self, factory: ConnectorFactory) -> None:
         async with open_connector(factory, "unix:///nowhere") as client:
             assert await client.run_all([]) == []
 
-    async def test_a_refused_call_of_a_batch_leaves_its_neighbours_alone(
+    async def test_failed_call_does_not_affect_rest_of_batch(
         self, factory: ConnectorFactory, server: RealServer
     ) -> None:
-        first, broken, last = jobs(3)
+        first, corrupt, last = new_ids(3)
         async with open_connector(factory, server.url) as client:
-            await client.command("SET", KEYS.job(broken), "no row")
-            answers = await client.run_all([enqueue(KEYS, job, b"x") for job in (first, broken, last)])
-        assert [answers[0], answers[2]] == [Enqueued(first), Enqueued(last)]
-        assert isinstance(answers[1], ServerError | Duplicate)
+            await client.command("SET", KEYS.job(corrupt), "no row")
+            results = await client.run_all([enqueue(KEYS, job_id, b"x") for job_id in (first, corrupt, last)])
+        assert [results[0], results[2]] == [Enqueued(first), Enqueued(last)]
+        assert isinstance(results[1], ServerError | Duplicate)
 
-    async def test_many_callers_get_their_own_answers(self, factory: ConnectorFactory, url: str) -> None:
+    async def test_concurrent_callers_get_their_own_replies(self, factory: ConnectorFactory, url: str) -> None:
         async with open_connector(factory, url) as client:
             replies = await asyncio.gather(*(client.command("ECHO", str(number)) for number in range(200)))
         assert replies == [b"%d" % number for number in range(200)]
 
-    async def test_a_large_reply_arrives_whole(self, factory: ConnectorFactory, url: str) -> None:
+    async def test_large_reply(self, factory: ConnectorFactory, url: str) -> None:
         payload = bytes(range(256)) * 40_000
         async with open_connector(factory, url) as client:
             assert await client.command("ECHO", payload) == payload
 
-    async def test_an_error_reply_is_raised_by_its_word(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_error_code_selects_exception_type(self, factory: ConnectorFactory, server: RealServer) -> None:
         async with open_connector(factory, server.url) as client:
             with pytest.raises(WrongTypeError, match=r"HGET of \{emq\}:version"):
                 await client.command("HGET", VERSION_KEY, "x")
@@ -91,53 +93,47 @@ class TestCalls:
                 await client.command("NO-SUCH-COMMAND")
             assert await client.command("PING") == b"PONG"
 
-    async def test_no_error_of_a_plain_command_shows_a_password(
-        self, factory: ConnectorFactory, server: RealServer
-    ) -> None:
+    async def test_raw_command_error_hides_password(self, factory: ConnectorFactory, server: RealServer) -> None:
         async with open_connector(factory, server.url) as client:
             with pytest.raises(ServerError) as caught:
                 await client.command("auth", "s3cret")
         assert "s3cret" not in f"{caught.value} {caught.value!r} {caught.value.operation}"
 
-    async def test_an_error_of_a_body_names_file_and_line(self, factory: ConnectorFactory, server: RealServer) -> None:
-        (job,) = jobs(1)
-        good = enqueue(KEYS, job, b"x")
-        bad = Call(ENQUEUE, good.keys, (job, b"x", b"not a number"), good.decode, job)
+    async def test_script_error_includes_source_location(self, factory: ConnectorFactory, server: RealServer) -> None:
+        (job_id,) = new_ids(1)
+        good = enqueue(KEYS, job_id, b"x")
+        bad = Call(ENQUEUE, good.keys, (job_id, b"x", b"not a number"), good.decode, job_id)
         async with open_connector(factory, server.url) as client:
             with pytest.raises(ServerError, match=r"\[at \S+\.lua:\d+\]"):
                 await client.run(bad)
 
-    async def test_a_call_that_cannot_be_packed_disturbs_nobody(
-        self, factory: ConnectorFactory, server: RealServer
-    ) -> None:
-        (job,) = jobs(1)
-        good = enqueue(KEYS, job, b"x")
-        bad = Call(ENQUEUE, good.keys, ("text",), good.decode, job)  # type: ignore[arg-type]  # what is tested
+    async def test_encoding_error_leaves_connection_usable(self, factory: ConnectorFactory, server: RealServer) -> None:
+        (job_id,) = new_ids(1)
+        good = enqueue(KEYS, job_id, b"x")
+        bad = Call(ENQUEUE, good.keys, ("text",), good.decode, job_id)  # type: ignore[arg-type]
         async with open_connector(factory, server.url) as client:
             with pytest.raises(TypeError):
                 await client.run(bad)
-            assert await client.run(good) == Enqueued(job)
+            assert await client.run(good) == Enqueued(job_id)
 
 
 class TestScripts:
-    async def test_a_flush_between_two_calls_is_not_noticed(
-        self, factory: ConnectorFactory, server: RealServer
-    ) -> None:
-        first, second = jobs(2)
+    async def test_survives_script_flush_between_calls(self, factory: ConnectorFactory, server: RealServer) -> None:
+        first, second = new_ids(2)
         async with open_connector(factory, server.url) as client:
             assert await client.run(enqueue(KEYS, first, b"x")) == Enqueued(first)
             await client.command("SCRIPT", "FLUSH", "SYNC")
             assert await client.run(enqueue(KEYS, second, b"x")) == Enqueued(second)
 
-    async def test_a_flush_before_a_batch_is_not_noticed(self, factory: ConnectorFactory, server: RealServer) -> None:
-        warm, *many = jobs(101)
+    async def test_survives_script_flush_before_batch(self, factory: ConnectorFactory, server: RealServer) -> None:
+        warm, *job_ids = new_ids(101)
         async with open_connector(factory, server.url) as client:
             await client.run(enqueue(KEYS, warm, b"x"))
             await client.command("SCRIPT", "FLUSH", "SYNC")
-            answers = await client.run_all([enqueue(KEYS, job, b"x") for job in many])
-        assert answers == [Enqueued(job) for job in many]
+            results = await client.run_all([enqueue(KEYS, job_id, b"x") for job_id in job_ids])
+        assert results == [Enqueued(job_id) for job_id in job_ids]
 
-    async def test_a_flusher_at_50_hz_is_not_noticed(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_survives_continuous_script_flushes(self, factory: ConnectorFactory, server: RealServer) -> None:
         done = threading.Event()
         flushed = threading.Event()
 
@@ -151,50 +147,50 @@ class TestScripts:
         try:
             async with open_connector(factory, server.url) as client:
                 for _ in range(60):
-                    many = jobs(50)
-                    answers = await client.run_all([enqueue(KEYS, job, b"x") for job in many])
-                    assert answers == [Enqueued(job) for job in many]
-                    (job,) = jobs(1)
-                    assert await client.run(enqueue(KEYS, job, b"x")) == Enqueued(job)
+                    job_ids = new_ids(50)
+                    results = await client.run_all([enqueue(KEYS, job_id, b"x") for job_id in job_ids])
+                    assert results == [Enqueued(job_id) for job_id in job_ids]
+                    (job_id,) = new_ids(1)
+                    assert await client.run(enqueue(KEYS, job_id, b"x")) == Enqueued(job_id)
         finally:
             await asyncio.to_thread(flushed.wait)
             done.set()
             flusher.join()
 
 
-class TestGreeting:
-    async def test_resp2_carries_calls_too(self, factory: ConnectorFactory, url: str) -> None:
-        (job,) = jobs(1)
+class TestHandshake:
+    async def test_works_over_resp2(self, factory: ConnectorFactory, url: str) -> None:
+        (job_id,) = new_ids(1)
         async with open_connector(factory, url, resp=2) as client:
-            assert await client.run(enqueue(KEYS, job, b"x")) == Enqueued(job)
-            assert await client.command("HGETALL", KEYS.job(job)) == [
+            assert await client.run(enqueue(KEYS, job_id, b"x")) == Enqueued(job_id)
+            assert await client.command("HGETALL", KEYS.job(job_id)) == [
                 b"state", b"pending", b"attempts", b"0", b"payload", b"x"
             ]  # fmt: skip
 
-    async def test_resp3_answers_with_maps(self, factory: ConnectorFactory, url: str) -> None:
+    async def test_resp3_returns_maps(self, factory: ConnectorFactory, url: str) -> None:
         async with open_connector(factory, url) as client:
             await client.command("HSET", "plain", "a", "1")
             assert await client.command("HGETALL", "plain") == {b"a": b"1"}
 
-    async def test_database_and_name_are_set(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_sets_database_and_client_name(self, factory: ConnectorFactory, server: RealServer) -> None:
         async with open_connector(factory, f"{server.url}?db=5", client_name="worker-7") as client:
             info = await client.command("CLIENT", "INFO")
         assert isinstance(info, bytes)
         assert b" db=5 " in info
         assert b" name=worker-7 " in info
 
-    async def test_a_database_that_is_not_there_is_final(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_invalid_database_is_fatal(self, factory: ConnectorFactory, server: RealServer) -> None:
         async with open_connector(factory, f"{server.url}?db=99") as client:
             for _ in range(2):
                 with pytest.raises(HandshakeError):
                     await client.command("PING")
 
-    async def test_the_first_client_writes_the_version(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_first_client_stores_protocol_version(self, factory: ConnectorFactory, server: RealServer) -> None:
         server.execute("DEL", VERSION_KEY.decode())
         async with open_connector(factory, server.url) as client:
             assert await client.command("GET", VERSION_KEY) == b"echomq:2.4.2"
 
-    async def test_another_major_version_is_final_and_stays_written(
+    async def test_other_major_version_is_fatal_and_not_overwritten(
         self, factory: ConnectorFactory, server: RealServer
     ) -> None:
         async with open_connector(factory, f"{server.url}?db=3") as client:
@@ -207,7 +203,9 @@ class TestGreeting:
         async with open_connector(factory, f"{server.url}?db=3", **options) as client:
             assert await client.command("GETDEL", VERSION_KEY) == b"echomq:3.0.0"
 
-    async def test_a_user_with_a_password_logs_in(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_authenticates_with_username_and_password(
+        self, factory: ConnectorFactory, server: RealServer
+    ) -> None:
         server.execute("ACL", "SETUSER", "ada", "on", ">p/w:#", "~*", "&*", "+@all")
         path = server.unix_path
         for resp in (2, 3):
@@ -218,9 +216,7 @@ class TestGreeting:
                     with pytest.raises(AuthenticationError):
                         await client.command("PING")
 
-    async def test_a_user_who_needs_no_password_is_named_all_the_same(
-        self, factory: ConnectorFactory, server: RealServer
-    ) -> None:
+    async def test_authenticates_as_nopass_user(self, factory: ConnectorFactory, server: RealServer) -> None:
         server.execute("ACL", "SETUSER", "open", "on", "nopass", "~*", "&*", "+@all")
         server.execute("ACL", "SETUSER", "shut", "on", ">secret", "~*", "&*", "+@all")
         for resp in (2, 3):
@@ -230,64 +226,62 @@ class TestGreeting:
                 with pytest.raises(AuthenticationError):
                     await client.command("PING")
 
-    async def test_a_server_that_wants_a_password_refuses_without(self, factory: ConnectorFactory) -> None:
-        # Its own server, and the readiness check does not log in: the password comes after the start.
-        with valkey_server() as own:
-            own.execute("CONFIG", "SET", "requirepass", "s3cret")
-            async with open_connector(factory, own.url) as client:
+    async def test_requirepass(self, factory: ConnectorFactory) -> None:
+        # Set the password after startup, because the readiness check does not authenticate.
+        with valkey_server() as fresh_server:
+            fresh_server.execute("CONFIG", "SET", "requirepass", "s3cret")
+            async with open_connector(factory, fresh_server.url) as client:
                 with pytest.raises(AuthenticationError):
                     await client.command("PING")
-            async with open_connector(factory, f"unix://:s3cret@{own.unix_path}") as client:
+            async with open_connector(factory, f"unix://:s3cret@{fresh_server.unix_path}") as client:
                 assert await client.command("PING") == b"PONG"
 
 
-class TestLosses:
+class TestReconnecting:
     @pytest.fixture
     def own(self) -> Iterator[RealServer]:
         with valkey_server() as running:
             yield running
 
-    async def test_nobody_there_is_disconnected_after_the_time_of_the_call(self, factory: ConnectorFactory) -> None:
+    async def test_times_out_without_server(self, factory: ConnectorFactory) -> None:
         async with open_connector(factory, "unix:///nowhere/s.sock", reply_timeout=0.05) as client:
             with pytest.raises(DisconnectedError, match="nowhere"):
                 await client.command("PING")
 
-    async def test_a_restarted_server_is_found_again(self, factory: ConnectorFactory, own: RealServer) -> None:
-        async with open_connector(factory, own.url) as client:
+    async def test_reconnects_after_restart(self, factory: ConnectorFactory, fresh_server: RealServer) -> None:
+        async with open_connector(factory, fresh_server.url) as client:
             assert await client.command("PING") == b"PONG"
-            own.restart()
+            fresh_server.restart()
             assert await client.command("PING") == b"PONG"
 
-    async def test_a_call_waits_for_a_server_that_is_away(self, factory: ConnectorFactory, own: RealServer) -> None:
-        async with open_connector(factory, own.url) as client:
+    async def test_call_waits_for_server_to_return(self, factory: ConnectorFactory, fresh_server: RealServer) -> None:
+        async with open_connector(factory, fresh_server.url) as client:
             await client.command("PING")
-            own.kill()
+            fresh_server.kill()
             waiting = asyncio.create_task(client.command("ECHO", "back"))
-            await asyncio.to_thread(own.start)
+            await asyncio.to_thread(fresh_server.start)
             assert await waiting == b"back"
 
-    async def test_a_silent_server_is_noticed_and_found_again(self, factory: ConnectorFactory, own: RealServer) -> None:
-        async with open_connector(factory, own.url, reply_timeout=0.2) as client:
+    async def test_recovers_after_reply_timeout(self, factory: ConnectorFactory, fresh_server: RealServer) -> None:
+        async with open_connector(factory, fresh_server.url, reply_timeout=0.2) as client:
             await client.command("PING", reply_timeout_ms=10_000)
-            own.freeze()
+            fresh_server.freeze()
             try:
                 with pytest.raises(ReplyTimeoutError):
                     await client.command("PING")
             finally:
-                own.thaw()
+                fresh_server.thaw()
             assert await client.command("PING", reply_timeout_ms=5_000) == b"PONG"
 
-    async def test_a_blocking_command_may_have_a_time_of_its_own(
-        self, factory: ConnectorFactory, own: RealServer
+    async def test_reply_timeout_can_be_overridden_per_call(
+        self, factory: ConnectorFactory, fresh_server: RealServer
     ) -> None:
-        async with open_connector(factory, own.url, reply_timeout=0.05) as client:
+        async with open_connector(factory, fresh_server.url, reply_timeout=0.05) as client:
             assert await client.command("BLPOP", "nothing", "0.2", reply_timeout_ms=5_000) is None
 
-    async def test_a_replica_refuses_and_the_link_is_made_anew(
-        self, factory: ConnectorFactory, own: RealServer
-    ) -> None:
-        first, second = jobs(2)
-        async with open_connector(factory, own.url) as client:
+    async def test_reconnects_after_readonly_error(self, factory: ConnectorFactory, fresh_server: RealServer) -> None:
+        first, second = new_ids(2)
+        async with open_connector(factory, fresh_server.url) as client:
             await client.run(enqueue(KEYS, first, b"x"))
             before = await client.command("CLIENT", "ID")
             await client.command("REPLICAOF", "127.0.0.1", "1")
@@ -297,31 +291,35 @@ class TestLosses:
             assert await client.command("CLIENT", "ID") != before
             assert await client.run(enqueue(KEYS, second, b"x")) == Enqueued(second)
 
-    async def test_every_call_of_a_batch_hears_from_a_replica(self, factory: ConnectorFactory, own: RealServer) -> None:
-        many = jobs(20)
-        async with open_connector(factory, own.url) as client:
+    async def test_every_call_in_batch_gets_readonly_error(
+        self, factory: ConnectorFactory, fresh_server: RealServer
+    ) -> None:
+        job_ids = new_ids(20)
+        async with open_connector(factory, fresh_server.url) as client:
             await client.command("REPLICAOF", "127.0.0.1", "1")
-            answers = await client.run_all([enqueue(KEYS, job, b"x") for job in many])
-        assert [type(answer) for answer in answers] == [ReadOnlyError] * 20
+            results = await client.run_all([enqueue(KEYS, job_id, b"x") for job_id in job_ids])
+        assert [type(verdict) for verdict in results] == [ReadOnlyError] * 20
 
-    async def test_a_replica_without_version_can_be_read(self, factory: ConnectorFactory, own: RealServer) -> None:
-        own.execute("REPLICAOF", "127.0.0.1", "1")
-        async with open_connector(factory, own.url) as client:
+    async def test_can_read_from_replica_without_version(
+        self, factory: ConnectorFactory, fresh_server: RealServer
+    ) -> None:
+        fresh_server.execute("REPLICAOF", "127.0.0.1", "1")
+        async with open_connector(factory, fresh_server.url) as client:
             assert await client.command("GET", VERSION_KEY) is None
 
 
 class TestConnecting:
-    async def test_a_client_that_connects_at_once_says_at_once_why_it_cannot(self, factory: ConnectorFactory) -> None:
+    async def test_connect_raises_if_unreachable(self, factory: ConnectorFactory) -> None:
         assert isinstance(await connect_error(factory, "unix:///nowhere/s.sock"), DisconnectedError)
         assert isinstance(await connect_error(factory, f"valkey://127.0.0.1:{free_port()}"), DisconnectedError)
 
-    async def test_its_refusal_is_that_of_the_greeting(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_connect_raises_handshake_errors(self, factory: ConnectorFactory, server: RealServer) -> None:
         assert isinstance(await connect_error(factory, f"{server.url}?db=99"), HandshakeError)
         assert isinstance(await connect_error(factory, f"unix://nobody:x@{server.unix_path}"), AuthenticationError)
 
 
 class TestClosing:
-    async def test_a_closed_client_says_so(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_calls_fail_after_close(self, factory: ConnectorFactory, server: RealServer) -> None:
         async with open_connector(factory, server.url) as client:
             await client.command("PING")
             await client.close()
@@ -329,11 +327,9 @@ class TestClosing:
             with pytest.raises(ClosedError):
                 await client.command("PING")
             with pytest.raises(ClosedError):
-                await client.run_all([enqueue(KEYS, job, b"x") for job in jobs(2)])
+                await client.run_all([enqueue(KEYS, job_id, b"x") for job_id in new_ids(2)])
 
-    async def test_calls_in_flight_are_answered_before_the_close(
-        self, factory: ConnectorFactory, server: RealServer
-    ) -> None:
+    async def test_close_waits_for_in_flight_calls(self, factory: ConnectorFactory, server: RealServer) -> None:
         async with open_connector(factory, server.url) as client, open_connector(factory, server.url) as other:
             slow = asyncio.create_task(client.command("BLPOP", "close-drains", "5"))
             while b"cmd=blpop" not in str(await other.command("CLIENT", "LIST")).encode():
@@ -343,45 +339,45 @@ class TestClosing:
             await closing
             assert await slow == [b"close-drains", b"value"]
 
-    async def test_a_client_that_never_connected_closes(self, factory: ConnectorFactory) -> None:
+    async def test_close_without_connecting(self, factory: ConnectorFactory) -> None:
         async with open_connector(factory, "unix:///nowhere") as client:
             await client.close()
 
 
 class TestSubscribing:
     async def test_messages_arrive_in_order(self, factory: ConnectorFactory, url: str) -> None:
-        async with open_connector(factory, url) as client, client.listen("a", "b") as messages:
+        async with open_connector(factory, url) as client, client.subscribe("a", "b") as messages:
             for number in range(20):
                 await client.command("PUBLISH", "ab"[number % 2], str(number))
-            got = [await messages.next() for _ in range(20)]
-        assert [(message.channel, message.payload) for message in got] == [
+            received = [await messages.next() for _ in range(20)]
+        assert [(message.channel, message.payload) for message in received] == [
             (b"ab"[number % 2 : number % 2 + 1], b"%d" % number) for number in range(20)
         ]
 
-    async def test_it_goes_on_after_a_restart_and_counts_the_gap(self, factory: ConnectorFactory) -> None:
-        with valkey_server() as own:
-            async with open_connector(factory, own.url) as client, client.listen("a") as messages:
+    async def test_resubscribes_after_restart(self, factory: ConnectorFactory) -> None:
+        with valkey_server() as fresh_server:
+            async with open_connector(factory, fresh_server.url) as client, client.subscribe("a") as messages:
                 await client.command("PUBLISH", "a", "1")
                 assert (await messages.next()).payload == b"1"
-                own.restart()
+                fresh_server.restart()
                 waiting = asyncio.create_task(messages.next())
                 while not await client.command("PUBLISH", "a", "2"):
                     pass
                 assert (await waiting).payload == b"2"
-                assert messages.gaps == 1
+                assert messages.reconnects == 1
 
-    async def test_resp2_cannot_subscribe(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_requires_resp3(self, factory: ConnectorFactory, server: RealServer) -> None:
         async with open_connector(factory, server.url, resp=2) as client:
             with pytest.raises(RequiresResp3Error):
-                async with client.listen("a"):
+                async with client.subscribe("a"):
                     pass
 
-    async def test_a_forbidden_channel_is_refused(self, factory: ConnectorFactory, server: RealServer) -> None:
+    async def test_forbidden_channel_raises(self, factory: ConnectorFactory, server: RealServer) -> None:
         server.execute("ACL", "SETUSER", "eve", "on", ">pw", "~*", "resetchannels", "&open", "+@all")
         async with open_connector(factory, f"unix://eve:pw@{server.unix_path}") as client:
             with pytest.raises(EchoMQError, match="NOPERM"):
-                async with client.listen("open", "closed"):
+                async with client.subscribe("open", "closed"):
                     pass
-            async with client.listen("open") as messages:
+            async with client.subscribe("open") as messages:
                 await client.command("PUBLISH", "open", "x")
                 assert (await messages.next()).payload == b"x"

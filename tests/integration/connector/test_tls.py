@@ -1,4 +1,4 @@
-"""Both drivers over TLS, with an authority and client certificates made for the run."""
+"""Both connectors over TLS, with generated certificates."""
 
 import asyncio
 import contextlib
@@ -30,8 +30,8 @@ def port(server: RealServer, certificates: Certificates) -> Iterator[int]:
         yield port
 
 
-async def test_calls_travel_over_tls(factory: ConnectorFactory, port: int, certificates: Certificates) -> None:
-    jobs = [JobId.from_snowflake(number) for number in range(1 if factory.__name__ == "AioSpeaker" else 1000, 2000, 20)]
+async def test_calls(factory: ConnectorFactory, port: int, certificates: Certificates) -> None:
+    jobs = [JobId.from_snowflake(number) for number in range(1, 2000, 20)]
     async with open_connector(factory, f"valkeys://localhost:{port}?ca_file={certificates.ca}") as client:
         for _ in range(3):
             assert await client.command("ECHO", "a") == b"a"
@@ -42,20 +42,20 @@ async def test_calls_travel_over_tls(factory: ConnectorFactory, port: int, certi
         await client.command("FLUSHDB")
 
 
-async def test_messages_travel_over_tls(factory: ConnectorFactory, port: int, certificates: Certificates) -> None:
+async def test_pubsub(factory: ConnectorFactory, port: int, certificates: Certificates) -> None:
     url = f"valkeys://localhost:{port}?ca_file={certificates.ca}"
-    async with open_connector(factory, url) as client, client.listen("a") as messages:
+    async with open_connector(factory, url) as client, client.subscribe("a") as messages:
         for number in range(10):
             await client.command("PUBLISH", "a", number)
         assert [(await messages.next()).payload for _ in range(10)] == [b"%d" % number for number in range(10)]
 
 
-async def test_an_unknown_authority_is_not_trusted(factory: ConnectorFactory, port: int) -> None:
+async def test_rejects_unknown_certificate_authority(factory: ConnectorFactory, port: int) -> None:
     with pytest.raises(DisconnectedError, match=r"(?i)certificate"):
         raise await connect_error(factory, f"valkeys://localhost:{port}")
 
 
-async def test_the_host_name_is_checked_unless_told(
+async def test_checks_hostname_unless_verify_is_ca(
     factory: ConnectorFactory, port: int, certificates: Certificates
 ) -> None:
     url = f"valkeys://127.0.0.1:{port}?ca_file={certificates.ca}"
@@ -65,82 +65,76 @@ async def test_the_host_name_is_checked_unless_told(
         assert await client.command("PING") == b"PONG"
 
 
-async def test_tls_on_one_side_only_is_said_to_be_that(
+async def test_scheme_mismatch_without_reply_suggests_fix(
     factory: ConnectorFactory, server: RealServer, port: int
 ) -> None:
     for resp in (2, 3):
-        with pytest.raises(
-            DisconnectedError, match=r"perhaps that port speaks TLS: then the address begins with valkeys://"
-        ):
+        with pytest.raises(DisconnectedError, match="connect with valkeys://"):
             raise await connect_error(factory, f"valkey://127.0.0.1:{port}", resp=resp)
-    # A plain server waits for the end of what it takes for a command.
-    with pytest.raises(
-        ConnectTimeoutError, match=r"perhaps that port speaks no TLS: then the address begins with valkey://"
-    ):
+    # A non-TLS server treats the TLS handshake as an incomplete command and never replies.
+    with pytest.raises(ConnectTimeoutError, match="connect with valkey://"):
         raise await connect_error(factory, f"valkeys://127.0.0.1:{server.port}?verify=none", connect_timeout=0.1)
 
 
 @pytest.mark.parametrize(
-    ("answer", "url", "told"),
+    ("reply", "scheme", "hint"),
     [
-        (b"-ERR unknown command\r\n", "valkeys", "no TLS: then the address begins with valkey://"),
-        (b"\x15\x03\x01\x00\x02\x02\x46", "valkey", "is TLS: the address of a port with TLS begins with valkeys://"),
+        (b"-ERR unknown command\r\n", "valkeys", "connect with valkey://"),
+        (b"\x15\x03\x01\x00\x02\x02\x46", "valkey", "use a valkeys:// URL"),
     ],
 )
-async def test_who_answers_in_the_other_way_is_told(
-    factory: ConnectorFactory, answer: bytes, url: str, told: str
+async def test_scheme_mismatch_with_reply_suggests_fix(
+    factory: ConnectorFactory, reply: bytes, scheme: str, hint: str
 ) -> None:
     ended = asyncio.Event()
 
-    async def answering(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle_client(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
-        writer.write(answer)
-        with contextlib.suppress(OSError):  # the client may leave in whatever way
+        writer.write(reply)
+        with contextlib.suppress(OSError):  # The client may reset the connection.
             await reader.read()
             writer.close()
             await writer.wait_closed()
         ended.set()
 
-    async with await asyncio.start_server(answering, "127.0.0.1", 0) as listener:
+    async with await asyncio.start_server(handle_client, "127.0.0.1", 0) as listener:
         port = listener.sockets[0].getsockname()[1]
-        error = await connect_error(factory, f"{url}://127.0.0.1:{port}")
+        error = await connect_error(factory, f"{scheme}://127.0.0.1:{port}")
         await ended.wait()
-    assert told in str(error)
+    assert hint in str(error)
 
 
-async def test_nothing_is_checked_when_told_so(factory: ConnectorFactory, port: int) -> None:
+async def test_verify_none_skips_verification(factory: ConnectorFactory, port: int) -> None:
     async with open_connector(factory, f"valkeys://127.0.0.1:{port}?verify=none") as client:
         assert await client.command("PING") == b"PONG"
 
 
-async def test_a_client_certificate_is_shown(
-    factory: ConnectorFactory, server: RealServer, certificates: Certificates
-) -> None:
+async def test_client_certificate(factory: ConnectorFactory, server: RealServer, certificates: Certificates) -> None:
     with tls_proxy(server.unix_path, certificates, require_client_cert=True) as port:
         url = f"valkeys://localhost:{port}?ca_file={certificates.ca}"
-        own = f"{url}&cert_file={certificates.client}&key_file={certificates.client_key}"
-        async with open_connector(factory, own) as client:
+        url_with_cert = f"{url}&cert_file={certificates.client}&key_file={certificates.client_key}"
+        async with open_connector(factory, url_with_cert) as client:
             assert await client.command("PING") == b"PONG"
         assert isinstance(await connect_error(factory, url), DisconnectedError)
 
 
-async def test_a_lost_link_over_tls_is_made_anew(factory: ConnectorFactory, certificates: Certificates) -> None:
-    with valkey_server() as own, tls_proxy(own.unix_path, certificates) as port:
+async def test_reconnects(factory: ConnectorFactory, certificates: Certificates) -> None:
+    with valkey_server() as server, tls_proxy(server.unix_path, certificates) as port:
         async with open_connector(factory, f"valkeys://localhost:{port}?ca_file={certificates.ca}") as client:
             assert await client.command("PING") == b"PONG"
             await client.command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
             before = await client.command("CLIENT", "ID")
-            own.execute("CLIENT", "KILL", "TYPE", "normal")
+            server.execute("CLIENT", "KILL", "TYPE", "normal")
             while True:
                 try:
                     after = await client.command("CLIENT", "ID")
                 except EchoMQError:
-                    continue  # over TLS an end that was not read yet makes the next call unknown
+                    continue  # With TLS, an unread EOF is not detected before the next write.
                 break
             assert after != before
 
 
-async def test_files_that_do_not_belong_together_are_an_option_error(
+async def test_mismatched_or_missing_files_raise(
     factory: ConnectorFactory, port: int, certificates: Certificates, tmp_path: Path
 ) -> None:
     url = f"valkeys://localhost:{port}?cert_file={certificates.client}&key_file={certificates.server_key}"

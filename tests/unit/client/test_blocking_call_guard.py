@@ -1,4 +1,4 @@
-"""Calls of plain code in an event loop."""
+"""The warning about synchronous calls in a running event loop."""
 
 from collections.abc import Callable
 from typing import Any
@@ -26,31 +26,29 @@ CALLS: list[tuple[str, Callable[[Any], object]]] = [
 
 
 @pytest.mark.parametrize(("name", "call"), CALLS)
-async def test_in_an_event_loop_it_is_told_once(
+async def test_enqueue_sync_warns_once(
     name: str, call: Callable[[Any], object], caplog: pytest.LogCaptureFixture
 ) -> None:
     app, task = new_app()
     with memory_app(app):
         for _ in range(3):
             call(task)
-    [told] = caplog.messages
-    assert told == (
-        f"`{name}` was called in a running event loop, and blocks it until it returns: use"
-        f" `await … .{name.removesuffix('_sync')}(…)` there (said once)"
-    )
+    assert [record.args for record in caplog.records] == [(name, name.removesuffix("_sync"))]
 
 
-async def test_so_it_is_of_a_result(caplog: pytest.LogCaptureFixture) -> None:
+async def test_result_sync_warns(caplog: pytest.LogCaptureFixture) -> None:
     app, task = new_app()
     with memory_app(app):
         handle = await task.enqueue(1)
         with pytest.raises(ResultTimeoutError):
             handle.result_sync(timeout=0)
-    assert [text.split()[0] for text in caplog.messages] == ["`result_sync`"]
+    assert [record.args for record in caplog.records] == [("result_sync", "result")]
 
 
 @pytest.mark.parametrize(("name", "call"), CALLS)
-def test_plain_code_is_not_told(name: str, call: Callable[[Any], object], caplog: pytest.LogCaptureFixture) -> None:
+def test_no_warning_outside_event_loop(
+    name: str, call: Callable[[Any], object], caplog: pytest.LogCaptureFixture
+) -> None:
     app, task = new_app()
     with memory_app(app):
         call(task)

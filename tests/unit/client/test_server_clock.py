@@ -1,4 +1,4 @@
-"""What a program knows of the server's clock between two looks at it."""
+"""Estimating the server clock between readings."""
 
 import asyncio
 
@@ -12,83 +12,83 @@ from echomq.protocol.call import Reply
 SERVER_MS = 1_900_000_000_123
 
 
-class Clocks:
-    """Both clocks of this machine, moved by hand, and a server whose answer takes `way_ms`."""
+class FakeClocks:
+    """Manual local clocks, and a server whose TIME reply takes `round_trip_ms`."""
 
-    def __init__(self, reply: Reply = (b"1900000000", b"123456"), way_ms: int = 0) -> None:
-        self.wall, self.steady, self.asked = 50, 7_000, 0
-        self.reply, self.way_ms = list(reply) if isinstance(reply, tuple) else reply, way_ms
+    def __init__(self, reply: Reply = (b"1900000000", b"123456"), round_trip_ms: int = 0) -> None:
+        self.wall, self.monotonic, self.queries = 50, 7_000, 0
+        self.reply, self.round_trip_ms = list(reply) if isinstance(reply, tuple) else reply, round_trip_ms
 
     def unix_ms(self) -> int:
         return self.wall
 
     def monotonic_ms(self) -> int:
-        return self.steady
+        return self.monotonic
 
-    def passes(self, ms: int) -> None:
+    def advance(self, ms: int) -> None:
         self.wall += ms
-        self.steady += ms
+        self.monotonic += ms
 
-    def ask(self) -> Reply:
-        self.asked += 1
-        self.passes(self.way_ms)
+    def query(self) -> Reply:
+        self.queries += 1
+        self.advance(self.round_trip_ms)
         return self.reply
 
 
-def clock_over(clocks: Clocks) -> ServerClock:
-    class Aio(AsyncConnectionManager):
+def make_clock(clocks: FakeClocks) -> ServerClock:
+    class FakeAsyncManager(AsyncConnectionManager):
         def __init__(self) -> None: ...
 
         async def command(self, *parts: bytes | str | int) -> Reply:
             assert parts == ("TIME",)
-            return clocks.ask()
+            return clocks.query()
 
-    class Blocking(SyncConnectionManager):
+    class FakeSyncManager(SyncConnectionManager):
         def __init__(self) -> None: ...
 
         def command(self, *parts: bytes | str | int) -> Reply:
             assert parts == ("TIME",)
-            return clocks.ask()
+            return clocks.query()
 
-    return ServerClock(Aio(), Blocking(), clock=clocks)
+    return ServerClock(FakeAsyncManager(), FakeSyncManager(), clock=clocks)
 
 
-def test_it_asks_once_and_carries_the_answer_on() -> None:
-    clocks = Clocks()
-    clock = clock_over(clocks)
+def test_extrapolates_from_one_reading() -> None:
+    clocks = FakeClocks()
+    clock = make_clock(clocks)
     assert clock.cached_ms() is None
     assert clock.now_ms_sync() == SERVER_MS
-    clocks.passes(MAX_READING_AGE_MS - 1)
+    clocks.advance(MAX_READING_AGE_MS - 1)
     assert asyncio.run(clock.now_ms()) == clock.cached_ms() == SERVER_MS + MAX_READING_AGE_MS - 1
-    assert clocks.asked == 1
+    assert clocks.queries == 1
 
 
-def test_it_asks_again_after_a_minute() -> None:
-    clocks = Clocks()
-    clock = clock_over(clocks)
+def test_reading_expires() -> None:
+    clocks = FakeClocks()
+    clock = make_clock(clocks)
     asyncio.run(clock.now_ms())
-    clocks.passes(MAX_READING_AGE_MS)
+    clocks.advance(MAX_READING_AGE_MS)
     assert clock.cached_ms() is None
     clock.now_ms_sync()
-    assert clocks.asked == 2
+    assert clocks.queries == 2
 
 
 @pytest.mark.parametrize("jump_ms", [1_001, -1_001])
-def test_it_asks_again_when_the_machine_slept_or_its_clock_was_set(jump_ms: int) -> None:
-    clocks = Clocks()
-    clock = clock_over(clocks)
+def test_wall_clock_jump_invalidates_reading(jump_ms: int) -> None:
+    clocks = FakeClocks()
+    clock = make_clock(clocks)
     clock.now_ms_sync()
     clocks.wall += jump_ms
     assert clock.cached_ms() is None
 
 
-def test_half_of_the_way_is_added_to_what_the_server_said() -> None:
-    clock = clock_over(Clocks(way_ms=40))
+def test_adds_half_the_round_trip() -> None:
+    clock = make_clock(FakeClocks(round_trip_ms=40))
     assert clock.now_ms_sync() == SERVER_MS + 20
     assert clock.cached_ms() == SERVER_MS + 20
 
 
 @pytest.mark.parametrize("reply", [b"1900000000", [b"1900000000"], [b"x", b"1"], [1, 2]])
-def test_what_is_no_time_is_refused(reply: Reply) -> None:
+def test_invalid_reply_raises(reply: Reply) -> None:
     with pytest.raises(UnexpectedReplyError, match="TIME"):
-        clock_over(Clocks(reply)).now_ms_sync()
+        make_clock(FakeClocks(reply)).now_ms_sync()

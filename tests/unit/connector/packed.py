@@ -1,4 +1,4 @@
-"""Reading what a carrier has packed."""
+"""Decode the commands that a dispatcher produces."""
 
 import hiredis
 
@@ -6,10 +6,10 @@ __all__ = ["parse_command"]
 
 
 def parse_command(command: bytes | None) -> list[bytes]:
-    """Return the words of one command."""
+    """Return the name and arguments of a single RESP command."""
     reader = hiredis.Reader()
     assert command is not None
     reader.feed(command)
-    words: list[bytes] = reader.gets()
-    assert reader.gets() is False, "one command and not a byte more"
-    return words
+    parts: list[bytes] = reader.gets()
+    assert reader.gets() is False, "expected exactly one command"
+    return parts

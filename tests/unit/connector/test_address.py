@@ -1,4 +1,4 @@
-"""URLs taken apart."""
+"""URL parsing."""
 
 import pytest
 
@@ -34,7 +34,7 @@ from echomq.errors import InvalidOptionError
         ("unix://ada:pw@/run/v.sock", Address(unix_path="/run/v.sock", username="ada", password="pw")),
     ],
 )
-def test_a_url_has_one_meaning(url: str, address: Address) -> None:
+def test_parses_valid_url(url: str, address: Address) -> None:
     assert parse_address(url) == address
 
 
@@ -63,36 +63,38 @@ def test_a_url_has_one_meaning(url: str, address: Address) -> None:
         "unix:///run/v.sock?verify=none",
     ],
 )
-def test_another_url_is_refused(url: str) -> None:
+def test_rejects_invalid_url(url: str) -> None:
     with pytest.raises(InvalidOptionError):
         parse_address(url)
 
 
 @pytest.mark.parametrize(
-    ("url", "sentence"),
+    ("url", "shown", "suggestion"),
     [
-        ("localhost:6379", "url='localhost:6379' is not possible: .* as in valkey://localhost:6379$"),
-        ("localhost", "as in valkey://localhost$"),
-        ("10.0.0.1:7000/2", "as in valkey://10.0.0.1:7000/2$"),
-        ("", "url='' is not possible: .* as in valkey://localhost:6379$"),
-        ("/run/valkey.sock", "as in unix:///run/valkey.sock$"),
-        ("ada:s3cret@h:6379", "url='…' is not possible: .* as in valkey://localhost:6379$"),
-        ("http://localhost", "url='http://…' is not possible: .* as in valkey://localhost:6379$"),
+        ("localhost:6379", "localhost:6379", "valkey://localhost:6379"),
+        ("localhost", "localhost", "valkey://localhost"),
+        ("10.0.0.1:7000/2", "10.0.0.1:7000/2", "valkey://10.0.0.1:7000/2"),
+        ("", "", "valkey://localhost:6379"),
+        ("/run/valkey.sock", "…", "unix:///run/valkey.sock"),
+        ("ada:s3cret@h:6379", "…", "valkey://localhost:6379"),
+        ("http://localhost", "http://…", "valkey://localhost:6379"),
     ],
 )
-def test_an_address_without_a_scheme_is_shown_with_one(url: str, sentence: str) -> None:
-    with pytest.raises(InvalidOptionError, match=sentence):
+def test_missing_scheme_suggests_a_url(url: str, shown: str, suggestion: str) -> None:
+    with pytest.raises(InvalidOptionError) as caught:
         parse_address(url)
+    assert caught.value.value == shown
+    assert caught.value.expected.endswith(suggestion)
 
 
 @pytest.mark.parametrize("url", ["sentinel://h:26379/main", "cluster://h:7000"])
-def test_a_deployment_of_many_nodes_is_recognised_and_refused(url: str) -> None:
-    with pytest.raises(InvalidOptionError, match="later"):
+def test_rejects_sentinel_and_cluster(url: str) -> None:
+    with pytest.raises(InvalidOptionError, match="not supported"):
         parse_address(url)
 
 
 @pytest.mark.parametrize("url", ["valkey://ada:s3cret@h/1", "unix://ada:s3cret@/run/v.sock", "valkeys://:s3cret@h"])
-def test_no_text_of_an_address_shows_the_password(url: str) -> None:
+def test_str_and_repr_hide_password(url: str) -> None:
     address = parse_address(url)
     assert address.password == "s3cret"
     assert "s3cret" not in f"{address} {address!r}"
@@ -108,7 +110,7 @@ def test_no_text_of_an_address_shows_the_password(url: str) -> None:
         "valkey://ada:s3cret@h?a=b",
     ],
 )
-def test_no_error_shows_the_password(url: str) -> None:
+def test_errors_hide_password(url: str) -> None:
     with pytest.raises(InvalidOptionError) as caught:
         parse_address(url)
     assert "s3cret" not in str(caught.value)
@@ -116,5 +118,5 @@ def test_no_error_shows_the_password(url: str) -> None:
 
 
 @pytest.mark.parametrize("url", ["valkey://h:6379/0", "valkeys://[::1]:1/2", "unix:///run/v.sock", "unix:///v?db=2"])
-def test_the_text_of_an_address_means_the_same(url: str) -> None:
+def test_str_round_trips(url: str) -> None:
     assert parse_address(str(parse_address(url))) == parse_address(url)

@@ -1,4 +1,4 @@
-"""When to connect again."""
+"""The delay between connection attempts."""
 
 import pytest
 
@@ -9,14 +9,14 @@ from tests.support.fakes import FixedRandom
 @pytest.mark.parametrize(
     ("attempt", "base"), [(0, 100), (1, 200), (2, 400), (3, 800), (4, 1600), (5, 2000), (99, 2000)]
 )
-def test_it_doubles_up_to_the_last_wait(attempt: int, base: float) -> None:
+def test_doubles_up_to_maximum(attempt: int, base: float) -> None:
     assert backoff_delay_ms(attempt, FixedRandom(0.0)) == base
 
 
-def test_jitter_adds_up_to_half_again() -> None:
+def test_adds_up_to_50_percent_jitter() -> None:
     assert backoff_delay_ms(0, FixedRandom(0.5)) == 125
     assert backoff_delay_ms(99, FixedRandom(0.999999)) == pytest.approx(3000, abs=0.1)
 
 
-def test_the_bounds_are_options() -> None:
+def test_bounds_are_configurable() -> None:
     assert [backoff_delay_ms(attempt, FixedRandom(0), initial_ms=1, max_ms=3) for attempt in range(4)] == [1, 2, 3, 3]

@@ -1,4 +1,4 @@
-"""A Call as EMQ.<NAME>, without a server."""
+"""Encoding calls as native commands, and falling back to Lua."""
 
 import pytest
 from msgspec.structs import replace
@@ -19,45 +19,45 @@ KEYS = QueueKeys("mail")
 JOB = JobId.parse("JOB0JZGkP8smrw")
 CALL = enqueue(KEYS, JOB, b"a\r\n\x00b")
 UNKNOWN = ErrorReply("ERR unknown command 'EMQ.ENQUEUE', with args beginning with: 'emq:{mail}:job:JOB0JZGkP8smrw' ")
-WITH, WITHOUT = ServerInfo(resp=3, version=None, module_version=1), ServerInfo(resp=3, version=None)
+WITH_MODULE, WITHOUT_MODULE = ServerInfo(resp=3, version=None, module_version=1), ServerInfo(resp=3, version=None)
 
 
 @pytest.fixture
-def carrier() -> ModuleDispatcher:
-    carrier = ModuleDispatcher()
-    carrier.on_handshake(WITH)
-    return carrier
+def dispatcher() -> ModuleDispatcher:
+    dispatcher = ModuleDispatcher()
+    dispatcher.on_handshake(WITH_MODULE)
+    return dispatcher
 
 
-def test_a_call_is_the_command_with_its_keys_and_arguments(carrier: ModuleDispatcher) -> None:
+def test_encodes_native_command(dispatcher: ModuleDispatcher) -> None:
     keys = [KEYS.job(JOB), KEYS.pending, KEYS.wake]
-    assert parse_command(carrier.encode(CALL)) == [b"EMQ.ENQUEUE", *keys, bytes(JOB), b"a\r\n\x00b"]
-    capped = enqueue(KEYS, JOB, b"x", max_attempts=3)
-    assert parse_command(carrier.encode(capped))[-2:] == [b"x", b"3"]
+    assert parse_command(dispatcher.encode(CALL)) == [b"EMQ.ENQUEUE", *keys, bytes(JOB), b"a\r\n\x00b"]
+    limited = enqueue(KEYS, JOB, b"x", max_attempts=3)
+    assert parse_command(dispatcher.encode(limited))[-2:] == [b"x", b"3"]
 
 
-def test_nothing_is_loaded_for_a_command(carrier: ModuleDispatcher) -> None:
-    assert carrier.prepare(ENQUEUE) is None
+def test_native_command_needs_no_script(dispatcher: ModuleDispatcher) -> None:
+    assert dispatcher.prepare(ENQUEUE) is None
 
 
-def test_what_the_module_lacks_goes_by_its_script(carrier: ModuleDispatcher) -> None:
+def test_transition_without_native_command_uses_lua(dispatcher: ModuleDispatcher) -> None:
     call = counts(KEYS)
     assert call.transition.name not in NATIVE_COMMANDS
-    assert parse_command(carrier.prepare(call.transition))[:2] == [b"SCRIPT", b"LOAD"]
-    assert parse_command(carrier.encode(call))[0] == b"EVALSHA"
+    assert parse_command(dispatcher.prepare(call.transition))[:2] == [b"SCRIPT", b"LOAD"]
+    assert parse_command(dispatcher.encode(call))[0] == b"EVALSHA"
 
 
-def test_a_call_that_leaves_keys_out_is_the_scripts(carrier: ModuleDispatcher) -> None:
-    assert parse_command(carrier.encode(replace(CALL, keys=CALL.keys[:2])))[0] == b"EVALSHA"
+def test_call_omitting_optional_keys_uses_lua(dispatcher: ModuleDispatcher) -> None:
+    assert parse_command(dispatcher.encode(replace(CALL, keys=CALL.keys[:2])))[0] == b"EVALSHA"
 
 
-@pytest.mark.parametrize("found", [WITHOUT, None])
-def test_without_the_module_all_goes_by_scripts(found: ServerInfo | None) -> None:
-    carrier = ModuleDispatcher()
-    if found is not None:
-        carrier.on_handshake(found)
-    assert parse_command(carrier.prepare(ENQUEUE))[:2] == [b"SCRIPT", b"LOAD"]
-    assert parse_command(carrier.encode(CALL))[0] == b"EVALSHA"
+@pytest.mark.parametrize("info", [WITHOUT_MODULE, None])
+def test_uses_lua_without_module(info: ServerInfo | None) -> None:
+    dispatcher = ModuleDispatcher()
+    if info is not None:
+        dispatcher.on_handshake(info)
+    assert parse_command(dispatcher.prepare(ENQUEUE))[:2] == [b"SCRIPT", b"LOAD"]
+    assert parse_command(dispatcher.encode(CALL))[0] == b"EVALSHA"
 
 
 @pytest.mark.parametrize(
@@ -70,46 +70,51 @@ def test_without_the_module_all_goes_by_scripts(found: ServerInfo | None) -> Non
         ErrorReply("NOPERM this user has no permissions to run the 'emq.enqueue' command or its subcommand"),
     ],
 )
-def test_a_command_that_is_not_there_is_repeated_as_its_script_for_each_call_in_flight(
-    carrier: ModuleDispatcher, reply: ErrorReply
-) -> None:
-    whole = [b"EVAL", load_script(ENQUEUE).text, b"3", *CALL.keys, bytes(JOB), b"a\r\n\x00b"]
-    assert parse_command(carrier.fallback(CALL, reply)) == whole
-    assert parse_command(carrier.fallback(CALL, reply)) == whole, (
-        "the second of a pipeline has run as little as the first"
+def test_unavailable_command_falls_back_to_lua(dispatcher: ModuleDispatcher, reply: ErrorReply) -> None:
+    expected = [b"EVAL", load_script(ENQUEUE).text, b"3", *CALL.keys, bytes(JOB), b"a\r\n\x00b"]
+    assert parse_command(dispatcher.fallback(CALL, reply)) == expected
+    assert parse_command(dispatcher.fallback(CALL, reply)) == expected, (
+        "calls already in the pipeline need the fallback too"
     )
-    assert parse_command(carrier.encode(CALL))[0] == b"EVALSHA", "the next one knows it"
+    assert parse_command(dispatcher.encode(CALL))[0] == b"EVALSHA", "later calls use Lua directly"
 
 
-def test_the_script_that_the_server_forgot_is_repeated_too(carrier: ModuleDispatcher) -> None:
-    assert parse_command(carrier.fallback(CALL, ErrorReply("NOSCRIPT No matching script.")))[0] == b"EVAL"
+def test_fallback_is_logged_once(dispatcher: ModuleDispatcher, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "echomq.connector")
+    for _ in range(2):
+        dispatcher.fallback(CALL, UNKNOWN)
+    assert [record.args for record in caplog.records] == [("ENQUEUE", UNKNOWN.text)]
+
+
+def test_noscript_falls_back_to_eval(dispatcher: ModuleDispatcher) -> None:
+    assert parse_command(dispatcher.fallback(CALL, ErrorReply("NOSCRIPT No matching script.")))[0] == b"EVAL"
 
 
 @pytest.mark.parametrize(
     "text", ["NOPERM No permissions to access a key", "EMQKIND x", "ERR unknown command 'EVALSHA', with args"]
 )
-def test_any_other_error_stands(carrier: ModuleDispatcher, text: str) -> None:
-    assert carrier.fallback(CALL, ErrorReply(text)) is None
+def test_other_errors_have_no_fallback(dispatcher: ModuleDispatcher, text: str) -> None:
+    assert dispatcher.fallback(CALL, ErrorReply(text)) is None
 
 
-# --- calls that wait -------------------------------------------------------------------------------------------------
+# Blocking calls
 
-WAITING = take_blocking(KEYS, lease_ms=5, size=2, block_ms=9)
-
-
-def test_a_call_that_waits_is_the_command_and_nothing_else(carrier: ModuleDispatcher) -> None:
-    assert carrier.supports(TAKE_BLOCKING)
-    assert parse_command(carrier.encode(WAITING))[:2] == [b"EMQ.TAKE", KEYS.ring]
-    assert parse_command(carrier.encode(WAITING))[-2:] == [b"BLOCK", b"9"]
-    assert carrier.prepare(TAKE_BLOCKING) is None
+BLOCKING_CALL = take_blocking(KEYS, lease_ms=5, size=2, block_ms=9)
 
 
-def test_nothing_waits_without_the_module() -> None:
-    carrier = ModuleDispatcher()
-    assert not carrier.supports(TAKE_BLOCKING)
-    carrier.on_handshake(WITHOUT)
-    assert not carrier.supports(TAKE_BLOCKING)
-    assert carrier.supports(ENQUEUE)
+def test_encodes_blocking_call(dispatcher: ModuleDispatcher) -> None:
+    assert dispatcher.supports(TAKE_BLOCKING)
+    assert parse_command(dispatcher.encode(BLOCKING_CALL))[:2] == [b"EMQ.TAKE", KEYS.ring]
+    assert parse_command(dispatcher.encode(BLOCKING_CALL))[-2:] == [b"BLOCK", b"9"]
+    assert dispatcher.prepare(TAKE_BLOCKING) is None
+
+
+def test_blocking_requires_module() -> None:
+    dispatcher = ModuleDispatcher()
+    assert not dispatcher.supports(TAKE_BLOCKING)
+    dispatcher.on_handshake(WITHOUT_MODULE)
+    assert not dispatcher.supports(TAKE_BLOCKING)
+    assert dispatcher.supports(ENQUEUE)
 
 
 @pytest.mark.parametrize(
@@ -120,17 +125,17 @@ def test_nothing_waits_without_the_module() -> None:
         TAKE_BLOCKING.usage.join(("ERR ", "")),
     ],
 )
-def test_a_call_that_waits_and_is_refused_is_no_script(carrier: ModuleDispatcher, text: str) -> None:
-    assert carrier.fallback(WAITING, ErrorReply(text)) is None
-    assert not carrier.supports(TAKE_BLOCKING)
-    assert carrier.supports(ENQUEUE)
+def test_unavailable_blocking_command_becomes_unsupported(dispatcher: ModuleDispatcher, text: str) -> None:
+    assert dispatcher.fallback(BLOCKING_CALL, ErrorReply(text)) is None
+    assert not dispatcher.supports(TAKE_BLOCKING)
+    assert dispatcher.supports(ENQUEUE)
 
 
 @pytest.mark.parametrize("text", ["NOPERM No permissions to access a key", "WRONGTYPE x", "UNBLOCKED x", "NOSCRIPT x"])
-def test_any_other_error_of_a_call_that_waits_says_nothing_about_the_next(carrier: ModuleDispatcher, text: str) -> None:
-    assert carrier.fallback(WAITING, ErrorReply(text)) is None
-    assert carrier.supports(TAKE_BLOCKING)
+def test_other_errors_keep_blocking_supported(dispatcher: ModuleDispatcher, text: str) -> None:
+    assert dispatcher.fallback(BLOCKING_CALL, ErrorReply(text)) is None
+    assert dispatcher.supports(TAKE_BLOCKING)
 
 
-def test_the_commands_are_transitions() -> None:
+def test_every_native_command_is_a_transition() -> None:
     assert {transition.name for transition in TRANSITIONS} >= NATIVE_COMMANDS

@@ -1,4 +1,6 @@
-"""Connection options check themselves and keep their secret."""
+"""Validation of `ConnectionOptions`."""
+
+from datetime import timedelta
 
 import pytest
 
@@ -7,11 +9,12 @@ from echomq.errors import InvalidOptionError
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "options",
     [
         {"reply_timeout": 0},
         {"connect_timeout": -0.001},
-        {"ping_interval": 0.0015},
+        {"ping_interval": "1"},
+        {"connect_timeout": timedelta(days=8)},
         {"max_in_flight": True},
         {"spin_us": -1},
         {"resp": 4},
@@ -20,10 +23,15 @@ from echomq.errors import InvalidOptionError
         {"accepted_versions": ("",)},
     ],
 )
-def test_a_value_outside_its_range_is_refused(wrong: dict[str, object]) -> None:
+def test_rejects_invalid_value(options: dict[str, object]) -> None:
     with pytest.raises(InvalidOptionError):
-        ConnectionOptions(**wrong)  # type: ignore[arg-type]  # the point of the test
+        ConnectionOptions(**options)  # type: ignore[arg-type]
 
 
-def test_the_text_of_options_does_not_show_the_address() -> None:
+def test_durations_accept_seconds_or_timedelta() -> None:
+    options = ConnectionOptions(connect_timeout=0.25, reply_timeout=timedelta(minutes=1))
+    assert (options.connect_timeout_s, options.reply_timeout_s) == (0.25, 60)
+
+
+def test_repr_hides_url() -> None:
     assert "s3cret" not in repr(ConnectionOptions(url="valkey://:s3cret@h"))

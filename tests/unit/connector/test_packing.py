@@ -1,4 +1,4 @@
-"""Batches are packed as hiredis packs them."""
+"""The fast encoder for large commands."""
 
 import hiredis
 import pytest
@@ -16,22 +16,22 @@ ARGS = st.lists(st.binary(max_size=1100) | st.integers(), max_size=20)
 
 
 @given(st.lists(st.binary(max_size=9), min_size=1), st.lists(st.binary(max_size=9)), ARGS)
-def test_it_is_what_hiredis_makes_of_it(name: list[bytes], keys: list[bytes], args: list[bytes | int]) -> None:
+def test_matches_hiredis(name: list[bytes], keys: list[bytes], args: list[bytes | int]) -> None:
     assert pack_large(name, keys, args) == pack((*name, *keys, *args))
 
 
 @pytest.mark.parametrize("size", [0, 1023, 1024, 70_000])
-def test_long_parts_among_short_ones(size: int) -> None:
+def test_handles_long_values(size: int) -> None:
     assert pack_large((b"X",), (b"k",), (b"a", b"x" * size, 12)) == pack((b"X", b"k", b"a", b"x" * size, b"12"))
 
 
-def test_a_batch_and_a_lone_job_are_read_alike() -> None:
+def test_template_and_large_encodings_agree() -> None:
     jobs = [NewJob(JobId.from_snowflake(number), b"payload", 3, "lane") for number in range(MAX_TEMPLATE_ARGS)]
     for count in (1, MAX_TEMPLATE_ARGS // 4, MAX_TEMPLATE_ARGS):
         call = enqueue_many(QueueKeys("q"), jobs[:count])
         reader = hiredis.Reader()
         reader.feed(ModuleDispatcher().encode(call))
-        words = reader.gets()
-        assert isinstance(words, list)
-        assert words[0] == b"EVALSHA"
-        assert words[2:] == [b"2", *call.keys, *[b"%d" % arg if isinstance(arg, int) else arg for arg in call.args]]
+        parts = reader.gets()
+        assert isinstance(parts, list)
+        assert parts[0] == b"EVALSHA"
+        assert parts[2:] == [b"2", *call.keys, *[b"%d" % arg if isinstance(arg, int) else arg for arg in call.args]]

@@ -1,4 +1,4 @@
-"""The route of a single node."""
+"""The standalone topology."""
 
 import pytest
 
@@ -9,17 +9,17 @@ from echomq.protocol.call import ErrorReply
 ADDRESS = parse_address("valkey://h")
 
 
-def test_one_node_answers_for_every_key() -> None:
-    route = Standalone(ADDRESS)
-    assert route.node_for(b"emq:{a}:pending") is ADDRESS
-    assert route.node_for(None) is ADDRESS
+def test_one_node_owns_every_key() -> None:
+    topology = Standalone(ADDRESS)
+    assert topology.node_for(b"emq:{a}:pending") is ADDRESS
+    assert topology.node_for(None) is ADDRESS
 
 
-@pytest.mark.parametrize("word", ["READONLY", "LOADING", "CLUSTERDOWN", "MASTERDOWN"])
-def test_a_node_that_cannot_serve_is_looked_for_again(word: str) -> None:
-    assert Standalone(ADDRESS).handle_error(ADDRESS, ErrorReply(f"{word} no"))
+@pytest.mark.parametrize("code", ["READONLY", "LOADING", "CLUSTERDOWN", "MASTERDOWN"])
+def test_reconnects_when_node_is_unavailable(code: str) -> None:
+    assert Standalone(ADDRESS).handle_error(ADDRESS, ErrorReply(f"{code} no"))
 
 
-@pytest.mark.parametrize("word", ["MOVED", "ASK", "WRONGTYPE", "OOM", "EMQSTALE", "NOSCRIPT"])
-def test_another_error_leaves_the_link_alone(word: str) -> None:
-    assert not Standalone(ADDRESS).handle_error(ADDRESS, ErrorReply(f"{word} no"))
+@pytest.mark.parametrize("code", ["MOVED", "ASK", "WRONGTYPE", "OOM", "EMQSTALE", "NOSCRIPT"])
+def test_other_errors_keep_the_connection(code: str) -> None:
+    assert not Standalone(ADDRESS).handle_error(ADDRESS, ErrorReply(f"{code} no"))

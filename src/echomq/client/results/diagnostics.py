@@ -20,7 +20,9 @@ __all__ = ["LOOKUP_ERRORS", "LOOKUP_TIMEOUT_S", "SLOW_WAIT_S", "WaitDiagnostics"
 _log: Final = logging.getLogger("echomq.results")
 
 SLOW_WAIT_S: Final = 10.0
-"""A wait that lasts this long is logged. Also the minimum interval between such messages for one queue."""
+"""A wait that lasts this long is logged."""
+
+_LOG_INTERVAL_S: Final = 10.0  # Per queue.
 
 LOOKUP_TIMEOUT_S: Final = 2.0
 """The extra time an async caller spends on the final check after its timeout has expired."""
@@ -75,7 +77,7 @@ class WaitDiagnostics:
 
     def _should_log(self, queue: str) -> bool:
         now = time.monotonic()
-        if now - self._logged_at.get(queue, -math.inf) < SLOW_WAIT_S:
+        if now - self._logged_at.get(queue, -math.inf) < _LOG_INTERVAL_S:
             return False
         self._logged_at[queue] = now
         return True
