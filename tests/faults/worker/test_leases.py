@@ -143,7 +143,7 @@ async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(a
 
 async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str) -> None:
     started, proceed, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
-    seen: list[tuple[object, bool]] = []
+    seen: list[bool] = []
 
     async def handler(ctx: Context) -> bytes:
         started.set()

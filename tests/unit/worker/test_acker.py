@@ -33,7 +33,7 @@ Batch = list[Completed | Gone | Stale | Corrupt]
 
 
 class FakeQueue:
-    """Records acks. Each of `errors` is raised once; an error in `job_errors` is raised for every call with that job."""
+    """Each of `errors` is raised once; an error in `job_errors` is raised on every call for that job."""
 
     queue = "q"
 

@@ -3,7 +3,7 @@
 An idle worker blocks on the server, using a dedicated connection, in one of two ways:
 
 - **Long polling** requires the native module. `EMQ.TAKE ... BLOCK` returns jobs as soon as there are any.
-- **Parking** is the fallback. `BLPOP` waits for a wake-up token, which is pushed whenever jobs become claimable, and the
+- **Parking** is the fallback. `BLPOP` waits for a wake-up token, which is pushed when jobs become claimable, and the
   worker then fetches. The token's value is its *wake-up count*: the number of jobs it stands for.
 
 The server sends no wake-up when a delayed job becomes due or a lease expires. `DueTimer` tracks those times.

@@ -1,0 +1,47 @@
+"""The worker documentation matches the code."""
+
+import re
+from dataclasses import fields
+from pathlib import Path
+
+from echomq import WorkerOptions
+from echomq.worker.runtime.config import RuntimeConfig
+from echomq.worker.stats import WorkerStats
+
+ROOT = Path(__file__).parents[2]
+
+
+def read_section(page: str, heading: str) -> str:
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    return text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+
+
+def read_table(page: str, heading: str) -> dict[str, str]:
+    """Map the first column of a section's table to the second."""
+    return dict(re.findall(r"^\| `(.+?)` \| ([^|]+) \|", read_section(page, heading), re.MULTILINE))
+
+
+def test_reference_lists_every_option_with_its_default() -> None:
+    defaults = {field.name: f"`{field.default}`" for field in fields(WorkerOptions) if field.init}
+    assert read_table("reference/worker-options.md", "Options") == defaults | {"backoff": "`Backoff()`"}
+
+
+def test_reference_lists_every_counter() -> None:
+    assert list(read_table("reference/worker-options.md", "Counters")) == [field.name for field in fields(WorkerStats)]
+
+
+def test_documented_log_messages_exist() -> None:
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "src/echomq/worker").rglob("*.py"))
+    rows = read_table("how-to/production.md", "Troubleshoot from the log")
+    assert rows
+    assert [message for row in rows for message in row.split("`, `") if message not in source] == []
+
+
+def test_service_examples_allow_enough_time_for_shutdown() -> None:
+    text = read_section("how-to/production.md", "Run workers as a service")
+    timeouts = re.findall(r"shop\.jobs:app\W+shutdown-timeout\W+(\d+)", text)
+    limits = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: |GracePeriodSeconds: )(\d+)", text)
+    assert (len(timeouts), len(limits)) == (2, 3)
+    for timeout in timeouts:
+        config = RuntimeConfig(app="shop.jobs:app", options=WorkerOptions(shutdown_timeout=int(timeout)))
+        assert all(int(limit) > config.kill_timeout for limit in limits)
