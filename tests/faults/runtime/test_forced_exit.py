@@ -50,7 +50,7 @@ async def test_a_coroutine_that_swallows_its_cancellation(server: RealServer, ap
 async def test_a_coroutine_that_holds_the_event_loop_up(server: RealServer, app: EchoMQ, processes: str) -> None:
     job = await enqueued(app, "block")
     async with start_worker(server.url, *JSON, "--grace", "0.1", "--processes", processes, app=APP) as worker:
-        await worker.wait_for_log("has not turned")
+        await worker.wait_for_log("Event loop blocked")
         worker.signal(signal.SIGTERM)
         assert "in block" in await worker.wait_for_log("does not end in time")
         report = parse_report(await worker.wait_for_output("stopped"))

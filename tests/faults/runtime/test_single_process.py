@@ -105,13 +105,13 @@ async def test_each_outcome_is_a_line_and_each_record_says_whose_it_is(server: R
         line["job"]: line["level"] for line in lines if line["logger"].startswith("echomq.worker") and "job" in line
     }
     assert outcomes == {str(greeted.job_id): "info", str(failed.job_id): "error", str(plain.job_id): "info"}
-    assert all("job" not in line for line in lines if "has started" in line["message"])
+    assert all("job" not in line for line in lines if "Worker started" in line["message"])
 
 
 async def test_a_report_that_nobody_reads_is_in_the_log(server: RealServer, shop: ModuleType) -> None:
     # The shell closes the standard output of the command.
     async with start_worker(server.url, before=("/bin/sh", "-c", 'exec "$@" >&-', "sh")) as worker:
-        await worker.wait_for_log("has started", times=2)
+        await worker.wait_for_log("Worker started", times=2)
         worker.signal(signal.SIGTERM)
         await worker.wait_for_log("stopped (told to)")
         assert await worker.exit_code() == 0

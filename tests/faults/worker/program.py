@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 import time
+from unittest.mock import patch
 
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.schedules import AsyncSchedules
@@ -61,7 +62,7 @@ def die_at(moment: int) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
     if moment:
-        setattr(AsyncSchedules, "_fire" if moment == 1 else "_completed", die)
+        patch.object(AsyncSchedules, "_fire_call" if moment == 1 else "_retry_collisions", die).start()
 
 
 async def main(url: str, queue: str, options: dict[str, int]) -> None:

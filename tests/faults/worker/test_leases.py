@@ -113,7 +113,7 @@ async def test_rejected_renewal_cancels_async_handler_and_discards_result(
     assert seen[0] is not None
     assert "rejected" in seen[0]
     assert (worker.stats.lost, worker.stats.completed) == (1, 0)
-    assert f"{job_id} attempt 1 is lost" in caplog.text
+    assert (str(job_id), 1) in _lost_attempts(caplog)
     await jobs.complete(job_id, new_claim.token, result=b"second attempt", result_ttl_ms=60_000)
     assert await _result(jobs, job_id) == b"second attempt"
 
@@ -165,6 +165,7 @@ async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str
     assert (worker.stats.lost, worker.stats.completed) == (1, 0)
 
 
+@pytest.mark.sample(1)
 async def test_unresponsive_server_causes_lease_loss_and_rerun(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -200,8 +201,13 @@ async def test_unresponsive_server_causes_lease_loss_and_rerun(
     assert attempts[0] == 1
     assert attempts[1:] == sorted(set(attempts[1:]))
     assert attempts[1] > 1
-    assert any(f"{job_id} attempt 1 is lost" in record.getMessage() for record in caplog.records)
+    assert (str(job_id), 1) in _lost_attempts(caplog)
     assert worker.stats.lost >= 1
+
+
+def _lost_attempts(caplog: pytest.LogCaptureFixture) -> list[tuple[str, int]]:
+    records = map(vars, caplog.records)
+    return [(record["job_id"], record["attempt"]) for record in records if record.get("event") == "lost"]
 
 
 def _without_maintenance(lease_ms: int = 6_000) -> WorkerOptions:

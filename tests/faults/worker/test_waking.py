@@ -433,7 +433,7 @@ async def test_lane_appears_in_context_and_log(app: EchoMQ, queue: str, caplog: 
         await app.jobs(queue).enqueue(b"")
         await wait_for_counts(app.jobs(queue), dead=2)
     assert set(lanes) == {"acme", None}
-    assert "attempt 1 of lane acme failed and is dead" in caplog.text
+    assert any("Job failed" in message and "lane=acme attempt=1" in message for message in caplog.messages)
 
 
 # Failures

@@ -107,11 +107,11 @@ async def test_invalid_results_and_exceptions_do_not_affect_worker(app: EchoMQ, 
     async with running_worker(worker):
         await wait_for_counts(jobs, completed=20, dead=len(invalid), pending=0, active=0)
     for name, message in {
-        b"text": "returned a str",
-        b"number": "returned a int",
+        b"text": "returned str",
+        b"number": "returned int",
         b"exit": "SystemExit: 1",
         b"surrogates": "ValueError: ??",
-        b"large": "the result has 2097152 bytes",
+        b"large": "2097152 bytes",
     }.items():
         failure = await jobs.get_result(invalid[name])
         assert isinstance(failure, Failed)

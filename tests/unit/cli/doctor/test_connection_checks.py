@@ -104,7 +104,7 @@ def test_a_server_on_which_the_tests_run() -> None:
 
 
 def test_the_page_on_operating_names_the_servers_on_which_the_tests_run() -> None:
-    about = page("docs/operating.md").partition("- **Version.** ")[2].partition("\n- **")[0]
+    about = page("docs/how-to/production.md").partition("| Version |")[2].partition("\n")[0]
 
     assert all(name in " ".join(about.split()) for name in server_checks.TESTED_SERVERS)
 
