@@ -142,7 +142,7 @@ async def main() -> None:
     async with Worker(app, options=WorkerOptions(cpu_processes=1)) as worker:
         for task in (in_thread, in_loop, in_process, later_in_process):
             print(await (await task.enqueue(1)).result(timeout=60))
-        while worker.counts.completed < 8:
+        while worker.stats.completed < 8:
             await asyncio.sleep(0.01)
     print(await (await second.enqueue(1)).cancel())
 

@@ -29,7 +29,6 @@ def test_next_call_gets_its_own_reply(server: RealServer) -> None:
             assert client.command("ECHO", str(point)) == str(point).encode()
 
 
-@pytest.mark.extended
 def test_app_works_after_interrupted_first_call(server: RealServer) -> None:
     apps = [EchoMQ(server.url)]
     for _ in interrupt_at_every_point(lambda: apps[-1].jobs_sync("interrupted").enqueue(b"x")):

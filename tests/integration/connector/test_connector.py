@@ -239,7 +239,7 @@ class TestHandshake:
 
 class TestReconnecting:
     @pytest.fixture
-    def own(self) -> Iterator[RealServer]:
+    def fresh_server(self) -> Iterator[RealServer]:
         with valkey_server() as running:
             yield running
 

@@ -16,7 +16,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Failed, Finished, Gone, Removed
 
-T = TypeVar("A")
+T = TypeVar("T")
 MAIL, WEB = QueueKeys("mail"), QueueKeys("web")
 JOBS = [JobId.from_snowflake(number) for number in range(1, 3_001)]
 WAITING = [b"waiting", b"pending", b"0"]

@@ -16,7 +16,7 @@ from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Completed, Completion, Gone, Token
 
-T = TypeVar("A")
+T = TypeVar("T")
 IDS = [JobId.from_snowflake(number) for number in range(1, 2_501)]
 
 
@@ -36,7 +36,7 @@ class FakeExecutor:
         match call.transition.name:
             case "watch_many":
                 reply = [[b"gone"] for _ in jobs[: self.max_replies]]
-            case "revisit" | "glance" | "get_attempt_info" | "get_summaries":
+            case "get_attempt_info" | "get_summaries":
                 reply = [b"gone" for _ in jobs[: self.max_replies]]
             case "complete_many":
                 reply = [b"completed" for _ in jobs]
