@@ -104,6 +104,7 @@ def reply_text(reply: Reply) -> str:
 
 
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+@pytest.mark.sample(18)
 def test_user_cannot_reach_another_queue(server: RealServer, body: ModuleBody, sample: Sample) -> None:
     mine, theirs, before = load_both_queues(body, sample)
     tried = 0
@@ -135,6 +136,7 @@ class _Clock:
 
 @pytest.mark.parametrize("user", ["whole", "any"])
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+@pytest.mark.sample(18)
 def test_user_with_whole_queue_access_is_allowed(
     server: RealServer, body: ModuleBody, sample: Sample, user: str
 ) -> None:

@@ -83,6 +83,7 @@ def test_same_effect_in_every_context(body: ModuleBody, keys: QueueKeys, sample:
 
 
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+@pytest.mark.sample(12)
 def test_repeated_call_in_transaction_matches_lua(body: ModuleBody, keys: QueueKeys, sample: Sample) -> None:
     """The second call sees the first one's writes and reuses its cached strings."""
     native, lua = [_twice(body.connection, sample.load(body, keys), script=script) for script in (False, True)]
@@ -126,6 +127,7 @@ def test_invalidates_same_watches_as_lua(server: RealServer, body: ModuleBody, k
 
 
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+@pytest.mark.sample(12)
 def test_error_invalidates_no_watches(server: RealServer, body: ModuleBody, keys: QueueKeys, sample: Sample) -> None:
     call = sample.load(body, keys)
     before = body.dump()
@@ -156,6 +158,7 @@ def invalidated(body: ModuleBody, other: RawConnection, keys: QueueKeys, run: Ca
 
 
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+@pytest.mark.sample(12)
 def test_invalidates_same_client_caches_as_lua(
     body: ModuleBody, other: RawConnection, keys: QueueKeys, sample: Sample
 ) -> None:

@@ -11,6 +11,7 @@ from echomq.protocol.scripts import load_script
 from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take
 from echomq.protocol.transitions.enqueue import enqueue, genqueue
 from tests.contract.samples import SAMPLES
+from tests.docs.pages import page
 from tests.module.helpers import native_command
 from tests.support.case import Case
 from tests.support.connection import CommandPart
@@ -19,6 +20,7 @@ from tests.support.model_body import ModelBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
 
+PROTOCOL_PAGE = page("docs/protocol/connections.md")
 LEASE_MS = 60_000
 LONG = b"1" * (64 * 1024 + 1)
 CLAIMS: dict[str, Callable[[QueueKeys], Call[object]]] = {
@@ -89,6 +91,7 @@ def test_rejects_keys_and_ids_over_64_kib(body: ModuleBody, keys: QueueKeys, pos
 
     text = assert_rejected(body, *command)
     assert text == "ERR keys, ids and numbers must not be longer than 64 KiB"
+    assert f"`{text}`" in PROTOCOL_PAGE
 
 
 def test_accepts_payload_over_64_kib(body: ModuleBody, keys: QueueKeys) -> None:
@@ -113,6 +116,7 @@ def test_native_claim_writes_claimed_at(body: ModuleBody, keys: QueueKeys, name:
     assert isinstance(claimed_at, bytes)
     assert isinstance(server_ms, list)
     assert 0 <= int(claimed_at) - int(server_ms[0]) * 1000 < LEASE_MS
+    assert name in PROTOCOL_PAGE.partition("*Claims*")[2].partition(")")[0]
 
 
 def test_lua_claim_leaves_claimed_at_unchanged(body: ModuleBody, keys: QueueKeys) -> None:

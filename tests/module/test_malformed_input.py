@@ -54,6 +54,7 @@ def digest(connection: RawConnection) -> Reply:
 
 
 @pytest.mark.parametrize("sample", ONE_PER_COMMAND, ids=str)
+@pytest.mark.sample(6)
 def test_rejects_long_key_id_or_number_in_any_position(body: ModuleBody, sample: Sample) -> None:
     call = sample.load(body, KEYS)
     before, names = digest(body.connection), [*call.transition.keys, *arg_names(call)]

@@ -35,6 +35,7 @@ def loads_without(module: str, command: str, *settings: str) -> bool:
 
 
 @pytest.mark.parametrize("command", sorted(CALLED - {"PING"}))
+@pytest.mark.sample(5)
 def test_requires_commands_it_calls_or_replicates(module: str, command: str) -> None:
     assert loads_without(module, command) == (command in OPTIONAL)
 

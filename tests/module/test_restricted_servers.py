@@ -32,6 +32,7 @@ def send(connection: RawConnection, call: Call[object]) -> Reply:
 
 
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
+@pytest.mark.sample(6)
 def test_respects_min_replicas_to_write(body: ModuleBody, sample: Sample) -> None:
     call = sample.load(body, KEYS)
     before = body.dump()

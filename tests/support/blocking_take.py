@@ -1,4 +1,4 @@
-"""Callers of EMQ.TAKE … BLOCK over raw lines, each on a connection of its own, and a way to know that they wait."""
+"""Helpers for sending EMQ.TAKE ... BLOCK over raw connections."""
 
 import time
 from collections.abc import Iterator
@@ -21,19 +21,19 @@ __all__ = [
     "wait_for_blocked",
 ]
 
-_DEADLINE_S = 20.0
+_TIMEOUT_S = 20.0
 _LEASE_MS = 60_000
 
 
 def take_command(keys: QueueKeys, *args: CommandPart) -> tuple[CommandPart, ...]:
-    """Return the words of EMQ.TAKE with these arguments."""
-    lists = (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
-    return ("EMQ.TAKE", *lists, *args)
+    """Build an EMQ.TAKE command with these arguments."""
+    key_names = (keys.ring, keys.pending, keys.active, keys.meta, keys.wake, keys.dead, keys.base)
+    return ("EMQ.TAKE", *key_names, *args)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TakeRequest:
-    """The arguments of a take that blocks. Its lease is a minute."""
+    """The arguments of a blocking take with a one-minute lease."""
 
     size: int = 1
     wakeups: bytes = b""
@@ -42,14 +42,14 @@ class TakeRequest:
     block_ms: int = 30_000
 
     def command(self, keys: QueueKeys) -> tuple[CommandPart, ...]:
-        """Return the whole command."""
+        """Build the command."""
         args = (_LEASE_MS, self.size, self.wakeups, self.watcher, self.park_ms, "BLOCK", self.block_ms)
         return take_command(keys, *args)
 
 
 @dataclass(frozen=True, slots=True)
 class TakeReply:
-    """An answer: `word` is ``paused`` as well; jobs are (id, token, lane)."""
+    """A decoded reply. Each job is (id, token, lane)."""
 
     status: bytes
     waited_ms: int
@@ -65,22 +65,22 @@ class TakeReply:
 
     @classmethod
     def decode(cls, reply: Reply) -> "TakeReply":
-        """Read a reply with its further element; anything else fails the test."""
+        """Decode the reply to a take with BLOCK, asserting its shape."""
         assert isinstance(reply, list), reply
         if len(reply) == 2:
-            word, waited = cast("tuple[bytes, int]", reply)
-            assert word == b"paused"
-            return cls(word, waited)
+            status, waited = cast("tuple[bytes, int]", reply)
+            assert status == b"paused"
+            return cls(status, waited)
         assert len(reply) == 7, reply
-        word, more, due, wait_ms, broken, jobs, waited = cast(
+        status, more, due, wait_ms, corrupt, jobs, waited = cast(
             "tuple[bytes, int, int, int, list[bytes], list[tuple[bytes, bytes, int, bytes]], int]", reply
         )
-        got = tuple((job, token, lane) for job, _, token, lane in jobs)
-        return cls(word, waited, more == 1, due == 1, wait_ms, tuple(broken), got)
+        leased = tuple((job, token, lane) for job, _, token, lane in jobs)
+        return cls(status, waited, more == 1, due == 1, wait_ms, tuple(corrupt), leased)
 
 
 class BlockingTaker:
-    """One connection that asks with BLOCK, and reads the reply when it comes."""
+    """A connection that sends blocking takes and reads their replies separately."""
 
     def __init__(self, unix_path: str, *, db: int = 0) -> None:
         self.connection = RawConnection(unix_path)
@@ -88,25 +88,25 @@ class BlockingTaker:
         if db:
             assert self.connection.execute("SELECT", db) == b"OK"
 
-    def send(self, keys: QueueKeys, asked: TakeRequest | None = None) -> None:
-        """Send the command; nothing is read."""
-        self.connection.send([(asked or TakeRequest()).command(keys)])
+    def send(self, keys: QueueKeys, request: TakeRequest | None = None) -> None:
+        """Send a take without waiting for the reply."""
+        self.connection.send([(request or TakeRequest()).command(keys)])
 
     def has_reply(self) -> bool:
-        """Whether a reply lies there. The server has to have gone round since: ask it something before."""
+        """Return whether a reply has arrived. Run a command on another connection first, so the server has flushed it."""
         return self.connection.has_reply()
 
     def receive(self) -> TakeReply:
-        """Return the reply, once there is one, which is no error."""
+        """Wait for a successful reply."""
         return TakeReply.decode(self.connection.receive())
 
-    def take(self, keys: QueueKeys, asked: TakeRequest) -> TakeReply:
-        """Ask, and return the answer, once there is one."""
-        self.send(keys, asked)
+    def take(self, keys: QueueKeys, request: TakeRequest) -> TakeReply:
+        """Send a take and wait for the reply."""
+        self.send(keys, request)
         return self.receive()
 
     def receive_error(self) -> ErrorReply:
-        """Return the reply, once there is one, which is an error."""
+        """Wait for an error reply."""
         reply = self.connection.receive()
         assert isinstance(reply, ErrorReply), reply
         return reply
@@ -116,28 +116,28 @@ class BlockingTaker:
 
 
 def blocked_clients(connection: RawConnection) -> int:
-    """Return how many clients of the server wait for keys."""
-    told = cast("bytes", connection.execute("INFO", "clients"))
-    return int(told.split(b"blocked_clients:")[1].split()[0])
+    """Return the number of blocked clients."""
+    info = cast("bytes", connection.execute("INFO", "clients"))
+    return int(info.split(b"blocked_clients:")[1].split()[0])
 
 
 def wait_for_blocked(connection: RawConnection, count: int) -> None:
-    """Return once so many clients wait; raise when the server never says so."""
-    deadline = time.monotonic() + _DEADLINE_S
-    while (now := blocked_clients(connection)) != count:
-        assert time.monotonic() < deadline, f"{now} clients wait in place of {count}"
+    """Wait until exactly `count` clients are blocked."""
+    deadline = time.monotonic() + _TIMEOUT_S
+    while (actual := blocked_clients(connection)) != count:
+        assert time.monotonic() < deadline, f"expected {count} blocked clients, found {actual}"
 
 
 @contextmanager
 def blocked_takers(
-    server: RealServer, keys: QueueKeys, *asked: TakeRequest, db: int = 0
+    server: RealServer, keys: QueueKeys, *requests: TakeRequest, db: int = 0
 ) -> Iterator[list[BlockingTaker]]:
-    """Callers that wait, in this order."""
+    """Block one client per request, in order."""
     with ExitStack() as stack, RawConnection(server.unix_path) as connection:
         before, waiters = blocked_clients(connection), []
-        for number, each in enumerate(asked, 1):
+        for number, request in enumerate(requests, 1):
             waiter = stack.enter_context(closing(BlockingTaker(server.unix_path, db=db)))
-            waiter.send(keys, each)
+            waiter.send(keys, request)
             wait_for_blocked(connection, before + number)
             waiters.append(waiter)
         yield waiters

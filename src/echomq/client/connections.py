@@ -16,7 +16,7 @@ from echomq.connector.commands import CommandArg
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded import EmbeddedServer, acquire, default_state_dir
-from echomq.errors import ClosedError, DisconnectedError, EchoMQError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, EmbeddedUnavailableError
 from echomq.protocol.call import Call, Reply
 
 __all__ = ["AsyncConnectionManager", "ServerAddress", "SyncConnectionManager"]
@@ -40,7 +40,10 @@ class ServerAddress:
     def __str__(self) -> str:
         """Describe the server without revealing the password."""
         if self.url is None:
-            return f"the embedded server in {self._home or default_state_dir(self._environ)}"
+            try:
+                return f"the embedded server in {self._home or default_state_dir(self._environ)}"
+            except EmbeddedUnavailableError:
+                return "the embedded server"
         return str(parse_address(self.url))
 
     def resolve(self) -> str:

@@ -86,6 +86,7 @@ def test_reports_corrupt_aof(state_dir: StateDir) -> None:
     assert aof.read_bytes() == content, "the file must not be modified"
 
 
+@pytest.mark.extended
 def test_truncated_aof_loses_only_last_write(state_dir: StateDir) -> None:
     aof = _create_aof(state_dir)
     with aof.open("r+b") as file:
@@ -102,6 +103,7 @@ def test_start_error_includes_server_log(state_dir: StateDir) -> None:
         acquire(state_dir.path, linger_ms=state_dir.linger_ms)
 
 
+@pytest.mark.extended
 def test_start_error_ignores_log_of_previous_run(state_dir: StateDir) -> None:
     state_dir.paths.prepare()
     state_dir.paths.server_log.write_text("No space left on device\n")
@@ -158,6 +160,7 @@ def _fill_disk(state_dir: StateDir) -> int:
     raise AssertionError("the disk never filled up")
 
 
+@pytest.mark.extended
 def test_full_disk_postpones_shutdown_until_data_is_saved(state_dir: StateDir, small_disk: Path) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         written = _fill_disk(state_dir)
@@ -171,6 +174,7 @@ def test_full_disk_postpones_shutdown_until_data_is_saved(state_dir: StateDir, s
         assert state_dir.call("EXISTS", *[f"job{number}" for number in range(written)]) == written
 
 
+@pytest.mark.extended
 def test_reports_full_disk_at_startup(state_dir: StateDir, small_disk: Path) -> None:
     with contextlib.suppress(OSError), (small_disk / "filler").open("wb", buffering=0) as filler:
         while filler.write(bytes(512)):

@@ -41,6 +41,7 @@ def test_idle_server_stops_and_keeps_data(state_dir: StateDir) -> None:
         assert state_dir.call("GET", "job") == "1"
 
 
+@pytest.mark.extended
 def test_server_runs_while_any_client_is_attached(state_dir: StateDir) -> None:
     first, second = state_dir.start_client(), state_dir.start_client()
     assert first.wait_attached()["run_id"] == second.wait_attached()["run_id"]
@@ -50,6 +51,7 @@ def test_server_runs_while_any_client_is_attached(state_dir: StateDir) -> None:
     second.detach()
 
 
+@pytest.mark.extended
 def test_server_stops_after_last_client_is_killed(state_dir: StateDir) -> None:
     client = state_dir.start_client()
     client.wait_attached()
@@ -72,6 +74,7 @@ def test_external_connection_keeps_server_running(state_dir: StateDir) -> None:
     state_dir.wait_until_stopped()
 
 
+@pytest.mark.extended
 def test_consecutive_clients_reuse_server(state_dir: StateDir) -> None:
     for _ in range(20):
         with acquire(state_dir.path, linger_ms=60_000):
@@ -131,6 +134,7 @@ def test_detach_replaces_killed_daemon(state_dir: StateDir) -> None:
     state_dir.wait_until_stopped()
 
 
+@pytest.mark.extended
 def test_recovers_after_daemon_and_client_are_killed(state_dir: StateDir) -> None:
     client = state_dir.start_client()
     client.wait_attached()
@@ -183,6 +187,7 @@ def test_synced_data_survives_killing_all_processes(state_dir: StateDir) -> None
         assert state_dir.call("GET", "job") == "1"
 
 
+@pytest.mark.extended
 def test_forked_child_keeps_server_running(state_dir: StateDir) -> None:
     client = state_dir.start_client()
     client.wait_attached()
@@ -223,6 +228,7 @@ def test_close_is_idempotent(state_dir: StateDir) -> None:
 
 
 @pytest.mark.parametrize("name", ["with spaces  and 'quotes\"", "größe-队列", "l" * 120 + "/" + "m" * 100])
+@pytest.mark.sample(1)
 def test_supports_unusual_state_dir_paths(make_state_dir: Callable[[str], StateDir], name: str) -> None:
     state_dir = make_state_dir(name)
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):

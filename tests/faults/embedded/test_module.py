@@ -67,6 +67,7 @@ def test_loads_module(state_dir: StateDir) -> None:
     assert "warning" not in state_dir.log()
 
 
+@pytest.mark.extended
 def test_restores_module_execute_bit(state_dir: StateDir, install_copy: Installer) -> None:
     path = install_copy(None)
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms) as embedded:

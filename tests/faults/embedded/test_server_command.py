@@ -69,6 +69,7 @@ def start_server() -> Iterator[Callable[..., ServerCommand]]:
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.sample(1)
 def test_signal_triggers_graceful_shutdown(
     state_dir: StateDir, start_server: Callable[..., ServerCommand], signum: signal.Signals
 ) -> None:
@@ -161,6 +162,7 @@ def test_signal_interrupts_wait_for_other_server(
     assert first.stop(signal.SIGTERM)[0] == 0
 
 
+@pytest.mark.extended
 def test_repeated_signals_do_not_abort_shutdown(
     state_dir: StateDir, start_server: Callable[..., ServerCommand]
 ) -> None:
@@ -172,6 +174,7 @@ def test_repeated_signals_do_not_abort_shutdown(
     assert server.process.returncode == 0
 
 
+@pytest.mark.extended
 def test_files_in_readable_data_dir_are_private(
     state_dir: StateDir, start_server: Callable[..., ServerCommand]
 ) -> None:
@@ -269,8 +272,8 @@ def test_does_not_take_socket_of_another_server(state_dir: StateDir) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"port": 0}, "port=0 is not possible"),
-        ({"port": 65_536}, "port=65536 is not possible"),
+        ({"port": 0}, "port must be"),
+        ({"port": 65_536}, "port must be"),
         ({"bind": "0.0.0.0"}, "only together with a port"),
         ({"bind": " ", "port": 7000}, "one or more addresses"),
     ],
@@ -288,6 +291,7 @@ def test_exits_with_1_for_long_socket_path(state_dir: StateDir) -> None:
     assert "longer than 100 bytes" in stderr.getvalue()
 
 
+@pytest.mark.extended
 def test_data_dir_holds_all_files(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
     data = state_dir.path.parent / "data"
     server = start_server(home=state_dir.path, data_dir=data)
