@@ -169,7 +169,8 @@ async def test_worker_adapts_when_module_is_unloaded_and_reloaded(queue: str, ca
                 await jobs.enqueue(b"")
                 await recorder.wait_for_call()
             await wait_for_counts(jobs, completed=6)
-    assert "EMQ.TAKE is unavailable, falling back to Lua" in caplog.text
+    modes = [message.partition(" using ")[2] for message in caplog.messages if message.startswith("Connected to")]
+    assert list(dict.fromkeys(modes)) == ["Lua scripts", "the native module (version 1)"]
 
 
 async def wait_until_blocked_in(probe: ServerProbe, command: str) -> None:

@@ -64,6 +64,7 @@ class ReconnectingConnection:
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._connecting: asyncio.Task[None] | None = None
         self._backoff = options.reconnect_backoff(rng)
+        self._dispatch_mode: str | None = None
         self._fatal_error: EchoMQError | None = None
         self._last_error: EchoMQError | None = None
         self._open_connections: set[AsyncConnection] = set()
@@ -183,8 +184,17 @@ class ReconnectingConnection:
             raise DisconnectedError(
                 f"Lost connection to {self.address} after the handshake ({connection.protocol.error})"
             )
-        _log.debug("Connected to %s: %s", self.address, connection.protocol.server_info)
+        self._log_connected(connection)
         return connection
+
+    def _log_connected(self, connection: AsyncConnection) -> None:
+        """Log the dispatch mode, at INFO level if the module was loaded or unloaded since the last connection."""
+        info = connection.protocol.server_info
+        assert info is not None
+        mode = "Lua scripts" if info.module_version is None else f"the native module (version {info.module_version})"
+        level = logging.DEBUG if self._dispatch_mode in (None, mode) else logging.INFO
+        _log.log(level, "Connected to %s using %s", self.address, mode)
+        self._dispatch_mode = mode
 
     async def _open(self, connection: AsyncConnection) -> None:
         address, loop = self.address, self.loop
