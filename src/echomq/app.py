@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any, Self, TypeVar, Unpack, cast
 
 from echomq._utils.validation import Duration, check_number
+from echomq.client._async.inspector import AsyncInspector
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
 from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._sync.inspector import SyncInspector
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client._sync.schedules import SyncSchedules
@@ -310,6 +312,14 @@ class EchoMQ:
     def lanes_sync(self, queue: str) -> SyncLanes:
         """Synchronous version of `lanes`. The client is thread-safe."""
         return SyncLanes(queue, self._sessions.sync_executor)
+
+    def inspector(self) -> AsyncInspector:
+        """Return the asyncio client for discovering queues and listing jobs. Does not contact the server."""
+        return AsyncInspector(self._sessions.async_executor)
+
+    def inspector_sync(self) -> SyncInspector:
+        """Synchronous version of `inspector`. The client is thread-safe."""
+        return SyncInspector(self._sessions.sync_executor)
 
     def schedules(self, queue: str) -> AsyncSchedules:
         """Return the asyncio client for the schedules of `queue`. Does not contact the server."""

@@ -3,11 +3,22 @@
 Get instances from the application, for example with `app.jobs(queue)` or `app.jobs_sync(queue)`.
 """
 
+from echomq.client._async.inspector import AsyncInspector
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
 from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._sync.inspector import SyncInspector
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client._sync.schedules import SyncSchedules
 
-__all__ = ["AsyncJobs", "AsyncLanes", "AsyncSchedules", "SyncJobs", "SyncLanes", "SyncSchedules"]
+__all__ = [
+    "AsyncInspector",
+    "AsyncJobs",
+    "AsyncLanes",
+    "AsyncSchedules",
+    "SyncInspector",
+    "SyncJobs",
+    "SyncLanes",
+    "SyncSchedules",
+]

@@ -29,7 +29,7 @@ from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
-from echomq.protocol.call import Call
+from echomq.protocol.call import Call, Reply
 from echomq.protocol.keys import QueueKeys
 
 __all__ = ["Session", "SessionManager", "keep_sessions_open"]
@@ -307,6 +307,9 @@ class _AsyncSessionExecutor:
     def run_all(self, calls: Sequence[Call[T]]) -> Coroutine[Any, Any, list[T | EchoMQError]]:
         return self._sessions.current.aio.run_all(calls)
 
+    def command(self, *parts: bytes | str | int) -> Coroutine[Any, Any, Reply]:
+        return self._sessions.current.aio.command(*parts)
+
     async def wait(self, future: "Future[None]") -> None:
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.wrap_future(future), LEASE_WAIT_MS / 1000)
@@ -323,6 +326,9 @@ class _SyncSessionExecutor:
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         return self._sessions.current.sync.run_all(calls)
+
+    def command(self, *parts: bytes | str | int) -> Reply:
+        return self._sessions.current.sync.command(*parts)
 
     def wait(self, future: "Future[None]") -> None:
         if isinstance(future, LeaseFuture) and future.thread == threading.get_ident():

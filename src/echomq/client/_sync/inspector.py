@@ -1,0 +1,182 @@
+# Generated from ../_async/inspector.py by tools/generate_sync.py. Do not edit.
+"""Read-only queries for operator tools such as the CLI."""
+
+import math
+import re
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from echomq.client._sync.base import SyncCallExecutor
+from echomq.errors import EchoMQError, InvalidNameError, UnexpectedReplyError
+from echomq.protocol.call import Reply
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys, check_lane
+from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.records import BrowsedJob, LaneInfo
+from echomq.protocol.states import SetName
+from echomq.protocol.transitions.lanes import lanes
+from echomq.protocol.transitions.queries import browse
+from echomq.protocol.transitions.queues import is_paused
+
+__all__ = ["SyncInspector"]
+
+
+_MAX_SCAN_CALLS: Final = 1_000
+_KEYS_PER_SCAN: Final = 1_000
+_LANES_PER_ROUND_TRIP: Final = 100
+_QUEUE_KEY: Final = re.compile(rb"emq:\{([A-Za-z0-9._-]{1,128})\}:")
+
+
+class _CommandExecutor(SyncCallExecutor, Protocol):
+    def command(self, *parts: bytes | str | int) -> Reply: ...
+
+
+class SyncInspector:
+    """Discovers queues and lists their jobs.
+
+    These queries can take many round trips and are not atomic. Do not use them on a hot path.
+    """
+
+    def __init__(self, executor: _CommandExecutor) -> None:
+        self._executor = executor
+
+    def find_queues(self) -> tuple[list[str], bool]:
+        """Find the queues that have at least one key.
+
+        There is no registry of queues, so this scans the keyspace and gives up after about a million keys.
+
+        Returns:
+            The sorted queue names, and whether the scan covered the whole keyspace.
+        """
+        names: set[str] = set()
+        cursor = b"0"
+        for _ in range(_MAX_SCAN_CALLS):
+            match self._executor.command("SCAN", cursor, "MATCH", "emq:{*}:*", "COUNT", _KEYS_PER_SCAN):
+                case [bytes(next_cursor), list(keys)]:
+                    cursor = next_cursor
+                    matches = (_QUEUE_KEY.match(key) for key in keys if isinstance(key, bytes))
+                    names.update(match[1].decode() for match in matches if match)
+                case reply:
+                    raise UnexpectedReplyError("SCAN", reply)
+            if cursor == b"0":
+                break
+        return sorted(names), cursor == b"0"
+
+    def is_paused(self, queue: str) -> bool:
+        """Return whether the queue is paused."""
+        return self._executor.run(is_paused(QueueKeys(queue)))
+
+    def concurrency_limit(self, queue: str) -> int | None:
+        """Return the queue's concurrency limit, or None if it has no valid limit."""
+        reply = self._executor.command("HGET", QueueKeys(queue).meta, "concurrency")
+        return int(reply) if isinstance(reply, bytes) and reply.isdigit() else None
+
+    def count_lanes(self, queue: str) -> int:
+        """Return the number of lanes that have pending or active jobs."""
+        reply = self._executor.command("ZCARD", QueueKeys(queue).lanes)
+        if not isinstance(reply, int):
+            raise UnexpectedReplyError("ZCARD", reply)
+        return reply
+
+    def due_at_ms(self, queue: str, job_id: JobId) -> int | None:
+        """Return when a job is due in Unix milliseconds, or None if it is not scheduled."""
+        return self._score(QueueKeys(queue).schedule, job_id)
+
+    def lease_expires_at_ms(self, queue: str, job_id: JobId) -> int | None:
+        """Return when a job's lease expires in Unix milliseconds, or None if it is not active."""
+        return self._score(QueueKeys(queue).active, job_id)
+
+    def list_jobs(
+        self, queue: str, set_name: SetName, *, limit: int, lane: str | None = None, newest_first: bool | None = None
+    ) -> list[BrowsedJob]:
+        """List the jobs in one of a queue's sets.
+
+        Pending jobs without a lane come first, followed by those of each lane in name order.
+
+        Args:
+            queue: The queue name.
+            set_name: The set to list.
+            limit: Maximum number of jobs to return.
+            lane: List only this lane. Requires `SetName.PENDING`.
+            newest_first: The sort order. By default, pending and dead jobs are listed newest first, and active and
+                scheduled jobs soonest first.
+
+        Raises:
+            InvalidOptionError: `lane` is combined with a set other than pending.
+        """
+        keys = QueueKeys(queue)
+        jobs = self._browse(keys, set_name, lane, limit, newest_first=newest_first)
+        if set_name is not SetName.PENDING or lane is not None:
+            return jobs
+
+        cursor: str | None = None
+        while len(jobs) < limit:
+            page = self._executor.run(lanes(keys, cursor=cursor, limit=_LANES_PER_ROUND_TRIP))
+            jobs += self._browse_lanes(keys, page.lanes, limit - len(jobs), newest_first=newest_first)
+            cursor = page.cursor
+            if cursor is None or not any(info.depth or info.in_flight for info in page.lanes):
+                break  # Lanes without jobs are listed last.
+        return jobs
+
+    def _browse(
+        self,
+        keys: QueueKeys,
+        set_name: SetName,
+        lane: str | None,
+        limit: int,
+        *,
+        newest_first: bool | None,
+        after: BrowsedJob | None = None,
+    ) -> list[BrowsedJob]:
+        jobs: list[BrowsedJob] = []
+        while len(jobs) < limit:
+            size = min(limit - len(jobs), MAX_BATCH_SIZE)
+            page = self._executor.run(
+                browse(keys, set_name, lane=lane, limit=size, newest_first=newest_first, after=after)
+            )
+            jobs += page.jobs
+            after = page.after
+            if after is None:
+                break
+        return jobs
+
+    def _browse_lanes(
+        self, keys: QueueKeys, infos: Sequence[LaneInfo], limit: int, *, newest_first: bool | None
+    ) -> list[BrowsedJob]:
+        """List the pending jobs of several lanes, pipelining their first pages."""
+        sizes: dict[str, int] = {}
+        for info in infos:
+            if info.depth and limit > 0 and _is_valid_lane(info.lane):
+                sizes[info.lane] = min(info.depth, limit)
+                limit -= sizes[info.lane]
+        if not sizes:
+            return []
+        calls = [
+            browse(keys, SetName.PENDING, lane=lane, limit=min(size, MAX_BATCH_SIZE), newest_first=newest_first)
+            for lane, size in sizes.items()
+        ]
+        jobs: list[BrowsedJob] = []
+        for (lane, size), page in zip(sizes.items(), self._executor.run_all(calls), strict=True):
+            if isinstance(page, EchoMQError):
+                raise page
+            jobs += page.jobs
+            if page.after is not None:
+                remaining = size - len(page.jobs)
+                jobs += self._browse(
+                    keys, SetName.PENDING, lane, remaining, newest_first=newest_first, after=page.after
+                )
+        return jobs
+
+    def _score(self, key: bytes, job_id: JobId) -> int | None:
+        reply = self._executor.command("ZSCORE", key, bytes(job_id))
+        score = float(reply) if isinstance(reply, bytes) else reply
+        return int(score) if isinstance(score, int | float) and math.isfinite(score) else None
+
+
+def _is_valid_lane(lane: str) -> bool:
+    # Other client implementations can create lanes with names that this one rejects.
+    try:
+        check_lane(lane)
+    except InvalidNameError:
+        return False
+    return True

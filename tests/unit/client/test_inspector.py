@@ -1,0 +1,36 @@
+"""Queue discovery. Job listing is tested through `echomq job list`."""
+
+from unittest import mock
+
+import pytest
+
+from echomq.client._sync.inspector import SyncInspector
+from echomq.errors import UnexpectedReplyError
+
+
+def test_find_queues_follows_cursor_and_deduplicates() -> None:
+    executor = mock.Mock()
+    executor.command.side_effect = [
+        [b"2", [b"emq:{b}:x", b"emq:{a}:x"]],
+        [b"4", [b"emq:{b}:y", b"emq:{bad name}:x"]],
+        [b"0", [b"other"]],
+    ]
+
+    assert SyncInspector(executor).find_queues() == (["a", "b"], True)
+    assert [call.args[1] for call in executor.command.call_args_list] == [b"0", b"2", b"4"]
+
+
+def test_find_queues_stops_at_scan_limit() -> None:
+    executor = mock.Mock()
+    executor.command.return_value = [b"1", [b"emq:{a}:x"]]
+
+    assert SyncInspector(executor).find_queues() == (["a"], False)
+    assert executor.command.call_count == 1000
+
+
+def test_find_queues_rejects_malformed_reply() -> None:
+    executor = mock.Mock()
+    executor.command.return_value = b"OK"
+
+    with pytest.raises(UnexpectedReplyError):
+        SyncInspector(executor).find_queues()
