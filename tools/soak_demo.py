@@ -29,7 +29,7 @@ def main() -> int:
     failed = results = recovered = 0
     for number in range(1, args.times + 1):
         report = run_demo(command)
-        good = report is not None and bool(report["good"] and report["killed"] and report["held"])
+        good = report is not None and bool(report["ok"] and report["killed"] and report["held"])
         failed += not good
         if report is not None:
             results += get_int(report, "results")
@@ -70,7 +70,7 @@ def format_run(report: dict[str, object] | None, *, good: bool) -> str:
     """Format a one-line summary of a run."""
     if report is None:
         return "FAILED"
-    names = ("files", "results", "lost", "different", "failed", "killed_at", "held", "held_back", "recovered")
+    names = ("files", "results", "lost", "mismatched", "failed", "killed_at", "held", "held_recovered", "recovered")
     shown = "  ".join(f"{name} {report[name]}" for name in (*names, "jobs_per_s", "total_s"))
     fairness = report["fairness"]
     if isinstance(fairness, dict):

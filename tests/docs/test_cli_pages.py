@@ -1,59 +1,54 @@
-"""What the pages say of `echomq worker` is what the command takes."""
+"""The documentation agrees with the CLI."""
 
 import re
-from collections.abc import Callable
+import shlex
 
 import pytest
-import typer
 
-from echomq.cli.app import app
-from echomq.cli.commands import worker
-from echomq.worker import WorkerOptions
-from echomq.worker.runtime import RuntimeConfig
-from tests.docs.pages import page
+from echomq.cli.doctor.server_checks import TESTED_SERVERS
+from echomq.cli.exit_codes import ExitCode
+from echomq.worker.options import WorkerOptions
+from echomq.worker.runtime.config import RuntimeConfig
+from echomq.worker.runtime.exit import WorkerExitCode
+from tests.docs.pages import PAGES, page
+from tests.support.cli import ROOT_COMMAND
 
-COMMAND = typer.main.get_command(app).commands["worker"]  # type: ignore[attr-defined]  # the classes are Typer's own
-LINE = re.compile(r"^    echomq worker (.+?)(?: +#.*)?$", re.MULTILINE)
-
-
-def flags() -> set[str]:
-    return {
-        option
-        for parameter in COMMAND.params
-        for option in (*parameter.opts, *parameter.secondary_opts)
-        if option.startswith("--") and not parameter.hidden
-    }
+COMMAND_LINE = re.compile(r"^(?:\$ )?echomq ([a-z][^|<>#\n]*)", re.MULTILINE)
 
 
-def test_each_command_line_of_the_pages_can_be_given() -> None:
-    lines = [line for path in ("docs/cli.md", "docs/operating.md") for line in LINE.findall(page(path))]
-    assert len(lines) >= 3
-    for line in lines:
-        COMMAND.make_context("worker", line.split()).close()
+def shell_commands(path: str) -> list[str]:
+    blocks = re.findall(r"^```(?:sh|console)\n(.*?)^```", page(path), re.MULTILINE | re.DOTALL)
+    return COMMAND_LINE.findall("".join(blocks).replace("\\\n", " "))
 
 
-def test_the_table_has_every_flag_and_no_other() -> None:
-    section = page("docs/cli.md").partition("\n## The worker\n")[2].partition("\n## ")[0]
-    named = {
-        flag for row in re.findall(r"^\| (`--.*?) \|", section, re.MULTILINE) for flag in re.findall(r"--[\w-]+", row)
-    }
-    assert named == flags()
+@pytest.mark.parametrize("path", [path for path in PAGES if shell_commands(path)])
+def test_documented_commands_parse(path: str) -> None:
+    for line in shell_commands(path):
+        command, arguments = ROOT_COMMAND, shlex.split(line)
+        while getattr(command, "commands", None):
+            command = command.commands[arguments.pop(0)]
+        command.make_context(line, arguments).close()
 
 
-def test_what_a_worker_is_told_by_flags_is_what_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    plans: list[RuntimeConfig] = []
+def test_every_exit_code_is_documented() -> None:
+    documented = re.findall(r"^\| (\d+) \|", page("docs/how-to/cli.md"), re.MULTILINE)
+    assert list(map(int, documented)) == list(ExitCode)
+    assert all(ExitCode[code.name].value == code.value for code in WorkerExitCode)
 
-    def run(plan: Callable[[], RuntimeConfig]) -> int:
-        plans.append(plan())
-        return 0
 
-    monkeypatch.setattr(worker, "run", run)
-    words = "m:app --max-attempts 5 --cpu-processes 2 --purge-dead 86400 --grace 0.5 --lease 7 --concurrency 3"
-    with COMMAND.make_context("worker", words.split()) as context, pytest.raises(typer.Exit):
-        COMMAND.invoke(context)
-    assert plans[0].options == WorkerOptions(
-        max_attempts=5, cpu_processes=2, purge_dead_after=86400, shutdown_timeout=0.5, lease=7, concurrency=3
+def test_production_guide_names_tested_servers() -> None:
+    text = " ".join(page("docs/how-to/production.md").split())
+    assert all(name in text for name in TESTED_SERVERS)
+
+
+def test_service_examples_allow_enough_time_for_shutdown() -> None:
+    text = page("docs/how-to/worker-command.md")
+    shutdown_timeouts = re.findall(r"shop\.tasks:app\W+shutdown-timeout\W+(\d+)", text)
+    stop_timeouts = re.findall(
+        r"(?:TimeoutStopSec=|stop_grace_period: |--stop-timeout |GracePeriodSeconds: )(\d+)", text
     )
-    with COMMAND.make_context("worker", ["m:app"]) as context, pytest.raises(typer.Exit):
-        COMMAND.invoke(context)
-    assert plans[1].options == WorkerOptions()
+    assert (len(shutdown_timeouts), len(stop_timeouts)) == (2, 4)
+    config = RuntimeConfig(
+        app="shop.tasks:app", options=WorkerOptions(shutdown_timeout=max(map(int, shutdown_timeouts)))
+    )
+    assert min(map(int, stop_timeouts)) > config.kill_timeout

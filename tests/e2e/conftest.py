@@ -1,4 +1,4 @@
-"""A folder of a few hundred files, among them everything that is odd about files."""
+"""A directory of a few hundred files, including unusual names, contents and file types."""
 
 import os
 from pathlib import Path
@@ -25,7 +25,7 @@ def tree(tmp_path: Path) -> SampleTree:
         "grün ☃".encode(): b"snow\n",
         b"-rf": b"dash\n",
         b"deep/er/and/deeper/still": b"deep\n",
-        b"no {lane}: \xff/file": b"a folder whose name no lane can have\n",
+        b"no {lane}: \xff/file": b"the folder name is not a valid lane name\n",
         b"large": os.urandom(1 << 20) * 5,
         b"nul": bytes(range(256)) * 5,
     }
@@ -33,7 +33,7 @@ def tree(tmp_path: Path) -> SampleTree:
         path = root / os.fsdecode(name)
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(text)
-    # None of these is a regular file of the folder.
+    # The demo must skip all of the following.
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "secret").write_text("not below the folder")

@@ -1,4 +1,4 @@
-"""What the tests of the demo share: a folder of files, and a show that keeps what it is told."""
+"""Test doubles for the demo."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,7 +10,7 @@ __all__ = ["RecordingDisplay", "SampleTree"]
 
 @dataclass(frozen=True)
 class SampleTree:
-    """The folder, and the files in it that are to become jobs."""
+    """A directory and the files in it that should become jobs."""
 
     directory: Path
     files: frozenset[bytes]
@@ -18,13 +18,13 @@ class SampleTree:
 
 @dataclass
 class RecordingDisplay:
-    """A show that nobody watches: it keeps what it was told."""
+    """A display that records its messages and progress updates."""
 
     messages: list[str] = field(default_factory=list)
     updates: list[DemoProgress] = field(default_factory=list)
 
-    def say(self, sentence: str) -> None:
-        self.messages.append(sentence)
+    def log(self, message: str) -> None:
+        self.messages.append(message)
 
-    def update(self, moment: DemoProgress) -> None:
-        self.updates.append(moment)
+    def update(self, progress: DemoProgress) -> None:
+        self.updates.append(progress)

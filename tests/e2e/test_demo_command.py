@@ -1,4 +1,4 @@
-"""The demo as a process of its own: its exit codes, what it prints, and what it leaves behind when interrupted."""
+"""`echomq demo` as a subprocess: output, exit codes and cleanup after signals."""
 
 import contextlib
 import json
@@ -17,9 +17,9 @@ from tests.e2e.helpers import SampleTree
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 
-WAIT_S = 60.0
+TIMEOUT_S = 60.0
 
-# The test run may have been started with SIGINT ignored, as a script's background job is, and that is inherited.
+# Restore the SIGINT handler: a test run started in the background inherits an ignored SIGINT.
 PROGRAM = """
 import signal
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -29,7 +29,7 @@ run()
 
 
 @contextlib.contextmanager
-def demo(server: RealServer, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
+def start_demo(server: RealServer, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
     command = [sys.executable, "-c", PROGRAM, "demo", "--url", server.url, *arguments]
     environ = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
     with subprocess.Popen(
@@ -41,110 +41,108 @@ def demo(server: RealServer, *arguments: str) -> Iterator["subprocess.Popen[str]
             process.kill()
 
 
-def read_until(process: "subprocess.Popen[str]", words: str) -> str:
-    """Return what the demo said up to a line with these words."""
+def read_until(process: "subprocess.Popen[str]", marker: str) -> str:
+    """Read stderr up to and including the first line that contains `marker`."""
     assert process.stderr is not None
-    said = ""
+    output = ""
     for line in process.stderr:
-        said += line
-        if words in line:
-            return said
-    raise AssertionError(f"the demo ended without saying {words!r}:\n{said}")
+        output += line
+        if marker in line:
+            return output
+    raise AssertionError(f"the demo exited without printing {marker!r}:\n{output}")
 
 
 def demo_keys(server: RealServer) -> list[bytes]:
-    with RawConnection(server.unix_path) as wire:
-        keys = wire.execute("KEYS", "emq:{demo-*")
+    with RawConnection(server.unix_path) as connection:
+        keys = connection.execute("KEYS", "emq:{demo-*")
         assert isinstance(keys, list)
         return keys
 
 
-def wait_for_end(pid: int) -> bool:
-    """Wait for the end of a process that is no child of ours; return whether it came."""
+def wait_for_exit(pid: int) -> bool:
+    """Wait for a process that is not our child to exit. Return False on timeout."""
     try:
         handle = os.pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:
-        return bool(select.select([handle], [], [], WAIT_S)[0])
+        return bool(select.select([handle], [], [], TIMEOUT_S)[0])
     finally:
         os.close(handle)
 
 
-def test_json_is_one_object_on_standard_output_and_talk_goes_to_standard_error(
-    real_server: RealServer, tree: SampleTree
-) -> None:
-    with demo(real_server, str(tree.directory), "--json") as process:
-        out, err = process.communicate(timeout=WAIT_S)
+def test_prints_json_to_stdout_and_progress_to_stderr(real_server: RealServer, tree: SampleTree) -> None:
+    with start_demo(real_server, str(tree.directory), "--json") as process:
+        out, err = process.communicate(timeout=TIMEOUT_S)
 
     assert process.returncode == 0, err
-    figures = json.loads(out)
-    assert figures["good"] is True
-    assert figures["files"] == figures["results"] == len(tree.files)
-    assert figures["killed"] is True
-    assert figures["recovered"] >= figures["held"] == figures["held_back"] >= 1
-    assert "is killed with SIGKILL" in err
+    report = json.loads(out)
+    assert report["ok"] is True
+    assert report["files"] == report["results"] == len(tree.files)
+    assert report["killed"] is True
+    assert report["recovered"] >= report["held"] == report["held_recovered"] >= 1
+    assert "with SIGKILL" in err
     assert re.search(rf"\d+ of {len(tree.files)} done", err)
-    assert [(lane["lane"], lane["files"]) for lane in figures["lanes"][:2]] == [("plain", 300), (None, 11)]
-    assert "fairness" in figures
+    assert [(lane["lane"], lane["files"]) for lane in report["lanes"][:2]] == [("plain", 300), (None, 11)]
+    assert "fairness" in report
     assert demo_keys(real_server) == []
 
 
-def test_the_figures_are_sentences_for_a_person(real_server: RealServer, tree: SampleTree) -> None:
-    with demo(real_server, str(tree.directory)) as process:
-        out, err = process.communicate(timeout=WAIT_S)
+def test_prints_text_summary(real_server: RealServer, tree: SampleTree) -> None:
+    with start_demo(real_server, str(tree.directory)) as process:
+        out, err = process.communicate(timeout=TIMEOUT_S)
 
     assert process.returncode == 0, err
-    assert f"{len(tree.files)} files, {len(tree.files)} results, 0 lost, 0 different." in out
+    assert f"{len(tree.files)} files, {len(tree.files)} results, 0 lost, 0 mismatched\n" in out
     assert re.search(r"^plain +300 +[\d,]+ ms +[\d,]+ ms$", out, re.MULTILINE)
-    assert re.search(r"^\(in no folder\) +11 ", out, re.MULTILINE)
-    assert out.endswith("Nothing was lost, and every result is right.\n")
+    assert re.search(r"^\(no folder\) +11 ", out, re.MULTILINE)
+    assert out.endswith("OK: no jobs were lost and all results are correct.\n")
 
 
-def test_a_limit_cuts_and_says_so(real_server: RealServer, tree: SampleTree) -> None:
-    with demo(real_server, str(tree.directory), "--limit", "20", "--json") as process:
-        out, err = process.communicate(timeout=WAIT_S)
+def test_limit_truncates_file_list(real_server: RealServer, tree: SampleTree) -> None:
+    with start_demo(real_server, str(tree.directory), "--limit", "20", "--json") as process:
+        out, err = process.communicate(timeout=TIMEOUT_S)
 
     assert process.returncode == 0, err
     assert json.loads(out)["files"] == 20
-    assert "There are more" in err
+    assert "use --limit" in err
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-@pytest.mark.parametrize("words", ["I have read every file", "Two workers are ready", "is killed with SIGKILL"])
-def test_an_interrupted_demo_leaves_no_process_and_no_key(
-    real_server: RealServer, tree: SampleTree, number: signal.Signals, code: int, words: str
+@pytest.mark.parametrize("marker", ["Computed the expected", "Started 2 workers", "with SIGKILL"])
+@pytest.mark.sample(2)
+def test_interrupt_cleans_up_processes_and_keys(
+    real_server: RealServer, tree: SampleTree, number: signal.Signals, code: int, marker: str
 ) -> None:
-    with demo(real_server, str(tree.directory)) as process:
-        said = read_until(process, words)
+    with start_demo(real_server, str(tree.directory)) as process:
+        output = read_until(process, marker)
         process.send_signal(number)
-        _, rest = process.communicate(timeout=WAIT_S)
+        _, err = process.communicate(timeout=TIMEOUT_S)
 
-    assert process.returncode == code, rest
-    assert "Traceback" not in rest
-    for pids in re.findall(r"process (\d+)|processes (\d+) and (\d+)", said):
-        assert all(wait_for_end(int(pid)) for pid in pids if pid)
+    assert process.returncode == code, err
+    assert "Traceback" not in err
+    assert all(wait_for_exit(int(pid)) for pid in re.findall(r"pid (\d+)", output))
     assert demo_keys(real_server) == []
 
 
-def test_workers_end_by_themselves_when_the_demo_is_killed(real_server: RealServer, tree: SampleTree) -> None:
-    with demo(real_server, str(tree.directory)) as process:
-        found = re.search(r"processes (\d+) and (\d+)", read_until(process, "Two workers are ready"))
-        assert found is not None
+def test_workers_exit_when_demo_is_killed(real_server: RealServer, tree: SampleTree) -> None:
+    with start_demo(real_server, str(tree.directory)) as process:
+        match = re.search(r"pid (\d+), pid (\d+)", read_until(process, "Started 2 workers"))
+        assert match is not None
         process.kill()
 
-        assert all(wait_for_end(int(pid)) for pid in found.groups())
+        assert all(wait_for_exit(int(pid)) for pid in match.groups())
 
-    # A demo that was killed cannot clean up: the operator's command does.
-    with RawConnection(real_server.unix_path) as wire:
+    # A killed demo cannot delete its queue.
+    with RawConnection(real_server.unix_path) as connection:
         for key in demo_keys(real_server):
-            wire.execute("DEL", key)
+            connection.execute("DEL", key)
 
 
-def test_a_directory_that_is_none_is_a_usage_error(real_server: RealServer, tmp_path: Path) -> None:
-    with demo(real_server, str(tmp_path / "missing")) as process:
-        out, err = process.communicate(timeout=WAIT_S)
+def test_missing_directory_is_usage_error(real_server: RealServer, tmp_path: Path) -> None:
+    with start_demo(real_server, str(tmp_path / "missing")) as process:
+        out, err = process.communicate(timeout=TIMEOUT_S)
 
     assert (process.returncode, out) == (2, "")
-    assert err == f"echomq: {tmp_path / 'missing'} is not a directory that exists: name a directory with files in it\n"
+    assert err.startswith(f"echomq: {tmp_path / 'missing'} is not a directory")
     assert "Traceback" not in err

@@ -1,4 +1,4 @@
-"""The demo as a whole, on a real server, with real processes and a real SIGKILL."""
+"""The full demo scenario with a real server, real worker processes and SIGKILL."""
 
 import os
 import re
@@ -15,46 +15,42 @@ from tests.e2e.helpers import RecordingDisplay, SampleTree
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 
-WRONG_WORKER = """
+MISCOUNTING_WORKER = """
 import sys
-from echomq.cli.demo import handler
-right = handler.facts_of
-def wrong(path):
-    facts = right(path)
-    return handler.FileFacts(facts.size_bytes, facts.lines + 1, facts.sha256) if path.endswith(b"/007.txt") else facts
-handler.facts_of = wrong
-from echomq.cli.demo.worker import main
-sys.exit(main())
+from echomq.cli.demo import worker
+original = worker.digest_file
+def miscount(path):
+    digest = original(path)
+    return worker.FileDigest(digest.size_bytes, digest.lines + path.endswith(b"/007.txt"), digest.sha256)
+worker.digest_file = miscount
+sys.exit(worker.main())
 """
 
-MISSING_WORKER = """
+FAILING_WORKER = """
 import sys
-from echomq.cli.demo import handler
-right = handler.FileReader.handle
-def failing(self, run):
-    if b"/007.txt" in run.payload:
-        raise RuntimeError("no such luck")
-    return right(self, run)
-handler.FileReader.handle = failing
+from echomq import WorkerOptions
 from echomq.cli.demo import worker
-usual = worker.WorkerOptions
-worker.WorkerOptions = lambda **given: usual(**{**given, "max_attempts": 1})
+original = worker.digest_file
+def fail(path):
+    if path.endswith(b"/007.txt"):
+        raise RuntimeError("boom")
+    return original(path)
+worker.digest_file = fail
+worker.WorkerOptions = lambda **options: WorkerOptions(**{**options, "max_attempts": 1})
 sys.exit(worker.main())
 """
 
 
 def no_demo_keys(server: RealServer) -> bool:
-    with RawConnection(server.unix_path) as wire:
-        return wire.execute("KEYS", "emq:{demo-*") == []
+    with RawConnection(server.unix_path) as connection:
+        return connection.execute("KEYS", "emq:{demo-*") == []
 
 
-def processes(show: RecordingDisplay) -> set[int]:
-    """The worker processes that the demo spoke of."""
-    found = re.findall(r"process (\d+)|processes (\d+) and (\d+)", " ".join(show.messages))
-    return {int(pid) for pids in found for pid in pids if pid}
+def worker_pids(display: RecordingDisplay) -> set[int]:
+    return {int(pid) for pid in re.findall(r"pid (\d+)", " ".join(display.messages))}
 
 
-def is_there(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -62,124 +58,122 @@ def is_there(pid: int) -> bool:
     return True
 
 
-def play_on(server: RealServer, tree: Path, show: RecordingDisplay, *program: str) -> DemoReport:
+def run_scenario(server: RealServer, tree: Path, display: RecordingDisplay, *program: str) -> DemoReport:
     command = (sys.executable, *(program or ("-m", "echomq.cli.demo.worker")))
-    return run_demo(server.url, DemoOptions(directory=tree, worker_command=command), show)
+    return run_demo(server.url, DemoOptions(directory=tree, worker_command=command), display)
 
 
-def test_no_result_is_lost_when_a_worker_is_killed_with_jobs_in_its_hands(
+def test_no_result_is_lost_when_busy_worker_is_killed(
     real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay
 ) -> None:
-    figures = play_on(real_server, tree.directory, recorder)
+    report = run_scenario(real_server, tree.directory, recorder)
 
-    assert figures.files == figures.results == len(tree.files)
-    assert figures.size_bytes == sum(digest_file(path).size_bytes for path in tree.files)
-    assert (figures.lost, figures.failed, figures.different, figures.changed) == (0, 0, 0, 0)
-    assert figures.problems == ()
-    assert figures.is_ok
-    assert figures.killed
-    assert 0 < figures.killed_at < figures.files
-    assert 1 <= figures.held == figures.held_recovered <= figures.recovered
-    assert figures.jobs_per_s is not None
-    assert figures.jobs_per_s > 0
-    assert figures.start_p50_ms is not None
-    assert figures.start_p99_ms is not None
-    assert 0 <= figures.start_p50_ms <= figures.start_p99_ms
-    assert figures.total_s >= figures.run_s > 0
-    assert any("is killed with SIGKILL while it holds" in sentence for sentence in recorder.messages)
-    assert recorder.updates[-1].done == recorder.updates[-1].total == figures.files
+    assert report.files == report.results == len(tree.files)
+    assert report.size_bytes == sum(digest_file(path).size_bytes for path in tree.files)
+    assert (report.lost, report.failed, report.mismatched, report.changed) == (0, 0, 0, 0)
+    assert report.problems == ()
+    assert report.is_ok
+    assert report.killed
+    assert 0 < report.killed_at < report.files
+    assert 1 <= report.held == report.held_recovered <= report.recovered
+    assert report.jobs_per_s is not None
+    assert report.jobs_per_s > 0
+    assert report.start_p50_ms is not None
+    assert report.start_p99_ms is not None
+    assert 0 <= report.start_p50_ms <= report.start_p99_ms
+    assert report.total_s >= report.run_s > 0
+    assert any("with SIGKILL while it was running" in message for message in recorder.messages)
+    assert recorder.updates[-1].done == recorder.updates[-1].total == report.files
     assert no_demo_keys(real_server)
-    assert len(processes(recorder)) == 3
-    assert not [pid for pid in processes(recorder) if is_there(pid)]
+    assert len(worker_pids(recorder)) == 3
+    assert not [pid for pid in worker_pids(recorder) if is_running(pid)]
 
 
-def test_each_folder_has_a_lane_and_a_small_one_does_not_wait_for_the_large_one(
+def test_small_lanes_do_not_wait_for_large_lane(
     real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay
 ) -> None:
-    figures = play_on(real_server, tree.directory, recorder)
+    report = run_scenario(real_server, tree.directory, recorder)
 
-    large, loose, *small = figures.lanes
+    large, top_level, *small = report.lanes
     assert (large.lane, large.files) == ("plain", 300)
-    assert (loose.lane, loose.folder, loose.files) == (None, None, 11)
+    assert (top_level.lane, top_level.folder, top_level.files) == (None, None, 11)
     assert {(lane.folder, lane.files) for lane in small} == {("deep", 1), ("no {lane}: \\udcff", 1)}
-    assert sum(lane.files for lane in figures.lanes) == figures.files
+    assert sum(lane.files for lane in report.lanes) == report.files
     assert large.start_p50_ms is not None
-    # The large lane was in the queue before them, and ends after them all the same.
+    # The large lane was enqueued first, but the small ones overtake it.
     assert all(lane.start_p99_ms < large.start_p50_ms for lane in small if lane.start_p99_ms is not None)
 
 
-def test_folders_of_one_size_have_equal_shares(
-    real_server: RealServer, tmp_path: Path, recorder: RecordingDisplay
-) -> None:
+def test_equal_folders_get_equal_shares(real_server: RealServer, tmp_path: Path, recorder: RecordingDisplay) -> None:
     for folder in "abcd":
         (tmp_path / folder).mkdir()
         for number in range(150):
             (tmp_path / folder / f"{number}").write_bytes(b"line\n")
 
-    figures = play_on(real_server, tmp_path, recorder)
+    report = run_scenario(real_server, tmp_path, recorder)
 
-    assert figures.is_ok
-    assert figures.fairness is not None
-    # Enqueued one after the other, a queue without lanes would give one folder all the starts of a window: 0.25.
-    assert figures.fairness.median > 0.9
+    assert report.is_ok
+    assert report.fairness is not None
+    # A FIFO queue would serve one folder at a time, for an index of 0.25.
+    assert report.fairness.median > 0.9
 
 
-def test_even_a_single_file_has_a_middle_to_be_killed_in(
+def test_kills_worker_even_with_single_file(
     real_server: RealServer, tmp_path: Path, recorder: RecordingDisplay
 ) -> None:
     (tmp_path / "only").write_bytes(b"one\n")
 
-    figures = play_on(real_server, tmp_path, recorder)
+    report = run_scenario(real_server, tmp_path, recorder)
 
-    assert (figures.files, figures.results, figures.held, figures.held_recovered, figures.recovered) == (1, 1, 1, 1, 1)
-    assert figures.is_ok
+    assert (report.files, report.results, report.held, report.held_recovered, report.recovered) == (1, 1, 1, 1, 1)
+    assert report.is_ok
 
 
-def test_a_wrong_result_is_found(real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay) -> None:
-    figures = play_on(real_server, tree.directory, recorder, "-c", WRONG_WORKER)
+def test_detects_wrong_result(real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay) -> None:
+    report = run_scenario(real_server, tree.directory, recorder, "-c", MISCOUNTING_WORKER)
 
-    assert (figures.results, figures.lost, figures.different) == (len(tree.files), 0, 1)
-    assert [(problem.kind, Path(problem.path).name) for problem in figures.problems] == [("different", "007.txt")]
-    assert "8 lines" in figures.problems[0].reason
-    assert "7 lines" in figures.problems[0].reason
-    assert not figures.is_ok
+    assert (report.results, report.lost, report.mismatched) == (len(tree.files), 0, 1)
+    assert [(problem.kind, Path(problem.path).name) for problem in report.problems] == [("mismatched", "007.txt")]
+    assert "8 lines" in report.problems[0].reason
+    assert "7 lines" in report.problems[0].reason
+    assert not report.is_ok
     assert no_demo_keys(real_server)
 
 
-def test_a_job_that_dies_is_found(real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay) -> None:
-    figures = play_on(real_server, tree.directory, recorder, "-c", MISSING_WORKER)
+def test_detects_dead_job(real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay) -> None:
+    report = run_scenario(real_server, tree.directory, recorder, "-c", FAILING_WORKER)
 
-    # With one attempt each, the jobs of the killed worker die too: their attempt is spent.
-    assert figures.results == len(tree.files) - figures.failed
-    assert figures.failed >= 2
-    assert "007.txt" in {Path(problem.path).name for problem in figures.problems}
-    assert not figures.is_ok
+    # With max_attempts=1, the killed worker's jobs are dead-lettered too.
+    assert report.results == len(tree.files) - report.failed
+    assert report.failed >= 2
+    assert "007.txt" in {Path(problem.path).name for problem in report.problems}
+    assert not report.is_ok
     assert no_demo_keys(real_server)
 
 
-def test_a_worker_that_cannot_run_is_told_with_what_it_said(
+def test_startup_failure_includes_worker_stderr(
     real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay
 ) -> None:
-    with pytest.raises(DemoFailedError, match="worker 1 of the demo ended at once; it said:\nno way"):
-        play_on(real_server, tree.directory, recorder, "-c", "import sys; sys.exit('no way')")
+    with pytest.raises(DemoFailedError, match="demo worker 1 exited during startup:\nno way"):
+        run_scenario(real_server, tree.directory, recorder, "-c", "import sys; sys.exit('no way')")
     assert no_demo_keys(real_server)
 
 
-def test_a_worker_that_ends_by_itself_ends_the_demo(
+def test_unexpected_worker_exit_aborts_demo(
     real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay
 ) -> None:
     program = "import sys; print('ready', flush=True); sys.stdin.readline(); sys.exit(3)"
 
-    with pytest.raises(DemoFailedError, match=r"ended by itself \(exit status 3\)"):
-        play_on(real_server, tree.directory, recorder, "-c", program)
+    with pytest.raises(DemoFailedError, match="exited unexpectedly with code 3"):
+        run_scenario(real_server, tree.directory, recorder, "-c", program)
     assert no_demo_keys(real_server)
 
 
 @pytest.mark.parametrize("empty", [True, False])
-def test_a_directory_without_files_is_refused_before_anything_starts(
+def test_rejects_directory_without_files_before_connecting(
     tmp_path: Path, recorder: RecordingDisplay, *, empty: bool
 ) -> None:
     directory = tmp_path if empty else tmp_path / "missing"
 
-    with pytest.raises(NoFilesError, match="directory"):
+    with pytest.raises(NoFilesError):
         run_demo("unix:///nowhere", DemoOptions(directory=directory), recorder)

@@ -1,4 +1,1 @@
-"""The command `echomq`. Noun, then verb: one file per noun holds what its verbs do, as plain functions.
-
-`main.py` is the entry, `_tree.py` declares the arguments, `exits.py` what the exit codes mean, `render.py` writes.
-"""
+"""The `echomq` command. `main` is the entry point, and `app` assembles the commands defined in `commands`."""

@@ -1,31 +1,35 @@
-"""The entry of the command `echomq`. Imports nothing of the extra `cli` before it knows that it is installed."""
+"""The entry point of the `echomq` command. It must be importable without the `cli` extra."""
 
 import sys
 from importlib.util import find_spec
 from typing import Final
 
-__all__ = ["MISSING", "run"]
+from echomq.cli.exit_codes import ExitCode
+from echomq.cli.output import notice, output_failure
 
-MISSING: Final = (
-    'echomq: the command needs the packages of the extra "cli", and {names} not installed: run  '
-    'pip install "typer>=0.12" "rich>=13"'
-)
+__all__ = ["run"]
+
+
+_REQUIRED_MODULES: Final = ("typer", "rich", "pythonjsonlogger")
 
 
 def run() -> None:
-    """Run the command of `sys.argv` and exit with its code; see `exits.Exit`."""
-    missing = [name for name in ("typer", "rich") if find_spec(name) is None]
-    if missing:
-        names = f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'}"
-        print(MISSING.format(names=names), file=sys.stderr)
-        sys.exit(1)
-    from echomq.cli.app import app  # noqa: PLC0415 - it needs the extra
-    from echomq.cli.exit_codes import give_up_writing  # noqa: PLC0415 - as above
+    """Run the command given in `sys.argv` and exit."""
+    if missing := [name for name in _REQUIRED_MODULES if find_spec(name) is None]:
+        print(
+            f'echomq: the command requires the "cli" extra (missing: {", ".join(missing)}).'
+            " Install it with: pip install typer rich python-json-logger",
+            file=sys.stderr,
+        )
+        sys.exit(ExitCode.FAILED)
+    from echomq.cli.app import app  # noqa: PLC0415 - requires the extra
 
     try:
         app()
-    except OSError as error:  # the help: everything else is caught where commands are run
-        sys.exit(give_up_writing(error.strerror, sys.stderr))
+    except OSError as error:  # Printing the help failed. Commands handle their own errors.
+        failure = output_failure(error)
+        notice(str(failure))
+        sys.exit(failure.code)
 
 
 if __name__ == "__main__":

@@ -1,204 +1,208 @@
-"""How a command speaks: data to one stream, talk to another, as columns for people or as JSON for programs.
+"""Command output: data on stdout as text or JSON, and notices and prompts on stderr.
 
-The only file that knows about terminals. What comes from the server is shown with its control characters escaped, so
-that no payload can move the cursor or colour the screen, and on a terminal cut where it is long; JSON has all of it.
+Text output escapes control characters so that job data cannot manipulate the terminal. Long values are truncated only
+when stdout is a terminal.
 """
 
 import base64
 import contextlib
-import io
+import os
 import shutil
 import sys
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Final, Self, TextIO, TypeAlias
+from typing import Final, TextIO, TypeAlias
 
 import msgspec
 
+from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.errors import InvalidIdError
 from echomq.protocol.ids import JobId
 
 __all__ = [
-    "Plain",
-    "Unwritten",
-    "View",
-    "as_json_bytes",
-    "columns",
-    "created_at",
-    "instant",
-    "none_for_people",
-    "printable",
+    "JsonValue",
+    "Record",
+    "bytes_fields",
+    "confirm",
+    "discard_stdout",
+    "ellipsize",
+    "escape",
+    "format_created_at",
+    "format_limit",
+    "format_table",
+    "format_timestamp",
+    "notice",
+    "notice_truncated",
+    "output_failure",
+    "print_json",
+    "print_lines",
+    "print_record",
+    "print_table",
+    "terminal_width",
 ]
 
-Plain: TypeAlias = "str | int | float | bool | Sequence[Plain] | Mapping[str, Plain] | None"
-"""What JSON can hold."""
 
-_INSTANT_MS_MAX: Final = 253_402_300_799_999
+JsonValue: TypeAlias = "str | int | float | bool | Sequence[JsonValue] | Mapping[str, JsonValue] | None"
+Record: TypeAlias = dict[str, JsonValue]
 
-SHOWN_MAX: Final = 200
-"""How many characters of one value a person is shown."""
-
-_TEXT_MIN: Final = 20
-"""How many characters of a last column are shown, however narrow the terminal is."""
-
-_OWN_NAMES: Final[Mapping[str, str]] = {}
+_MAX_VALUE_LENGTH: Final = 200
+_MIN_LAST_COLUMN_WIDTH: Final = 20
+_END_OF_YEAR_9999_MS: Final = 253_402_300_799_999
 
 
-class Unwritten(Exception):
-    """The data could not be written: the disk is full, for instance. The text says why; the command itself was done."""
+def notice(message: str) -> None:
+    """Print a diagnostic to stderr, ignoring write errors."""
+    if sys.stderr is not None:
+        with contextlib.suppress(OSError, ValueError):
+            print(f"echomq: {message}", file=sys.stderr, flush=True)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class View:
-    """Where a command writes and whom it may ask.
+def notice_truncated(limit: int) -> None:
+    """Report that a listing was cut off by `--limit`."""
+    notice(f"showing the first {limit:,}; use --limit to see more")
 
-    `ask` puts a question to a person and returns whether the answer was yes; None: nobody is there to ask. `most` is
-    how many characters of one value a person is shown; None: all. `columns` is how wide the terminal is; None: none.
+
+def confirm(action: str, *, yes: bool) -> None:
+    """Prompt before a destructive action, unless `--yes` was given.
+
+    Raises:
+        CommandError: The user declined, or there is no terminal to prompt on.
     """
-
-    out: TextIO
-    err: TextIO
-    is_json: bool = False
-    ask: Callable[[str], bool] | None = None
-    most: int | None = SHOWN_MAX
-    columns: int | None = None
-
-    def say(self, sentence: str) -> None:
-        """Tell a person something that is not the data. Where that cannot be written nobody is told."""
-        with contextlib.suppress(OSError):
-            print(sentence, file=self.err, flush=True)
-
-    def record(
-        self, fields: Mapping[str, Plain], *, texts: Collection[str] = (), titles: Mapping[str, str] = _OWN_NAMES
-    ) -> None:
-        """Write one thing: a JSON object, or a line for each field that is there.
-
-        `texts` are the fields that a person reads whole, over as many lines as they have; `titles` is what a person is
-        told in place of a field's name.
-        """
-        if self.is_json:
-            self._json(fields)
-            return
-        shown = [(name, value) for name, value in fields.items() if value is not None]
-        width = max((len(_title(name, titles)) for name, _ in shown), default=0)
-        lines: list[str] = []
-        for name, value in shown:
-            whole = str(value).rstrip("\n").split("\n") if name in texts else ()
-            first, *others = [printable(line, most=None) for line in whole] or [printable(value, most=self.most)]
-            lines.append(f"{_title(name, titles).ljust(width)}  {first}")
-            lines += [f"{'':{width}}  {line}".rstrip() for line in others]
-        self._write(lines)
-
-    def rows(
-        self,
-        head: Mapping[str, Plain],
-        name: str,
-        rows: Sequence[Mapping[str, Plain]],
-        *,
-        titles: Mapping[str, str] = _OWN_NAMES,
-        ends_in_text: bool = False,
-    ) -> None:
-        """Write many things of one kind: a JSON object of `head` with them as a list, or columns.
-
-        `titles` is as in `record`. A last column of text is cut to what the terminal has room for.
-        """
-        if self.is_json:
-            self._json({**head, name: rows})
-            return
-        self._write(columns(rows, most=self.most, titles=titles, room=self.columns if ends_in_text else None))
-
-    def lines(self, head: Mapping[str, Plain], name: str, lines: Sequence[str]) -> None:
-        """Write lines of text: a JSON object of `head` with them as a list, or each on its own."""
-        if self.is_json:
-            self._json({**head, name: lines})
-            return
-        self._write(printable(line, most=None) for line in lines)
-
-    def may(self, what: str, *, yes: bool) -> bool:
-        """Say whether something that destroys may be done: `yes`, or a person's answer to the question."""
-        if yes:
-            return True
-        if self.ask is None:
-            self.say(f"echomq: nothing was done, since nobody can be asked here: give --yes to {what}")
-            return False
-        return self.ask(f"{what[:1].upper()}{what[1:]}?")
-
-    @classmethod
-    def of_terminal(cls, *, is_json: bool) -> Self:
-        """Return the view of this process: its standard streams, and its person if both are a terminal."""
-        out, err = sys.stdout or io.StringIO(), sys.stderr or io.StringIO()  # a stream that is closed is None
-        has_person = sys.stdin is not None and sys.stdin.isatty() and err.isatty()
-        ask = _ask if has_person else None
-        if not out.isatty():  # a file and another program get all of it
-            return cls(out=out, err=err, is_json=is_json, ask=ask, most=None)
-        return cls(out=out, err=err, is_json=is_json, ask=ask, columns=shutil.get_terminal_size().columns)
-
-    def _json(self, value: Mapping[str, Plain]) -> None:
-        self._write([msgspec.json.encode(value).decode()])
-
-    def _write(self, lines: Iterable[str]) -> None:
-        try:
-            for line in lines:
-                print(line, file=self.out)
-            self.out.flush()
-        except BrokenPipeError:
-            raise  # the reader has left, which is its right
-        except OSError as error:
-            raise Unwritten(error.strerror or str(error)) from error
+    if yes:
+        return
+    if not (_is_terminal(sys.stdin) and _is_terminal(sys.stderr)):
+        raise CommandError(f"confirmation required; pass --yes to {action}", ExitCode.NOT_CONFIRMED)
+    print(f"{action[:1].upper()}{action[1:]}? [y/N] ", end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise CommandError("aborted", ExitCode.NOT_CONFIRMED)
 
 
-def _ask(question: str) -> bool:
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
+def print_record(record: Mapping[str, JsonValue], *, json: bool, multiline: Collection[str] = ()) -> None:
+    """Print one object, as JSON or as one line per field that is not None.
+
+    Args:
+        record: The fields to print.
+        json: Whether to print JSON.
+        multiline: Fields to print in full and with their line breaks, such as tracebacks.
+    """
+    if json:
+        print_json(record)
+        return
+    present = {name: value for name, value in record.items() if value is not None}
+    width = max(map(len, present), default=0)
+    lines: list[str] = []
+    for name, value in present.items():
+        first, *rest = str(value).rstrip("\n").split("\n") if name in multiline else [_format_value(value)]
+        lines.append(f"{name.replace('_', ' '):{width}}  {first}")
+        lines += [f"{'':{width}}  {line}".rstrip(" ") for line in rest]
+    print_lines(lines)
 
 
-def columns(
-    rows: Sequence[Mapping[str, Plain]],
+def print_table(
+    name: str,
+    rows: Sequence[Mapping[str, JsonValue]],
+    metadata: Mapping[str, JsonValue],
     *,
-    most: int | None = SHOWN_MAX,
-    titles: Mapping[str, str] = _OWN_NAMES,
-    room: int | None = None,
-) -> list[str]:
-    """Return the lines of a table with a heading; no lines for no rows. All rows have the same names.
+    json: bool,
+    fit_last_column: bool = False,
+) -> None:
+    """Print a list of objects, as JSON or as a table.
 
-    With `room` the last column is cut so that a line has no more characters, but never to fewer than `_TEXT_MIN`.
+    Args:
+        name: The JSON key that holds the rows.
+        rows: Objects with identical keys.
+        metadata: Additional top-level fields for JSON output.
+        json: Whether to print JSON.
+        fit_last_column: Whether to truncate the last column to the terminal width.
     """
+    if json:
+        print_json({**metadata, name: rows})
+    else:
+        print_lines(format_table(rows, max_width=terminal_width() if fit_last_column else None))
+
+
+def print_json(value: Mapping[str, JsonValue]) -> None:
+    """Print a JSON object on one line."""
+    _write([msgspec.json.encode(value).decode()])
+
+
+def print_lines(lines: Iterable[str]) -> None:
+    """Print lines of text with control characters escaped."""
+    _write(map(escape, lines))
+
+
+def _write(lines: Iterable[str]) -> None:
+    if sys.stdout is None:
+        return
+    try:
+        sys.stdout.writelines(f"{line}\n" for line in lines)
+        sys.stdout.flush()
+    except BrokenPipeError:
+        raise  # Normal when piping into `head`; it has its own exit code.
+    except OSError as error:
+        raise output_failure(error) from error
+
+
+def output_failure(error: OSError) -> CommandError:
+    """Discard stdout after a failed write, and return the error to report."""
+    discard_stdout()
+    return CommandError(
+        f"the command succeeded, but its output could not be written: {error.strerror or error}", ExitCode.OUTPUT_FAILED
+    )
+
+
+def discard_stdout() -> None:
+    """Redirect stdout to the null device, so that Python's final flush does not fail with exit code 120."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def terminal_width() -> int | None:
+    """Return the terminal width in columns, or None if stdout is not a terminal."""
+    return shutil.get_terminal_size().columns if _is_terminal(sys.stdout) else None
+
+
+def _is_terminal(stream: TextIO | None) -> bool:
+    return stream is not None and stream.isatty()  # A standard stream is None if it was closed at startup.
+
+
+def format_table(rows: Sequence[Mapping[str, JsonValue]], *, max_width: int | None = None) -> list[str]:
+    """Format rows as aligned columns under a header, truncating the last column to fit `max_width`."""
     if not rows:
         return []
     names = list(rows[0])
-    cells = [[_title(name, titles).upper() for name in names]]
-    cells += [["" if row[name] is None else printable(row[name], most=most) for name in names] for row in rows]
-    widths = [max(len(line[at]) for line in cells) for at in range(len(names))]
-    if room is not None:
-        widths[-1] = max(room - sum(widths[:-1]) - 2 * len(widths[:-1]), _TEXT_MIN)
-        cells = [[*line[:-1], _cut(line[-1], widths[-1])] for line in cells]
+    cells = [[name.replace("_", " ").upper() for name in names]]
+    cells += [[_format_value(row[name]) for name in names] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    if max_width is not None:
+        widths[-1] = max(max_width - sum(width + 2 for width in widths[:-1]), _MIN_LAST_COLUMN_WIDTH)
+        cells = [[*line[:-1], ellipsize(line[-1], widths[-1])] for line in cells]
     return ["  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in cells]
 
 
-def _title(name: str, titles: Mapping[str, str]) -> str:
-    return titles.get(name, name.replace("_", " "))
+def _format_value(value: JsonValue) -> str:
+    text = "" if value is None else str(value)
+    if len(text) > _MAX_VALUE_LENGTH and _is_terminal(sys.stdout):
+        text = f"{text[:_MAX_VALUE_LENGTH]}… ({len(text):,} characters)"
+    return escape(text)
 
 
-def _cut(text: str, most: int) -> str:
-    return text if len(text) <= most else f"{text[: most - 1]}…"
+def ellipsize(text: str, width: int) -> str:
+    """Truncate a string to `width` characters, including the ellipsis."""
+    return text if len(text) <= width else f"{text[: width - 1]}…"
 
 
-def printable(value: Plain, *, most: int | None = SHOWN_MAX) -> str:
-    """Return a value as text without control characters, cut to `most` characters (None: not cut)."""
-    text = str(value)
-    if most is not None and len(text) > most:
-        text = f"{text[:most]}… ({len(text):,} characters)"
+def escape(text: str) -> str:
+    """Replace non-printable characters with backslash escapes."""
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
-def none_for_people(view: View, value: int | None) -> Plain:
-    """Return a setting that can be missing: null in JSON, and the word none for people."""
-    return "none" if value is None and not view.is_json else value
+def format_limit(limit: int | None, *, json: bool) -> JsonValue:
+    """Represent an unset limit as `none` in text and as null in JSON."""
+    return "none" if limit is None and not json else limit
 
 
-def as_json_bytes(name: str, value: bytes | None) -> dict[str, Plain]:
-    """Return bytes under a name: as text where they are UTF-8, else null and the bytes under `<name>_base64`."""
+def bytes_fields(name: str, value: bytes | None) -> Record:
+    """Represent bytes as a string under `name` if they are valid UTF-8, and under `<name>_base64` otherwise."""
     if value is None:
         return {name: None}
     try:
@@ -207,16 +211,16 @@ def as_json_bytes(name: str, value: bytes | None) -> dict[str, Plain]:
         return {name: None, f"{name}_base64": base64.b64encode(value).decode()}
 
 
-def instant(unix_ms: int | None) -> str | None:
-    """Return an instant as ISO 8601 in UTC, with milliseconds; None for none, and for one after the year 9999."""
-    if unix_ms is None or not 0 <= unix_ms <= _INSTANT_MS_MAX:
+def format_timestamp(unix_ms: int | None) -> str | None:
+    """Format a timestamp as ISO 8601 in UTC, or return None if it is missing or out of range."""
+    if unix_ms is None or not 0 <= unix_ms <= _END_OF_YEAR_9999_MS:
         return None
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def created_at(job: JobId | None) -> str | None:
-    """Return when an id was minted, as `instant`; None for no id, and for one of another speaker that is none."""
+def format_created_at(job_id: JobId | None) -> str | None:
+    """Format the timestamp embedded in a job id, or return None if the id is missing or malformed."""
     try:
-        return None if job is None else instant(JobId.parse(bytes(job)).minted_at_ms)
+        return None if job_id is None else format_timestamp(JobId.parse(bytes(job_id)).minted_at_ms)
     except InvalidIdError:
         return None

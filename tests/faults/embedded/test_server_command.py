@@ -1,40 +1,36 @@
 """`echomq server`: output, signals, exit codes and conflicts with other servers."""
 
 import contextlib
-import io
-import json
 import os
+import shlex
 import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
 from echomq.cli.commands import server as server_command
-from echomq.cli.commands.server import serve
 from echomq.embedded import acquire, socket_url
 from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection
 from tests.faults.embedded.harness import TIMEOUT_S, StateDir, wait_until_free
+from tests.support.cli import cli
 from tests.support.servers import free_port
 
-_PROGRAM = """
-import json, sys
-from pathlib import Path
-from echomq.cli.commands.server import serve
-options = json.loads(sys.argv[1])
-for name in ("home", "socket", "data_dir"):
-    if options.get(name):
-        options[name] = Path(options[name])
-raise SystemExit(serve(**options))
-"""
+
+def _flags(options: dict[str, object]) -> list[str]:
+    return [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
 
 
-def _command(**options: object) -> list[str]:
-    return [sys.executable, "-c", _PROGRAM, json.dumps(options, default=str)]
+def _command(home: object, **options: object) -> list[str]:
+    return ["env", f"ECHOMQ_HOME={home}", sys.executable, "-m", "echomq", "server", *_flags(options)]
+
+
+def startup_error(state_dir: StateDir, code: int = 1, /, **options: object) -> str:
+    """Run the command in this process, expecting it to fail, and return its stderr."""
+    return cli(shlex.join(["server", *_flags(options)]), code=code, ECHOMQ_HOME=str(state_dir.path)).stderr
 
 
 class ServerCommand:
@@ -113,18 +109,16 @@ def test_rejects_second_server_on_same_data_dir(
     data = state_dir.path.parent / "data"
     first = start_server(home=state_dir.path, data_dir=data)
     first.wait_ready()
-    stderr = io.StringIO()
-    assert serve(home=state_dir.path, data_dir=data, socket=state_dir.path.parent / "other.sock", err=stderr) == 1
-    assert f"a server for {data} runs already" in stderr.getvalue()
+    error = startup_error(state_dir, data_dir=data, socket=state_dir.path.parent / "other.sock")
+    assert f"a server for {data} is already running" in error
     assert first.stop(signal.SIGTERM)[0] == 0
 
 
 def test_fails_while_embedded_server_is_in_use(state_dir: StateDir) -> None:
-    stderr = io.StringIO()
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
-        assert serve(home=state_dir.path, err=stderr) == 1
-    assert "runs already" in stderr.getvalue()
-    assert "other programs use it" in stderr.getvalue()
+        error = startup_error(state_dir)
+    assert "already running" in error
+    assert "is in use" in error
 
 
 def test_replaces_idle_embedded_server(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
@@ -141,12 +135,10 @@ def test_replaces_idle_embedded_server(state_dir: StateDir, start_server: Callab
 def test_rejects_second_server_on_same_state_dir(
     state_dir: StateDir, start_server: Callable[..., ServerCommand], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_command, "_UNUSED_MS", 200)
+    monkeypatch.setattr(server_command, "_IDLE_TIMEOUT_S", 0.2)
     first = start_server(home=state_dir.path)
     first.wait_ready()
-    stderr = io.StringIO()
-    assert serve(home=state_dir.path, err=stderr) == 1
-    assert "it is another `echomq server`" in stderr.getvalue()
+    assert "another `echomq server`" in startup_error(state_dir)
     assert first.stop(signal.SIGTERM)[0] == 0
 
 
@@ -157,7 +149,7 @@ def test_signal_interrupts_wait_for_other_server(
     first.wait_ready()
     second = start_server(home=state_dir.path)
     assert second.process.stderr is not None
-    assert "if nobody uses it" in second.process.stderr.readline()
+    assert "waiting for it to stop" in second.process.stderr.readline()
     assert second.stop(signal.SIGINT)[:2] == (0, "")
     assert first.stop(signal.SIGTERM)[0] == 0
 
@@ -209,7 +201,7 @@ def test_exits_with_1_if_server_dies(state_dir: StateDir, start_server: Callable
     os.kill(state_dir.server_pid(), signal.SIGKILL)
     _, err = server.process.communicate(timeout=TIMEOUT_S)
     assert server.process.returncode == 1
-    assert "ended by itself" in err
+    assert "exited unexpectedly" in err
 
 
 def test_reconnects_to_server(state_dir: StateDir, start_server: Callable[..., ServerCommand]) -> None:
@@ -242,53 +234,44 @@ def test_ignores_broken_stdout_pipe(state_dir: StateDir) -> None:
 
 
 def test_reports_port_in_use(state_dir: StateDir) -> None:
-    stderr = io.StringIO()
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
-        assert serve(home=state_dir.path, port=listener.getsockname()[1], err=stderr) == 1
-    assert "did not start" in stderr.getvalue()
+        assert "did not start" in startup_error(state_dir, port=listener.getsockname()[1])
     wait_until_free(state_dir.paths.server_lock)
 
 
 def test_does_not_overwrite_file_at_socket_path(state_dir: StateDir) -> None:
     existing = state_dir.path.parent / "precious"
     existing.write_text("mine")
-    stderr = io.StringIO()
-    assert serve(home=state_dir.path, socket=existing, err=stderr) == 1
-    assert "is not a socket" in stderr.getvalue()
+    assert "is not a socket" in startup_error(state_dir, socket=existing)
     assert existing.read_text() == "mine"
 
 
 def test_does_not_take_socket_of_another_server(state_dir: StateDir) -> None:
-    stderr = io.StringIO()
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         data = state_dir.path.parent / "data"
-        assert serve(home=state_dir.path, data_dir=data, socket=state_dir.paths.socket, err=stderr) == 1
+        error = startup_error(state_dir, data_dir=data, socket=state_dir.paths.socket)
         assert state_dir.call("PING") == "PONG"
-    assert "Another server is listening on" in stderr.getvalue()
+    assert "Another server is listening on" in error
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"port": 0}, "port must be"),
-        ({"port": 65_536}, "port must be"),
-        ({"bind": "0.0.0.0"}, "only together with a port"),
-        ({"bind": " ", "port": 7000}, "one or more addresses"),
+        ({"port": 0}, "between 1 and 65535, got 0"),
+        ({"port": 65_536}, "between 1 and 65535, got 65536"),
+        ({"bind": "0.0.0.0"}, "requires --port"),
+        ({"bind": " ", "port": 7000}, "list of local addresses"),
     ],
 )
 def test_exits_with_2_for_invalid_options(state_dir: StateDir, options: dict[str, object], message: str) -> None:
-    stderr = io.StringIO()
-    assert serve(home=state_dir.path, err=stderr, **options) == 2  # type: ignore[arg-type] # the options have mixed types
-    assert message in stderr.getvalue()
+    assert message in startup_error(state_dir, 2, **options)
     assert not state_dir.path.exists()
 
 
 def test_exits_with_1_for_long_socket_path(state_dir: StateDir) -> None:
-    stderr = io.StringIO()
-    assert serve(home=state_dir.path, socket=Path("/" + "s" * 120), err=stderr) == 1
-    assert "longer than 100 bytes" in stderr.getvalue()
+    assert "longer than 100 bytes" in startup_error(state_dir, socket="/" + "s" * 120)
 
 
 @pytest.mark.extended

@@ -1,4 +1,4 @@
-"""A server for the tests of worker processes, which is emptied for each, and the application on it."""
+"""Fixtures for the tests that run `echomq worker` as a subprocess."""
 
 import importlib
 from collections.abc import AsyncIterator
@@ -12,7 +12,7 @@ from tests.support.servers import RealServer
 
 @pytest.fixture
 async def shop(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
-    """The application of the processes, in this process, on an empty server."""
+    """The `shop` module, connected to an empty server, for enqueueing jobs from the test process."""
     server.execute("FLUSHALL")
     monkeypatch.setenv("ECHOMQ_URL", server.url)
     module = importlib.import_module("tests.faults.runtime.shop")

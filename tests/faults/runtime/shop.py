@@ -1,4 +1,4 @@
-"""An application for worker processes: each start and end of a task is a line on standard output, written at once."""
+"""A sample application. Its tasks write unbuffered lines to stdout for the tests to wait on."""
 
 import asyncio
 import logging
@@ -11,24 +11,24 @@ from echomq import Context, EchoMQ
 
 app = EchoMQ()
 LOG = logging.getLogger("shop")
-PILE: list[bytearray] = []
-FORKED = os.pipe()
+LEAKED: list[bytearray] = []
+FORK_READY_PIPE = os.pipe()
 
 
-def say(text: str) -> None:
+def emit(text: str) -> None:
     os.write(1, f"{text}\n".encode())
 
 
 @app.task(queue="mail")
 async def greet(ctx: Context, name: str) -> str:
-    LOG.info("greets %s", name, extra={"customer": name})
-    say(f"greets {name} {os.getpid()}")
+    LOG.info("greeting %s", name, extra={"customer": name})
+    emit(f"greeting {name} {os.getpid()}")
     return name
 
 
 @app.task(queue="mail")
 async def wait(ctx: Context) -> None:
-    say(f"waits {ctx.job_id} {os.getpid()}")
+    emit(f"waiting {ctx.job_id} {os.getpid()}")
     await asyncio.Event().wait()
 
 
@@ -38,64 +38,64 @@ async def fail() -> None:
 
 
 @app.task(queue="bills")
-def stick(seconds: float) -> None:
-    LOG.info("sticks")
-    say(f"sticks {os.getpid()}")
+def sleep(seconds: float) -> None:
+    LOG.info("sleeping")
+    emit(f"sleeping {os.getpid()}")
     time.sleep(seconds)
 
 
 @app.task(queue="bills")
-def nothing() -> None:
+def noop() -> None:
     pass
 
 
 @app.task(queue="bills")
-def pile_up(mib: int) -> None:
-    PILE.append(bytearray(os.urandom(1024**2)) * mib)
+def leak_memory(mib: int) -> None:
+    LEAKED.append(bytearray(os.urandom(1024**2)) * mib)
 
 
 @app.task(queue="bills")
-def leave_behind() -> None:
-    """Start a program whose parent ends first."""
+def spawn_orphan() -> None:
+    """Start a process that outlives its parent."""
     subprocess.run(["/bin/sh", "-c", "(sleep 0.1; exit 7) &"], check=True)
 
 
 @app.task(queue="bills")
-def end_a_fork() -> None:
-    """Fork as `multiprocessing` does on Linux, and end the fork by a signal."""
-    fork = multiprocessing.get_context("fork").Process(target=_wait)
+def terminate_fork() -> None:
+    """Fork a child and terminate it with SIGTERM."""
+    fork = multiprocessing.get_context("fork").Process(target=_sleep_forever)
     fork.start()
-    os.read(FORKED[0], 1)
+    os.read(FORK_READY_PIPE[0], 1)
     fork.terminate()
     fork.join()
-    say(f"the fork ended with {fork.exitcode}")
+    emit(f"fork exited with {fork.exitcode}")
 
 
-def _wait() -> None:
-    os.write(FORKED[1], b".")
+def _sleep_forever() -> None:
+    os.write(FORK_READY_PIPE[1], b".")
     while True:
         time.sleep(0.01)
 
 
 @app.task(queue="bills", cpu=True)
 def compute() -> int:
-    LOG.info("computes")
+    LOG.info("computing")
     return os.getpid()
 
 
 @app.task(queue="bills", cpu=True)
 def compute_and_leak(mib: int) -> int:
-    PILE.append(bytearray(os.urandom(1024**2)) * mib)
+    LEAKED.append(bytearray(os.urandom(1024**2)) * mib)
     return os.getpid()
 
 
 @app.task(queue="bills")
-async def chain(left: int) -> None:
-    if left:
-        await chain.enqueue(left - 1)
+async def chain(remaining: int) -> None:
+    if remaining:
+        await chain.enqueue(remaining - 1)
 
 
 @app.task(queue="mail")
 async def block(seconds: float) -> None:
-    say("blocks")
-    time.sleep(seconds)  # noqa: ASYNC251 - the misdeed under test
+    emit("blocking")
+    time.sleep(seconds)  # noqa: ASYNC251 - deliberately blocks the event loop

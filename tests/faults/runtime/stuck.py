@@ -1,4 +1,4 @@
-"""An application whose process does not end by itself. `STUCK` in the environment says what keeps it."""
+"""An application that prevents its process from exiting. The `STUCK` environment variable selects how."""
 
 import asyncio
 import atexit
@@ -11,88 +11,88 @@ from typing import Final
 
 from echomq import Context, EchoMQ
 
-WHAT: Final = os.environ.get("STUCK", "")
-POOL: Final = ThreadPoolExecutor(1, thread_name_prefix="of the user")
-KEPT: Final[list[object]] = []
+MODE: Final = os.environ.get("STUCK", "")
+POOL: Final = ThreadPoolExecutor(1, thread_name_prefix="user-thread")
+REFERENCES: Final[list[object]] = []
 
 app = EchoMQ()
 
 
-def say(text: str) -> None:
+def emit(text: str) -> None:
     os.write(1, f"{text}\n".encode())
 
 
 @app.lifespan
-async def given() -> AsyncIterator[None]:
+async def lifespan() -> AsyncIterator[None]:
     yield
-    if WHAT == "lifespan":
+    if MODE == "lifespan":
         await asyncio.Event().wait()
 
 
 @app.task(queue="stuck")
 async def swallow(ctx: Context) -> None:
-    """Go on though it is cancelled."""
-    say(f"runs {ctx.job_id}")
+    """Ignore cancellation."""
+    emit(f"runs {ctx.job_id}")
     while True:
         try:
             await asyncio.sleep(3600)
         except asyncio.CancelledError:
-            say("swallowed")
+            emit("swallowed")
 
 
 @app.task(queue="stuck")
 async def block(ctx: Context) -> None:
-    """Hold the event loop up."""
-    say(f"runs {ctx.job_id}")
-    time.sleep(3600)  # noqa: ASYNC251 - the misdeed under test
+    """Block the event loop."""
+    emit(f"runs {ctx.job_id}")
+    time.sleep(3600)  # noqa: ASYNC251 - deliberate
 
 
 @app.task(queue="stuck")
-async def exit_beside(ctx: Context) -> None:
-    """Leave behind what ends the event loop, and wait."""
-    say(f"runs {ctx.job_id}")
-    KEPT.append(asyncio.ensure_future(_exits()))
+async def exit_in_background(ctx: Context) -> None:
+    """Raise SystemExit in a background task."""
+    emit(f"runs {ctx.job_id}")
+    REFERENCES.append(asyncio.ensure_future(_exit()))
     await asyncio.Event().wait()
 
 
 @app.task(queue="stuck")
-async def leave(ctx: Context) -> None:
-    """Leave behind what keeps the process, and return."""
+async def leak(ctx: Context) -> None:
+    """Return while something that keeps the process alive is still running."""
     await asyncio.to_thread(POOL.submit(os.getpid).result)
-    match WHAT:
+    match MODE:
         case "thread":
-            threading.Thread(target=time.sleep, args=(3600,), name="of the user").start()
+            threading.Thread(target=time.sleep, args=(3600,), name="user-thread").start()
         case "pool":
             POOL.submit(time.sleep, 3600)
         case "to_thread":
-            KEPT.append(asyncio.ensure_future(asyncio.to_thread(time.sleep, 3600)))
+            REFERENCES.append(asyncio.ensure_future(asyncio.to_thread(time.sleep, 3600)))
         case "task":
-            KEPT.append(asyncio.ensure_future(_for_ever()))
+            REFERENCES.append(asyncio.ensure_future(_ignore_cancellation()))
         case "generator":
-            generated = _generated()
-            KEPT.append(generated)
-            await anext(generated)
+            generator = _hanging_generator()
+            REFERENCES.append(generator)
+            await anext(generator)
         case "atexit":
             atexit.register(time.sleep, 3600)
         case _:
-            atexit.register(say, "said goodbye")
-    say(f"runs {ctx.job_id}")
+            atexit.register(emit, "atexit hook ran")
+    emit(f"runs {ctx.job_id}")
 
 
-async def _exits() -> None:
+async def _exit() -> None:
     raise SystemExit(3)
 
 
-async def _for_ever() -> None:
+async def _ignore_cancellation() -> None:
     while True:
         try:
             await asyncio.sleep(3600)
         except asyncio.CancelledError:
-            say("swallowed")
+            emit("swallowed")
 
 
-async def _generated() -> AsyncIterator[None]:
+async def _hanging_generator() -> AsyncIterator[None]:
     try:
         yield
     finally:
-        await _for_ever()
+        await _ignore_cancellation()

@@ -1,4 +1,4 @@
-"""A process ends in time, whatever in it does not: its report is told, and its exit code is no success."""
+"""A worker process that cannot shut down cleanly still prints its report and exits with an error."""
 
 import signal
 from collections.abc import AsyncIterator
@@ -12,9 +12,9 @@ from tests.faults.runtime.helpers import WorkerCommand, parse_report, start_work
 from tests.support.servers import RealServer
 
 APP = "tests.faults.runtime.stuck:app"
-JSON = ("--log-format", "json")
-HOUR = ("--grace", "3600", "--lease", "300")
-PROCESSES = pytest.mark.parametrize("processes", ["1", "2"])
+JSON_LOGS = ("--log-format", "json")
+LONG_TIMEOUTS = ("--shutdown-timeout", "3600", "--lease", "300")
+PROCESSES = pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.extended)])
 
 
 @pytest.fixture
@@ -24,87 +24,90 @@ async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
         yield opened
 
 
-async def enqueued(app: EchoMQ, task: str) -> JobId:
+async def enqueue(app: EchoMQ, task: str) -> JobId:
     return (await app.jobs("stuck").enqueue(f'{{"task": "{task}"}}'.encode())).job_id
 
 
-async def told_twice(worker: WorkerCommand) -> None:
+async def signal_twice(worker: WorkerCommand) -> None:
     await worker.wait_for_output("runs")
     worker.signal(signal.SIGINT)
     worker.signal(signal.SIGTERM)
 
 
-@PROCESSES
-async def test_a_coroutine_that_swallows_its_cancellation(server: RealServer, app: EchoMQ, processes: str) -> None:
-    job = await enqueued(app, "swallow")
-    async with start_worker(server.url, *JSON, *HOUR, "--processes", processes, app=APP) as worker:
-        await told_twice(worker)
+@pytest.mark.parametrize("processes", ["1", "2"])
+async def test_task_that_ignores_cancellation(server: RealServer, app: EchoMQ, processes: str) -> None:
+    job_id = await enqueue(app, "swallow")
+    async with start_worker(server.url, *JSON_LOGS, *LONG_TIMEOUTS, "--processes", processes, app=APP) as worker:
+        await signal_twice(worker)
         report = parse_report(await worker.wait_for_output("stopped"))
-        assert str(job) in await worker.wait_for_log("ended by force")
+        assert str(job_id) in await worker.wait_for_log("Forcing exit")
         assert await worker.exit_code() == 1
-    assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(job)]
-    assert await app.jobs("stuck").get_state(job) is JobState.PENDING
+    assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(job_id)]
+    assert await app.jobs("stuck").get_state(job_id) is JobState.PENDING
 
 
 @PROCESSES
-async def test_a_coroutine_that_holds_the_event_loop_up(server: RealServer, app: EchoMQ, processes: str) -> None:
-    job = await enqueued(app, "block")
-    async with start_worker(server.url, *JSON, "--grace", "0.1", "--processes", processes, app=APP) as worker:
-        await worker.wait_for_log("Event loop blocked")
+async def test_task_that_blocks_event_loop(server: RealServer, app: EchoMQ, processes: str) -> None:
+    job_id = await enqueue(app, "block")
+    async with start_worker(
+        server.url, *JSON_LOGS, "--shutdown-timeout", "0.1", "--processes", processes, app=APP
+    ) as worker:
+        await worker.wait_for_log("loop blocked")
         worker.signal(signal.SIGTERM)
-        assert "in block" in await worker.wait_for_log("does not end in time")
+        assert "in block" in await worker.wait_for_log("shutdown timed out")
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 1
-    assert report["jobs"]["still_running"] == report["jobs"]["abandoned"] == [str(job)]
+    assert report["jobs"]["still_running"] == report["jobs"]["abandoned"] == [str(job_id)]
 
 
-async def test_a_lifespan_that_hangs_as_it_is_left(server: RealServer, app: EchoMQ) -> None:
-    job = await enqueued(app, "swallow")
-    async with start_worker(server.url, *JSON, *HOUR, app=APP, STUCK="lifespan") as worker:
-        await told_twice(worker)
-        await worker.wait_for_log("does not end in time")
+@pytest.mark.extended
+async def test_lifespan_that_hangs_on_exit(server: RealServer, app: EchoMQ) -> None:
+    job_id = await enqueue(app, "swallow")
+    async with start_worker(server.url, *JSON_LOGS, *LONG_TIMEOUTS, app=APP, STUCK="lifespan") as worker:
+        await signal_twice(worker)
+        await worker.wait_for_log("shutdown timed out")
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 1
-    assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(job)]
+    assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(job_id)]
 
 
 @pytest.mark.parametrize(
-    ("what", "says"),
+    ("mode", "message"),
     [
-        ("thread", "would wait for: of the user"),
-        ("pool", "would wait for: of the user"),
-        ("to_thread", "would wait for: asyncio"),
-        ("atexit", "does not end in time"),
-        ("task", "_for_ever"),
-        ("generator", "_generators_closed"),
+        ("thread", "Non-daemon threads: user-thread"),
+        pytest.param("pool", "Non-daemon threads: user-thread", marks=pytest.mark.extended),
+        pytest.param("to_thread", "Non-daemon threads: asyncio", marks=pytest.mark.extended),
+        ("atexit", "shutdown timed out"),
+        ("task", "_ignore_cancellation"),
+        ("generator", "shutdown_asyncgens"),
     ],
 )
-async def test_what_a_task_left_behind(server: RealServer, app: EchoMQ, what: str, says: str) -> None:
-    await enqueued(app, "leave")
-    async with start_worker(server.url, *JSON, *HOUR, app=APP, STUCK=what) as worker:
-        await told_twice(worker)
+async def test_background_work_leaked_by_task(server: RealServer, app: EchoMQ, mode: str, message: str) -> None:
+    await enqueue(app, "leak")
+    async with start_worker(server.url, *JSON_LOGS, *LONG_TIMEOUTS, app=APP, STUCK=mode) as worker:
+        await signal_twice(worker)
         report = parse_report(await worker.wait_for_output("stopped"))
-        assert says in await worker.wait_for_log("ended by force")
+        assert message in await worker.wait_for_log("Forcing exit")
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == []
 
 
-async def test_an_exit_that_is_raised_beside_the_worker_ends_it_in_order(server: RealServer, app: EchoMQ) -> None:
-    job = await enqueued(app, "exit_beside")
-    async with start_worker(server.url, *HOUR, app=APP) as worker:
+async def test_system_exit_in_background_task_releases_jobs(server: RealServer, app: EchoMQ) -> None:
+    job_id = await enqueue(app, "exit_in_background")
+    async with start_worker(server.url, *LONG_TIMEOUTS, app=APP) as worker:
         await worker.wait_for_output("runs")
         assert await worker.exit_code() == 3
-        await worker.wait_for_log(f"{job} attempt 1 was handed back")
-    assert await app.jobs("stuck").get_state(job) is JobState.PENDING
+        await worker.wait_for_job_log("Job released", job_id)
+    assert await app.jobs("stuck").get_state(job_id) is JobState.PENDING
 
 
 @pytest.mark.parametrize("times", [1, 2])
-async def test_what_ends_when_python_asks_it_to_keeps_nobody(server: RealServer, app: EchoMQ, times: int) -> None:
-    await enqueued(app, "leave")
-    async with start_worker(server.url, *HOUR, app=APP) as worker:
+async def test_idle_threads_and_atexit_hooks_do_not_force_exit(server: RealServer, app: EchoMQ, times: int) -> None:
+    await enqueue(app, "leak")
+    async with start_worker(server.url, *LONG_TIMEOUTS, app=APP) as worker:
         await worker.wait_for_output("runs")
-        for number in (signal.SIGINT, signal.SIGTERM)[:times]:
-            worker.signal(number)
+        for signum in (signal.SIGINT, signal.SIGTERM)[:times]:
+            worker.signal(signum)
         assert await worker.exit_code() == 0
-    assert worker.out[-1] == "said goodbye"  # an `atexit` hook, after the report
-    assert not any("force" in line for line in worker.log)
+    assert worker.out[-1] == "atexit hook ran"
+    assert not any("Forcing exit" in line for line in worker.log)

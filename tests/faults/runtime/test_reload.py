@@ -1,90 +1,72 @@
-"""Code that changes under a running command: it starts anew, also from code that cannot run at first."""
+"""`echomq worker --reload`."""
 
-import os
+import asyncio
 import signal
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from echomq.worker.runtime.reload import CodeFiles
 from tests.faults.runtime.helpers import start_worker
 from tests.support.servers import RealServer
 
 APP = """
 import os
+import greetings
 from echomq import EchoMQ
-from words import WORD
+
 app = EchoMQ()
+if hasattr(greetings, "lifespan"):
+    app.lifespan(greetings.lifespan)
 
 @app.task(queue="mail")
 async def greet(name: str) -> None:
-    os.write(1, f"{WORD} {name}\\n".encode())
+    os.write(1, f"{greetings.GREETING} {name}\\n".encode())
 """
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def greetings(tmp_path: Path) -> Path:
+    """The path of a module that the application in `tmp_path` imports."""
     (tmp_path / "watched.py").write_text(APP)
-    (tmp_path / "words.py").write_text("WORD = 'hello'\n")
-    return tmp_path
+    return tmp_path / "greetings.py"
 
 
-def path_of_this_program() -> str:
-    return os.environ.get("PYTHONPATH", "")
-
-
-async def test_a_change_of_a_module_starts_the_processes_anew(
-    server: RealServer, shop: ModuleType, folder: Path
-) -> None:
-    async with start_worker(
-        server.url, "--watch", app="watched:app", cwd=folder, PYTHONPATH=path_of_this_program()
-    ) as worker:
+async def test_restarts_when_module_changes(server: RealServer, shop: ModuleType, greetings: Path) -> None:
+    await asyncio.to_thread(greetings.write_text, "GREETING = 'hello'\n")
+    async with start_worker(server.url, "--reload", app="watched:app", cwd=greetings.parent) as worker:
         await shop.greet.enqueue("Ada")
         await worker.wait_for_output("hello Ada")
-        await worker.wait_for_log("files of code are watched")
-        (folder / "words.py").write_text("WORD = 'salve'\n")  # as long as before, and perhaps in the same second
-        await worker.wait_for_log("words.py has changed: the processes start anew")
-        await worker.wait_for_log("was started", times=2)
+
+        # The same size and possibly the same second, which a bytecode cache would miss.
+        await asyncio.to_thread(greetings.write_text, "GREETING = 'salve'\n")
+        await worker.wait_for_log("greetings.py changed; reloading")
+        await worker.wait_for_log(") started", times=2)
         await shop.greet.enqueue("Cato")
         await worker.wait_for_output("salve Cato")
+
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
 
 
 @pytest.mark.parametrize(
-    ("broken", "error"),
+    ("source", "error"),
     [
-        ("WORD = \n", "SyntaxError"),
-        ("WORD = 'never,'\nasync def down():\n    raise RuntimeError('no database'); yield\n", "no database"),
+        ("GREETING = \n", "SyntaxError"),
+        ("async def lifespan():\n    raise RuntimeError('no database'); yield\n", "no database"),
     ],
 )
-async def test_code_that_cannot_run_is_waited_for_until_it_can(
-    server: RealServer, shop: ModuleType, folder: Path, broken: str, error: str
+async def test_waits_for_broken_code_to_be_fixed(
+    server: RealServer, shop: ModuleType, greetings: Path, source: str, error: str
 ) -> None:
-    (folder / "watched.py").write_text(f"{APP}\nimport words\nif hasattr(words, 'down'): app.lifespan(words.down)\n")
-    (folder / "words.py").write_text(broken)
-    async with start_worker(
-        server.url, "--watch", app="watched:app", cwd=folder, PYTHONPATH=path_of_this_program()
-    ) as worker:
+    await asyncio.to_thread(greetings.write_text, source)
+    async with start_worker(server.url, "--reload", app="watched:app", cwd=greetings.parent) as worker:
         await worker.wait_for_log(error)
-        await worker.wait_for_log("another one takes its place when the code changes")
-        (folder / "words.py").write_text("WORD = 'at last,'\n")
+        await worker.wait_for_log("waiting for a code change")
+
+        await asyncio.to_thread(greetings.write_text, "GREETING = 'hello'\n")
         await shop.greet.enqueue("Ada")
-        await worker.wait_for_output("at last, Ada")
+        await worker.wait_for_output("hello Ada")
+
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
-
-
-def test_files_that_change_come_and_go_are_seen_once(tmp_path: Path) -> None:
-    there, missing = tmp_path / "a.py", tmp_path / "b.py"
-    there.write_text("1")
-    files = CodeFiles()
-    files.add([str(there), str(missing)])
-    assert files.changed() == []
-    there.write_text("12")
-    missing.write_text("1")
-    assert files.changed() == [str(there), str(missing)]
-    assert files.changed() == []
-    there.unlink()
-    assert files.changed() == [str(there)]

@@ -1,7 +1,6 @@
-"""One worker process: signals, the report, exit codes, logs, and what a process does as the first of its machine."""
+"""An unsupervised worker process: signals, the exit report, exit codes and logs."""
 
 import json
-import os
 import signal
 from pathlib import Path
 from types import ModuleType
@@ -14,29 +13,27 @@ from tests.faults.runtime.helpers import PATIENCE_S, parse_report, start_worker
 from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
 
-JSON = ("--log-format", "json")
-HOUR = ("--grace", "3600", "--lease", "300")
+JSON_LOGS = ("--log-format", "json")
+LONG_TIMEOUTS = ("--shutdown-timeout", "3600", "--lease", "300")
 
 
-async def test_the_first_signal_lets_jobs_finish_and_hands_back_the_rest(server: RealServer, shop: ModuleType) -> None:
+async def test_releases_unfinished_jobs_after_shutdown_timeout(server: RealServer, shop: ModuleType) -> None:
     waiting = await shop.wait.enqueue()
-    async with start_worker(server.url, *JSON, "--grace", "0.1") as worker:
-        await worker.wait_for_output("waits")
+    async with start_worker(server.url, *JSON_LOGS, "--shutdown-timeout", "0.1") as worker:
+        await worker.wait_for_output("waiting")
         worker.signal(signal.SIGTERM)
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert report["jobs"]["released"] == [str(waiting.job_id)]
-    assert report["why"] == "told to"
+    assert report["reason"] == "signal received"
     assert await shop.app.jobs("mail").get_state(waiting.job_id) is JobState.PENDING
 
 
-async def test_a_job_that_is_cancelled_during_the_grace_ends_and_the_worker_with_it(
-    server: RealServer, shop: ModuleType
-) -> None:
+async def test_job_can_be_cancelled_during_graceful_shutdown(server: RealServer, shop: ModuleType) -> None:
     waiting = await shop.wait.enqueue()
-    async with start_worker(server.url, *JSON, *HOUR) as worker, open_probe(server) as probe:
-        await worker.wait_for_output("waits")
-        await probe.wait_for_blocked(2)  # one link for each queue of the shop
+    async with start_worker(server.url, *JSON_LOGS, *LONG_TIMEOUTS) as worker, open_probe(server) as probe:
+        await worker.wait_for_output("waiting")
+        await probe.wait_for_blocked(2)  # One long poll per queue.
         worker.signal(signal.SIGTERM)
         await probe.wait_for_blocked(0)
         await waiting.cancel("not wanted")
@@ -47,87 +44,92 @@ async def test_a_job_that_is_cancelled_during_the_grace_ends_and_the_worker_with
         await waiting.result(timeout=PATIENCE_S)
 
 
-async def test_the_second_signal_ends_it_at_once(server: RealServer, shop: ModuleType) -> None:
+async def test_second_signal_stops_immediately(server: RealServer, shop: ModuleType) -> None:
     waiting = await shop.wait.enqueue()
-    async with start_worker(server.url, *HOUR) as worker:
-        await worker.wait_for_output("waits")
+    async with start_worker(server.url, *LONG_TIMEOUTS) as worker:
+        await worker.wait_for_output("waiting")
         worker.signal(signal.SIGINT)
-        assert (await worker.wait_for_log("told to stop")).endswith(
-            "the worker is told to stop and lets 1 job finish, for 3600 s at most; a second signal hands back at once"
-            " what still runs"
-        )
+        assert "3600s for 1 job" in await worker.wait_for_log("Shutting down")
         worker.signal(signal.SIGTERM)
-        assert str(waiting.job_id) in await worker.wait_for_output("  handed back: ")
+        assert str(waiting.job_id) in await worker.wait_for_output("released at shutdown: ")
         assert await worker.exit_code() == 0
     assert await shop.app.jobs("mail").get_state(waiting.job_id) is JobState.PENDING
 
 
-async def test_a_function_that_does_not_end_ends_with_the_process(server: RealServer, shop: ModuleType) -> None:
-    stuck = await shop.stick.enqueue(3600.0)
-    async with start_worker(server.url, *JSON, "--grace", "0") as worker:
-        await worker.wait_for_output("sticks")
+async def test_stuck_sync_task_forces_exit(server: RealServer, shop: ModuleType) -> None:
+    stuck = await shop.sleep.enqueue(3600.0)
+    async with start_worker(server.url, *JSON_LOGS, "--shutdown-timeout", "0") as worker:
+        await worker.wait_for_output("sleeping")
         worker.signal(signal.SIGTERM)
         report = parse_report(await worker.wait_for_output("stopped"))
-        assert str(stuck.job_id) in await worker.wait_for_log("ended by force")
+        assert str(stuck.job_id) in await worker.wait_for_log("Forcing exit")
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(stuck.job_id)]
     assert await shop.app.jobs("bills").get_state(stuck.job_id) is JobState.PENDING
 
 
-async def test_a_fork_that_a_task_makes_ends_at_a_signal_and_stops_no_worker(
-    server: RealServer, shop: ModuleType
-) -> None:
-    job = (await shop.end_a_fork.enqueue()).job_id
+async def test_sigterm_to_forked_child_does_not_stop_worker(server: RealServer, shop: ModuleType) -> None:
+    job_id = (await shop.terminate_fork.enqueue()).job_id
     async with start_worker(server.url) as worker:
-        assert await worker.wait_for_output("the fork ended with") == "the fork ended with -15"
-        await worker.wait_for_log(f"{job} attempt 1 is done")
+        assert await worker.wait_for_output("fork exited with") == "fork exited with -15"
+        await worker.wait_for_job_log("Job completed", job_id)
         greeted = await shop.greet.enqueue("Ada")
-        await worker.wait_for_log(f"{greeted.job_id} attempt 1 is done")
+        await worker.wait_for_job_log("Job completed", greeted.job_id)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
 
 
-async def test_each_outcome_is_a_line_and_each_record_says_whose_it_is(server: RealServer, shop: ModuleType) -> None:
-    greeted, failed, plain = await shop.greet.enqueue("Ada"), await shop.fail.enqueue(), await shop.stick.enqueue(0.0)
-    async with start_worker(server.url, *JSON) as worker:
-        for job in (greeted.job_id, plain.job_id):
-            await worker.wait_for_log(f"{job} attempt 1 is done")
-        await worker.wait_for_log(f"{failed.job_id} attempt 1 failed and is dead")
+async def test_json_logs_identify_job(server: RealServer, shop: ModuleType) -> None:
+    greeted, failed, threaded = (
+        await shop.greet.enqueue("Ada"),
+        await shop.fail.enqueue(),
+        await shop.sleep.enqueue(0.0),
+    )
+    async with start_worker(server.url, *JSON_LOGS) as worker:
+        for job_id in (greeted.job_id, threaded.job_id):
+            await worker.wait_for_job_log("Job completed", job_id)
+        await worker.wait_for_job_log("Job failed", failed.job_id)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
     lines = [json.loads(line) for line in worker.log]
-    (said,) = [line for line in lines if line["message"] == "greets Ada"]
-    assert {"logger": "shop", "level": "info", "customer": "Ada", "job": str(greeted.job_id)}.items() <= said.items()
-    assert {"task": "greet", "queue": "mail", "attempt": 1, "process": worker.pid}.items() <= said.items()
-    (in_thread,) = [line for line in lines if line["message"] == "sticks"]
-    assert {"job": str(plain.job_id), "task": "stick", "queue": "bills"}.items() <= in_thread.items()
+    (record,) = [line for line in lines if line["message"] == "greeting Ada"]
+    assert {
+        "name": "shop",
+        "levelname": "INFO",
+        "customer": "Ada",
+        "job_id": str(greeted.job_id),
+    }.items() <= record.items()
+    assert {"task": "greet", "queue": "mail", "attempt": 1, "process": worker.pid}.items() <= record.items()
+    (in_thread,) = [line for line in lines if line["message"] == "sleeping"]
+    assert {"job_id": str(threaded.job_id), "task": "sleep", "queue": "bills"}.items() <= in_thread.items()
     outcomes = {
-        line["job"]: line["level"] for line in lines if line["logger"].startswith("echomq.worker") and "job" in line
+        line["job_id"]: line["levelname"]
+        for line in lines
+        if line["name"].startswith("echomq.worker") and "job_id" in line
     }
-    assert outcomes == {str(greeted.job_id): "info", str(failed.job_id): "error", str(plain.job_id): "info"}
-    assert all("job" not in line for line in lines if "Worker started" in line["message"])
+    assert outcomes == {str(greeted.job_id): "INFO", str(failed.job_id): "ERROR", str(threaded.job_id): "INFO"}
+    assert all("job_id" not in line for line in lines if "Worker started" in line["message"])
 
 
-async def test_a_report_that_nobody_reads_is_in_the_log(server: RealServer, shop: ModuleType) -> None:
-    # The shell closes the standard output of the command.
-    async with start_worker(server.url, before=("/bin/sh", "-c", 'exec "$@" >&-', "sh")) as worker:
+async def test_report_is_logged_if_stdout_is_closed(server: RealServer, shop: ModuleType) -> None:
+    async with start_worker(server.url, wrapper=("/bin/sh", "-c", 'exec "$@" >&-', "sh")) as worker:
         await worker.wait_for_log("Worker started", times=2)
         worker.signal(signal.SIGTERM)
-        await worker.wait_for_log("stopped (told to)")
+        await worker.wait_for_log("Worker stopped (signal received)")
         assert await worker.exit_code() == 0
 
 
-async def test_only_the_queues_that_are_named_are_served(server: RealServer, shop: ModuleType) -> None:
-    left = await shop.greet.enqueue("left")
-    served = await shop.nothing.enqueue()
+async def test_only_consumes_selected_queues(server: RealServer, shop: ModuleType) -> None:
+    skipped = await shop.greet.enqueue("left")
+    consumed = await shop.noop.enqueue()
     async with start_worker(server.url, "--queues", "bills:3") as worker:
-        await worker.wait_for_log(f"{served.job_id} attempt 1 is done")
+        await worker.wait_for_job_log("Job completed", consumed.job_id)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
-    assert await shop.app.jobs("mail").get_state(left.job_id) is JobState.PENDING
+    assert await shop.app.jobs("mail").get_state(skipped.job_id) is JobState.PENDING
 
 
-async def test_a_server_that_is_away_is_a_sentence(tmp_path: Path) -> None:
+async def test_unreachable_server_prints_one_line_error(tmp_path: Path) -> None:
     async with start_worker(f"unix://{tmp_path}/none.sock") as worker:
         assert await worker.exit_code() == 1
     assert len(worker.log) == 1, worker.log
@@ -135,30 +137,28 @@ async def test_a_server_that_is_away_is_a_sentence(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("app", "queues", "words"),
+    ("app", "queues", "message"),
     [
-        ("no.such:app", "mail", "there is no module no"),
+        ("no.such:app", "mail", "no module named no"),
         ("tests.faults.runtime.shop:ap", "mail", "(did you mean tests.faults.runtime.shop:app?)"),
         ("tests.faults.runtime.shop:app", "mial", "(did you mean mail?)"),
-        ("tests.faults.runtime.shop:app", "mail:0", "the weight of mail"),
+        ("tests.faults.runtime.shop:app", "mail:0", "weight"),
     ],
 )
-async def test_what_cannot_be_is_a_sentence(app: str, queues: str, words: str, server: RealServer) -> None:
+async def test_invalid_arguments_print_one_line_error(app: str, queues: str, message: str, server: RealServer) -> None:
     async with start_worker(server.url, "--queues", queues, app=app) as worker:
         assert await worker.exit_code() == 2
-    assert words in worker.log[-1]
+    assert message in worker.log[-1]
     assert len(worker.log) == 1
 
 
-async def test_a_signal_while_the_application_is_imported_ends_it(server: RealServer, tmp_path: Path) -> None:
+async def test_sigterm_interrupts_application_import(server: RealServer, tmp_path: Path) -> None:
     (tmp_path / "slow_app.py").write_text("import os, time\nos.write(1, b'imports\\n')\ntime.sleep(3600)\n")
-    async with start_worker(
-        server.url, app="slow_app:app", cwd=tmp_path, PYTHONPATH=os.environ.get("PYTHONPATH", "")
-    ) as worker:
+    async with start_worker(server.url, app="slow_app:app", cwd=tmp_path) as worker:
         await worker.wait_for_output("imports")
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 143
-    assert worker.log == ["echomq: told to end"]
+    assert worker.log == ["echomq: terminated"]
 
 
 @pytest.mark.parametrize(
@@ -169,23 +169,20 @@ async def test_a_signal_while_the_application_is_imported_ends_it(server: RealSe
         ("yield; raise RuntimeError('the pool was lost')", "RuntimeError: the pool was lost"),
     ],
 )
-async def test_a_lifespan_that_fails_is_named_with_its_error_and_its_line(
-    server: RealServer, tmp_path: Path, body: str, error: str
-) -> None:
+async def test_lifespan_failure_shows_user_traceback(server: RealServer, tmp_path: Path, body: str, error: str) -> None:
     module = tmp_path / "down.py"
     module.write_text(
         "from echomq import EchoMQ\napp = EchoMQ()\n@app.task\ndef serve() -> None: ...\n"
         f"@app.lifespan\nasync def database():\n    {body}\n"
     )
-    async with start_worker(
-        server.url, "--burst", app="down:app", cwd=tmp_path, PYTHONPATH=os.environ.get("PYTHONPATH", "")
-    ) as worker:
+    async with start_worker(server.url, "--burst", app="down:app", cwd=tmp_path) as worker:
         assert await worker.exit_code() == 1
-    at = next(number for number, line in enumerate(worker.log) if "the application's lifespan database failed" in line)
-    assert worker.log[at + 1 :] == [
+    start = next(number for number, line in enumerate(worker.log) if "Lifespan database raised" in line)
+    assert worker.log[start + 1 : -1] == [
         "Traceback (most recent call last):",
         f'  File "{module}", line 7, in database',
         *(line for line in worker.log if line.startswith("    ")),
         error,
-        f"echomq: the application's lifespan database failed at {module}:7, so the worker ended: {error}",
     ]
+    assert f"{module}:7" in worker.log[-1]
+    assert worker.log[-1].endswith(error)

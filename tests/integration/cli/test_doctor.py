@@ -1,569 +1,377 @@
-"""`echomq doctor` on real servers: with the module and without, and each thing that can be wrong with them."""
+"""`echomq doctor` against real servers, both healthy and misconfigured."""
 
 import re
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from echomq.app import EchoMQ
-from echomq.cli.commands.doctor import doctor
 from echomq.cli.doctor.collect import collect_snapshot
-from echomq.cli.doctor.snapshot import Finding, Level, Permission, ServerLocation
-from echomq.cli.exit_codes import ExitCode
+from echomq.cli.doctor.snapshot import Finding, Level, LoadedModule, Permission, ServerLocation
 from echomq.connector.address import parse_address
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded.binaries import module_path
-from echomq.errors import InvalidNameError, InvalidOptionError
-from tests.contract.test_acl import documented_acl as documented
+from tests.contract.test_acl import documented_acl
+from tests.support.cli import cli
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, built_module, free_port, server_binary, valkey_server
 from tests.support.tls import make_certificates, tls_proxy
-from tests.unit.cli.helpers import Said
+from tests.unit.cli.doctor.snapshots import assert_finding
 
-SECRET = "s3cr3t-and-no-one-elses"
-ALL = len(NATIVE_COMMANDS)
-STAYS = "/usr/lib/valkey/emq.so"
+PASSWORD = "s3cr3t-passw0rd"
+INSTALL_PATH = "/usr/lib/valkey/emq.so"
 
 
-class Report:
-    """What a run said, by check."""
+def run_doctor(url: str, flags: str = "", *, code: int | None = None) -> dict[str, Finding]:
+    """Run the doctor and return its findings by check name."""
+    result = cli(f"doctor --url {url} {flags} --json", code=code)
+    assert PASSWORD not in result.stdout + result.stderr
+    return {check["check"]: Finding(**check) for check in result.data["checks"]}
 
-    def __init__(self, url: str | None, *, queue: str | None = None, environ: Mapping[str, str] | None = None) -> None:
-        said = Said(is_json=True)
-        self.code = doctor(url, environ or {}, queue, said.view)
-        self.text = said.out.getvalue()
-        self.data = said.data
-        checks = self.data["checks"]
-        assert isinstance(checks, list)
-        self.found = {check["check"]: check for check in checks}
 
-    def __getitem__(self, check: str) -> tuple[str, str]:
-        found = self.found[check]
-        return found["level"], found["says"]
+def problems(findings: Mapping[str, Finding]) -> list[str]:
+    return [name for name, finding in findings.items() if finding.level == Level.PROBLEM]
 
-    def todo(self, check: str) -> list[str]:
-        todo: list[str] = self.found[check]["todo"]
-        return todo
 
-    @property
-    def problems(self) -> list[str]:
-        return [name for name, found in self.found.items() if found["level"] == "problem"]
+def execute(server: RealServer, *parts: str | int) -> object:
+    with RawConnection(server.unix_path) as connection:
+        return connection.execute(*parts)
+
+
+def apply_fix(server: RealServer, finding: Finding) -> None:
+    """Execute the command that a finding recommends first."""
+    assert execute(server, *finding.actions[0].partition(",")[0].split()) == b"OK"
+
+
+def set_acl(server: RealServer, *rules: str) -> None:
+    assert execute(server, "ACL", "SETUSER", "clerk", *rules) == b"OK"
+
+
+@contextmanager
+def restricted_user(server: RealServer) -> Iterator[str]:
+    """Create the user `clerk` with exactly the documented permissions, and yield its URL."""
+    set_acl(server, "reset", *documented_acl()[1:], "resetpass", f">{PASSWORD}")
+    try:
+        yield f"unix://clerk:{PASSWORD}@{server.unix_path}"
+    finally:
+        execute(server, "ACL", "DELUSER", "clerk")
 
 
 @pytest.fixture
-def user(real_server: RealServer) -> Iterator[str]:
-    """The address of a user with exactly the documented rights."""
-    with RawConnection(real_server.unix_path) as admin:
-        words = [word if word != ">secret" else f">{SECRET}" for word in documented()[1:]]
-        assert admin.execute("ACL", "SETUSER", "clerk", "reset", *words) == b"OK"
-        yield f"unix://clerk:{SECRET}@{real_server.unix_path}"
-        admin.execute("ACL", "DELUSER", "clerk")
+def user_url(real_server: RealServer) -> Iterator[str]:
+    with restricted_user(real_server) as url:
+        yield url
 
 
-def grant(server: RealServer, *words: str) -> None:
-    with RawConnection(server.unix_path) as admin:
-        assert admin.execute("ACL", "SETUSER", "clerk", *words) == b"OK"
-
-
-def test_a_server_with_the_module(module_server: RealServer) -> None:
-    report = Report(module_server.url)
-
-    assert report["carrier"] == (
-        "ok",
-        f"A program that connects now goes by the module (version 1): {ALL} of its {ALL} commands can be used.",
-    )
-    assert report["blocking"] == ("ok", "Idle workers may wait in EMQ.TAKE (echomq.blocking yes).")
-    assert report.found["carrier"]["facts"]["module_path"] == built_module()
-    assert report["rights"] == ("ok", "The user default may do all that echomq needs.")
-    assert report["version"] == ("ok", "The deployment is echomq:2.4.2, which this echomq accepts.")
-    assert report["role"] == ("ok", "It is a primary with 0 replicas, and takes writes.")
-    assert "module" not in report.found
-
-
-def test_a_server_without_the_module(real_server: RealServer) -> None:
-    report = Report(real_server.url)
-
-    assert report["carrier"] == (
-        "note",
-        (
-            "A program that connects now goes by scripts, since the server has no module of echomq. All works; each"
-            " step costs it two to seven times as much of its time."
-        ),
-    )
-    assert "blocking" not in report.found
-    path = module_path()
-    if path is not None:
-        assert report["module"][1].startswith(f"The module of this installation is {path}, built for ")
-        line, at_once = report.todo("module")[1:3]
-        assert line.startswith(f"at each start, by a line in valkey.conf:  loadmodule {STAYS}  (")
-        assert at_once == "not without a restart, since MODULE LOAD is switched off there (enable-module-command is no)"
-
-
-def test_blocking_that_is_switched_off(module_server: RealServer) -> None:
-    with RawConnection(module_server.unix_path) as wire:
-        assert wire.execute("CONFIG", "SET", "echomq.blocking", "no") == b"OK"
-        try:
-            report = Report(module_server.url)
-        finally:
-            wire.execute("CONFIG", "SET", "echomq.blocking", "yes")
-
-    assert report["blocking"] == (
-        "note",
-        "Idle workers wait on the list `wake`, since blocking is switched off (echomq.blocking no).",
-    )
-
-
-def test_the_steps_it_tells_load_the_module(tmp_path: Path) -> None:
-    path = module_path()
-    if built_module() is None or path is None:
-        pytest.skip("no C compiler, so there is no module")
-    with valkey_server("--enable-module-command", "yes", persistent=True) as server:
-        copy, _, load, _ = Report(server.url).todo("module")
-        assert f"  sudo install -D -m 755 {path} {STAYS}  (" in copy
-        assert load == f"at once, without a restart:  valkey-cli -s {server.unix_path} MODULE LOAD {STAYS}"
-        there = tmp_path / "emq.so"
-        subprocess.run(["install", "-D", "-m", "755", path, there], check=True)
-        with RawConnection(server.unix_path) as wire:
-            assert wire.execute("MODULE", "LOAD", str(there)) == b"OK"
-
-        report = Report(server.url)
-    assert report["carrier"][0] == "ok"
-    assert (report.code, report.problems) == (ExitCode.OK, [])
-
-
-def test_a_module_that_is_loaded_out_of_an_environment_is_told(tmp_path: Path, module: str) -> None:
-    inside = tmp_path / "lib" / "site-packages" / "echomq" / "emq.so"
-    inside.parent.mkdir(parents=True)
-    shutil.copy(module, inside)
-    program = tmp_path / "valkey-server"  # the tests' own one lies in an environment itself
-    shutil.copy(server_binary(), program)
-    with valkey_server("--loadmodule", str(inside), persistent=True, binary=str(program)) as server:
-        level, says = Report(server.url)["module"]
-
-    assert (level, says.startswith(f"The server has the module from {inside}, in an environment of Python.")) == (
-        "note",
-        True,
-    )
-
-
-def test_what_programs_called_is_counted(module: str) -> None:
-    with valkey_server("--loadmodule", module, persistent=True) as server:
-        assert Report(server.url)["calls"] == (
-            "ok",
-            "No program has called a step by the module or a script since the server's start.",
-        )
-        with EchoMQ(server.url) as app:
-            jobs = app.jobs_sync("mail")  # a node number for ids is leased by a script, and given back
-            jobs.enqueue(b"x")
-            jobs.claim(lease_ms=1000)
-        level, says = Report(server.url)["calls"]
-    assert level == "ok"
-    assert re.fullmatch(
-        r"Since its start the server has run 2 commands of the module \(EMQ\.\*\) and [1-9] scripts \(evalsha\), .*",
-        says,
-    )
-
-
-def test_a_user_without_a_password_is_the_one_that_is_told(real_server: RealServer) -> None:
-    with RawConnection(real_server.unix_path) as admin:
-        words = [word for word in documented()[1:] if not word.startswith(">")]
-        assert admin.execute("ACL", "SETUSER", "open", "reset", *words, "nopass", "-hset") == b"OK"
-        for more in ("-acl", "+acl|whoami"):
-            assert admin.execute("ACL", "SETUSER", "open", more) == b"OK"
-            report = Report(f"unix://open@{real_server.unix_path}")
-            assert report["rights"][1].startswith("open may not run hset, ")
-            assert report.found["connection"]["facts"]["user"] == "open"
-        admin.execute("ACL", "DELUSER", "open")
-
-
-def test_the_server_says_who_we_are(real_server: RealServer) -> None:
-    place = ServerLocation(name="here", address=parse_address(f"unix://somebody@{real_server.unix_path}"))
-    with SyncConnector(ConnectionOptions(url=real_server.url)) as client:
-        assert collect_snapshot(client, place).user == "default"
-
-
-def test_too_few_replicas() -> None:
+@pytest.fixture
+def healthy_server() -> Iterator[RealServer]:
+    """A disposable server for which the doctor reports no problems."""
     with valkey_server(persistent=True) as server:
-        Report(server.url)  # so that the deployment has its version
-        with RawConnection(server.unix_path) as wire:
-            assert wire.execute("CONFIG", "SET", "min-replicas-to-write", "1") == b"OK"
-        report = Report(server.url)
-    assert report.problems == ["role"]
-    assert "it refuses every write (NOREPLICAS)" in report["role"][1]
-    assert report.found["role"]["facts"]["min_replicas_to_write"] == 1
+        run_doctor(server.url, code=0)  # Also stores the protocol version.
+        yield server
 
 
-def test_a_user_with_the_documented_rights_is_told_what_could_not_be_seen(user: str) -> None:
-    report = Report(user)
+def location(url: str) -> ServerLocation:
+    return ServerLocation(name="test server", address=parse_address(url))
 
-    assert report["rights"] == ("ok", "The user clerk may do all that echomq needs.")
-    assert report["sight"] == (
-        "note",
+
+def test_server_with_module(module_server: RealServer) -> None:
+    findings = run_doctor(module_server.url)
+    for check in ("dispatch", "blocking", "permissions", "version", "role"):
+        assert findings[check].level == Level.OK
+    assert findings["dispatch"].facts["commands"] == len(NATIVE_COMMANDS)
+    assert findings["dispatch"].facts["module_path"] == built_module()
+    assert "module" not in findings
+
+
+def test_server_without_module(real_server: RealServer) -> None:
+    findings = run_doctor(real_server.url)
+    assert_finding(findings["dispatch"], Level.NOTE, "not loaded")
+    assert "blocking" not in findings
+    if path := module_path():
+        assert_finding(
+            findings["module"], Level.NOTE, str(path), "install", "loadmodule", "LOAD is disabled", "optional"
+        )
+
+
+def test_blocking_disabled(module_server: RealServer) -> None:
+    execute(module_server, "CONFIG", "SET", "echomq.blocking", "no")
+    try:
+        assert_finding(run_doctor(module_server.url)["blocking"], Level.NOTE, "disabled", "echomq.blocking yes")
+    finally:
+        execute(module_server, "CONFIG", "SET", "echomq.blocking", "yes")
+
+
+@pytest.mark.usefixtures("module")
+def test_suggested_steps_load_module(tmp_path: Path) -> None:
+    with valkey_server("--enable-module-command", "yes", persistent=True) as server:
+        copy, _, load, _ = run_doctor(server.url)["module"].actions
+        assert copy.endswith(f"sudo install -D -m 755 {module_path()} {INSTALL_PATH}")
+        assert load.endswith(f"valkey-cli -s {server.unix_path} MODULE LOAD {INSTALL_PATH}")
+
+        target = str(tmp_path / "emq.so")
+        subprocess.run(["install", "-D", "-m", "755", str(module_path()), target], check=True)
+        assert execute(server, "MODULE", "LOAD", target) == b"OK"
+        assert run_doctor(server.url, code=0)["dispatch"].level == Level.OK
+
+
+def test_module_loaded_from_python_environment(tmp_path: Path, module: str) -> None:
+    path = tmp_path / "site-packages" / "emq.so"
+    path.parent.mkdir()
+    shutil.copy(module, path)
+    # The warning is suppressed if the server binary is inside a Python environment too.
+    binary = shutil.copy(server_binary(), tmp_path / "valkey-server")
+    with valkey_server("--loadmodule", str(path), persistent=True, binary=str(binary)) as server:
+        finding = run_doctor(server.url)["module"]
+    assert_finding(finding, Level.NOTE, f"{path}, inside a Python environment", "install", "loadmodule")
+
+
+def test_counts_calls(module: str) -> None:
+    with valkey_server("--loadmodule", module, persistent=True) as server:
+        assert run_doctor(server.url)["calls"].facts == {"by_module": 0, "by_script": 0}
+        with EchoMQ(server.url) as app:
+            app.jobs_sync("mail").enqueue(b"x")
+            app.jobs_sync("mail").claim(lease_ms=1000)
+        finding = run_doctor(server.url)["calls"]
+    assert (finding.level, finding.facts["by_module"]) == (Level.OK, 2)
+    assert finding.facts["by_script"], "leasing the node id uses a script"
+
+
+@pytest.mark.usefixtures("user_url")
+@pytest.mark.parametrize("rule", ["-acl", "+acl|whoami"])
+def test_identifies_passwordless_user(real_server: RealServer, rule: str) -> None:
+    set_acl(real_server, "nopass", "-hset", rule)
+    findings = run_doctor(f"unix://clerk@{real_server.unix_path}")
+    assert findings["permissions"].facts["denied"] == ["hset"]
+    assert findings["connection"].facts["user"] == "clerk"
+
+
+def test_prefers_user_reported_by_server(real_server: RealServer) -> None:
+    with SyncConnector(ConnectionOptions(url=real_server.url)) as connector:
+        assert collect_snapshot(connector, location(f"unix://other@{real_server.unix_path}")).user == "default"
+
+
+def test_documented_permissions_are_sufficient(user_url: str) -> None:
+    findings = run_doctor(user_url, code=0)
+    assert findings["permissions"].level == Level.OK
+    assert_finding(findings["visibility"], Level.NOTE, "INFO and CONFIG GET", "+info +config|get")
+    assert set(findings).isdisjoint({"memory", "persistence", "clients", "notifications"})
+
+
+@pytest.mark.parametrize(
+    ("rules", "level", "text", "fix"),
+    [
+        ("-hset -zadd -blpop", Level.PROBLEM, "cannot run hset and zadd", "+blpop +hset +zadd"),
+        ("-@scripting", Level.PROBLEM, "cannot run eval", "+eval +evalsha +script|load"),
+        ("resetchannels", Level.NOTE, "cannot run publish for queue mail", "&emq:{mail}:* +publish +subscribe"),
         (
-            "clerk may not ask INFO and CONFIG GET, which echomq does not need: less is said here of memory,"
-            " persistence, replicas, connections, calls, snapshots, blocking, MODULE LOAD and min-replicas-to-write."
+            "resetkeys ~emq:{news}:* ~{emq}:* resetchannels",
+            Level.PROBLEM,
+            "lacks read and write access to queue mail",
+            "~emq:{mail}:* &emq:{mail}:* +publish +subscribe",
         ),
-    )
-    assert (report.code, report.problems) == (ExitCode.OK, [])
-    assert set(report.found).isdisjoint({"memory", "persistence", "clients", "notifications"})
-
-
-def test_rights_that_are_missing(real_server: RealServer, user: str) -> None:
-    grant(real_server, "-hset", "-zadd", "-blpop")
-
-    report = Report(user)
-
-    assert report["rights"] == (
-        "problem",
-        "clerk may not run hset and zadd, without which jobs cannot be added and run.",
-    )
-    assert report.todo("rights")[0] == "ACL SETUSER clerk +blpop +hset +zadd"
-    assert report.code == ExitCode.FAILED
-    grant(real_server, *report.todo("rights")[0].split()[3:])
-    assert Report(user).code == ExitCode.OK
-
-
-def test_keys_and_channels_that_are_closed(real_server: RealServer, user: str) -> None:
-    grant(real_server, "resetkeys", "~emq:{mail}:*", "~{emq}:*", "resetchannels")
-
-    assert Report(user, queue="mail")["rights"] == (
-        "note",
-        (
-            "clerk may not run publish on the channel of the queue mail: nobody hears of progress, of ends and of"
-            " cancels. clerk may not run"
-            " subscribe on the channel of the queue mail: nobody can listen to progress, ends and cancels."
-        ),
-    )
-    other = Report(user, queue="news")
-    assert other["rights"] == ("problem", "clerk may not read and write the keys of the queue news.")
-    grants = other.todo("rights")[0].split()[3:]
-    assert grants == ["~emq:{news}:*", "&emq:{news}:*", "+publish", "+subscribe"]
-    grant(real_server, *grants)
-    assert Report(user, queue="news")["rights"][0] == "ok"
-
-
-def test_a_user_of_one_queue_is_told_to_name_it_and_not_to_grant_what_is_there(
-    real_server: RealServer, user: str
+    ],
+)
+def test_suggested_acl_rules_fix_permissions(
+    real_server: RealServer, user_url: str, rules: str, level: Level, text: str, fix: str
 ) -> None:
-    grant(real_server, "resetkeys", "~emq:{mail}:*", "~{emq}:*", "resetchannels", "&emq:{mail}:*")
+    set_acl(real_server, *rules.split())
 
-    report = Report(user)
+    finding = run_doctor(user_url, "--queue mail", code=int(level is Level.PROBLEM))["permissions"]
+    assert (finding.level, finding.actions[0]) == (level, f"ACL SETUSER clerk {fix}")
+    assert text in finding.message
 
-    assert report["rights"] == (
-        "note",
-        (
-            "No queue was named, so the keys of one called doctor were asked about, and clerk may not use them. That"
-            " says nothing of other queues."
-        ),
-    )
-    assert report.todo("rights") == ["echomq doctor --queue NAME  asks about the queue clerk is for"]
-    assert (report.code, Report(user, queue="mail")["rights"][0]) == (ExitCode.OK, "ok")
-    grant(real_server, "-hset")
-    assert Report(user)["rights"][1].startswith("clerk may not run hset, without which")
+    apply_fix(real_server, finding)
+    assert run_doctor(user_url, "--queue mail", code=0)["permissions"].level == Level.OK
 
 
-def test_a_user_of_some_keys_of_a_queue(real_server: RealServer, user: str) -> None:
-    grant(real_server, "resetkeys", "~emq:{mail}:[^g]*", "~{emq}:*")
+def test_single_queue_user_is_advised_to_pass_queue(real_server: RealServer, user_url: str) -> None:
+    set_acl(real_server, "resetkeys", "~emq:{mail}:*", "~{emq}:*", "resetchannels", "&emq:{mail}:*")
+    assert_finding(run_doctor(user_url, code=0)["permissions"], Level.NOTE, "sample queue", "--queue NAME")
+    assert run_doctor(user_url, "--queue mail")["permissions"].level == Level.OK
 
-    report = Report(user, queue="mail")
+    set_acl(real_server, "-hset")
+    assert run_doctor(user_url, code=1)["permissions"].facts["denied"] == ["hset"]
 
-    assert report["rights"][0] == "problem"
-    assert report.found["rights"]["facts"]["keys_closed"] == [
+
+def test_partial_key_access(real_server: RealServer, user_url: str) -> None:
+    set_acl(real_server, "resetkeys", "~emq:{mail}:[^g]*", "~{emq}:*")
+    finding = run_doctor(user_url, "--queue mail", code=1)["permissions"]
+    assert finding.facts["denied_keys"] == [
         f"emq:{{mail}}:{name}" for name in ("", "gactive", "glimit", "gweight", "g:<lane>:pending")
     ]
-    grant(real_server, *report.todo("rights")[0].split()[3:])
-    assert Report(user, queue="mail")["rights"][0] == "ok"
+
+    apply_fix(real_server, finding)
+    assert run_doctor(user_url, "--queue mail")["permissions"].level == Level.OK
 
 
 @pytest.mark.parametrize("rule", ["%R~*", "%W~*"])
-def test_keys_that_may_only_be_read_or_only_written_are_closed(real_server: RealServer, user: str, rule: str) -> None:
-    grant(real_server, "resetkeys", rule, "%R~{emq}:*")
-
-    assert "clerk may not read and write the keys of the queue mail." in Report(user, queue="mail")["rights"][1]
-
-
-def test_a_user_who_may_not_run_scripts_is_given_all_that_scripts_need_at_once(
-    real_server: RealServer, user: str
-) -> None:
-    grant(real_server, "-@scripting")
-
-    report = Report(user)
-
-    level, says = report["rights"]
-    assert level == "problem"
-    assert says.startswith("clerk may not run eval, without which jobs cannot be added and run.")
-    grant(real_server, *report.todo("rights")[0].split()[3:])
-    assert Report(user)["rights"][0] == "ok"
+def test_read_only_or_write_only_access_counts_as_denied(real_server: RealServer, user_url: str, rule: str) -> None:
+    set_acl(real_server, "resetkeys", rule, "%R~{emq}:*")
+    assert run_doctor(user_url, "--queue mail", code=1)["permissions"].facts["keys"] == "denied"
 
 
-def test_a_user_who_may_not_run_some_commands_of_the_module(module_server: RealServer) -> None:
-    own = [f"+emq.{name}" for name in NATIVE_COMMANDS if name not in ("claim", "take")]
-    with RawConnection(module_server.unix_path) as admin:
-        words = [*documented()[1:], *own]
-        assert admin.execute("ACL", "SETUSER", "clerk", "reset", *words) == b"OK"
-        report = Report(f"unix://clerk:secret@{module_server.unix_path}")
-        assert report["carrier"] == (
-            "note",
-            (
-                f"A program that connects now goes by the module (version 1): {ALL - 2} of its {ALL} commands can be"
-                " used. clerk may not run EMQ.CLAIM and EMQ.TAKE; scripts do that."
-            ),
-        )
-        assert report.todo("carrier")[0] == "ACL SETUSER clerk +emq.claim +emq.take"
-        assert admin.execute(*report.todo("carrier")[0].split()) == b"OK"
-        assert Report(f"unix://clerk:secret@{module_server.unix_path}")["carrier"][0] == "ok"
-        admin.execute("ACL", "DELUSER", "clerk")
+def test_suggested_acl_rules_enable_native_commands(module_server: RealServer) -> None:
+    with restricted_user(module_server) as url:
+        set_acl(module_server, *(f"+emq.{name}" for name in NATIVE_COMMANDS if name not in ("claim", "take")))
+        finding = run_doctor(url)["dispatch"]
+        assert (finding.level, finding.actions[0]) == (Level.NOTE, "ACL SETUSER clerk +emq.claim +emq.take")
+
+        apply_fix(module_server, finding)
+        assert run_doctor(url)["dispatch"].level == Level.OK
 
 
-def test_nothing_of_the_questions_is_logged_as_a_refusal_of_a_command_of_jobs(
-    real_server: RealServer, user: str
-) -> None:
-    """Of rights the server is asked; only INFO and CONFIG GET, which are tried, leave a line."""
-    grant(real_server, "-hset", "-zadd")
-    with RawConnection(real_server.unix_path) as admin:
-        admin.execute("ACL", "LOG", "RESET")
-        Report(user)
-        log = admin.execute("ACL", "LOG")
+def test_permission_checks_do_not_appear_in_acl_log(real_server: RealServer, user_url: str) -> None:
+    set_acl(real_server, "-hset", "-zadd")
+    execute(real_server, "ACL", "LOG", "RESET")
+
+    run_doctor(user_url)
+
+    log = execute(real_server, "ACL", "LOG")
     assert isinstance(log, list)
     assert {entry[entry.index(b"object") + 1] for entry in log} == {b"info", b"config|get"}
 
 
-def test_an_address_where_nobody_listens() -> None:
+def test_unreachable_server() -> None:
     port = free_port()
-
-    report = Report(f"valkey://:{SECRET}@127.0.0.1:{port}")
-
-    level, says = report["connection"]
-    assert level == "problem"
-    assert says.startswith(f"No connection: valkey://127.0.0.1:{port}/0 cannot be reached (")
-    assert (report.code, list(report.found), report.data["ok"]) == (ExitCode.FAILED, ["connection"], False)
-    assert SECRET not in report.text
+    findings = run_doctor(f"valkey://:{PASSWORD}@127.0.0.1:{port}", code=1)
+    assert list(findings) == problems(findings) == ["connection"]
+    assert f"valkey://127.0.0.1:{port}/0" in findings["connection"].message
 
 
-def test_a_wrong_password(real_server: RealServer, user: str) -> None:
-    report = Report(user.replace(SECRET, "wr0ng-guess"))
-
-    level, says = report["connection"]
-    assert level == "problem"
-    assert says.startswith(
-        f"No connection to unix://clerk@{real_server.unix_path}: the server refused the user name or password"
-        " (WRONGPASS "
-    )
-    assert (report.code, "wr0ng-guess" in report.text) == (ExitCode.FAILED, False)
+def test_wrong_password(user_url: str) -> None:
+    finding = run_doctor(user_url.replace(PASSWORD, f"{PASSWORD}-typo"), code=1)["connection"]
+    assert_finding(finding, Level.PROBLEM, "WRONGPASS", "credentials")
 
 
-def test_a_password_is_never_shown(real_server: RealServer, user: str) -> None:
-    for setting in ("requirepass", "primaryauth"):
-        with RawConnection(real_server.unix_path) as admin:
-            admin.execute("CONFIG", "SET", setting, "")
-    grant(real_server, "allcommands")
-
-    said = Said()
-    doctor(user, {}, None, said.view)
-
-    assert SECRET not in said.out.getvalue() + said.talk
-    assert SECRET not in Report(user).text
+@pytest.mark.parametrize("flags", ["", "--json"])
+def test_never_prints_password(real_server: RealServer, user_url: str, flags: str) -> None:
+    set_acl(real_server, "allcommands")
+    result = cli(f"doctor --url {user_url} {flags}", code=None)
+    assert PASSWORD not in result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("url", ["https://x", "valkey://h:notaport"])
-def test_an_address_that_cannot_be_is_refused_like_by_every_command(url: str) -> None:
-    with pytest.raises(InvalidOptionError):
-        doctor(url, {}, None, Said().view)
-
-
-def test_a_queue_that_cannot_be_is_refused_like_by_every_command(real_server: RealServer) -> None:
-    with pytest.raises(InvalidNameError):
-        doctor(real_server.url, {}, "no queue", Said().view)
-
-
-def test_settings_that_lose_jobs() -> None:
+def test_suggested_settings_fix_data_loss() -> None:
     with valkey_server("--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru") as server:
-        report = Report(server.url)
-        assert report["memory"] == (
-            "problem",
-            "A full server throws away jobs, lanes and leases without an error (maxmemory-policy allkeys-lru).",
-        )
-        assert report["persistence"] == (
-            "problem",
-            "The server keeps nothing on disk: after a restart all queues are empty (appendonly no, save '').",
-        )
-        assert (report.problems, report.code) == (["memory", "persistence"], ExitCode.FAILED)
-        with RawConnection(server.unix_path) as wire:
-            for name in report.problems:
-                assert wire.execute(*report.todo(name)[0].partition(",")[0].split()) == b"OK"
-        assert Report(server.url).problems == []
+        findings = run_doctor(server.url, code=1)
+        assert problems(findings) == ["memory", "persistence"]
+        for check in problems(findings):
+            apply_fix(server, findings[check])
+        run_doctor(server.url, code=0)
 
 
-def test_a_full_server() -> None:
-    with valkey_server(persistent=True) as server:
-        Report(server.url)  # so that the deployment has its version
-        with RawConnection(server.unix_path) as wire:
-            assert wire.execute("CONFIG", "SET", "maxmemory", 100_000) == b"OK"
-        level, says = Report(server.url)["memory"]
-    assert level == "problem"
-    assert re.fullmatch(
-        r"The server is full: [\d,]+ of 100,000 bytes are used. New jobs are refused with ServerFull.", says
-    )
+def test_out_of_memory(healthy_server: RealServer) -> None:
+    execute(healthy_server, "CONFIG", "SET", "maxmemory", 100_000)
+    assert_finding(run_doctor(healthy_server.url)["memory"], Level.PROBLEM, "of 100,000 bytes", "maxmemory")
 
 
-def test_a_replica(real_server: RealServer) -> None:
-    with valkey_server(persistent=True) as replica, RawConnection(replica.unix_path) as wire:
-        wire.execute("SET", "{emq}:version", "echomq:2.4.2")
-        nobody = free_port()
-        assert wire.execute("REPLICAOF", "127.0.0.1", nobody) == b"OK"
-        report = Report(replica.url)
-
-    assert report["role"] == (
-        "problem",
-        "It is a replica, which takes no writes: jobs can neither be added nor run here.",
-    )
-    assert report.todo("role") == [f"give the address of its primary (127.0.0.1:{nobody})"]
-    assert report.problems == ["role"]
+def test_too_few_replicas(healthy_server: RealServer) -> None:
+    execute(healthy_server, "CONFIG", "SET", "min-replicas-to-write", "1")
+    findings = run_doctor(healthy_server.url)
+    assert problems(findings) == ["role"]
+    assert "NOREPLICAS" in findings["role"].message
+    assert findings["role"].facts["min_replicas_to_write"] == 1
 
 
-def test_a_replica_of_a_deployment_without_a_version() -> None:
-    with valkey_server(persistent=True) as replica, RawConnection(replica.unix_path) as wire:
-        wire.execute("REPLICAOF", "127.0.0.1", free_port())
-        report = Report(replica.url)
-
-    assert report["version"] == (
-        "note",
-        "The deployment has no version yet, and none could be written here: whoever may write first sets it.",
-    )
+def test_replica(healthy_server: RealServer) -> None:
+    port = free_port()
+    execute(healthy_server, "REPLICAOF", "127.0.0.1", port)
+    findings = run_doctor(healthy_server.url)
+    assert problems(findings) == ["role"]
+    assert_finding(findings["role"], Level.PROBLEM, "read-only replica", f"127.0.0.1:{port}")
 
 
-def test_a_deployment_of_another_version_is_looked_at_all_the_same() -> None:
-    with valkey_server(persistent=True) as server:
-        with RawConnection(server.unix_path) as wire:
-            wire.execute("SET", "{emq}:version", "echomq:9.0.0")
-        report = Report(server.url)
-
-    assert report["version"] == (
-        "problem",
-        (
-            "The deployment says 'echomq:9.0.0' in {emq}:version, and this echomq accepts echomq:2.*: its programs are"
-            " refused here."
-        ),
-    )
-    assert report.problems == ["version"]
-    assert report["rights"][0] == "ok"
+def test_replica_without_protocol_version(healthy_server: RealServer) -> None:
+    execute(healthy_server, "FLUSHALL")
+    execute(healthy_server, "REPLICAOF", "127.0.0.1", free_port())
+    assert_finding(run_doctor(healthy_server.url)["version"], Level.NOTE, "No protocol version")
 
 
-def test_a_node_of_a_cluster() -> None:
-    port, bus = free_port(), free_port()
-    with valkey_server("--cluster-enabled", "yes", "--cluster-port", str(bus), tcp=True, persistent=True) as server:
-        with RawConnection(server.unix_path) as wire:
-            assert wire.execute("CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
-            while b"cluster_state:ok" not in bytes_of(wire.execute("CLUSTER", "INFO")):
-                assert server.pid  # it has no other signal than its state
-        report = Report(server.url)
-    assert port
-    assert report["cluster"] == ("note", "It is a cluster of one node, which serves all queues.")
+def test_incompatible_protocol_version_does_not_prevent_other_checks(healthy_server: RealServer) -> None:
+    execute(healthy_server, "SET", "{emq}:version", "echomq:9.0.0")
+    findings = run_doctor(healthy_server.url)
+    assert problems(findings) == ["version"]
+    assert findings["version"].facts == {"version": "echomq:9.0.0"}
+    assert findings["permissions"].level == Level.OK
 
 
-def bytes_of(reply: object) -> bytes:
-    assert isinstance(reply, bytes)
-    return reply
+def test_single_node_cluster() -> None:
+    with valkey_server(
+        "--cluster-enabled", "yes", "--cluster-port", str(free_port()), tcp=True, persistent=True
+    ) as server:
+        assert execute(server, "CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
+        while "cluster_state:ok" not in str(execute(server, "CLUSTER", "INFO")):
+            time.sleep(0.05)
+        assert_finding(run_doctor(server.url)["cluster"], Level.NOTE, "Single-node")
 
 
-def test_a_certificate_that_nobody_checks(real_server: RealServer, tmp_path: Path) -> None:
+def test_self_signed_certificate(real_server: RealServer, tmp_path: Path) -> None:
     with tls_proxy(real_server.unix_path, make_certificates(tmp_path)) as port:
-        report = Report(f"valkeys://127.0.0.1:{port}?verify=none")
-        unknown = Report(f"valkeys://127.0.0.1:{port}")
-
-    level, says = report["connection"]
-    assert level == "note"
-    assert says.startswith(f"valkeys://127.0.0.1:{port}/0 answers over TLS, and a round trip takes ")
-    assert says.endswith(" Its certificate is not checked, so whoever stands between can read and change everything.")
-    assert "cannot be reached over TLS (" in unknown["connection"][1]
+        unverified = run_doctor(f"valkeys://127.0.0.1:{port}?verify=none")["connection"]
+        rejected = run_doctor(f"valkeys://127.0.0.1:{port}")["connection"]
+    assert_finding(unverified, Level.NOTE, "not verified", "verify=none")
+    assert rejected.level == Level.PROBLEM
+    assert "TLS" in rejected.message
 
 
-def test_a_clock_that_is_off_is_measured(real_server: RealServer) -> None:
-    place = ServerLocation(name="here", address=parse_address(real_server.url))
-    with SyncConnector(ConnectionOptions(url=real_server.url)) as client:
-        told = collect_snapshot(client, place, now_s=lambda: 0.0)
-
-    assert told.clock_ahead_ms is not None
-    assert told.clock_ahead_ms > 1_600_000_000_000
+def test_measures_clock_skew(real_server: RealServer) -> None:
+    with SyncConnector(ConnectionOptions(url=real_server.url)) as connector:
+        snapshot = collect_snapshot(connector, location(real_server.url), now_s=lambda: 0.0)
+    assert snapshot.clock_ahead_ms is not None
+    assert snapshot.clock_ahead_ms > 1_600_000_000_000
 
 
 @pytest.mark.parametrize("resp", [2, 3])
-def test_both_protocols_tell_the_same(module_server: RealServer, resp: int) -> None:
-    place = ServerLocation(name="here", address=parse_address(module_server.url))
-    with SyncConnector(ConnectionOptions(url=module_server.url, resp=resp)) as client:
-        told = collect_snapshot(client, place)
-
-    assert told.resp == resp
-    assert told.loaded_module is not None
-    assert (told.loaded_module.version, told.loaded_module.path) == (1, built_module())
-    assert told.info["role"] == told.hello["role"] == "master"
-    assert told.config["echomq.blocking"] == "yes"
-    assert set(told.permissions.commands.values()) <= {Permission.GRANTED, Permission.ABSENT}
-    assert told.rejected_commands == ()
+def test_snapshot_is_independent_of_resp_version(module_server: RealServer, resp: int) -> None:
+    with SyncConnector(ConnectionOptions(url=module_server.url, resp=resp)) as connector:
+        snapshot = collect_snapshot(connector, location(module_server.url))
+    assert snapshot.resp == resp
+    assert snapshot.loaded_module == LoadedModule(version=1, path=built_module())
+    assert snapshot.info["role"] == snapshot.hello["role"] == "master"
+    assert snapshot.config["echomq.blocking"] == "yes"
+    assert set(snapshot.permissions.commands.values()) <= {Permission.GRANTED, Permission.ABSENT}
+    assert snapshot.rejected_commands == ()
 
 
-def test_a_server_that_cannot_be_asked_for_rights_is_told_as_that(real_server: RealServer) -> None:
-    """One that is older than 7.0 answers the script with nothing."""
-
-    class Old:
-        def command(self, *parts: bytes | str | int) -> object:
-            return [] if parts[0] == "EVAL" else None
-
-    told = collect_snapshot(Old(), ServerLocation(name="old", address=parse_address(real_server.url)))
-
-    assert (told.permissions.commands, told.permissions.keys) == ({}, Permission.UNKNOWN)
-    assert told.clock_ahead_ms is None
+def test_permissions_are_unknown_before_server_7() -> None:
+    old_server = mock.Mock(command=lambda name, *_: [] if name == "EVAL" else None)
+    snapshot = collect_snapshot(old_server, location("valkey://old"))
+    assert (snapshot.permissions.commands, snapshot.permissions.keys) == ({}, Permission.UNKNOWN)
+    assert snapshot.clock_ahead_ms is None
 
 
-def test_for_people_each_finding_is_a_line_and_each_thing_to_do_another(real_server: RealServer) -> None:
-    said = Said()
-
-    code = doctor(real_server.url, {}, None, said.view)
-
-    lines = said.out.getvalue().splitlines()
-    heads = [line.split()[:2] for line in lines if not line.startswith(" ")]
-    assert heads[0] == ["ok", "connection"]
-    assert ["problem", "persistence"] in heads
-    todo = lines[lines.index(next(line for line in lines if line.startswith("problem"))) + 1]
-    assert todo.strip() == "- CONFIG SET appendonly yes, and the same in valkey.conf"
-    assert todo.index("-") == lines[0].index(real_server.url)
-    assert re.fullmatch(r"echomq: 1 problem, \d notes?\n", said.talk)
-    assert code == ExitCode.FAILED
+def test_text_output_aligns_actions_under_messages(real_server: RealServer) -> None:
+    result = cli(f"doctor --url {real_server.url}", code=1)
+    lines = result.stdout.splitlines()
+    action = lines[[words[:2] for words in result.words].index(["problem", "persistence"]) + 1]
+    assert action.index("- CONFIG SET appendonly yes") == lines[0].index("Connected to")
+    assert re.fullmatch(r"echomq: 1 problem, \d notes?\n", result.stderr)
 
 
-def test_on_a_terminal_sentences_are_folded_and_commands_are_not(real_server: RealServer) -> None:
-    said = Said()
-
-    doctor(real_server.url, {}, None, replace(said.view, columns=70))
-
-    lines = said.out.getvalue().splitlines()
+def test_terminal_output_wraps_messages_but_not_actions(real_server: RealServer) -> None:
+    lines = cli(f"doctor --url {real_server.url}", code=1, terminal=True, COLUMNS="70").stdout.splitlines()
     assert all(len(line) <= 70 for line in lines if "- " not in line)
     assert any(len(line) > 70 for line in lines if "- " in line)
     assert any(line.startswith(" ") and "- " not in line for line in lines)
 
 
-def test_the_json_has_all_of_it(real_server: RealServer) -> None:
-    report = Report(real_server.url)
-
-    assert list(report.data) == ["ok", "server", "problems", "notes", "checks"]
-    assert (report.data["server"], report.data["problems"]) == (real_server.url, len(report.problems))
-    fields = ("check", "level", "says", "todo", "facts")
-    assert all(tuple(found) == fields for found in report.found.values())
-    assert {found["level"] for found in report.found.values()} <= set(Level)
-    assert set(Finding.__dataclass_fields__) == set(fields)
+def test_json_structure(real_server: RealServer) -> None:
+    data = cli(f"doctor --url {real_server.url} --json", code=1).data
+    assert list(data) == ["ok", "server", "problems", "notes", "checks"]
+    assert (data["ok"], data["server"], data["problems"]) == (False, real_server.url, 1)
+    for check in data["checks"]:
+        assert list(check) == ["check", "level", "message", "actions", "facts"]
+        assert check["level"] in set(Level)
 
 
-def test_without_an_address_it_looks_at_the_embedded_server(tmp_path: Path) -> None:
-    report = Report(None, environ={"ECHOMQ_HOME": str(tmp_path)})
-
-    level, says = report["connection"]
-    assert level == "ok"
-    assert says.startswith(f"The embedded server in {tmp_path} answers on its unix socket, and a round trip takes ")
-    assert report.problems == []
-    assert report.code == ExitCode.OK
+def test_defaults_to_embedded_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("ECHOMQ_URL", raising=False)
+    assert f"the embedded server in {tmp_path} over a Unix socket" in cli("doctor", ECHOMQ_HOME=str(tmp_path)).stdout

@@ -8,6 +8,7 @@ import pytest
 from echomq import EchoMQ
 from echomq.worker import Worker
 from echomq.worker.runtime.exit import ExitReason, WorkerExitCode
+from echomq.worker.runtime.health import HealthMonitor
 from echomq.worker.runtime.monitors import stop_when_idle
 from tests.support.workers import PATIENCE_S, fast_options, running_worker
 
@@ -29,7 +30,7 @@ async def test_a_handler_that_was_given_up_keeps_no_burst_from_ending(
     ending = ExitReason(worker)
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         try:
-            await stop_when_idle(worker, ending, stall_ms=1)
+            await stop_when_idle(worker, ending, HealthMonitor(app, worker, stall_ms=1))
         finally:
             let_go.set()
     assert (ending.code, worker.stats.dead) == (end, 1)

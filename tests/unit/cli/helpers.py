@@ -1,197 +1,109 @@
-"""What the tests of the commands share: a queue in memory, a view that keeps what is written, a server's keys."""
+"""An in-memory replacement for `EchoMQ`, and shortcuts for putting jobs into a given state."""
 
-import io
-import json
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
-from functools import cache
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from echomq.cli.output import View
+from echomq.client._sync.inspector import SyncInspector
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client._sync.schedules import SyncSchedules
 from echomq.client.node_lease import NodeIdLease
-from echomq.errors import EchoMQError, OutcomeUnknownError
+from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.limits import MAX_PAYLOAD_BYTES
-from echomq.protocol.records import Claimed
+from echomq.protocol.records import Claimed, Taken, Token
 from tests.support.model_body import ModelBody
 
-__all__ = [
-    "ABSENT",
-    "Answer",
-    "Keys",
-    "Lossy",
-    "Memory",
-    "Said",
-    "Server",
-    "added",
-    "claimed",
-    "killed",
-    "never_asked",
-]
+T = TypeVar("T")
 
-ABSENT = "JOB0NgWefAEJfs"
-"""The id of a job that nobody has added."""
-
-Answer = TypeVar("Answer")
+UNKNOWN_ID = "JOB0NgWefAEJfs"
+SERVER_NAME = "valkey://here:6379/0"
 
 
-class Memory:
-    """Runs calls on the model: a server in memory, whose clock stands still."""
+class FakeApp:
+    """Provides the real sync clients and executes their calls on the in-memory model."""
+
+    server = SERVER_NAME
 
     def __init__(self) -> None:
         self.body = ModelBody()
+        self.keyspace = self.body.keyspace
+        self.node_lease = NodeIdLease(node_id=1)
+        self.round_trips: list[str] = []  # The transition or command name of each request.
+        self.lose_replies_to: set[str] = set()
+        self.can_scan = True
 
-    def run(self, call: Call[Answer]) -> Answer:
-        return self.body.run_exact(call)
+    def jobs_sync(self, queue: str) -> SyncJobs:
+        return SyncJobs(queue, self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
-    def run_all(self, calls: Sequence[Call[Answer]]) -> list[Answer | EchoMQError]:
+    def lanes_sync(self, queue: str) -> SyncLanes:
+        return SyncLanes(queue, self)
+
+    def schedules_sync(self, queue: str) -> SyncSchedules:
+        return SyncSchedules(self.jobs_sync(queue), self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
+
+    def inspector_sync(self) -> SyncInspector:
+        return SyncInspector(self)
+
+    def run(self, call: Call[T]) -> T:
+        self.round_trips.append(call.transition.name)
+        verdict = self.body.run_exact(call)
+        if call.transition.name in self.lose_replies_to:
+            raise OutcomeUnknownError(call.description, idempotent=True, reason="the connection was lost")
+        return verdict
+
+    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        self.round_trips.append("pipeline")
         return [self.body.run_exact(call) for call in calls]
 
     def wait(self, future: Future[None]) -> None:
         future.result(0)
 
-    def jobs(self, queue: str = "mail") -> SyncJobs:
-        return SyncJobs(queue, self, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=MAX_PAYLOAD_BYTES)
-
-    def schedules(self, queue: str = "mail") -> SyncSchedules:
-        nodes = NodeIdLease(node_id=1)
-        jobs = SyncJobs(queue, self, lambda: nodes, max_payload_bytes=MAX_PAYLOAD_BYTES)
-        return SyncSchedules(jobs, self, lambda: nodes, max_payload_bytes=MAX_PAYLOAD_BYTES)
-
-    def lanes(self, queue: str = "mail") -> SyncLanes:
-        return SyncLanes(queue, self)
-
-
-class Lossy(Memory):
-    """Loses the link after these transitions were done and before their answers came."""
-
-    def __init__(self, *losing: str) -> None:
-        super().__init__()
-        self.losing = losing
-
-    def run(self, call: Call[Answer]) -> Answer:
-        answer = super().run(call)
-        if call.transition.name in self.losing:
-            raise OutcomeUnknownError(call.description, idempotent=True, reason="the link was lost (closed)")
-        return answer
-
-
-@dataclass
-class Keys:
-    """A server that knows its keys: answers SCAN with `step` keys at a time, and all else from its memory."""
-
-    keys: Sequence[bytes] = ()
-    step: int = 2
-    asked: int = 0
-    trips: int = 0
-    memory: Memory = field(default_factory=Memory)
-    server: str = "valkey://here:6379/0"
-
-    def run(self, call: Call[Answer]) -> Answer:
-        self.trips += 1
-        return self.memory.run(call)
-
-    def run_all(self, calls: Sequence[Call[Answer]]) -> Sequence[Answer | EchoMQError]:
-        self.trips += 1
-        return self.memory.run_all(calls)
-
     def command(self, *parts: bytes | str | int) -> Reply:
+        self.round_trips.append(str(parts[0]))
         match parts:
             case ["ZCARD", bytes(key)]:
-                return len(self.memory.body.keyspace.zset(key))
+                return len(self.keyspace.zset(key))
             case ["HGET", bytes(key), str(name)]:
-                return self.memory.body.keyspace.hash(key).get(name.encode())
+                return self.keyspace.hash(key).get(name.encode())
             case ["ZSCORE", bytes(key), bytes(member)]:
-                score = self.memory.body.keyspace.zset(key).score(member)
+                score = self.keyspace.zset(key).score(member)
                 return None if score is None else b"%d" % score
-            case ["SCAN", cursor, *_]:
-                return self._scan(cursor)
+            case ["SCAN", *_]:
+                if not self.can_scan:
+                    raise NoPermissionError("NOPERM", operation="SCAN")
+                return [b"0", list(self.body.dump())]
             case _:
-                raise AssertionError(f"nobody should send {parts}")
-
-    def _scan(self, cursor: bytes | str | int) -> Reply:
-        assert isinstance(cursor, bytes)
-        self.asked += 1
-        at = int(cursor)
-        following = at + self.step
-        return [b"%d" % (following if following < len(self.keys) else 0), list(self.keys[at:following])]
+                raise AssertionError(f"unexpected command {parts}")
 
 
-class Server(Keys):
-    """Its walk finds the keys that its memory got meanwhile too."""
-
-    def command(self, *parts: bytes | str | int) -> Reply:
-        if parts[0] == "SCAN":
-            return [b"0", [*self.keys, *self.memory.body.dump()]]
-        return super().command(*parts)
+def pending_job(jobs: SyncJobs, payload: bytes = b"x", *, lane: str | None = None) -> str:
+    return str(jobs.enqueue(payload, lane=lane).job_id)
 
 
-@dataclass
-class Said:
-    """What a command wrote, and what a person answers when asked (None: nobody is there)."""
-
-    answer: bool | None = None
-    is_json: bool = False
-    out: io.StringIO = field(default_factory=io.StringIO)
-    err: io.StringIO = field(default_factory=io.StringIO)
-    questions: list[str] = field(default_factory=list)
-
-    @property
-    def view(self) -> View:
-        return View(out=self.out, err=self.err, is_json=self.is_json, ask=self._ask())
-
-    @property
-    def lines(self) -> list[list[str]]:
-        """The words of each line of data."""
-        return [line.split() for line in self.out.getvalue().splitlines()]
-
-    @property
-    def data(self) -> dict[str, object]:
-        value = json.loads(self.out.getvalue())
-        assert isinstance(value, dict)
-        return value
-
-    def rows(self, name: str) -> list[dict[str, object]]:
-        """The list of this name in the data."""
-        found = self.data[name]
-        assert isinstance(found, list)
-        return found
-
-    @property
-    def talk(self) -> str:
-        return self.err.getvalue()
-
-    def _ask(self) -> Callable[[str], bool] | None:
-        answer = self.answer
-        if answer is None:
-            return None
-
-        def ask(question: str) -> bool:
-            self.questions.append(question)
-            return answer
-
-        return ask
+def active_job(jobs: SyncJobs, payload: bytes = b"x", *, lane: str | None = None) -> str:
+    job_id = pending_job(jobs, payload, lane=lane)
+    assert [str(job.job_id) for job in take_all(jobs)] == [job_id]
+    return job_id
 
 
-def never_asked(question: str) -> bool:
-    raise AssertionError(f"nobody should be asked: {question}")
+def completed_job(jobs: SyncJobs, result: bytes = b"1") -> str:
+    job_id = active_job(jobs)
+    jobs.complete(job_id, Token(1), result=result, result_ttl_ms=60_000)
+    return job_id
 
 
-def added(jobs: SyncJobs, payload: bytes = b"x") -> str:
-    return str(jobs.enqueue(payload).job_id)
+def dead_job(jobs: SyncJobs, error: str = "boom", payload: bytes = b"x", *, lane: str | None = None) -> str:
+    job_id = active_job(jobs, payload, lane=lane)
+    jobs.retry(job_id, Token(1), delay_ms=0, max_attempts=1, error=error)
+    return job_id
 
 
-def claimed(jobs: SyncJobs) -> Claimed:
-    answer = jobs.claim(lease_ms=1000)
-    assert isinstance(answer, Claimed)
-    return answer
+def take_all(jobs: SyncJobs) -> Sequence[Claimed]:
+    verdict = jobs.take(lease_ms=60_000, size=100)
+    return verdict.jobs if isinstance(verdict, Taken) else ()
 
 
-def killed(jobs: SyncJobs, error: str = "boom", payload: bytes = b"x") -> str:
-    job = added(jobs, payload)
-    jobs.retry(job, claimed(jobs).token, delay_ms=0, max_attempts=1, error=error)
-    return job
+def column(rows: Sequence[Mapping[str, Any]], name: str) -> list[Any]:
+    return [row[name] for row in rows]

@@ -1,233 +1,226 @@
-"""`echomq job …` over a queue in memory."""
+"""The `echomq job` commands other than `list`."""
 
 import re
-from functools import cache
 
 import pytest
 
-from echomq.cli.commands import job as verbs
-from echomq.cli.commands.job import list_jobs, retry
 from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.lanes import SyncLanes
 from echomq.client.node_lease import NodeIdLease
-from echomq.errors import DisconnectedError, InvalidIdError
 from echomq.protocol.ids import JobId
-from tests.unit.cli.helpers import ABSENT, Keys, Lossy, Memory, Said, added, claimed, killed
+from echomq.protocol.records import AttemptInfo, Token
+from echomq.protocol.states import JobState
+from tests.support.cli import cli
+from tests.unit.cli.helpers import (
+    SERVER_NAME,
+    UNKNOWN_ID,
+    FakeApp,
+    active_job,
+    column,
+    completed_job,
+    dead_job,
+    pending_job,
+)
+
+pytestmark = pytest.mark.usefixtures("app")
 
 
-def test_add_twice_with_an_id_of_ones_own_is_a_duplicate_and_no_error() -> None:
-    jobs = Memory().jobs()
-    for word in ("enqueued", "duplicate"):
-        said = Said(is_json=True)
-        assert verbs.add(jobs, said.view, b"x", job=ABSENT, delay_ms=None, max_attempts=None) == ExitCode.OK
-        assert said.data == {"queue": "mail", "job": ABSENT, "answer": word}
+def test_add_with_explicit_id_is_idempotent(jobs: SyncJobs) -> None:
+    for status in ("enqueued", "duplicate"):
+        assert cli(f"job add mail x --id {UNKNOWN_ID} --json").data == {
+            "queue": "mail",
+            "job_id": UNKNOWN_ID,
+            "status": status,
+        }
     assert jobs.counts()["pending"] == 1
 
 
-def test_add_with_a_delay_schedules() -> None:
-    jobs = Memory().jobs()
-    said = Said(is_json=True)
-
-    verbs.add(jobs, said.view, b"x", job=None, delay_ms=5000, max_attempts=None)
-
-    assert said.data["answer"] == "scheduled"
+def test_add_with_delay_schedules_job(jobs: SyncJobs) -> None:
+    assert cli("job add mail x --delay-ms 5000 --json").data["status"] == "scheduled"
     assert jobs.counts()["schedule"] == 1
 
 
-def test_add_with_a_lane_waits_in_it_at_once_or_after_the_delay() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
-    for delay_ms, lane in ((None, "acme"), (5000, "zoo")):
-        said, shown = Said(is_json=True), Said(is_json=True)
-        verbs.add(jobs, said.view, b"x", delay_ms=delay_ms, lane=lane)
-        verbs.show(jobs, Keys(), shown.view, str(said.data["job"]))
-        assert shown.data["lane"] == lane
-    assert (memory.lanes().depth("acme"), memory.lanes().depth("zoo")) == (1, 0)
+@pytest.mark.parametrize(("flags", "depth"), [("", 1), ("--delay-ms 5000", 0)])
+def test_add_to_lane(lanes: SyncLanes, flags: str, depth: int) -> None:
+    job_id = cli(f"job add mail x --lane acme {flags} --json").data["job_id"]
+    assert cli(f"job show mail {job_id} --json").data["lane"] == "acme"
+    assert lanes.depth("acme") == depth
 
 
-def test_an_add_whose_answer_was_lost_tells_the_id_that_adds_it_once() -> None:
-    for delay_ms in (None, 5000):
-        memory, said = Lossy("enqueue", "schedule"), Said()
-        assert verbs.add(memory.jobs(), said.view, b"x", delay_ms=delay_ms) == ExitCode.FAILED
-        told = re.search(r"so it may or may not have happened: repeat the command with `--id (JOB\w{11})`", said.talk)
-        assert told is not None
-        memory.losing = ()
-        again = Said(is_json=True)
-        assert verbs.add(memory.jobs(), again.view, b"x", job=told[1], delay_ms=delay_ms) == ExitCode.OK
-        assert again.data["answer"] == "duplicate"
-        assert said.out.getvalue() == ""
+@pytest.mark.parametrize("flags", ["", "--delay-ms 5000"])
+def test_add_with_lost_reply_suggests_idempotent_retry(app: FakeApp, flags: str) -> None:
+    app.lose_replies_to = {"enqueue", "schedule"}
+    result = cli(f"job add mail x {flags}", code=ExitCode.FAILED)
+    assert result.stdout == ""
+    (id_flag,) = re.findall(r"--id JOB\w{11}", result.stderr)
+
+    app.lose_replies_to = set()
+    assert cli(f"job add mail x {flags} {id_flag} --json").data["status"] == "duplicate"
 
 
-def test_an_add_that_lost_the_link_before_it_had_an_id_says_that_no_job_was_sent() -> None:
-    jobs = SyncJobs("mail", Lossy("lease_node"), cache(NodeIdLease), max_payload_bytes=1)
-    with pytest.raises(DisconnectedError, match=r"the job that needed the id was not sent: try again$"):
-        verbs.add(jobs, Said().view, b"x")
+def test_add_sends_nothing_if_node_id_lease_fails(app: FakeApp, jobs: SyncJobs) -> None:
+    app.node_lease, app.lose_replies_to = NodeIdLease(), {"lease_node"}
+    assert "may or may not" not in cli("job add mail x", code=ExitCode.FAILED).stderr
     assert jobs.counts()["pending"] == 0
 
 
-def test_show_tells_the_row_and_keeps_the_payload_whole_in_json() -> None:
-    jobs = Memory().jobs()
-    job = added(jobs, b"y" * 1000)
-    said, data = Said(), Said(is_json=True)
+def test_show_truncates_payload_on_terminal_but_not_in_json(jobs: SyncJobs) -> None:
+    job_id = pending_job(jobs, b"y" * 1000)
 
-    assert verbs.show(jobs, Keys(), said.view, job) == ExitCode.OK
-    assert verbs.show(jobs, Keys(), data.view, job) == ExitCode.OK
+    text = cli(f"job show mail {job_id}", terminal=True)
+    data = cli(f"job show mail {job_id} --json", terminal=True).data
 
-    assert ["state", "pending"] in said.lines
-    assert "(1,000 characters)" in said.out.getvalue()
-    assert data.data["payload"] == "y" * 1000
-    assert data.data["attempts"] == 0
+    assert ["state", "pending"] in text.words
+    assert "(1,000 characters)" in text.stdout
+    assert (data["payload"], data["attempts"]) == ("y" * 1000, 0)
+    assert JobId.parse(data["job_id"]).minted_at_ms > 0
 
 
-def test_show_of_a_dead_job_names_its_error() -> None:
-    jobs = Memory().jobs()
-    job = killed(jobs, "no such \x1b[31mhost")
-    said = Said()
-
-    verbs.show(jobs, Keys(), said.view, job)
-
-    assert ["state", "dead"] in said.lines
-    assert "no such \\x1b[31mhost" in said.out.getvalue()
-    assert "\x1b" not in said.out.getvalue()
+def test_show_escapes_error_of_dead_job(jobs: SyncJobs) -> None:
+    job_id = dead_job(jobs, "no such \x1b[31mhost")
+    result = cli(f"job show mail {job_id}")
+    assert ["state", "dead"] in result.words
+    assert "no such \\x1b[31mhost" in result.stdout
+    assert "\x1b" not in result.stdout
 
 
-def test_show_of_a_job_that_is_done_shows_its_kept_result() -> None:
-    jobs = Memory().jobs()
-    job = added(jobs)
-    jobs.complete(job, claimed(jobs).token, result=b"\xff\x00", result_ttl_ms=60_000)
-    said = Said(is_json=True)
-
-    assert verbs.show(jobs, Keys(), said.view, job) == ExitCode.OK
-
-    assert said.data["state"] == "completed"
-    assert said.data["result"] is None
-    assert said.data["result_base64"] == "/wA="
-    assert said.data["attempts"] == 1
+def test_show_prints_result_of_completed_job(jobs: SyncJobs) -> None:
+    job_id = completed_job(jobs, b"\xff\x00")
+    data = cli(f"job show mail {job_id} --json").data
+    assert (data["state"], data["result"], data["result_base64"], data["attempts"]) == ("completed", None, "/wA=", 1)
 
 
-@pytest.mark.parametrize("verb", [verbs.show, verbs.state])
-def test_a_job_that_is_not_there_ends_with_its_own_code(verb: object) -> None:
-    said = Said()
+def test_show_prints_due_time_or_lease_expiry(jobs: SyncJobs) -> None:
+    active = cli(f"job show mail {active_job(jobs)} --json").data
+    scheduled = cli(f"job show mail {jobs.enqueue_at(b'x', at_ms=1704067200007).job_id} --json").data
 
-    assert callable(verb)
-    assert verb(Memory().jobs(), Keys(), said.view, ABSENT) == ExitCode.PRECONDITION_FAILED
-
-
-def test_an_id_that_is_none_is_refused_before_anything_is_sent() -> None:
-    with pytest.raises(InvalidIdError):
-        verbs.show(Memory().jobs(), Keys(), Said().view, "JOB-1")
+    assert (scheduled["state"], scheduled["due_at"]) == ("scheduled", "2024-01-01T00:00:00.007Z")
+    assert active["state"] == "active"
+    assert active["lease_expires_at"].endswith("Z")
+    assert "due_at" not in active
 
 
-def test_state_is_one_word_also_after_the_end() -> None:
-    jobs = Memory().jobs()
-    job = added(jobs)
-    words = []
-    for step in (lambda: None, lambda: claimed(jobs), lambda: jobs.complete(job, 1, result=b"", result_ttl_ms=9000)):  # type: ignore[arg-type]  # a token is a whole number
-        step()
-        said = Said()
-        assert verbs.state(jobs, Keys(), said.view, job) == ExitCode.OK
-        words.append(said.out.getvalue())
-    assert words == ["pending\n", "active\n", "completed\n"]
+def test_due_time_beyond_year_9999_is_omitted(jobs: SyncJobs) -> None:
+    job_id = jobs.enqueue_at(b"x", at_ms=2**53 - 1).job_id
+    assert cli(f"job show mail {job_id} --json").data["due_at"] is None
+    assert column(cli("job list mail scheduled --json").data["jobs"], "due_at") == [None]
 
 
-@pytest.mark.parametrize(("answer", "code", "left"), [(True, ExitCode.OK, 0), (False, ExitCode.NOT_CONFIRMED, 1)])
-def test_remove_asks_and_says_what_the_job_is_doing(*, answer: bool, code: ExitCode, left: int) -> None:
-    jobs = Memory().jobs()
-    job = added(jobs)
-    said = Said(answer=answer)
-
-    assert verbs.remove(jobs, Keys(), said.view, job, yes=False) == code
-
-    assert said.questions == [f"Delete job {job} of mail, which is pending?"]
-    assert jobs.counts()["pending"] == left
+@pytest.mark.parametrize("name", ["show", "logs", "remove", "retry", "cancel"])
+def test_missing_job_error_names_server(name: str) -> None:
+    result = cli(f"job {name} mail {UNKNOWN_ID}", reply="y", code=ExitCode.PRECONDITION_FAILED)
+    assert result.notices == [f"job {UNKNOWN_ID} not found in queue mail on {SERVER_NAME}"]
+    assert (result.stdout, result.prompts) == ("", [])
 
 
-def test_remove_says_what_becomes_of_the_handler_of_a_job_that_runs_and_nothing_else_of_others() -> None:
-    jobs = Memory().jobs()
-    running = added(jobs)
-    claimed(jobs)
-    for job, told in ((running, True), (added(jobs), False)):
-        said = Said()
-        assert verbs.remove(jobs, Keys(), said.view, job, yes=True) == ExitCode.OK
-        assert said.talk.startswith("echomq: it was running: its worker finds out") == told
-        assert bool(said.talk) == told
+def test_malformed_id_is_rejected_locally(app: FakeApp) -> None:
+    cli("job show mail JOB-1", code=ExitCode.USAGE)
+    assert app.round_trips == []
 
 
-def test_remove_of_nothing_asks_nobody() -> None:
-    said = Said(answer=True)
+def test_state(jobs: SyncJobs) -> None:
+    assert cli(f"job state mail {completed_job(jobs)}").stdout == "completed\n"
+    assert cli(f"job state mail {active_job(jobs)}").stdout == "active\n"
+    assert cli(f"job state mail {pending_job(jobs)} --json").data["state"] == "pending"
+    assert cli(f"job state mail {UNKNOWN_ID}", code=ExitCode.PRECONDITION_FAILED).stdout == "absent\n"
 
-    assert verbs.remove(Memory().jobs(), Keys(), said.view, ABSENT, yes=False) == ExitCode.PRECONDITION_FAILED
-    assert said.questions == []
 
-
-def test_logs_are_the_last_lines() -> None:
-    jobs = Memory().jobs()
-    job = added(jobs)
+def test_logs_prints_most_recent_lines(jobs: SyncJobs) -> None:
+    job_id = pending_job(jobs)
     for number in range(5):
-        jobs.add_log(job, b"line %d\x07" % number)
-    said = Said()
-
-    assert verbs.logs(jobs, Keys(), said.view, job, limit=2) == ExitCode.OK
-    assert said.out.getvalue() == "line 3\\x07\nline 4\\x07\n"
-    assert verbs.logs(jobs, Keys(), Said().view, ABSENT, limit=2) == ExitCode.PRECONDITION_FAILED
+        jobs.add_log(job_id, b"line %d\x07" % number)
+    assert cli(f"job logs mail {job_id} --limit 2").stdout == "line 3\\x07\nline 4\\x07\n"
 
 
-def test_logs_say_of_a_job_that_is_there_why_there_are_none() -> None:
-    jobs = Memory().jobs()
-    job = added(jobs)
-    silent, done, data = Said(), Said(), Said(is_json=True)
+def test_logs_explains_empty_output(jobs: SyncJobs) -> None:
+    job_id = active_job(jobs)
+    result = cli(f"job logs mail {job_id}")
+    assert (result.stdout, result.notices) == ("", [f"job {job_id} has no log lines"])
 
-    assert verbs.logs(jobs, Keys(), silent.view, job, limit=2) == ExitCode.OK
-    token = claimed(jobs).token
-    jobs.add_log(job, b"a line", token=token)
-    jobs.complete(job, token, result=b"1", result_ttl_ms=60_000)
-    for said in (done, data):
-        assert verbs.logs(jobs, Keys(), said.view, job, limit=2) == ExitCode.OK
-
-    assert (silent.out.getvalue(), silent.talk) == ("", f"echomq: job {job} has logged nothing\n")
-    assert done.out.getvalue() == ""
-    assert done.talk == f"echomq: job {job} is completed, and what a job has logged is deleted when it completes\n"
-    assert data.data == {"queue": "mail", "job": job, "total": 0, "lines": []}
+    jobs.add_log(job_id, b"a line")
+    jobs.complete(job_id, Token(1), result=b"1", result_ttl_ms=60_000)
+    result = cli(f"job logs mail {job_id} --json")
+    assert result.data == {"queue": "mail", "job_id": job_id, "total": 0, "lines": []}
+    assert "deleted when it completed" in result.stderr
 
 
-def test_every_id_that_is_shown_can_be_read_back() -> None:
-    assert JobId.parse(added(Memory().jobs())).minted_at_ms > 0
+@pytest.mark.parametrize(("reply", "code", "remaining"), [("y", ExitCode.OK, 0), ("n", ExitCode.NOT_CONFIRMED, 1)])
+def test_remove_prompts_with_job_state(jobs: SyncJobs, reply: str, code: ExitCode, remaining: int) -> None:
+    job_id = pending_job(jobs)
+    result = cli(f"job remove mail {job_id}", reply=reply, code=code)
+    assert result.prompts == [f"Delete pending job {job_id} from queue mail?"]
+    assert jobs.counts()["pending"] == remaining
 
 
-def test_show_tells_when_a_scheduled_job_is_due_and_when_the_lease_of_a_running_one_ends() -> None:
-    memory = Memory()
-    jobs, server = memory.jobs(), Keys(memory=memory)
-    later, earlier = jobs.enqueue_at(b"x", at_ms=1704067200007).job_id, added(jobs)
-    claimed(jobs)
-    due, leased = Said(is_json=True), Said(is_json=True)
-
-    verbs.show(jobs, server, due.view, str(later))
-    verbs.show(jobs, server, leased.view, earlier)
-
-    assert (due.data["state"], due.data["due_at"]) == ("scheduled", "2024-01-01T00:00:00.007Z")
-    assert (leased.data["state"], "due_at" in leased.data) == ("active", False)
-    assert str(leased.data["lease_ends_at"]).endswith("Z")
+def test_remove_warns_only_for_active_job(jobs: SyncJobs) -> None:
+    assert "the job was active" in cli(f"job remove mail {active_job(jobs)} --yes").stderr
+    result = cli(f"job remove mail {pending_job(jobs)} --yes", reply="n")
+    assert (result.stderr, result.prompts) == ("", [])
 
 
-def test_a_job_that_is_due_after_all_calendars_is_shown_without_the_instant() -> None:
-    memory = Memory()
-    jobs, server = memory.jobs(), Keys(memory=memory)
-    later = str(jobs.enqueue_at(b"x", at_ms=2**53 - 1).job_id)
-    shown, listed = Said(is_json=True), Said(is_json=True)
-
-    assert verbs.show(jobs, server, shown.view, later) == ExitCode.OK
-    assert list_jobs(jobs, server, listed.view, "scheduled", limit=9, newest_first=None) == ExitCode.OK
-    assert (shown.data["due_at"], listed.rows("jobs")[0]["due_at"]) == (None, None)
+def test_cancel_deletes_pending_job(jobs: SyncJobs) -> None:
+    job_id = pending_job(jobs)
+    result = cli(f"job cancel mail {job_id} --json")
+    assert result.data == {"queue": "mail", "job_id": job_id, "status": "cancelled"}
+    assert "will not run" in result.stderr
+    assert jobs.counts()["pending"] == 0
 
 
-def test_a_job_that_is_not_there_is_told_with_the_server_that_was_asked() -> None:
-    told = f"echomq: mail has no job {ABSENT}, and no kept result of it, on valkey://here:6379/0\n"
-    jobs = Memory().jobs()
-    shown, logged, removed, retried = Said(), Said(), Said(), Said()
+def test_cancel_passes_reason_to_active_job(jobs: SyncJobs) -> None:
+    job_id = active_job(jobs)
+    result = cli(f"job cancel mail {job_id} --reason 'sold out'")
+    assert result.words[-1] == ["status", "requested"]
+    assert "once its worker stops it" in result.stderr
+    assert jobs.get_attempt_info([job_id]) == [AttemptInfo(JobId.parse(job_id), 0, cancel_reason="sold out")]
 
-    assert verbs.show(jobs, Keys(), shown.view, ABSENT) == ExitCode.PRECONDITION_FAILED
-    assert verbs.logs(jobs, Keys(), logged.view, ABSENT, limit=1) == ExitCode.PRECONDITION_FAILED
-    assert verbs.remove(jobs, Keys(), removed.view, ABSENT, yes=True) == ExitCode.PRECONDITION_FAILED
-    assert retry(jobs, Keys(), retried.view, ABSENT, fresh=False) == ExitCode.PRECONDITION_FAILED
 
-    assert [said.talk for said in (shown, logged, removed, retried)] == [told] * 4
+def test_cancel_rejects_finished_jobs(jobs: SyncJobs) -> None:
+    completed, dead = completed_job(jobs), dead_job(jobs)
+    for job_id, message in ((completed, "has already completed"), (dead, "is already dead")):
+        result = cli(f"job cancel mail {job_id}", code=ExitCode.PRECONDITION_FAILED)
+        assert (result.stdout, result.notices) == ("", [f"job {job_id} {message}"])
+    assert jobs.get_state(dead) is JobState.DEAD
+
+
+@pytest.mark.parametrize("error", ["boom", "cancelled: by the customer"])
+def test_retry_by_id_accepts_only_dead_jobs(jobs: SyncJobs, error: str) -> None:
+    job_id = dead_job(jobs, error)
+    cli(f"job retry mail {job_id}")
+    assert jobs.counts()["pending"] == 1
+    assert "is pending" in cli(f"job retry mail {job_id}", code=ExitCode.PRECONDITION_FAILED).stderr
+
+
+def test_retry_all_prompts_with_count(jobs: SyncJobs) -> None:
+    dead_job(jobs)
+    dead_job(jobs)
+    assert cli("job retry mail --all --reset-attempts", reply="y").prompts == ["Retry 2 dead jobs in queue mail?"]
+    assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (0, 2)
+
+
+def test_retry_all_skips_cancelled_and_expired_jobs(jobs: SyncJobs) -> None:
+    for error in ("boom", "cancelled: by the customer", "cancelled", "expired: 5 ms too late", "cancelled by the bank"):
+        dead_job(jobs, error)
+
+    result = cli("job retry mail --all", reply="y")
+    assert result.prompts == ["Retry 2 dead jobs in queue mail (skipping 2 cancelled and 1 expired)?"]
+    assert result.words[1:] == [["retried", "2"], ["skipped", "cancelled", "2"], ["skipped", "expired", "1"]]
+    assert "--cancelled" in result.stderr
+    assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (3, 2)
+
+    result = cli("job retry mail --all --cancelled", reply="y")
+    assert result.prompts == ["Retry 2 dead jobs in queue mail, including 2 cancelled (skipping 1 expired)?"]
+    assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (1, 4)
+
+    result = cli("job retry mail --all --json")
+    assert result.data == {"queue": "mail", "retried": 0, "skipped_cancelled": 0, "skipped_expired": 1}
+
+
+def test_retry_all_spans_batches(jobs: SyncJobs, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("echomq.cli.commands.job.MAX_BATCH_SIZE", 10)
+    for number in range(25):
+        dead_job(jobs, "boom" if number % 10 else "cancelled")
+
+    result = cli("job retry mail --all --yes --json")
+
+    assert result.data == {"queue": "mail", "retried": 22, "skipped_cancelled": 3, "skipped_expired": 0}

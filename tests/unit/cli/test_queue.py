@@ -1,66 +1,24 @@
-"""`echomq queue …` over a queue in memory."""
-
-from collections.abc import Callable
+"""The `echomq queue` commands."""
 
 import pytest
 
-from echomq.cli.commands import queue
 from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
-from echomq.errors import NoPermissionError
-from echomq.protocol.records import Claimed, Counts, Taken
-from tests.unit.cli.helpers import Keys, Memory, Said, Server
+from tests.support.cli import cli
+from tests.unit.cli.helpers import SERVER_NAME, FakeApp, active_job, pending_job, take_all
 
-MAIL = (b"emq:{mail}:pending", b"emq:{mail}:job:JOB0NgWefAEJfs", b"emq:{news}:meta", b"{emq}:version")
-
-
-def both(queue: str) -> tuple[SyncJobs, SyncLanes]:
-    memory = Memory()
-    return memory.jobs(queue), memory.lanes(queue)
+pytestmark = pytest.mark.usefixtures("app")
 
 
-def test_counts_shows_every_set_and_counter() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
-    jobs.enqueue(b"1")
-    jobs.enqueue(b"2")
-    jobs.claim(lease_ms=1000)
-    said = Said()
-
-    assert queue.counts(jobs, memory.lanes(), Keys(), said.view) == ExitCode.OK
-
-    assert ["pending", "1"] in said.lines
-    assert ["active", "1"] in said.lines
-    assert [line[0] for line in said.lines] == [
-        "queue",
-        "pending",
-        "active",
-        "delayed",
-        "dead",
-        "completed",
-        "failed",
-        "lanes",
-        "waiting",
-        "concurrency",
-        "paused",
-    ]
-    assert said.talk == ""
-
-
-def test_counts_in_json_are_numbers() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
-    jobs.enqueue(b"1")
-    said = Said(is_json=True)
-
-    queue.counts(jobs, memory.lanes(), Keys(), said.view)
-
-    assert said.data == {
+def test_counts(jobs: SyncJobs) -> None:
+    active_job(jobs)
+    pending_job(jobs)
+    assert cli("queue counts mail --json").data == {
         "queue": "mail",
         "pending": 1,
-        "active": 0,
-        "schedule": 0,
+        "active": 1,
+        "scheduled": 0,
         "dead": 0,
         "completed": 0,
         "failed": 0,
@@ -69,269 +27,146 @@ def test_counts_in_json_are_numbers() -> None:
         "concurrency": None,
         "paused": False,
     }
+    result = cli("queue counts mail")
+    assert result.words[:3] == [["queue", "mail"], ["pending", "1"], ["active", "1"]]
+    assert result.words[-2:] == [["concurrency", "none"], ["paused", "False"]]
+    assert result.stderr == ""
 
 
-def test_counts_tells_a_paused_queue() -> None:
-    memory = Memory()
-    memory.jobs().pause()
-    said = Said(is_json=True)
-
-    queue.counts(memory.jobs(), memory.lanes(), Keys(memory=memory), said.view)
-
-    assert said.data["paused"] is True
+def test_counts_of_empty_paused_queue_does_not_warn(jobs: SyncJobs) -> None:
+    jobs.pause()
+    result = cli("queue counts mail --json")
+    assert (result.data["paused"], result.stderr) == (True, "")
 
 
-def test_counts_tells_how_many_lanes_have_jobs_and_the_ceiling() -> None:
-    memory = Memory()
-    memory.jobs().enqueue(b"1", lane="acme")
-    memory.jobs().enqueue_many([b"2", b"3"], lane="zoo")
-    memory.jobs().set_concurrency(25)
-    said = Said(is_json=True)
-
-    queue.counts(memory.jobs(), memory.lanes(), Keys(memory=memory), said.view)
-
-    assert (said.data["pending"], said.data["lanes"], said.data["concurrency"]) == (0, 2, 25)
-    assert said.data["waiting_in_lanes"] == 3
+def test_counts_includes_lanes_and_concurrency_limit(jobs: SyncJobs) -> None:
+    for lane in ("acme", "zoo", "zoo"):
+        pending_job(jobs, lane=lane)
+    jobs.set_concurrency(25)
+    data = cli("queue counts mail --json").data
+    assert (data["pending"], data["lanes"], data["waiting_in_lanes"], data["concurrency"]) == (0, 2, 3, 25)
 
 
-def test_a_ceiling_is_set_and_taken_away() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
+def test_counts_works_without_scan_permission(app: FakeApp, jobs: SyncJobs) -> None:
+    pending_job(jobs)
+    app.can_scan = False
+    assert cli("queue counts mial").notices == [f"queue mial has no data on {SERVER_NAME}"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "undo"),
+    [
+        ("counts mial", None),
+        ("drain mial", None),
+        ("pause mial", "resume mial"),
+        ("concurrency mial 5", "concurrency mial none"),
+        ("concurrency mial none", None),
+    ],
+)
+def test_unknown_queue_suggests_similar_name(jobs: SyncJobs, arguments: str, undo: str | None) -> None:
+    pending_job(jobs)
+    warning, *advice = cli(f"queue {arguments}").notices
+    assert warning == f"queue mial has no data on {SERVER_NAME} (did you mean mail?)"
+    assert advice == ([f"applied anyway; undo with `echomq queue {undo}`"] if undo else [])
+
+
+def test_queue_with_jobs_only_in_lanes_is_not_scanned_for(app: FakeApp, jobs: SyncJobs) -> None:
+    pending_job(jobs, lane="acme")
+    for arguments in ("counts mail", "pause mail", "resume mail", "concurrency mail 5", "obliterate mail --yes"):
+        assert cli(f"queue {arguments}").stderr == ""
+    assert "SCAN" not in app.round_trips
+
+
+def test_set_and_remove_concurrency_limit(jobs: SyncJobs) -> None:
     jobs.enqueue_many([b"x"] * 3)
-    said, people = Said(is_json=True), Said()
-
-    assert queue.concurrency(jobs, Keys(), said.view, 1) == ExitCode.OK
-    assert said.data == {"queue": "mail", "concurrency": 1, "running": 0}
-    assert [len(taken.jobs) for taken in (jobs.take(lease_ms=1000, size=9),) if isinstance(taken, Taken)] == [1]
-
-    assert queue.concurrency(jobs, Keys(), people.view, None) == ExitCode.OK
-    assert people.lines == [["queue", "mail"], ["concurrency", "none"], ["running", "1"]]
-    assert [len(taken.jobs) for taken in (jobs.take(lease_ms=1000, size=9),) if isinstance(taken, Taken)] == [2]
+    assert cli("queue concurrency mail 1 --json").data == {"queue": "mail", "concurrency": 1, "running": 0}
+    assert len(take_all(jobs)) == 1
+    assert cli("queue concurrency mail none").words == [["queue", "mail"], ["concurrency", "none"], ["running", "1"]]
+    assert len(take_all(jobs)) == 2
 
 
-def test_a_ceiling_of_a_mistyped_queue_is_told_the_near_name() -> None:
-    nothing = "echomq: there is nothing in maill on valkey://here:6379/0; did you mean mail?"
-    done = "echomq: its ceiling is set all the same: `echomq queue concurrency maill none` takes it away"
-    for most, told in ((5, [nothing, done]), (None, [nothing])):
-        said = Said()
-        server = Server(MAIL)
-        assert queue.concurrency(server.memory.jobs("maill"), server, said.view, most) == ExitCode.OK
-        assert said.talk.splitlines() == told
+def test_pause_and_resume(jobs: SyncJobs) -> None:
+    for lane in (None, "acme", "acme"):
+        pending_job(jobs, lane=lane)
+    backlog = {"queue": "mail", "waiting": 3, "running": 0, "lanes": 1, "waiting_in_lanes": 2}
+
+    assert cli("queue pause mail --json").data == {"paused": True, **backlog}
+    assert not take_all(jobs)
+    assert cli("queue resume mail --json").data == {"paused": False, **backlog}
+    assert len(take_all(jobs)) == 3
 
 
-def test_drain_says_that_lanes_keep_their_jobs() -> None:
-    memory = Memory()
-    memory.jobs().enqueue(b"1")
-    memory.jobs().enqueue(b"2", lane="acme")
-    said = Said(is_json=True)
-
-    queue.drain(memory.jobs(), Keys(memory=memory), said.view, scheduled=False, yes=True)
-
-    assert said.data["drained"] == 1
-    assert memory.lanes().depth("acme") == 1
-    assert said.talk == "echomq: what waits in lanes stays: 1 lane has jobs (`echomq lane list`)\n"
-
-
-def test_obliterate_counts_the_jobs_in_lanes_too() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
-    jobs.enqueue(b"x")
-    jobs.enqueue_many([b"x"] * 4, lane="acme")
-    jobs.enqueue_many([b"x"] * 2, lane="zoo")
-    said = Said(answer=True)
-
-    assert queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=False) == ExitCode.OK
-
-    assert said.questions == ["Delete the queue mail with 7 jobs (6 waiting in lanes), all results and all counters?"]
-    assert memory.body.dump() == {}
-
-
-def test_a_mistyped_queue_is_told_the_near_name() -> None:
-    said = Said()
-
-    assert queue.counts(*both("mial"), Keys(MAIL), said.view) == ExitCode.OK
-
-    assert said.talk == "echomq: there is nothing in mial on valkey://here:6379/0; did you mean mail?\n"
-
-
-def test_a_queue_that_has_keys_gets_no_hint() -> None:
-    said = Said()
-
-    queue.counts(*both("news"), Keys(MAIL), said.view)
-
-    assert said.talk == ""
-
-
-def test_the_keys_are_not_walked_for_a_queue_whose_jobs_are_all_in_lanes() -> None:
-    server = Keys(MAIL)
-    jobs, lanes = server.memory.jobs("mial"), server.memory.lanes("mial")
-    jobs.enqueue(b"x", lane="acme")
-    said = Said()
-
-    for verb in (queue.counts, queue.pause, queue.resume):
-        assert verb(jobs, lanes, server, said.view) == ExitCode.OK
-    queue.concurrency(jobs, server, said.view, 5)
-    queue.obliterate(jobs, lanes, server, said.view, force=False, yes=True)
-
-    assert (server.asked, said.talk) == (0, "")
-
-
-def test_a_user_who_may_not_walk_the_keys_gets_the_counts_all_the_same() -> None:
-    class Refusing(Keys):
-        def command(self, *parts: bytes | str | int) -> object:
-            if parts[0] == "SCAN":
-                raise NoPermissionError("NOPERM no scan", operation="SCAN")
-            return super().command(*parts)
-
-    said = Said()
-
-    assert queue.counts(*both("mial"), Refusing(), said.view) == ExitCode.OK
-    assert said.talk == "echomq: there is nothing in mial on valkey://here:6379/0\n"
-
-
-def test_pause_keeps_jobs_from_starting_and_resume_ends_it() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
-    jobs.enqueue(b"1")
-
-    assert queue.pause(jobs, memory.lanes(), Keys(), Said().view) == ExitCode.OK
-    assert not isinstance(jobs.claim(lease_ms=1000), Claimed)
-    assert queue.resume(jobs, memory.lanes(), Keys(), Said().view) == ExitCode.OK
-    assert isinstance(jobs.claim(lease_ms=1000), Claimed)
-
-
-@pytest.mark.parametrize(("verb", "paused"), [(queue.pause, True), (queue.resume, False)])
-def test_pause_and_resume_tell_what_waits_and_in_how_many_lanes(verb: object, *, paused: bool) -> None:
-    memory = Memory()
-    memory.jobs().enqueue(b"1")
-    memory.jobs().enqueue_many([b"2", b"3"], lane="acme")
-    said = Said(is_json=True)
-
-    load = {"waiting": 3, "running": 0, "lanes": 1, "waiting_in_lanes": 2}
-    assert callable(verb)
-    assert verb(memory.jobs(), memory.lanes(), Keys(memory=memory), said.view) == ExitCode.OK
-
-    assert said.data == {"queue": "mail", "paused": paused, **load}
-
-
-def test_pausing_a_mistyped_queue_is_told_the_near_name() -> None:
-    # The queue that was meant goes on running, so this must not pass in silence.
-    said = Said()
-
-    server = Server(MAIL)
-    queue.pause(server.memory.jobs("maill"), server.memory.lanes("maill"), server, said.view)
-
-    assert said.talk.splitlines() == [
-        "echomq: there is nothing in maill on valkey://here:6379/0; did you mean mail?",
-        "echomq: it is paused all the same, for jobs that may come: `echomq queue resume maill` ends it",
-    ]
-    assert ["paused", "True"] in said.lines
-
-
-@pytest.mark.parametrize("scheduled", [False, True])
-def test_drain_deletes_what_waits_and_the_scheduled_only_if_asked(*, scheduled: bool) -> None:
-    jobs = Memory().jobs()
-    for _ in range(3):
-        jobs.enqueue(b"1")
-    jobs.enqueue_in(b"later", delay_ms=60_000)
-    jobs.claim(lease_ms=1000)
-    said = Said(is_json=True)
-
-    assert queue.drain(jobs, Keys(), said.view, scheduled=scheduled, yes=True) == ExitCode.OK
-
-    assert said.data == {"queue": "mail", "drained": 3 if scheduled else 2}
-    found = jobs.counts()
-    assert (found["pending"], found["active"], found["schedule"]) == (0, 1, 0 if scheduled else 1)
-
-
-def test_drain_works_in_slices_until_nothing_is_left() -> None:
-    jobs = Memory().jobs()
-    jobs.enqueue_many([b"x"] * 2500)
-    said = Said(is_json=True)
-
-    queue.drain(jobs, Keys(), said.view, scheduled=False, yes=True)
-
-    assert said.data["drained"] == 2500
-
-
-@pytest.mark.parametrize("answer", [False, None])
-def test_nothing_is_drained_without_a_yes(*, answer: bool | None) -> None:
-    jobs = Memory().jobs()
-    jobs.enqueue(b"1")
-    said = Said(answer=answer)
-
-    assert queue.drain(jobs, Keys(), said.view, scheduled=False, yes=False) == ExitCode.NOT_CONFIRMED
-
-    assert jobs.counts()["pending"] == 1
-    assert said.out.getvalue() == ""
-    if answer is None:
-        assert "--yes" in said.talk
-    else:
-        assert said.questions == ["Delete 1 job that waits in mail?"]
-
-
-def test_obliterate_asks_with_the_count_and_deletes_everything() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
-    jobs.enqueue_many([b"x"] * 3)
-    said = Said(answer=True)
-
-    assert queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=False) == ExitCode.OK
-
-    assert said.questions == ["Delete the queue mail with 3 jobs, all results and all counters?"]
-    assert memory.body.dump() == {}
-
-
-def test_obliterate_refuses_while_jobs_run_and_leaves_the_queue_as_it_is() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
+@pytest.mark.parametrize(("flags", "drained", "scheduled"), [("", 2, 1), ("--scheduled", 3, 0)])
+def test_drain_deletes_scheduled_jobs_only_on_request(jobs: SyncJobs, flags: str, drained: int, scheduled: int) -> None:
+    active_job(jobs)
     jobs.enqueue_many([b"x"] * 2)
-    jobs.claim(lease_ms=1000)
-    said = Said()
+    jobs.enqueue_in(b"x", delay_ms=60_000)
 
-    assert (
-        queue.obliterate(jobs, memory.lanes(), Keys(), said.view, force=False, yes=True) == ExitCode.PRECONDITION_FAILED
-    )
-
-    assert "1 job of mail still run" in said.talk
-    assert isinstance(jobs.claim(lease_ms=1000), Claimed), "it was not paused either"
+    assert cli(f"queue drain mail {flags} --yes --json").data == {"queue": "mail", "drained": drained}
+    counts = jobs.counts()
+    assert (counts["pending"], counts["active"], counts["schedule"]) == (0, 1, scheduled)
 
 
-def test_obliterate_by_force_takes_running_jobs_too() -> None:
-    memory = Memory()
-    jobs = memory.jobs()
-    jobs.enqueue(b"x")
-    jobs.claim(lease_ms=1000)
-
-    assert queue.obliterate(jobs, memory.lanes(), Keys(), Said().view, force=True, yes=True) == ExitCode.OK
-    assert memory.body.dump() == {}
+def test_drain_keeps_jobs_in_lanes(jobs: SyncJobs, lanes: SyncLanes) -> None:
+    pending_job(jobs)
+    pending_job(jobs, lane="acme")
+    result = cli("queue drain mail --yes --json")
+    assert (result.data["drained"], lanes.depth("acme")) == (1, 1)
+    assert "jobs in 1 lane were kept" in result.stderr
 
 
-def asked_of(memory: Memory) -> tuple[Callable[[str], Counts], Callable[[str], int]]:
-    return lambda name: memory.jobs(name).counts(), lambda name: memory.lanes(name).waiting()
+def test_drain_spans_batches(jobs: SyncJobs) -> None:
+    jobs.enqueue_many([b"x"] * 2500)
+    assert cli("queue drain mail --yes --json").data["drained"] == 2500
 
 
-def test_list_shows_each_queue_that_has_a_key() -> None:
-    memory = Memory()
-    memory.jobs("mail").enqueue(b"1")
-    memory.jobs("mail").enqueue(b"2", lane="acme")
-    said = Said(is_json=True)
+def test_drain_requires_confirmation(jobs: SyncJobs) -> None:
+    pending_job(jobs)
 
-    queue.list_queues(Keys(MAIL, memory=memory), *asked_of(memory), said.view)
+    declined = cli("queue drain mail", reply="n", code=ExitCode.NOT_CONFIRMED)
+    scripted = cli("queue drain mail", code=ExitCode.NOT_CONFIRMED)
 
-    queues = said.data["queues"]
-    assert isinstance(queues, list)
-    assert [(row["queue"], row["pending"], row["lanes"], row["waiting_in_lanes"]) for row in queues] == [
+    assert declined.prompts == ["Delete 1 pending job from queue mail?"]
+    assert scripted.notices == ["confirmation required; pass --yes to delete 1 pending job from queue mail"]
+    assert declined.stdout == scripted.stdout == ""
+    assert jobs.counts()["pending"] == 1
+
+
+@pytest.mark.parametrize(
+    ("job_lanes", "count"), [([None] * 3, "3 jobs"), ([None, "a", "a", "b"], "4 jobs (3 in lanes)")]
+)
+def test_obliterate_prompts_with_count(app: FakeApp, jobs: SyncJobs, job_lanes: list[str | None], count: str) -> None:
+    for lane in job_lanes:
+        pending_job(jobs, lane=lane)
+    result = cli("queue obliterate mail", reply="y")
+    assert result.prompts == [f"Delete queue mail with {count} and all results and counters?"]
+    assert app.body.dump() == {}
+
+
+def test_obliterate_with_active_jobs_requires_force(app: FakeApp, jobs: SyncJobs) -> None:
+    active_job(jobs)
+    before = app.body.dump()
+    assert "1 active job" in cli("queue obliterate mail --yes", code=ExitCode.PRECONDITION_FAILED).stderr
+    assert app.body.dump() == before
+
+    cli("queue obliterate mail --yes --force")
+    assert app.body.dump() == {}
+
+
+def test_list_includes_queues_without_jobs(app: FakeApp, jobs: SyncJobs) -> None:
+    pending_job(jobs)
+    pending_job(jobs, lane="acme")
+    app.jobs_sync("news").pause()
+
+    data = cli("queue list --json").data
+
+    assert [(row["queue"], row["pending"], row["lanes"], row["waiting_in_lanes"]) for row in data["queues"]] == [
         ("mail", 1, 1, 1),
         ("news", 0, 0, 0),
     ]
-    assert said.data["is_complete"] is True
+    assert data["is_complete"] is True
 
 
-def test_list_of_no_queues_says_so_beside_empty_data() -> None:
-    said = Said()
-
-    queue.list_queues(Keys(), *asked_of(Memory()), said.view)
-
-    assert said.out.getvalue() == ""
-    assert said.talk == "echomq: no queue on valkey://here:6379/0 has anything in it\n"
+def test_list_on_empty_server() -> None:
+    result = cli("queue list")
+    assert (result.stdout, result.notices) == ("", [f"no queues found on {SERVER_NAME}"])

@@ -1,1 +1,1 @@
-"""CLI commands."""
+"""The CLI commands, one function each. A function's docstring is its help text."""

@@ -1,90 +1,90 @@
-"""`echomq doctor`: what an operator or a newcomer should know of a server."""
+"""The `echomq doctor` command."""
 
+import contextlib
+import os
+import textwrap
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from textwrap import wrap
-from typing import Final
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from typing import Annotated, Final
 
+import typer
+
+from echomq._utils.text import pluralize
 from echomq.cli.doctor.collect import collect_snapshot
 from echomq.cli.doctor.diagnose import diagnose
 from echomq.cli.doctor.server_checks import connection_failure
 from echomq.cli.doctor.snapshot import Finding, Level, ServerLocation
 from echomq.cli.exit_codes import ExitCode
-from echomq.cli.options import server_of
-from echomq.cli.output import Plain, View
+from echomq.cli.options import JsonOption, UrlOption
+from echomq.cli.output import notice, print_json, print_lines, terminal_width
 from echomq.client.connections import ServerAddress
 from echomq.connector.address import parse_address
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError, ValidationError
-from echomq.protocol.keys import QueueKeys
+from echomq.protocol.keys import check_queue
 
-__all__ = ["doctor"]
-
-_NARROWEST: Final = 40
+__all__ = ["EXAMPLES", "doctor"]
 
 
-def doctor(url: str | None, environ: Mapping[str, str], queue: str | None, view: View) -> int:
-    """Look at the server of an address and say what was found. 1 when there is a problem, no connection included.
+EXAMPLES: Final = ("echomq doctor", "echomq doctor --url valkey://10.0.0.5 --json | jq .problems")
+_MIN_MESSAGE_WIDTH: Final = 40
 
-    Without an address that is the embedded server, which is started or joined. Writes nothing but the deployment's
-    version where there is none, as every connection does. Raises `ValidationError` for an address or a name that cannot be.
+
+def doctor(
+    *,
+    queue: Annotated[
+        str | None, typer.Option(envvar="ECHOMQ_QUEUE", metavar="NAME", help="Check ACL permissions for this queue.")
+    ] = None,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> ExitCode:
+    """Check a server's configuration and suggest fixes.
+
+    Checks connectivity, compatibility, the native module, ACL permissions and settings that can lose jobs. Exits with
+    code 1 if it finds a problem. It does not change any settings or jobs.
     """
-    name = server_of(url, environ)
     if queue is not None:
-        QueueKeys(queue)
-    findings = _look(ServerAddress(url, home=None, environ=environ), name, queue, is_embedded=url is None)
+        check_queue(queue)
+    with contextlib.closing(ServerAddress(url, home=None, environ=os.environ)) as address:
+        server = str(address)
+        findings = _run_checks(address, queue, is_embedded=url is None)
+
     levels = Counter(finding.level for finding in findings)
-    _show(findings, {"server": name, "problems": levels[Level.PROBLEM], "notes": levels[Level.NOTE]}, view)
-    return ExitCode.FAILED if levels[Level.PROBLEM] else ExitCode.OK
+    problems, notes = levels[Level.PROBLEM], levels[Level.NOTE]
+    if json:
+        checks = [asdict(finding) for finding in findings]
+        print_json({"ok": not problems, "server": server, "problems": problems, "notes": notes, "checks": checks})
+    else:
+        print_lines(_format_findings(findings, terminal_width()))
+        notice(f"{pluralize(problems, 'problem')}, {pluralize(notes, 'note')}")
+    return ExitCode.FAILED if problems else ExitCode.OK
 
 
-def _look(address: ServerAddress, name: str, queue: str | None, *, is_embedded: bool) -> list[Finding]:
-    """Return all findings, or the one that nothing can be found."""
+def _run_checks(address: ServerAddress, queue: str | None, *, is_embedded: bool) -> list[Finding]:
+    server = str(address)
     try:
         url = address.resolve()
-        # Whatever the deployment's version is, it is a finding here and no reason to stay away.
-        options = ConnectionOptions(url=url, accepted_versions=("*",))
-        with SyncConnector.connect(options) as client:
-            place = ServerLocation(name=name, address=parse_address(url), is_embedded=is_embedded)
-            return diagnose(collect_snapshot(client, place, queue=queue))
+        # Accept any protocol version, so that a mismatch becomes a finding instead of failing the handshake.
+        with SyncConnector.connect(ConnectionOptions(url=url, accepted_versions=("*",))) as connector:
+            location = ServerLocation(name=server, address=parse_address(url), is_embedded=is_embedded)
+            return diagnose(collect_snapshot(connector, location, queue=queue))
     except ValidationError:
         raise
     except EchoMQError as error:
-        return [connection_failure(name, error)]
-    finally:
-        address.close()
+        return [connection_failure(server, error)]
 
 
-def _show(findings: Sequence[Finding], head: Mapping[str, Plain], view: View) -> None:
-    if view.is_json:
-        view.record({"ok": not head["problems"], **head, "checks": [_plain(finding) for finding in findings]})
-        return
-    width = max(len(finding.check) for finding in findings)
-    view.lines({}, "", [line for finding in findings for line in _lines(finding, width, view.columns)])
-    view.say(f"echomq: {_count(head['problems'], 'problem')}, {_count(head['notes'], 'note')}")
-
-
-def _plain(finding: Finding) -> dict[str, Plain]:
-    return {
-        "check": finding.check,
-        "level": str(finding.level),
-        "says": finding.message,
-        "todo": finding.actions,
-        "facts": finding.facts,
-    }
-
-
-def _lines(finding: Finding, width: int, most: int | None) -> list[str]:
-    """Return the line of a finding, folded where it is too long for a terminal, and one for each thing to do.
-
-    What is to be done may hold a command, which must stay in one piece.
-    """
-    head = f"{finding.level:7}  {finding.check:{width}}  "
-    space = " " * len(head)
-    says = [finding.message] if most is None else wrap(finding.message, max(most - len(head), _NARROWEST))
-    return [head + says[0], *(space + line for line in says[1:]), *(f"{space}- {step}" for step in finding.actions)]
-
-
-def _count(count: Plain, what: str) -> str:
-    return f"{count or 'no'} {what}{'' if count == 1 else 's'}"
+def _format_findings(findings: Sequence[Finding], width: int | None) -> Iterator[str]:
+    name_width = max(len(finding.check) for finding in findings)
+    for finding in findings:
+        prefix = f"{finding.level:7}  {finding.check:{name_width}}  "
+        indent = " " * len(prefix)
+        if width is None:
+            yield prefix + finding.message
+        else:
+            wrap_at = max(width, len(prefix) + _MIN_MESSAGE_WIDTH)
+            yield from textwrap.wrap(finding.message, wrap_at, initial_indent=prefix, subsequent_indent=indent)
+        # Actions are never wrapped, because they contain commands to copy.
+        yield from (f"{indent}- {action}" for action in finding.actions)

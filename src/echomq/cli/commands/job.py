@@ -1,56 +1,46 @@
-"""The arguments of `echomq job`.
+"""The `echomq job` commands."""
 
-`echomq job …`: one job, or some of a queue's jobs. Each verb returns the exit code.
-
-`echomq job cancel`: a job is taken back, as `JobHandle.cancel` does it. The verb returns the exit code.
-
-`echomq job list`: the jobs of one state, with what a person looks for in them. Returns the exit code.
-
-What waits in lanes is pending too, so it follows what waits in none, one lane after the other. Many rows are read at a
-time, and no long payload travels, since it tells only the task's name here.
-
-`echomq job retry`: dead jobs run again, one or all that failed. Each verb returns the exit code.
-
-A job that somebody cancelled is dead as well, and whoever repeats what failed does not mean it. For one that expired it
-is too late. So all means those that failed, unless told otherwise.
-"""
-
-import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Annotated, Final, assert_never
 
 import typer
 
 from echomq._utils.text import pluralize
-from echomq.cli.exit_codes import ExitCode
-from echomq.cli.lookup import (
-    Asker,
-    hint,
-    hint_at_lanes,
-    instant_of,
-    is_known,
-    say_how_to_repeat,
-    say_unknown_lane,
-    set_of,
+from echomq.app import EchoMQ
+from echomq.cli.base import command, command_group, suggest_idempotent_retry
+from echomq.cli.exit_codes import CommandError, ExitCode
+from echomq.cli.lookup import job_not_found, suggestion, warn_if_lane_unknown, warn_if_queue_unknown
+from echomq.cli.options import (
+    JobIdArgument,
+    JobIdOption,
+    JsonOption,
+    LaneOption,
+    LimitOption,
+    MaxAttemptsOption,
+    QueueArgument,
+    UrlOption,
+    YesOption,
+    read_payload,
 )
-from echomq.cli.options import Json, Limit, Queue, Url, Yes, end_with, examples, noun, on_queue, variable_of
-from echomq.cli.output import Plain, View, as_json_bytes, created_at, instant
+from echomq.cli.output import (
+    Record,
+    bytes_fields,
+    confirm,
+    format_created_at,
+    format_timestamp,
+    notice,
+    notice_truncated,
+    print_json,
+    print_lines,
+    print_record,
+    print_table,
+)
 from echomq.client._sync.jobs import SyncJobs
-from echomq.errors import (
-    CANCELLED,
-    EXPIRED,
-    EchoMQError,
-    InvalidNameError,
-    OutcomeUnknownError,
-    ValidationError,
-    parse_dead_reason,
-)
+from echomq.errors import CANCELLED, EXPIRED, ValidationError, parse_dead_reason
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import check_lane
-from echomq.protocol.limits import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
+from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import (
-    Absent,
     AlreadyDead,
     BrowsedJob,
     Cancelled,
@@ -58,645 +48,396 @@ from echomq.protocol.records import (
     Corrupt,
     Duplicate,
     Enqueued,
-    Failed,
     Finished,
     Gone,
     JobSummary,
-    LaneInfo,
     Locked,
     Logs,
     NotDead,
-    Removed,
-    Reprocessed,
     Scheduled,
     StoredJob,
-    Waiting,
 )
 from echomq.protocol.states import JobState, SetName
-from echomq.protocol.transitions.lanes import get_lane, lanes
-from echomq.protocol.transitions.queries import browse
 from echomq.tasks.serialization.envelope import peek_task_name
 
-__all__ = [
-    "add",
-    "cancel",
-    "job_app",
-    "list_jobs",
-    "logs",
-    "no_such",
-    "remove",
-    "retry",
-    "retry_all",
-    "say_locked",
-    "show",
-    "state",
-]
+__all__ = ["group"]
 
 
-_RUNS_ON: Final = (
-    "echomq: it was running: its worker finds out as it renews the lease, and cancels a coroutine then, while a plain"
-    " function runs to its end; the result is refused (`echomq job cancel` tells its handler at once)"
-)
+group = command_group("job", "Enqueue, inspect, cancel and retry jobs.")
+
+_SETS_BY_STATE: Final = {
+    **{name.value: name for name in SetName},
+    "scheduled": SetName.SCHEDULE,
+    "waiting": SetName.PENDING,
+    "running": SetName.ACTIVE,
+}
+_MAX_LISTED_PAYLOAD_BYTES: Final = 64 * 1024  # Listings only need the payload for the task name.
+_MAX_LISTED_ERROR_BYTES: Final = 1024 * 1024
+_REASON_PREFIX_BYTES: Final = 32  # Enough to recognize the "cancelled:" and "expired:" prefixes.
 
 
+@command(group, examples=["echomq job add mail '{\"to\": 7}'", "echomq job add mail - < payload.bin"])
 def add(
-    jobs: SyncJobs,
-    view: View,
-    payload: bytes,
+    queue: QueueArgument,
+    payload: Annotated[str, typer.Argument(metavar="PAYLOAD", help="Raw payload, or - to read it from stdin.")] = "",
     *,
-    job: str | None = None,
-    delay_ms: int | None = None,
-    lane: str | None = None,
-    max_attempts: int | None = None,
-) -> int:
-    """Add a job, in a lane or in none: ready at once, or after a delay. With an id of yours twice is once.
-
-    The id is known before anything is sent. So who was not told what became of it can repeat it with that id.
-    """
-    jid = jobs.mint() if job is None else JobId.parse(job)
-    answer: Enqueued | Scheduled | Duplicate
-    try:
-        if delay_ms is None:
-            answer = jobs.enqueue(payload, job_id=jid, lane=lane, max_attempts=max_attempts)
-        else:
-            answer = jobs.enqueue_in(payload, job_id=jid, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts)
-    except OutcomeUnknownError as error:
-        say_how_to_repeat(error, jid, view)
-        return ExitCode.FAILED
-    match answer:
-        case Enqueued():
-            word = "enqueued"
-        case Scheduled():
-            word = "scheduled"
-        case Duplicate():
-            word = "duplicate"
-        case _:
-            assert_never(answer)
-    view.record({"queue": jobs.queue, "job": str(jid), "answer": word})
-    return ExitCode.OK
-
-
-def show(jobs: SyncJobs, client: Asker, view: View, job: str) -> int:
-    """Show all that is stored about a job: its row, or its kept result once it has ended."""
-    jid = JobId.parse(job)
-    row = jobs.get_job(jid)
-    match row:
-        case StoredJob():
-            where = jobs.get_state(jid)
-            place = instant_of(client, jobs.keys, jid, where)
-            view.record({**_head(jobs, jid, where), **place, **_row_job(row)}, texts=["last_error"])
-            return ExitCode.OK
-        case Absent():
-            return _show_ending(jobs, client, view, jid)
-        case _:
-            assert_never(row)
-
-
-def state(jobs: SyncJobs, client: Asker, view: View, job: str) -> int:
-    """Show where a job is: one word."""
-    jid = JobId.parse(job)
-    word = str(jobs.get_state(jid))
-    if word == JobState.ABSENT and isinstance(jobs.get_result(jid), Finished):
-        word = "completed"
-    if view.is_json:
-        view.record({"queue": jobs.queue, "job": str(jid), "state": word})
-    else:
-        view.lines({}, "", [word])
-    return ExitCode.PRECONDITION_FAILED if word == JobState.ABSENT else ExitCode.OK
-
-
-def logs(jobs: SyncJobs, client: Asker, view: View, job: str, *, limit: int) -> int:
-    """Show a job's last log lines, oldest first."""
-    jid = JobId.parse(job)
-    answer = jobs.logs(jid, count=1)
-    match answer:
-        case Logs(total=total):
-            found = jobs.logs(jid, start=max(total - limit, 0), count=min(limit, MAX_BATCH_SIZE))
-            lines = found.lines if isinstance(found, Logs) else ()
-            text = [line.decode("utf-8", "backslashreplace") for line in lines]
-            view.lines({"queue": jobs.queue, "job": str(jid), "total": total}, "lines", text)
-            if not total:
-                view.say(f"echomq: job {jid} has logged nothing")
-            return ExitCode.OK
-        case Gone():
-            if not isinstance(jobs.get_result(jid), Finished):
-                return no_such(jobs, client, view, jid)
-            view.lines({"queue": jobs.queue, "job": str(jid), "total": 0}, "lines", [])
-            view.say(f"echomq: job {jid} is completed, and what a job has logged is deleted when it completes")
-            return ExitCode.OK
-        case _:
-            assert_never(answer)
-
-
-def remove(jobs: SyncJobs, client: Asker, view: View, job: str, *, yes: bool) -> int:
-    """Delete a job from wherever it is, with its logs and result.
-
-    The worker of one that runs is not told, and finds out as it renews the lease.
-    """
-    jid = JobId.parse(job)
-    where = jobs.get_state(jid)
-    if where is JobState.ABSENT and isinstance(jobs.get_result(jid), Gone):
-        return no_such(jobs, client, view, jid)
-    if not view.may(f"delete job {jid} of {jobs.queue}, which is {where}", yes=yes):
-        return ExitCode.NOT_CONFIRMED
-    answer = jobs.remove(jid)
-    match answer:
-        case Removed():
-            view.record({"queue": jobs.queue, "job": str(jid), "removed": True})
-            if where is JobState.ACTIVE:
-                view.say(_RUNS_ON)
-            return ExitCode.OK
-        case Gone():
-            return no_such(jobs, client, view, jid)
-        case Locked():
-            return say_locked(view, jid)
-        case _:
-            assert_never(answer)
-
-
-def _head(jobs: SyncJobs, job: JobId, where: str) -> dict[str, Plain]:
-    return {"queue": jobs.queue, "job": str(job), "state": str(where), "created_at": created_at(job)}
-
-
-def _row_job(row: StoredJob) -> Mapping[str, Plain]:
-    return {
-        "attempts": row.attempts,
-        "max_attempts": row.max_attempts,
-        "unspent": row.uncounted or None,
-        "lane": row.lane,
-        "last_error": row.last_error,
-        "died_at": instant(row.died_at_ms),
-        **as_json_bytes("progress", row.progress),
-        **as_json_bytes("payload", row.payload),
-    }
-
-
-def _show_ending(jobs: SyncJobs, client: Asker, view: View, job: JobId) -> int:
-    ending = jobs.get_result(job)
-    match ending:
-        case Finished():
-            view.record(
-                {
-                    **_head(jobs, job, "completed"),
-                    "attempts": ending.attempts,
-                    "completed_at": instant(ending.completed_at_ms),
-                    **as_json_bytes("result", ending.result),
-                }
-            )
-            return ExitCode.OK
-        case Gone() | Failed() | Waiting():  # the latter two came and went between two questions
-            return no_such(jobs, client, view, job)
-        case _:
-            assert_never(ending)
-
-
-def no_such(jobs: SyncJobs, client: Asker, view: View, job: JobId) -> int:
-    """Say that there is no job of an id, and return the exit code of that."""
-    view.say(f"echomq: {jobs.queue} has no job {job}, and no kept result of it, on {client.server}")
-    return ExitCode.PRECONDITION_FAILED
-
-
-def say_locked(view: View, job: JobId) -> int:
-    """Say that a worker of another speaker holds a job, and return the exit code of that."""
-    view.say(f"echomq: a worker holds the lock of job {job}, so it stays: try again when that has expired")
-    return ExitCode.PRECONDITION_FAILED
-
-
-def cancel(jobs: SyncJobs, client: Asker, view: View, job: str, *, reason: str) -> int:
-    """Delete a job that waits, and have the worker of one that runs end it. What has ended is left as it is."""
-    jid = JobId.parse(job)
-    answer = jobs.cancel(jid, reason=reason)
-    match answer:
-        case Cancelled():
-            view.record({"queue": jobs.queue, "job": str(jid), "answer": "cancelled"})
-            view.say("echomq: it waited, and is deleted: it will not run")
-            return ExitCode.OK
-        case CancelRequested():
-            view.record({"queue": jobs.queue, "job": str(jid), "answer": "asked"})
-            view.say(
-                "echomq: it runs, and its worker is told to end it: then it is dead, as cancelled (`echomq job state`)"
-            )
-            return ExitCode.OK
-        case AlreadyDead():
-            view.say(f"echomq: job {jid} is dead already, and is left as it is")
-            return ExitCode.PRECONDITION_FAILED
-        case Gone():
-            if isinstance(jobs.get_result(jid), Finished):
-                view.say(f"echomq: job {jid} is completed already, and is left as it is")
-                return ExitCode.PRECONDITION_FAILED
-            return no_such(jobs, client, view, jid)
-        case Locked():
-            return say_locked(view, jid)
-        case _:
-            assert_never(answer)
-
-
-_LANES_MAX: Final = 100
-"""How many lanes are asked for their jobs in one round trip."""
-
-_PAYLOAD_BYTES_MAX: Final = 64 * 1024
-"""The longest payload that is read for the name of its task."""
-
-_ERROR_BYTES_MAX: Final = 1024 * 1024
-
-
-def list_jobs(
-    jobs: SyncJobs,
-    client: Asker,
-    view: View,
-    word: str,
-    *,
-    limit: int,
-    newest_first: bool | None,
-    lane: str | None = None,
-    lane_from: str = "",
-) -> int:
-    """List jobs of one set: pending and dead newest first, active and schedule soonest first, unless told otherwise.
-
-    With a lane: those that wait in it, which goes with pending alone; `lane_from` is the variable that named it, if one
-    did. Without one, pending are those in no lane, and then those in lanes, by the lanes' names.
-    """
-    name = set_of(word)
-    if lane is not None and lane_from and name is not SetName.PENDING:
-        raise ValidationError(
-            f"{lane_from} names the lane {lane}, and a lane goes with what is pending only: take {lane_from} out of the"
-            f" environment to list what is {word}"
-        )
-    most = limit + 1  # the one too many tells that there are more
-    found = _in_set(jobs, name, lane, most, newest_first=newest_first)
-    has_lanes = name is SetName.PENDING and lane is None
-    if has_lanes:
-        found += _in_lanes(jobs, client, most - len(found), newest_first=newest_first)
-    is_complete = len(found) <= limit
-    of_lane: dict[str, Plain] = {} if lane is None else {"lane": lane}
-    head: dict[str, Plain] = {"queue": jobs.queue, "state": str(name), **of_lane, "is_complete": is_complete}
-    view.rows(head, "jobs", _rows(jobs, view, name, found[:limit]), ends_in_text=name is SetName.DEAD)
-    if not found and lane is not None:
-        if is_known(client.run(get_lane(jobs.keys, lane))):
-            view.say(f"echomq: no job of {jobs.queue} waits in lane {lane}")
-        else:
-            say_unknown_lane(jobs.keys, lane, client, view)
-    elif not found:
-        view.say(f"echomq: no job of {jobs.queue} is in {name}")
-        hint(jobs.queue, client, view)
-    elif not is_complete:
-        view.say(f"echomq: there are more; these are {limit:,} (--limit)")
-        if has_lanes:
-            hint_at_lanes(jobs.keys, "what waits in lanes is listed last", client, view)
-    return ExitCode.OK
-
-
-def _in_set(
-    jobs: SyncJobs,
-    name: SetName,
-    lane: str | None,
-    most: int,
-    *,
-    newest_first: bool | None,
-    after: BrowsedJob | None = None,
-) -> list[BrowsedJob]:
-    """Return up to `most` jobs of a set or a lane, page by page."""
-    found: list[BrowsedJob] = []
-    while len(found) < most:
-        size = min(most - len(found), MAX_BATCH_SIZE)
-        page = jobs.browse(name, lane=lane, limit=size, newest_first=newest_first, after=after)
-        found += page.jobs
-        after = page.after
-        if after is None:
-            break
-    return found
-
-
-def _in_lanes(jobs: SyncJobs, client: Asker, most: int, *, newest_first: bool | None) -> list[BrowsedJob]:
-    """Return up to `most` jobs that wait in lanes, one lane after the other. Many lanes are asked in one round trip."""
-    found: list[BrowsedJob] = []
-    cursor: str | None = None
-    while len(found) < most:
-        page = client.run(lanes(jobs.keys, cursor=cursor, limit=_LANES_MAX))
-        found += _in_these(jobs, client, page.lanes, most - len(found), newest_first=newest_first)
-        cursor = page.cursor
-        if cursor is None or not any(info.depth or info.in_flight for info in page.lanes):
-            break  # lanes that have settings only come last
-    return found
-
-
-def _in_these(
-    jobs: SyncJobs, client: Asker, infos: Sequence[LaneInfo], most: int, *, newest_first: bool | None
-) -> list[BrowsedJob]:
-    wanted: dict[str, int] = {}
-    for info in infos:
-        if info.depth and most > 0 and _can_be_named(info.lane):
-            wanted[info.lane] = min(info.depth, most)
-            most -= wanted[info.lane]
-    calls = [
-        browse(jobs.keys, SetName.PENDING, lane=lane, limit=min(size, MAX_BATCH_SIZE), newest_first=newest_first)
-        for lane, size in wanted.items()
-    ]
-    found: list[BrowsedJob] = []
-    for (lane, size), page in zip(wanted.items(), client.run_all(calls) if calls else (), strict=True):
-        if isinstance(page, EchoMQError):
-            raise page
-        found += page.jobs
-        if page.after is not None:
-            rest = size - len(page.jobs)
-            found += _in_set(jobs, SetName.PENDING, lane, rest, newest_first=newest_first, after=page.after)
-    return found
-
-
-def _can_be_named(lane: str) -> bool:
-    """Say whether a lane can be asked for: other speakers may have others, which `lane list` shows."""
-    try:
-        check_lane(lane)
-    except InvalidNameError:
-        return False
-    return True
-
-
-def _rows(jobs: SyncJobs, view: View, name: SetName, found: Sequence[BrowsedJob]) -> list[dict[str, Plain]]:
-    told = jobs.get_summaries(
-        [one.job_id for one in found],
-        error_bytes=_ERROR_BYTES_MAX if name is SetName.DEAD else 0,
-        payload_bytes=_PAYLOAD_BYTES_MAX,
-    )
-    return [_row_job_list(view, name, one, about) for one, about in zip(found, told, strict=True)]
-
-
-def _row_job_list(view: View, name: SetName, one: BrowsedJob, about: JobSummary | Gone | Corrupt) -> dict[str, Plain]:
-    """Return what is told of a job: of a ghost, and of one whose row is damaged, only where it is."""
-    known = about if isinstance(about, JobSummary) else JobSummary(one.job_id, 0)
-    row: dict[str, Plain] = {
-        "job": str(one.job_id),
-        "task": peek_task_name(known.payload),
-        "lane": known.lane,
-        "created_at": created_at(one.job_id),
-    }
-    match name:
-        case SetName.PENDING:
-            pass
-        case SetName.SCHEDULE:
-            row["due_at"] = instant(one.at_ms)
-        case SetName.ACTIVE:
-            row["lease_ends_at"] = instant(one.at_ms)
-        case SetName.DEAD:
-            row["died_at"] = instant(known.died_at_ms)
-            row["attempts"] = known.attempts if known is about else None
-            row["error"] = known.error if view.is_json else _first_line(known.error)
-        case _:
-            assert_never(name)
-    return row
-
-
-def _first_line(error: str | None) -> str:
-    """Return the line of an error that stands for all of it: workers write type and message there."""
-    return next(iter((error or "").strip().splitlines()), "")
-
-
-_WORD_BYTES: Final = 32
-"""How much of an error is read to tell whether it is one: more than the longest word and a colon."""
-
-
-def retry(jobs: SyncJobs, client: Asker, view: View, job: str, *, fresh: bool) -> int:
-    """Make a dead job ready again, however it ended: it was named."""
-    jid = JobId.parse(job)
-    answer = jobs.reprocess(jid, reset_attempts=fresh)
-    match answer:
-        case Reprocessed():
-            view.record({"queue": jobs.queue, "job": str(jid), "ready": True})
-            return ExitCode.OK
-        case NotDead():
-            view.say(f"echomq: job {jid} is {jobs.get_state(jid)} and not dead, so there is nothing to retry")
-            return ExitCode.PRECONDITION_FAILED
-        case Gone():
-            return no_such(jobs, client, view, jid)
-        case _:
-            assert_never(answer)
-
-
-def retry_all(jobs: SyncJobs, view: View, *, fresh: bool, yes: bool, cancelled: bool = False) -> int:
-    """Make all dead jobs ready again that failed, oldest first; with `cancelled` those too that somebody cancelled.
-
-    What is cancelled between the question and the retry stays dead as well: the server judges each job as it moves it.
-    """
-    found = _count(jobs)
-    due = found[""] + (found[CANCELLED] if cancelled else 0)
-    spared = (EXPIRED,) if cancelled else (CANCELLED, EXPIRED)
-    if due and not view.may(_question(jobs.queue, found, due, spared), yes=yes):
-        return ExitCode.NOT_CONFIRMED
-    count = 0
-    after: JobId | None = None
-    while due:
-        step = jobs.reprocess_many(limit=MAX_BATCH_SIZE, after=after, reset_attempts=fresh, skip_reasons=spared)
-        count += step.count
-        after = step.after
-        if after is None:
-            break
-    left: dict[str, Plain] = {f"{word}_left": found[word] for word in spared if found[word] or view.is_json}
-    view.record({"queue": jobs.queue, "ready": count, **left})
-    if CANCELLED in spared and found[CANCELLED]:
-        view.say("echomq: what was cancelled stays dead: --cancelled runs that again too")
-    return ExitCode.OK
-
-
-def _count(jobs: SyncJobs) -> Counter[str]:
-    """Count the dead jobs by how they ended, under the words of `deaths`, and those that failed under none."""
-    found = Counter[str]()
-    after: BrowsedJob | None = None
-    while True:
-        page = jobs.browse(SetName.DEAD, limit=MAX_BATCH_SIZE, newest_first=False, after=after)
-        for told in jobs.get_summaries([one.job_id for one in page.jobs], error_bytes=_WORD_BYTES):
-            if isinstance(told, JobSummary):
-                death = parse_dead_reason(told.error or "")
-                found["" if death is None else death.kind] += 1
-        after = page.after
-        if after is None:
-            return found
-
-
-def _question(queue: str, found: Counter[str], due: int, spared: Sequence[str]) -> str:
-    again = f"run {pluralize(due, 'dead job')} of {queue} again"
-    if CANCELLED not in spared and found[CANCELLED]:
-        again += f", of which {found[CANCELLED]:,} {_was(found[CANCELLED])} cancelled"
-    staying = [f"{found[word]:,} {word}" for word in spared if found[word]]
-    if staying:
-        again += f" (not the {' and '.join(staying)})"
-    return again
-
-
-def _was(count: int) -> str:
-    return "was" if count == 1 else "were"
-
-
-job_app = noun("job", "One job of a queue, or some of its jobs.")
-
-Id = Annotated[str, typer.Argument(metavar="ID", help="The job's id, JOB and 11 characters.", show_default=False)]
-Fresh = Annotated[
-    bool,
-    typer.Option("--fresh", envvar="ECHOMQ_FRESH", help="Give it all its attempts again, and not one more."),
-]
-
-
-@job_app.command("add", epilog=examples("echomq job add mail '{\"to\": 7}'", "echomq job add mail - < payload.bin"))
-def add_command(
-    queue: Queue,
-    *,
-    payload: Annotated[
-        str, typer.Argument(metavar="PAYLOAD", help="The payload as text; - reads it from standard input.")
-    ] = "",
-    job: Annotated[
-        str | None,
-        typer.Option("--id", envvar="ECHOMQ_ID", help="An id of yours: a second time changes nothing."),
-    ] = None,
+    raw_id: JobIdOption = None,
     delay_ms: Annotated[
-        int | None, typer.Option(min=0, envvar="ECHOMQ_DELAY_MS", help="Run it after so many milliseconds.")
+        int | None, typer.Option(min=0, envvar="ECHOMQ_DELAY_MS", help="Delay the job by this many milliseconds.")
     ] = None,
-    lane: Annotated[
-        str | None, typer.Option(envvar="ECHOMQ_LANE", help="Whose lane it waits in; without it, in none.")
-    ] = None,
-    max_attempts: Annotated[
-        int | None, typer.Option(min=1, envvar="ECHOMQ_MAX_ATTEMPTS", help="A cap of its own.")
-    ] = None,
-    url: Url = None,
-    json: Json = False,
+    lane: LaneOption = None,
+    max_attempts: MaxAttemptsOption = None,
+    url: UrlOption = None,
+    json: JsonOption = False,
 ) -> None:
-    """Add a job to a queue."""
-    view = View.of_terminal(is_json=json)
-    on_queue(
-        url,
-        queue,
-        lambda jobs, _client: add(
-            jobs, view, _payload(payload), job=job, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts
-        ),
-    )
+    """Enqueue a job with a raw payload."""
+    with EchoMQ(url) as app:
+        jobs, data = app.jobs_sync(queue), read_payload(payload)
+        job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)
+        verdict: Enqueued | Scheduled | Duplicate
+        with suggest_idempotent_retry(job_id):
+            if delay_ms is None:
+                verdict = jobs.enqueue(data, job_id=job_id, lane=lane, max_attempts=max_attempts)
+            else:
+                verdict = jobs.enqueue_in(data, job_id=job_id, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts)
+        status = {Enqueued: "enqueued", Scheduled: "scheduled", Duplicate: "duplicate"}[type(verdict)]
+        print_record({"queue": queue, "job_id": str(job_id), "status": status}, json=json)
 
 
-@job_app.command(
-    "show", epilog=examples("echomq job show mail JOB0NgWefAEJfs", "echomq job show mail JOB0NgWefAEJfs --json")
-)
-def show_command(queue: Queue, job: Id, *, url: Url = None, json: Json = False) -> None:
-    """Show all that is stored about a job, or its kept result once it has ended."""
-    view = View.of_terminal(is_json=json)
-    on_queue(url, queue, lambda jobs, client: show(jobs, client, view, job))
+@command(group, examples=["echomq job show mail JOB0NgWefAEJfs", "echomq job show mail JOB0NgWefAEJfs --json"])
+def show(queue: QueueArgument, raw_id: JobIdArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Show a job, or its stored result if it has completed."""
+    job_id = JobId.parse(raw_id)
+    record: Record = {"queue": queue, "job_id": str(job_id), "created_at": format_created_at(job_id)}
+    with EchoMQ(url) as app:
+        jobs = app.jobs_sync(queue)
+        if isinstance(job := jobs.get_job(job_id), StoredJob):
+            job_state = jobs.get_state(job_id)
+            record["state"] = str(job_state)
+            if job_state is JobState.SCHEDULED:
+                record["due_at"] = format_timestamp(app.inspector_sync().due_at_ms(queue, job_id))
+            elif job_state is JobState.ACTIVE:
+                record["lease_expires_at"] = format_timestamp(app.inspector_sync().lease_expires_at_ms(queue, job_id))
+            record |= {
+                "attempts": job.attempts,
+                "max_attempts": job.max_attempts,
+                "uncounted_attempts": job.uncounted or None,
+                "lane": job.lane,
+                "last_error": job.last_error,
+                "died_at": format_timestamp(job.died_at_ms),
+                **bytes_fields("progress", job.progress),
+                **bytes_fields("payload", job.payload),
+            }
+        elif isinstance(result := jobs.get_result(job_id), Finished):
+            record |= {
+                "state": "completed",
+                "attempts": result.attempts,
+                "completed_at": format_timestamp(result.completed_at_ms),
+                **bytes_fields("result", result.result),
+            }
+        else:
+            raise job_not_found(app, queue, job_id)
+    print_record(record, json=json, multiline=["last_error"])
 
 
-@job_app.command(
-    "state", epilog=examples("echomq job state mail JOB0NgWefAEJfs", "echomq job state mail JOB0NgWefAEJfs --json")
-)
-def state_command(queue: Queue, job: Id, *, url: Url = None, json: Json = False) -> None:
-    """Show where a job is, in one word."""
-    view = View.of_terminal(is_json=json)
-    on_queue(url, queue, lambda jobs, client: state(jobs, client, view, job))
+@command(group, examples=["echomq job state mail JOB0NgWefAEJfs", "echomq job state mail JOB0NgWefAEJfs --json"])
+def state(queue: QueueArgument, raw_id: JobIdArgument, *, url: UrlOption = None, json: JsonOption = False) -> ExitCode:
+    """Print the state of a job."""
+    job_id = JobId.parse(raw_id)
+    with EchoMQ(url) as app:
+        job_state = _get_state(app.jobs_sync(queue), job_id)
+    if json:
+        print_json({"queue": queue, "job_id": str(job_id), "state": job_state})
+    else:
+        print_lines([job_state])
+    return ExitCode.PRECONDITION_FAILED if job_state == JobState.ABSENT else ExitCode.OK
 
 
-@job_app.command(
-    epilog=examples("echomq job logs mail JOB0NgWefAEJfs", "echomq job logs mail JOB0NgWefAEJfs --limit 5")
-)
-def logs_command(queue: Queue, job: Id, *, limit: Limit = 100, url: Url = None, json: Json = False) -> None:
-    """Show a job's last log lines, oldest first."""
-    view = View.of_terminal(is_json=json)
-    on_queue(url, queue, lambda jobs, client: logs(jobs, client, view, job, limit=limit))
-
-
-@job_app.command(
-    "list", epilog=examples("echomq job list mail --lane acme", "echomq job list mail dead --limit 1000 --json")
-)
-def list_(
-    context: typer.Context,
-    queue: Queue,
+@command(group, examples=["echomq job logs mail JOB0NgWefAEJfs", "echomq job logs mail JOB0NgWefAEJfs --limit 5"])
+def logs(
+    queue: QueueArgument,
+    raw_id: JobIdArgument,
     *,
-    in_state: Annotated[
-        str, typer.Argument(metavar="STATE", help="pending, active, scheduled or dead.", envvar="ECHOMQ_STATE")
+    limit: LimitOption = 100,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Print a job's most recent log lines, oldest first."""
+    job_id = JobId.parse(raw_id)
+    with EchoMQ(url) as app:
+        jobs = app.jobs_sync(queue)
+        page = jobs.logs(job_id, count=1)
+        if isinstance(page, Logs):
+            page = jobs.logs(job_id, start=max(page.total - limit, 0), count=min(limit, MAX_BATCH_SIZE))
+        if isinstance(page, Logs):
+            total, lines = page.total, [line.decode("utf-8", "backslashreplace") for line in page.lines]
+            if not total:
+                notice(f"job {job_id} has no log lines")
+        elif _has_completed(jobs, job_id):
+            total, lines = 0, []
+            notice(f"the logs of job {job_id} were deleted when it completed")
+        else:
+            raise job_not_found(app, queue, job_id)
+    if json:
+        print_json({"queue": queue, "job_id": str(job_id), "total": total, "lines": lines})
+    else:
+        print_lines(lines)
+
+
+@command(group, "list", examples=["echomq job list mail --lane acme", "echomq job list mail dead --limit 1000 --json"])
+def list_jobs(
+    context: typer.Context,
+    queue: QueueArgument,
+    job_state: Annotated[
+        str, typer.Argument(metavar="STATE", envvar="ECHOMQ_STATE", help="pending, active, scheduled or dead.")
     ] = "pending",
+    *,
     lane: Annotated[
-        str | None, typer.Option(envvar="ECHOMQ_LANE", help="Those that wait in this lane; pending only.")
+        str | None, typer.Option(envvar="ECHOMQ_LANE", help="Only list the pending jobs of this lane.")
     ] = None,
-    limit: Limit = 100,
+    limit: LimitOption = 100,
     newest_first: Annotated[
         bool | None,
         typer.Option(
             "--newest-first/--oldest-first",
             envvar="ECHOMQ_NEWEST_FIRST",
-            help="In which order. Left out: pending and dead newest first, active and scheduled soonest first.",
+            help="Sort order. Defaults to newest first for pending and dead jobs, and soonest first otherwise.",
         ),
     ] = None,
-    url: Url = None,
-    json: Json = False,
+    url: UrlOption = None,
+    json: JsonOption = False,
 ) -> None:
-    """List jobs of a queue that are in one state."""
-    view = View.of_terminal(is_json=json)
-    lane_from = variable_of(context, "lane", "ECHOMQ_LANE")
-    on_queue(
-        url,
-        queue,
-        lambda jobs, client: list_jobs(
-            jobs, client, view, in_state, limit=limit, newest_first=newest_first, lane=lane, lane_from=lane_from
-        ),
-    )
+    """List the jobs in a given state."""
+    set_name = _parse_state(job_state)
+    if lane is not None and set_name is not SetName.PENDING:
+        source = context.get_parameter_source("lane")
+        option = "ECHOMQ_LANE" if source is not None and source.name == "ENVIRONMENT" else "--lane"
+        raise ValidationError(f"{option} only applies to pending jobs; remove it to list {job_state} jobs")
+
+    with EchoMQ(url) as app:
+        inspector = app.inspector_sync()
+        # Fetch one extra job to find out whether there are more.
+        entries = inspector.list_jobs(queue, set_name, lane=lane, limit=limit + 1, newest_first=newest_first)
+        entries, is_complete = entries[:limit], len(entries) <= limit
+        summaries = app.jobs_sync(queue).get_summaries(
+            [entry.job_id for entry in entries],
+            error_bytes=_MAX_LISTED_ERROR_BYTES if set_name is SetName.DEAD else 0,
+            payload_bytes=_MAX_LISTED_PAYLOAD_BYTES,
+        )
+        rows = [
+            _job_row(set_name, entry, summary, json=json) for entry, summary in zip(entries, summaries, strict=True)
+        ]
+        metadata: Record = {"queue": queue, "state": job_state, "lane": lane, "is_complete": is_complete}
+        print_table("jobs", rows, metadata, json=json, fit_last_column=set_name is SetName.DEAD)
+
+        if not is_complete:
+            notice_truncated(limit)
+            if set_name is SetName.PENDING and lane is None and (lane_count := inspector.count_lanes(queue)):
+                notice(f"jobs in {pluralize(lane_count, 'lane')} are listed last; see `echomq lane list {queue}`")
+        elif not rows and lane is None:
+            notice(f"no {job_state} jobs in queue {queue}")
+            warn_if_queue_unknown(app, queue)
+        elif not rows and lane and not warn_if_lane_unknown(app, queue, app.lanes_sync(queue).get(lane)):
+            notice(f"no pending jobs in lane {lane} of queue {queue}")
 
 
-@job_app.command(
-    epilog=examples(
-        "echomq job cancel mail JOB0NgWefAEJfs", "echomq job cancel mail JOB0NgWefAEJfs --reason 'sold out'"
-    )
+def _parse_state(text: str) -> SetName:
+    if text == "completed":
+        raise ValidationError("completed jobs are deleted and cannot be listed; use `echomq job show` to get a result")
+    if text == "failed":
+        raise ValidationError("failed jobs cannot be listed as such; use `scheduled` (awaiting a retry) or `dead`")
+    if text not in _SETS_BY_STATE:
+        raise ValidationError(
+            f"STATE must be pending, active, scheduled or dead, got {text!r}{suggestion(text, _SETS_BY_STATE)}"
+        )
+    return _SETS_BY_STATE[text]
+
+
+def _job_row(set_name: SetName, entry: BrowsedJob, verdict: JobSummary | Gone | Corrupt, *, json: bool) -> Record:
+    # A job whose row is missing or corrupt is still listed, with empty details.
+    summary = verdict if isinstance(verdict, JobSummary) else JobSummary(entry.job_id, 0)
+    row: Record = {
+        "job_id": str(entry.job_id),
+        "task": peek_task_name(summary.payload),
+        "lane": summary.lane,
+        "created_at": format_created_at(entry.job_id),
+    }
+    if set_name is SetName.SCHEDULE:
+        row["due_at"] = format_timestamp(entry.at_ms)
+    elif set_name is SetName.ACTIVE:
+        row["lease_expires_at"] = format_timestamp(entry.at_ms)
+    elif set_name is SetName.DEAD:
+        row["died_at"] = format_timestamp(summary.died_at_ms)
+        row["attempts"] = summary.attempts if summary is verdict else None
+        # The first line holds the exception type and message.
+        row["error"] = summary.error if json else (summary.error or "").strip().partition("\n")[0]
+    return row
+
+
+@command(
+    group,
+    examples=["echomq job cancel mail JOB0NgWefAEJfs", "echomq job cancel mail JOB0NgWefAEJfs --reason 'sold out'"],
 )
-def cancel_command(
-    queue: Queue,
-    job: Id,
+def cancel(
+    queue: QueueArgument,
+    raw_id: JobIdArgument,
     *,
     reason: Annotated[
-        str,
-        typer.Option(envvar="ECHOMQ_REASON", help="Why: it stands in the error of the dead job.", show_default=False),
+        str, typer.Option(envvar="ECHOMQ_REASON", help="Reason to record in the job's error.", show_default=False)
     ] = "",
-    url: Url = None,
-    json: Json = False,
+    url: UrlOption = None,
+    json: JsonOption = False,
 ) -> None:
-    """Take a job back: one that waits is deleted, one that runs is ended by its worker and dead then."""
-    view = View.of_terminal(is_json=json)
-    on_queue(url, queue, lambda jobs, client: cancel(jobs, client, view, job, reason=reason))
+    """Cancel a job.
+
+    A waiting job is deleted. An active job is stopped by its worker and then marked dead.
+    """
+    job_id = JobId.parse(raw_id)
+    with EchoMQ(url) as app:
+        jobs = app.jobs_sync(queue)
+        match verdict := jobs.cancel(job_id, reason=reason):
+            case Cancelled():
+                status, detail = "cancelled", "the job was deleted and will not run"
+            case CancelRequested():
+                status, detail = "requested", "the job is active; it will be marked dead once its worker stops it"
+            case AlreadyDead():
+                raise CommandError(f"job {job_id} is already dead")
+            case Gone() if _has_completed(jobs, job_id):
+                raise CommandError(f"job {job_id} has already completed")
+            case Gone():
+                raise job_not_found(app, queue, job_id)
+            case Locked():
+                raise _job_locked(job_id)
+            case _:
+                assert_never(verdict)
+    print_record({"queue": queue, "job_id": str(job_id), "status": status}, json=json)
+    notice(detail)
 
 
-@job_app.command(
-    epilog=examples("echomq job remove mail JOB0NgWefAEJfs", "echomq job remove mail JOB0NgWefAEJfs --yes")
-)
-def remove_command(queue: Queue, job: Id, *, yes: Yes = False, url: Url = None, json: Json = False) -> None:
-    """Delete a job from wherever it is, with its logs and its result. To end one that runs, cancel it."""
-    view = View.of_terminal(is_json=json)
-    on_queue(url, queue, lambda jobs, client: remove(jobs, client, view, job, yes=yes))
-
-
-@job_app.command(
-    "retry", epilog=examples("echomq job retry mail JOB0NgWefAEJfs", "echomq job retry mail --all --fresh")
-)
-def retry_command(
-    queue: Queue,
+@command(group, examples=["echomq job remove mail JOB0NgWefAEJfs", "echomq job remove mail JOB0NgWefAEJfs --yes"])
+def remove(
+    queue: QueueArgument,
+    raw_id: JobIdArgument,
     *,
-    job: Annotated[str | None, typer.Argument(metavar="[ID]", help="The job's id.", show_default=False)] = None,
-    every: Annotated[
-        bool,
-        typer.Option("--all", envvar="ECHOMQ_ALL", help="All that failed: no cancelled jobs, and no expired ones."),
+    yes: YesOption = False,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Delete a job with its logs and result.
+
+    To stop an active job promptly, use `echomq job cancel` instead.
+    """
+    job_id = JobId.parse(raw_id)
+    with EchoMQ(url) as app:
+        jobs = app.jobs_sync(queue)
+        job_state = _get_state(jobs, job_id)
+        if job_state == JobState.ABSENT:
+            raise job_not_found(app, queue, job_id)
+        confirm(f"delete {job_state} job {job_id} from queue {queue}", yes=yes)
+        verdict = jobs.remove(job_id)
+        if isinstance(verdict, Gone):
+            raise job_not_found(app, queue, job_id)
+        if isinstance(verdict, Locked):
+            raise _job_locked(job_id)
+    print_record({"queue": queue, "job_id": str(job_id), "removed": True}, json=json)
+    if job_state == JobState.ACTIVE:
+        notice(
+            "the job was active. An async task is cancelled at the next lease renewal; a sync task runs to completion"
+            " and its result is discarded"
+        )
+
+
+@command(group, examples=["echomq job retry mail JOB0NgWefAEJfs", "echomq job retry mail --all --reset-attempts"])
+def retry(
+    queue: QueueArgument,
+    raw_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="Id of the dead job.")] = None,
+    *,
+    all_jobs: Annotated[
+        bool, typer.Option("--all", envvar="ECHOMQ_ALL", help="Retry all dead jobs except cancelled and expired ones.")
     ] = False,
     cancelled: Annotated[
-        bool, typer.Option("--cancelled", envvar="ECHOMQ_CANCELLED", help="With --all: the cancelled ones too.")
+        bool, typer.Option("--cancelled", envvar="ECHOMQ_CANCELLED", help="With --all, also retry cancelled jobs.")
     ] = False,
-    fresh: Fresh = False,
-    yes: Yes = False,
-    url: Url = None,
-    json: Json = False,
+    reset_attempts: Annotated[
+        bool,
+        typer.Option("--reset-attempts", envvar="ECHOMQ_RESET_ATTEMPTS", help="Restore the full number of attempts."),
+    ] = False,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    json: JsonOption = False,
 ) -> None:
-    """Make a dead job ready again, or all that failed. Without --fresh, one that used up its attempts gets one more."""
-    view = View.of_terminal(is_json=json)
-    if job is not None and not every:
-        on_queue(url, queue, lambda jobs, client: retry(jobs, client, view, job, fresh=fresh))
-    if job is None and every:
-        on_queue(url, queue, lambda jobs, _client: retry_all(jobs, view, fresh=fresh, cancelled=cancelled, yes=yes))
-    end_with(_refuse_retry)
+    """Retry one dead job, or all of them.
+
+    Without --reset-attempts, a job that has exhausted its attempts gets one more.
+    """
+    if all_jobs == (raw_id is not None):
+        raise ValidationError("specify either a job id or --all")
+    with EchoMQ(url) as app:
+        jobs = app.jobs_sync(queue)
+        if raw_id is None:
+            skip_reasons = (EXPIRED,) if cancelled else (CANCELLED, EXPIRED)
+            _retry_all(jobs, skip_reasons, reset_attempts=reset_attempts, yes=yes, json=json)
+            return
+        job_id = JobId.parse(raw_id)
+        verdict = jobs.reprocess(job_id, reset_attempts=reset_attempts)
+        if isinstance(verdict, NotDead):
+            raise CommandError(f"job {job_id} is {jobs.get_state(job_id)}; only dead jobs can be retried")
+        if isinstance(verdict, Gone):
+            raise job_not_found(app, queue, job_id)
+    print_record({"queue": queue, "job_id": str(job_id), "retried": True}, json=json)
 
 
-def _refuse_retry() -> int:
-    raise ValidationError("give either the ID of a job or --all")
+def _retry_all(jobs: SyncJobs, skip_reasons: Sequence[str], *, reset_attempts: bool, yes: bool, json: bool) -> None:
+    eligible = _count_dead_by_reason(jobs)
+    skipped = {reason: eligible.pop(reason, 0) for reason in skip_reasons}
+    retried = 0
+    if eligible:
+        action = f"retry {pluralize(eligible.total(), 'dead job')} in queue {jobs.queue}"
+        if eligible[CANCELLED]:
+            action += f", including {eligible[CANCELLED]:,} cancelled"
+        if exclusions := [f"{count:,} {reason}" for reason, count in skipped.items() if count]:
+            action += f" (skipping {' and '.join(exclusions)})"
+        confirm(action, yes=yes)
+
+        # The server applies `skip_reasons`, so jobs cancelled since the prompt stay dead too.
+        cursor: JobId | None = None
+        while True:
+            batch = jobs.reprocess_many(
+                limit=MAX_BATCH_SIZE, after=cursor, reset_attempts=reset_attempts, skip_reasons=skip_reasons
+            )
+            retried += batch.count
+            if (cursor := batch.after) is None:
+                break
+
+    record: Record = {"queue": jobs.queue, "retried": retried}
+    record |= {f"skipped_{reason}": count for reason, count in skipped.items() if count or json}
+    print_record(record, json=json)
+    if skipped.get(CANCELLED):
+        notice("pass --cancelled to retry cancelled jobs too")
 
 
-def _payload(text: str) -> bytes:
-    if text != "-":
-        return text.encode("utf-8", "surrogateescape")
-    # One byte over the limit is enough to be refused for its size.
-    return sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1)
+def _count_dead_by_reason(jobs: SyncJobs) -> Counter[str]:
+    counts = Counter[str]()
+    cursor: BrowsedJob | None = None
+    while True:
+        page = jobs.browse(SetName.DEAD, limit=MAX_BATCH_SIZE, newest_first=False, after=cursor)
+        for summary in jobs.get_summaries([entry.job_id for entry in page.jobs], error_bytes=_REASON_PREFIX_BYTES):
+            if isinstance(summary, JobSummary):
+                reason = parse_dead_reason(summary.error or "")
+                counts["failed" if reason is None else reason.kind] += 1
+        if (cursor := page.after) is None:
+            return counts
+
+
+def _get_state(jobs: SyncJobs, job_id: JobId) -> str:
+    job_state = jobs.get_state(job_id)
+    return "completed" if job_state is JobState.ABSENT and _has_completed(jobs, job_id) else str(job_state)
+
+
+def _has_completed(jobs: SyncJobs, job_id: JobId) -> bool:
+    # Completing a job deletes it, so a stored result is the only evidence.
+    return isinstance(jobs.get_result(job_id), Finished)
+
+
+def _job_locked(job_id: JobId) -> CommandError:
+    return CommandError(f"job {job_id} is locked by a worker; try again after the lock expires")

@@ -1,339 +1,242 @@
-"""The arguments of `echomq lane`.
+"""The `echomq lane` commands."""
 
-`echomq lane …`: the lanes of a queue. Each verb returns the exit code.
-
-Any name may be a lane's, also before a job is in it, so settings are made for whichever is named. Where nothing is
-known of it, the person is told which lane may have been meant.
-"""
-
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import StrEnum
 from itertools import islice
-from typing import Annotated, Final, assert_never
+from typing import Annotated, Final
 
 import typer
 
-from echomq.cli.exit_codes import ExitCode
-from echomq.cli.lookup import Asker, count_lanes, hint, hint_at_queue, is_known, say_unknown_lane, unknown_lane
+from echomq._utils.text import pluralize
+from echomq.app import EchoMQ
+from echomq.cli.base import command, command_group
+from echomq.cli.exit_codes import CommandError, ExitCode
+from echomq.cli.lookup import job_not_found, warn_if_lane_unknown, warn_if_queue_unknown
 from echomq.cli.options import (
-    Json,
-    Limit,
-    NumberOrNone,
-    Queue,
-    Url,
-    Yes,
-    examples,
-    noun,
-    number_or_none,
-    on_both,
-    on_lanes,
+    JobIdArgument,
+    JsonOption,
+    LimitOption,
+    OptionalIntArgument,
+    QueueArgument,
+    UrlOption,
+    YesOption,
+    parse_optional_int,
 )
-from echomq.cli.output import Plain, View, created_at, none_for_people
-from echomq.client._sync.jobs import SyncJobs
+from echomq.cli.output import (
+    Record,
+    confirm,
+    format_created_at,
+    format_limit,
+    notice,
+    notice_truncated,
+    print_record,
+    print_table,
+)
 from echomq.client._sync.lanes import SyncLanes
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import AlreadyInLane, Gone, LaneInfo, NotInLane, Reassigned
+from echomq.protocol.records import Gone, LaneInfo, NotInLane, Reassigned
 from echomq.protocol.states import JobState
 
-__all__ = ["Sort", "drain", "lane_app", "limit", "list_lanes", "move", "pause", "resume", "show", "weight"]
+__all__ = ["group"]
 
 
-READ_MAX: Final = 100_000
-"""How many lanes are read to sort them or to choose among them."""
+group = command_group("lane", "Inspect and configure the lanes of a queue.")
+
+LaneArgument = Annotated[str, typer.Argument(metavar="LANE", help="Lane name.")]
+
+_MAX_SCANNED_LANES: Final = 100_000  # Sorting and filtering happen on the client.
 
 
-class Sort(StrEnum):
-    """In which order lanes are listed."""
-
+class _SortOrder(StrEnum):
     NAME = "name"
     DEPTH = "depth"
     AGE = "age"
 
 
+@command(group, "list", examples=["echomq lane list mail --sort depth", "echomq lane list mail --paused --json"])
 def list_lanes(
-    lanes: SyncLanes,
-    client: Asker,
-    view: View,
+    queue: QueueArgument,
     *,
-    most: int,
-    sort: Sort = Sort.NAME,
-    paused: bool = False,
-    limited: bool = False,
-) -> int:
-    """List lanes: those with jobs that wait or run, by name, then those that have settings only.
+    limit: LimitOption = 100,
+    sort: Annotated[
+        _SortOrder, typer.Option(envvar="ECHOMQ_SORT", help="Sort by name, most waiting jobs, or oldest waiting job.")
+    ] = _SortOrder.NAME,
+    paused: Annotated[bool, typer.Option("--paused", envvar="ECHOMQ_PAUSED", help="Only list paused lanes.")] = False,
+    limited: Annotated[
+        bool, typer.Option("--limited", envvar="ECHOMQ_LIMITED", help="Only list lanes with a concurrency limit.")
+    ] = False,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """List the lanes that have jobs or settings."""
+    scan_limit = _MAX_SCANNED_LANES if paused or limited or sort is not _SortOrder.NAME else limit
+    with EchoMQ(url) as app:
+        lanes = app.lanes_sync(queue)
+        scanned = list(islice(lanes.list_all(limit=min(scan_limit + 1, MAX_BATCH_SIZE)), scan_limit + 1))
+        scanned, scanned_all = scanned[:scan_limit], len(scanned) <= scan_limit
+        matches = [info for info in scanned if (info.paused or not paused) and (info.limit is not None or not limited)]
+        if sort is _SortOrder.DEPTH:
+            matches.sort(key=lambda info: -info.depth)
+        elif sort is _SortOrder.AGE:
+            # Job ids sort by creation time. Lanes without waiting jobs go last.
+            matches.sort(key=lambda info: (info.oldest is None, bytes(info.oldest or b"")))
 
-    By depth, those where most jobs wait come first, by age those whose oldest job waits longest. `paused` and `limited`
-    leave out all that are not. To sort and to choose, the first `READ_MAX` lanes are read.
-    """
-    chooses = paused or limited
-    bound = READ_MAX if chooses or sort is not Sort.NAME else most
-    read = list(islice(lanes.list_all(limit=min(bound + 1, MAX_BATCH_SIZE)), bound + 1))
-    is_all = len(read) <= bound
-    found = sorted(
-        (info for info in read[:bound] if (info.paused or not paused) and (info.limit is not None or not limited)),
-        key=_KEYS[sort],
-    )
-    is_complete = is_all and len(found) <= most
-    view.rows({"queue": lanes.queue, "is_complete": is_complete}, "lanes", [_row(view, info) for info in found[:most]])
-    if not read:
-        view.say(f"echomq: {lanes.queue} has no lanes on {client.server}")
-        hint(lanes.queue, client, view)
-        return ExitCode.OK
-    if not found:
-        chosen = " and ".join(word for word, asked in (("paused", paused), ("limited", limited)) if asked)
-        view.say(f"echomq: no lane of {lanes.queue} is {chosen}")
-    if len(found) > most or (not is_all and bound == most):
-        view.say(f"echomq: there are more; these are {most:,} (--limit)")
-    elif not is_all:
-        view.say(f"echomq: only the first {bound:,} lanes were read")
-    view.say(f"echomq: {_total(lanes, client, read if is_all else None)}")
-    return ExitCode.OK
+        rows = [_lane_row(info, json=json) for info in matches[:limit]]
+        print_table("lanes", rows, {"queue": queue, "is_complete": scanned_all and len(matches) <= limit}, json=json)
+        if not scanned:
+            notice(f"no lanes in queue {queue} on {app.server}")
+            warn_if_queue_unknown(app, queue)
+            return
+        if not matches:
+            notice("no lanes match the filters")
+        if len(matches) > limit or (not scanned_all and scan_limit == limit):
+            notice_truncated(limit)
+        elif not scanned_all:
+            notice(f"stopped scanning after {pluralize(scan_limit, 'lane')}")
 
-
-def _age(info: LaneInfo) -> tuple[bool, bytes]:
-    """Ids are in the order of their minting; where nothing waits, nothing is old."""
-    return info.oldest is None, b"" if info.oldest is None else bytes(info.oldest)
-
-
-_KEYS: Final[Mapping[Sort, Callable[[LaneInfo], tuple[object, ...]]]] = {
-    Sort.NAME: lambda _info: (),  # as they are read
-    Sort.DEPTH: lambda info: (-info.depth,),
-    Sort.AGE: _age,
-}
+        if scanned_all:
+            lane_count = sum(bool(info.depth or info.in_flight) for info in scanned)
+            waiting = sum(info.depth for info in scanned)
+        else:
+            lane_count, waiting = app.inspector_sync().count_lanes(queue), lanes.waiting()
+        notice(f"total: {pluralize(lane_count, 'lane')} with jobs, {pluralize(waiting, 'job')} waiting")
 
 
-def _total(lanes: SyncLanes, client: Asker, read: Sequence[LaneInfo] | None) -> str:
-    """Return how many lanes have jobs and how many wait in them, in all: from what was read if that is everything."""
-    if read is None:
-        live, waiting = count_lanes(client, lanes.keys), lanes.waiting()
-    else:
-        live, waiting = sum(bool(info.depth or info.in_flight) for info in read), sum(info.depth for info in read)
-    have, wait = ("lane has" if live == 1 else "lanes have"), ("job waits" if waiting == 1 else "jobs wait")
-    return f"in all {live:,} {have} jobs, and {waiting:,} {wait} in lanes"
-
-
-def show(lanes: SyncLanes, client: Asker, view: View, lane: str) -> int:
-    """Show one lane: its jobs and its settings."""
-    found = lanes.get(lane)
-    if not is_known(found):
-        say_unknown_lane(lanes.keys, lane, client, view)
-        return ExitCode.PRECONDITION_FAILED
-    view.record({"queue": lanes.queue, **_row(view, found)})
-    hint_at_queue(lanes.keys, client, view)
-    return ExitCode.OK
-
-
-def pause(lanes: SyncLanes, client: Asker, view: View, lane: str) -> int:
-    """Park a lane: its jobs wait until it is resumed, those that run go on."""
-    unknown = _unknown(lanes, client, lane)
-    lanes.pause(lane)
-    _tell(lanes, view, lane, {"paused": True})
-    _warn(lanes, view, lane, unknown, "is paused now", "resume", "")
-    return ExitCode.OK
-
-
-def resume(lanes: SyncLanes, client: Asker, view: View, lane: str) -> int:
-    """End a lane's pause."""
-    unknown = _unknown(lanes, client, lane)
-    lanes.resume(lane)
-    _tell(lanes, view, lane, {"paused": False})
-    _warn(lanes, view, lane, unknown)
-    return ExitCode.OK
-
-
-def limit(lanes: SyncLanes, client: Asker, view: View, lane: str, most: int | None) -> int:
-    """Set how many jobs of a lane may run at once, or take the limit away."""
-    unknown = _unknown(lanes, client, lane)
-    lanes.set_limit(lane, most)
-    _tell(lanes, view, lane, {"limit": none_for_people(view, most)})
-    done = "" if most is None else f"has the limit {most:,} now"
-    _warn(lanes, view, lane, unknown, done, "limit", " none")
-    return ExitCode.OK
-
-
-def weight(lanes: SyncLanes, client: Asker, view: View, lane: str, share: int | None) -> int:
-    """Set how many jobs of a lane are served in one turn, or take the weight away: then it is 1."""
-    unknown = _unknown(lanes, client, lane)
-    lanes.set_weight(lane, share)
-    _tell(lanes, view, lane, {"weight": 1 if share is None else share})
-    done = "" if share is None else f"has the weight {share:,} now"
-    _warn(lanes, view, lane, unknown, done, "weight", " none")
-    return ExitCode.OK
-
-
-def move(jobs: SyncJobs, lanes: SyncLanes, client: Asker, view: View, job: str, lane: str) -> int:
-    """Move a waiting job into another lane."""
-    jid = JobId.parse(job)
-    answer = lanes.reassign(jid, lane)
-    match answer:
-        case Reassigned() | AlreadyInLane():
-            moved = isinstance(answer, Reassigned)
-            view.record({"queue": jobs.queue, "job": str(jid), "lane": answer.lane, "moved": moved})
-            return ExitCode.OK
-        case NotInLane():
-            view.say(f"echomq: job {jid} is {jobs.get_state(jid)}: only a job that waits in a lane can be moved")
+@command(group, examples=["echomq lane show mail acme", "echomq lane show mail acme --json | jq .waiting"])
+def show(queue: QueueArgument, lane: LaneArgument, *, url: UrlOption = None, json: JsonOption = False) -> ExitCode:
+    """Show a lane's job counts and settings."""
+    with EchoMQ(url) as app:
+        info = app.lanes_sync(queue).get(lane)
+        if warn_if_lane_unknown(app, queue, info):
             return ExitCode.PRECONDITION_FAILED
-        case Gone():
-            is_there = jobs.get_state(jid) is not JobState.ABSENT
-            view.say(
-                f"echomq: job {jid} is in no lane: only a job that was added with one can be moved"
-                if is_there
-                else f"echomq: {jobs.queue} has no job {jid} on {client.server}"
-            )
-            return ExitCode.PRECONDITION_FAILED
-        case _:
-            assert_never(answer)
+        print_record({"queue": queue, **_lane_row(info, json=json)}, json=json)
 
-
-def drain(lanes: SyncLanes, client: Asker, view: View, lane: str, *, yes: bool) -> int:
-    """Delete the jobs that wait in a lane. Those that run stay, and so do its settings."""
-    due = lanes.depth(lane)
-    if not due:
-        if not is_known(lanes.get(lane)):
-            say_unknown_lane(lanes.keys, lane, client, view)
-    elif not view.may(f"delete {_jobs_that_wait(due)} in lane {lane} of {lanes.queue}", yes=yes):
-        return ExitCode.NOT_CONFIRMED
-    drained = 0
-    while due:  # what is there; jobs that come faster than they are deleted are not chased for ever
-        step = lanes.drain(lane)
-        drained += step.count
-        if not step.more or drained >= due:
-            break
-    view.record({"queue": lanes.queue, "lane": lane, "drained": drained})
+        # Queue-wide settings can also explain why a lane is not making progress.
+        inspector = app.inspector_sync()
+        if inspector.is_paused(queue):
+            notice(f"the queue is paused; resume it with `echomq queue resume {queue}`")
+        queue_limit = inspector.concurrency_limit(queue)
+        if queue_limit is not None and app.jobs_sync(queue).counts()["active"] >= queue_limit:
+            notice(f"the queue is at its concurrency limit of {queue_limit:,}; see `echomq queue concurrency`")
     return ExitCode.OK
 
 
-def _row(view: View, info: LaneInfo) -> dict[str, Plain]:
+@command(group, examples=["echomq lane pause mail acme", "echomq lane pause mail acme --json"])
+def pause(queue: QueueArgument, lane: LaneArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Pause a lane. Its active jobs continue to run."""
+    with _change_setting(url, queue, lane, undo=f"echomq lane resume {queue} {lane}") as lanes:
+        lanes.pause(lane)
+        _print_setting(lanes, lane, {"paused": True}, json=json)
+
+
+@command(group, examples=["echomq lane resume mail acme", "echomq lane resume mail acme --json"])
+def resume(queue: QueueArgument, lane: LaneArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Resume a paused lane."""
+    with _change_setting(url, queue, lane, undo=None) as lanes:
+        lanes.resume(lane)
+        _print_setting(lanes, lane, {"paused": False}, json=json)
+
+
+@command(group, "limit", examples=["echomq lane limit mail acme 5", "echomq lane limit mail acme none"])
+def set_limit(
+    queue: QueueArgument,
+    lane: LaneArgument,
+    value: OptionalIntArgument,
+    *,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Limit how many of a lane's jobs run concurrently."""
+    limit = parse_optional_int("limit", value)
+    undo = None if limit is None else f"echomq lane limit {queue} {lane} none"
+    with _change_setting(url, queue, lane, undo=undo) as lanes:
+        lanes.set_limit(lane, limit)
+        _print_setting(lanes, lane, {"limit": format_limit(limit, json=json)}, json=json)
+
+
+@command(group, "weight", examples=["echomq lane weight mail acme 3", "echomq lane weight mail acme none"])
+def set_weight(
+    queue: QueueArgument,
+    lane: LaneArgument,
+    value: OptionalIntArgument,
+    *,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Set how many jobs a lane gets per round-robin turn. The default is 1."""
+    weight = parse_optional_int("weight", value)
+    undo = None if weight is None else f"echomq lane weight {queue} {lane} none"
+    with _change_setting(url, queue, lane, undo=undo) as lanes:
+        lanes.set_weight(lane, weight)
+        _print_setting(lanes, lane, {"weight": 1 if weight is None else weight}, json=json)
+
+
+@command(
+    group, examples=["echomq lane move mail JOB0NgWefAEJfs acme", "echomq lane move mail JOB0NgWefAEJfs acme --json"]
+)
+def move(
+    queue: QueueArgument, raw_id: JobIdArgument, lane: LaneArgument, *, url: UrlOption = None, json: JsonOption = False
+) -> None:
+    """Move a pending job from its lane to another one."""
+    job_id = JobId.parse(raw_id)
+    with EchoMQ(url) as app:
+        verdict = app.lanes_sync(queue).reassign(job_id, lane)
+        if isinstance(verdict, NotInLane | Gone):
+            state = app.jobs_sync(queue).get_state(job_id)
+            if state is JobState.ABSENT:
+                raise job_not_found(app, queue, job_id)
+            problem = f"is {state}" if isinstance(verdict, NotInLane) else "has no lane"
+            raise CommandError(f"job {job_id} {problem}; only jobs that are pending in a lane can be moved")
+    moved = isinstance(verdict, Reassigned)
+    print_record({"queue": queue, "job_id": str(job_id), "lane": verdict.lane, "moved": moved}, json=json)
+
+
+@command(group, examples=["echomq lane drain mail acme", "echomq lane drain mail acme --yes"])
+def drain(
+    queue: QueueArgument, lane: LaneArgument, *, yes: YesOption = False, url: UrlOption = None, json: JsonOption = False
+) -> None:
+    """Delete a lane's pending jobs. Active jobs and settings are kept."""
+    with EchoMQ(url) as app:
+        lanes = app.lanes_sync(queue)
+        if count := lanes.depth(lane):
+            confirm(f"delete {pluralize(count, 'pending job')} from lane {lane} of queue {queue}", yes=yes)
+        else:
+            warn_if_lane_unknown(app, queue, lanes.get(lane))
+        drained = 0
+        while drained < count:  # Bounded, because producers may enqueue faster than this deletes.
+            batch = lanes.drain(lane)
+            drained += batch.count
+            if not batch.more:
+                break
+    print_record({"queue": queue, "lane": lane, "drained": drained}, json=json)
+
+
+@contextmanager
+def _change_setting(url: str | None, queue: str, lane: str, *, undo: str | None) -> Iterator[SyncLanes]:
+    """Connect, and warn if the lane is unknown. `undo` is None when the change restores a default."""
+    # An unknown lane is not an error, because a lane can be configured before its first job arrives.
+    with EchoMQ(url) as app:
+        lanes = app.lanes_sync(queue)
+        is_unknown = warn_if_lane_unknown(app, queue, lanes.get(lane))
+        yield lanes
+    if is_unknown:
+        notice("nothing changed" if undo is None else f"applied anyway; undo with `{undo}`")
+
+
+def _print_setting(lanes: SyncLanes, lane: str, setting: Record, *, json: bool) -> None:
+    print_record({"queue": lanes.queue, "lane": lane, **setting, "waiting": lanes.depth(lane)}, json=json)
+
+
+def _lane_row(info: LaneInfo, *, json: bool) -> Record:
     return {
         "lane": info.lane,
         "waiting": info.depth,
         "running": info.in_flight,
-        "limit": none_for_people(view, info.limit),
+        "limit": format_limit(info.limit, json=json),
         "weight": info.weight,
         "paused": info.paused,
         "oldest": None if info.oldest is None else str(info.oldest),
-        "oldest_created_at": created_at(info.oldest),
+        "oldest_created_at": format_created_at(info.oldest),
     }
-
-
-def _unknown(lanes: SyncLanes, client: Asker, lane: str) -> tuple[str, ...]:
-    """Return what a person must be told before a setting makes the lane, and maybe the queue, a known one."""
-    return () if is_known(lanes.get(lane)) else unknown_lane(lanes.keys, lane, client)
-
-
-def _tell(lanes: SyncLanes, view: View, lane: str, setting: dict[str, Plain]) -> None:
-    view.record({"queue": lanes.queue, "lane": lane, **setting, "waiting": lanes.depth(lane)})
-
-
-def _warn(
-    lanes: SyncLanes, view: View, lane: str, unknown: Sequence[str], done: str = "", verb: str = "", rest: str = ""
-) -> None:
-    """Say that a lane was not known, what was `done` all the same, and the command that undoes it; "": nothing was."""
-    if unknown and done:
-        view.say(
-            f"echomq: lane {lane} of {lanes.queue} {done}, though nothing is known of it; to undo that:"
-            f" echomq lane {verb} {lanes.queue} {lane}{rest}"
-        )
-    elif unknown:
-        view.say(f"echomq: nothing was set for lane {lane} of {lanes.queue}, so nothing changed")
-    for sentence in unknown:
-        view.say(f"echomq: {sentence}")
-
-
-def _jobs_that_wait(count: int) -> str:
-    return f"{count:,} job that waits" if count == 1 else f"{count:,} jobs that wait"
-
-
-lane_app = noun("lane", "The lanes of a queue: one per tenant, served in turns.")
-
-Lane = Annotated[str, typer.Argument(metavar="LANE", help="The lane's name.", show_default=False)]
-
-
-@lane_app.command(
-    "list", epilog=examples("echomq lane list mail --sort depth", "echomq lane list mail --paused --json")
-)
-def list_(
-    queue: Queue,
-    *,
-    limit: Limit = 100,
-    sort: Annotated[
-        Sort,
-        typer.Option(
-            envvar="ECHOMQ_SORT", help="depth: where most jobs wait first; age: where one waits longest first."
-        ),
-    ] = Sort.NAME,
-    paused: Annotated[bool, typer.Option("--paused", envvar="ECHOMQ_PAUSED", help="Only paused lanes.")] = False,
-    limited: Annotated[
-        bool, typer.Option("--limited", envvar="ECHOMQ_LIMITED", help="Only lanes that have a limit_command.")
-    ] = False,
-    url: Url = None,
-    json: Json = False,
-) -> None:
-    """List the lanes that have jobs or settings: what waits, what runs, and what was set."""
-    view = View.of_terminal(is_json=json)
-    on_lanes(
-        url,
-        queue,
-        lambda lanes, client: list_lanes(lanes, client, view, most=limit, sort=sort, paused=paused, limited=limited),
-    )
-
-
-@lane_app.command(
-    "show", epilog=examples("echomq lane show mail acme", "echomq lane show mail acme --json | jq .waiting")
-)
-def show_command(queue: Queue, lane: Lane, *, url: Url = None, json: Json = False) -> None:
-    """Show one lane: what waits, what runs, and what was set."""
-    view = View.of_terminal(is_json=json)
-    on_lanes(url, queue, lambda lanes, client: show(lanes, client, view, lane))
-
-
-@lane_app.command("pause", epilog=examples("echomq lane pause mail acme", "echomq lane pause mail acme --json"))
-def pause_command(queue: Queue, lane: Lane, *, url: Url = None, json: Json = False) -> None:
-    """Pause a lane: none of its jobs starts until it is resumed, and those that run go on."""
-    view = View.of_terminal(is_json=json)
-    on_lanes(url, queue, lambda lanes, client: pause(lanes, client, view, lane))
-
-
-@lane_app.command("resume", epilog=examples("echomq lane resume mail acme", "echomq lane resume mail acme --json"))
-def resume_command(queue: Queue, lane: Lane, *, url: Url = None, json: Json = False) -> None:
-    """End a lane's pause."""
-    view = View.of_terminal(is_json=json)
-    on_lanes(url, queue, lambda lanes, client: resume(lanes, client, view, lane))
-
-
-@lane_app.command("limit", epilog=examples("echomq lane limit mail acme 5", "echomq lane limit mail acme none"))
-def limit_command(queue: Queue, lane: Lane, most: NumberOrNone, *, url: Url = None, json: Json = False) -> None:
-    """Set how many jobs of a lane may run at once; none takes the limit away."""
-    view = View.of_terminal(is_json=json)
-    on_lanes(url, queue, lambda lanes, client: limit(lanes, client, view, lane, number_or_none("limit", most)))
-
-
-@lane_app.command("weight", epilog=examples("echomq lane weight mail acme 3", "echomq lane weight mail acme none"))
-def weight_command(queue: Queue, lane: Lane, share: NumberOrNone, *, url: Url = None, json: Json = False) -> None:
-    """Set how many jobs of a lane are served in one turn; none takes the weight away: then it is 1."""
-    view = View.of_terminal(is_json=json)
-    on_lanes(url, queue, lambda lanes, client: weight(lanes, client, view, lane, number_or_none("weight", share)))
-
-
-@lane_app.command(
-    epilog=examples("echomq lane move mail JOB0NgWefAEJfs acme", "echomq lane move mail JOB0NgWefAEJfs acme --json")
-)
-def move_command(
-    queue: Queue,
-    job: Annotated[str, typer.Argument(metavar="ID", help="The job's id, JOB and 11 characters.", show_default=False)],
-    lane: Lane,
-    *,
-    url: Url = None,
-    json: Json = False,
-) -> None:
-    """Move a job that waits in a lane into another one."""
-    view = View.of_terminal(is_json=json)
-    on_both(url, queue, lambda jobs, lanes, client: move(jobs, lanes, client, view, job, lane))
-
-
-@lane_app.command("drain", epilog=examples("echomq lane drain mail acme", "echomq lane drain mail acme --yes"))
-def drain_command(queue: Queue, lane: Lane, *, yes: Yes = False, url: Url = None, json: Json = False) -> None:
-    """Delete the jobs that wait in a lane. Those that run stay, and so do its settings."""
-    view = View.of_terminal(is_json=json)
-    on_lanes(url, queue, lambda lanes, client: drain(lanes, client, view, lane, yes=yes))

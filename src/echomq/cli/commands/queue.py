@@ -1,305 +1,181 @@
-"""The arguments of `echomq queue`.
+"""The `echomq queue` commands."""
 
-`echomq queue …`: what is in a queue, and what is done to it as a whole. Each verb returns the exit code.
-"""
-
-from collections.abc import Callable
 from itertools import islice
-from typing import Annotated, Final, assert_never
+from typing import Annotated, Final
 
 import typer
 
 from echomq._utils.text import pluralize
-from echomq.cli.exit_codes import ExitCode
-from echomq.cli.lookup import Asker, ceiling, count_lanes, find_queues, hint, hint_at_lanes, nothing_in
-from echomq.cli.options import (
-    Json,
-    NumberOrNone,
-    Queue,
-    Url,
-    Yes,
-    examples,
-    noun,
-    number_or_none,
-    on_app,
-    on_both,
-    on_queue,
-)
-from echomq.cli.output import Plain, View, none_for_people
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Counts, HasActiveJobs, MoreToObliterate, NotPaused, Obliterated
+from echomq.app import EchoMQ
+from echomq.cli.base import command, command_group
+from echomq.cli.exit_codes import CommandError
+from echomq.cli.lookup import warn_if_queue_unknown
+from echomq.cli.options import JsonOption, OptionalIntArgument, QueueArgument, UrlOption, YesOption, parse_optional_int
+from echomq.cli.output import Record, confirm, format_limit, notice, print_record, print_table
+from echomq.protocol.records import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.states import COUNT_NAMES, CountName
-from echomq.protocol.transitions.queues import is_paused
 
-__all__ = ["concurrency", "counts", "drain", "list_queues", "obliterate", "pause", "queue_app", "resume"]
-
-
-_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
-
-_TITLES: Final = {"schedule": "delayed"}
-"""The protocol's name of a set that has nothing to do with the command `schedule`, as a person is told it."""
-
-_LANES_MAX: Final = 100_000
-"""In how many lanes the jobs are counted before they are deleted."""
+__all__ = ["group"]
 
 
-def list_queues(client: Asker, counts_of: Callable[[str], Counts], waiting_of: Callable[[str], int], view: View) -> int:
-    """List the queues that have any key, with how many jobs are in each set and wait in lanes."""
-    found = find_queues(client)
-    rows = [
-        {**_row(name, counts_of(name)), **_of_lanes(client, QueueKeys(name), waiting_of(name))} for name in found.names
-    ]
-    view.rows({"is_complete": found.is_complete}, "queues", rows, titles=_TITLES)
-    if not found.is_complete:
-        view.say("echomq: the server has more keys than were looked at, so there may be more queues")
-    if not found.names:
-        view.say(f"echomq: no queue on {client.server} has anything in it")
-    return ExitCode.OK
+group = command_group("queue", "Inspect, pause, drain and delete queues.")
+
+_JOB_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
+_MAX_COUNTED_LANES: Final = 100_000
 
 
-def _row(queue: str, found: Counts) -> dict[str, Plain]:
-    return {"queue": queue, **{str(name): found[name] for name in COUNT_NAMES}}
+@command(group, "list", examples=["echomq queue list", "echomq queue list --json"])
+def list_queues(*, url: UrlOption = None, json: JsonOption = False) -> None:
+    """List the queues that have jobs, results, counters or settings.
 
-
-def counts(jobs: SyncJobs, lanes: SyncLanes, client: Asker, view: View) -> int:
-    """Show how many jobs are in each set, how many completed and failed so far, and whether the queue is paused.
-
-    `pending` are those without a lane; `lanes` is how many lanes have jobs that wait or run.
+    This scans the server's keys, so avoid running it in a tight loop.
     """
-    found = jobs.counts()
-    view.record(
-        {
-            **_row(jobs.queue, found),
-            **_of_lanes(client, jobs.keys, lanes.waiting()),
-            "concurrency": none_for_people(view, ceiling(client, jobs.keys)),
-            "paused": client.run(is_paused(jobs.keys)),
-        },
-        titles=_TITLES,
-    )
-    if not _has_any(jobs, client, found):
-        hint(jobs.queue, client, view)
-    return ExitCode.OK
+    with EchoMQ(url) as app:
+        names, is_complete = app.inspector_sync().find_queues()
+        print_table("queues", [_queue_row(app, name) for name in names], {"is_complete": is_complete}, json=json)
+        if not is_complete:
+            notice("the server has too many keys to scan; some queues may be missing")
+        if not names:
+            notice(f"no queues found on {app.server}")
 
 
-def pause(jobs: SyncJobs, lanes: SyncLanes, client: Asker, view: View) -> int:
-    """Pause the queue: no job starts until it is resumed, running ones go on."""
-    unknown = _unknown(jobs, client, jobs.counts())
-    jobs.pause()
-    view.record({"queue": jobs.queue, "paused": True, **_load(jobs, lanes, client)})
-    if unknown:
-        view.say(f"echomq: {unknown}")
-        view.say(
-            f"echomq: it is paused all the same, for jobs that may come: `echomq queue resume {jobs.queue}` ends it"
-        )
-    return ExitCode.OK
+@command(group, "counts", examples=["echomq queue counts mail", "echomq queue counts mail --json | jq .pending"])
+def show_counts(queue: QueueArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Show a queue's job counts and settings.
+
+    `pending` counts jobs without a lane. Pending jobs in lanes are counted as `waiting_in_lanes`.
+    """
+    with EchoMQ(url) as app:
+        inspector = app.inspector_sync()
+        record = _queue_row(app, queue)
+        record["concurrency"] = format_limit(inspector.concurrency_limit(queue), json=json)
+        record["paused"] = inspector.is_paused(queue)
+        print_record(record, json=json)
+        warn_if_queue_unknown(app, queue)
 
 
-def resume(jobs: SyncJobs, lanes: SyncLanes, client: Asker, view: View) -> int:
-    """End a pause."""
-    jobs.resume()
-    view.record({"queue": jobs.queue, "paused": False, **_load(jobs, lanes, client)})
-    if not _has_any(jobs, client, jobs.counts()):
-        hint(jobs.queue, client, view)
-    return ExitCode.OK
+@command(group, examples=["echomq queue pause mail", "echomq queue pause mail --url valkey://10.0.0.5"])
+def pause(queue: QueueArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Pause a queue. Its active jobs continue to run."""
+    with EchoMQ(url) as app:
+        is_unknown = warn_if_queue_unknown(app, queue)
+        app.jobs_sync(queue).pause()
+        print_record({"queue": queue, "paused": True, **_backlog(app, queue)}, json=json)
+    if is_unknown:
+        notice(f"applied anyway; undo with `echomq queue resume {queue}`")
 
 
-def concurrency(jobs: SyncJobs, client: Asker, view: View, most: int | None) -> int:
-    """Set how many jobs of the queue may run at once, on all workers together, or take the ceiling away."""
-    before = jobs.counts()
-    unknown = _unknown(jobs, client, before)
-    jobs.set_concurrency(most)
-    view.record(
-        {"queue": jobs.queue, "concurrency": none_for_people(view, most), "running": before["active"]},
-    )
-    if unknown:
-        view.say(f"echomq: {unknown}")
-    if unknown and most is not None:
-        view.say(f"echomq: its ceiling is set all the same: `echomq queue concurrency {jobs.queue} none` takes it away")
-    return ExitCode.OK
+@command(group, examples=["echomq queue resume mail", "echomq queue resume mail --json"])
+def resume(queue: QueueArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Resume a paused queue."""
+    with EchoMQ(url) as app:
+        warn_if_queue_unknown(app, queue)
+        app.jobs_sync(queue).resume()
+        print_record({"queue": queue, "paused": False, **_backlog(app, queue)}, json=json)
 
 
-def drain(jobs: SyncJobs, client: Asker, view: View, *, scheduled: bool, yes: bool) -> int:
-    """Delete the jobs that wait, and those that are scheduled if asked. Running and dead ones and the lanes stay."""
-    before = jobs.counts()
-    due = before["pending"] + (before["schedule"] if scheduled else 0)
-    if not due:
-        hint(jobs.queue, client, view)
-    elif not view.may(
-        f"delete {pluralize(due, 'job')} that wait{'' if due != 1 else 's'}{' or are scheduled' if scheduled else ''} in"
-        f" {jobs.queue}",
-        yes=yes,
-    ):
-        return ExitCode.NOT_CONFIRMED
-    drained = 0
-    while due:  # what is there; jobs that come faster than they are deleted are not chased for ever
-        step = jobs.drain(schedule=scheduled)
-        drained += step.count
-        if not step.more or drained >= due:
-            break
-    view.record({"queue": jobs.queue, "drained": drained})
-    hint_at_lanes(jobs.keys, "what waits in lanes stays", client, view)
-    return ExitCode.OK
+@command(group, examples=["echomq queue concurrency mail 50", "echomq queue concurrency mail none"])
+def concurrency(
+    queue: QueueArgument, value: OptionalIntArgument, *, url: UrlOption = None, json: JsonOption = False
+) -> None:
+    """Limit how many jobs run concurrently across all workers."""
+    limit = parse_optional_int("concurrency", value)
+    with EchoMQ(url) as app:
+        jobs = app.jobs_sync(queue)
+        is_unknown = warn_if_queue_unknown(app, queue)
+        running = jobs.counts()["active"]
+        jobs.set_concurrency(limit)
+    print_record({"queue": queue, "concurrency": format_limit(limit, json=json), "running": running}, json=json)
+    if is_unknown and limit is not None:
+        notice(f"applied anyway; undo with `echomq queue concurrency {queue} none`")
 
 
-def obliterate(jobs: SyncJobs, lanes: SyncLanes, client: Asker, view: View, *, force: bool, yes: bool) -> int:
-    """Delete the queue with every job, result and counter. Pauses it first; running jobs refuse it, unless forced."""
-    before = jobs.counts()
-    in_lanes = sum(info.depth for info in islice(lanes.list_all(), _LANES_MAX))
-    inside = sum(before[name] for name in _SETS) + in_lanes
-    if not _has_any(jobs, client, before):
-        hint(jobs.queue, client, view)
-    if before["active"] and not force:
-        view.say(
-            f"echomq: {pluralize(before['active'], 'job')} of {jobs.queue} still run: wait for them (`echomq queue"
-            " pause` keeps others from starting), or give --force"
-        )
-        return ExitCode.PRECONDITION_FAILED
-    of_lanes = f" ({in_lanes:,} waiting in lanes)" if in_lanes else ""
-    if not view.may(
-        f"delete the queue {jobs.queue} with {pluralize(inside, 'job')}{of_lanes}, all results and all counters",
-        yes=yes,
-    ):
-        return ExitCode.NOT_CONFIRMED
-    return _obliterate(jobs, view, inside, force=force)
+@command(group, examples=["echomq queue drain mail", "echomq queue drain mail --scheduled --yes"])
+def drain(
+    queue: QueueArgument,
+    *,
+    scheduled: Annotated[
+        bool, typer.Option("--scheduled", envvar="ECHOMQ_SCHEDULED", help="Also delete scheduled jobs.")
+    ] = False,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Delete the pending jobs that have no lane.
+
+    Active jobs, dead jobs and jobs waiting in lanes are kept.
+    """
+    with EchoMQ(url) as app:
+        jobs = app.jobs_sync(queue)
+        counts = jobs.counts()
+        if count := counts["pending"] + (counts["schedule"] if scheduled else 0):
+            noun = "pending or scheduled job" if scheduled else "pending job"
+            confirm(f"delete {pluralize(count, noun)} from queue {queue}", yes=yes)
+        else:
+            warn_if_queue_unknown(app, queue)
+        drained = 0
+        while drained < count:  # Bounded, because producers may enqueue faster than this deletes.
+            batch = jobs.drain(schedule=scheduled)
+            drained += batch.count
+            if not batch.more:
+                break
+        print_record({"queue": queue, "drained": drained}, json=json)
+        if lane_count := app.inspector_sync().count_lanes(queue):
+            notice(f"jobs in {pluralize(lane_count, 'lane')} were kept; see `echomq lane list {queue}`")
 
 
-def _obliterate(jobs: SyncJobs, view: View, inside: int, *, force: bool) -> int:
-    jobs.pause()
-    cursor: str | None = None
-    while True:
-        match jobs.obliterate(force=force, cursor=cursor):
-            case MoreToObliterate(cursor=following):
-                cursor = following
-            case Obliterated():
-                view.record({"queue": jobs.queue, "obliterated": True, "jobs": inside})
-                return ExitCode.OK
-            case HasActiveJobs():
-                view.say(
-                    f"echomq: jobs of {jobs.queue} started meanwhile; the queue is paused: wait for them, or give"
-                    " --force"
-                )
-                return ExitCode.PRECONDITION_FAILED
-            case NotPaused():
-                view.say(f"echomq: somebody resumed {jobs.queue} meanwhile; what was deleted stays deleted")
-                return ExitCode.PRECONDITION_FAILED
-            case other:
-                assert_never(other)
+@command(group, examples=["echomq queue obliterate mail", "echomq queue obliterate mail --force --yes"])
+def obliterate(
+    queue: QueueArgument,
+    *,
+    force: Annotated[
+        bool, typer.Option("--force", envvar="ECHOMQ_FORCE", help="Also delete active jobs, discarding their results.")
+    ] = False,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Delete a queue with all its jobs, results and counters."""
+    with EchoMQ(url) as app:
+        jobs = app.jobs_sync(queue)
+        warn_if_queue_unknown(app, queue)
+        counts = jobs.counts()
+        if counts["active"] and not force:
+            raise CommandError(
+                f"queue {queue} has {pluralize(counts['active'], 'active job')}; pause it and wait, or pass --force"
+            )
+        in_lanes = sum(info.depth for info in islice(app.lanes_sync(queue).list_all(), _MAX_COUNTED_LANES))
+        total = sum(counts[name] for name in _JOB_SETS) + in_lanes
+        detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
+        confirm(f"delete queue {queue} with {pluralize(total, 'job')}{detail} and all results and counters", yes=yes)
+
+        jobs.pause()
+        verdict = jobs.obliterate(force=force)
+        while isinstance(verdict, MoreToObliterate):
+            verdict = jobs.obliterate(force=force, cursor=verdict.cursor)
+    if isinstance(verdict, HasActiveJobs):
+        raise CommandError(f"queue {queue} is now paused but has new active jobs; wait for them or pass --force")
+    if isinstance(verdict, NotPaused):
+        raise CommandError(f"queue {queue} was resumed by another client and may be partially deleted")
+    print_record({"queue": queue, "obliterated": True, "jobs": total}, json=json)
 
 
-def _unknown(jobs: SyncJobs, client: Asker, found: Counts) -> str | None:
-    """Return the sentence that a queue has nothing; ask before a setting is made, which then stands there."""
-    return None if _has_any(jobs, client, found) else nothing_in(jobs.queue, client)
-
-
-def _has_any(jobs: SyncJobs, client: Asker, found: Counts) -> bool:
-    """Say whether a queue has or had jobs. Where it has, nobody needs to walk the server's keys for its name."""
-    return any(found.by_name.values()) or count_lanes(client, jobs.keys) > 0
-
-
-def _load(jobs: SyncJobs, lanes: SyncLanes, client: Asker) -> dict[str, Plain]:
-    found, in_lanes = jobs.counts(), lanes.waiting()
+def _queue_row(app: EchoMQ, queue: str) -> Record:
+    counts = app.jobs_sync(queue).counts()
     return {
-        "waiting": found["pending"] + in_lanes,
-        "running": found["active"],
-        **_of_lanes(client, jobs.keys, in_lanes),
+        "queue": queue,
+        # Use the job state's name, because "schedule" would suggest the `echomq schedule` commands.
+        **{"scheduled" if name is CountName.SCHEDULE else str(name): counts[name] for name in COUNT_NAMES},
+        "lanes": app.inspector_sync().count_lanes(queue),
+        "waiting_in_lanes": app.lanes_sync(queue).waiting(),
     }
 
 
-def _of_lanes(client: Asker, keys: QueueKeys, waiting: int) -> dict[str, Plain]:
-    return {"lanes": count_lanes(client, keys), "waiting_in_lanes": waiting}
-
-
-queue_app = noun("queue", "What is in a queue, and what is done to it as a whole.")
-
-
-@queue_app.command("list", epilog=examples("echomq queue list", "echomq queue list --json"))
-def list_(*, url: Url = None, json: Json = False) -> None:
-    """List the queues that have jobs, results, totals or settings. Walks the server's keys: not for a loop."""
-    view = View.of_terminal(is_json=json)
-    on_app(
-        url,
-        lambda app, client: list_queues(
-            client,
-            lambda name: app.jobs_sync(name).counts(),
-            lambda name: app.lanes_sync(name).waiting(),
-            view,
-        ),
-    )
-
-
-@queue_app.command(
-    "counts", epilog=examples("echomq queue counts mail", "echomq queue counts mail --json | jq .pending")
-)
-def counts_command(queue: Queue, *, url: Url = None, json: Json = False) -> None:
-    """Show how many jobs are in each set, and how many completed and failed so far."""
-    view = View.of_terminal(is_json=json)
-    on_both(url, queue, lambda jobs, lanes, client: counts(jobs, lanes, client, view))
-
-
-@queue_app.command(
-    "pause", epilog=examples("echomq queue pause mail", "echomq queue pause mail --url valkey://10.0.0.5")
-)
-def pause_command(queue: Queue, *, url: Url = None, json: Json = False) -> None:
-    """Pause a queue: no job starts until it is resumed, and those that run go on."""
-    view = View.of_terminal(is_json=json)
-    on_both(url, queue, lambda jobs, lanes, client: pause(jobs, lanes, client, view))
-
-
-@queue_app.command("resume", epilog=examples("echomq queue resume mail", "echomq queue resume mail --json"))
-def resume_command(queue: Queue, *, url: Url = None, json: Json = False) -> None:
-    """End a pause."""
-    view = View.of_terminal(is_json=json)
-    on_both(url, queue, lambda jobs, lanes, client: resume(jobs, lanes, client, view))
-
-
-@queue_app.command(
-    "concurrency", epilog=examples("echomq queue concurrency mail 50", "echomq queue concurrency mail none")
-)
-def concurrency_command(queue: Queue, most: NumberOrNone, *, url: Url = None, json: Json = False) -> None:
-    """Set how many jobs of a queue may run at once, on all workers together; none takes the ceiling away."""
-    view = View.of_terminal(is_json=json)
-    on_queue(
-        url,
-        queue,
-        lambda jobs, client: concurrency(jobs, client, view, number_or_none("concurrency", most)),
-    )
-
-
-@queue_app.command("drain", epilog=examples("echomq queue drain mail", "echomq queue drain mail --scheduled --yes"))
-def drain_command(
-    queue: Queue,
-    *,
-    scheduled: Annotated[
-        bool, typer.Option("--scheduled", envvar="ECHOMQ_SCHEDULED", help="Delete the scheduled jobs too.")
-    ] = False,
-    yes: Yes = False,
-    url: Url = None,
-    json: Json = False,
-) -> None:
-    """Delete the jobs that wait in no lane. Running and dead ones stay, and so do those in lanes."""
-    view = View.of_terminal(is_json=json)
-    on_queue(url, queue, lambda jobs, client: drain(jobs, client, view, scheduled=scheduled, yes=yes))
-
-
-@queue_app.command(
-    "obliterate", epilog=examples("echomq queue obliterate mail", "echomq queue obliterate mail --force --yes")
-)
-def obliterate_command(
-    queue: Queue,
-    *,
-    force: Annotated[
-        bool, typer.Option("--force", envvar="ECHOMQ_FORCE", help="Even while jobs run; their results are lost.")
-    ] = False,
-    yes: Yes = False,
-    url: Url = None,
-    json: Json = False,
-) -> None:
-    """Delete a queue with every job, result and counter. It is paused first."""
-    view = View.of_terminal(is_json=json)
-    on_both(
-        url,
-        queue,
-        lambda jobs, lanes, client: obliterate(jobs, lanes, client, view, force=force, yes=yes),
-    )
+def _backlog(app: EchoMQ, queue: str) -> Record:
+    counts, in_lanes = app.jobs_sync(queue).counts(), app.lanes_sync(queue).waiting()
+    return {
+        "waiting": counts["pending"] + in_lanes,
+        "running": counts["active"],
+        "lanes": app.inspector_sync().count_lanes(queue),
+        "waiting_in_lanes": in_lanes,
+    }

@@ -1,486 +1,365 @@
-"""The arguments of `echomq schedule`.
+"""The `echomq schedule` commands."""
 
-`echomq schedule …`: what a queue has to run by itself, and when. Each verb returns the exit code.
-"""
-
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import islice
-from typing import Annotated, Final, assert_never
+from typing import Annotated, Final, NoReturn
 
 import msgspec
 import typer
 
-from echomq.cli.exit_codes import ExitCode
-from echomq.cli.lookup import Asker, near, nothing_in, say_how_to_repeat
-from echomq.cli.options import Json, Limit, Queue, Url, Yes, examples, noun, on_app, on_schedules
-from echomq.cli.output import Plain, View, as_json_bytes, instant
-from echomq.cli.timing import instant_ms, policies, run_rows, span_ms, timing_of, timing_text
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.schedules import SyncSchedules
-from echomq.errors import DecodeError, InvalidOptionError, OutcomeUnknownError
-from echomq.protocol.ids import JobId
-from echomq.protocol.limits import MAX_PAYLOAD_BYTES
-from echomq.protocol.records import (
-    Duplicate,
-    NewSchedule,
-    Occurrence,
-    ScheduleGone,
-    SchedulePaused,
-    ScheduleRemoved,
-    ScheduleResumed,
-    StoredSchedule,
+from echomq.app import EchoMQ
+from echomq.cli.base import command, command_group, suggest_idempotent_retry
+from echomq.cli.exit_codes import CommandError
+from echomq.cli.lookup import suggestion, warn_if_queue_unknown
+from echomq.cli.options import (
+    JobIdOption,
+    JsonOption,
+    LaneOption,
+    LimitOption,
+    MaxAttemptsOption,
+    QueueArgument,
+    UrlOption,
+    YesOption,
+    read_payload,
 )
-from echomq.protocol.timing import DstFoldPolicy, DstGapPolicy, MisfireMode, MisfirePolicy
+from echomq.cli.output import (
+    Record,
+    bytes_fields,
+    confirm,
+    format_timestamp,
+    notice,
+    notice_truncated,
+    print_record,
+    print_table,
+)
+from echomq.cli.timing import describe_policies, describe_runs, format_trigger, parse_duration_ms, parse_timestamp_ms
+from echomq.client._sync.schedules import SyncSchedules
+from echomq.errors import DecodeError, InvalidOptionError, ValidationError
+from echomq.protocol.ids import JobId
+from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.records import Duplicate, NewSchedule, ScheduleGone, StoredSchedule
+from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
+from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
 
-__all__ = ["add", "list_schedules", "next_runs", "pause", "remove", "resume", "run", "schedule_app", "show"]
+__all__ = ["group"]
 
 
-_READ_MAX: Final = 1000
-_RUNS_SHOWN: Final = 5
+group = command_group("schedule", "Manage cron and interval schedules.")
 
-_LATE_MS: Final = 60_000
-_ONE_START_MS: Final = 60_000
-"""Within this one start of a worker declares all that its code does."""
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name.")]
 
-
-def list_schedules(schedules: SyncSchedules, client: Asker, view: View, *, most: int) -> int:
-    """List the schedules, the soonest first: when each runs next, and what it has done so far."""
-    now_ms = schedules.list(limit=1).now_ms
-    read = list(islice(schedules.list_all(limit=min(most + 1, _READ_MAX)), most + 1))
-    last_at = _last_declared(read)
-    rows = [_row(view, one, now_ms, last_at) for one in read[:most]]
-    view.rows({"queue": schedules.queue, "is_complete": len(read) <= most}, "schedules", rows)
-    if not read:
-        view.say(f"echomq: {schedules.queue} has no schedules on {client.server}")
-        if about_queue := nothing_in(schedules.queue, client):
-            view.say(f"echomq: {about_queue}")
-    if gone := [one.name for one in read[:most] if _is_gone(one, last_at)]:
-        view.say(
-            f"echomq: their code was started since and declares them no more: {', '.join(gone)}; they go on until"
-            f" `echomq schedule remove {schedules.queue} NAME`"
-        )
-    if late := [one.name for one in read[:most] if _is_late(one, now_ms)]:
-        view.say(f"echomq: due for more than a minute: {', '.join(late)}; does a worker serve {schedules.queue}?")
-    if len(read) > most:
-        view.say(f"echomq: there are more; these are {most:,} (--limit)")
-    return ExitCode.OK
+_PREVIEW_RUNS: Final = 5
+_OVERDUE_AFTER_MS: Final = 60_000
+_REGISTRATION_WINDOW_MS: Final = 60_000  # A starting worker registers all its schedules within this time.
 
 
-def show(schedules: SyncSchedules, client: Asker, view: View, name: str) -> int:
-    """Show all that is stored of a schedule."""
-    found = schedules.get(name)
-    if isinstance(found, ScheduleGone):
-        return _none_such(schedules, client, view, name)
-    now_ms = schedules.list(limit=1).now_ms
-    view.record(
-        {
-            "queue": schedules.queue,
-            **_row(view, found, now_ms, {}),
-            **policies(found.trigger, found.misfire, overlaps=found.overlaps),
-            "max_attempts": found.max_attempts,
-            **as_json_bytes("payload", found.payload),
-            "fault": found.error,
-        }
-    )
-    return ExitCode.OK
-
-
-def next_runs(
-    schedules: SyncSchedules, client: Asker, view: View, name: str, *, count: int, after_ms: int | None
-) -> int:
-    """Show when a schedule runs next, also on the clock of its zone, and what becomes of ticks that a jump moves."""
-    found = schedules.get(name)
-    if isinstance(found, ScheduleGone):
-        return _none_such(schedules, client, view, name)
-    now_ms = schedules.list(limit=1).now_ms
-    runs = found.next_runs(count, after_ms=after_ms)
-    head = {
-        "queue": schedules.queue,
-        "schedule": name,
-        "timing": timing_text(found.trigger),
-        "state": _state(found, now_ms),
-        **policies(found.trigger, found.misfire, overlaps=found.overlaps),
-    }
-    rows = [] if found.trigger is None else run_rows(found.trigger, runs, now_ms if after_ms is None else after_ms)
-    view.rows(head, "runs", rows if view.is_json else [_short(row) for row in rows])
-    if not rows:
-        view.say(f"echomq: {name} has no next run: it is {_state(found, now_ms)}")
-    for what, then in policies(found.trigger, found.misfire, overlaps=found.overlaps).items():
-        view.say(f"echomq: {what.replace('_', ' ')}: {then}")
-    return ExitCode.OK
-
-
-def add(schedules: SyncSchedules, view: View, new: NewSchedule) -> int:
-    """Declare a schedule, or change the one of this name; its next run stays where the timing is the same."""
-    done = schedules.register_many([new])[0]
-    view.record(
-        {
-            "queue": schedules.queue,
-            "schedule": new.name,
-            "answer": str(done.change),
-            "next_at": instant(done.next_at_ms),
-        }
-    )
-    if done.next_at_ms is None:
-        view.say(f"echomq: {new.name} is paused: `echomq schedule resume {schedules.queue} {new.name}` ends that")
-    return ExitCode.OK
-
-
-def pause(schedules: SyncSchedules, client: Asker, view: View, name: str) -> int:
-    """Keep a schedule from running until it is resumed."""
-    answer = schedules.pause(name)
-    match answer:
-        case SchedulePaused():
-            view.record({"queue": schedules.queue, "schedule": name, "paused": True})
-            return ExitCode.OK
-        case ScheduleGone():
-            return _none_such(schedules, client, view, name)
-        case _:
-            assert_never(answer)
-
-
-def resume(schedules: SyncSchedules, client: Asker, view: View, name: str) -> int:
-    """End a pause."""
-    answer = schedules.resume(name)
-    match answer:
-        case ScheduleResumed(next_at_ms=next_at_ms):
-            view.record({"queue": schedules.queue, "schedule": name, "paused": False, "next_at": instant(next_at_ms)})
-            return ExitCode.OK
-        case ScheduleGone():
-            return _none_such(schedules, client, view, name)
-        case _:
-            assert_never(answer)
-
-
-def run(schedules: SyncSchedules, jobs: SyncJobs, client: Asker, view: View, name: str, *, job: str | None) -> int:
-    """Insert a job as the schedule declares it, now; its runs go on as they are.
-
-    The id is known before anything is sent, as in `job.add`; `jobs` are those of the same queue, which mint it.
-    """
-    jid = jobs.mint() if job is None else JobId.parse(job)
-    try:
-        answer = schedules.run_now(name, job_id=jid)
-    except OutcomeUnknownError as error:
-        say_how_to_repeat(error, jid, view)
-        return ExitCode.FAILED
-    match answer:
-        case Occurrence(job_id=inserted):
-            view.record({"queue": schedules.queue, "schedule": name, "job": str(inserted), "answer": "enqueued"})
-            return ExitCode.OK
-        case Duplicate(job_id=inserted):
-            view.record({"queue": schedules.queue, "schedule": name, "job": str(inserted), "answer": "duplicate"})
-            return ExitCode.OK
-        case ScheduleGone():
-            return _none_such(schedules, client, view, name)
-        case _:
-            assert_never(answer)
-
-
-def remove(schedules: SyncSchedules, client: Asker, view: View, name: str, *, yes: bool) -> int:
-    """Delete a schedule. Jobs that it has made stay."""
-    if isinstance(schedules.get(name), ScheduleGone):
-        return _none_such(schedules, client, view, name)
-    if not view.may(f"delete the schedule {name} of {schedules.queue}", yes=yes):
-        return ExitCode.NOT_CONFIRMED
-    answer = schedules.remove(name)
-    match answer:
-        case ScheduleRemoved():
-            view.record({"queue": schedules.queue, "schedule": name, "removed": True})
-            return ExitCode.OK
-        case ScheduleGone():
-            return _none_such(schedules, client, view, name)
-        case _:
-            assert_never(answer)
-
-
-# --- parts ------------------------------------------------------------------------------------------------------------
-
-
-def _row(view: View, stored: StoredSchedule, now_ms: int, last_at: Mapping[str, int]) -> dict[str, Plain]:
-    row: dict[str, Plain] = {
-        "schedule": stored.name,
-        "timing": timing_text(stored.trigger),
-        "next_at": instant(stored.next_at_ms),
-        "state": _state(stored, now_ms),
-        "task": peek_task_name(stored.payload),
-        "lane": stored.lane,
-        "fires": stored.fires,
-        "dropped": stored.dropped,
-        "last_at": instant(stored.last_at_ms),
-        "last_job": None if stored.last_job_id is None else str(stored.last_job_id),
-        "declared_by": stored.source,
-    }
-    if view.is_json:
-        runs = stored.next_runs(_RUNS_SHOWN)
-        row |= {"next_runs": [instant(at) for at in runs], "last_tick": instant(stored.last_tick_ms)}
-        row |= {"declared_at": instant(stored.declared_at_ms), "is_gone_from_code": _is_gone(stored, last_at)}
-    elif _is_gone(stored, last_at):
-        row["declared_by"] = f"{stored.source} (no more)"
-    return row
-
-
-def _last_declared(read: Sequence[StoredSchedule]) -> dict[str, int]:
-    """Return when each source of code has declared anything last."""
-    last_at: dict[str, int] = {}
-    for one in read:
-        if one.source is not None and one.declared_at_ms is not None:
-            last_at[one.source] = max(last_at.get(one.source, 0), one.declared_at_ms)
-    return last_at
-
-
-def _is_late(stored: StoredSchedule, now_ms: int) -> bool:
-    return stored.next_at_ms is not None and now_ms - stored.next_at_ms > _LATE_MS
-
-
-def _is_gone(stored: StoredSchedule, last_at: Mapping[str, int]) -> bool:
-    """Whether the code that declared it has declared others since, and not this one."""
-    if stored.source is None or stored.declared_at_ms is None:
-        return False
-    return last_at.get(stored.source, 0) - stored.declared_at_ms > _ONE_START_MS
-
-
-def _state(stored: StoredSchedule, now_ms: int) -> str:
-    if stored.error is not None:
-        return "broken"
-    if stored.paused:
-        return "paused"
-    if stored.next_at_ms is None:
-        return "set aside"
-    return "due" if stored.next_at_ms <= now_ms else "waits"
-
-
-def _short(row: dict[str, Plain]) -> dict[str, Plain]:
-    return {name: value for name, value in row.items() if name != "at_ms"}
-
-
-def _none_such(schedules: SyncSchedules, client: Asker, view: View, name: str) -> int:
-    """Say that there is no such schedule, and which one may have been meant."""
-    names = [one.name for one in islice(schedules.list_all(limit=_READ_MAX), _READ_MAX)]
-    guess = near(name, names)
-    view.say(
-        f"echomq: {schedules.queue} has no schedule {name} on {client.server}"
-        + (f"; did you mean {guess}?" if guess else "")
-    )
-    if not names and (about_queue := nothing_in(schedules.queue, client)):
-        view.say(f"echomq: {about_queue}")
-    return ExitCode.PRECONDITION_FAILED
-
-
-schedule_app = noun("schedule", "What a queue has to run by itself: once a period, or when a cron text says so.")
-
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The schedule's name.", show_default=False)]
-
-
-@schedule_app.command("list", epilog=examples("echomq schedule list mail", "echomq schedule list mail --json"))
-def list_(queue: Queue, *, limit: Limit = 100, url: Url = None, json: Json = False) -> None:
-    """List the schedules of a queue, the soonest first. With --json each has its next five runs."""
-    view = View.of_terminal(is_json=json)
-    on_schedules(url, queue, lambda schedules, client: list_schedules(schedules, client, view, most=limit))
-
-
-@schedule_app.command(
-    "show", epilog=examples("echomq schedule show mail nightly", "echomq schedule show mail nightly --json")
-)
-def show_command(queue: Queue, name: Name, *, url: Url = None, json: Json = False) -> None:
-    """Show all that is stored of a schedule."""
-    view = View.of_terminal(is_json=json)
-    on_schedules(url, queue, lambda schedules, client: show(schedules, client, view, name))
-
-
-@schedule_app.command(
-    "next",
-    epilog=examples(
-        "echomq schedule next mail nightly", "echomq schedule next mail nightly --after 2027-03-26 --count 4"
-    ),
-)
-def next_(
-    queue: Queue,
-    name: Name,
-    *,
-    count: Annotated[int, typer.Option(min=1, max=1000, envvar="ECHOMQ_COUNT", help="How many runs.")] = 5,
-    after: Annotated[
-        str | None,
-        typer.Option(
-            envvar="ECHOMQ_AFTER",
-            metavar="TIME",
-            help="Those after this date and time, such as the night of a change of the clock.",
-            show_default=False,
-        ),
-    ] = None,
-    url: Url = None,
-    json: Json = False,
+@command(group, "list", examples=["echomq schedule list mail", "echomq schedule list mail --json"])
+def list_schedules(
+    queue: QueueArgument, *, limit: LimitOption = 100, url: UrlOption = None, json: JsonOption = False
 ) -> None:
-    """Show when a schedule runs next, also on the clock of its zone, and what becomes of runs that this moves."""
-    view = View.of_terminal(is_json=json)
-    on_schedules(
-        url,
-        queue,
-        lambda schedules, client: next_runs(
-            schedules,
-            client,
-            view,
-            name,
-            count=count,
-            after_ms=None if after is None else instant_ms("after", after),
-        ),
-    )
+    """List a queue's schedules, soonest first."""
+    with EchoMQ(url) as app:
+        client = app.schedules_sync(queue)
+        now_ms = _server_time_ms(client)
+        schedules = list(islice(client.list_all(limit=min(limit + 1, MAX_BATCH_SIZE)), limit + 1))
+        schedules, is_complete = schedules[:limit], len(schedules) <= limit
+        orphans = _find_orphans(schedules)
+        rows = [
+            _schedule_row(schedule, now_ms, is_orphaned=schedule.name in orphans, json=json) for schedule in schedules
+        ]
+        print_table("schedules", rows, {"queue": queue, "is_complete": is_complete}, json=json)
+        if not schedules:
+            notice(f"no schedules in queue {queue} on {app.server}")
+            warn_if_queue_unknown(app, queue)
+    if orphans:
+        notice(
+            f"still running but no longer declared in code: {', '.join(orphans)};"
+            f" remove with `echomq schedule remove {queue} NAME`"
+        )
+    if overdue := [schedule.name for schedule in schedules if _is_overdue(schedule, now_ms)]:
+        notice(f"more than a minute overdue: {', '.join(overdue)}; is a worker running for queue {queue}?")
+    if not is_complete:
+        notice_truncated(limit)
 
 
-@schedule_app.command(
-    epilog=examples(
-        "echomq schedule add mail digest --every 1h --task digest --args '{\"user\": 7}'",
-        "echomq schedule add mail nightly --cron '30 2 * * *' --zone Europe/Berlin --task nightly",
-    )
+@command(group, examples=["echomq schedule show mail nightly", "echomq schedule show mail nightly --json"])
+def show(queue: QueueArgument, name: NameArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Show a schedule's settings and statistics."""
+    with EchoMQ(url) as app:
+        schedule = _get_schedule(app, queue, name)
+        now_ms = _server_time_ms(app.schedules_sync(queue))
+    record: Record = {
+        "queue": queue,
+        **_schedule_row(schedule, now_ms, is_orphaned=False, json=json),
+        **describe_policies(schedule),
+        "max_attempts": schedule.max_attempts,
+        **bytes_fields("payload", schedule.payload),
+        "error": schedule.error,
+    }
+    print_record(record, json=json)
+
+
+@command(
+    group,
+    "next",
+    examples=["echomq schedule next mail nightly", "echomq schedule next mail nightly --after 2027-03-26 --count 4"],
 )
-def add_command(
-    queue: Queue,
-    name: Name,
+def next_runs(
+    queue: QueueArgument,
+    name: NameArgument,
+    *,
+    count: Annotated[
+        int, typer.Option(min=1, max=1000, envvar="ECHOMQ_COUNT", help="Number of runs to show.")
+    ] = _PREVIEW_RUNS,
+    after: Annotated[
+        str | None, typer.Option(envvar="ECHOMQ_AFTER", metavar="TIME", help="Show runs after this ISO 8601 timestamp.")
+    ] = None,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Preview a schedule's next runs, including DST changes."""
+    after_ms = None if after is None else parse_timestamp_ms("--after", after)
+    with EchoMQ(url) as app:
+        schedule = _get_schedule(app, queue, name)
+        now_ms = _server_time_ms(app.schedules_sync(queue))
+    runs_ms = schedule.next_runs(count, after_ms=after_ms)
+    rows = describe_runs(schedule.trigger, runs_ms, now_ms if after_ms is None else after_ms)
+    if not json:
+        for row in rows:
+            del row["at_ms"]
+    state, policies = _state(schedule, now_ms), describe_policies(schedule)
+    metadata: Record = {"queue": queue, "schedule": name, "trigger": format_trigger(schedule.trigger), "state": state}
+    print_table("runs", rows, metadata | policies, json=json)
+    if not rows:
+        notice(f"schedule {name} is {state} and has no upcoming runs")
+    for policy, description in policies.items():
+        notice(f"{policy.replace('_', ' ')}: {description}")
+
+
+@command(
+    group,
+    examples=[
+        "echomq schedule add mail digest --every 1h --task digest --args '{\"user\": 7}'",
+        "echomq schedule add mail nightly --cron '30 2 * * *' --timezone Europe/Berlin --task nightly",
+    ],
+)
+def add(
+    queue: QueueArgument,
+    name: NameArgument,
     *,
     every: Annotated[
-        str | None, typer.Option(envvar="ECHOMQ_EVERY", help="A period, as 30s, 5m or 1h30m.", show_default=False)
+        str | None, typer.Option(envvar="ECHOMQ_EVERY", help="Interval, such as 30s, 5m or 1h30m.")
     ] = None,
     cron: Annotated[
-        str | None,
-        typer.Option(
-            envvar="ECHOMQ_CRON",
-            help="Five fields: minute, hour, day of month, month, day of week; or @daily and the like.",
-            show_default=False,
-        ),
+        str | None, typer.Option(envvar="ECHOMQ_CRON", help="Five-field cron expression, or an alias such as @daily.")
     ] = None,
-    zone: Annotated[
-        str, typer.Option("--zone", "--tz", envvar="ECHOMQ_ZONE", help="Whose clock --cron reads.")
-    ] = "UTC",
-    skipped: Annotated[
-        DstGapPolicy,
-        typer.Option(envvar="ECHOMQ_SKIPPED", help="What becomes of times that the zone's clock leaves out."),
+    timezone: Annotated[str, typer.Option(envvar="ECHOMQ_TIMEZONE", help="IANA time zone for --cron.")] = "UTC",
+    dst_gap: Annotated[
+        DstGapPolicy, typer.Option(envvar="ECHOMQ_DST_GAP", help="How to handle times skipped by a DST change.")
     ] = DstGapPolicy.CRON,
-    repeated: Annotated[
-        DstFoldPolicy, typer.Option(envvar="ECHOMQ_REPEATED", help="And of those that it shows twice.")
+    dst_fold: Annotated[
+        DstFoldPolicy, typer.Option(envvar="ECHOMQ_DST_FOLD", help="How to handle times repeated by a DST change.")
     ] = DstFoldPolicy.CRON,
-    missed: Annotated[
-        MisfireMode, typer.Option(envvar="ECHOMQ_MISSED", help="What becomes of runs that came while no worker ran.")
+    misfire: Annotated[
+        MisfireMode, typer.Option(envvar="ECHOMQ_MISFIRE", help="How to handle runs missed while no worker was up.")
     ] = MisfireMode.ONCE,
-    grace: Annotated[
-        str, typer.Option(envvar="ECHOMQ_GRACE", help="With --missed skip: how late one may still run_command.")
+    misfire_grace: Annotated[
+        str, typer.Option(envvar="ECHOMQ_MISFIRE_GRACE", help="With --misfire skip, how late a run may still start.")
     ] = "1m",
-    most: Annotated[
-        int, typer.Option(min=1, max=1000, envvar="ECHOMQ_MOST", help="With --missed all: how many at most.")
+    max_catch_up: Annotated[
+        int,
+        typer.Option(
+            min=1, max=1000, envvar="ECHOMQ_MAX_CATCH_UP", help="With --misfire all, how many missed runs to enqueue."
+        ),
     ] = 100,
     no_overlap: Annotated[
         bool,
-        typer.Option(
-            "--no-overlap", envvar="ECHOMQ_NO_OVERLAP", help="No job while that of the last run_command is there."
-        ),
+        typer.Option("--no-overlap", envvar="ECHOMQ_NO_OVERLAP", help="Skip a run if the previous job is unfinished."),
     ] = False,
-    task: Annotated[
-        str | None, typer.Option(envvar="ECHOMQ_TASK", help="The task that the jobs are of.", show_default=False)
-    ] = None,
-    args: Annotated[
-        str | None,
-        typer.Option(envvar="ECHOMQ_ARGS", help="Its arguments by name, a JSON object.", show_default=False),
-    ] = None,
+    task: Annotated[str | None, typer.Option(envvar="ECHOMQ_TASK", help="Name of the task to run.")] = None,
+    args: Annotated[str | None, typer.Option(envvar="ECHOMQ_ARGS", help="Task arguments as a JSON object.")] = None,
     payload: Annotated[
-        str | None,
-        typer.Option(
-            envvar="ECHOMQ_PAYLOAD",
-            help="The payload as text, for jobs of no task; - reads it from standard input.",
-            show_default=False,
-        ),
+        str | None, typer.Option(envvar="ECHOMQ_PAYLOAD", help="Raw payload to use instead of --task, or - for stdin.")
     ] = None,
-    lane: Annotated[
-        str | None, typer.Option(envvar="ECHOMQ_LANE", help="Whose lane the jobs wait in; without it, in none.")
-    ] = None,
-    max_attempts: Annotated[
-        int | None, typer.Option(min=1, envvar="ECHOMQ_MAX_ATTEMPTS", help="A cap of the jobs' own.")
-    ] = None,
-    url: Url = None,
-    json: Json = False,
+    lane: LaneOption = None,
+    max_attempts: MaxAttemptsOption = None,
+    url: UrlOption = None,
+    json: JsonOption = False,
 ) -> None:
-    """Declare a schedule, or change the one of this name: its next run stays where the timing is the same."""
-    view = View.of_terminal(is_json=json)
+    """Create or update a schedule.
 
-    def new() -> NewSchedule:
-        return NewSchedule(
-            name=name,
-            trigger=timing_of(every, cron, zone, skipped, repeated),
-            payload=_payload(task, args, payload),
-            lane=lane,
-            max_attempts=max_attempts,
-            misfire=MisfirePolicy(missed, span_ms("grace", grace), most),
-            overlaps=not no_overlap,
-        )
-
-    on_schedules(url, queue, lambda schedules, _client: add(schedules, view, new()))
-
-
-@schedule_app.command(
-    epilog=examples("echomq schedule pause mail nightly", "echomq schedule pause mail nightly --json")
-)
-def pause_command(queue: Queue, name: Name, *, url: Url = None, json: Json = False) -> None:
-    """Keep a schedule from running until it is resumed, however often it is declared. Nothing is made up for."""
-    view = View.of_terminal(is_json=json)
-    on_schedules(url, queue, lambda schedules, client: pause(schedules, client, view, name))
-
-
-@schedule_app.command(
-    epilog=examples("echomq schedule resume mail nightly", "echomq schedule resume mail nightly --json")
-)
-def resume_command(queue: Queue, name: Name, *, url: Url = None, json: Json = False) -> None:
-    """End a pause: it goes on with its first run after now."""
-    view = View.of_terminal(is_json=json)
-    on_schedules(url, queue, lambda schedules, client: resume(schedules, client, view, name))
-
-
-@schedule_app.command(
-    "run", epilog=examples("echomq schedule run mail nightly", "echomq schedule run mail nightly --json")
-)
-def run_command(
-    queue: Queue,
-    name: Name,
-    *,
-    job: Annotated[
-        str | None,
-        typer.Option("--id", envvar="ECHOMQ_ID", help="An id of yours: a second time changes nothing."),
-    ] = None,
-    url: Url = None,
-    json: Json = False,
-) -> None:
-    """Add a job as the schedule makes it, now. Its runs go on as they are."""
-    view = View.of_terminal(is_json=json)
-    on_app(
-        url,
-        lambda app, client: run(app.schedules_sync(queue), app.jobs_sync(queue), client, view, name, job=job),
+    An update keeps the next run time unless the trigger changes.
+    """
+    trigger: Trigger
+    if every is not None and cron is None:
+        trigger = Every(parse_duration_ms("--every", every))
+    elif cron is not None and every is None:
+        trigger = Cron(cron, timezone, dst_gap, dst_fold)
+    else:
+        raise ValidationError("specify either --every or --cron")
+    schedule = NewSchedule(
+        name=name,
+        trigger=trigger,
+        payload=_build_payload(task, args, payload),
+        lane=lane,
+        max_attempts=max_attempts,
+        misfire=MisfirePolicy(misfire, parse_duration_ms("--misfire-grace", misfire_grace), max_catch_up),
+        overlaps=not no_overlap,
     )
+    with EchoMQ(url) as app:
+        (verdict,) = app.schedules_sync(queue).register_many([schedule])
+    next_at = format_timestamp(verdict.next_at_ms)
+    print_record({"queue": queue, "schedule": name, "status": str(verdict.change), "next_at": next_at}, json=json)
+    if verdict.next_at_ms is None:
+        notice(f"the schedule is paused; resume it with `echomq schedule resume {queue} {name}`")
 
 
-@schedule_app.command(
-    epilog=examples("echomq schedule remove mail nightly", "echomq schedule remove mail nightly --yes")
-)
-def remove_command(queue: Queue, name: Name, *, yes: Yes = False, url: Url = None, json: Json = False) -> None:
-    """Delete a schedule. Jobs that it has made stay. A program that declares it brings it back: pause it instead."""
-    view = View.of_terminal(is_json=json)
-    on_schedules(url, queue, lambda schedules, client: remove(schedules, client, view, name, yes=yes))
-
-
-def _payload(task: str | None, args: str | None, payload: str | None) -> bytes:
-    """Return what was given as the payload, or an envelope for a task. Raises `InvalidOptionError`."""
+def _build_payload(task: str | None, args: str | None, payload: str | None) -> bytes:
     if task is None:
         if args is not None:
-            raise InvalidOptionError("args", args, "given together with --task")
-        if payload == "-":
-            return sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1)
-        return (payload or "").encode()
+            raise ValidationError("--args requires --task")
+        return read_payload(payload or "")
     if payload is not None:
-        raise InvalidOptionError("payload", payload, "for jobs of no task: give --task and --args, or --payload")
+        raise ValidationError("--payload cannot be combined with --task")
     try:
         arguments = msgspec.json.decode(args or "{}", type=dict[str, msgspec.Raw])
-        written = msgspec.json.encode({"task": task, "args": arguments})
+        envelope = msgspec.json.encode({"task": task, "args": arguments})
     except (msgspec.DecodeError, UnicodeError):
-        raise InvalidOptionError("args", args, 'a JSON object of arguments by name, as {"user": 7}') from None
+        raise InvalidOptionError("--args", args, 'a JSON object such as {"user": 7}') from None
     try:
-        decode_envelope(written)
+        decode_envelope(envelope)
     except DecodeError:
-        raise InvalidOptionError("task", task, "a task's name, 1 to 128 characters") from None
-    return written
+        raise InvalidOptionError("--task", task, "a task name of 1 to 128 characters") from None
+    return envelope
+
+
+@command(group, examples=["echomq schedule pause mail nightly", "echomq schedule pause mail nightly --json"])
+def pause(queue: QueueArgument, name: NameArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Pause a schedule.
+
+    The pause survives worker restarts. Runs that fall within the pause are skipped.
+    """
+    with EchoMQ(url) as app:
+        if isinstance(app.schedules_sync(queue).pause(name), ScheduleGone):
+            _raise_not_found(app, queue, name)
+    print_record({"queue": queue, "schedule": name, "paused": True}, json=json)
+
+
+@command(group, examples=["echomq schedule resume mail nightly", "echomq schedule resume mail nightly --json"])
+def resume(queue: QueueArgument, name: NameArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
+    """Resume a paused schedule at its next future run."""
+    with EchoMQ(url) as app:
+        verdict = app.schedules_sync(queue).resume(name)
+        if isinstance(verdict, ScheduleGone):
+            _raise_not_found(app, queue, name)
+    next_at = format_timestamp(verdict.next_at_ms)
+    print_record({"queue": queue, "schedule": name, "paused": False, "next_at": next_at}, json=json)
+
+
+@command(group, examples=["echomq schedule run mail nightly", "echomq schedule run mail nightly --json"])
+def run(
+    queue: QueueArgument,
+    name: NameArgument,
+    *,
+    raw_id: JobIdOption = None,
+    url: UrlOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Enqueue a schedule's job now. Regular runs are not affected."""
+    with EchoMQ(url) as app:
+        job_id = app.jobs_sync(queue).mint() if raw_id is None else JobId.parse(raw_id)
+        with suggest_idempotent_retry(job_id):
+            verdict = app.schedules_sync(queue).run_now(name, job_id=job_id)
+        if isinstance(verdict, ScheduleGone):
+            _raise_not_found(app, queue, name)
+        status = "duplicate" if isinstance(verdict, Duplicate) else "enqueued"
+        print_record({"queue": queue, "schedule": name, "job_id": str(verdict.job_id), "status": status}, json=json)
+
+
+@command(group, examples=["echomq schedule remove mail nightly", "echomq schedule remove mail nightly --yes"])
+def remove(
+    queue: QueueArgument, name: NameArgument, *, yes: YesOption = False, url: UrlOption = None, json: JsonOption = False
+) -> None:
+    """Delete a schedule. Jobs that it has already enqueued are kept.
+
+    Workers recreate schedules that are declared in code, so pause those instead.
+    """
+    with EchoMQ(url) as app:
+        _get_schedule(app, queue, name)
+        confirm(f"delete schedule {name} from queue {queue}", yes=yes)
+        if isinstance(app.schedules_sync(queue).remove(name), ScheduleGone):
+            _raise_not_found(app, queue, name)
+    print_record({"queue": queue, "schedule": name, "removed": True}, json=json)
+
+
+def _get_schedule(app: EchoMQ, queue: str, name: str) -> StoredSchedule:
+    schedule = app.schedules_sync(queue).get(name)
+    if isinstance(schedule, ScheduleGone):
+        _raise_not_found(app, queue, name)
+    return schedule
+
+
+def _raise_not_found(app: EchoMQ, queue: str, name: str) -> NoReturn:
+    schedules = islice(app.schedules_sync(queue).list_all(limit=MAX_BATCH_SIZE), MAX_BATCH_SIZE)
+    names = [schedule.name for schedule in schedules]
+    if not names:
+        warn_if_queue_unknown(app, queue)
+    raise CommandError(f"schedule {name} not found in queue {queue} on {app.server}{suggestion(name, names)}")
+
+
+def _server_time_ms(client: SyncSchedules) -> int:
+    return client.list(limit=1).now_ms
+
+
+def _schedule_row(schedule: StoredSchedule, now_ms: int, *, is_orphaned: bool, json: bool) -> Record:
+    row: Record = {
+        "schedule": schedule.name,
+        "trigger": format_trigger(schedule.trigger),
+        "next_at": format_timestamp(schedule.next_at_ms),
+        "state": _state(schedule, now_ms),
+        "task": peek_task_name(schedule.payload),
+        "lane": schedule.lane,
+        "fires": schedule.fires,
+        "dropped": schedule.dropped,
+        "last_at": format_timestamp(schedule.last_at_ms),
+        "last_job_id": None if schedule.last_job_id is None else str(schedule.last_job_id),
+        "declared_by": schedule.source,
+    }
+    if json:
+        row |= {
+            "next_runs": [format_timestamp(run_ms) for run_ms in schedule.next_runs(_PREVIEW_RUNS)],
+            "last_tick": format_timestamp(schedule.last_tick_ms),
+            "declared_at": format_timestamp(schedule.declared_at_ms),
+            "is_orphaned": is_orphaned,
+        }
+    elif is_orphaned:
+        row["declared_by"] = f"{schedule.source} (orphaned)"
+    return row
+
+
+def _find_orphans(schedules: Sequence[StoredSchedule]) -> list[str]:
+    """Name the schedules that were left out when their source module last registered its schedules."""
+    declarations = [
+        (schedule.name, schedule.source, schedule.declared_at_ms)
+        for schedule in schedules
+        if schedule.source is not None and schedule.declared_at_ms is not None
+    ]
+    latest_ms: dict[str, int] = {}
+    for _, source, at_ms in declarations:
+        latest_ms[source] = max(latest_ms.get(source, 0), at_ms)
+    return [name for name, source, at_ms in declarations if latest_ms[source] - at_ms > _REGISTRATION_WINDOW_MS]
+
+
+def _is_overdue(schedule: StoredSchedule, now_ms: int) -> bool:
+    return schedule.next_at_ms is not None and now_ms - schedule.next_at_ms > _OVERDUE_AFTER_MS
+
+
+def _state(schedule: StoredSchedule, now_ms: int) -> str:
+    if schedule.error is not None:
+        return "corrupt"
+    if schedule.paused:
+        return "paused"
+    if schedule.next_at_ms is None:
+        return "disabled"
+    return "due" if schedule.next_at_ms <= now_ms else "waiting"

@@ -1,4 +1,1 @@
-"""The demo: thousands of real files as jobs, a lane for each folder, two workers, and one of them killed in the middle.
-
-`play.py` is the play as a whole; each other file answers one question of it.
-"""
+"""The `echomq demo` scenario: process real files, kill a worker midway and verify every result. Start at `scenario`."""

@@ -1,12 +1,4 @@
-"""What a person sees while the demo runs: sentences, and where the jobs are.
-
-On a terminal there is a live line at the bottom; elsewhere a plain line about every second. This is talk: it goes to
-standard error, and the figures at the end are the data.
-
-How fast it goes: when to look again, how many jobs a second lately, and for how long nothing has moved.
-
-What the demo says about what it found, in a person's words.
-"""
+"""Progress output for the demo: a live progress bar on a terminal, and periodic lines elsewhere."""
 
 import os
 from collections import deque
@@ -33,12 +25,12 @@ __all__ = [
 ]
 
 
-LINE_INTERVAL_MS: Final = 1_000
+_LINE_INTERVAL_MS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoProgress:
-    """Where the jobs are at an instant: `total` of them in all, `per_s` done a second lately."""
+    """A snapshot of the job counts and the recent throughput."""
 
     total: int
     waiting: int
@@ -49,51 +41,51 @@ class DemoProgress:
 
 
 class Display(Protocol):
-    """Whatever tells a person what happens."""
+    """Receives the demo's messages and progress updates."""
 
-    def say(self, sentence: str) -> None:
-        """Tell that something happened."""
+    def log(self, message: str) -> None:
+        """Show a message."""
         ...
 
-    def update(self, moment: DemoProgress) -> None:
-        """Show where the jobs are. May be called many times a second."""
+    def update(self, progress: DemoProgress) -> None:
+        """Show the current progress. Called many times per second."""
         ...
 
 
 class LineDisplay:
-    """Plain lines: every sentence, and where the jobs are about once a second."""
+    """Writes plain lines, for output that is not a terminal."""
 
     def __init__(self, stream: TextIO, *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._stream = stream
         self._clock = clock
         self._next_ms = 0
 
-    def say(self, sentence: str) -> None:
-        """Print a sentence."""
-        print(sentence, file=self._stream, flush=True)
+    def log(self, message: str) -> None:
+        """Print a message."""
+        print(message, file=self._stream, flush=True)
 
-    def update(self, moment: DemoProgress) -> None:
-        """Print where the jobs are, unless that was done within the last second."""
+    def update(self, progress: DemoProgress) -> None:
+        """Print the progress, at most once per second."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_ms:
             return
-        self._next_ms = now_ms + LINE_INTERVAL_MS
-        self.say(
-            f"  {moment.done:,} of {moment.total:,} done, {moment.running:,} running, {moment.waiting:,} waiting,"
-            f" {moment.per_s:,.0f} a second; {moment.phase}"
+        self._next_ms = now_ms + _LINE_INTERVAL_MS
+        self.log(
+            f"  {progress.done:,} of {progress.total:,} done, {progress.running:,} running,"
+            f" {progress.waiting:,} waiting, {progress.per_s:,.0f} jobs/s ({progress.phase})"
         )
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         pass
 
 
 class LiveDisplay:
-    """A live line at the bottom of a terminal, with the sentences above it."""
+    """Shows a progress bar at the bottom of a terminal."""
 
     def __init__(self, stream: TextIO) -> None:
         self._console = Console(file=stream, highlight=False)
@@ -101,95 +93,95 @@ class LiveDisplay:
             TextColumn("{task.description}", markup=False),
             BarColumn(bar_width=24),
             MofNCompleteColumn(),
-            TextColumn("{task.fields[rest]}", markup=False),
+            TextColumn("{task.fields[details]}", markup=False),
             TimeElapsedColumn(),
             console=self._console,
             transient=True,
         )
         self._task: TaskID | None = None
-        self._open = ExitStack()
+        self._exit_stack = ExitStack()
 
-    def say(self, sentence: str) -> None:
-        """Print a sentence above the live line."""
-        self._console.print(sentence, markup=False, emoji=False, soft_wrap=True)
+    def log(self, message: str) -> None:
+        """Print a message above the progress bar."""
+        self._console.print(message, markup=False, emoji=False, soft_wrap=True)
 
-    def update(self, moment: DemoProgress) -> None:
-        """Show where the jobs are."""
+    def update(self, progress: DemoProgress) -> None:
+        """Update the progress bar."""
         if self._task is None:
-            self._task = self._progress.add_task(moment.phase, total=moment.total, rest="")
-        rest = f"{moment.running:,} running  {moment.waiting:,} waiting  {moment.per_s:,.0f}/s"
+            self._task = self._progress.add_task(progress.phase, total=progress.total, details="")
+        details = f"{progress.running:,} running  {progress.waiting:,} waiting  {progress.per_s:,.0f}/s"
         self._progress.update(
-            self._task, description=moment.phase, completed=moment.done, total=moment.total, rest=rest
+            self._task, description=progress.phase, completed=progress.done, total=progress.total, details=details
         )
 
     def __enter__(self) -> Self:
-        self._open.enter_context(self._progress)
+        self._exit_stack.enter_context(self._progress)
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._open.close()
+        self._exit_stack.close()
 
 
 def create_display(stream: TextIO) -> LiveDisplay | LineDisplay:
-    """Return the show that suits a stream."""
+    """Choose a display based on whether the stream is a terminal."""
     return LiveDisplay(stream) if stream.isatty() else LineDisplay(stream)
 
 
-SAMPLE_INTERVAL_MS: Final = 50
-_MARKS: Final = 20  # the speed is that of the last second
+_SAMPLE_INTERVAL_MS: Final = 50
+_MAX_SAMPLES: Final = 20  # One second of samples.
 
 
 class ThroughputMeter:
-    """Takes the number of jobs done at each look."""
+    """Tracks throughput and stalls from samples of the finished job count."""
 
     def __init__(self, *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._clock = clock
         self._next_ms = 0
-        self._moved_ms = clock.monotonic_ms()
-        self._marks: deque[tuple[int, int]] = deque(maxlen=_MARKS)
+        self._last_progress_ms = clock.monotonic_ms()
+        self._samples: deque[tuple[int, int]] = deque(maxlen=_MAX_SAMPLES)
 
     def is_due(self) -> bool:
-        """Say whether it is time to look again; if so, the next time is a moment later."""
+        """Return True at most once per sample interval."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_ms:
             return False
-        self._next_ms = now_ms + SAMPLE_INTERVAL_MS
+        self._next_ms = now_ms + _SAMPLE_INTERVAL_MS
         return True
 
     def record(self, done: int) -> None:
-        """Take the number of jobs done so far."""
+        """Record the total number of finished jobs."""
         now_ms = self._clock.monotonic_ms()
-        if not self._marks or done != self._marks[-1][1]:
-            self._moved_ms = now_ms
-        self._marks.append((now_ms, done))
+        if not self._samples or done != self._samples[-1][1]:
+            self._last_progress_ms = now_ms
+        self._samples.append((now_ms, done))
 
     @property
     def per_s(self) -> float:
-        """Jobs a second over the last looks."""
-        if not self._marks:
+        """Jobs per second over the recent samples."""
+        if not self._samples:
             return 0.0
-        (from_ms, from_done), (to_ms, to_done) = self._marks[0], self._marks[-1]
+        (from_ms, from_done), (to_ms, to_done) = self._samples[0], self._samples[-1]
         return (to_done - from_done) / max((to_ms - from_ms) / 1000, 0.001)
 
     @property
     def stalled_ms(self) -> int:
-        """How long the number has been the same, in ms."""
-        return self._clock.monotonic_ms() - self._moved_ms
+        """Milliseconds since a job last finished."""
+        return self._clock.monotonic_ms() - self._last_progress_ms
 
 
-_NAMED: Final = 10
+_MAX_LISTED_PATHS: Final = 10
 
 
-def describe_files(found: FileSet) -> list[str]:
-    """Return what was found and what was left out, in sentences."""
-    directory = display_path(os.fsencode(found.directory))
-    said = [f"{directory} has {pluralize(len(found.files), 'file')} of {found.size_bytes / 1e6:,.1f} MB in all."]
-    if found.is_truncated:
-        said.append("There are more; the demo takes only so many (--limit).")
-    if found.unreadable:
-        named = ", ".join(display_path(path) for path in found.unreadable[:_NAMED])
-        rest = len(found.unreadable) - _NAMED
-        said.append(f"Left out, because they cannot be read: {named}" + (f" and {rest:,} more." if rest > 0 else "."))
-    return said
+def describe_files(file_set: FileSet) -> list[str]:
+    """Summarize which files were found and which were skipped."""
+    directory = display_path(os.fsencode(file_set.directory))
+    messages = [f"Found {pluralize(len(file_set.files), 'file')} ({file_set.size_bytes / 1e6:,.1f} MB) in {directory}."]
+    if file_set.is_truncated:
+        messages.append("Skipping the remaining files; use --limit to include more.")
+    if file_set.unreadable:
+        paths = ", ".join(display_path(path) for path in file_set.unreadable[:_MAX_LISTED_PATHS])
+        omitted = len(file_set.unreadable) - _MAX_LISTED_PATHS
+        messages.append(f"Skipping unreadable paths: {paths}" + (f" and {omitted:,} more." if omitted > 0 else "."))
+    return messages

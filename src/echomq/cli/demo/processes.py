@@ -1,8 +1,7 @@
-"""The workers as processes, and the kill.
+"""Start, kill and stop the demo's worker processes.
 
-A worker is killed while it provably holds jobs: it is frozen first (SIGSTOP), so that nothing moves while the demo
-looks. A job is in its hands when the worker has noted the start of an attempt, the job still lies in `active`, and its
-row still counts that attempt. Only then comes SIGKILL. A worker that holds nothing at that moment is thawed.
+To prove that the killed worker had active jobs, the demo freezes it with SIGSTOP and compares its journal with the
+server's active set. It sends SIGKILL only if they overlap, and resumes the worker otherwise.
 """
 
 import contextlib
@@ -28,17 +27,18 @@ from echomq.protocol.states import JobState, SetName
 
 __all__ = ["WORKER_COMMAND", "DemoProcess", "KillRecord", "ProcessManager"]
 
+
 WORKER_COMMAND: Final = (sys.executable, "-m", "echomq.cli.demo.worker")
 
-READY_S: Final = 30.0
-STOP_S: Final = 10.0
-_PAGES_MAX: Final = 100
-_STDERR_SHOWN: Final = 2000
+_STARTUP_TIMEOUT_S: Final = 30.0
+_STOP_TIMEOUT_S: Final = 10.0
+_MAX_PAGES: Final = 100
+_MAX_STDERR_LENGTH: Final = 2000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KillRecord:
-    """What was done to whom and when: the killed worker, the jobs that it provably held, and how many had started."""
+    """The killed worker, the number of jobs started by then, and the jobs that it held."""
 
     number: int
     pid: int
@@ -47,50 +47,54 @@ class KillRecord:
 
 
 class DemoProcess:
-    """One worker process: its number, its journal, and the wire to it."""
+    """One worker process, controlled through its stdin."""
 
-    def __init__(self, number: int, process: "subprocess.Popen[bytes]", journal: JournalReader, errors: Path) -> None:
+    def __init__(
+        self, number: int, process: "subprocess.Popen[bytes]", journal: JournalReader, stderr_path: Path
+    ) -> None:
         self.number = number
         self.journal = journal
         self.is_killed = False
         self._process = process
-        self._errors = errors
+        self._stderr_path = stderr_path
 
     @property
     def pid(self) -> int:
-        """The process's id."""
+        """The process id."""
         return self._process.pid
 
     @property
     def is_alive(self) -> bool:
-        """Whether the process has not ended."""
+        """Whether the process is still running."""
         return self._process.poll() is None
 
     def send(self, line: bytes) -> None:
-        """Write a line to the worker's standard input. One that has ended hears nothing; `check` reports it."""
+        """Write a line to the worker's stdin. Errors are ignored, because `check` reports a dead worker."""
         assert self._process.stdin is not None
         with contextlib.suppress(OSError, ValueError):
             self._process.stdin.write(line + b"\n")
             self._process.stdin.flush()
 
     def wait_until_ready(self) -> None:
-        """Return when the worker can serve. Raises `DemoFailedError` when it ends first, or takes too long."""
+        """Wait for the worker to connect, raising `DemoFailedError` if it exits or times out."""
         assert self._process.stdout is not None
-        readable, _, _ = select.select([self._process.stdout], [], [], READY_S)
+        readable, _, _ = select.select([self._process.stdout], [], [], _STARTUP_TIMEOUT_S)
         if not readable or self._process.stdout.readline() != b"ready\n":
-            raise self._failed(f"did not become ready within {READY_S:.0f} s" if not readable else "ended at once")
+            raise self._error(
+                "exited during startup" if readable else f"did not start within {_STARTUP_TIMEOUT_S:.0f}s"
+            )
 
     def check(self) -> None:
-        """Raise `DemoFailedError` when the worker has ended although nobody told it to."""
+        """Raise `DemoFailedError` if the worker exited unexpectedly."""
         if not self.is_killed and not self.is_alive:
-            raise self._failed(f"ended by itself (exit status {self._process.returncode})")
+            raise self._error(f"exited unexpectedly with code {self._process.returncode}")
 
     def open_gate(self) -> None:
-        """Let the job go on that the worker holds for the kill."""
+        """Release the job that is blocked in the worker's `KillGate`."""
         self.send(b"go")
 
     def freeze(self) -> bool:
-        """Stop the process where it is; return False when it has ended instead."""
+        """Suspend the process. Return False if it has already exited."""
         os.kill(self.pid, signal.SIGSTOP)
         try:
             _, status = os.waitpid(self.pid, os.WUNTRACED)
@@ -99,24 +103,24 @@ class DemoProcess:
         return os.WIFSTOPPED(status)
 
     def thaw(self) -> None:
-        """Let a frozen process go on."""
+        """Resume a frozen process."""
         os.kill(self.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """End the process with SIGKILL, which it cannot notice, and take its remains away."""
+        """Send SIGKILL and reap the process."""
         self.is_killed = True
         self._process.kill()
         self._process.wait()
         self._close()
 
     def request_stop(self) -> None:
-        """Tell the worker to finish the jobs in hand and end."""
+        """Request a graceful shutdown by closing stdin."""
         if self._process.stdin is not None:
             with contextlib.suppress(OSError):
                 self._process.stdin.close()
 
     def wait_for_exit(self, deadline: float) -> None:
-        """Wait for the end of the process until an instant of `time.monotonic`, then kill it."""
+        """Wait for the process to exit, and kill it at `deadline` (a `time.monotonic` value)."""
         try:
             self._process.wait(timeout=max(deadline - time.monotonic(), 0.0))
         except subprocess.TimeoutExpired:
@@ -130,102 +134,102 @@ class DemoProcess:
                 with contextlib.suppress(OSError):
                     stream.close()
 
-    def _failed(self, what: str) -> DemoFailedError:
+    def _error(self, problem: str) -> DemoFailedError:
         try:
-            said = self._errors.read_text(errors="backslashreplace")[-_STDERR_SHOWN:].strip()
+            output = self._stderr_path.read_text(errors="backslashreplace")[-_MAX_STDERR_LENGTH:].strip()
         except OSError:
-            said = ""
-        return DemoFailedError(f"worker {self.number} of the demo {what}" + (f"; it said:\n{said}" if said else ""))
+            output = ""
+        return DemoFailedError(f"demo worker {self.number} {problem}" + (f":\n{output}" if output else ""))
 
 
 class ProcessManager:
-    """All workers of one run. Close it whatever happens: then no process is left."""
+    """Owns the worker processes of one run. Always call `close`."""
 
-    def __init__(self, orders: DemoWorkerConfig, directory: Path, *, command: Sequence[str] = WORKER_COMMAND) -> None:
-        self._orders = orders
+    def __init__(self, config: DemoWorkerConfig, directory: Path, *, command: Sequence[str] = WORKER_COMMAND) -> None:
+        self._config = config
         self._directory = directory
         self._command = tuple(command)
         self.workers: list[DemoProcess] = []
 
     def start(self, *, hold_at: int | None = None) -> DemoProcess:
-        """Start one more worker; it holds the job that it starts as its `hold_at`-th, for the kill."""
+        """Start a worker. If `hold_at` is given, it blocks in that job (counting from 1) until killed or released."""
         number = len(self.workers) + 1
         journal = self._directory / f"worker-{number}.journal"
-        errors = self._directory / f"worker-{number}.stderr"
-        orders = msgspec.structs.replace(self._orders, journal=str(journal), hold_at=hold_at)
-        with errors.open("wb") as stderr:
-            process = subprocess.Popen(  # noqa: S603 - the command is ours
+        stderr_path = self._directory / f"worker-{number}.stderr"
+        config = msgspec.structs.replace(self._config, journal=str(journal), hold_at=hold_at)
+        with stderr_path.open("wb") as stderr:
+            process = subprocess.Popen(  # noqa: S603 - trusted command
                 self._command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,
                 start_new_session=True,
             )
-        actor = DemoProcess(number, process, JournalReader(journal), errors)
-        self.workers.append(actor)
-        # Through the input and not as an argument: the address may hold a password, and everybody can list arguments.
-        actor.send(msgspec.json.encode(orders))
-        return actor
+        worker = DemoProcess(number, process, JournalReader(journal), stderr_path)
+        self.workers.append(worker)
+        # The URL may contain a password, which other users could see in a command-line argument.
+        worker.send(msgspec.json.encode(config))
+        return worker
 
     def check(self) -> None:
-        """Raise `DemoFailedError` when a worker has ended that should not."""
-        for actor in self.workers:
-            actor.check()
+        """Raise `DemoFailedError` if any worker exited unexpectedly."""
+        for worker in self.workers:
+            worker.check()
 
     def journal_entries(self) -> list[JournalEntry]:
-        """Return what all workers noted, each worker's in order."""
-        return [record for actor in self.workers for record in actor.journal.read()]
+        """Return the journal entries of all workers."""
+        return [entry for worker in self.workers for entry in worker.journal.read()]
 
     def count_started(self) -> int:
-        """Return how many attempts all workers have started."""
-        return sum(actor.journal.count() for actor in self.workers)
+        """Return the number of attempts started by all workers."""
+        return sum(worker.journal.count() for worker in self.workers)
 
-    def kill_if_holding(self, actor: DemoProcess, jobs: SyncJobs) -> KillRecord | None:
-        """Freeze a worker, and kill it when it provably holds a job; else let it go on and return None."""
-        if not actor.freeze():
+    def kill_if_holding(self, worker: DemoProcess, jobs: SyncJobs) -> KillRecord | None:
+        """Kill a worker if it has at least one active job. Otherwise return None."""
+        if not worker.freeze():
             return None
         try:
-            held = _held_by(actor, jobs)
+            held = _held_by(worker, jobs)
             if held:
-                actor.kill()
-                return KillRecord(number=actor.number, pid=actor.pid, started=self.count_started(), held=held)
+                worker.kill()
+                return KillRecord(number=worker.number, pid=worker.pid, started=self.count_started(), held=held)
         finally:
-            if not actor.is_killed:
-                actor.thaw()
+            if not worker.is_killed:
+                worker.thaw()
         return None
 
     def close(self) -> None:
-        """Tell all workers to stop, wait for their ends, and kill those that do not end in time. Safe to repeat."""
-        for actor in self.workers:
-            actor.request_stop()
-        deadline = time.monotonic() + STOP_S
-        for actor in self.workers:
-            actor.wait_for_exit(deadline)
+        """Stop all workers, killing those that do not exit in time. Idempotent."""
+        for worker in self.workers:
+            worker.request_stop()
+        deadline = time.monotonic() + _STOP_TIMEOUT_S
+        for worker in self.workers:
+            worker.wait_for_exit(deadline)
 
 
-def _held_by(actor: DemoProcess, jobs: SyncJobs) -> tuple[JobId, ...]:
-    """Return the jobs that a frozen worker holds, oldest first."""
-    # What the worker wrote before it froze may still lie in the server's socket. The server reads it in the same turn
-    # as this question at the latest, so the look at `active` after it sees all the worker did.
+def _held_by(worker: DemoProcess, jobs: SyncJobs) -> tuple[JobId, ...]:
+    """Return the jobs whose current attempt belongs to a frozen worker, oldest first."""
+    # Commands sent just before the freeze may still be in the server's socket buffer. One round trip guarantees that
+    # the server has processed them before the active set is read.
     jobs.counts([])
-    noted = {record.job_id: record.token for record in actor.journal.read()}
+    tokens = {entry.job_id: entry.token for entry in worker.journal.read()}
     held: list[JobId] = []
-    for browsed in _active(jobs):
-        if (token := noted.get(browsed.job_id)) is None:
+    for active in _list_active(jobs):
+        if (token := tokens.get(active.job_id)) is None:
             continue
-        row = jobs.get_job(browsed.job_id)
+        row = jobs.get_job(active.job_id)
         if isinstance(row, StoredJob) and row.state is JobState.ACTIVE and row.attempts == token:
-            held.append(browsed.job_id)
+            held.append(active.job_id)
     return tuple(sorted(held))
 
 
-def _active(jobs: SyncJobs) -> list[BrowsedJob]:
-    found: list[BrowsedJob] = []
+def _list_active(jobs: SyncJobs) -> list[BrowsedJob]:
+    entries: list[BrowsedJob] = []
     after: BrowsedJob | None = None
-    for _ in range(_PAGES_MAX):
+    for _ in range(_MAX_PAGES):
         page = jobs.browse(SetName.ACTIVE, limit=1000, after=after)
-        found += page.jobs
+        entries += page.jobs
         after = page.after
         if after is None:
             break
-    return found
+    return entries

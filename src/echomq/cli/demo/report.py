@@ -1,17 +1,4 @@
-"""What came of it: every result against the demo's own reading, and the figures.
-
-A result is *lost* when the job did not end with one, *failed* when the job died, *different* when it disagrees with the
-file. A file that somebody changed while the demo ran is told by reading it once more: it counts as changed, since its
-result can then be neither right nor wrong. Lost, failed and different are what the demo must never show.
-
-What each lane got: how long its jobs waited, and how equal the lanes' shares were while they had work.
-
-Jain's index of n shares is (sum of x)² / (n · sum of x²): 1 when all are equal, 1/n when one lane has everything. The
-starts of a run are cut into windows, and a window's index is about the lanes that had jobs waiting from its beginning
-to its end; the others could not take what they were offered.
-
-How long jobs waited from their enqueueing to their first start.
-"""
+"""Verify the demo's results and compute its latency, throughput and fairness statistics."""
 
 import math
 import statistics
@@ -23,17 +10,19 @@ from itertools import islice
 from typing import Final, Literal, TypeAlias, assert_never
 
 from echomq.cli.demo.worker import FileDigest, JournalEntry, decode_digest, digest_file
-from echomq.cli.demo.workload import display_path, lane_of
+from echomq.cli.demo.workload import display_path, lane_for_folder
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Failed, Finished, Gone, Waiting
 
 __all__ = [
     "MAX_REPORTED_LANES",
+    "MAX_REPORTED_PROBLEMS",
     "MIN_WINDOW_STARTS",
     "DemoReport",
     "Fairness",
     "LaneStats",
     "Problem",
+    "ProblemKind",
     "ResultVerdict",
     "jain_index",
     "jobs_per_second",
@@ -45,34 +34,29 @@ __all__ = [
 ]
 
 
-def waits_ms(started: Iterable[JournalEntry], jobs: Iterable[JobId]) -> list[int]:
-    """Return, for each job that started, the time from its minting to its first start, in ms, ascending."""
+def waits_ms(entries: Iterable[JournalEntry], job_ids: Iterable[JobId]) -> list[int]:
+    """Return the sorted delays between each job's creation and its first start."""
     first: dict[JobId, int] = {}
-    for record in started:
-        first[record.job_id] = min(record.at_ms, first.get(record.job_id, record.at_ms))
-    return sorted(max(first[job] - job.minted_at_ms, 0) for job in jobs if job in first)
+    for entry in entries:
+        first[entry.job_id] = min(entry.at_ms, first.get(entry.job_id, entry.at_ms))
+    return sorted(max(first[job_id] - job_id.minted_at_ms, 0) for job_id in job_ids if job_id in first)
 
 
 def percentile(ascending: Sequence[int], percent: float) -> int | None:
-    """Return the smallest value that `percent` of all do not exceed, or None when there is none."""
+    """Return the nearest-rank percentile of sorted values, or None if there are none."""
     if not ascending:
         return None
     return ascending[max(math.ceil(len(ascending) * percent / 100), 1) - 1]
 
 
 MIN_WINDOW_STARTS: Final = 100
-"""How many starts a window has at least."""
-
 MAX_REPORTED_LANES: Final = 1_000
-"""How many lanes the figures tell of; all are served."""
-
-_TURNS: Final = 5
-"""How many turns each lane has in a window: with fewer, that a start cannot be divided would look like unfairness."""
+_TURNS_PER_WINDOW: Final = 5  # With fewer turns per lane, rounding alone would look like unfairness.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaneStats:
-    """What one lane got. `lane` and `folder` are None for the files in no folder; the waits as in `Figures`, in ms."""
+    """The queue wait of one lane. `lane` and `folder` are None for top-level files."""
 
     lane: str | None
     folder: str | None
@@ -83,7 +67,7 @@ class LaneStats:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fairness:
-    """Jain's index over all windows: the median and the worst, how many windows, and how many starts each has."""
+    """The median and worst Jain's index over windows of `window_starts` consecutive job starts."""
 
     median: float
     worst: float
@@ -92,99 +76,116 @@ class Fairness:
 
 
 def lane_stats(
-    started: Iterable[JournalEntry], folders: Mapping[JobId, bytes | None], again: AbstractSet[JobId]
+    entries: Iterable[JournalEntry], folders: Mapping[JobId, bytes | None], retried: AbstractSet[JobId]
 ) -> tuple[LaneStats, ...]:
-    """Return what each lane got, without the jobs in `again`, in the order of `folders`."""
-    jobs: dict[bytes | None, list[JobId]] = {}
-    for job, folder in folders.items():
-        jobs.setdefault(folder, []).append(job)
+    """Compute per-lane statistics in the order of `folders`, excluding retried jobs from the waits."""
+    job_ids: dict[bytes | None, list[JobId]] = {}
+    for job_id, folder in folders.items():
+        job_ids.setdefault(folder, []).append(job_id)
     starts: dict[bytes | None, list[JournalEntry]] = {}
-    for record in started:
-        starts.setdefault(folders[record.job_id], []).append(record)
+    for entry in entries:
+        starts.setdefault(folders[entry.job_id], []).append(entry)
     return tuple(
-        _figures(folder, jobs[folder], starts.get(folder, []), again) for folder in islice(jobs, MAX_REPORTED_LANES)
+        _stats_for_lane(folder, job_ids[folder], starts.get(folder, []), retried)
+        for folder in islice(job_ids, MAX_REPORTED_LANES)
     )
 
 
-def _figures(
-    folder: bytes | None, jobs: Sequence[JobId], starts: Sequence[JournalEntry], again: AbstractSet[JobId]
+def _stats_for_lane(
+    folder: bytes | None, job_ids: Sequence[JobId], starts: Sequence[JournalEntry], retried: AbstractSet[JobId]
 ) -> LaneStats:
-    waits = waits_ms(starts, (job for job in jobs if job not in again))
+    waits = waits_ms(starts, (job_id for job_id in job_ids if job_id not in retried))
     return LaneStats(
-        lane=lane_of(folder),
+        lane=lane_for_folder(folder),
         folder=None if folder is None else display_path(folder),
-        files=len(jobs),
+        files=len(job_ids),
         start_p50_ms=percentile(waits, 50),
         start_p99_ms=percentile(waits, 99),
     )
 
 
 def measure_fairness(
-    started: Iterable[JournalEntry], folders: Mapping[JobId, bytes | None], fed_ms: Mapping[bytes | None, int]
+    entries: Iterable[JournalEntry], folders: Mapping[JobId, bytes | None], enqueued_at_ms: Mapping[bytes | None, int]
 ) -> Fairness | None:
-    """Return how equal the shares were, or None when there was no window in which two lanes had work all the time.
+    """Measure how evenly the lanes were served.
 
-    `fed_ms` is when the last job of each folder was in the queue. Only first attempts count: what a killed worker held
-    starts again when its lease has ended, and not when its lane has a turn.
+    Only first attempts count, because a retry starts when a lease expires rather than on its lane's turn.
+
+    Args:
+        entries: The journal entries of all workers.
+        folders: The folder of each job.
+        enqueued_at_ms: When each folder's last job was enqueued.
+
+    Returns:
+        None if there was no window in which at least two lanes had a backlog throughout.
     """
-    starts = sorted(((record.at_ms, folders[record.job_id]) for record in started if record.token == 1), key=_instant)
-    width = max(MIN_WINDOW_STARTS, _TURNS * len(fed_ms))
-    found = [
+    starts = sorted(((entry.at_ms, folders[entry.job_id]) for entry in entries if entry.token == 1), key=_start_time)
+    width = max(MIN_WINDOW_STARTS, _TURNS_PER_WINDOW * len(enqueued_at_ms))
+    indexes = [
         jain_index(shares)
-        for at in range(0, len(starts) - width + 1, width)
-        if len(shares := _shares(starts, at, at + width, fed_ms)) > 1
+        for offset in range(0, len(starts) - width + 1, width)
+        if len(shares := _shares(starts, offset, offset + width, enqueued_at_ms)) > 1
     ]
-    if not found:
+    if not indexes:
         return None
     return Fairness(
-        median=round(statistics.median(found), 3), worst=round(min(found), 3), windows=len(found), window_starts=width
+        median=round(statistics.median(indexes), 3),
+        worst=round(min(indexes), 3),
+        windows=len(indexes),
+        window_starts=width,
     )
 
 
 def jain_index(shares: Sequence[int]) -> float:
-    """Return Jain's index of at least one share; shares of nothing are equal."""
+    """Compute Jain's fairness index: 1 if all shares are equal, and 1/n if one lane gets everything."""
     squares = sum(share * share for share in shares)
     return sum(shares) ** 2 / (len(shares) * squares) if squares else 1.0
 
 
-def _instant(start: tuple[int, bytes | None]) -> int:
+def _start_time(start: tuple[int, bytes | None]) -> int:
     return start[0]
 
 
 def _shares(
-    starts: Sequence[tuple[int, bytes | None]], begin: int, end: int, fed_ms: Mapping[bytes | None, int]
+    starts: Sequence[tuple[int, bytes | None]], begin: int, end: int, enqueued_at_ms: Mapping[bytes | None, int]
 ) -> list[int]:
-    """Return what each lane got of a window, of the lanes whose jobs waited before it began and after it ended."""
+    """Count the starts in a window for each lane that had a backlog throughout it."""
     later = {folder for _, folder in starts[end:]}
-    had_work = {folder for folder in later if fed_ms[folder] <= starts[begin][0]}
-    got = Counter(folder for _, folder in starts[begin:end])
-    return [got[folder] for folder in had_work]
+    backlogged = {folder for folder in later if enqueued_at_ms[folder] <= starts[begin][0]}
+    counts = Counter(folder for _, folder in starts[begin:end])
+    return [counts[folder] for folder in backlogged]
 
 
 ResultVerdict: TypeAlias = Finished | Failed | Waiting | Gone
-Kind: TypeAlias = Literal["lost", "failed", "different", "changed"]
+ProblemKind: TypeAlias = Literal["lost", "failed", "mismatched", "changed"]
 
 MAX_REPORTED_PROBLEMS: Final = 1000
-"""How many problems a report names; all are counted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """One file whose result is not as it should be, and why, in words."""
+    """A file whose result could not be confirmed.
 
-    kind: Kind
+    The job is `lost` if it has no result, `failed` if it is dead, and `mismatched` if its result is wrong. `changed`
+    means that the file was modified during the run, which is not an error.
+    """
+
+    kind: ProblemKind
     path: str
-    job_id: JobId
+    job_id: str
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoReport:
-    """All that a run has shown. Times in ms or s as named; `None` where nothing was measured.
+    """The outcome of a run. Statistics that could not be measured are None.
 
-    `killed_at` is how many jobs had started when a worker was killed, `held` how many it provably held, `held_back` how
-    many of those ended with a result of a later attempt. `recovered` counts all results that needed a later attempt;
-    the speed and the waits from enqueue to start are those of the others. `lanes` are those with the most files first.
+    Attributes:
+        killed_at: The number of jobs that had started when the worker was killed.
+        held: The number of jobs that the killed worker was running.
+        held_recovered: How many of those completed on a later attempt.
+        recovered: All jobs that completed on a later attempt. Throughput and waits exclude them.
+        lanes: Per-lane statistics, largest lane first.
     """
 
     directory: str
@@ -194,7 +195,7 @@ class DemoReport:
     results: int
     lost: int
     failed: int
-    different: int
+    mismatched: int
     changed: int
     killed: bool
     killed_at: int
@@ -213,71 +214,72 @@ class DemoReport:
 
     @property
     def is_ok(self) -> bool:
-        """Whether nothing is missing, nothing failed and nothing is different."""
-        return not (self.lost or self.failed or self.different) and self.held == self.held_recovered
+        """Whether every job produced the correct result, including the interrupted ones."""
+        return not (self.lost or self.failed or self.mismatched) and self.held == self.held_recovered
 
 
 def verify_results(
     paths: Mapping[JobId, bytes],
-    endings: Mapping[JobId, ResultVerdict],
-    own: Mapping[JobId, FileDigest],
+    verdicts: Mapping[JobId, ResultVerdict],
+    expected: Mapping[JobId, FileDigest],
     *,
     read_again: Callable[[bytes], FileDigest] = digest_file,
 ) -> list[Problem]:
-    """Return what is wrong: each job's ending against the demo's own reading of its file, in order of the jobs."""
-    found: list[Problem] = []
-    for job in sorted(paths):
-        problem = _judge(endings.get(job, Gone(job)), own[job], paths[job], read_again)
+    """Compare each job's result with the expected digest, and return the problems in job order."""
+    problems: list[Problem] = []
+    for job_id in sorted(paths):
+        problem = _check_verdict(verdicts.get(job_id, Gone(job_id)), expected[job_id], paths[job_id], read_again)
         if problem is not None:
             kind, reason = problem
-            found.append(Problem(kind=kind, path=display_path(paths[job]), job_id=job, reason=reason))
-    return found
+            problems.append(Problem(kind=kind, path=display_path(paths[job_id]), job_id=str(job_id), reason=reason))
+    return problems
 
 
-def _judge(
-    ending: ResultVerdict, own: FileDigest, path: bytes, read_again: Callable[[bytes], FileDigest]
-) -> tuple[Kind, str] | None:
-    match ending:
+def _check_verdict(
+    verdict: ResultVerdict, expected: FileDigest, path: bytes, read_again: Callable[[bytes], FileDigest]
+) -> tuple[ProblemKind, str] | None:
+    match verdict:
         case Finished():
-            return _judge_facts(decode_digest(ending.result), own, path, read_again)
+            return _check_digest(decode_digest(verdict.result), expected, path, read_again)
         case Failed():
-            return "failed", f"the job died after {ending.attempts} attempts: {ending.error}"
+            return "failed", f"the job is dead after {verdict.attempts} attempts: {verdict.error}"
         case Waiting():
-            return "lost", f"the job did not end: it is {ending.state} after {ending.attempts} attempts"
+            return "lost", f"the job is still {verdict.state} after {verdict.attempts} attempts"
         case Gone():
-            return "lost", "there is no such job and no result"
+            return "lost", "neither the job nor its result exists"
         case _:
-            assert_never(ending)
+            assert_never(verdict)
 
 
-def _judge_facts(
-    facts: FileDigest | None, own: FileDigest, path: bytes, read_again: Callable[[bytes], FileDigest]
-) -> tuple[Kind, str] | None:
-    if facts == own:
+def _check_digest(
+    digest: FileDigest | None, expected: FileDigest, path: bytes, read_again: Callable[[bytes], FileDigest]
+) -> tuple[ProblemKind, str] | None:
+    if digest == expected:
         return None
-    again = read_again(path)
-    if facts is not None and facts == again:
-        return None  # the file changed before the worker read it, and the worker read what is there
-    if again != own:
-        return "changed", "the file changed while the demo ran, so its result cannot be compared"
-    if facts is None:
-        return "different", "the result is not in the demo's form"
-    return "different", f"the worker found {_in_words(facts)} and the file has {_in_words(own)}"
+    current = read_again(path)
+    if digest == current:
+        return None  # The file changed before the worker read it.
+    if current != expected:
+        return "changed", "the file changed during the run, so its result cannot be verified"
+    if digest is None:
+        return "mismatched", "the result cannot be decoded"
+    return "mismatched", f"expected {_describe_digest(expected)}; got {_describe_digest(digest)}"
 
 
-def _in_words(facts: FileDigest) -> str:
-    if facts.error:
-        return f"no way to read it ({facts.error})"
-    return f"{facts.size_bytes} bytes, {facts.lines} lines, SHA-256 {facts.sha256.hex()}"
+def _describe_digest(digest: FileDigest) -> str:
+    if digest.error:
+        return f"a read error ({digest.error})"
+    return f"{digest.size_bytes} bytes, {digest.lines} lines, SHA-256 {digest.sha256.hex()}"
 
 
-def jobs_per_second(endings: Iterable[ResultVerdict]) -> float | None:
-    """Return how fast results came, by the server's clock, from the first to the last job that needed one attempt.
+def jobs_per_second(verdicts: Iterable[ResultVerdict]) -> float | None:
+    """Compute the throughput from the completion times of first attempts.
 
-    The recovered ones are left out: after the work is done they come when the killed worker's leases end, and how long
-    a lease is says nothing about speed.
+    Retries are excluded, because their timing depends on the lease duration.
     """
-    instants = [ending.completed_at_ms for ending in endings if isinstance(ending, Finished) and ending.attempts == 1]
-    if len(instants) < 2:  # a speed needs two instants
+    times_ms = [
+        verdict.completed_at_ms for verdict in verdicts if isinstance(verdict, Finished) and verdict.attempts == 1
+    ]
+    if len(times_ms) < 2:
         return None
-    return round(len(instants) / max((max(instants) - min(instants)) / 1000, 0.001), 1)
+    return round(len(times_ms) / max((max(times_ms) - min(times_ms)) / 1000, 0.001), 1)

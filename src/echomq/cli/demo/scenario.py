@@ -1,12 +1,6 @@
-"""The play as a whole: find the files, read them, have the workers read them, kill one in the middle, compare.
+"""Run the demo from start to finish.
 
-The queue belongs to this run alone and is deleted at the end, whatever happens: also when the demo is interrupted or
-fails. No process is left either.
-
-The directory in which the workers of one run keep their journals, and the removal of those that dead demos left.
-
-A demo that is killed with SIGKILL removes nothing. Each holds a lock on a file in its directory as long as it lives,
-and the kernel releases that however it ends; so whoever gets the lock may remove the directory. No pid is looked at.
+The run uses its own queue. The queue and the worker processes are cleaned up even after an error or an interrupt.
 """
 
 import contextlib
@@ -20,6 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -40,7 +35,7 @@ from echomq.cli.demo.report import (
     verify_results,
     waits_ms,
 )
-from echomq.cli.demo.worker import DemoWorkerConfig, FileDigest, digest_file
+from echomq.cli.demo.worker import LEASE_MS, DemoWorkerConfig, FileDigest, digest_file
 from echomq.cli.demo.workload import DEFAULT_MAX_FILES, FileEnqueuer, FileSet, display_path, find_files
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
@@ -53,251 +48,202 @@ from echomq.protocol.states import CountName
 __all__ = ["DemoOptions", "remove_stale_directories", "run_demo", "scratch_directory"]
 
 
-_PREFIX: Final = "echomq-demo-"
-_LOCK: Final = "alive.lock"
-_LOCKLESS_S: Final = 3_600
-"""How old a directory without a lock must be: a demo takes its lock a moment after it has made the directory."""
+_RESULT_BATCH_SIZE: Final = 500
+_STALL_TIMEOUT_MS: Final = 30_000  # Unfinished jobs count as lost after this long without progress.
 
-_LOOKED_AT_MAX: Final = 1_000
+_MAX_OBLITERATE_CALLS: Final = 1_000_000
+_UNFINISHED: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE)
+_FINISHED: Final = (CountName.DEAD, CountName.COMPLETED)
 
-
-@contextmanager
-def scratch_directory(root: Path | None = None) -> Iterator[Path]:
-    """Make a private directory below `root` (None: the system's place for such), and remove it in the end."""
-    with tempfile.TemporaryDirectory(prefix=_PREFIX, dir=root) as name:
-        lock = FileLock.try_acquire(Path(name) / _LOCK, shared=False)
-        try:
-            yield Path(name)
-        finally:
-            if lock is not None:
-                lock.close()
-
-
-def remove_stale_directories(root: Path | None = None) -> int:
-    """Remove the directories of this user's demos that live no more, and return how many. Never raises for them."""
-    count = 0
-    base = Path(tempfile.gettempdir()) if root is None else root
-    for at, path in enumerate(base.glob(f"{_PREFIX}*")):
-        if at == _LOOKED_AT_MAX:
-            break
-        with contextlib.suppress(OSError, EmbeddedServerError):
-            count += _remove_if_left(path)
-    return count
-
-
-def _remove_if_left(path: Path) -> bool:
-    found = path.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
-        return False
-    lock_path = path / _LOCK
-    if not lock_path.exists():
-        if time.time() - found.st_mtime < _LOCKLESS_S:
-            return False
-        shutil.rmtree(path)
-        return True
-    lock = FileLock.try_acquire(lock_path, shared=False)
-    if lock is None:
-        return False
-    try:
-        shutil.rmtree(path)
-    finally:
-        lock.close()
-    return True
-
-
-LEASE_MS: Final = 2_000
-BEAT_MS: Final = 50
-RESULT_TTL_MS: Final = 600_000
-RESULTS_AT_ONCE: Final = 500
-STALL_TIMEOUT_MS: Final = 30_000
-"""How long nothing may be done before the demo stops waiting and calls what is missing lost."""
-
-_OBLITERATE_STEPS_MAX: Final = 1_000_000
-_OPEN: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE)
-_ENDED: Final = (CountName.DEAD, CountName.COMPLETED)
+_SCRATCH_PREFIX: Final = "echomq-demo-"
+_LOCK_NAME: Final = "alive.lock"
+_MIN_UNLOCKED_AGE_S: Final = 3_600  # A new directory briefly has no lock file.
+_MAX_SCANNED_DIRECTORIES: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoOptions:
-    """What to play with: a directory (None: Python's own library), the most files, and the worker's program."""
+    """Settings for a run. `directory` defaults to the Python standard library."""
 
     directory: Path | None = None
     limit: int = DEFAULT_MAX_FILES
     worker_command: Sequence[str] = WORKER_COMMAND
 
 
-def run_demo(url: str, options: DemoOptions, show: Display) -> DemoReport:
-    """Play the demo on the server at `url` and return its figures. Tells `show` what happens as it happens.
+def run_demo(url: str, options: DemoOptions, display: Display) -> DemoReport:
+    """Run the demo against the server at `url`, reporting progress to `display`.
 
-    Raises `ValidationError` for a directory without files, `DemoFailedError` when a worker cannot run, and what talking to
-    the server can raise. In each case, and on `KeyboardInterrupt`, nothing is left behind.
+    Raises:
+        NoFilesError: The directory does not exist or has no readable files.
+        DemoFailedError: A worker failed to start or exited unexpectedly.
     """
-    began = time.monotonic()
-    found = find_files(options.directory, limit=options.limit)
-    for sentence in describe_files(found):
-        show.say(sentence)
+    started_at = time.monotonic()
+    file_set = find_files(options.directory, limit=options.limit)
+    for message in describe_files(file_set):
+        display.log(message)
     queue = f"demo-{secrets.token_hex(4)}"
     remove_stale_directories()
     with EchoMQ(url) as app, scratch_directory() as directory:
         jobs = app.jobs_sync(queue)
-        orders = DemoWorkerConfig(
-            url=url, queue=queue, journal="", lease_ms=LEASE_MS, beat_ms=BEAT_MS, result_ttl_ms=RESULT_TTL_MS
-        )
-        stage = ProcessManager(orders, directory, command=options.worker_command)
+        config = DemoWorkerConfig(url=url, queue=queue)
+        processes = ProcessManager(config, directory, command=options.worker_command)
         try:
-            figures = _Scenario(jobs, app.lanes_sync(queue), stage, found, show, FileEnqueuer(jobs, found)).run()
+            report = _Scenario(
+                jobs, app.lanes_sync(queue), processes, file_set, display, FileEnqueuer(jobs, file_set)
+            ).run()
         finally:
-            with _undisturbed():
-                stage.close()
-                _clean_up(jobs)
-    return replace(figures, total_s=round(time.monotonic() - began, 2))
+            with _defer_signals():
+                processes.close()
+                _delete_queue(jobs)
+    return replace(report, total_s=round(time.monotonic() - started_at, 2))
 
 
 @dataclass(slots=True)
 class _Scenario:
-    """One run, once the workers have a stage."""
+    """The state of one run."""
 
     jobs: SyncJobs
     lanes: SyncLanes
-    stage: ProcessManager
-    found: FileSet
-    show: Display
-    feed: FileEnqueuer
+    processes: ProcessManager
+    file_set: FileSet
+    display: Display
+    enqueuer: FileEnqueuer
     kill: KillRecord | None = None
     meter: ThroughputMeter = field(default_factory=ThroughputMeter)
 
     def run(self) -> DemoReport:
-        total = len(self.found.files)
-        # A fifth: of two workers at least one starts that many, and the run is then at most two fifths through.
-        actors = [self.stage.start(hold_at=max(total // 5, 1)) for _ in range(2)]
-        own = self._read_all()
-        for actor in actors:
-            actor.wait_until_ready()
-        first, second = actors
-        self.show.say(
-            f"Two workers are ready, processes {first.pid} and {second.pid}. Now every file becomes a job: read it and"
-            " give back its bytes, its lines and its SHA-256. Each folder has a lane, and the largest comes first."
+        total = len(self.file_set.files)
+        # One of the two workers is certain to reach a fifth of the jobs, at most two fifths into the run.
+        workers = [self.processes.start(hold_at=max(total // 5, 1)) for _ in range(2)]
+        expected = self._compute_expected()
+        for worker in workers:
+            worker.wait_until_ready()
+        first, second = workers
+        self.display.log(
+            f"Started 2 workers (pid {first.pid}, pid {second.pid}). Enqueueing one job per file, one lane per folder."
         )
-        began = time.monotonic()
-        self._run_jobs(actors)
-        run_s = time.monotonic() - began
-        return self._figures(own, run_s)
+        started_at = time.monotonic()
+        self._run_jobs(workers)
+        run_s = time.monotonic() - started_at
+        return self._build_report(expected, run_s)
 
-    def _read_all(self) -> dict[bytes, FileDigest]:
-        began = time.monotonic()
-        own = {path: digest_file(path) for path in self.found.files}
-        self.show.say(
-            f"I have read every file myself, to know what the results must be ({time.monotonic() - began:.1f} s)."
+    def _compute_expected(self) -> dict[bytes, FileDigest]:
+        started_at = time.monotonic()
+        expected = {path: digest_file(path) for path in self.file_set.files}
+        self.display.log(
+            f"Computed the expected size, line count and SHA-256 of each file in {time.monotonic() - started_at:.1f}s."
         )
-        return own
+        return expected
 
-    def _run_jobs(self, actors: Sequence[DemoProcess]) -> None:
-        """Enqueue everything, kill a worker on the way, and return when no job is left or nothing moves any more."""
+    def _run_jobs(self, workers: Sequence[DemoProcess]) -> None:
+        """Enqueue all files, kill a worker midway, and wait until the queue is empty or stalls."""
         while True:
-            self.feed.enqueue_batch()
+            self.enqueuer.enqueue_batch()
             if self.kill is None:
-                self._kill_when_due(actors)
-            if self._look() or self.meter.stalled_ms > STALL_TIMEOUT_MS:
+                self._kill_when_due(workers)
+            if self._poll() or self.meter.stalled_ms > _STALL_TIMEOUT_MS:
                 return
-            self.stage.check()
-            if self.feed.is_done:
-                # What is waited for happens in other processes and on the server: nothing here can be told of it.
+            self.processes.check()
+            if self.enqueuer.is_done:
+                # Poll faster before the kill so that it happens close to the intended point.
                 time.sleep(0.002 if self.kill is None else 0.05)
 
-    def _kill_when_due(self, actors: Sequence[DemoProcess]) -> None:
-        due = max(len(self.found.files) // 5, 1)
-        victim = max(actors, key=lambda actor: actor.journal.count())
-        if victim.journal.count() < due:
+    def _kill_when_due(self, workers: Sequence[DemoProcess]) -> None:
+        threshold = max(len(self.file_set.files) // 5, 1)
+        victim = max(workers, key=lambda worker: worker.journal.count())
+        if victim.journal.count() < threshold:
             return
-        self.kill = self.stage.kill_if_holding(victim, self.jobs)
+        self.kill = self.processes.kill_if_holding(victim, self.jobs)
         if self.kill is None:
             return
-        for actor in actors:
-            actor.open_gate()
-        taker = self.stage.start()
-        self.show.say(
-            f"{self.kill.started:,} of {len(self.found.files):,} jobs have started. Worker {self.kill.number}, process"
-            f" {self.kill.pid}, is killed with SIGKILL while it holds {pluralize(len(self.kill.held), 'job')}. Worker"
-            f" {taker.number}, process {taker.pid}, takes its place."
+        for worker in workers:
+            worker.open_gate()
+        replacement = self.processes.start()
+        self.display.log(
+            f"Killed worker {self.kill.number} (pid {self.kill.pid}) with SIGKILL while it was running"
+            f" {pluralize(len(self.kill.held), 'job')}."
+            f" Started worker {replacement.number} (pid {replacement.pid}) to replace it."
         )
 
-    def _look(self) -> bool:
-        """Show where the jobs are; return whether all have ended. Looks at most twenty times a second."""
+    def _poll(self) -> bool:
+        """Update the display if a sample is due, and return whether all jobs have finished."""
         if not self.meter.is_due():
             return False
-        counts = self.jobs.counts(_OPEN + _ENDED)
-        done = sum(counts[name] for name in _ENDED)
-        # Those in lanes are not among the counts.
-        waiting = max(len(self.feed.paths) - done - counts["active"], 0)
-        is_over = self.feed.is_done and not self._is_any_open(counts)
+        counts = self.jobs.counts(_UNFINISHED + _FINISHED)
+        done = sum(counts[name] for name in _FINISHED)
+        # The counts do not include jobs waiting in lanes.
+        waiting = max(len(self.enqueuer.paths) - done - counts["active"], 0)
+        is_finished = self.enqueuer.is_done and not self._has_unfinished_jobs(counts)
         self.meter.record(done)
-        self.show.update(
+        self.display.update(
             DemoProgress(
-                total=len(self.found.files),
+                total=len(self.file_set.files),
                 waiting=waiting,
                 running=counts["active"],
                 done=done,
                 per_s=self.meter.per_s,
-                phase=self._doing(waiting=waiting, is_over=is_over),
+                phase=self._phase(waiting=waiting, is_finished=is_finished),
             )
         )
-        return is_over
+        return is_finished
 
-    def _is_any_open(self, counts: Counts) -> bool:
-        """Whether a job waits or runs anywhere: if not, what is missing is lost, and nobody has to wait for it."""
-        if any(counts[name] for name in _OPEN):
+    def _has_unfinished_jobs(self, counts: Counts) -> bool:
+        """Check the server for unfinished jobs, so that a lost job is reported instead of waited for."""
+        if any(counts[name] for name in _UNFINISHED):
             return True
         if any(lane.depth or lane.in_flight for lane in self.lanes.list_all()):
             return True
-        # One that moved from a lane to a set between the two looks.
-        counts = self.jobs.counts(_OPEN)
-        return any(counts[name] for name in _OPEN)
+        # A job may have moved from a lane to a set between the two reads.
+        counts = self.jobs.counts(_UNFINISHED)
+        return any(counts[name] for name in _UNFINISHED)
 
-    def _doing(self, *, waiting: int, is_over: bool) -> str:
-        if not self.feed.is_done:
+    def _phase(self, *, waiting: int, is_finished: bool) -> str:
+        if not self.enqueuer.is_done:
             return "enqueueing"
-        if is_over:
-            return "all jobs have ended"
+        if is_finished:
+            return "finished"
         if self.kill is None:
-            return "two workers at work"
+            return "processing"
         if waiting:
-            return "a worker was killed, the others go on"
-        return f"waiting for the killed worker's leases to end ({LEASE_MS / 1000:.0f} s)"
+            return "processing after the kill"
+        return f"waiting for {LEASE_MS / 1000:.0f}s leases to expire"
 
-    def _figures(self, own: dict[bytes, FileDigest], run_s: float) -> DemoReport:
-        self.show.say("The work is over. Now every result is compared with what I read myself.")
-        paths = self.feed.paths
+    def _build_report(self, expected: dict[bytes, FileDigest], run_s: float) -> DemoReport:
+        self.display.log("Verifying the results.")
+        paths = self.enqueuer.paths
         ids = sorted(paths)
-        endings: dict[JobId, ResultVerdict] = {}
-        for at in range(0, len(ids), RESULTS_AT_ONCE):
-            part = ids[at : at + RESULTS_AT_ONCE]
-            endings.update(zip(part, self.jobs.get_results(part), strict=True))
-        problems = verify_results(paths, endings, {job: own[path] for job, path in paths.items()})
+        verdicts: dict[JobId, ResultVerdict] = {}
+        for offset in range(0, len(ids), _RESULT_BATCH_SIZE):
+            batch = ids[offset : offset + _RESULT_BATCH_SIZE]
+            verdicts.update(zip(batch, self.jobs.get_results(batch), strict=True))
+        problems = verify_results(paths, verdicts, {job_id: expected[path] for job_id, path in paths.items()})
         held = self.kill.held if self.kill is not None else ()
-        again = {job for job, ending in endings.items() if isinstance(ending, Finished) and ending.attempts > 1}
-        # Without the recovered ones: those waited for a lease to end, and not only in the line.
-        started = self.stage.journal_entries()
-        waits = waits_ms(started, (job for job in ids if job not in again))
+        retried = {
+            job_id for job_id, verdict in verdicts.items() if isinstance(verdict, Finished) and verdict.attempts > 1
+        }
+        # Exclude retried jobs, whose wait includes the lease expiry.
+        started = self.processes.journal_entries()
+        waits = waits_ms(started, (job_id for job_id in ids if job_id not in retried))
         return DemoReport(
-            directory=display_path(os.fsencode(self.found.directory)),
-            files=len(self.found.files),
-            size_bytes=self.found.size_bytes,
-            unreadable=len(self.found.unreadable),
-            results=sum(isinstance(ending, Finished) for ending in endings.values()),
+            directory=display_path(os.fsencode(self.file_set.directory)),
+            files=len(self.file_set.files),
+            size_bytes=self.file_set.size_bytes,
+            unreadable=len(self.file_set.unreadable),
+            results=sum(isinstance(verdict, Finished) for verdict in verdicts.values()),
             lost=_count(problems, "lost"),
             failed=_count(problems, "failed"),
-            different=_count(problems, "different"),
+            mismatched=_count(problems, "mismatched"),
             changed=_count(problems, "changed"),
             killed=self.kill is not None,
             killed_at=self.kill.started if self.kill is not None else 0,
             held=len(held),
-            held_recovered=len(again.intersection(held)),
-            recovered=len(again),
-            jobs_per_s=jobs_per_second(endings.values()),
+            held_recovered=len(retried.intersection(held)),
+            recovered=len(retried),
+            jobs_per_s=jobs_per_second(verdicts.values()),
             start_p50_ms=percentile(waits, 50),
             start_p99_ms=percentile(waits, 99),
-            lanes=lane_stats(started, self.feed.folders, again),
-            fairness=measure_fairness(started, self.feed.folders, self.feed.enqueued_at_ms),
+            lanes=lane_stats(started, self.enqueuer.folders, retried),
+            fairness=measure_fairness(started, self.enqueuer.folders, self.enqueuer.enqueued_at_ms),
             run_s=round(run_s, 2),
             total_s=0.0,
             queue=self.jobs.queue,
@@ -306,29 +252,69 @@ class _Scenario:
 
 
 @contextmanager
-def _undisturbed() -> Iterator[None]:
-    """Put off Ctrl-C and SIGTERM: a second one must not leave the queue and the workers behind."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
+def _defer_signals() -> Iterator[None]:
+    """Block SIGINT and SIGTERM so that a second signal cannot interrupt the cleanup."""
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _clean_up(jobs: SyncJobs) -> None:
-    """Delete the queue with everything in it. Raises `DemoFailedError` when that cannot be."""
+def _delete_queue(jobs: SyncJobs) -> None:
     jobs.pause()
     cursor: str | None = None
-    for _ in range(_OBLITERATE_STEPS_MAX):
+    for _ in range(_MAX_OBLITERATE_CALLS):
         match jobs.obliterate(force=True, cursor=cursor):
             case MoreToObliterate(cursor=next_cursor):
                 cursor = next_cursor
             case Obliterated():
                 return
-            case NotPaused() | HasActiveJobs() as answer:
-                raise DemoFailedError(f"the demo's queue {jobs.queue} could not be deleted ({type(answer).__name__})")
-    raise DemoFailedError(f"the demo's queue {jobs.queue} does not end: delete it with `echomq queue obliterate`")
+            case NotPaused() | HasActiveJobs() as verdict:
+                raise DemoFailedError(f"cannot delete demo queue {jobs.queue}: {type(verdict).__name__}")
+    raise DemoFailedError(f"cannot finish deleting the demo queue; run `echomq queue obliterate {jobs.queue}`")
 
 
 def _count(problems: Sequence[Problem], kind: str) -> int:
     return sum(problem.kind == kind for problem in problems)
+
+
+@contextmanager
+def scratch_directory(root: Path | None = None) -> Iterator[Path]:
+    """Create a private temporary directory for the workers' journals, locked while it is in use."""
+    with tempfile.TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=root) as name:
+        lock = FileLock.try_acquire(Path(name) / _LOCK_NAME, shared=False)
+        try:
+            yield Path(name)
+        finally:
+            if lock is not None:
+                lock.close()
+
+
+def remove_stale_directories(root: Path | None = None) -> int:
+    """Remove this user's scratch directories that killed runs left behind, and return their number."""
+    count = 0
+    base = Path(tempfile.gettempdir()) if root is None else root
+    for path in islice(base.glob(f"{_SCRATCH_PREFIX}*"), _MAX_SCANNED_DIRECTORIES):
+        with contextlib.suppress(OSError, EmbeddedServerError):
+            count += _remove_if_stale(path)
+    return count
+
+
+def _remove_if_stale(path: Path) -> bool:
+    status = path.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid():
+        return False
+    lock_path = path / _LOCK_NAME
+    if not lock_path.exists():
+        if time.time() - status.st_mtime < _MIN_UNLOCKED_AGE_S:
+            return False
+        shutil.rmtree(path)
+        return True
+    # The kernel releases the lock however its owner exits, so a free lock means that the run is over.
+    lock = FileLock.try_acquire(lock_path, shared=False)
+    if lock is None:
+        return False
+    with contextlib.closing(lock):
+        shutil.rmtree(path)
+    return True

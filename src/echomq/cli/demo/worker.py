@@ -1,19 +1,7 @@
-"""A worker process of the demo: ``python -m echomq.cli.demo.worker``.
+"""The demo's worker process, started as `python -m echomq.cli.demo.worker`.
 
-The demo writes one line of orders to its standard input and keeps that open. Another line, ``go``, lets a held job go
-on; the end of the input means stop, so no worker outlives the demo, however that ends. When it can serve, the worker
-writes ``ready`` to its standard output.
-
-What a job of the demo does: read one file, count its bytes and lines, and take its SHA-256.
-
-The payload is the path and the result are the facts, both as MessagePack of a declared shape. The demo reads every file
-with the same function in its own process, which no worker has a part in: that is what results are compared with.
-
-What each worker was doing, told in a way that survives its death: one record for each job that it starts.
-
-A record is one write to the end of a file, so it is there as soon as the job starts, whole, whatever happens to the
-process next. The demo reads the files to know which jobs a killed worker had in hand, and when each job first started.
-A pipe would do the same until nobody reads it, and then it would hold the worker up.
+It reads a `DemoWorkerConfig` from the first line of stdin and prints `ready` once connected. The line `go` opens its
+`KillGate`. It stops when stdin closes, so it cannot outlive the demo.
 """
 
 import asyncio
@@ -23,6 +11,7 @@ import signal
 import struct
 import sys
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final, Protocol
@@ -36,11 +25,11 @@ from echomq.protocol.records import Token
 from echomq.worker import Worker, WorkerOptions
 
 __all__ = [
+    "LEASE_MS",
     "DemoWorkerConfig",
     "DigestHandler",
     "FileDigest",
     "FileJob",
-    "Gate",
     "JournalEntry",
     "JournalReader",
     "JournalWriter",
@@ -54,12 +43,13 @@ __all__ = [
 ]
 
 
+LEASE_MS: Final = 2_000
 _RECORD: Final = struct.Struct(">14sQQ")
 
 
 @dataclass(frozen=True, slots=True)
 class JournalEntry:
-    """A worker started this attempt of a job, at an instant of this machine's clock, in Unix ms."""
+    """The start of an attempt, in Unix milliseconds on the local clock."""
 
     job_id: JobId
     token: Token
@@ -67,7 +57,10 @@ class JournalEntry:
 
 
 class JournalWriter:
-    """The worker's end. Safe to use from several threads."""
+    """Records every started attempt in a file. Thread-safe.
+
+    Each entry is a single unbuffered append, so it survives SIGKILL. Unlike a pipe, a file never blocks the worker.
+    """
 
     def __init__(self, path: Path, *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -75,10 +68,10 @@ class JournalWriter:
         self._lock = threading.Lock()
         self._count = 0
 
-    def append(self, job: JobId, token: Token) -> int:
-        """Note that an attempt starts, and return how many this worker has started with it."""
+    def append(self, job_id: JobId, token: Token) -> int:
+        """Record an attempt and return the number of entries written so far."""
         with self._lock:
-            os.write(self._fd, _RECORD.pack(job, token, self._clock.unix_ms()))
+            os.write(self._fd, _RECORD.pack(job_id, token, self._clock.unix_ms()))
             self._count += 1
             return self._count
 
@@ -88,45 +81,42 @@ class JournalWriter:
 
 
 class JournalReader:
-    """The demo's end. A file that is not there yet reads as empty."""
+    """Reads a worker's journal. A missing file counts as empty."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def count(self) -> int:
-        """Return how many jobs were started so far. Costs one look at the file's size."""
+        """Return the number of entries without reading them."""
         try:
             return self._path.stat().st_size // _RECORD.size
         except FileNotFoundError:
             return 0
 
     def read(self) -> list[JournalEntry]:
-        """Return every record so far, in order of starting."""
+        """Return all complete entries in order."""
         try:
             content = self._path.read_bytes()
         except FileNotFoundError:
             return []
-        whole = len(content) // _RECORD.size * _RECORD.size
+        complete_size = len(content) // _RECORD.size * _RECORD.size
         return [
-            JournalEntry(JobId.parse(job), Token(token), at_ms)
-            for job, token, at_ms in _RECORD.iter_unpack(content[:whole])
+            JournalEntry(JobId.parse(job_id), Token(token), at_ms)
+            for job_id, token, at_ms in _RECORD.iter_unpack(content[:complete_size])
         ]
 
 
-CHUNK_BYTES: Final = 1024 * 1024
-"""How much of a file is in memory at once."""
-
-_CAREFUL: Final = ("O_NONBLOCK", "O_CLOEXEC", "O_NOFOLLOW")
+_CHUNK_BYTES: Final = 1024 * 1024
 
 
 class FileJob(msgspec.Struct, frozen=True, array_like=True):
-    """The payload: which file."""
+    """The job payload."""
 
     path: bytes
 
 
 class FileDigest(msgspec.Struct, frozen=True, array_like=True):
-    """The result. A last line without an end counts as a line. `trouble` says why the file could not be read, if so."""
+    """The job result. An unterminated last line counts as a line. `error` is set if the file was unreadable."""
 
     size_bytes: int
     lines: int
@@ -135,46 +125,38 @@ class FileDigest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RunningJob(Protocol):
-    """What the handler needs of `echomq.Context`."""
+    """The attributes of the job context that the handler uses."""
 
     @property
-    def job_id(self) -> JobId: ...  # noqa: D102 - the names say it
+    def job_id(self) -> JobId: ...  # noqa: D102
     @property
     def attempt(self) -> int: ...  # noqa: D102
     @property
     def payload(self) -> bytes | None: ...  # noqa: D102
 
 
-class Gate(Protocol):
-    """Called with the number of jobs that this worker has started; may keep the caller for a moment."""
-
-    def __call__(self, started: int) -> None:
-        """Return when the job may go on."""
-        ...
-
-
 class DigestHandler:
-    """The handler of one worker process: notes that it starts the job, reads the file, returns the facts."""
+    """The job handler. It journals each attempt before doing any work."""
 
-    def __init__(self, journal: JournalWriter, gate: Gate) -> None:
+    def __init__(self, journal: JournalWriter, gate: Callable[[int], None]) -> None:
         self._journal = journal
         self._gate = gate
 
-    def handle(self, run: RunningJob) -> bytes:
-        """Read the job's file and return its facts. Runs in a thread, several at once."""
-        started = self._journal.append(run.job_id, Token(run.attempt))
+    def handle(self, context: RunningJob) -> bytes:
+        """Return the encoded digest of the job's file. Runs concurrently in threads."""
+        started = self._journal.append(context.job_id, Token(context.attempt))
         self._gate(started)
-        job = msgspec.msgpack.decode(run.payload or b"", type=FileJob)
+        job = msgspec.msgpack.decode(context.payload or b"", type=FileJob)
         return msgspec.msgpack.encode(digest_file(job.path))
 
 
 def encode_job(path: bytes) -> bytes:
-    """Return the payload of the job for a file."""
+    """Encode the payload for a file."""
     return msgspec.msgpack.encode(FileJob(path))
 
 
 def decode_digest(result: bytes) -> FileDigest | None:
-    """Return the facts of a kept result, or None for bytes that no demo worker wrote."""
+    """Decode a job result, or return None if it is malformed."""
     try:
         return msgspec.msgpack.decode(result, type=FileDigest)
     except msgspec.DecodeError:
@@ -182,13 +164,13 @@ def decode_digest(result: bytes) -> FileDigest | None:
 
 
 def digest_file(path: bytes) -> FileDigest:
-    """Read a file in chunks and return its facts. Never raises for a file that cannot be read."""
+    """Compute a file's size, line count and SHA-256. Read errors are returned, not raised."""
     size_bytes = lines = 0
     digest = hashlib.sha256()
     last = b"\n"
     try:
         with open(path, "rb", buffering=0, opener=_open) as file:
-            while chunk := file.read(CHUNK_BYTES):
+            while chunk := file.read(_CHUNK_BYTES):
                 size_bytes += len(chunk)
                 lines += chunk.count(b"\n")
                 digest.update(chunk)
@@ -199,88 +181,79 @@ def digest_file(path: bytes) -> FileDigest:
 
 
 def _open(path: str, flags: int) -> int:
-    # A file may have become a link or a pipe since it was found: neither is followed, and nobody waits for a writer.
-    for name in _CAREFUL:
-        flags |= getattr(os, name, 0)
-    return os.open(path, flags)
+    # The file may have been replaced by a symlink or a FIFO since the directory was scanned.
+    return os.open(path, flags | os.O_NONBLOCK | os.O_NOFOLLOW)
 
 
-_HOLD_S: Final = 20.0
+_GATE_TIMEOUT_S: Final = 20.0
 
 
 class DemoWorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """What a worker is told: where the jobs are, and how to treat them.
-
-    `hold_at`: the job that it starts as its so-manieth is held until the demo says go; None holds none.
-    """
+    """The settings that the demo sends to a worker. `hold_at` is the number of the job to block in `KillGate`."""
 
     url: str
     queue: str
-    journal: str
-    lease_ms: int
-    beat_ms: int
-    result_ttl_ms: int
+    journal: str = ""
     hold_at: int | None = None
 
 
 class KillGate:
-    """Keeps the thread of one job until it is let go, so that even a small run has a middle to be killed in.
+    """Blocks one job so that the worker is still busy when it is killed, even in a very short run.
 
-    The other threads go on. A worker that nobody lets go or kills goes on by itself after a while.
+    Other jobs are not affected. The job continues after a timeout if the gate is never opened.
     """
 
-    def __init__(self, at: int | None) -> None:
-        self._at = at
-        self._may_go = threading.Event()
+    def __init__(self, hold_at: int | None) -> None:
+        self._hold_at = hold_at
+        self._released = threading.Event()
 
     def __call__(self, started: int) -> None:
-        """Wait if this is the job to hold."""
-        if started == self._at:
-            self._may_go.wait(_HOLD_S)
+        """Block if the worker has started exactly `hold_at` jobs."""
+        if started == self._hold_at:
+            self._released.wait(_GATE_TIMEOUT_S)
 
-    def let_go(self) -> None:
-        """Let the held job go on, and hold none from now on."""
-        self._may_go.set()
+    def release(self) -> None:
+        """Open the gate permanently."""
+        self._released.set()
 
 
-async def serve(orders: DemoWorkerConfig, commands: IO[bytes], reader: DigestHandler, holder: KillGate) -> None:
-    """Work until the input ends."""
+async def serve(config: DemoWorkerConfig, commands: IO[bytes], handler: DigestHandler, gate: KillGate) -> None:
+    """Run the worker until stdin closes."""
     options = WorkerOptions(
-        lease=orders.lease_ms / 1000,
-        poll_interval=2 * orders.beat_ms / 1000,
-        result_ttl=orders.result_ttl_ms / 1000,
-        # On a machine that stands still for seconds, short leases lapse although nobody was killed. That is no failure.
-        max_attempts=10,
+        lease=LEASE_MS / 1000,
+        poll_interval=0.1,
+        result_ttl=600,
+        max_attempts=10,  # Leases this short can also expire on an overloaded machine.
         reap_interval=0.25,
         shutdown_timeout=5,
     )
-    async with EchoMQ(orders.url) as app:
-        worker = Worker.raw(app, orders.queue, reader.handle, options=options)
-        # A daemon, because a read of the input cannot be called off.
-        threading.Thread(target=_obey, args=(commands, worker, holder), daemon=True).start()
+    async with EchoMQ(config.url) as app:
+        worker = Worker.raw(app, config.queue, handler.handle, options=options)
+        # A daemon thread, because a blocking read cannot be cancelled.
+        threading.Thread(target=_read_commands, args=(commands, worker, gate), daemon=True).start()
         print("ready", flush=True)
         await worker.run()
 
 
-def _obey(commands: IO[bytes], worker: Worker, holder: KillGate) -> None:
+def _read_commands(commands: IO[bytes], worker: Worker, gate: KillGate) -> None:
     for line in commands:
         if line == b"go\n":
-            holder.let_go()
-    holder.let_go()
+            gate.release()
+    gate.release()
     worker.stop()
 
 
 def main() -> int:
-    """Read the orders and follow them."""
-    # Ctrl-C in a terminal reaches the whole group; the demo decides when its workers stop.
+    """Read the configuration from stdin and run the worker."""
+    # The demo process handles Ctrl-C and stops its workers itself.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # Unbuffered: a thread that still reads a buffered input when Python ends is a fatal error.
+    # Unbuffered, because Python aborts at exit if a daemon thread is reading a buffered stream.
     commands = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115 - standard input stays open
-    orders = msgspec.json.decode(commands.readline(), type=DemoWorkerConfig)
-    journal = JournalWriter(Path(orders.journal))
-    holder = KillGate(orders.hold_at)
+    config = msgspec.json.decode(commands.readline(), type=DemoWorkerConfig)
+    journal = JournalWriter(Path(config.journal))
+    gate = KillGate(config.hold_at)
     try:
-        asyncio.run(serve(orders, commands, DigestHandler(journal, holder), holder))
+        asyncio.run(serve(config, commands, DigestHandler(journal, gate), gate))
     finally:
         journal.close()
     return 0

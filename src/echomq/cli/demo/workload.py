@@ -1,14 +1,7 @@
-"""Which files the demo reads: the machine's own Python library, or everything below a directory of the user's.
+"""Find the demo's files and enqueue one job for each.
 
-Paths are bytes from here on, because a file's name on this system is bytes: names that are no text work like any other.
-Links are not followed, so nothing is read twice and nothing outside the directory is read at all.
-
-Which lane a file's job waits in: one lane for each folder directly below the directory, as one for each tenant.
-
-Files that lie in the directory itself have no lane; their jobs wait in the flat set, which is one lane more. The
-largest folder comes first into the queue, so that a queue without lanes would make all the others wait for it.
-
-Files become jobs: slice by slice, each into its folder's lane, and it is remembered which job is for which file.
+Each top-level folder gets its own lane, as a tenant would. Paths are bytes so that names that are not valid UTF-8 work.
+Symlinks are not followed.
 """
 
 import hashlib
@@ -25,6 +18,7 @@ from typing import Final
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.cli.demo.errors import NoFilesError
 from echomq.cli.demo.worker import encode_job
+from echomq.cli.output import escape
 from echomq.client._sync.jobs import SyncJobs
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -32,30 +26,25 @@ from echomq.protocol.records import NewJob
 
 __all__ = [
     "DEFAULT_MAX_FILES",
-    "ENQUEUE_BATCH_SIZE",
     "FileEnqueuer",
     "FileSet",
     "default_directory",
     "display_path",
     "find_files",
-    "folder_of",
-    "lane_of",
+    "lane_for_folder",
     "largest_first",
+    "top_level_folder",
 ]
 
 
 DEFAULT_MAX_FILES: Final = 20_000
-"""How many files the demo takes at most, unless told otherwise."""
 
-_NOT_OF_PYTHON: Final = frozenset((b"site-packages", b"dist-packages", b"__pycache__"))
+_NON_STDLIB_DIRS: Final = frozenset((b"site-packages", b"dist-packages", b"__pycache__"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileSet:
-    """The regular files of a directory, in the order of their names.
-
-    `unreadable` are files and directories that this user may not read. `is_cut` says that there were more than allowed.
-    """
+    """The regular files under a directory, sorted by name. `is_truncated` is set if the limit was exceeded."""
 
     directory: Path
     files: tuple[bytes, ...]
@@ -65,31 +54,33 @@ class FileSet:
 
 
 def default_directory() -> Path:
-    """Return the directory of this Python's own library."""
+    """Return the directory of the Python standard library."""
     return Path(sysconfig.get_path("stdlib"))
 
 
 def find_files(directory: Path | None, *, limit: int = DEFAULT_MAX_FILES) -> FileSet:
-    """Return the regular files below a directory, at most `limit`; None stands for Python's own library.
+    """Find up to `limit` regular files under a directory.
 
-    Of the library everything but installed packages and caches is taken, of any other directory everything. Raises
-    `NoFilesError` for what is no directory and when there is no file at all.
+    If `directory` is None, scans the standard library without installed packages and bytecode caches.
+
+    Raises:
+        NoFilesError: The directory does not exist or has no readable files.
     """
     if limit < 1:
-        raise InvalidOptionError("limit", limit, "a whole number from 1 on")
+        raise InvalidOptionError("limit", limit, "a positive integer")
     root = default_directory() if directory is None else directory
     if not root.is_dir():
-        raise NoFilesError(str(root), "is not a directory that exists")
+        raise NoFilesError(str(root), "is not a directory")
     files: list[bytes] = []
     unreadable: list[bytes] = []
     size_bytes = 0
-    is_cut = False
-    for path in _walk(os.fsencode(root), _NOT_OF_PYTHON if directory is None else frozenset(), unreadable):
-        size = _size_of(path)
+    is_truncated = False
+    for path in _walk(os.fsencode(root), _NON_STDLIB_DIRS if directory is None else frozenset(), unreadable):
+        size = _regular_file_size(path)
         if size is None:
             continue
         if len(files) == limit:
-            is_cut = True
+            is_truncated = True
             break
         if os.access(path, os.R_OK):
             files.append(path)
@@ -97,103 +88,108 @@ def find_files(directory: Path | None, *, limit: int = DEFAULT_MAX_FILES) -> Fil
         elif len(unreadable) < limit:
             unreadable.append(path)
     if not files:
-        raise NoFilesError(str(root), "has no file that you can read")
+        raise NoFilesError(str(root), "contains no readable files")
     return FileSet(
-        directory=root, files=tuple(files), size_bytes=size_bytes, unreadable=tuple(unreadable), is_truncated=is_cut
+        directory=root,
+        files=tuple(files),
+        size_bytes=size_bytes,
+        unreadable=tuple(unreadable),
+        is_truncated=is_truncated,
     )
 
 
 def display_path(path: bytes) -> str:
-    """Return a path as text that any terminal and any JSON reader can take."""
-    text = os.fsdecode(path)
-    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    """Convert a path to a string that is safe for terminals and JSON."""
+    return escape(os.fsdecode(path))
 
 
-def _walk(root: bytes, left_out: frozenset[bytes], unreadable: list[bytes]) -> Iterator[bytes]:
-    def note(error: OSError) -> None:
+def _walk(root: bytes, excluded: frozenset[bytes], unreadable: list[bytes]) -> Iterator[bytes]:
+    def record_error(error: OSError) -> None:
         if isinstance(error.filename, bytes):
             unreadable.append(error.filename)
 
-    for directory, names, files in os.walk(root, onerror=note):
-        names[:] = sorted(name for name in names if name not in left_out)
+    for directory, names, files in os.walk(root, onerror=record_error):
+        names[:] = sorted(name for name in names if name not in excluded)
         for name in sorted(files):
-            yield os.path.join(directory, name)  # noqa: PTH118 - a path of bytes, which pathlib has not
+            yield os.path.join(directory, name)  # noqa: PTH118 - pathlib does not support bytes
 
 
-def _size_of(path: bytes) -> int | None:
-    """Return the size of a regular file, in bytes, and None for anything else."""
+def _regular_file_size(path: bytes) -> int | None:
     try:
-        found = os.lstat(path)
+        status = os.lstat(path)
     except OSError:
         return None
-    return found.st_size if stat.S_ISREG(found.st_mode) else None
+    return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
-_REFUSED: Final = re.compile(rb"[^A-Za-z0-9._@+-]")
-_NAME_MAX: Final = 128
-_MARK_BYTES: Final = 4
+_INVALID_LANE_CHARS: Final = re.compile(rb"[^A-Za-z0-9._@+-]")
+_MAX_LANE_LENGTH: Final = 128
+_HASH_BYTES: Final = 4
 
 
-def folder_of(path: bytes, directory: Path) -> bytes | None:
-    """Return the name of the folder directly below the directory that a file lies in, None for the directory itself."""
-    below, is_deeper, _ = path.removeprefix(os.path.join(os.fsencode(directory), b"")).partition(b"/")  # noqa: PTH118
-    return below if is_deeper else None
+def top_level_folder(path: bytes, directory: Path) -> bytes | None:
+    """Return the top-level folder that contains a file, or None if the file is directly in `directory`."""
+    folder, slash, _ = path.removeprefix(os.path.join(os.fsencode(directory), b"")).partition(b"/")  # noqa: PTH118
+    return folder if slash else None
 
 
-def lane_of(folder: bytes | None) -> str | None:
-    """Return the lane for a folder, None for no folder.
+def lane_for_folder(folder: bytes | None) -> str | None:
+    """Derive a lane name from a folder name.
 
-    A folder's name is the lane's where it can be. What a lane's name cannot hold is replaced, and the end of the name
-    then tells two such folders apart.
+    Names that are not valid lane names are sanitized and get a hash suffix to keep them distinct.
     """
     if folder is None:
         return None
-    if len(folder) <= _NAME_MAX and not _REFUSED.search(folder):
+    if len(folder) <= _MAX_LANE_LENGTH and not _INVALID_LANE_CHARS.search(folder):
         return folder.decode()
-    mark = hashlib.sha256(folder).digest()[:_MARK_BYTES].hex()
-    return f"{_REFUSED.sub(b'_', folder)[: _NAME_MAX - 1 - len(mark)].decode()}.{mark}"
+    suffix = hashlib.sha256(folder).digest()[:_HASH_BYTES].hex()
+    return f"{_INVALID_LANE_CHARS.sub(b'_', folder)[: _MAX_LANE_LENGTH - 1 - len(suffix)].decode()}.{suffix}"
 
 
 def largest_first(files: tuple[bytes, ...], directory: Path) -> list[tuple[bytes, bytes | None]]:
-    """Return the files with their folders: those of the folder with the most files first, else in their order."""
-    folders = [folder_of(path, directory) for path in files]
+    """Pair files with their folders, largest folder first.
+
+    This is the worst case for a queue without lanes, where all other folders would wait for the largest one.
+    """
+    folders = [top_level_folder(path, directory) for path in files]
     sizes = Counter(folders)
     ranks = {folder: rank for rank, (folder, _) in enumerate(sizes.most_common())}
     return sorted(zip(files, folders, strict=True), key=lambda item: ranks[item[1]])
 
 
-ENQUEUE_BATCH_SIZE = 500
-"""How many jobs go into the queue in one call."""
+_BATCH_SIZE = 500
 
 
 class FileEnqueuer:
-    """The way of all files into the queue.
+    """Enqueues the files in batches.
 
-    `paths` and `folders` are those of the jobs that are in it. `fed_ms` is when the last job of a folder was, by this
-    machine's clock.
+    Attributes:
+        paths: The file of each enqueued job.
+        folders: The folder of each enqueued job.
+        enqueued_at_ms: When each folder's most recent job was enqueued, on the local clock.
     """
 
-    def __init__(self, jobs: SyncJobs, found: FileSet, *, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, jobs: SyncJobs, file_set: FileSet, *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._jobs = jobs
         self._clock = clock
-        self._files = largest_first(found.files, found.directory)
+        self._files = largest_first(file_set.files, file_set.directory)
         self.paths: dict[JobId, bytes] = {}
         self.folders: dict[JobId, bytes | None] = {}
         self.enqueued_at_ms: dict[bytes | None, int] = {}
 
     @property
     def is_done(self) -> bool:
-        """Whether every file has its job."""
+        """Whether all files have been enqueued."""
         return len(self.paths) == len(self._files)
 
     def enqueue_batch(self) -> None:
-        """Enqueue the next slice, if there is one."""
-        part = self._files[len(self.paths) : len(self.paths) + ENQUEUE_BATCH_SIZE]
-        if not part:
+        """Enqueue the next batch, if any."""
+        batch = self._files[len(self.paths) : len(self.paths) + _BATCH_SIZE]
+        if not batch:
             return
-        new = [NewJob(self._jobs.mint(), encode_job(path), lane=lane_of(folder)) for path, folder in part]
-        for job, (path, folder) in zip(new, part, strict=True):
+        new_jobs = [NewJob(self._jobs.mint(), encode_job(path), lane=lane_for_folder(folder)) for path, folder in batch]
+        for job, (path, folder) in zip(new_jobs, batch, strict=True):
             self.paths[job.job_id] = path
             self.folders[job.job_id] = folder
-        self._jobs.enqueue_many(new)
-        self.enqueued_at_ms |= dict.fromkeys({folder for _, folder in part}, self._clock.unix_ms())
+        self._jobs.enqueue_many(new_jobs)
+        self.enqueued_at_ms |= dict.fromkeys({folder for _, folder in batch}, self._clock.unix_ms())

@@ -1,5 +1,5 @@
-"""`echomq doctor`: what an operator or a newcomer should know of a server, each thing a finding.
+"""Server diagnostics for `echomq doctor`.
 
-`ask.py` is the only file that sends anything; it returns a `Told`. The files of findings judge that and send nothing.
-`diagnosis.py` puts them in order.
+`collect` queries the server and returns a `ServerSnapshot`. The `*_checks` modules are pure functions from a snapshot
+to a `Finding`, and `diagnose` runs them in display order.
 """

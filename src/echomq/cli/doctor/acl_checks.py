@@ -1,4 +1,4 @@
-"""Findings: what the user may not do, and what could therefore not be looked at."""
+"""Checks for the connected user's ACL permissions."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -18,153 +18,127 @@ from echomq.cli.doctor.snapshot import (
 
 __all__ = ["check_permissions", "check_visibility"]
 
-_WELCOME: Final = {
-    "blpop": "idle workers cannot park, and jobs start up to two beats late",
-    "publish": "nobody hears of progress, of ends and of cancels",
-    "subscribe": "nobody can listen to progress, ends and cancels",
-    "ping": "idle connections cannot be tested",
-    "client|unblock": "a job that an idle worker is given as it stops waits for its lease to end",
+
+# Jobs still run without these commands. The values describe what degrades.
+_OPTIONAL_COMMANDS: Final = {
+    "blpop": "idle workers cannot long-poll, so jobs start up to one poll interval late",
+    "publish": "progress, completion and cancellation events are not sent",
+    "subscribe": "progress, completion and cancellation events are not received",
+    "ping": "idle connections cannot be health-checked",
+    "client|unblock": "a job delivered to an idle worker during shutdown waits for its lease to expire",
 }
-"""What something depends on, but no job, and what the lack of it means."""
-
-_ON_A_CHANNEL: Final = frozenset({"publish", "subscribe"})
-
-_NOT_MISSED: Final = {
-    Permission.DENIED: ("select", "client|setname"),  # the connection stands, so it needs no more of them
-    Permission.ABSENT: ("hpttl",),  # a server without TTLs of fields has none to ask for
+_CHANNEL_COMMANDS: Final = frozenset({"publish", "subscribe"})
+_HARMLESS: Final = {
+    Permission.DENIED: ("select", "client|setname"),  # The handshake succeeded without them.
+    Permission.ABSENT: ("hpttl",),  # A server without hash field TTLs has none to read.
 }
+_MAX_LISTED_KEYS: Final = 4
+_PARTIAL_WRITE_WARNING: Final = "Grant all required permissions: a script that is denied midway does not roll back"
 
-_FOR_COMMANDS: Final = {"client|unblock": "emq.take"}
-"""What only the user of a command of the module needs."""
-
-_NAMED_MAX: Final = 4
-"""So many kinds of keys are named; the facts have all of them."""
-
-_WHY: Final = "`echomq docs wire` has the whole list: a script that is refused in the middle keeps what it has written"
-
-_LOOKS: Final = {
+# The commands that only the doctor needs, with their ACL rule and the topics that depend on them.
+_DIAGNOSTIC_COMMANDS: Final = {
     "INFO": ("+info", ("memory", "persistence", "replicas", "connections", "calls")),
     "CONFIG GET": ("+config|get", ("snapshots", "blocking", "MODULE LOAD", "min-replicas-to-write")),
-    "TIME": ("+time", ("the clock",)),
-    "CLUSTER INFO": ("+cluster|info", ("the cluster",)),
+    "TIME": ("+time", ("clock skew",)),
+    "CLUSTER INFO": ("+cluster|info", ("cluster size",)),
 }
 
 
-def check_permissions(told: ServerSnapshot) -> Finding:
-    """Return what the user needs for adding and running jobs, and may not do."""
-    found, user = told.permissions, told.user
-    denied, absent = _having(found, Permission.DENIED), _having(found, Permission.ABSENT)
+def check_permissions(snapshot: ServerSnapshot) -> Finding:
+    """Check that the user can enqueue and run jobs, and suggest the missing ACL rules."""
+    acl, user = snapshot.permissions, snapshot.user
+    denied, absent = _needed_commands(acl, Permission.DENIED), _needed_commands(acl, Permission.ABSENT)
     facts: Facts = {
         "user": user,
-        "queue": found.queue,
+        "queue": acl.queue,
         "denied": denied,
         "absent": absent,
-        "keys": str(found.keys),
-        "keys_closed": list(found.denied_keys),
-        "deployment_keys": str(found.deployment),
+        "keys": str(acl.keys),
+        "denied_keys": list(acl.denied_keys),
+        "deployment_keys": str(acl.deployment),
     }
-    if not found.commands:
-        return note("rights", f"This server does not tell what {user} may do; servers from 7.0 on do.", **facts)
-    if found.for_command("eval") is Permission.DENIED:
-        return _mute(user, facts)
-    grants = _grants(found, denied)
-    todo = [f"ACL SETUSER {user} {' '.join(grants)}"] if grants else []
-    ask = [f"echomq doctor --queue NAME  asks about the queue {user} is for"] if _is_beside(found) else []
-    if troubles := _troubles(user, found, [name for name in denied if name not in _WELCOME], absent):
-        return problem("rights", " ".join(troubles), *todo, *([_WHY] if grants else []), *ask, **facts)
-    if denied or ask:
-        lacks = [f"{user} may not {_said(name, found.queue)}: {_WELCOME[name]}." for name in denied]
-        return note("rights", " ".join([*lacks, *_beside(user, found)]), *todo, *ask, **facts)
-    return ok("rights", f"The user {user} may do all that echomq needs{_where(found)}.", **facts)
+    if not acl.commands:
+        return note("permissions", "Checking permissions requires server version 7.0 or later.", **facts)
+    if acl.for_command("eval") is Permission.DENIED:
+        message = f"User {user} cannot run eval, which is required to process jobs and to check the other permissions."
+        action = f"ACL SETUSER {user} +eval +evalsha +script|load"
+        return problem("permissions", message, action, _PARTIAL_WRITE_WARNING, **facts)
+
+    blockers = _blockers(user, acl, denied, absent)
+    messages = list(blockers) or [_describe_degradation(user, name, acl.queue) for name in denied]
+    actions: list[str] = []
+    if rules := _missing_rules(acl, denied):
+        actions.append(f"ACL SETUSER {user} {' '.join(rules)}")
+        if blockers:
+            actions.append(_PARTIAL_WRITE_WARNING)
+    if _is_inconclusive(acl):
+        messages.append(f"User {user} cannot access the sample queue {acl.queue}, but may have access to others.")
+        actions.append("Run `echomq doctor --queue NAME` to check a specific queue")
+
+    if messages:
+        return (problem if blockers else note)("permissions", " ".join(messages), *actions, **facts)
+    scope = f" for queue {acl.queue}" if acl.is_explicit_queue else ""
+    return ok("permissions", f"User {user} has all required permissions{scope}.", **facts)
 
 
-def _mute(user: str, facts: Facts) -> Finding:
-    """Return the finding about a user who may not run the script that asks."""
-    says = (
-        f"{user} may not run eval, without which jobs cannot be added and run. Scripts need evalsha and script|load"
-        " besides; whether these and the other rights are there is told to who may run eval."
-    )
-    return problem("rights", says, f"ACL SETUSER {user} +eval +evalsha +script|load", _WHY, **facts)
+def _is_inconclusive(acl: AclPermissions) -> bool:
+    """Whether the sample queue was denied, which is expected for a user restricted to specific queues."""
+    return not acl.is_explicit_queue and acl.keys is Permission.DENIED
 
 
-def _is_beside(found: AclPermissions) -> bool:
-    """Say whether the queue that stands for all is closed to a user who may have been given another one."""
-    return not found.is_explicit_queue and found.keys is Permission.DENIED
+def _needed_commands(acl: AclPermissions, permission: Permission) -> list[str]:
+    """Return the commands with this permission, except those that the user does not need."""
+    ignored = set(_HARMLESS[permission])
+    if acl.for_command("emq.take") is not Permission.GRANTED:
+        ignored.add("client|unblock")  # Only used to interrupt a blocking EMQ.TAKE.
+    if _is_inconclusive(acl):
+        ignored |= _CHANNEL_COMMANDS
+    return [name for name in REQUIRED_COMMANDS if acl.for_command(name) is permission and name not in ignored]
 
 
-def _beside(user: str, found: AclPermissions) -> list[str]:
-    says = (
-        f"No queue was named, so the keys of one called {found.queue} were asked about, and {user} may not use them."
-        " That says nothing of other queues."
-    )
-    return [says] if _is_beside(found) else []
+def _missing_rules(acl: AclPermissions, denied: Sequence[str]) -> list[str]:
+    pattern = f"emq:{{{acl.queue}}}:*" if acl.is_explicit_queue else "emq:{*"
+    rules = []
+    if acl.keys in (Permission.DENIED, Permission.PARTIAL) and not _is_inconclusive(acl):
+        rules.append(f"~{pattern}")
+    if acl.deployment is Permission.DENIED:
+        rules.append("~{emq}:*")
+    if not _CHANNEL_COMMANDS.isdisjoint(denied):
+        rules.append(f"&{pattern}")  # Either the command or the channel may be denied, so grant both.
+    return rules + [f"+{name}" for name in denied]
 
 
-def _where(found: AclPermissions) -> str:
-    return f", on the queue {found.queue}" if found.is_explicit_queue else ""
-
-
-def _having(found: AclPermissions, right: Permission) -> list[str]:
-    """Return the commands of which this is known. The channel of a queue that is beside the point says nothing."""
-    names = [name for name in REQUIRED_COMMANDS if found.for_command(name) is right and _is_missed(found, name, right)]
-    return [name for name in names if name not in _ON_A_CHANNEL or not _is_beside(found)]
-
-
-def _is_missed(found: AclPermissions, name: str, right: Permission) -> bool:
-    used_by = _FOR_COMMANDS.get(name)
-    return name not in _NOT_MISSED.get(right, ()) and (
-        used_by is None or found.for_command(used_by) is Permission.GRANTED
-    )
-
-
-def _grants(found: AclPermissions, denied: list[str]) -> list[str]:
-    """Return what an access list has to be told. A channel is closed by its command or by its pattern."""
-    queue = f"emq:{{{found.queue}}}:*" if found.is_explicit_queue else "emq:{*"
-    patterns = [
-        pattern
-        for is_missing, pattern in (
-            (found.keys in (Permission.DENIED, Permission.PARTIAL) and not _is_beside(found), f"~{queue}"),
-            (found.deployment is Permission.DENIED, "~{emq}:*"),
-            (not _ON_A_CHANNEL.isdisjoint(denied), f"&{queue}"),
-        )
-        if is_missing
-    ]
-    return patterns + [f"+{name}" for name in denied]
-
-
-def _troubles(user: str, found: AclPermissions, denied: list[str], absent: list[str]) -> list[str]:
-    """Return why jobs cannot be added or run, and then also what could not be asked."""
-    says = []
-    if denied:
-        says.append(f"{user} may not run {join_words(denied)}, without which jobs cannot be added and run.")
+def _blockers(user: str, acl: AclPermissions, denied: Sequence[str], absent: Sequence[str]) -> list[str]:
+    """Describe everything that prevents enqueueing or running jobs."""
+    messages = []
+    if required := [name for name in denied if name not in _OPTIONAL_COMMANDS]:
+        messages.append(f"User {user} cannot run {join_words(required)}, which echomq requires.")
     if absent:
-        says.append(f"The server has no command {join_words(absent)}: it is too old, or has renamed it.")
-    if found.keys is Permission.DENIED and found.is_explicit_queue:
-        says.append(f"{user} may not read and write the keys of the queue {found.queue}.")
-    if found.keys is Permission.PARTIAL:
-        says.append(f"{user} may use some keys of the queue {found.queue}, and not {_some(found.denied_keys)}.")
-    if found.deployment is Permission.DENIED:
-        says.append(f"{user} may not write the keys of the deployment, {{emq}}:*, so no ids can be minted.")
-    return [*says, *_beside(user, found)] if says else []
+        messages.append(f"The server does not provide {join_words(absent)}. It is too old or has renamed commands.")
+    if acl.keys is Permission.DENIED and acl.is_explicit_queue:
+        messages.append(f"User {user} lacks read and write access to queue {acl.queue}.")
+    if acl.keys is Permission.PARTIAL:
+        keys = list(acl.denied_keys[:_MAX_LISTED_KEYS])
+        if omitted := len(acl.denied_keys) - len(keys):
+            keys.append(f"{omitted} more")
+        messages.append(f"User {user} cannot access some keys of queue {acl.queue}: {join_words(keys)}.")
+    if acl.deployment is Permission.DENIED:
+        messages.append(f"User {user} cannot write {{emq}}:*, which is required to generate job ids.")
+    return messages
 
 
-def _some(names: Sequence[str]) -> str:
-    """Return names as a sentence lists them, the first few of many."""
-    return join_words(
-        names if len(names) <= _NAMED_MAX else [*names[:_NAMED_MAX], f"{len(names) - _NAMED_MAX} more kinds"]
-    )
+def _describe_degradation(user: str, command: str, queue: str) -> str:
+    scope = f" for queue {queue}" if command in _CHANNEL_COMMANDS else ""
+    return f"User {user} cannot run {command}{scope}: {_OPTIONAL_COMMANDS[command]}."
 
 
-def _said(name: str, queue: str) -> str:
-    return f"run {name} on the channel of the queue {queue}" if name in _ON_A_CHANNEL else f"run {name}"
-
-
-def check_visibility(told: ServerSnapshot) -> Finding | None:
-    """Return what could not be looked at; nothing where all could."""
-    unseen = [name for name in told.rejected_commands if name in _LOOKS]
-    if not unseen:
+def check_visibility(snapshot: ServerSnapshot) -> Finding | None:
+    """Report which checks are incomplete because the server rejected a diagnostic command."""
+    rejected = [name for name in snapshot.rejected_commands if name in _DIAGNOSTIC_COMMANDS]
+    if not rejected:
         return None
-    what = join_words([word for name in unseen for word in _LOOKS[name][1]])
-    says = f"{told.user} may not ask {join_words(unseen)}, which echomq does not need: less is said here of {what}."
-    todo = f"for a better look: ACL SETUSER {told.user} {' '.join(_LOOKS[name][0] for name in unseen)}"
-    return note("sight", says, todo, refused=unseen)
+    topics = join_words([topic for name in rejected for topic in _DIAGNOSTIC_COMMANDS[name][1]])
+    rules = " ".join(_DIAGNOSTIC_COMMANDS[name][0] for name in rejected)
+    message = f"User {snapshot.user} cannot run {join_words(rejected)}, which only the doctor needs."
+    message += f" Not fully checked: {topics}."
+    return note("visibility", message, f"For a full report: ACL SETUSER {snapshot.user} {rules}", rejected=rejected)

@@ -1,18 +1,6 @@
-"""Asks a server for all that the findings need. Nothing is changed, and no question needs an administrator.
+"""Collect a `ServerSnapshot` using read-only commands.
 
-A question that is refused is remembered and left out.
-
-Puts plain commands to a server, remembers what was refused, and reads the replies of RESP2 and RESP3 alike.
-
-Asks a server what its user may do.
-
-A short script asks for many things at once (`redis.acl_check_cmd`): the server tells users so about themselves, without
-any right but `+eval`. Trying what may be refused would leave traces in the server's log of refusals.
-
-Each command is asked about as it would be sent, with all of its arguments. The server looks for the keys of a command
-without seeing whether it has enough arguments for that, and some versions crash where it has not.
-
-One key of each kind that a queue can have, for asking whether a user may use them.
+No administrator permissions are required. If the server rejects a command, its data is left out of the snapshot.
 """
 
 import platform
@@ -39,106 +27,181 @@ from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import NODE_OWNERS_KEY, VERSION_KEY, QueueKeys
 
-__all__ = [
-    "CONFIG_SETTINGS",
-    "KEYED_COMMANDS",
-    "REQUIRED_COMMANDS",
-    "SAMPLE_QUEUE",
-    "CommandSender",
-    "Prober",
-    "collect_snapshot",
-    "lines_of",
-    "pairs_of",
-    "probe_permissions",
-    "sample_keys",
-    "text_of",
-    "texts_of",
-]
+__all__ = ["REQUIRED_COMMANDS", "CommandSender", "collect_snapshot", "sample_keys"]
+
+
+_CONFIG_SETTINGS: Final = (
+    "appendfsync",
+    "echomq.blocking",
+    "enable-module-command",
+    "min-replicas-to-write",
+    "notify-keyspace-events",
+    "save",
+)
+_INFO_SECTIONS: Final = ("server", "clients", "memory", "persistence", "stats", "replication", "commandstats")
+_LATENCY_SAMPLES: Final = 7
 
 
 class CommandSender(Protocol):
-    """What sends plain commands."""
+    """A connection that can send raw commands."""
 
     def command(self, *parts: bytes | str | int) -> Reply:
-        """Send a command and return its reply. Raises `ServerError` for one that is refused."""
+        """Send a command and return its reply, raising `ServerError` for an error reply."""
         ...
 
 
 @dataclass(slots=True)
-class Prober:
-    """Asks. `refused` has the names of the questions that were refused, and whether it was for want of a right."""
+class _Prober:
+    """Sends commands and records error replies instead of raising them."""
 
     sender: CommandSender
-    refused: dict[str, bool] = field(default_factory=dict)
+    errors: dict[str, ServerError] = field(default_factory=dict)
 
-    def ask(self, name: str, *parts: bytes | str | int) -> Reply:
-        """Return the reply, or None for a refusal. Raises what losing the connection raises."""
+    def send(self, command: str, *args: bytes | str | int) -> Reply:
         try:
-            return self.sender.command(*parts)
+            return self.sender.command(*command.split(), *args)
         except ServerError as error:
-            self.refused[name] = isinstance(error, NoPermissionError)
+            self.errors[command] = error
             return None
 
 
-def pairs_of(reply: Reply) -> dict[str, Reply]:
-    """Return a map, which a RESP2 server tells as a list of names and values; empty for anything else."""
+def collect_snapshot(
+    sender: CommandSender, location: ServerLocation, *, queue: str | None = None, now_s: Callable[[], float] = time.time
+) -> ServerSnapshot:
+    """Query a server for everything the checks need.
+
+    Args:
+        sender: The connection to use.
+        location: The server that `sender` is connected to.
+        queue: The queue to check ACL permissions for. Defaults to a sample name. Its data is never read.
+        now_s: The local clock, in Unix seconds.
+
+    Raises:
+        EchoMQError: The connection was lost.
+    """
+    prober = _Prober(sender)
+    hello = _parse_map(prober.send("HELLO"))
+    version = prober.send("GET", VERSION_KEY)
+    permissions = _probe_permissions(prober, queue)
+    return ServerSnapshot(
+        location=location,
+        user=_current_user(prober, location, permissions),
+        resp=3 if hello.get("proto") == 3 else 2,
+        version=version if isinstance(version, bytes) else None,
+        accepted_versions=ConnectionOptions().accepted_versions,
+        is_accepted=isinstance(version, bytes) and ConnectionOptions().accepts(version),
+        round_trip_ms=_round_trip_ms(prober),
+        clock_ahead_ms=_clock_ahead_ms(prober, now_s),
+        hello=_scalar_values(hello),
+        loaded_module=_loaded_module(hello),
+        bundled_module=_bundled_module(),
+        info=_read_info(prober),
+        config=_read_config(prober),
+        cluster=_parse_info(prober.send("CLUSTER INFO")) if hello.get("mode") == b"cluster" else {},
+        permissions=permissions,
+        rejected_commands=tuple(prober.errors),
+    )
+
+
+def _current_user(prober: _Prober, location: ServerLocation, permissions: AclPermissions) -> str:
+    # Prefer ACL WHOAMI over the URL, because a client certificate can also select the user.
+    reply = prober.send("ACL WHOAMI") if permissions.for_command("acl|whoami") is Permission.GRANTED else None
+    return _to_str(reply) if isinstance(reply, bytes) else location.address.username or "default"
+
+
+def _round_trip_ms(prober: _Prober) -> float:
+    """Measure the median latency, which ignores a slow first request."""
+    durations: list[float] = []
+    for _ in range(_LATENCY_SAMPLES):
+        start = time.perf_counter()
+        prober.send("GET", VERSION_KEY)
+        durations.append(time.perf_counter() - start)
+    return statistics.median(durations) * 1000
+
+
+def _clock_ahead_ms(prober: _Prober, now_s: Callable[[], float]) -> int | None:
+    sent_at = now_s()
+    reply = prober.send("TIME")
+    midpoint = (sent_at + now_s()) / 2
+    match reply:
+        case [bytes(seconds), bytes(micros)]:
+            return round((int(seconds) + int(micros) / 1e6 - midpoint) * 1000)
+        case _:
+            return None
+
+
+def _loaded_module(hello: Mapping[str, Reply]) -> LoadedModule | None:
+    modules = hello.get("modules")
+    for entry in modules if isinstance(modules, list) else ():
+        module = _parse_map(entry)
+        version, path = module.get("ver"), module.get("path")
+        if module.get("name") == b"echomq" and isinstance(version, int):
+            return LoadedModule(version=version, path=_to_str(path) if isinstance(path, bytes) else None)
+    return None
+
+
+def _bundled_module() -> BundledModule:
+    path, system = module_path(), f"{platform.system()} {platform.machine()}"
+    return BundledModule(path=path, system=system, missing_reason=missing_module_reason() if path is None else "")
+
+
+def _read_info(prober: _Prober) -> dict[str, str]:
+    info: dict[str, str] = {}
+    for section in _INFO_SECTIONS:
+        info |= _parse_info(prober.send("INFO", section))
+    return info
+
+
+def _read_config(prober: _Prober) -> dict[str, str]:
+    config: dict[str, str] = {}
+    for name in _CONFIG_SETTINGS:
+        config |= _scalar_values(_parse_map(prober.send("CONFIG GET", name)))
+    return config
+
+
+def _parse_map(reply: Reply) -> dict[str, Reply]:
+    """Parse a RESP3 map, or the flat list that RESP2 uses instead."""
     if isinstance(reply, dict):
-        return {text_of(name): value for name, value in reply.items()}
+        return {_to_str(name): value for name, value in reply.items()}
     if isinstance(reply, list):
-        return {text_of(name): value for name, value in zip(reply[::2], reply[1::2], strict=False)}
+        return {_to_str(name): value for name, value in zip(reply[::2], reply[1::2], strict=False)}
     return {}
 
 
-def texts_of(pairs: Mapping[str, Reply]) -> dict[str, str]:
-    """Return the values of a map that are text or numbers, as text."""
-    return {name: text_of(value) for name, value in pairs.items() if isinstance(value, bytes | int)}
+def _parse_info(reply: Reply) -> dict[str, str]:
+    lines = _to_str(reply).splitlines() if isinstance(reply, bytes) else []
+    return {name: value for name, colon, value in (line.partition(":") for line in lines) if colon}
 
 
-def lines_of(reply: Reply) -> dict[str, str]:
-    """Return the `name:value` lines of INFO and its like; empty for anything else."""
-    lines = text_of(reply).splitlines() if isinstance(reply, bytes) else []
-    return {name: value for name, mark, value in (line.partition(":") for line in lines) if mark}
+def _scalar_values(pairs: Mapping[str, Reply]) -> dict[str, str]:
+    return {name: _to_str(value) for name, value in pairs.items() if isinstance(value, bytes | int)}
 
 
-def text_of(value: Reply) -> str:
-    """Return bytes, or anything else, as text."""
+def _to_str(value: Reply) -> str:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
-_JOB: Final = JobId.from_snowflake(0)
-_ANY: Final = "x"
-
-
-def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
-    """Return an example of each kind, by what a person reads: ``emq:{mail}:g:<lane>:pending``.
-
-    Those first that every queue has. A user who may use all of these may use all keys of the queue, unless the access
-    list tells jobs, lanes and names apart.
-    """
-    once = {name: getattr(keys, name) for name in _ONCE}
-    others = {
-        "job:<id>": keys.job(_JOB),
-        "job:<id>:logs": keys.job_logs(_JOB),
-        "job:<id>:lock": keys.job_lock(_JOB),
-        "job:<id>:result": keys.job_result(_JOB),
-        "de:<dedup id>": keys.dedup(_ANY),
-        "g:<lane>:pending": keys.lane(_ANY),
-        "schedules:<name>": keys.schedule_record(_ANY),
-        "repeat:<name>": keys.repeatable(_ANY.encode()),
-        "stream:<name>": keys.stream(_ANY.encode()),
-        "stream:<name>:archived": keys.stream_archived(_ANY.encode()),
-    }
-    base = keys.base.decode()
-    return {key.decode(): key for key in once.values()} | {base + name: key for name, key in others.items()}
-
-
-_ONCE: Final = tuple(name for name in QueueKeys.__slots__ if name not in ("_job", "cancels", "events", "queue"))
-"""The attributes that are keys, and the base, which calls name as one; `events` and `cancels` are channels."""
-
+# Permissions are checked with `redis.acl_check_cmd`, which only requires +eval. Trying the commands instead would fill
+# the ACL log with denials. ARGV holds each command as its word count followed by its words. The script returns one
+# `Permission` value per command, or nothing on servers older than 7.0.
+_ACL_CHECK_SCRIPT: Final = """
+local supported, check = pcall(function() return redis.acl_check_cmd end)
+if not supported or not check then return {} end
+local results, i = {}, 1
+while i < #ARGV do
+    local count = tonumber(ARGV[i])
+    local known, granted = pcall(check, unpack(ARGV, i + 1, i + count))
+    results[#results + 1] = not known and 'absent' or granted and 'granted' or 'denied'
+    i = i + 1 + count
+end
+return results
+"""
 
 _KEY, _CHANNEL = "<key>", "<channel>"
 
-_EXAMPLES: Final = """
+# One sample invocation of every command that echomq uses. They are never executed, but must be complete: some server
+# versions crash when they extract keys from a command with too few arguments.
+_SAMPLE_INVOCATIONS: Final = """
     eval x 0 | evalsha x 0 | script load x | get <key> | set <key> x | select 0 | client setname x | ping | time
     client unblock 0 | scan 0 | subscribe <channel> | publish <channel> x
     blpop <key> 0 | llen <key> | lpop <key> | lpush <key> x | lrange <key> 0 0 | lrem <key> 0 x | ltrim <key> 0 0
@@ -149,224 +212,116 @@ _EXAMPLES: Final = """
     zadd <key> 0 x | zcard <key> | zcount <key> 0 0 | zmscore <key> x | zrange <key> 0 0 | zrem <key> x | zscore <key> x
     decr <key> | del <key> | exists <key> | pexpire <key> 1 | unlink <key>
 """
-"""A use of each command that docs/wire.md lists, and a test compares them. Nothing of it is run."""
-
-_CONTAINERS: Final = frozenset({"script", "client"})
 
 
-def _named(words: Sequence[str]) -> str:
-    """Return a command's name in the access lists."""
-    return "|".join(words[:2]) if words[0] in _CONTAINERS else words[0]
+def _acl_name(words: Sequence[str]) -> str:
+    return "|".join(words[:2]) if words[0] in ("script", "client") else words[0]
 
 
-_USES: Final = {
-    _named(use.split()): tuple(use.split()) for use in _EXAMPLES.replace("\n", "|").split("|") if use.strip()
+_CORE_SAMPLES: Final = {
+    _acl_name(sample.split()): tuple(sample.split())
+    for sample in _SAMPLE_INVOCATIONS.replace("\n", "|").split("|")
+    if sample.strip()
+}
+_MODULE_SAMPLES: Final = {
+    f"emq.{transition.name}": (
+        f"emq.{transition.name}",
+        *(_KEY for _ in transition.keys),
+        *("1" for _ in (*transition.args, *transition.more_args)),
+    )
+    for transition in TRANSITIONS
+    if transition.name in NATIVE_COMMANDS
 }
 
-REQUIRED_COMMANDS: Final = tuple(sorted(_USES))
-"""The rights that echomq needs, by their names in the access lists."""
+REQUIRED_COMMANDS: Final = tuple(sorted(_CORE_SAMPLES))
+"""The ACL names of the core commands that echomq uses."""
 
-KEYED_COMMANDS: Final = frozenset(name for name, use in _USES.items() if _KEY in use)
-"""Those that have a key."""
-
-_WRITES: Final = tuple(_USES[name] for name in ("set", "hset", "zadd", "lpush", "sadd", "del", "unlink"))
-_READS: Final = tuple(_USES[name] for name in ("get", "hget", "hgetall", "zrange", "zscore", "lrange"))
-"""Those that tell whether a key is open. They need the right to change a key, or to see what it holds."""
-
-_OPEN: Final = 2
-
-_DEPLOYMENT: Final = "{emq}:*"
-
-SAMPLE_QUEUE: Final = "doctor"
-"""The queue whose keys are asked about unless one is named. Nothing is read or written there."""
-
-_OWN: Final = {
-    f"emq.{each.name}": (f"emq.{each.name}", *(_KEY for _ in each.keys), *("1" for _ in (*each.args, *each.more_args)))
-    for each in TRANSITIONS
-    if each.name in NATIVE_COMMANDS
-}
-
-_ACL_CHECK: Final = """
-local there, check = pcall(function() return redis.acl_check_cmd end)
-if not there or not check then return {} end
-local told, at = {}, 1
-while at < #ARGV do
-    local count = tonumber(ARGV[at])
-    local known, granted = pcall(check, unpack(ARGV, at + 1, at + count))
-    told[#told + 1] = not known and 'absent' or granted and 'granted' or 'denied'
-    at = at + 1 + count
-end
-return told
-"""
-"""KEYS none. ARGV the number of words of a command, and these words, repeated. Reply: a `Permission` for each.
-
-{} where the server cannot be asked.
-"""
+_WRITES: Final = tuple(_CORE_SAMPLES[name] for name in ("set", "hset", "zadd", "lpush", "sadd", "del", "unlink"))
+_READS: Final = tuple(_CORE_SAMPLES[name] for name in ("get", "hget", "hgetall", "zrange", "zscore", "lrange"))
+_FULL_ACCESS: Final = 2
+_DEPLOYMENT_PATTERN: Final = "{emq}:*"
+_SAMPLE_QUEUE: Final = "doctor"
 
 
-def probe_permissions(ask: Prober, queue: str | None) -> AclPermissions:
-    """Return what the user may do, on the keys and the channel of a queue; None: of one that stands for all.
+def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
+    """Return one example of each kind of queue key, indexed by a pattern such as `emq:{mail}:g:<lane>:pending`."""
+    # `events` and `cancels` are channels. `base` is included because transitions declare it as a key.
+    fixed = [
+        getattr(keys, name)
+        for name in QueueKeys.__slots__
+        if not name.startswith("_") and name not in ("cancels", "events", "queue")
+    ]
+    job_id = JobId.from_snowflake(0)
+    parameterized = {
+        "job:<id>": keys.job(job_id),
+        "job:<id>:logs": keys.job_logs(job_id),
+        "job:<id>:lock": keys.job_lock(job_id),
+        "job:<id>:result": keys.job_result(job_id),
+        "de:<dedup id>": keys.dedup("x"),
+        "g:<lane>:pending": keys.lane("x"),
+        "schedules:<name>": keys.schedule_record("x"),
+        "repeat:<name>": keys.repeatable(b"x"),
+        "stream:<name>": keys.stream(b"x"),
+        "stream:<name>:archived": keys.stream_archived(b"x"),
+    }
+    prefix = keys.base.decode()
+    return {key.decode(): key for key in fixed} | {prefix + pattern: key for pattern, key in parameterized.items()}
 
-    First which keys, of each kind that a queue has; then which commands, on one of those that are open.
-    """
-    keys = QueueKeys(SAMPLE_QUEUE if queue is None else queue)
+
+def _probe_permissions(prober: _Prober, queue: str | None) -> AclPermissions:
+    """Check which keys are accessible, then check every command against the most accessible one."""
+    keys = QueueKeys(_SAMPLE_QUEUE if queue is None else queue)
     unknown = AclPermissions(queue=keys.queue, is_explicit_queue=queue is not None)
-    places = {**sample_keys(keys), _DEPLOYMENT: NODE_OWNERS_KEY}
-    told = _ask(ask, [_on(use, key, keys) for key in places.values() for use in (*_WRITES, *_READS)])
-    if ask.refused.get("EVAL"):
+    queue_keys = sample_keys(keys)
+    targets = {**queue_keys, _DEPLOYMENT_PATTERN: NODE_OWNERS_KEY}
+    samples = (*_WRITES, *_READS)
+    results = _acl_check(prober, [_fill_in(sample, key, keys) for key in targets.values() for sample in samples])
+    if isinstance(prober.errors.get("EVAL"), NoPermissionError):
         return replace(unknown, commands={"eval": Permission.DENIED})
-    if told is None:
+    if results is None:
         return unknown
-    step = len(_WRITES) + len(_READS)
-    openness = {name: _openness(told[at * step : (at + 1) * step]) for at, name in enumerate(places)}
-    widest = max(places, key=lambda name: openness[name])
-    closed = tuple(name for name in places if openness[name] < _OPEN and name != _DEPLOYMENT)
+
+    size = len(samples)
+    access = {pattern: _access_level(results[i * size : (i + 1) * size]) for i, pattern in enumerate(targets)}
+    best = max(targets, key=lambda pattern: access[pattern])
+    denied = tuple(pattern for pattern in queue_keys if access[pattern] < _FULL_ACCESS)
+    key_permission = Permission.GRANTED
+    if denied:
+        key_permission = Permission.DENIED if len(denied) == len(queue_keys) else Permission.PARTIAL
     return replace(
         unknown,
-        commands=_commands(ask, keys, places[widest] if openness[widest] else None),
-        keys=Permission.GRANTED
-        if not closed
-        else Permission.DENIED
-        if len(closed) == len(places) - 1
-        else Permission.PARTIAL,
-        denied_keys=closed,
-        deployment=Permission.GRANTED if openness[_DEPLOYMENT] == _OPEN else Permission.DENIED,
+        commands=_probe_commands(prober, keys, targets[best] if access[best] else None),
+        keys=key_permission,
+        denied_keys=denied,
+        deployment=Permission.GRANTED if access[_DEPLOYMENT_PATTERN] == _FULL_ACCESS else Permission.DENIED,
     )
 
 
-def _commands(ask: Prober, keys: QueueKeys, key: bytes | None) -> dict[str, Permission]:
-    """Return what the user may run on a key. None: no key is open, so what has one cannot be told."""
-    uses = {**_USES, **_OWN, "acl|whoami": ("acl", "whoami")}
-    told = _ask(ask, [_on(use, keys.wake if key is None else key, keys) for use in uses.values()]) or []
-    commands = dict(zip(uses, told, strict=False))
-    if key is None:
-        closed = [name for name in commands if name in KEYED_COMMANDS or name in _OWN]
-        commands |= {name: Permission.UNKNOWN for name in closed if commands[name] is Permission.DENIED}
+def _probe_commands(prober: _Prober, keys: QueueKeys, accessible_key: bytes | None) -> dict[str, Permission]:
+    samples = {**_CORE_SAMPLES, **_MODULE_SAMPLES, "acl|whoami": ("acl", "whoami")}
+    results = _acl_check(prober, [_fill_in(sample, accessible_key or keys.wake, keys) for sample in samples.values()])
+    commands = dict(zip(samples, results or [], strict=False))
+    if accessible_key is None:
+        # A denial may be caused by the key rather than by the command.
+        keyed = [name for name in commands if _KEY in samples[name]]
+        commands |= {name: Permission.UNKNOWN for name in keyed if commands[name] is Permission.DENIED}
     return commands
 
 
-def _on(use: Sequence[str], key: bytes, keys: QueueKeys) -> list[str]:
-    stands_for = {_KEY: key.decode(), _CHANNEL: keys.events.decode()}
-    return [stands_for.get(word, word) for word in use]
+def _fill_in(sample: Sequence[str], key: bytes, keys: QueueKeys) -> list[str]:
+    placeholders = {_KEY: key.decode(), _CHANNEL: keys.events.decode()}
+    return [placeholders.get(word, word) for word in sample]
 
 
-def _openness(told: Sequence[Permission]) -> int:
-    """Return how far a key is open, `_OPEN` or less, as the answers about `_WRITES` and `_READS` have it.
-
-    One command of each is enough, since a user may lack the others whatever the key is.
-    """
-    return (Permission.GRANTED in told[: len(_WRITES)]) + (Permission.GRANTED in told[len(_WRITES) :])
+def _access_level(results: Sequence[Permission]) -> int:
+    """Score a key with one point for write access and one for read access."""
+    # One granted command is proof enough: the others may be denied regardless of the key.
+    return (Permission.GRANTED in results[: len(_WRITES)]) + (Permission.GRANTED in results[len(_WRITES) :])
 
 
-def _ask(ask: Prober, uses: Sequence[Sequence[str]]) -> list[Permission] | None:
-    """Return a right for each use of a command; None where the server cannot be asked."""
-    words = [word for use in uses for word in (str(len(use)), *use)]
-    reply = ask.ask("EVAL", "EVAL", _ACL_CHECK, 0, *words)
-    if not isinstance(reply, list) or len(reply) != len(uses):
+def _acl_check(prober: _Prober, commands: Sequence[Sequence[str]]) -> list[Permission] | None:
+    args = [word for command in commands for word in (str(len(command)), *command)]
+    reply = prober.send("EVAL", _ACL_CHECK_SCRIPT, 0, *args)
+    if not isinstance(reply, list) or len(reply) != len(commands):
         return None
-    return [Permission(text_of(each)) for each in reply]
-
-
-CONFIG_SETTINGS: Final = (
-    "appendfsync",
-    "echomq.blocking",
-    "enable-module-command",
-    "min-replicas-to-write",
-    "notify-keyspace-events",
-    "save",
-)
-"""The settings that INFO does not tell."""
-
-_SECTIONS: Final = ("server", "clients", "memory", "persistence", "stats", "replication", "commandstats")
-
-_ROUND_TRIPS: Final = 7
-
-
-def collect_snapshot(
-    sender: CommandSender, place: ServerLocation, *, queue: str | None = None, now_s: Callable[[], float] = time.time
-) -> ServerSnapshot:
-    """Ask a server for all that the findings need. `now_s` is this machine's clock, in Unix seconds.
-
-    `queue` is the one whose keys the rights are asked about, None: one that stands for all; nothing of it is read.
-    Raises what losing the connection raises; a refusal is no reason to stop.
-    """
-    ask = Prober(sender)
-    hello = pairs_of(ask.ask("HELLO", "HELLO"))
-    version = ask.ask("GET", "GET", VERSION_KEY)
-    rights = probe_permissions(ask, queue)
-    return ServerSnapshot(
-        location=place,
-        user=_user(ask, place, may_ask=rights.for_command("acl|whoami") is Permission.GRANTED),
-        resp=3 if hello.get("proto") == 3 else 2,
-        version=version if isinstance(version, bytes) else None,
-        accepted_versions=ConnectionOptions().accepted_versions,
-        is_accepted=isinstance(version, bytes) and ConnectionOptions().accepts(version),
-        round_trip_ms=_round_trip_ms(ask),
-        clock_ahead_ms=_clock_ahead_ms(ask, now_s),
-        hello=texts_of(hello),
-        loaded_module=_loaded(hello),
-        bundled_module=_own(),
-        info=_info(ask),
-        config=_config(ask),
-        cluster=lines_of(ask.ask("CLUSTER INFO", "CLUSTER", "INFO")) if hello.get("mode") == b"cluster" else {},
-        permissions=rights,
-        rejected_commands=tuple(ask.refused),
-    )
-
-
-def _own() -> BundledModule:
-    path, system = module_path(), f"{platform.system()} {platform.machine()}"
-    return BundledModule(path=path, system=system, missing_reason=missing_module_reason() if path is None else "")
-
-
-def _user(ask: Prober, place: ServerLocation, *, may_ask: bool) -> str:
-    """Return who we are there: the server knows best, since a certificate may name a user too."""
-    reply = ask.ask("ACL WHOAMI", "ACL", "WHOAMI") if may_ask else None
-    return text_of(reply) if isinstance(reply, bytes) else place.address.username or "default"
-
-
-def _round_trip_ms(ask: Prober) -> float:
-    """Return what an exchange takes: the median of some, since the first may find caches cold."""
-    taken: list[float] = []
-    for _ in range(_ROUND_TRIPS):
-        start = time.perf_counter()
-        ask.ask("GET", "GET", VERSION_KEY)
-        taken.append(time.perf_counter() - start)
-    return statistics.median(taken) * 1000
-
-
-def _clock_ahead_ms(ask: Prober, now_s: Callable[[], float]) -> int | None:
-    """Return by how much the server's clock is ahead of ours, as in the middle of the exchange."""
-    before = now_s()
-    reply = ask.ask("TIME", "TIME")
-    middle = (before + now_s()) / 2
-    match reply:
-        case [bytes(seconds), bytes(micros)]:
-            return round((int(seconds) + int(micros) / 1e6 - middle) * 1000)
-        case _:
-            return None
-
-
-def _loaded(hello: Mapping[str, Reply]) -> LoadedModule | None:
-    """Return our module among those that HELLO tells of."""
-    modules = hello.get("modules")
-    for module in modules if isinstance(modules, list) else ():
-        facts = pairs_of(module)
-        version, path = facts.get("ver"), facts.get("path")
-        if facts.get("name") == b"echomq" and isinstance(version, int):
-            return LoadedModule(version=version, path=text_of(path) if isinstance(path, bytes) else None)
-    return None
-
-
-def _info(ask: Prober) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for section in _SECTIONS:
-        found |= lines_of(ask.ask("INFO", "INFO", section))
-    return found
-
-
-def _config(ask: Prober) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for name in CONFIG_SETTINGS:
-        found |= texts_of(pairs_of(ask.ask("CONFIG GET", "CONFIG", "GET", name)))
-    return found
+    return [Permission(_to_str(item)) for item in reply]

@@ -1,48 +1,34 @@
-"""All findings about one server, in the order in which a person wants them."""
+"""Run all checks against a server snapshot."""
 
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
-from echomq.cli.doctor.acl_checks import check_permissions, check_visibility
-from echomq.cli.doctor.module_checks import check_blocking, check_calls, check_dispatch, check_module
-from echomq.cli.doctor.server_checks import (
-    check_clients,
-    check_clock,
-    check_cluster,
-    check_connection,
-    check_memory,
-    check_notifications,
-    check_persistence,
-    check_role,
-    check_server,
-    check_version,
-)
+from echomq.cli.doctor import acl_checks, module_checks, server_checks
 from echomq.cli.doctor.snapshot import Finding, ServerSnapshot
 
-__all__ = ["CHECKS", "diagnose"]
+__all__ = ["diagnose"]
 
-Check: TypeAlias = Callable[[ServerSnapshot], Finding | None]
 
-CHECKS: Final[tuple[Check, ...]] = (
-    check_connection,
-    check_server,
-    check_version,
-    check_dispatch,
-    check_calls,
-    check_blocking,
-    check_module,
-    check_permissions,
-    check_memory,
-    check_persistence,
-    check_role,
-    check_cluster,
-    check_clients,
-    check_notifications,
-    check_clock,
-    check_visibility,
+_CHECKS: Final[tuple[Callable[[ServerSnapshot], Finding | None], ...]] = (
+    server_checks.check_connection,
+    server_checks.check_server,
+    server_checks.check_version,
+    module_checks.check_dispatch,
+    module_checks.check_calls,
+    module_checks.check_blocking,
+    module_checks.check_module,
+    acl_checks.check_permissions,
+    server_checks.check_memory,
+    server_checks.check_persistence,
+    server_checks.check_role,
+    server_checks.check_cluster,
+    server_checks.check_clients,
+    server_checks.check_notifications,
+    server_checks.check_clock,
+    acl_checks.check_visibility,
 )
 
 
-def diagnose(told: ServerSnapshot) -> list[Finding]:
-    """Return what there is to say. A check says nothing where it has no bearing, or was not told enough."""
-    return [finding for check in CHECKS if (finding := check(told)) is not None]
+def diagnose(snapshot: ServerSnapshot) -> list[Finding]:
+    """Return the findings in display order, omitting checks that do not apply or lack the data they need."""
+    return [finding for check in _CHECKS if (finding := check(snapshot)) is not None]

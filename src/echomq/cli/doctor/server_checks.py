@@ -1,13 +1,9 @@
-"""Findings: can it be reached, what is there, is it of our protocol, and do the clocks agree.
-
-Findings: does the server keep what it is given. Eviction, persistence, and whether it takes writes at all.
-
-Findings: has the server room for more programs, and does it do work that nobody needs.
-"""
+"""Checks for connectivity, compatibility, durability and capacity."""
 
 import re
 from typing import Final
 
+from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapshot, join_words, note, ok, problem
 from echomq.errors import (
     AuthenticationError,
@@ -18,7 +14,6 @@ from echomq.errors import (
 )
 
 __all__ = [
-    "NEARLY",
     "TESTED_SERVERS",
     "check_clients",
     "check_clock",
@@ -31,293 +26,262 @@ __all__ = [
     "check_server",
     "check_version",
     "connection_failure",
-    "product",
 ]
 
 
 TESTED_SERVERS: Final = ("Valkey 9.1", "Valkey 8.1", "Redis 7.0")
-"""The servers that the tests run on; docs/operating.md names the same."""
-
-FAR_MS: Final = 5.0
-CLOCKS_MS: Final = 1000
-
-_OLDEST: Final = (7, 0)
-_NUMBERS: Final = re.compile(r"(\d+)\.(\d+)")
+_MIN_SERVER_VERSION: Final = (7, 0)
+_HIGH_LATENCY_MS: Final = 5.0
+_MAX_CLOCK_SKEW_MS: Final = 1000
+_HIGH_USAGE_RATIO: Final = 0.9
 
 
-def connection_failure(name: str, error: EchoMQError) -> Finding:
-    """Return the finding that no connection stands. Its text is the error's, which has no password."""
-    where = "" if name in str(error) else f" to {name}"
-    return problem("connection", f"No connection{where}: {error}.", *_advice(error), error=type(error).__name__)
+def connection_failure(server: str, error: EchoMQError) -> Finding:
+    """Describe a failure to connect. Connection errors never contain the password."""
+    target = "" if server in str(error) else f" to {server}"
+    message = f"Connection{target} failed: {str(error).rstrip('.')}."
+    return problem("connection", message, *_connection_advice(error), error=type(error).__name__)
 
 
-def _advice(error: EchoMQError) -> tuple[str, ...]:
+def _connection_advice(error: EchoMQError) -> list[str]:
     match error:
         case EmbeddedUnavailableError() | EmbeddedServerError():
-            return ()  # it says itself what to do
+            return []  # These errors already include advice.
         case AuthenticationError():
-            return (
-                "name and password stand in the address: valkey://user:password@host:port/db, special signs as %xx",
-            )
+            return ["Check the credentials in valkey://user:password@host:port/db; percent-encode special characters"]
         case HandshakeError():
-            return (
-                "give the user the rights that `echomq docs wire` lists, and see that the server has that database",
-            )
+            return ["Check that the database exists and that the user has the required ACL permissions"]
         case _:
-            return (
-                "see that a server runs there, that it listens on that address, and that nothing stands between",
-                "without an address (no --url, no ECHOMQ_URL) echomq starts a private server by itself",
-            )
+            return [
+                "Check that the server is running, listens on this address and is not blocked by a firewall",
+                "To use the embedded server instead, omit --url and unset ECHOMQ_URL",
+            ]
 
 
-def check_connection(told: ServerSnapshot) -> Finding:
-    """Return how the server was reached and how long a round trip takes."""
-    tls, took_ms = told.location.address.tls, told.round_trip_ms
-    name = told.location.name[:1].upper() + told.location.name[1:] if told.location.is_embedded else told.location.name
-    says = f"{name} answers {_way(told)}, and a round trip takes {took_ms:.2f} ms."
-    facts: Facts = {"round_trip_ms": round(took_ms, 3), "tls": tls is not None, "user": told.user}
-    if tls is not None and tls.verify == "none":
-        says += " Its certificate is not checked, so whoever stands between can read and change everything."
-        todo = "leave `verify=none` out of the address; name the authority with `ca_file=` if it is your own"
-        return note("connection", says, todo, **facts)
-    if took_ms >= FAR_MS:
-        says += " Each step of a job is at least one of them."
-        todo = "run workers near the server, or give them more `concurrency` to fill the wait"
-        return note("connection", says, todo, **facts)
-    return ok("connection", says, **facts)
-
-
-def _way(told: ServerSnapshot) -> str:
-    address = told.location.address
+def check_connection(snapshot: ServerSnapshot) -> Finding:
+    """Report the transport and the round-trip time."""
+    address, latency_ms = snapshot.location.address, snapshot.round_trip_ms
+    transport = "TCP without TLS" if address.tls is None else "TLS"
     if address.unix_path is not None:
-        return "on its unix socket"
-    return "without TLS" if address.tls is None else "over TLS"
+        transport = "a Unix socket"
+    message = f"Connected to {snapshot.location.name} over {transport} (round trip {latency_ms:.2f} ms)."
+    facts: Facts = {"round_trip_ms": round(latency_ms, 3), "tls": address.tls is not None, "user": snapshot.user}
+    if address.tls is not None and address.tls.verify == "none":
+        message += " The certificate is not verified, which allows man-in-the-middle attacks."
+        action = "Remove `verify=none` from the URL; use `ca_file=` for a private certificate authority"
+        return note("connection", message, action, **facts)
+    if latency_ms >= _HIGH_LATENCY_MS:
+        message += " Every job operation takes at least one round trip."
+        return note("connection", message, "Run workers closer to the server, or increase their concurrency", **facts)
+    return ok("connection", message, **facts)
 
 
-def product(told: ServerSnapshot) -> tuple[str, str | None]:
-    """Return the server's product and version. INFO tells a Valkey also where it is told to call itself Redis."""
-    if "valkey_version" in told.info:
-        return "Valkey", told.info["valkey_version"]
-    name = told.hello.get("server") or "redis"
-    version = told.hello.get("version") or told.info.get("redis_version")
+def check_server(snapshot: ServerSnapshot) -> Finding:
+    """Report the server product and version, and any features it lacks."""
+    name, version = _product(snapshot)
+    message = f"{name} {version or '(unknown version)'}, RESP{snapshot.resp}."
+    facts: Facts = {"product": name, "version": version, "resp": snapshot.resp}
+    remarks: list[str] = []
+    if not any(f"{name} {version}.".startswith(f"{tested}.") for tested in TESTED_SERVERS):
+        remarks.append(f"echomq is only tested with {join_words(TESTED_SERVERS)}.")
+    if _is_unsupported(version):
+        remarks.append("Versions before 7.0 may lack required commands.")
+    if snapshot.resp == 2:
+        remarks.append("Pub/sub and the native module require RESP3.")
+    if snapshot.permissions.for_command("hpttl") is Permission.ABSENT:
+        remarks.append("Without hash field TTLs, job locks set by other clients only apply while the job is active.")
+    return note("server", " ".join([message, *remarks]), **facts) if remarks else ok("server", message, **facts)
+
+
+def _product(snapshot: ServerSnapshot) -> tuple[str, str | None]:
+    # INFO identifies Valkey even in Redis compatibility mode, where HELLO does not.
+    if "valkey_version" in snapshot.info:
+        return "Valkey", snapshot.info["valkey_version"]
+    name = snapshot.hello.get("server") or "redis"
+    version = snapshot.hello.get("version") or snapshot.info.get("redis_version")
     return {"valkey": "Valkey", "redis": "Redis"}.get(name, name), version
 
 
-def check_server(told: ServerSnapshot) -> Finding:
-    """Return which server that is, and what it lacks."""
-    name, version = product(told)
-    says = f"It is {name} {version or 'of an unknown version'} and speaks RESP{told.resp}."
-    facts: Facts = {"product": name, "version": version, "resp": told.resp}
-    remarks: list[str] = []
-    if not any(f"{name} {version}.".startswith(f"{tested}.") for tested in TESTED_SERVERS):
-        remarks.append(f"The tests of echomq run on {join_words(TESTED_SERVERS)}, not on this one.")
-    if _is_older(version):
-        remarks.append("It is older than 7.0, and may not have all that echomq needs.")
-    if told.resp == 2:
-        remarks.append("With RESP2 nobody can subscribe, and the module is not used.")
-    if told.permissions.for_command("hpttl") is Permission.ABSENT:
-        remarks.append("It has no TTLs of fields: a `lock` of another speaker counts only while its job runs.")
-    return note("server", " ".join([says, *remarks]), **facts) if remarks else ok("server", says, **facts)
+def _is_unsupported(version: str | None) -> bool:
+    match = re.match(r"(\d+)\.(\d+)", version or "")
+    return match is not None and (int(match[1]), int(match[2])) < _MIN_SERVER_VERSION
 
 
-def _is_older(version: str | None) -> bool:
-    found = _NUMBERS.match(version or "")
-    return found is not None and (int(found[1]), int(found[2])) < _OLDEST
-
-
-def check_version(told: ServerSnapshot) -> Finding:
-    """Return whether the deployment's version is one that this echomq accepts (protocol 3.2)."""
-    if told.version is None:
-        says = "The deployment has no version yet, and none could be written here: whoever may write first sets it."
-        return note("version", says, version=None)
-    found = told.version.decode("utf-8", "replace")
-    if told.is_accepted:
-        return ok("version", f"The deployment is {found}, which this echomq accepts.", version=found)
+def check_version(snapshot: ServerSnapshot) -> Finding:
+    """Check that this client accepts the protocol version stored on the server."""
+    if snapshot.version is None:
+        return note(
+            "version",
+            "No protocol version is stored yet. The first client with write access will set it.",
+            version=None,
+        )
+    version = snapshot.version.decode("utf-8", "replace")
+    if snapshot.is_accepted:
+        return ok("version", f"Protocol version {version} is supported.", version=version)
     return problem(
         "version",
-        f"The deployment says {found!r} in {{emq}}:version, and this echomq accepts"
-        f" {', '.join(told.accepted_versions)}: its programs are refused here.",
-        "use a matching echomq, or set `accepted_versions` if you know that they agree",
-        version=found,
+        f"Clients cannot connect: {{emq}}:version is {version!r}, expected {', '.join(snapshot.accepted_versions)}.",
+        "Install a matching echomq version, or set `accepted_versions` if you know they are compatible",
+        version=version,
     )
 
 
-def check_clock(told: ServerSnapshot) -> Finding | None:
-    """Return whether the clocks agree. Leases and due times are the server's alone; ids are minted by ours."""
-    ahead = told.clock_ahead_ms
-    if ahead is None:
+def check_clock(snapshot: ServerSnapshot) -> Finding | None:
+    """Check the skew between the server clock and the local clock."""
+    ahead_ms = snapshot.clock_ahead_ms
+    if ahead_ms is None:
         return None
-    if abs(ahead) < CLOCKS_MS:
-        return ok("clock", f"The clocks of the server and of this machine differ by {abs(ahead)} ms.", ahead_ms=ahead)
+    if abs(ahead_ms) < _MAX_CLOCK_SKEW_MS:
+        return ok("clock", f"Clock skew is {abs(ahead_ms)} ms.", ahead_ms=ahead_ms)
     return note(
         "clock",
-        f"The server's clock is {abs(ahead) / 1000:,.1f} s {'ahead of' if ahead > 0 else 'behind'} this machine's."
-        " Leases and due times go by the server's; jobs run in the order of their ids, which go by the clocks of those"
-        " who add them.",
-        "let both follow a time server (NTP)",
-        ahead_ms=ahead,
+        f"The server clock is {abs(ahead_ms) / 1000:,.1f}s {'ahead of' if ahead_ms > 0 else 'behind'} the local clock."
+        " Leases and due times use the server clock, but job order depends on the producers' clocks.",
+        "Synchronize both clocks with NTP",
+        ahead_ms=ahead_ms,
     )
 
 
-NEARLY = 0.9
-"""From which part of a limit on it is mentioned."""
-
-
-def check_memory(told: ServerSnapshot) -> Finding | None:
-    """Return whether a full server throws jobs away, and how full it is."""
-    policy, most, used = told.info.get("maxmemory_policy"), told.info_int("maxmemory"), told.info_int("used_memory")
-    if policy is None or most is None or used is None:
+def check_memory(snapshot: ServerSnapshot) -> Finding | None:
+    """Check memory usage and the eviction policy."""
+    policy = snapshot.info.get("maxmemory_policy")
+    limit, used = snapshot.info_int("maxmemory"), snapshot.info_int("used_memory")
+    if policy is None or limit is None or used is None:
         return None
-    evicted = told.info_int("evicted_keys")
-    facts: Facts = {"policy": policy, "maxmemory_bytes": most, "used_bytes": used, "evicted_keys": evicted}
+    evicted = snapshot.info_int("evicted_keys")
+    facts: Facts = {"policy": policy, "maxmemory_bytes": limit, "used_bytes": used, "evicted_keys": evicted}
     if policy != "noeviction":
-        return _evicting(policy, facts, has_limit=most > 0, evicted=evicted or 0)
-    if not most:
-        return ok(
-            "memory", "There is no limit of memory, so nothing is thrown away (maxmemory 0, noeviction).", **facts
-        )
-    full = f"{used:,} of {most:,} bytes are used"
-    todo = "let workers empty the queues, or raise `maxmemory`"
-    if used >= most:
-        return problem("memory", f"The server is full: {full}. New jobs are refused with ServerFull.", todo, **facts)
-    says = f"{full}. A full server refuses new jobs (ServerFull) and loses none (maxmemory-policy noeviction)."
-    return note("memory", says, todo, **facts) if used >= most * NEARLY else ok("memory", says, **facts)
+        return _eviction_finding(policy, facts, has_limit=limit > 0, evicted=evicted or 0)
+    if not limit:
+        return ok("memory", "No memory limit and no eviction (maxmemory 0, noeviction).", **facts)
+    usage = f"{used:,} of {limit:,} bytes used"
+    action = "Let workers process the backlog, or increase `maxmemory`"
+    if used >= limit:
+        return problem("memory", f"The server is out of memory and rejects new jobs: {usage}.", action, **facts)
+    message = f"{usage}. At the limit, new jobs are rejected and none are lost (noeviction)."
+    if used >= limit * _HIGH_USAGE_RATIO:
+        return note("memory", message, action, **facts)
+    return ok("memory", message, **facts)
 
 
-def _evicting(policy: str, facts: Facts, *, has_limit: bool, evicted: int) -> Finding:
-    todo = "CONFIG SET maxmemory-policy noeviction, and the same in valkey.conf"
-    so_far = f" It has thrown away {evicted:,} keys since its start." if evicted else ""
+def _eviction_finding(policy: str, facts: Facts, *, has_limit: bool, evicted: int) -> Finding:
+    action = "CONFIG SET maxmemory-policy noeviction, and update valkey.conf"
+    details = f"(maxmemory-policy {policy})." + (f" {evicted:,} keys were evicted since startup." if evicted else "")
     if policy.startswith("volatile-"):
-        says = f"A full server throws away kept results before their time (maxmemory-policy {policy}); jobs stay."
-        return note("memory", says + so_far, todo, **facts)
+        return note("memory", f"Stored results, but not jobs, can be evicted {details}", action, **facts)
     if has_limit:
-        says = f"A full server throws away jobs, lanes and leases without an error (maxmemory-policy {policy})."
-        return problem("memory", says + so_far, todo, **facts)
-    says = f"Once `maxmemory` is set, a full server throws away jobs (maxmemory-policy {policy})."
-    return note("memory", says + so_far, todo, **facts)
+        return problem("memory", f"Jobs are silently evicted at the memory limit {details}", action, **facts)
+    return note("memory", f"Jobs can be evicted once `maxmemory` is set {details}", action, **facts)
 
 
-def check_persistence(told: ServerSnapshot) -> Finding | None:
-    """Return what a crash or a restart of the server costs."""
-    logs, saves = told.info.get("aof_enabled") == "1", told.config.get("save")
-    if "aof_enabled" not in told.info:
+def check_persistence(snapshot: ServerSnapshot) -> Finding | None:
+    """Report how much data a crash or restart would lose."""
+    if "aof_enabled" not in snapshot.info:
         return None
-    facts: Facts = {"appendonly": logs, "appendfsync": told.config.get("appendfsync"), "save": saves}
-    failing = _failing(told, "aof_last_write_status" if logs else "rdb_last_bgsave_status")
-    if failing and (logs or saves):
-        says = f"The server cannot write to its disk ({failing} is err), and may refuse writes (MISCONF)."
-        todo = "see its log: the disk may be full, or the directory closed to it"
-        return problem("persistence", says, todo, **facts)
-    return _logged(told, facts) if logs else _unlogged(saves, facts)
+    has_aof = snapshot.info["aof_enabled"] == "1"
+    fsync, save = snapshot.config.get("appendfsync"), snapshot.config.get("save")
+    facts: Facts = {"appendonly": has_aof, "appendfsync": fsync, "save": save}
+    status_field = "aof_last_write_status" if has_aof else "rdb_last_bgsave_status"
+    if snapshot.info.get(status_field) == "err" and (has_aof or save):
+        message = f"The server cannot write to disk ({status_field} is err) and may reject writes with MISCONF."
+        return problem("persistence", message, "Check the server log for a full disk or a permission error", **facts)
+    return _aof_finding(fsync, facts) if has_aof else _no_aof_finding(save, facts)
 
 
-def _failing(told: ServerSnapshot, name: str) -> str | None:
-    return name if told.info.get(name) == "err" else None
-
-
-def _logged(told: ServerSnapshot, facts: Facts) -> Finding:
-    match told.config.get("appendfsync"):
+def _aof_finding(fsync: str | None, facts: Facts) -> Finding:
+    match fsync:
         case "always":
-            says = "Every write is on disk before it is answered (appendonly yes, appendfsync always)."
+            message = "AOF is enabled and every write is synced to disk (appendfsync always)."
         case "everysec":
-            says = "Every write is logged, and a crash of the machine costs about a second (appendfsync everysec)."
+            message = "AOF is enabled. A host crash loses about 1s of writes (appendfsync everysec)."
         case "no":
-            says = "Every write is logged, and a crash of the machine costs up to about 30 s (appendfsync no)."
-            return note("persistence", says, "CONFIG SET appendfsync everysec, and the same in valkey.conf", **facts)
+            message = "AOF is enabled. A host crash loses up to about 30s of writes (appendfsync no)."
+            return note("persistence", message, "CONFIG SET appendfsync everysec, and update valkey.conf", **facts)
         case _:
-            says = "Every write is logged (appendonly yes)."
-    return ok("persistence", says, **facts)
+            message = "AOF is enabled (appendonly yes)."
+    return ok("persistence", message, **facts)
 
 
-def _unlogged(saves: str | None, facts: Facts) -> Finding:
-    todo = "CONFIG SET appendonly yes, and the same in valkey.conf"
-    if saves == "":
-        says = "The server keeps nothing on disk: after a restart all queues are empty (appendonly no, save '')."
-        return problem("persistence", says, todo, **facts)
-    last = "the last snapshot, if there is one" if saves is None else f"the last snapshot (save {saves})"
-    says = f"Writes are not logged: a crash loses all that came after {last} (appendonly no)."
-    return note("persistence", says, todo, **facts)
+def _no_aof_finding(save: str | None, facts: Facts) -> Finding:
+    action = "CONFIG SET appendonly yes, and update valkey.conf"
+    if save == "":
+        message = "Persistence is disabled. A restart loses all jobs (appendonly no, save '')."
+        return problem("persistence", message, action, **facts)
+    detail = "if there is one" if save is None else f"save {save}"
+    message = f"AOF is disabled. A crash loses all writes since the last snapshot ({detail})."
+    return note("persistence", message, action, **facts)
 
 
-def check_role(told: ServerSnapshot) -> Finding | None:
-    """Return whether the server takes writes."""
-    found = told.info.get("role") or told.hello.get("role")
-    if found is None:
+def check_role(snapshot: ServerSnapshot) -> Finding | None:
+    """Check that the server is a primary that accepts writes."""
+    role = snapshot.info.get("role") or snapshot.hello.get("role")
+    if role is None:
         return None
-    if found == "master":
-        return _primary(told)
-    host, port = told.info.get("master_host"), told.info.get("master_port")
-    where = f" ({host}:{port})" if host else ""
-    says = "It is a replica, which takes no writes: jobs can neither be added nor run here."
-    nothing: Facts = {"replicas": None, "replicas_in_step": None, "min_replicas_to_write": None}
-    return problem("role", says, f"give the address of its primary{where}", role="replica", **nothing)
+    if role == "master":
+        return _primary_finding(snapshot)
+    host, port = snapshot.info.get("master_host"), snapshot.info.get("master_port")
+    action = "Connect to the primary" + (f" ({host}:{port})" if host else "")
+    facts: Facts = {"role": "replica", "replicas": None, "replicas_in_sync": None, "min_replicas_to_write": None}
+    return problem("role", "The server is a read-only replica, so jobs cannot be enqueued or run.", action, **facts)
 
 
-def _primary(told: ServerSnapshot) -> Finding:
-    """Return whether a primary takes writes, which it may want enough replicas for."""
-    count, good, least = told.info_int("connected_slaves"), told.info_int("min_slaves_good_slaves"), _least(told)
-    facts: Facts = {"role": "primary", "replicas": count, "replicas_in_step": good, "min_replicas_to_write": least}
-    says = f"It is a primary{'' if count is None else f' with {_replicas(count)}'}"
-    if "INFO" in told.rejected_commands and least != 0:
-        return ok("role", f"{says}. Whether it wants replicas before it takes writes may not be asked.", **facts)
-    if good is None or least == 0:  # the server counts those in step only where it wants some
-        return ok("role", f"{says}, and takes writes.", **facts)
-    wants = "some" if least is None else f"{least:,}"
-    says += f". It takes writes only while {wants} of them follow closely (min-replicas-to-write), and {good:,} do"
-    if good < (least or 1):
-        says += ": it refuses every write (NOREPLICAS), so jobs can neither be added nor run."
-        todo = "bring its replicas back, or CONFIG SET min-replicas-to-write to as many as there are"
-        return problem("role", says, todo, **facts)
-    if least is None:
-        return note("role", f"{says}. How many it wants may not be asked (CONFIG GET).", **facts)
-    return ok("role", f"{says}.", **facts)
+def _primary_finding(snapshot: ServerSnapshot) -> Finding:
+    replicas, in_sync = snapshot.info_int("connected_slaves"), snapshot.info_int("min_slaves_good_slaves")
+    required = snapshot.config_int("min-replicas-to-write")
+    facts: Facts = {
+        "role": "primary",
+        "replicas": replicas,
+        "replicas_in_sync": in_sync,
+        "min_replicas_to_write": required,
+    }
+    message = "Primary" if replicas is None else f"Primary with {pluralize(replicas, 'replica')}"
+    if "INFO" in snapshot.rejected_commands and required != 0:
+        return ok("role", f"{message}. Could not check whether writes require replicas.", **facts)
+    if in_sync is None or required == 0:  # The server only reports `in_sync` if it requires replicas.
+        return ok("role", f"{message}, accepting writes.", **facts)
+    message += f", {in_sync:,} in sync (min-replicas-to-write {required or 'unknown'})."
+    if in_sync < (required or 1):
+        message += " All writes fail with NOREPLICAS, so jobs cannot be enqueued or run."
+        return problem("role", message, "Restore the replicas, or lower min-replicas-to-write", **facts)
+    return note("role", message, **facts) if required is None else ok("role", message, **facts)
 
 
-def _least(told: ServerSnapshot) -> int | None:
-    text = told.config.get("min-replicas-to-write", "")
-    return int(text) if text.isascii() and text.isdigit() else None
-
-
-def _replicas(count: int) -> str:
-    return f"{count} replica{'' if count == 1 else 's'}"
-
-
-def check_cluster(told: ServerSnapshot) -> Finding | None:
-    """Return what it means that the server is a node of a cluster; nothing where it is none."""
-    if told.hello.get("mode") != "cluster":
+def check_cluster(snapshot: ServerSnapshot) -> Finding | None:
+    """Check for cluster mode, which only works with a single node."""
+    if snapshot.hello.get("mode") != "cluster":
         return None
-    size = told.cluster.get("cluster_size")
+    size = snapshot.cluster.get("cluster_size")
     if size == "1":
-        return note("cluster", "It is a cluster of one node, which serves all queues.", nodes=1)
-    says = "It is a node of a cluster, and echomq asks this one only: queues that lie on others are refused (MOVED)."
-    todo = "use a server that is no cluster, with replicas for its safety"
-    return problem("cluster", says, todo, nodes=int(size) if size and size.isdigit() else None)
+        return note("cluster", "Single-node cluster. This node serves all queues.", nodes=1)
+    message = "Multi-node clusters are not supported. Queues stored on other nodes fail with MOVED."
+    action = "Use a standalone server, with replicas for redundancy"
+    return problem("cluster", message, action, nodes=int(size) if size and size.isdigit() else None)
 
 
-def check_clients(told: ServerSnapshot) -> Finding | None:
-    """Return how many connections the server has room for."""
-    used, most = told.info_int("connected_clients"), told.info_int("maxclients")
-    if used is None or most is None:
+def check_clients(snapshot: ServerSnapshot) -> Finding | None:
+    """Check how close the server is to its connection limit."""
+    used, limit = snapshot.info_int("connected_clients"), snapshot.info_int("maxclients")
+    if used is None or limit is None:
         return None
-    refused = told.info_int("rejected_connections")
-    facts: Facts = {"connected": used, "maxclients": most, "refused": refused}
-    says = f"{used:,} of {most:,} connections are in use."
-    if used >= most * NEARLY:
-        says += " When all are, programs and workers that come are refused; a worker takes three."
-        return note("clients", says, "raise `maxclients`, or end what is not needed", **facts)
-    if refused:
-        says += f" {refused:,} were refused since the server's start, when all were."
-        return note("clients", says, "raise `maxclients` if that may happen again", **facts)
-    return ok("clients", says, **facts)
+    rejected = snapshot.info_int("rejected_connections")
+    facts: Facts = {"connected": used, "maxclients": limit, "rejected": rejected}
+    message = f"{used:,} of {limit:,} connections in use."
+    if used >= limit * _HIGH_USAGE_RATIO:
+        message += " New clients are rejected at the limit, and each worker needs several connections."
+        return note("clients", message, "Increase `maxclients`, or close unused connections", **facts)
+    if rejected:
+        message += f" {rejected:,} were rejected since startup."
+        return note("clients", message, "Increase `maxclients` if the peak may recur", **facts)
+    return ok("clients", message, **facts)
 
 
-def check_notifications(told: ServerSnapshot) -> Finding | None:
-    """Return whether the server publishes what happens to keys, which echomq does not need."""
-    events = told.config.get("notify-keyspace-events")
+def check_notifications(snapshot: ServerSnapshot) -> Finding | None:
+    """Check for keyspace notifications, which cost server time and are not used by echomq."""
+    events = snapshot.config.get("notify-keyspace-events")
     if events is None:
         return None
     if not events:
-        return ok("notifications", "Notifications of keys are off, and echomq needs none.", events=events)
-    says = f"Notifications of keys are on (notify-keyspace-events {events}). echomq needs none, and every step pays."
-    todo = "CONFIG SET notify-keyspace-events '', unless another program listens to them"
-    return note("notifications", says, todo, events=events)
+        return ok("notifications", "Keyspace notifications are disabled.", events=events)
+    message = f"Keyspace notifications are enabled ({events}). They slow down writes, and echomq does not use them."
+    action = "CONFIG SET notify-keyspace-events '', unless another application needs them"
+    return note("notifications", message, action, events=events)

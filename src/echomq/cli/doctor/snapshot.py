@@ -1,7 +1,4 @@
-"""What a server told when it was asked, as plain values. None, or a name that is missing, is what it did not tell.
-
-A finding: one thing that was looked at, how it is, and what to do about it.
-"""
+"""The input and output of the doctor's checks: a server snapshot and findings."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -30,38 +27,44 @@ __all__ = [
 
 
 class Permission(StrEnum):
-    """Whether the user may do something."""
+    """The result of an ACL check."""
 
     GRANTED = "granted"
-    PARTIAL = "partly"  # some of the keys
+    PARTIAL = "partial"  # Only some of the keys are accessible.
     DENIED = "denied"
-    ABSENT = "absent"  # the server has no such command
-    UNKNOWN = "unknown"  # it could not be asked
+    ABSENT = "absent"  # The server does not have the command.
+    UNKNOWN = "unknown"  # The check could not be run.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AclPermissions:
-    """What the user may do. Commands have the names of the access lists, `script|load` and `emq.claim` for instance.
+    """The ACL permissions of the connected user.
 
-    A command is granted when it may be used on a key that the user may write, or on the channel of the queue. Where
-    there is no such key, whether a command that has one is granted is not known.
+    Attributes:
+        queue: The queue whose keys and channel were checked.
+        is_explicit_queue: False if no queue was given and a sample name was checked instead.
+        commands: Permissions by ACL command name, such as `script|load`. Commands that take a key are checked against
+            an accessible key, and are `UNKNOWN` if there is none.
+        keys: Access to the queue's keys, `emq:{queue}:*`.
+        denied_keys: Patterns of the queue's keys that the user cannot both read and write.
+        deployment: Access to the keys shared by all queues, `{emq}:*`.
     """
 
-    queue: str  # the one whose keys and channel were asked about
-    is_explicit_queue: bool = True  # that queue was asked for; else it stands for all
+    queue: str
+    is_explicit_queue: bool = True
     commands: Mapping[str, Permission] = field(default_factory=dict)
-    keys: Permission = Permission.UNKNOWN  # emq:{queue}:*
-    denied_keys: tuple[str, ...] = ()  # the kinds of these keys that the user may not read and write
-    deployment: Permission = Permission.UNKNOWN  # {emq}:*
+    keys: Permission = Permission.UNKNOWN
+    denied_keys: tuple[str, ...] = ()
+    deployment: Permission = Permission.UNKNOWN
 
     def for_command(self, command: str) -> Permission:
-        """Return whether the user may run a command."""
+        """Return the permission for a command, or `UNKNOWN` if it was not checked."""
         return self.commands.get(command, Permission.UNKNOWN)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadedModule:
-    """The module that a server says it has."""
+    """The native module that the server has loaded."""
 
     version: int
     path: str | None
@@ -69,42 +72,39 @@ class LoadedModule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BundledModule:
-    """The module of this installation, if it has one, and what it was built for: `Linux x86_64` for instance.
+    """The native module that ships with this installation."""
 
-    `why_not` is why it has none, the end of a sentence.
-    """
-
-    path: Path | None
-    system: str
+    path: Path | None  # None if the module was not built; `missing_reason` explains why.
+    system: str  # For example "Linux x86_64".
     missing_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerLocation:
-    """Where the server is."""
+    """The server's address and its display name, which never contains the password."""
 
-    name: str  # for a person, without a password
+    name: str
     address: Address
     is_embedded: bool = False
 
     @property
     def is_local(self) -> bool:
-        """Whether the server runs on this machine, or in a container of it, as far as the address says."""
+        """Whether the address points to this machine."""
         return self.address.unix_path is not None or self.address.host in ("localhost", "::1", "127.0.0.1")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSnapshot:
-    """All that was found out about one server."""
+    """Everything collected from one server. Values that the server did not report are None or missing."""
 
     location: ServerLocation
-    user: str  # the name that access lists know this client by
+    user: str
     resp: int
-    version: bytes | None  # that of the deployment
+    version: bytes | None  # The protocol version stored on the server.
     accepted_versions: tuple[str, ...]
     is_accepted: bool
     round_trip_ms: float
-    clock_ahead_ms: int | None  # the server's clock, of this machine's
+    clock_ahead_ms: int | None  # Server clock minus local clock.
     hello: Mapping[str, str]
     loaded_module: LoadedModule | None
     bundled_module: BundledModule
@@ -112,12 +112,19 @@ class ServerSnapshot:
     config: Mapping[str, str]
     cluster: Mapping[str, str]
     permissions: AclPermissions
-    rejected_commands: tuple[str, ...]  # the questions that were refused
+    rejected_commands: tuple[str, ...]
 
     def info_int(self, name: str) -> int | None:
-        """Return a figure of INFO; None for one that is missing or no whole number."""
-        text = self.info.get(name, "")
-        return int(text) if text.isascii() and text.isdigit() else None
+        """Return an INFO field as an integer, or None if it is missing or not numeric."""
+        return _parse_int(self.info.get(name, ""))
+
+    def config_int(self, name: str) -> int | None:
+        """Return a setting as an integer, or None if it is missing or not numeric."""
+        return _parse_int(self.config.get(name, ""))
+
+
+def _parse_int(text: str) -> int | None:
+    return int(text) if text.isascii() and text.isdigit() else None
 
 
 Fact: TypeAlias = "str | int | float | bool | Sequence[str] | None"
@@ -125,19 +132,23 @@ Facts: TypeAlias = dict[str, Fact]
 
 
 class Level(StrEnum):
-    """How a thing is."""
+    """The severity of a finding."""
 
     OK = "ok"
-    NOTE = "note"  # it works; somebody may want to know
-    PROBLEM = "problem"  # jobs are lost, endangered or refused
+    NOTE = "note"  # Works, but may deserve attention.
+    PROBLEM = "problem"  # Jobs can be lost or rejected.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """One thing that was looked at.
+    """The result of one check.
 
-    `check` is its name for programs, `says` one or two sentences, `todo` what to do next, a step each. `facts` are what
-    was found, for programs: the names of a check are always the same, and what is not known is None.
+    Attributes:
+        check: The name of the check.
+        level: The severity.
+        message: A description for the operator.
+        actions: Recommended steps, in order.
+        facts: Machine-readable details. A check always uses the same keys, with None for unknown values.
     """
 
     check: str
@@ -147,21 +158,21 @@ class Finding:
     facts: Mapping[str, Fact] = field(default_factory=dict)
 
 
-def ok(check: str, says: str, **facts: Fact) -> Finding:
-    """Return a finding about which nothing has to be done."""
-    return Finding(check=check, level=Level.OK, message=says, facts=facts)
+def ok(check: str, message: str, **facts: Fact) -> Finding:
+    """Create a finding at level `OK`."""
+    return Finding(check=check, level=Level.OK, message=message, facts=facts)
 
 
-def note(check: str, says: str, *todo: str, **facts: Fact) -> Finding:
-    """Return a finding that somebody may want to know of."""
-    return Finding(check=check, level=Level.NOTE, message=says, actions=todo, facts=facts)
+def note(check: str, message: str, *actions: str, **facts: Fact) -> Finding:
+    """Create a finding at level `NOTE`."""
+    return Finding(check=check, level=Level.NOTE, message=message, actions=actions, facts=facts)
 
 
-def problem(check: str, says: str, *todo: str, **facts: Fact) -> Finding:
-    """Return a finding that loses, endangers or refuses jobs."""
-    return Finding(check=check, level=Level.PROBLEM, message=says, actions=todo, facts=facts)
+def problem(check: str, message: str, *actions: str, **facts: Fact) -> Finding:
+    """Create a finding at level `PROBLEM`."""
+    return Finding(check=check, level=Level.PROBLEM, message=message, actions=actions, facts=facts)
 
 
 def join_words(words: Sequence[str]) -> str:
-    """Return words as a sentence lists them: `a`, `a and b`, `a, b and c`."""
+    """Join words as in `a, b and c`."""
     return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))

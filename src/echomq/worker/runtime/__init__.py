@@ -1,10 +1,4 @@
-"""A worker as a process: found by its name, told by signals, watched over, and logging for machines.
+"""The process around a `Worker`, as run by `echomq worker`: signals, supervision, health checks and logging.
 
-`echomq worker module:app` is its command; `docs/operating.md`, "The command", says what an operator needs to know.
+Start reading at `main.run_process`. This package requires the `cli` extra.
 """
-
-from echomq.worker.runtime.config import RuntimeConfig
-from echomq.worker.runtime.exit import WorkerExitCode
-from echomq.worker.runtime.main import start
-
-__all__ = ["RuntimeConfig", "WorkerExitCode", "start"]

@@ -1,104 +1,108 @@
-"""What a worker process is told, as one frozen object, and how the texts of a command line become it."""
+"""The settings of a worker process, and parsers for their command-line syntax."""
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
-from echomq._utils.validation import check_number
+from echomq._utils.validation import check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
-from echomq.worker import WorkerOptions
+from echomq.worker.options import WorkerOptions
 from echomq.worker.runtime.log_config import LogFormat
 from echomq.worker.slots import check_weights
 
 __all__ = ["RuntimeConfig", "parse_queues", "parse_size"]
 
-_PROCESSES_MAX: Final = 256
-_STALL_MS_MIN: Final = 5_000
-"""For each queue: an idle worker of one asks every two seconds, one of more so much more seldom for each."""
-_LAST_WORDS_S: Final = 15.0
-"""What is granted after grace and cancelling. A process ends itself sooner, by its own deadline, if it can."""
+
+_MAX_PROCESSES: Final = 256
+_MIN_STALL_MS_PER_QUEUE: Final = 5_000  # An idle worker polls one queue every two seconds.
+_KILL_MARGIN_S: Final = 15.0  # Longer than the child's own force-exit margin, so that it gets to report first.
 _SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuntimeConfig:
-    """What a worker process is to do. Raises `InvalidOptionError` for what cannot be.
+    """The settings of `echomq worker`. Each field corresponds to a flag in docs/reference/cli.md.
 
-    `app` is where the application is: ``package.module:name``. `queues` are their weights by name; None: all that the
-    application's tasks have. With `is_burst` it ends when there is nothing left to do; with
-    `watches` it starts anew when its code has changed. `jobs_max`, `memory_max_bytes`:
-    after so many jobs, and above so much memory, a process ends in order, to be replaced. `health_port` tells there
-    over HTTP how it is; a worker that has room and does not ask for jobs in `stall_ms` is dead.
+    Raises:
+        InvalidOptionError: A value is out of range.
     """
 
     app: str
     queues: Mapping[str, int] | None = None
-    strict: bool = False
-    options: WorkerOptions = WorkerOptions()  # noqa: RUF009 - frozen
+    strict_priority: bool = False
+    options: WorkerOptions = field(default_factory=WorkerOptions)
     processes: int = 1
     burst: bool = False
     reload: bool = False
-    jobs_max: int | None = None
+    max_jobs: int | None = None
     max_memory_bytes: int | None = None
     health_port: int | None = None
     health_host: str = "127.0.0.1"
-    health_stall_ms: int = 30_000
+    health_stall: float = 30.0
     log_format: LogFormat = LogFormat.TEXT
     log_level: str = "info"
     log_completed: bool = True
 
     def __post_init__(self) -> None:
-        check_number("processes", self.processes, minimum=1, maximum=_PROCESSES_MAX)
-        check_number("health_stall_ms", self.health_stall_ms, minimum=_STALL_MS_MIN)
+        check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
+        to_ms("--health-stall", self.health_stall, minimum=_MIN_STALL_MS_PER_QUEUE)
         if self.health_port is not None:
-            check_number("health_port", self.health_port, maximum=65_535)
-        for name in ("jobs_max", "max_memory_bytes"):
-            if getattr(self, name) is not None:
-                check_number(name, getattr(self, name), minimum=1)
+            check_number("--health-port", self.health_port, maximum=65_535)
+        for flag, limit in (("--max-jobs", self.max_jobs), ("--max-memory", self.max_memory_bytes)):
+            if limit is not None:
+                check_number(flag, limit, minimum=1)
 
     @property
     def kill_timeout(self) -> float:
-        """How long after it was told to stop a process may take before it is ended by force."""
+        """Seconds between a graceful stop request and the supervisor killing the process."""
         return self.options.shutdown_timeout_ms / 1000 + self.immediate_kill_timeout
 
     @property
     def immediate_kill_timeout(self) -> float:
-        """How long it may take when it was told to stop at once."""
-        return self.options.cancel_timeout_ms / 1000 + _LAST_WORDS_S
+        """Seconds between an immediate stop request and the supervisor killing the process."""
+        return self.options.cancel_timeout_ms / 1000 + _KILL_MARGIN_S
 
-    def stall_ms(self, queues: int) -> int:
-        """Return after how long without an ask a worker of so many queues, which has room, is dead."""
-        return max(self.health_stall_ms, queues * _STALL_MS_MIN)
+    def stall_ms(self, queue_count: int) -> int:
+        """Return the liveness threshold. It grows with the number of queues, because each is polled less often."""
+        return max(round(self.health_stall * 1000), queue_count * _MIN_STALL_MS_PER_QUEUE)
 
 
 def parse_queues(text: str) -> dict[str, int]:
-    """Return the weights of ``critical:6,default:3,low``: one where none is given, in the order given.
+    """Parse a comma-separated list of queues with optional weights.
 
-    Raises `InvalidOptionError` and `InvalidNameError`.
+    Args:
+        text: For example, `critical:6,default:3,low`. The default weight is 1.
+
+    Returns:
+        A mapping from queue name to weight, in input order.
+
+    Raises:
+        InvalidOptionError: The list is malformed, repeats a queue or has an invalid weight.
+        InvalidNameError: A queue name is invalid.
     """
     weights: dict[str, int] = {}
-    for part in text.split(","):
-        if len(part.split()) > 1:
-            raise InvalidOptionError("queues", text, "names with commas between them, as in critical:6,default:3,low")
-        name, colon, weight = part.strip().partition(":")
-        if colon and not (weight.isascii() and weight.isdigit() and len(weight) <= 4):
-            raise InvalidOptionError(
-                "queues", part.strip(), "NAME or NAME:WEIGHT, where a weight is a whole number from 1 on"
-            )
+    for item in text.split(","):
+        if len(item.split()) > 1:
+            raise InvalidOptionError("--queues", text, "comma-separated, as in critical:6,default:3,low")
+        name, colon, weight = item.strip().partition(":")
+        if colon and not re.fullmatch(r"[0-9]{1,4}", weight):
+            raise InvalidOptionError(f"the weight of queue {name}", weight, "an integer between 1 and 1000")
         if check_queue(name) in weights:
-            raise InvalidOptionError("queues", text, f"each queue once, and {name} is named twice")
+            raise InvalidOptionError("--queues", text, "a list without duplicates")
         weights[name] = int(weight) if colon else 1
     return check_weights(weights)
 
 
-def parse_size(name: str, text: str) -> int:
-    """Return the bytes that ``512M`` says; K, M, G and T are powers of 1024. Raises `InvalidOptionError`."""
-    found = _SIZE.fullmatch(text.strip())
-    size = int(found[1]) * 1024 ** " KMGT".index(found[2].upper() or " ") if found else 0
+def parse_size(option: str, text: str) -> int:
+    """Parse a size such as `512M` into bytes. The suffixes K, M, G and T are powers of 1024.
+
+    Raises:
+        InvalidOptionError: The size is malformed or zero.
+    """
+    match = _SIZE.fullmatch(text.strip())
+    size = int(match[1]) * 1024 ** " KMGT".index(match[2].upper() or " ") if match else 0
     if not size:
-        raise InvalidOptionError(
-            name, text, "a number of bytes from 1 on, or one with K, M, G or T behind it, such as 512M"
-        )
+        raise InvalidOptionError(option, text, "a positive size such as 512M or 2G")
     return size

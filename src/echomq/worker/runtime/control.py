@@ -1,7 +1,8 @@
-"""The link between a supervisor and one of its processes: lines of JSON over a pair of sockets.
+"""The control channel between the supervisor and a worker process.
 
-What the process sends are `ControlMessage`s; what the supervisor sends are questions, empty lines, each answered by a `HealthReport`.
-The end of the link tells either side that the other one is gone, however it ended, so neither outlives the other.
+The channel is a socket pair with the framing of `echomq.worker.execution.ipc`. The worker sends `WorkerReady`, one
+`HealthReport` for each `HealthRequest`, and finally its `ExitReport`. It reads EOF if the supervisor dies for any
+reason, and then shuts down.
 """
 
 import contextlib
@@ -9,97 +10,64 @@ import os
 import socket
 import struct
 import threading
-from collections.abc import Callable, MutableMapping
-from typing import Final, TypeAlias
+from collections.abc import Callable
+from typing import Final, Self, TypeAlias
 
 import msgspec
 
+from echomq.worker.execution.ipc import encode_frame, recv_frame
 from echomq.worker.runtime.exit import ExitReport
 from echomq.worker.runtime.health import HealthReport
 
-__all__ = [
-    "LINE_BYTES_MAX",
-    "VARIABLE",
-    "ControlChannel",
-    "ControlMessage",
-    "Files",
-    "Parting",
-    "WorkerReady",
-    "read_message",
-    "written",
-]
-
-VARIABLE: Final = "ECHOMQ_WORKER_TETHER"
-"""Names the descriptor of the link in the environment of a process. It is taken out there, so nobody inherits it."""
-
-LINE_BYTES_MAX: Final = 64 * 1024 * 1024
-_SEND_S: Final = 10
+__all__ = ["CONTROL_FD_VARIABLE", "ControlChannel", "ControlMessage", "HealthRequest", "WorkerReady"]
 
 
-class WorkerReady(msgspec.Struct, frozen=True, tag="ready"):
-    """The worker serves from here on."""
+CONTROL_FD_VARIABLE: Final = "ECHOMQ_CONTROL_FD"
+_SEND_TIMEOUT_S: Final = 10
 
 
-class Files(msgspec.Struct, frozen=True, tag="files"):
-    """The files of the program, for who watches them."""
-
-    paths: list[str]
+class HealthRequest(msgspec.Struct, frozen=True, tag=True):
+    """Requests a `HealthReport`. This is the only message that the supervisor sends."""
 
 
-class Parting(msgspec.Struct, frozen=True, tag="parting"):
-    """The report of its stop: nothing comes after it."""
-
-    farewell: ExitReport
+class WorkerReady(msgspec.Struct, frozen=True, tag=True):
+    """Reports that the application is loaded and connected."""
 
 
-ControlMessage: TypeAlias = WorkerReady | Files | Parting | HealthReport
-
-_DECODER: Final = msgspec.json.Decoder(ControlMessage)
-
-
-def read_message(line: bytes) -> ControlMessage:
-    """Return what a line says. Raises `msgspec.DecodeError`."""
-    return _DECODER.decode(line)
-
-
-def written(message: ControlMessage) -> bytes:
-    """Return a message as a line."""
-    return msgspec.json.encode(message) + b"\n"
+ControlMessage: TypeAlias = WorkerReady | HealthReport | ExitReport
 
 
 class ControlChannel:
-    """The process's end of the link."""
+    """The worker's end of the channel."""
 
-    def __init__(self, end: socket.socket) -> None:
-        self._end = end
-        end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", _SEND_S, 0))
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
+        # Unlike `settimeout`, this does not affect reads.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", _SEND_TIMEOUT_S, 0))
 
     @classmethod
-    def of_environment(cls, environ: MutableMapping[str, str] = os.environ) -> "ControlChannel | None":
-        """Return the link of this process; None if it has no supervisor."""
-        text = environ.pop(VARIABLE, "")
-        if not text.isdigit():
+    def from_environment(cls) -> Self | None:
+        """Open the inherited channel and hide it from subprocesses. Return None if there is no supervisor."""
+        fd = os.environ.pop(CONTROL_FD_VARIABLE, "")
+        if not fd.isdigit():
             return None
-        end = socket.socket(fileno=int(text))
-        end.set_inheritable(False)
-        return cls(end)
+        sock = socket.socket(fileno=int(fd))
+        sock.set_inheritable(False)
+        return cls(sock)
 
-    def tell(self, message: ControlMessage) -> None:
-        """Send a message, within ten seconds. A supervisor that is gone misses it."""
+    def send(self, message: ControlMessage) -> None:
+        """Send a message, dropping it if the supervisor is dead or unresponsive."""
         with contextlib.suppress(OSError):
-            self._end.sendall(written(message))
+            self._socket.sendall(encode_frame(message))
 
-    def listen(self, *, on_question: Callable[[], None], on_gone: Callable[[], None]) -> None:
-        """Have a thread call `on_question` for each question, and `on_gone` when the supervisor is gone.
+    def listen(self, *, on_health_request: Callable[[], None], on_disconnect: Callable[[], None]) -> None:
+        """Start a thread that reads from the supervisor and invokes the callbacks."""
 
-        Both are called in that thread.
-        """
+        def read_requests() -> None:
+            with contextlib.suppress(OSError, EOFError):
+                while True:
+                    recv_frame(self._socket)
+                    on_health_request()
+            on_disconnect()
 
-        def hear() -> None:
-            with contextlib.suppress(OSError):
-                while asked := self._end.recv(64):
-                    for _ in range(asked.count(b"\n")):
-                        on_question()
-            on_gone()
-
-        threading.Thread(target=hear, name="echomq-tether", daemon=True).start()
+        threading.Thread(target=read_requests, name="echomq-control", daemon=True).start()

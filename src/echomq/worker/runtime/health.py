@@ -1,17 +1,6 @@
-"""Tells over HTTP how a worker is: `/live` and `/ready`, each 200 or 503, with the counters as JSON.
+"""Liveness and readiness checks, and a minimal HTTP server for `/live` and `/ready`.
 
-A few lines of HTTP/1.1, for probes on the same machine: one request for each connection, small, answered at once or not
-at all. Nothing that is sent changes anything, and nothing of a job is told.
-
-How this process is, as it says itself when it is asked.
-
-Judges from a worker's signs of life whether it is well. No I/O.
-
-A worker is judged by whether it asks for work while it has room for it: one whose slots are all taken asks for nothing,
-and is well. Since a slot may have become free only just now, what counts is for how long there has been room.
-Not well is one whose slots are all kept by handlers that it has given up: only a restart frees them.
-
-Whether a worker process is well, as it says itself.
+The server runs on the event loop on purpose: if the loop is blocked, the probe times out.
 """
 
 import asyncio
@@ -21,200 +10,194 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import asdict
 from http import HTTPStatus
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
-from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.app import EchoMQ
-from echomq.worker import Worker
-from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.stats import ConsumerHealth, rss_bytes
+from echomq.worker.worker import Worker
 
-__all__ = ["LOOK_EVERY_S", "Ask", "Checkup", "HealthReport", "Watchdog", "build_response", "serve_health"]
+__all__ = ["HealthMonitor", "HealthReport", "ReportSource", "build_response", "serve_health"]
 
 
-class HealthReport(msgspec.Struct, frozen=True, kw_only=True, tag="pulse"):
-    """What a process says of itself. `why_dead` and `why_unready` are sentences, empty when all is well.
+_SAMPLE_INTERVAL_S: Final = 1.0
+_MAX_REQUEST_BYTES: Final = 8_192
+_MAX_CONNECTIONS: Final = 16
+_REQUEST_TIMEOUT_S: Final = 5.0
 
-    `rss_bytes` is the memory that it uses.
-    """
+
+class HealthReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """The health of one process. An error is None if its check passes."""
 
     pid: int
-    why_dead: str = ""
-    why_unready: str = ""
+    liveness_error: str | None = None
+    readiness_error: str | None = None
     running: int = 0
     rss_bytes: int = 0
     counts: dict[str, int] = {}
 
 
-Ask = Callable[[], Awaitable[Sequence[HealthReport]]]
-"""Returns how each process is, at least one."""
+ReportSource: TypeAlias = Callable[[], Awaitable[Sequence[HealthReport]]]
+"""Returns one report per process, and at least one."""
 
-_HEAD_BYTES_MAX: Final = 8_192
-_CONNECTIONS_MAX: Final = 16
-_PATIENCE_S: Final = 5.0
+
+class HealthMonitor:
+    """Decides whether a worker is live and ready.
+
+    Liveness fails only for problems that a restart would fix: a crashed service, no fetches despite free slots, or all
+    slots stuck. A fully busy worker does not fetch and is healthy. An unreachable server only affects readiness.
+
+    Args:
+        app: The app whose connection determines readiness.
+        worker: The worker to monitor.
+        stall_ms: How long missing fetches or stuck slots are tolerated.
+        clock: The time source, replaceable in tests.
+    """
+
+    def __init__(self, app: EchoMQ, worker: Worker, *, stall_ms: int, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._app = app
+        self._worker = worker
+        self._stall_ms = stall_ms
+        self._clock = clock
+        self._last_healthy_ms: dict[str, int] = {}
+        self._stuck_since_ms: int | None = None
+
+    async def run(self) -> None:
+        """Sample the worker continuously, so that the result does not depend on how often probes arrive."""
+        while True:
+            self.check_liveness()
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+
+    def report(self) -> HealthReport:
+        """Run both checks and collect the worker's statistics."""
+        return HealthReport(
+            pid=os.getpid(),
+            liveness_error=self.check_liveness(),
+            readiness_error=self._check_readiness(),
+            running=self._worker.running,
+            rss_bytes=rss_bytes(),
+            counts=asdict(self._worker.stats),
+        )
+
+    def check_liveness(self) -> str | None:
+        """Return why the worker needs a restart, or None."""
+        consumers = self._worker.health()
+        for consumer in consumers:
+            if consumer.crash:
+                return f"queue {consumer.queue}: a worker service crashed: {consumer.crash}"
+        if self._worker.is_stopping:  # A worker that is shutting down is not expected to fetch.
+            return None
+        errors = [self.check_stuck_slots(consumers), *map(self._check_fetching, consumers)]
+        return next(filter(None, errors), None)
+
+    def check_stuck_slots(self, consumers: Sequence[ConsumerHealth]) -> str | None:
+        """Return an error if every slot has been stuck for longer than the threshold."""
+        now_ms = self._clock.monotonic_ms()
+        if not consumers or sum(consumer.stuck for consumer in consumers) < consumers[0].slots:
+            self._stuck_since_ms = None
+        elif self._stuck_since_ms is None:
+            self._stuck_since_ms = now_ms
+        elif now_ms - self._stuck_since_ms > self._stall_ms:
+            return "all slots are stuck in tasks that ignored cancellation"
+        return None
+
+    def _check_fetching(self, consumer: ConsumerHealth) -> str | None:
+        # Only time with free slots counts, since a slot may have become free a moment ago.
+        now_ms = healthy_ms = self._clock.monotonic_ms()
+        if consumer.has_capacity:
+            healthy_ms = max(self._last_healthy_ms.get(consumer.queue, now_ms), consumer.last_fetch_ms)
+        self._last_healthy_ms[consumer.queue] = healthy_ms
+        if now_ms - healthy_ms > self._stall_ms:
+            return f"queue {consumer.queue}: no fetch for {(now_ms - healthy_ms) / 1000:.0f}s despite free slots"
+        return None
+
+    def _check_readiness(self) -> str | None:
+        if self._worker.is_stopping:
+            return "the worker is shutting down"
+        if not self._worker.health():
+            return "the worker is not running"
+        if not self._app.session.is_connected:
+            return "not connected to the server"
+        return None
 
 
 @contextlib.asynccontextmanager
-async def serve_health(ask: Ask, host: str, port: int) -> AsyncIterator[None]:
-    """Answer on this address while the block runs. Port 0 is any that is free, which the log tells.
+async def serve_health(get_reports: ReportSource, host: str, port: int | None) -> AsyncIterator[None]:
+    """Serve the health endpoints for the duration of the block.
 
-    Raises OSError, which names the port and its flag.
+    Args:
+        get_reports: Called once per request.
+        host: The address to bind to.
+        port: The port. 0 picks a free one, and None disables the server.
+
+    Raises:
+        OSError: The port cannot be bound.
     """
-    open_now = 0
+    if port is None:
+        yield
+        return
+    connections = 0
 
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal open_now
-        open_now += 1
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal connections
+        connections += 1
         try:
-            if open_now <= _CONNECTIONS_MAX:
-                async with asyncio.timeout(_PATIENCE_S):
-                    head = await reader.readuntil(b"\r\n\r\n")
-                    writer.write(await build_response(head, ask))
+            if connections <= _MAX_CONNECTIONS:
+                async with asyncio.timeout(_REQUEST_TIMEOUT_S):
+                    request = await reader.readuntil(b"\r\n\r\n")
+                    writer.write(await build_response(request, get_reports))
                     await writer.drain()
         except (OSError, EOFError, TimeoutError, asyncio.LimitOverrunError):
-            pass  # whoever asked has left, is too slow, or sent what is no question
+            pass  # The client disconnected, was too slow or sent too much.
         finally:
-            open_now -= 1
+            connections -= 1
             writer.close()
 
     try:
-        server = await asyncio.start_server(serve, host, port, limit=_HEAD_BYTES_MAX)
+        server = await asyncio.start_server(handle, host, port, limit=_MAX_REQUEST_BYTES)
     except OSError as error:
-        raise OSError(f"--health-port {port} cannot be had: {error.strerror or error}") from error
-    at = ", ".join(f"http://{sock.getsockname()[0]}:{sock.getsockname()[1]}" for sock in server.sockets)
-    LOG.info("health is told at %s, /live and /ready", at)
-    try:
+        raise OSError(f"cannot bind --health-port {port}: {error.strerror or error}") from error
+    urls = ", ".join(f"http://{sock.getsockname()[0]}:{sock.getsockname()[1]}" for sock in server.sockets)
+    LOG.info("Serving /live and /ready on %s", urls)
+    with contextlib.closing(server):
         yield
-    finally:
-        server.close()
 
 
-async def build_response(head: bytes, ask: Ask) -> bytes:
-    """Return the response to a request's head."""
-    method, _, rest = head.partition(b" ")
+async def build_response(request: bytes, get_reports: ReportSource) -> bytes:
+    """Build an HTTP response. `/live` requires all processes to be live; `/ready` also requires one to be ready."""
+    method, _, rest = request.partition(b" ")
     path = rest.partition(b" ")[0].partition(b"?")[0]
     if path not in (b"/live", b"/ready"):
-        return _response(HTTPStatus.NOT_FOUND, {"why": ["ask for /live or /ready"]})
+        return _encode_response(HTTPStatus.NOT_FOUND, {"errors": ["use /live or /ready"]})
     if method not in (b"GET", b"HEAD"):
-        return _response(HTTPStatus.METHOD_NOT_ALLOWED, {"why": ["ask by GET or HEAD"]})
-    pulses = await ask()
-    why = [pulse.why_dead for pulse in pulses if pulse.why_dead]
-    if path == b"/ready" and not why and all(pulse.why_unready for pulse in pulses):
-        why = [pulse.why_unready for pulse in pulses]
+        return _encode_response(HTTPStatus.METHOD_NOT_ALLOWED, {"errors": ["use GET or HEAD"]})
+
+    reports = await get_reports()
+    errors = [report.liveness_error for report in reports if report.liveness_error]
+    readiness_errors = [report.readiness_error for report in reports if report.readiness_error]
+    if path == b"/ready" and not errors and len(readiness_errors) == len(reports):
+        errors = readiness_errors
     counts: Counter[str] = Counter()
-    for pulse in pulses:
-        counts.update(pulse.counts)
-    said = {
-        "ok": not why,
-        "why": why,
-        "running": sum(pulse.running for pulse in pulses),
+    for report in reports:
+        counts.update(report.counts)
+    content = {
+        "ok": not errors,
+        "errors": errors,
+        "running": sum(report.running for report in reports),
         "counts": counts,
-        "processes": pulses,
+        "processes": [msgspec.structs.asdict(report) for report in reports],
     }
-    status = HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK
-    return _response(status, said, has_body=method == b"GET")
+    status = HTTPStatus.SERVICE_UNAVAILABLE if errors else HTTPStatus.OK
+    return _encode_response(status, content, include_body=method == b"GET")
 
 
-def _response(status: HTTPStatus, said: dict[str, object], *, has_body: bool = True) -> bytes:
-    body = msgspec.json.encode(said) + b"\n"
-    head = (
+def _encode_response(status: HTTPStatus, content: dict[str, object], *, include_body: bool = True) -> bytes:
+    body = msgspec.json.encode(content) + b"\n"
+    headers = (
         f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n"
         "Cache-Control: no-store\r\nConnection: close\r\n\r\n"
     )
-    return head.encode() + (body if has_body else b"")
-
-
-LOOK_EVERY_S: Final = 1.0
-
-
-class Watchdog:
-    """Remembers when each queue was last seen to be well. `look` is to be called each second."""
-
-    def __init__(self, *, stall_ms: int) -> None:
-        self._stall_ms = stall_ms
-        self._fine_ms: dict[str, int] = {}
-        self._clogged_ms: int | None = None
-
-    def look(self, vitals: Sequence[ConsumerHealth], now_ms: int) -> str:
-        """Return why the worker is dead, in a sentence; empty while it is well."""
-        why = self.why_clogged(vitals, now_ms)
-        for each in vitals:
-            fine_ms = max(self._fine_ms.get(each.queue, now_ms), each.last_fetch_ms) if each.has_capacity else now_ms
-            self._fine_ms[each.queue] = fine_ms
-            if each.crash:
-                why = f"queue {each.queue}: a part of the worker crashed: {each.crash}"
-            elif now_ms - fine_ms > self._stall_ms and not why:
-                for_s = (now_ms - fine_ms) / 1000
-                why = f"queue {each.queue}: no jobs were asked for in {for_s:.0f} s, though there is room"
-        return why
-
-    def why_clogged(self, vitals: Sequence[ConsumerHealth], now_ms: int) -> str:
-        """Return a sentence when all slots have been stuck for too long; empty else."""
-        if not vitals or sum(each.stuck for each in vitals) < vitals[0].slots:
-            self._clogged_ms = None
-        elif self._clogged_ms is None:
-            self._clogged_ms = now_ms
-        elif now_ms - self._clogged_ms > self._stall_ms:
-            return "each slot is kept by a handler that was given up and does not end"
-        return ""
-
-
-class Checkup:
-    """Looks after one worker in its loop."""
-
-    def __init__(self, app: EchoMQ, worker: Worker, *, stall_ms: int) -> None:
-        self.stall_ms = stall_ms
-        self._app = app
-        self._worker = worker
-        self._watchdog = Watchdog(stall_ms=stall_ms)
-        self._has_begun = False
-
-    def pulse(self) -> HealthReport:
-        """Return how it is now."""
-        worker = self._worker
-        return HealthReport(
-            pid=os.getpid(),
-            why_dead=self._look(),
-            why_unready=self._why_unready(),
-            running=worker.running,
-            rss_bytes=rss_bytes(),
-            counts=asdict(worker.stats),
-        )
-
-    async def look_again_and_again(self) -> None:
-        """Keep the watchdog's memory fresh."""
-        while True:
-            self._look()
-            await asyncio.sleep(LOOK_EVERY_S)
-
-    @contextlib.asynccontextmanager
-    async def told(self, plan: RuntimeConfig) -> AsyncIterator[None]:
-        """Tell it over HTTP while the block runs, if the plan says where."""
-        if plan.health_port is None:
-            yield
-            return
-
-        async def ask() -> Sequence[HealthReport]:
-            return [self.pulse()]
-
-        async with serve_health(ask, plan.health_host, plan.health_port):
-            yield
-
-    def _look(self) -> str:
-        vitals = self._worker.health()
-        if self._worker.is_stopping:  # it asks for nothing any more, as it should
-            vitals = [each for each in vitals if each.crash]
-        self._has_begun = self._has_begun or bool(vitals)
-        return self._watchdog.look(vitals, SYSTEM_CLOCK.monotonic_ms())
-
-    def _why_unready(self) -> str:
-        if self._worker.is_stopping:
-            return "the worker is stopping"
-        if not self._worker.health():
-            return "the worker has ended" if self._has_begun else "the worker has not begun yet"
-        if not self._app.session.is_connected:
-            return "there is no connection to the server"
-        return ""
+    return headers.encode() + (body if include_body else b"")

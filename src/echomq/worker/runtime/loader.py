@@ -1,127 +1,159 @@
-"""Finds the application that `package.module:name` says, and checks that a worker can serve it."""
+"""Load the application named on the command line, and attribute startup errors to the user's code."""
 
+import contextlib
 import importlib
+import operator
 import pkgutil
 import sys
 import traceback
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Final
 
-from echomq.app import EchoMQ
-from echomq.errors import InvalidAppError, InvalidOptionError, ValidationError
+from echomq.app import EchoMQ, Lifespan
+from echomq.errors import InvalidAppError, LifespanError, ValidationError
+from echomq.worker.runtime.log_config import LOG
 
-__all__ = ["check_queues", "load_app"]
-
-_MACHINERY: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", str(Path(__file__).parent))
-_PACKAGE: Final = str(Path(__file__).parents[2])
-_NAMED_MAX: Final = 10
+__all__ = ["check_queues", "load_app", "wrap_lifespan"]
 
 
-def load_app(place: str) -> EchoMQ:
-    """Import the module and return its application. The current directory is looked in first, as `python -m` does.
+_INTERNAL_FRAMES: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", contextlib.__file__, __file__)
+_PACKAGE_DIR: Final = str(Path(__file__).parents[2])
+_MAX_LISTED_NAMES: Final = 10
 
-    Raises `InvalidAppError`, in a sentence, for whatever goes wrong; of an error in the module's own code the traceback is
-    written to standard error, and of one that echomq found in it, or that ends the program, the line is named.
+
+def load_app(target: str) -> EchoMQ:
+    """Import an application. Like `python -m`, this searches the current directory first.
+
+    Args:
+        target: The application, as `package.module:attribute`.
+
+    Raises:
+        InvalidAppError: The import failed, or the target is not an `EchoMQ` with tasks. If the module raised an
+            unexpected exception, its traceback is printed to stderr first.
     """
-    module_name, colon, name = place.partition(":")
+    module_name, _, attribute = target.partition(":")
     if not all(part.isidentifier() for part in module_name.split(".")):
-        raise InvalidAppError(place, "its module is no name such as `package.module`: write it as Python imports it")
-    if (here := str(Path.cwd())) not in sys.path:
-        sys.path.insert(0, here)
-    module = _imported(place, module_name)
-    if not colon or not name:
-        raise InvalidAppError(place, f"it names a module alone: name the application in it too{_instead(module)}")
-    app = _of_module(place, module, name)
+        raise InvalidAppError(target, "expected an import path such as package.module:app")
+    if (cwd := str(Path.cwd())) not in sys.path:
+        sys.path.insert(0, cwd)
+    module = _import(target, module_name)
+    if not attribute:
+        raise InvalidAppError(target, f"expected module:attribute{_suggest(module)}")
+    try:
+        app = operator.attrgetter(attribute)(module)
+    except AttributeError:
+        raise InvalidAppError(
+            target, f"{module_name} has no attribute {attribute}{_suggest(module, attribute)}"
+        ) from None
+    if not isinstance(app, EchoMQ):
+        raise InvalidAppError(target, f"expected an EchoMQ instance, got {type(app).__name__}{_suggest(module)}")
     app.registry.check()
     if not len(app.registry):
-        raise InvalidAppError(place, "it has no tasks: does its module import those that declare them?")
+        raise InvalidAppError(target, f"it has no tasks; make sure that {module_name} imports your task modules")
     return app
 
 
 def check_queues(app: EchoMQ, queues: Collection[str]) -> None:
-    """Raise `InvalidOptionError` for a queue that no task of the application has."""
+    """Raise `ValidationError` if a queue is not used by any of the application's tasks."""
     known = sorted(app.registry.queues)
     for queue in queues:
         if queue not in known:
-            near = get_close_matches(queue, known, n=1)
-            meant = f" (did you mean {near[0]}?)" if near else ""
-            raise InvalidOptionError("queues", queue, f"the queues of its tasks, {_some(known)}{meant}")
+            raise ValidationError(f"no task uses queue {queue}{_closest(queue, known)}; available: {_join(known)}")
 
 
-def _imported(place: str, name: str) -> ModuleType:
+def _import(target: str, module_name: str) -> ModuleType:
     try:
-        return importlib.import_module(name)
-    except ModuleNotFoundError as error:
-        if error.name is not None and f"{name}.".startswith(f"{error.name}."):
-            raise InvalidAppError(place, _not_found(error.name)) from error
-        raise InvalidAppError(place, _went_wrong(error)) from error
+        return importlib.import_module(module_name)
     except SystemExit as error:
-        raise InvalidAppError(place, f"importing it ends the program{_own_line(error.__traceback__)}") from error
+        raise InvalidAppError(target, f"the module exited during import{_user_location(error)}") from error
+    except ValidationError as error:  # The message is self-explanatory, so the location replaces the traceback.
+        raise InvalidAppError(target, f"import failed{_user_location(error)}: {error!s:.1000}") from error
     except Exception as error:
-        raise InvalidAppError(place, _went_wrong(error)) from error
+        # Distinguish a missing target from a missing dependency of the target.
+        if isinstance(error, ModuleNotFoundError) and error.name and f"{module_name}.".startswith(f"{error.name}."):
+            raise InvalidAppError(target, _describe_missing_module(error.name)) from error
+        traceback.print_exception(type(error), error, _user_traceback(error))
+        raise InvalidAppError(target, f"import failed: {type(error).__name__}: {error!s:.500}") from error
 
 
-def _not_found(name: str) -> str:
-    holder = sys.modules.get(name.rpartition(".")[0])
-    if holder is not None and (instead := _instead(holder, name.rpartition(".")[2])):
-        return f"there is no module {name}{instead}"  # as with `shop.app` and `shop.py`, where `shop:app` is meant
-    return (
-        f"there is no module {name}: it was looked for in {Path.cwd()} and where this Python ({sys.executable}) has"
-        " its packages"
-    )
+def _describe_missing_module(name: str) -> str:
+    parent_name, _, child = name.rpartition(".")
+    parent = sys.modules.get(parent_name)
+    if parent is not None and (hint := _suggest(parent, child)):  # Catches `shop.app` and `shop.py` for `shop:app`.
+        return f"no module named {name}{hint}"
+    return f"no module named {name} in {Path.cwd()} or in the environment of {sys.executable}"
 
 
-def _went_wrong(error: Exception) -> str:
-    if isinstance(error, ValidationError):  # its sentence says all, so the line that it is about is enough
-        return f"importing it failed{_own_line(error.__traceback__)}: {str(error)[:1000]}"
-    trace = _own_part(error.__traceback__)
-    traceback.print_exception(type(error), error, trace, file=sys.stderr)
-    return f"importing it failed, as shown above: {type(error).__name__}: {str(error)[:500]}"
+def _suggest(module: ModuleType, attribute: str = "") -> str:
+    if apps := [f"{module.__name__}:{name}" for name, value in vars(module).items() if isinstance(value, EchoMQ)]:
+        return f" (did you mean {' or '.join(apps[:3])}?)"
+    if hint := _closest(attribute, vars(module)):
+        return hint
+    submodules = [info.name for info in pkgutil.iter_modules(getattr(module, "__path__", []))]
+    return f" (submodules: {_join(submodules)})" if submodules else ""
 
 
-def _own_line(trace: TracebackType | None) -> str:
-    """Return the innermost line that is not of echomq, as a part of a sentence."""
-    frames = [each for each in traceback.extract_tb(_own_part(trace)) if not each.filename.startswith(_PACKAGE)]
-    return f" at {frames[-1].filename}:{frames[-1].lineno}, `{frames[-1].line}`" if frames else ""
+def _closest(name: str, candidates: Iterable[str]) -> str:
+    matches = get_close_matches(name, candidates, n=1)
+    return f" (did you mean {matches[0]}?)" if matches else ""
 
 
-def _own_part(trace: TracebackType | None) -> TracebackType | None:
-    """Leave out the frames of the import machinery at the beginning."""
-    while trace is not None and trace.tb_next is not None:
-        if not trace.tb_frame.f_code.co_filename.startswith(_MACHINERY):
-            return trace
-        trace = trace.tb_next
-    return trace
+def _join(names: Sequence[str]) -> str:
+    omitted = len(names) - _MAX_LISTED_NAMES
+    return ", ".join(names[:_MAX_LISTED_NAMES]) + (f" and {omitted} more" if omitted > 0 else "")
 
 
-def _of_module(place: str, module: ModuleType, name: str) -> EchoMQ:
-    found: object = module
-    for part in name.split("."):
+def _user_traceback(error: BaseException) -> TracebackType | None:
+    """Strip the leading frames that belong to this module, importlib or contextlib."""
+    tb = error.__traceback__
+    while tb is not None and tb.tb_next is not None and tb.tb_frame.f_code.co_filename.startswith(_INTERNAL_FRAMES):
+        tb = tb.tb_next
+    return tb
+
+
+def _user_location(error: BaseException) -> str:
+    """Describe the innermost frame outside echomq."""
+    for frame in reversed(traceback.extract_tb(_user_traceback(error))):
+        if not frame.filename.startswith(_PACKAGE_DIR):
+            return f" at {frame.filename}:{frame.lineno}, `{frame.line}`"
+    return ""
+
+
+def wrap_lifespan(lifespan: Lifespan) -> Lifespan:
+    """Make a lifespan log its own exceptions and raise them as `LifespanError`.
+
+    Exceptions from the worker that merely pass through the lifespan are left unchanged.
+    """
+    return lambda: _LifespanWrapper(lifespan)
+
+
+class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
+    def __init__(self, lifespan: Lifespan) -> None:
+        self._lifespan = lifespan
+
+    async def __aenter__(self) -> object:
         try:
-            found = getattr(found, part)
-        except AttributeError:
-            raise InvalidAppError(place, f"{module.__name__} has no {name}{_instead(module, name)}") from None
-    if not isinstance(found, EchoMQ):
-        what = f"of the type {type(found).__name__}"
-        raise InvalidAppError(place, f"{name} is {what} and no EchoMQ{_instead(module)}")
-    return found
+            self._manager = self._lifespan()
+            return await self._manager.__aenter__()
+        except Exception as error:
+            raise self._log_and_wrap(error) from error
 
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> bool | None:
+        try:
+            return await self._manager.__aexit__(exc_type, exc, tb)
+        except Exception as error:
+            if error is exc:
+                raise
+            raise self._log_and_wrap(error) from error
 
-def _instead(module: ModuleType, meant: str = "") -> str:
-    apps = [name for name, value in vars(module).items() if isinstance(value, EchoMQ)]
-    if apps:
-        return f" (did you mean {' or '.join(f'{module.__name__}:{app}' for app in apps[:3])}?)"
-    near = get_close_matches(meant, vars(module), n=1)
-    if near:
-        return f" (did you mean {near[0]}?)"
-    inside = [each.name for each in pkgutil.iter_modules(getattr(module, "__path__", []))]
-    return f"; the modules of this package are {_some(inside)}" if inside else ""
-
-
-def _some(names: Collection[str]) -> str:
-    shown = list(names)[:_NAMED_MAX]
-    more = len(names) - len(shown)
-    return ", ".join(shown) + (f" and {more} more" if more else "")
+    def _log_and_wrap(self, error: Exception) -> LifespanError:
+        name = getattr(self._lifespan, "__name__", type(self._lifespan).__name__)
+        tb = _user_traceback(error)
+        LOG.error("Lifespan %s raised an exception", name, exc_info=(type(error), error, tb))
+        (frame,) = traceback.extract_tb(tb, limit=1)
+        return LifespanError(name, f"{frame.filename}:{frame.lineno}", error)

@@ -1,20 +1,16 @@
-"""The log of a worker process and of its supervisor.
-
-Sets up the log of a worker process: one line for each outcome, and every record bound to its job.
-
-How log records become lines: for people, or as one JSON object each.
-"""
+"""Logging setup for worker processes, with text and JSON formatters that identify the current job."""
 
 import logging
 import os
-import sys
-from datetime import UTC, datetime
 from enum import Enum
-from typing import Final, TextIO
+from typing import Any, Final
 
 import msgspec
+from pythonjsonlogger.defaults import unknown_default
+from pythonjsonlogger.msgspec import MsgspecFormatter
 
 from echomq.errors import InvalidOptionError
+from echomq.protocol.ids import JobId
 from echomq.worker.execution.process_main import SETUP_HOOK_VARIABLE
 from echomq.worker.log import COMPLETED_LOG, JOB_FIELDS, JobLogFilter
 
@@ -25,139 +21,114 @@ __all__ = [
     "LogFormat",
     "TextLogFormatter",
     "configure_logging",
-    "set_up_in_task_process",
+    "configure_task_process_logging",
 ]
 
 
-LOG: Final = logging.getLogger("echomq.process")
+LOG: Final = logging.getLogger("echomq.runtime")
 
+LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 
-_FIELD_CHARACTERS_MAX: Final = 10_000
-_OWN: Final = frozenset(
-    (*vars(logging.makeLogRecord({})), *JOB_FIELDS, "message", "asctime", "taskName", "color_message")
-)
-"""What every record has: anything else is what a program gave as `extra`."""
+_SETTINGS_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_LOG"
+_MAX_EXTRA_LENGTH: Final = 10_000
+_UNTRUNCATED_FIELDS: Final = ("message", "exc_info", "stack_info")
 
 
 class LogFormat(Enum):
-    """How lines look: TEXT for people, JSON for programs; NONE leaves logging to the application."""
+    """The log format. `NONE` leaves the logging configuration to the application."""
 
     TEXT = "text"
     JSON = "json"
     NONE = "none"
 
 
-class TextLogFormatter(logging.Formatter):
-    """Instant, level, the process if it is one of several, logger, the job that the record is about, message."""
+def configure_logging(log_format: LogFormat, level: str, *, log_completed: bool, with_pid: bool = False) -> None:
+    """Send all log records to stderr.
 
-    def __init__(self, *, with_pid: bool = False) -> None:
-        pid = "%(process)d " if with_pid else ""
-        super().__init__(f"%(asctime)s %(levelname)s {pid}%(name)s %(about)s%(message)s")
+    Call this before importing the application, so that the application can override it.
 
-    def format(self, record: logging.LogRecord) -> str:
-        """Return the line, with the traceback's lines behind it."""
-        # The worker's own sentences name queue, job and attempt.
-        names = ("task",) if record.name.startswith("echomq.") else ("task", "job", "attempt", "queue")
-        said = [
-            f"{name} {value}" if name == "attempt" else str(value) for name in names if (value := _of(record, name))
-        ]
-        record.about = f"[{' '.join(said)}] " if said else ""
-        return super().format(record)
+    Args:
+        log_format: The output format.
+        level: The minimum level, one of `LEVELS`.
+        log_completed: Whether to log every completed job at INFO.
+        with_pid: Whether text lines include the process id.
 
-
-class JsonLogFormatter(logging.Formatter):
-    """One JSON object on one line: `at`, `level`, `logger`, `message`, the job's fields, `error`, extras."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Return the line."""
-        fields: dict[str, object] = {
-            "at": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "message": record.getMessage(),
-        }
-        fields |= {name: _plain(value) for name in JOB_FIELDS if (value := _of(record, name))}
-        fields["process"] = record.process
-        if record.exc_info and record.exc_info[0] is not None:
-            fields["error"] = self.formatException(record.exc_info)
-        elif record.exc_text:
-            fields["error"] = record.exc_text
-        if record.stack_info:
-            fields["stack"] = record.stack_info
-        fields |= {
-            name: _plain(value) for name, value in vars(record).items() if name not in _OWN and name not in fields
-        }
-        return _encoded(fields)
-
-
-def _of(record: logging.LogRecord, name: str) -> object:
-    return getattr(record, name, "")
-
-
-def _plain(value: object) -> object:
-    if value is None or isinstance(value, bool | int | float):
-        return value
-    try:
-        return str(value)[:_FIELD_CHARACTERS_MAX]
-    except Exception:  # a program's own `__str__`
-        return f"<{type(value).__name__} that cannot be shown>"
-
-
-def _encoded(fields: dict[str, object]) -> str:
-    try:
-        return msgspec.json.encode(fields).decode()
-    except (UnicodeEncodeError, OverflowError, ValueError, TypeError, msgspec.MsgspecError):
-        # Surrogates, as file names have them, are no UTF-8; and a number may have more bits than JSON's readers take.
-        return msgspec.json.encode({name: _readable(value) for name, value in fields.items()}).decode()
-
-
-def _readable(value: object) -> str:
-    return str(value).encode("utf-8", "backslashreplace").decode()
-
-
-_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_LOG"
-LEVELS: Final = ("debug", "info", "warning", "error", "critical")
-
-
-def configure_logging(
-    log_format: LogFormat, level: str, *, done: bool, with_pid: bool = False, stream: TextIO | None = None
-) -> None:
-    """Have all loggers of the process write to standard error. To be called before the application is imported.
-
-    An application that sets up logging by itself has the last word; with `LogFormat.NONE` it has the only one. `done`
-    is a line for each job that is done, if the level is `info` or below; `with_pid` tells processes apart in texts.
-    Raises `InvalidOptionError`.
+    Raises:
+        InvalidOptionError: `level` is invalid.
     """
     if level not in LEVELS:
-        raise InvalidOptionError("log_level", level, ", ".join(LEVELS))
+        raise InvalidOptionError("--log-level", level, f"one of {', '.join(LEVELS)}")
     os.environ.pop(SETUP_HOOK_VARIABLE, None)
     if log_format is LogFormat.NONE:
         return
-    # The processes of tasks with `cpu=True` do the same.
-    os.environ.update(
-        {SETUP_HOOK_VARIABLE: f"{__name__}:{set_up_in_task_process.__name__}", _VARIABLE: f"{log_format.value} {level}"}
-    )
-    handler = logging.StreamHandler(sys.stderr if stream is None else stream)
+    # The subprocesses that run `cpu=True` tasks inherit the settings through the environment.
+    os.environ[SETUP_HOOK_VARIABLE] = f"{__name__}:{configure_task_process_logging.__name__}"
+    os.environ[_SETTINGS_VARIABLE] = f"{log_format.value} {level}"
+
+    handler = logging.StreamHandler()
     handler.setFormatter(JsonLogFormatter() if log_format is LogFormat.JSON else TextLogFormatter(with_pid=with_pid))
     handler.addFilter(JobLogFilter())
-    number = logging.getLevelNamesMapping()[level.upper()]
-    logging.basicConfig(level=number, handlers=[handler])
-    if done and number <= logging.INFO:
-        COMPLETED_LOG.setLevel(logging.DEBUG)
-        handler.addFilter(_as_ordinary)
-    elif not done:
+    logging.basicConfig(level=level.upper(), handlers=[handler])
+    if not log_completed:
         COMPLETED_LOG.setLevel(logging.WARNING)
-    logging.captureWarnings(True)  # noqa: FBT003 - its only argument
+    elif level in ("debug", "info"):
+        COMPLETED_LOG.setLevel(logging.DEBUG)
+        handler.addFilter(_promote_completed_to_info)
+    logging.captureWarnings(capture=True)
 
 
-def set_up_in_task_process() -> None:
-    """Set up the log of a process that runs tasks for a worker process as that one's."""
-    log_format, _, level = os.environ[_VARIABLE].partition(" ")
-    configure_logging(LogFormat(log_format), level, done=True, with_pid=True)
+def configure_task_process_logging() -> None:
+    """Apply the parent worker's logging settings in a task process."""
+    log_format, level = os.environ[_SETTINGS_VARIABLE].split()
+    configure_logging(LogFormat(log_format), level, log_completed=True, with_pid=True)
 
 
-def _as_ordinary(record: logging.LogRecord) -> bool:
-    """Show a line that was asked for as what it is here: no detail for debugging."""
+def _promote_completed_to_info(record: logging.LogRecord) -> bool:
     if record.name == COMPLETED_LOG.name:
-        record.levelno, record.levelname = logging.INFO, logging.getLevelName(logging.INFO)
+        record.levelno, record.levelname = logging.INFO, "INFO"
     return True
+
+
+class TextLogFormatter(logging.Formatter):
+    """Formats a record as `time level [pid] logger message [job fields]`."""
+
+    def __init__(self, *, with_pid: bool = False) -> None:
+        pid = "%(process)d " if with_pid else ""
+        super().__init__(f"%(asctime)s %(levelname)s {pid}%(name)s %(message)s")
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
+        """Append the job fields, except to the worker's job events, which already contain them."""
+        line = super().formatMessage(record)
+        if not getattr(record, "job_id", "") or (hasattr(record, "event") and record.name.startswith("echomq.")):
+            return line
+        details = " ".join(f"{name}={value}" for name in JOB_FIELDS if (value := getattr(record, name, "")))
+        return f"{line} [{details}]"
+
+
+class JsonLogFormatter(MsgspecFormatter):
+    """Formats a record as one line of JSON, using python-json-logger's standard field names."""
+
+    def __init__(self) -> None:
+        super().__init__("%(levelname)s %(name)s %(message)s %(process)d", timestamp=True)
+
+    def process_log_record(self, log_data: dict[str, Any]) -> dict[str, Any]:
+        """Drop empty job fields and truncate long strings passed in `extra`."""
+        for name, value in list(log_data.items()):
+            if name in JOB_FIELDS and value == "":
+                del log_data[name]
+            elif isinstance(value, str | JobId) and name not in _UNTRUNCATED_FIELDS:
+                log_data[name] = str(value)[:_MAX_EXTRA_LENGTH]  # A JobId is bytes and would be base64-encoded.
+        return log_data
+
+    def jsonify_log_record(self, log_data: dict[str, Any]) -> str:
+        """Serialize the fields, falling back to strings rather than losing the record."""
+        try:
+            return super().jsonify_log_record(log_data)
+        except (ValueError, TypeError, OverflowError, RecursionError, msgspec.EncodeError):
+            # For example, file names can contain surrogates, which are not valid UTF-8.
+            return super().jsonify_log_record(
+                {
+                    name: unknown_default(value).encode(errors="backslashreplace").decode()
+                    for name, value in log_data.items()
+                }
+            )

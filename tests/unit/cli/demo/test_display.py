@@ -1,4 +1,4 @@
-"""What a person sees."""
+"""The demo's progress displays and throughput meter."""
 
 import io
 import re
@@ -8,7 +8,7 @@ import pytest
 from echomq.cli.demo.display import DemoProgress, LineDisplay, LiveDisplay, ThroughputMeter, create_display
 from tests.support.fakes import FakeClock
 
-MOMENT = DemoProgress(total=2000, waiting=100, running=20, done=1880, per_s=1234.0, phase="two workers at work")
+PROGRESS = DemoProgress(total=2000, waiting=100, running=20, done=1880, per_s=1234.0, phase="processing")
 
 
 class Terminal(io.StringIO):
@@ -16,52 +16,52 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_plain_lines_come_at_most_once_a_second() -> None:
+def test_line_display_prints_once_per_second() -> None:
     stream, clock = io.StringIO(), FakeClock()
-    show = LineDisplay(stream, clock=clock)
+    display = LineDisplay(stream, clock=clock)
 
     for _ in range(41):
-        show.update(MOMENT)
+        display.update(PROGRESS)
         clock.now_ms += 50
 
     assert (
         stream.getvalue().splitlines()
-        == ["  1,880 of 2,000 done, 20 running, 100 waiting, 1,234 a second; two workers at work"] * 3
+        == ["  1,880 of 2,000 done, 20 running, 100 waiting, 1,234 jobs/s (processing)"] * 3
     )
 
 
-def test_a_terminal_gets_a_live_line_and_sentences_above_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_display_shows_messages_and_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("COLUMNS", "200")
     stream = Terminal()
 
-    with LiveDisplay(stream) as show:
-        show.say("worker [1] is killed :boom:")
-        show.update(MOMENT)
+    with LiveDisplay(stream) as display:
+        display.log("worker [1] is killed :boom:")
+        display.update(PROGRESS)
 
     text = stream.getvalue()
-    assert "worker [1] is killed :boom:" in text, "neither markup nor emoji"
+    assert "worker [1] is killed :boom:" in text, "markup and emoji codes must not be interpreted"
     assert "1880/2000" in text
     assert "20 running  100 waiting  1,234/s" in text
 
 
-def test_no_color_leaves_no_colour(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_display_respects_no_color(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.setenv("NO_COLOR", "1")
     stream = Terminal()
 
-    with LiveDisplay(stream) as show:
-        show.update(MOMENT)
+    with LiveDisplay(stream) as display:
+        display.update(PROGRESS)
 
     assert not re.search(r"\x1b\[[0-9;]*3[0-9]", stream.getvalue())
 
 
-def test_the_show_suits_the_stream() -> None:
+def test_live_display_is_only_used_on_terminal() -> None:
     assert isinstance(create_display(io.StringIO()), LineDisplay)
     assert isinstance(create_display(Terminal()), LiveDisplay)
 
 
-def test_the_meter_looks_twenty_times_a_second_and_knows_the_speed() -> None:
+def test_meter_throttles_samples_and_computes_throughput() -> None:
     clock = FakeClock()
     meter = ThroughputMeter(clock=clock)
     assert meter.per_s == 0.0
@@ -74,7 +74,7 @@ def test_the_meter_looks_twenty_times_a_second_and_knows_the_speed() -> None:
     assert meter.per_s == 1000.0
 
 
-def test_a_standstill_is_measured_from_the_last_move() -> None:
+def test_stall_is_measured_from_last_progress() -> None:
     clock = FakeClock()
     meter = ThroughputMeter(clock=clock)
     meter.record(1)

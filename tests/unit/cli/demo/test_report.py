@@ -1,4 +1,4 @@
-"""Comparing and counting, without a server."""
+"""The demo's handler, journal, result verification and statistics."""
 
 import os
 from pathlib import Path
@@ -24,73 +24,74 @@ from echomq.protocol.records import Failed, Finished, Gone, Token, Waiting
 from echomq.protocol.states import JobState
 
 JOB, OTHER = JobId.parse("JOB0NgWefAEJfs"), JobId.parse("JOB0NgWefAEJft")
-RIGHT = FileDigest(3, 1, b"\x01" * 32)
+EXPECTED = FileDigest(3, 1, b"\x01" * 32)
 WRONG = FileDigest(3, 1, b"\x02" * 32)
 
 
-def finished(facts: FileDigest | bytes, *, attempts: int = 1, at_ms: int = 0) -> Finished:
-    result = facts if isinstance(facts, bytes) else msgspec.msgpack.encode(facts)
+def finished(digest: FileDigest | bytes, *, attempts: int = 1, at_ms: int = 0) -> Finished:
+    result = digest if isinstance(digest, bytes) else msgspec.msgpack.encode(digest)
     return Finished(JOB, result, attempts, at_ms)
 
 
-def judged(ending: ResultVerdict | None, *, again: FileDigest = RIGHT) -> list[str]:
-    endings = {} if ending is None else {JOB: ending}
+def problem_kinds(verdict: ResultVerdict | None, *, current: FileDigest = EXPECTED) -> list[str]:
+    verdicts = {} if verdict is None else {JOB: verdict}
     return [
-        problem.kind for problem in verify_results({JOB: b"/f"}, endings, {JOB: RIGHT}, read_again=lambda _path: again)
+        problem.kind
+        for problem in verify_results({JOB: b"/f"}, verdicts, {JOB: EXPECTED}, read_again=lambda _path: current)
     ]
 
 
 @pytest.mark.parametrize(
-    ("ending", "kinds"),
+    ("verdict", "kinds"),
     [
-        (finished(RIGHT), []),
-        (finished(WRONG), ["different"]),
-        (finished(b"\xc1"), ["different"]),
-        (finished(b""), ["different"]),
+        (finished(EXPECTED), []),
+        (finished(WRONG), ["mismatched"]),
+        (finished(b"\xc1"), ["mismatched"]),
+        (finished(b""), ["mismatched"]),
         (Gone(JOB), ["lost"]),
         (Waiting(JOB, JobState.ACTIVE, 1), ["lost"]),
         (Failed(JOB, "boom", 3), ["failed"]),
         (None, ["lost"]),
     ],
 )
-def test_each_ending_is_judged(ending: ResultVerdict | None, kinds: list[str]) -> None:
-    assert judged(ending) == kinds
+def test_classifies_result(verdict: ResultVerdict | None, kinds: list[str]) -> None:
+    assert problem_kinds(verdict) == kinds
 
 
-def test_a_file_that_changed_is_no_wrong_result() -> None:
+def test_changed_file_is_not_a_mismatch() -> None:
     newer = FileDigest(9, 9, b"\x03" * 32)
 
-    assert judged(finished(newer), again=newer) == [], "the worker read what is there"
-    assert judged(finished(WRONG), again=newer) == ["changed"]
-    assert judged(finished(b""), again=newer) == ["changed"]
+    assert problem_kinds(finished(newer), current=newer) == [], "the worker read the new content"
+    assert problem_kinds(finished(WRONG), current=newer) == ["changed"]
+    assert problem_kinds(finished(b""), current=newer) == ["changed"]
 
 
-def test_a_lost_job_is_lost_even_if_its_file_changed() -> None:
-    assert judged(Gone(JOB), again=WRONG) == ["lost"]
+def test_lost_job_is_reported_even_if_file_changed() -> None:
+    assert problem_kinds(Gone(JOB), current=WRONG) == ["lost"]
 
 
 @pytest.mark.parametrize(
     ("content", "lines"),
     [(b"", 0), (b"x", 1), (b"\n", 1), (b"a\nb", 2), (b"a\nb\n", 2), (b"\n\n\n", 3), (b"a\r\nb", 2)],
 )
-def test_lines_are_counted_with_an_unfinished_last_one(tmp_path: Path, content: bytes, lines: int) -> None:
+def test_counts_unterminated_last_line(tmp_path: Path, content: bytes, lines: int) -> None:
     (tmp_path / "f").write_bytes(content)
 
-    facts = digest_file(os.fsencode(tmp_path / "f"))
+    digest = digest_file(os.fsencode(tmp_path / "f"))
 
-    assert (facts.size_bytes, facts.lines, facts.error) == (len(content), lines, "")
+    assert (digest.size_bytes, digest.lines, digest.error) == (len(content), lines, "")
 
 
-def test_a_file_larger_than_a_chunk_is_one_file(tmp_path: Path) -> None:
+def test_digest_spans_chunks(tmp_path: Path) -> None:
     (tmp_path / "whole").write_bytes(b"x" * (1 << 20) + b"\n" + b"y" * (1 << 20))
 
-    facts = digest_file(os.fsencode(tmp_path / "whole"))
+    digest = digest_file(os.fsencode(tmp_path / "whole"))
 
-    assert (facts.size_bytes, facts.lines) == ((2 << 20) + 1, 2)
+    assert (digest.size_bytes, digest.lines) == ((2 << 20) + 1, 2)
 
 
 @pytest.mark.parametrize("kind", ["missing", "folder", "link"])
-def test_what_cannot_be_read_is_a_fact_and_no_exception(tmp_path: Path, kind: str) -> None:
+def test_digest_returns_read_errors(tmp_path: Path, kind: str) -> None:
     if kind == "folder":
         (tmp_path / kind).mkdir()
     if kind == "link":
@@ -99,13 +100,13 @@ def test_what_cannot_be_read_is_a_fact_and_no_exception(tmp_path: Path, kind: st
     assert digest_file(os.fsencode(tmp_path / kind)).error
 
 
-def test_a_pipe_that_took_the_place_of_a_file_holds_nobody_up(tmp_path: Path) -> None:
+def test_digest_does_not_block_on_fifo(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
 
     assert digest_file(os.fsencode(tmp_path / "pipe")).size_bytes == 0
 
 
-def test_percentiles_are_values_that_occurred() -> None:
+def test_percentile_uses_nearest_rank() -> None:
     assert percentile([], 50) is None
     assert percentile([7], 99) == 7
     assert percentile(list(range(1, 101)), 50) == 50
@@ -113,26 +114,26 @@ def test_percentiles_are_values_that_occurred() -> None:
     assert percentile([1, 2], 50) == 1
 
 
-def test_the_wait_is_that_of_the_first_start() -> None:
+def test_wait_ends_at_first_start() -> None:
     minted = JOB.minted_at_ms
     started = [JournalEntry(JOB, Token(2), minted + 2000), JournalEntry(JOB, Token(1), minted + 5)]
 
     assert waits_ms(started, [JOB, OTHER]) == [5]
 
 
-def test_a_clock_that_went_back_gives_no_negative_wait() -> None:
+def test_wait_is_never_negative() -> None:
     assert waits_ms([JournalEntry(JOB, Token(1), JOB.minted_at_ms - 50)], [JOB]) == [0]
 
 
-def test_the_speed_leaves_out_what_came_back() -> None:
-    endings = [finished(RIGHT, at_ms=at) for at in range(0, 1001, 100)]
+def test_throughput_excludes_retries() -> None:
+    verdicts = [finished(EXPECTED, at_ms=at) for at in range(0, 1001, 100)]
 
-    assert jobs_per_second([*endings, finished(RIGHT, attempts=2, at_ms=9000)]) == 11.0
-    assert jobs_per_second(endings[:1]) is None
+    assert jobs_per_second([*verdicts, finished(EXPECTED, attempts=2, at_ms=9000)]) == 11.0
+    assert jobs_per_second(verdicts[:1]) is None
     assert jobs_per_second([]) is None
 
 
-def test_the_journal_tells_each_start_and_ignores_half_a_record(tmp_path: Path) -> None:
+def test_journal_ignores_partial_entry(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     reader = JournalReader(path)
     assert (reader.count(), reader.read()) == (0, [])
@@ -147,9 +148,9 @@ def test_the_journal_tells_each_start_and_ignores_half_a_record(tmp_path: Path) 
     assert [(record.job_id, record.token) for record in reader.read()] == [(JOB, 1), (OTHER, 2)]
 
 
-def test_the_handler_notes_the_start_before_it_reads(tmp_path: Path) -> None:
-    class Run:
-        job, token, payload = JOB, Token(1), encode_job(os.fsencode(tmp_path / "f"))
+def test_handler_writes_journal_before_gate(tmp_path: Path) -> None:
+    class FakeContext:
+        job_id, attempt, payload = JOB, 1, encode_job(os.fsencode(tmp_path / "f"))
 
     (tmp_path / "f").write_bytes(b"text")
     seen: list[int] = []
@@ -159,22 +160,22 @@ def test_the_handler_notes_the_start_before_it_reads(tmp_path: Path) -> None:
     def gate(started: int) -> None:
         seen.extend([started, reader.count()])
 
-    result = DigestHandler(writer, gate).handle(Run())
+    result = DigestHandler(writer, gate).handle(FakeContext())
     writer.close()
 
     assert seen == [1, 1]
-    facts = decode_digest(result)
-    assert facts is not None
-    assert (facts.size_bytes, facts.lines) == (4, 1)
+    digest = decode_digest(result)
+    assert digest is not None
+    assert (digest.size_bytes, digest.lines) == (4, 1)
 
 
-def test_a_payload_keeps_a_path_that_is_no_text() -> None:
+def test_payload_preserves_non_utf8_path() -> None:
     assert msgspec.msgpack.decode(encode_job(b"/a\n\xff"), type=FileJob).path == b"/a\n\xff"
 
 
-def test_a_held_job_goes_on_when_it_is_let_go() -> None:
-    holder = KillGate(2)
-    holder(1)  # not the one to hold
-    holder.let_go()
-    holder(2)
+def test_gate_does_not_block_other_jobs_or_after_release() -> None:
+    gate = KillGate(2)
+    gate(1)
+    gate.release()
+    gate(2)
     KillGate(None)(1)

@@ -1,78 +1,127 @@
-"""What the demo tells about its lanes at the end, as sentences and as JSON, without a server."""
+"""The demo's final summary, as text and as JSON."""
 
 import json
+from dataclasses import fields, replace
+from typing import Any
 
 import msgspec
+import pytest
 
 from echomq.cli.commands.demo import format_report, report_to_json
-from echomq.cli.demo.report import Fairness, LaneStats
-from tests.unit.cli.demo.helpers import make_report
+from echomq.cli.demo.report import DemoReport, Fairness, LaneStats, Problem
+
+REPORT = DemoReport(
+    directory="/lib",
+    files=2,
+    size_bytes=10,
+    unreadable=0,
+    results=2,
+    lost=0,
+    failed=0,
+    mismatched=0,
+    changed=0,
+    killed=True,
+    killed_at=1,
+    held=1,
+    held_recovered=1,
+    recovered=1,
+    jobs_per_s=1234.5,
+    start_p50_ms=3,
+    start_p99_ms=9,
+    run_s=2.1,
+    total_s=2.5,
+    queue="demo-1",
+)
 
 
-def lane(folder: str | None, files: int, half: int | None = 5, most: int | None = 90) -> LaneStats:
-    return LaneStats(lane=folder, folder=folder, files=files, start_p50_ms=half, start_p99_ms=most)
+def lane(folder: str | None, files: int, p50: int | None = 5, p99: int | None = 90) -> LaneStats:
+    return LaneStats(lane=folder, folder=folder, files=files, start_p50_ms=p50, start_p99_ms=p99)
+
+
+def summary(**changes: Any) -> str:
+    return "\n".join(format_report(replace(REPORT, **changes)))
 
 
 def table(*lanes: LaneStats) -> list[str]:
-    said = format_report(make_report(*lanes))
-    start = next(at for at, line in enumerate(said) if line.startswith("lane, one for each folder"))
-    return said[start : said.index("", start)]
+    return summary(lanes=lanes).split("\n\n")[1].splitlines()
 
 
-def test_each_lane_has_a_row_in_columns() -> None:
+def test_successful_run() -> None:
+    assert format_report(REPORT)[-1].startswith("OK: ")
+
+
+@pytest.mark.parametrize("report", [replace(REPORT, lost=1), replace(REPORT, failed=1), replace(REPORT, mismatched=1)])
+def test_failed_run_lists_problems(report: DemoReport) -> None:
+    report = replace(
+        report, problems=(Problem(kind="lost", path="/a.py", job_id="JOB0NgWefAEJfs", reason="no result"),)
+    )
+
+    *_, problem_line, last_line = format_report(report)
+
+    assert not report.is_ok
+    assert problem_line == "lost: /a.py (job JOB0NgWefAEJfs): no result"
+    assert last_line.startswith("FAILED: ")
+
+
+def test_unrecovered_job_fails_run() -> None:
+    assert not replace(REPORT, held=2, held_recovered=1).is_ok
+
+
+def test_run_without_kill_does_not_claim_recovery() -> None:
+    assert "not tested" in summary(killed=False, held=0, held_recovered=0)
+
+
+def test_mentions_excluded_retries_only_if_there_were_any() -> None:
+    assert "excludes retries" in summary(recovered=1)
+    assert "excludes retries" not in summary(recovered=0)
+
+
+def test_lane_table() -> None:
     assert table(lane("test", 1336, 181, 1311), lane(None, 7), lane("json", 5, None, None)) == [
-        "lane, one for each folder   jobs  half start within  99 of 100 within",
-        "test                       1,336             181 ms          1,311 ms",
-        "(in no folder)                 7               5 ms             90 ms",
-        "json                           5",
+        "LANE         JOBS   WAIT P50  WAIT P99",
+        "test         1,336  181 ms    1,311 ms",
+        "(no folder)  7      5 ms      90 ms",
+        "json         5",
     ]
 
 
-def test_of_many_lanes_the_largest_and_the_smallest_are_shown() -> None:
-    rows = table(*(lane(f"lane-{number:02}", 100 - number) for number in range(40)))
-
-    assert [row.split("  ")[0] for row in rows[1:]] == [
-        *(f"lane-{number:02}" for number in range(6)),
-        "… 31 more",
-        *(f"lane-{number:02}" for number in range(37, 40)),
-    ]
+def test_long_table_shows_largest_and_smallest_lanes() -> None:
+    names = [f"lane-{number:02}" for number in range(40)]
+    rows = table(*(lane(name, 1) for name in names))
+    assert [row.split("  ")[0] for row in rows[1:]] == [*names[:6], "… 31 more", *names[37:]]
 
 
-def test_no_lane_is_left_out_for_a_line_that_says_so() -> None:
+def test_single_row_is_not_elided() -> None:
     assert len(table(*(lane(f"lane-{number}", 9) for number in range(10)))) == 11
 
 
-def test_a_long_name_is_cut_and_no_name_moves_the_cursor() -> None:
+def test_folder_names_are_truncated_and_escaped() -> None:
     rows = table(lane("x" * 200, 2), lane("a\x1b[2J", 1))
-
     assert rows[1].startswith("x" * 31 + "… ")
     assert rows[2].startswith("a\\x1b[2J ")
 
 
-def test_a_single_lane_needs_no_table() -> None:
-    assert not [line for line in format_report(make_report(lane(None, 2))) if line.startswith("lane,")]
+def test_single_lane_has_no_table() -> None:
+    assert "LANE" not in summary(lanes=(lane(None, 2),))
 
 
-def test_the_index_is_said_with_what_it_means() -> None:
-    fairness = Fairness(median=0.987, worst=0.91, windows=6, window_starts=185)
+def test_fairness_is_shown_if_measured() -> None:
     lanes = (lane("a", 500), lane("b", 400))
-
-    assert (
-        "Jain's index of fairness is 0.987, and 0.910 at worst: 1 is an equal share for each lane that has work"
-        " (6 windows of 185 starts)."
-    ) in format_report(make_report(*lanes, fairness=fairness))
-    assert "Jain" not in " ".join(format_report(make_report(*lanes)))
+    text = summary(lanes=lanes, fairness=Fairness(median=0.987, worst=0.91, windows=6, window_starts=185))
+    assert "0.987 median, 0.910 worst (1 = equal shares; 6 windows of 185 jobs)" in text
+    assert "Fairness" not in summary(lanes=lanes)
 
 
-def test_json_has_every_lane_and_the_index() -> None:
+def test_json_contains_every_field() -> None:
     fairness = Fairness(median=1.0, worst=0.9, windows=1, window_starts=100)
-    lanes = [lane("test", 10), lane(None, 1)]
+    report = replace(REPORT, lanes=(lane("test", 10), lane(None, 1)), fairness=fairness)
 
-    plain = json.loads(msgspec.json.encode(report_to_json(make_report(*lanes, fairness=fairness))))
+    data = json.loads(msgspec.json.encode(report_to_json(report)))
 
-    assert plain["lanes"] == [
+    assert set(data) == {"ok", *(field.name for field in fields(report))}
+    assert data["lanes"] == [
         {"lane": "test", "folder": "test", "files": 10, "start_p50_ms": 5, "start_p99_ms": 90},
         {"lane": None, "folder": None, "files": 1, "start_p50_ms": 5, "start_p99_ms": 90},
     ]
-    assert plain["fairness"] == {"median": 1.0, "worst": 0.9, "windows": 1, "window_starts": 100}
-    assert report_to_json(make_report())["fairness"] is None
+    assert data["fairness"] == {"median": 1.0, "worst": 0.9, "windows": 1, "window_starts": 100}
+    assert report_to_json(REPORT)["fairness"] is None

@@ -1,12 +1,15 @@
-"""What a healthy server with the module told, to be changed by each test in the one thing that it is about."""
+"""A snapshot of a healthy server, helpers that derive variations from it, and an assertion for findings."""
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from echomq.cli.doctor.collect import REQUIRED_COMMANDS
 from echomq.cli.doctor.snapshot import (
     AclPermissions,
     BundledModule,
+    Finding,
+    Level,
     LoadedModule,
     Permission,
     ServerLocation,
@@ -15,9 +18,7 @@ from echomq.cli.doctor.snapshot import (
 from echomq.connector.address import parse_address
 from echomq.connector.dispatch import NATIVE_COMMANDS
 
-__all__ = ["HEALTHY", "NO_MODULE", "with_config", "with_info", "with_permissions", "with_url", "without"]
-
-SO = Path("/usr/lib/echomq/emq.so")
+MODULE_PATH = Path("/usr/lib/echomq/emq.so")
 
 HEALTHY = ServerSnapshot(
     location=ServerLocation(
@@ -32,7 +33,7 @@ HEALTHY = ServerSnapshot(
     clock_ahead_ms=-3,
     hello={"server": "valkey", "version": "9.1.2", "proto": "3", "mode": "standalone", "role": "master"},
     loaded_module=LoadedModule(version=1, path="/srv/emq.so"),
-    bundled_module=BundledModule(path=SO, system="Linux x86_64"),
+    bundled_module=BundledModule(path=MODULE_PATH, system="Linux x86_64"),
     info={
         "valkey_version": "9.1.2",
         "os": "Linux 6.1.0 x86_64",
@@ -72,37 +73,56 @@ HEALTHY = ServerSnapshot(
     rejected_commands=(),
 )
 NO_MODULE = replace(HEALTHY, loaded_module=None)
-"""The same server without the module."""
+"""The same server without the native module."""
 
 
-def with_info(told: ServerSnapshot = HEALTHY, **figures: str) -> ServerSnapshot:
-    """Return it with other figures of INFO."""
-    return replace(told, info={**told.info, **figures})
+def with_info(snapshot: ServerSnapshot = HEALTHY, **values: str) -> ServerSnapshot:
+    """Override INFO fields."""
+    return replace(snapshot, info={**snapshot.info, **values})
 
 
-def with_config(told: ServerSnapshot = HEALTHY, **settings: str) -> ServerSnapshot:
-    """Return it with other settings; `_` stands for `-`."""
-    return replace(told, config={**told.config, **{name.replace("_", "-"): value for name, value in settings.items()}})
-
-
-def without(told: ServerSnapshot, *names: str) -> ServerSnapshot:
-    """Return it without these settings and figures."""
+def with_config(snapshot: ServerSnapshot = HEALTHY, **settings: str) -> ServerSnapshot:
+    """Override settings. Underscores in their names become hyphens."""
     return replace(
-        told,
-        config={name: value for name, value in told.config.items() if name not in names},
-        info={name: value for name, value in told.info.items() if name not in names},
+        snapshot, config={**snapshot.config, **{name.replace("_", "-"): value for name, value in settings.items()}}
+    )
+
+
+def without(snapshot: ServerSnapshot, *names: str) -> ServerSnapshot:
+    """Remove settings and INFO fields."""
+    return replace(
+        snapshot,
+        config={name: value for name, value in snapshot.config.items() if name not in names},
+        info={name: value for name, value in snapshot.info.items() if name not in names},
     )
 
 
 def with_permissions(
-    told: ServerSnapshot = HEALTHY, *, all_but: tuple[str, ...] = (), instead: Permission = Permission.DENIED
+    snapshot: ServerSnapshot = HEALTHY, *, all_but: tuple[str, ...] = (), instead: Permission = Permission.DENIED
 ) -> ServerSnapshot:
-    """Return it with these commands not granted."""
-    commands = {name: instead if name in all_but else right for name, right in told.permissions.commands.items()}
-    return replace(told, permissions=replace(told.permissions, commands=commands))
+    """Change the permission of the commands in `all_but` to `instead`."""
+    commands = {
+        name: instead if name in all_but else permission for name, permission in snapshot.permissions.commands.items()
+    }
+    return replace(snapshot, permissions=replace(snapshot.permissions, commands=commands))
 
 
-def with_url(url: str, told: ServerSnapshot = HEALTHY) -> ServerSnapshot:
-    """Return it at another address."""
+def with_url(url: str, snapshot: ServerSnapshot = HEALTHY) -> ServerSnapshot:
+    """Change the server address."""
     address = parse_address(url)
-    return replace(told, location=ServerLocation(name=str(address), address=address))
+    return replace(snapshot, location=ServerLocation(name=str(address), address=address))
+
+
+def with_acl(snapshot: ServerSnapshot = HEALTHY, **changes: Any) -> ServerSnapshot:
+    """Override fields of the ACL permissions."""
+    return replace(snapshot, permissions=replace(snapshot.permissions, **changes))
+
+
+def assert_finding(finding: Finding | None, level: Level, text: str, *actions: str) -> Finding:
+    """Check a finding's level, a substring of its message, and a substring of each of its actions."""
+    assert finding is not None
+    assert finding.level == level, finding
+    assert text in finding.message, finding
+    assert len(finding.actions) == len(actions), finding
+    assert all(expected in actual for expected, actual in zip(actions, finding.actions, strict=True)), finding
+    return finding

@@ -1,111 +1,61 @@
-"""Texts of the command line, and lines of the log and of the report."""
+"""Parsing and validation of the worker command's settings."""
 
-import io
-import json
-import logging
+import sys
+from typing import Any
 
 import pytest
 
-from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.protocol.ids import JobId
-from echomq.worker import JobLogFilter, ShutdownReport, WorkerStats
+from echomq.errors import InvalidNameError, InvalidOptionError, ValidationError
 from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
-from echomq.worker.runtime.exit import ExitReport, format_exit_report
-from echomq.worker.runtime.log_config import JsonLogFormatter, TextLogFormatter
-
-JOB = JobId.parse("JOB0SVs1BVmH5s")
+from echomq.worker.runtime.supervisor import Supervisor
 
 
-def test_queues_have_a_weight_or_one() -> None:
+def test_queue_weight_defaults_to_one() -> None:
     assert parse_queues("critical:6, default:3,low") == {"critical": 6, "default": 3, "low": 1}
 
 
 @pytest.mark.parametrize("text", ["a:", "a:x", "a:-1", "a:1.5", "a,a", "a:0", "a:1001", "a:99999", "a:²"])
-def test_queues_that_cannot_be_are_refused(text: str) -> None:
+def test_rejects_invalid_weights_and_duplicates(text: str) -> None:
     with pytest.raises(InvalidOptionError):
         parse_queues(text)
 
 
 @pytest.mark.parametrize("text", ["a b", "a:6 b:3", "a, b c"])
-def test_queues_without_commas_are_refused_with_one_that_has_them(text: str) -> None:
-    with pytest.raises(InvalidOptionError, match="names with commas between them, as in critical:6,default:3,low"):
+def test_rejects_space_separated_queues(text: str) -> None:
+    with pytest.raises(InvalidOptionError, match="comma-separated"):
         parse_queues(text)
 
 
 @pytest.mark.parametrize("text", ["", ",", "a,,b", ":3"])
-def test_a_name_that_cannot_be_is_refused(text: str) -> None:
+def test_rejects_empty_queue_name(text: str) -> None:
     with pytest.raises(InvalidNameError):
         parse_queues(text)
 
 
-def test_sizes() -> None:
-    assert [parse_size("m", text) for text in ("1", "2K", "512M", "1g", "1.5"[:1] + "GiB", "3TB")] == [
-        1,
-        2048,
-        512 * 1024**2,
-        1024**3,
-        1024**3,
-        3 * 1024**4,
-    ]
-    for text in ("", "0", "-1", "M", "1.5G", "1Q"):
-        with pytest.raises(InvalidOptionError):
-            parse_size("m", text)
+@pytest.mark.parametrize(
+    ("text", "size"), [("1", 1), ("2K", 2048), ("512M", 2**29), ("1g", 2**30), ("1GiB", 2**30), ("3TB", 3 * 2**40)]
+)
+def test_parse_size(text: str, size: int) -> None:
+    assert parse_size("--max-memory", text) == size
 
 
-def test_a_plan_checks_itself() -> None:
+@pytest.mark.parametrize("text", ["", "0", "-1", "M", "1.5G", "1Q"])
+def test_rejects_invalid_size(text: str) -> None:
     with pytest.raises(InvalidOptionError):
-        RuntimeConfig(app="x:y", processes=0)
+        parse_size("--max-memory", text)
 
 
-def test_a_worker_of_many_queues_asks_for_each_more_seldom_before_it_is_taken_for_dead() -> None:
-    assert [RuntimeConfig(app="x:y").stall_ms(queues) for queues in (1, 6, 7, 100)] == [30_000, 30_000, 35_000, 500_000]
+@pytest.mark.parametrize("settings", [{"processes": 0}, {"health_stall": 1}, {"health_port": 65_536}, {"max_jobs": 0}])
+def test_rejects_out_of_range_settings(settings: dict[str, Any]) -> None:
+    with pytest.raises(InvalidOptionError):
+        RuntimeConfig(app="x:y", **settings)
 
 
-def logged(formatter: logging.Formatter, message: str, *args: object, **extra: object) -> str:
-    out = io.StringIO()
-    handler = logging.StreamHandler(out)
-    handler.setFormatter(formatter)
-    handler.addFilter(JobLogFilter())
-    logger = logging.Logger("shop")
-    logger.addHandler(handler)
-    logger.warning(message, *args, extra=extra)
-    return out.getvalue().removesuffix("\n")
+def test_stall_threshold_grows_with_queue_count() -> None:
+    assert [RuntimeConfig(app="x:y").stall_ms(count) for count in (1, 6, 7, 100)] == [30_000, 30_000, 35_000, 500_000]
 
 
-def test_a_record_outside_of_jobs_names_none() -> None:
-    assert logged(TextLogFormatter(), "hello %s", "you").endswith(" WARNING shop hello you")
-    assert set(json.loads(logged(JsonLogFormatter(), "hello"))) == {"at", "level", "logger", "message", "process"}
-
-
-def test_what_is_extra_stays_and_whatever_it_is_the_line_is_one_json_object() -> None:
-    class Rude:
-        def __str__(self) -> str:
-            raise RuntimeError("no")
-
-    line = logged(
-        JsonLogFormatter(), "a\nb \udcff", job="mine", size=2**70, ratio=float("nan"), rude=Rude(), long="x" * 20_000
-    )
-    assert "\n" not in line
-    found = json.loads(line)
-    assert found["message"] == "a\nb \\udcff"
-    assert found["job"] == "mine"
-    assert found["size"] == str(2**70)
-    assert found["rude"] == "<Rude that cannot be shown>"
-    assert len(found["long"]) == 10_000
-
-
-def test_a_report_names_all_jobs_and_reports_add_up() -> None:
-    one = ExitReport.of("told to", ShutdownReport(completed=(JOB,)), WorkerStats(completed=3))
-    both = one + ExitReport.of("told to", ShutdownReport(abandoned=(JOB,)), WorkerStats(completed=4, dead=1))
-
-    total = "stopped (told to): 7 completed, 0 failed and to run again, 1 dead"
-    assert format_exit_report(both, is_json=False) == [
-        f"{total}; of the jobs that ran then: 1 finished, 0 failed, 0 handed back, 1 abandoned, 0 lost",
-        f"  finished: {JOB}",
-        f"  abandoned: {JOB}",
-    ]
-    (line,) = format_exit_report(both, is_json=True)
-    said = json.loads(line)
-    assert (said["stopped"], said["jobs"]["finished"], said["counts"]["completed"]) == ("told to", [str(JOB)], 7)
-    assert one.is_complete
-    assert not both.is_complete
+def test_reload_requires_watchfiles(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "watchfiles", None)
+    with pytest.raises(ValidationError, match="pip install watchfiles"):
+        Supervisor(RuntimeConfig(app="x:y", reload=True), print)

@@ -1,100 +1,115 @@
-"""Who is well and who is not, and how that is told."""
+"""The liveness rules and the HTTP responses of the health endpoints."""
 
 import json
-from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
+from unittest import mock
 
 import pytest
 
-from echomq.worker.runtime.health import HealthReport, Watchdog, build_response
+from echomq.worker.runtime.health import HealthMonitor, HealthReport, build_response
 from echomq.worker.stats import ConsumerHealth
 
-
-def vitals(asked_ms: int, *, has_room: bool = True, queue: str = "mail", crash: str = "") -> ConsumerHealth:
-    return ConsumerHealth(
-        queue=queue,
-        last_fetch_ms=asked_ms,
-        last_successful_fetch_ms=0,
-        has_capacity=has_room,
-        is_idle=False,
-        crash=crash,
-    )
+IDLE = ConsumerHealth(queue="mail", last_fetch_ms=1_000, last_successful_fetch_ms=0, has_capacity=True, is_idle=False)
+BUSY = replace(IDLE, has_capacity=False)
 
 
-def test_a_worker_that_has_room_and_does_not_ask_is_dead() -> None:
-    dog = Watchdog(stall_ms=30_000)
-    assert not dog.look([vitals(1_000)], 1_000)
-    assert not dog.look([vitals(1_000)], 31_000)
-    assert dog.look([vitals(1_000)], 31_001) == "queue mail: no jobs were asked for in 30 s, though there is room"
-    assert not dog.look([vitals(31_002)], 31_002)
+class Harness:
+    """A `HealthMonitor` with a 30-second threshold, a fake worker and a fake clock."""
+
+    def __init__(self) -> None:
+        self.worker, self._clock = mock.Mock(is_stopping=False), mock.Mock()
+        self._monitor = HealthMonitor(mock.Mock(), self.worker, stall_ms=30_000, clock=self._clock)
+
+    def error_at(self, now_ms: int, *consumers: ConsumerHealth) -> str:
+        self._clock.monotonic_ms.return_value = now_ms
+        self.worker.health.return_value = consumers
+        return self._monitor.check_liveness() or ""
 
 
-def test_a_worker_whose_slots_are_taken_is_well_however_long_that_lasts() -> None:
-    dog = Watchdog(stall_ms=30_000)
+def test_not_fetching_with_free_slots_fails_liveness() -> None:
+    health = Harness()
+    assert not health.error_at(1_000, IDLE)
+    assert not health.error_at(31_000, IDLE)
+    assert "no fetch for 30s" in health.error_at(31_001, IDLE)
+    assert not health.error_at(31_002, replace(IDLE, last_fetch_ms=31_002))
+
+
+def test_time_without_free_slots_does_not_count() -> None:
+    health = Harness()
     for now_ms in range(1_000, 200_000, 1_000):
-        assert not dog.look([vitals(1_000, has_room=False)], now_ms)
-    assert not dog.look([vitals(1_000)], 200_000)  # a slot has become free just now
-    assert dog.look([vitals(1_000)], 229_001)
+        assert not health.error_at(now_ms, BUSY)
+    assert not health.error_at(200_000, IDLE)
+    assert health.error_at(229_001, IDLE)
 
 
-def test_a_worker_whose_slots_all_stay_stuck_is_dead() -> None:
-    dog = Watchdog(stall_ms=30_000)
-    both = [replace(vitals(1_000, has_room=False, queue=queue), stuck=1, slots=2) for queue in ("mail", "bills")]
-    assert not dog.look(both, 1_000)
-    assert not dog.look(both, 31_000)
-    assert "given up and does not end" in dog.look(both, 31_001)
-    assert not dog.look([both[0], replace(both[1], stuck=0)], 32_000)
-    assert not dog.look(both, 33_000)
+def test_all_slots_stuck_fails_liveness() -> None:
+    health = Harness()
+    mail, bills = (replace(BUSY, queue=queue, stuck=1, slots=2) for queue in ("mail", "bills"))
+    assert not health.error_at(1_000, mail, bills)
+    assert not health.error_at(31_000, mail, bills)
+    assert "all slots are stuck" in health.error_at(31_001, mail, bills)
+    assert not health.error_at(32_000, mail, replace(bills, stuck=0))
+    assert not health.error_at(33_000, mail, bills)
 
 
-def test_a_worker_that_never_asked_gets_its_time() -> None:
-    dog = Watchdog(stall_ms=30_000)
-    assert not dog.look([vitals(0)], 9_000_000)
-    assert dog.look([vitals(0)], 9_030_001)
+def test_threshold_starts_at_first_sample() -> None:
+    health, never_fetched = Harness(), replace(IDLE, last_fetch_ms=0)
+    assert not health.error_at(9_000_000, never_fetched)
+    assert health.error_at(9_030_001, never_fetched)
 
 
-def test_each_queue_is_judged_and_a_crash_at_once() -> None:
-    dog = Watchdog(stall_ms=30_000)
-    both = [vitals(1_000, queue="mail"), vitals(1_000, queue="bills")]
-    assert not dog.look(both, 1_000)
-    assert "queue bills" in dog.look([vitals(40_000, queue="mail"), both[1]], 40_000)
-    assert "crashed: boom" in dog.look([vitals(40_000, crash="boom"), both[1]], 40_000)
+def test_checks_every_queue_and_reports_crash_first() -> None:
+    health, bills = Harness(), replace(IDLE, queue="bills")
+    assert not health.error_at(1_000, IDLE, bills)
+    assert "queue bills" in health.error_at(40_000, replace(IDLE, last_fetch_ms=40_000), bills)
+    assert "crashed: boom" in health.error_at(40_000, replace(IDLE, crash="boom"), bills)
 
 
-async def told(request: str, *pulses: HealthReport) -> tuple[int, dict[str, object]]:
-    async def ask() -> Sequence[HealthReport]:
-        return pulses
+def test_only_crashes_count_during_shutdown() -> None:
+    health = Harness()
+    assert not health.error_at(1_000, IDLE)
+    health.worker.is_stopping = True
+    assert not health.error_at(100_000, IDLE)
+    assert health.error_at(100_000, replace(IDLE, crash="boom"))
 
-    head, _, body = (await build_response(request.encode(), ask)).partition(b"\r\n\r\n")
-    assert f"Content-Length: {len(body)}".encode() in head or not body
-    return int(head.split()[1]), json.loads(body or b"{}")
+
+HEALTHY = HealthReport(pid=1, running=3, counts={"completed": 2})
+DEAD = HealthReport(pid=2, liveness_error="stalled", counts={"completed": 5})
+UNREADY = HealthReport(pid=3, readiness_error="disconnected")
 
 
-WELL = HealthReport(pid=1, running=3, counts={"completed": 2})
-DEAD = HealthReport(pid=2, why_dead="it hangs", counts={"completed": 5})
-UNREADY = HealthReport(pid=3, why_unready="no link")
+async def send(request_line: str, *reports: HealthReport) -> tuple[int, dict[str, Any]]:
+    response = await build_response(f"{request_line}\r\n\r\n".encode(), mock.AsyncMock(return_value=reports))
+    headers, _, body = response.partition(b"\r\n\r\n")
+    assert f"Content-Length: {len(body)}".encode() in headers or not body
+    return int(headers.split()[1]), json.loads(body or b"{}")
 
 
 @pytest.mark.parametrize(
-    ("path", "pulses", "status", "why"),
+    ("path", "reports", "errors", "completed"),
     [
-        ("/live", [WELL], 200, []),
-        ("/ready?verbose", [WELL], 200, []),
-        ("/live", [WELL, DEAD], 503, ["it hangs"]),
-        ("/ready", [WELL, DEAD], 503, ["it hangs"]),
-        ("/live", [UNREADY], 200, []),
-        ("/ready", [UNREADY], 503, ["no link"]),
-        ("/ready", [UNREADY, WELL], 200, []),
+        ("/live", [HEALTHY], [], 2),
+        ("/ready?verbose", [HEALTHY], [], 2),
+        ("/live", [HEALTHY, DEAD], ["stalled"], 7),
+        ("/ready", [HEALTHY, DEAD], ["stalled"], 7),
+        ("/live", [UNREADY], [], None),
+        ("/ready", [UNREADY], ["disconnected"], None),
+        ("/ready", [UNREADY, HEALTHY], [], 2),
     ],
 )
-async def test_what_is_told(path: str, pulses: list[HealthReport], status: int, why: list[str]) -> None:
-    found, said = await told(f"GET {path} HTTP/1.1\r\n\r\n", *pulses)
-    assert (found, said["why"], said["ok"]) == (status, why, status == 200)
-    assert said["counts"] == ({"completed": 7} if DEAD in pulses else {"completed": 2} if WELL in pulses else {})
+async def test_response_combines_processes(
+    path: str, reports: list[HealthReport], errors: list[str], completed: int | None
+) -> None:
+    status, body = await send(f"GET {path} HTTP/1.1", *reports)
+    assert (status, body["errors"], body["ok"]) == (503 if errors else 200, errors, not errors)
+    assert body["counts"].get("completed") == completed
 
 
-async def test_what_is_no_question_is_no_answer() -> None:
-    assert (await told("GET / HTTP/1.1\r\n\r\n", WELL))[0] == 404
-    assert (await told("POST /live HTTP/1.1\r\n\r\n", WELL))[0] == 405
-    assert (await told("\r\n\r\n", WELL))[0] == 404
-    assert await told("HEAD /live HTTP/1.0\r\n\r\n", DEAD) == (503, {})
+@pytest.mark.parametrize(("request_line", "status"), [("GET / HTTP/1.1", 404), ("POST /live HTTP/1.1", 405), ("", 404)])
+async def test_rejects_other_requests(request_line: str, status: int) -> None:
+    assert (await send(request_line, HEALTHY))[0] == status
+
+
+async def test_head_response_has_no_body() -> None:
+    assert await send("HEAD /live HTTP/1.0", DEAD) == (503, {})

@@ -1,4 +1,4 @@
-"""What is said when the application cannot be found, or is none."""
+"""Loading the application, and the errors reported when that fails."""
 
 import sys
 from collections.abc import Iterator
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq.errors import InvalidAppError, InvalidOptionError
+from echomq.errors import InvalidAppError, ValidationError
 from echomq.worker.runtime.loader import check_queues, load_app
 
 BARE = "from echomq import EchoMQ\napp = EchoMQ('valkey://x')\n"
@@ -25,7 +25,7 @@ FILES = {
 
 
 @pytest.fixture(autouse=True)
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def project_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     for name, text in FILES.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
@@ -36,72 +36,72 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         sys.modules.pop(name, None)
 
 
-def test_an_application_is_found_in_the_current_directory_however_deep_it_lies() -> None:
+def test_loads_nested_modules_and_attributes_from_current_directory() -> None:
     assert load_app("good:app") is load_app("pack.tasks:app") is load_app("pack.tasks:Box.inner")
 
 
 @pytest.mark.parametrize(
-    ("place", "words"),
+    ("target", "message"),
     [
-        ("good", "names a module alone: name the application in it too (did you mean good:app?)"),
-        ("good:", "names a module alone"),
-        ("good:ap", "good has no ap (did you mean good:app?)"),
-        ("good:other", "other is of the type int and no EchoMQ (did you mean good:app?)"),
-        ("pack", "the modules of this package are tasks"),
-        ("pack:app", "pack has no app; the modules of this package are tasks"),
-        ("nowhere:app", "there is no module nowhere"),
-        ("pack.nowhere:app", "there is no module pack.nowhere"),
-        ("good.py:app", "there is no module good.py (did you mean good:app?)"),
-        ("good.py", "there is no module good.py (did you mean good:app?)"),
-        ("good.app", "there is no module good.app (did you mean good:app?)"),
-        ("pack.tasks.app", "there is no module pack.tasks.app (did you mean pack.tasks:app?)"),
-        ("pack.task:app", "there is no module pack.task; the modules of this package are tasks"),
-        ("good.nowhere.app", "there is no module good.nowhere"),
-        ("../good:app", "its module is no name"),
+        ("good", "expected module:attribute (did you mean good:app?)"),
+        ("good:", "expected module:attribute"),
+        ("good:ap", "good has no attribute ap (did you mean good:app?)"),
+        ("good:other", "expected an EchoMQ instance, got int (did you mean good:app?)"),
+        ("pack", "(submodules: tasks)"),
+        ("pack:app", "pack has no attribute app (submodules: tasks)"),
+        ("nowhere:app", "no module named nowhere"),
+        ("pack.nowhere:app", "no module named pack.nowhere"),
+        ("good.py:app", "no module named good.py (did you mean good:app?)"),
+        ("good.py", "no module named good.py (did you mean good:app?)"),
+        ("good.app", "no module named good.app (did you mean good:app?)"),
+        ("pack.tasks.app", "no module named pack.tasks.app (did you mean pack.tasks:app?)"),
+        ("pack.task:app", "no module named pack.task (submodules: tasks)"),
+        ("good.nowhere.app", "no module named good.nowhere"),
+        ("../good:app", "expected an import path"),
         ("bare:app", "it has no tasks"),
-        ("needs:app", "importing it failed, as shown above: ModuleNotFoundError: No module named 'not_there_at_all'"),
-        ("breaks:app", "importing it failed, as shown above: ZeroDivisionError"),
+        ("needs:app", "import failed: ModuleNotFoundError: No module named 'not_there_at_all'"),
+        ("breaks:app", "import failed: ZeroDivisionError"),
         ("leaves:app", "leaves.py:2, `sys.exit(0)`"),
-        ("typo:app", "importing it failed, as shown above: SyntaxError"),
+        ("typo:app", "import failed: SyntaxError"),
     ],
 )
-def test_what_is_wrong_is_a_sentence(place: str, words: str) -> None:
+def test_explains_invalid_target(target: str, message: str) -> None:
     with pytest.raises(InvalidAppError) as caught:
-        load_app(place)
-    assert words in str(caught.value)
-    assert caught.value.target == place
+        load_app(target)
+    assert message in str(caught.value)
+    assert caught.value.target == target
 
 
-def test_of_an_error_in_the_module_only_its_own_part_of_the_traceback_is_shown(
+def test_import_traceback_only_contains_user_frames(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with pytest.raises(InvalidAppError):
         load_app("breaks:app")
-    shown = capsys.readouterr().err
-    assert 'breaks.py", line 1' in shown
-    assert shown.count("File ") == 1
+    stderr = capsys.readouterr().err
+    assert 'breaks.py", line 1' in stderr
+    assert stderr.count("File ") == 1
 
 
 @pytest.mark.parametrize(
-    ("place", "words"),
+    ("target", "message"),
     [
-        ("schemeless:app", "schemeless.py:2, `app = EchoMQ()`: ECHOMQ_URL='localhost:6379' is not possible: "),
-        ("misdeclared:app", "misdeclared.py:4, `@app.task(retries=3)`: a task has no option `retries`: "),
+        ("schemeless:app", "schemeless.py:2, `app = EchoMQ()`: ECHOMQ_URL must be"),
+        ("misdeclared:app", "misdeclared.py:4, `@app.task(retries=3)`: "),
     ],
 )
-def test_what_echomq_finds_in_the_module_is_a_sentence_with_the_line_and_no_traceback(
-    place: str, words: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_validation_error_shows_source_line_instead_of_traceback(
+    target: str, message: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ECHOMQ_URL", "localhost:6379")
     with pytest.raises(InvalidAppError) as caught:
-        load_app(place)
-    assert "importing it failed at " in str(caught.value)
-    assert words in str(caught.value)
+        load_app(target)
+    assert "import failed at " in str(caught.value)
+    assert message in str(caught.value)
     assert capsys.readouterr().err == ""
 
 
-def test_a_queue_of_no_task_is_refused() -> None:
+def test_rejects_queue_without_tasks() -> None:
     app = load_app("good:app")
     check_queues(app, ["mail"])
-    with pytest.raises(InvalidOptionError, match=r"allowed is the queues of its tasks, mail \(did you mean mail\?\)"):
+    with pytest.raises(ValidationError, match=r"\(did you mean mail\?\); available: mail"):
         check_queues(app, ["mial"])

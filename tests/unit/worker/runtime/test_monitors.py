@@ -1,90 +1,61 @@
-"""When a process ends by itself, with a worker that only says how it stands."""
+"""The monitors that stop a worker, tested against a mock worker."""
 
 import asyncio
-from collections.abc import Sequence
-from typing import Any, cast
+from unittest import mock
 
 import pytest
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.worker import Worker as TaskWorker
-from echomq.worker.runtime.exit import ExitReason, WorkerExitCode
+from echomq.worker.runtime.exit import REASON_IDLE, REASON_SIGNAL, ExitReason, WorkerExitCode
+from echomq.worker.runtime.health import HealthMonitor
 from echomq.worker.runtime.monitors import enforce_memory_limit, run_monitors, stop_when_idle
 from echomq.worker.stats import ConsumerHealth
 
 
-class Worker:
-    """Says what it is told to say, and counts what it is asked."""
-
-    def __init__(self) -> None:
-        self.stands: list[ConsumerHealth] = []
-        self.stops = 0
-        self.looks = asyncio.Semaphore(0)
-
-    @property
-    def is_stopping(self) -> bool:
-        return self.stops > 0
-
-    def vitals(self) -> Sequence[ConsumerHealth]:
-        self.looks.release()
-        return self.stands
-
-    def stop(self) -> None:
-        self.stops += 1
-
-    async def looked_at(self, times: int) -> None:
-        async with asyncio.timeout(60):
-            for _ in range(times):
-                await self.looks.acquire()
-
-
-def stands(*, answered_ms: int, is_idle: bool = True) -> ConsumerHealth:
+def consumer(fetched_at_ms: int, *, is_idle: bool = True) -> ConsumerHealth:
     return ConsumerHealth(
-        queue="mail", last_fetch_ms=0, last_successful_fetch_ms=answered_ms, has_capacity=True, is_idle=is_idle
+        queue="mail", last_fetch_ms=0, last_successful_fetch_ms=fetched_at_ms, has_capacity=True, is_idle=is_idle
     )
 
 
-def made() -> tuple[Worker, TaskWorker, ExitReason]:
-    worker = Worker()
-    return worker, cast("TaskWorker", worker), ExitReason(cast("TaskWorker", worker))
+async def test_burst_ends_only_after_empty_fetch_on_every_idle_queue() -> None:
+    past_ms = SYSTEM_CLOCK.monotonic_ms() - 1
+    future_ms = past_ms + 3_600_000
+    not_started: list[ConsumerHealth] = []
+    stale_fetch = [consumer(past_ms), consumer(future_ms)]
+    still_busy = [consumer(future_ms), consumer(future_ms, is_idle=False)]
+    drained = [consumer(future_ms), consumer(future_ms)]
+    samples = [not_started] * 3 + [stale_fetch] * 3 + [still_busy] * 3 + [drained] * 2
+    worker = mock.Mock(is_stopping=False)
+    worker.health.side_effect = samples
+    reason = ExitReason(worker)
+
+    await stop_when_idle(worker, reason, HealthMonitor(mock.Mock(), worker, stall_ms=1))
+
+    assert worker.health.call_count == len(samples)
+    worker.stop.assert_called_once()
+    assert (reason.message, reason.code) == (REASON_IDLE, WorkerExitCode.OK)
 
 
-async def test_a_burst_ends_only_when_an_ask_sent_since_all_ended_brought_nothing() -> None:
-    worker, as_worker, ending = made()
-    before_ms = SYSTEM_CLOCK.monotonic_ms()
-    later_ms = before_ms + 3_600_000
-    async with run_monitors(ending, [stop_when_idle(as_worker, ending, stall_ms=1)]):
-        await worker.looked_at(3)  # nothing has begun
-        worker.stands = [stands(answered_ms=before_ms - 1), stands(answered_ms=later_ms)]
-        await worker.looked_at(5)  # one of the answers is older than the rest
-        worker.stands = [stands(answered_ms=later_ms), stands(answered_ms=later_ms, is_idle=False)]
-        await worker.looked_at(5)  # one is at work
-        assert worker.stops == 0
-        worker.stands = [stands(answered_ms=later_ms), stands(answered_ms=later_ms)]
-        async with asyncio.timeout(60):
-            while not worker.stops:
-                await worker.looks.acquire()
-                await asyncio.sleep(0)
-    assert (ending.message, ending.code) == ("nothing is left to do", WorkerExitCode.OK)
+async def test_memory_limit_does_not_escalate_ongoing_shutdown() -> None:
+    worker = mock.Mock(is_stopping=True)
+    reason = ExitReason(worker)
+
+    await enforce_memory_limit(1, reason)
+
+    worker.stop.assert_not_called()
+    assert (reason.message, reason.code) == (REASON_SIGNAL, WorkerExitCode.OK)
 
 
-async def test_a_limit_that_is_met_while_it_stops_already_does_not_hurry_it() -> None:
-    worker, _, ending = made()
-    worker.stop()
-    await enforce_memory_limit(1, ending)
-    assert (worker.stops, ending.message, ending.code) == (1, "told to", WorkerExitCode.OK)
+async def test_crashed_monitor_stops_worker(caplog: pytest.LogCaptureFixture) -> None:
+    stopped = asyncio.Event()
+    reason = ExitReason(mock.Mock(is_stopping=False, stop=stopped.set))
 
-
-async def test_a_part_that_fails_ends_the_process_and_says_so(caplog: pytest.LogCaptureFixture) -> None:
-    worker, _, ending = made()
-    failed = asyncio.Event()
-
-    async def fails() -> Any:
-        failed.set()
+    async def crash() -> None:
         raise ZeroDivisionError
 
-    async with run_monitors(ending, [fails()]):
-        await failed.wait()
-        await asyncio.sleep(0)
-    assert (worker.stops, ending.code) == (1, WorkerExitCode.FAILED)
-    assert "a part of the process failed" in caplog.text
+    async with run_monitors(reason, [crash()]):
+        await stopped.wait()
+
+    assert reason.code is WorkerExitCode.FAILED
+    assert "ZeroDivisionError" in caplog.text

@@ -1,0 +1,108 @@
+"""Helpers for declaring commands and turning their exceptions into exit codes."""
+
+import functools
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from types import FrameType
+from typing import NoReturn, TypeVar
+
+import typer
+
+from echomq.cli.exit_codes import CommandError, ExitCode
+from echomq.cli.output import discard_stdout, notice
+from echomq.errors import EchoMQError, OutcomeUnknownError, ValidationError
+from echomq.protocol.ids import JobId
+
+__all__ = ["command", "command_group", "format_examples", "run_command", "suggest_idempotent_retry"]
+
+
+F = TypeVar("F", bound=Callable[..., int | None])
+
+
+class _Terminated(BaseException):
+    """The SIGTERM counterpart of `KeyboardInterrupt`."""
+
+
+def command_group(name: str, help_text: str) -> typer.Typer:
+    """Create a group of subcommands, such as `echomq job`."""
+    return typer.Typer(name=name, help=help_text, no_args_is_help=True, rich_markup_mode=None, add_completion=False)
+
+
+def command(group: typer.Typer, name: str | None = None, *, examples: Sequence[str]) -> Callable[[F], F]:
+    """Register a function as a command that is executed through `run_command`.
+
+    Args:
+        group: The group to add the command to.
+        name: The command name. Defaults to the function name.
+        examples: Command lines to show at the end of the help.
+    """
+
+    def register(function: F) -> F:
+        @functools.wraps(function)
+        def invoke(**arguments: object) -> NoReturn:
+            raise typer.Exit(run_command(lambda: function(**arguments)))
+
+        group.command(name, epilog=format_examples(examples))(invoke)
+        return function
+
+    return register
+
+
+def format_examples(lines: Sequence[str]) -> str:
+    """Format command lines as a help epilog."""
+    # The \b marker stops Click from rewrapping the paragraph.
+    return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
+
+
+def run_command(function: Callable[[], int | None]) -> int:
+    """Call a function and return its exit code, where None means success.
+
+    Expected errors are printed without a traceback. Anything else is a bug and propagates.
+    """
+    try:
+        with _raise_on_sigterm():
+            return function() or ExitCode.OK
+    except CommandError as error:
+        message, code = str(error), error.code
+    except ValidationError as error:
+        message, code = str(error), ExitCode.USAGE
+    except BrokenPipeError:
+        discard_stdout()
+        return ExitCode.BROKEN_PIPE
+    except (EchoMQError, OSError) as error:
+        message, code = str(error), ExitCode.FAILED
+    except KeyboardInterrupt:
+        message, code = "interrupted", ExitCode.INTERRUPTED
+    except _Terminated:
+        message, code = "terminated", ExitCode.TERMINATED
+    notice(message)
+    return code
+
+
+@contextmanager
+def _raise_on_sigterm() -> Iterator[None]:
+    """Turn SIGTERM into an exception so that cleanup code runs."""
+
+    def handler(signum: int, frame: FrameType | None) -> None:
+        raise _Terminated
+
+    previous = signal.signal(signal.SIGTERM, handler)
+    try:
+        yield
+    finally:
+        if signal.getsignal(signal.SIGTERM) is handler:  # The worker installs its own, which must stay in place.
+            signal.signal(signal.SIGTERM, previous)
+
+
+@contextmanager
+def suggest_idempotent_retry(job_id: JobId) -> Iterator[None]:
+    """Report the job id if the reply to an enqueue is lost, since a rerun would otherwise generate a new one."""
+    try:
+        yield
+    except OutcomeUnknownError as error:
+        raise CommandError(
+            f"the job may or may not have been enqueued: {error.reason}."
+            f" Rerun the command with `--id {job_id}` to retry without creating a duplicate",
+            ExitCode.FAILED,
+        ) from error

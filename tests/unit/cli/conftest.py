@@ -1,0 +1,27 @@
+"""Fixtures that point the CLI commands at an in-memory server."""
+
+import contextlib
+
+import pytest
+
+from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.lanes import SyncLanes
+from tests.unit.cli.helpers import FakeApp
+
+
+@pytest.fixture
+def app(monkeypatch: pytest.MonkeyPatch) -> FakeApp:
+    fake = FakeApp()
+    for module in ("job", "lane", "queue", "schedule"):
+        monkeypatch.setattr(f"echomq.cli.commands.{module}.EchoMQ", lambda _url: contextlib.nullcontext(fake))
+    return fake
+
+
+@pytest.fixture
+def jobs(app: FakeApp) -> SyncJobs:
+    return app.jobs_sync("mail")
+
+
+@pytest.fixture
+def lanes(app: FakeApp) -> SyncLanes:
+    return app.lanes_sync("mail")

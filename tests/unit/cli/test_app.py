@@ -1,0 +1,166 @@
+"""Conventions that all commands follow, and the mapping from errors to exit codes."""
+
+import signal
+import tomllib
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from echomq.cli import main
+from echomq.cli.base import run_command
+from echomq.cli.exit_codes import ExitCode
+from echomq.errors import DisconnectedError, InvalidOptionError
+from echomq.worker.options import WorkerOptions
+from tests.support.cli import ROOT_COMMAND, cli
+
+
+def walk(path: str, node: Any) -> Iterator[tuple[str, Any]]:
+    if subcommands := getattr(node, "commands", None):
+        for name, subcommand in subcommands.items():
+            yield from walk(f"{path} {name}", subcommand)
+    else:
+        yield path, node
+
+
+COMMANDS = dict(walk("echomq", ROOT_COMMAND))
+
+
+def test_command_list() -> None:
+    assert set(COMMANDS) == {
+        *(f"echomq {name}" for name in ("demo", "doctor", "server", "version", "worker", "module path")),
+        *(
+            f"echomq queue {name}"
+            for name in ("list", "counts", "pause", "resume", "concurrency", "drain", "obliterate")
+        ),
+        *(f"echomq job {name}" for name in ("add", "show", "state", "logs", "list", "cancel", "remove", "retry")),
+        *(f"echomq schedule {name}" for name in ("list", "show", "next", "add", "pause", "resume", "run", "remove")),
+        *(f"echomq lane {name}" for name in ("list", "show", "pause", "resume", "limit", "weight", "move", "drain")),
+    }
+
+
+@pytest.mark.parametrize("path", COMMANDS)
+def test_help_ends_with_two_examples(path: str) -> None:
+    *heading, first, second = COMMANDS[path].epilog.splitlines()
+    assert heading == ["\b", "Examples:"]
+    assert all(example.strip().startswith(path) for example in (first, second))
+
+
+@pytest.mark.parametrize("path", COMMANDS)
+def test_every_option_has_matching_environment_variable(path: str) -> None:
+    for parameter in COMMANDS[path].params:
+        flag = parameter.opts[0]
+        if flag.startswith("--") and not parameter.hidden:
+            assert parameter.envvar == "ECHOMQ_" + flag[2:].replace("-", "_").upper()
+
+
+@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - {"echomq server", "echomq worker"}))
+def test_supports_json_output(path: str) -> None:
+    assert any("--json" in parameter.opts for parameter in COMMANDS[path].params)
+
+
+@pytest.mark.parametrize("missing", [["rich"], ["typer", "rich"]])
+def test_missing_extra_lists_packages_to_install(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], missing: list[str]
+) -> None:
+    monkeypatch.setattr(main, "find_spec", lambda name: None if name in missing else object())
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text("utf-8"))["project"]
+
+    with pytest.raises(SystemExit) as exit_info:
+        main.run()
+
+    assert exit_info.value.code == ExitCode.FAILED
+    problem, _, packages = capsys.readouterr().err.partition("pip install ")
+    assert f"missing: {', '.join(missing)}" in problem
+    assert set(packages.split()) == {
+        requirement.partition(">=")[0] for requirement in project["optional-dependencies"]["cli"]
+    }
+
+
+def test_version_lists_dependencies_without_connecting() -> None:
+    versions = cli("version --json", ECHOMQ_URL="unix:///nonexistent").data
+    for name in ("echomq", "hiredis", "msgspec", "typer", "rich"):
+        assert versions[name] == metadata.version(name)
+
+
+def test_module_path() -> None:
+    with mock.patch("echomq.cli.commands.info.module_path", return_value=Path("/lib/emq.so")):
+        assert cli("module path").stdout == "/lib/emq.so\n"
+        assert cli("module path --json").data == {"path": "/lib/emq.so"}
+    with mock.patch("echomq.cli.commands.info.module_path", return_value=None):
+        assert "C compiler" in cli("module path", code=ExitCode.PRECONDITION_FAILED).stderr
+
+
+@pytest.mark.parametrize(
+    ("flags", "options"),
+    [
+        ("", WorkerOptions()),
+        (
+            "--max-attempts 5 --cpu-processes 2 --purge-dead 86400 --shutdown-timeout 0.5 --lease 7 --concurrency 3",
+            WorkerOptions(
+                max_attempts=5, cpu_processes=2, purge_dead_after=86_400, shutdown_timeout=0.5, lease=7, concurrency=3
+            ),
+        ),
+    ],
+)
+def test_worker_flags_map_to_options(flags: str, options: WorkerOptions) -> None:
+    with mock.patch("echomq.cli.commands.worker.run_process", return_value=0) as run, mock.patch("signal.signal"):
+        cli(f"worker tasks:app {flags}")
+    assert run.call_args.args[0].options == options
+
+
+@pytest.mark.usefixtures("app")
+@pytest.mark.parametrize(
+    ("command_line", "message"),
+    [
+        ("queue counts a{b}", "queue name"),
+        ("queue concurrency mail 0", "got 0"),
+        ("queue burn mail", "No such command"),
+        ("job show mail JOB1", "JOB1"),
+        ("job retry mail", "either a job id or --all"),
+        ("job add mail x --lane {x}", "lane name"),
+        ("lane limit mail acme many", "'none' or an integer"),
+        ("schedule add mail s", "either --every or --cron"),
+        ("schedule add mail s --every soon", "a duration"),
+        ("schedule add mail 'a b' --every 5m", "schedule name"),
+        ("schedule next mail s --after soon", "a timestamp"),
+        ("worker jobs:app --url valkey://host", "set ECHOMQ_URL"),
+        ("worker --url=valkey://host", "set ECHOMQ_URL"),
+        ("doctor --url https://x", "https"),
+        ("doctor --url valkey://h:notaport", "port"),
+        ("doctor --queue 'a b'", "queue name"),
+    ],
+)
+def test_usage_errors(command_line: str, message: str) -> None:
+    result = cli(command_line, code=ExitCode.USAGE)
+    assert message in result.stderr
+    assert result.stdout == ""
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (DisconnectedError("connection lost"), ExitCode.FAILED),
+        (InvalidOptionError("limit", 0, "positive"), ExitCode.USAGE),
+        (PermissionError(13, "Permission denied", "/x"), ExitCode.FAILED),
+        (KeyboardInterrupt("interrupted"), ExitCode.INTERRUPTED),
+    ],
+)
+def test_expected_error_becomes_message_and_exit_code(
+    capsys: pytest.CaptureFixture[str], error: BaseException, code: ExitCode
+) -> None:
+    assert run_command(mock.Mock(side_effect=error)) == code
+    assert capsys.readouterr().err == f"echomq: {error}\n"
+
+
+def test_sigterm_becomes_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command(lambda: signal.raise_signal(signal.SIGTERM)) == ExitCode.TERMINATED
+    assert capsys.readouterr().err == "echomq: terminated\n"
+
+
+def test_unexpected_error_propagates() -> None:
+    with pytest.raises(ZeroDivisionError):
+        run_command(lambda: 1 // 0)

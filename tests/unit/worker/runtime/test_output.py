@@ -1,0 +1,79 @@
+"""The log formatters and the exit report."""
+
+import json
+import logging
+
+from echomq.protocol.ids import JobId
+from echomq.worker.log import JobLogFilter
+from echomq.worker.runtime.exit import ExitReport, format_exit_report
+from echomq.worker.runtime.log_config import JsonLogFormatter, TextLogFormatter
+from echomq.worker.shutdown import ShutdownReport
+from echomq.worker.stats import WorkerStats
+
+JOB_ID = JobId.parse("JOB0SVs1BVmH5s")
+
+
+def format_record(formatter: logging.Formatter, message: str, **attributes: object) -> str:
+    record = logging.makeLogRecord({"name": "shop", "levelname": "WARNING", "msg": message, **attributes})
+    JobLogFilter().filter(record)
+    return formatter.format(record)
+
+
+def test_record_outside_job_has_no_job_fields() -> None:
+    assert format_record(TextLogFormatter(), "hello %s", args=("you",)).endswith(" WARNING shop hello you")
+    assert set(json.loads(format_record(JsonLogFormatter(), "hello"))) == {
+        "timestamp",
+        "levelname",
+        "name",
+        "message",
+        "process",
+    }
+
+
+def test_text_appends_job_fields_except_to_job_events() -> None:
+    assert format_record(TextLogFormatter(), "hello", task="greet", job_id="X").endswith(" hello [task=greet job_id=X]")
+    assert format_record(TextLogFormatter(), "hello", name="echomq.worker", event="dead", job_id="X").endswith(" hello")
+
+
+def test_json_keeps_structured_extras() -> None:
+    data = json.loads(format_record(JsonLogFormatter(), "hello", user={"ids": [1]}, ratio=float("nan"), job_id=JOB_ID))
+    assert (data["user"], data["ratio"], data["job_id"]) == ({"ids": [1]}, None, str(JOB_ID))
+
+
+def test_json_survives_unserializable_values() -> None:
+    class Unprintable:
+        def __str__(self) -> str:
+            raise RuntimeError
+
+    line = format_record(
+        JsonLogFormatter(), "a\nb \udcff", job_id="mine", size=2**70, value=Unprintable(), long="x" * 20_000
+    )
+
+    assert "\n" not in line
+    data = json.loads(line)
+    assert (data["message"], data["job_id"], data["size"]) == ("a\nb \\udcff", "mine", str(2**70))
+    assert "Unprintable" in data["value"]
+    assert len(data["long"]) == 10_000
+
+
+def test_exit_reports_add_up() -> None:
+    first = ExitReport.from_shutdown("test", ShutdownReport(completed=(JOB_ID,)), WorkerStats(completed=3))
+    total = first + ExitReport.from_shutdown(
+        "test", ShutdownReport(abandoned=(JOB_ID,)), WorkerStats(completed=4, dead=1)
+    )
+
+    assert format_exit_report(total, json=False) == [
+        "Worker stopped (test): 7 completed, 0 retried, 1 dead",
+        f"  completed at shutdown: {JOB_ID}",
+        f"  abandoned at shutdown: {JOB_ID}",
+    ]
+    (data,) = map(json.loads, format_exit_report(total, json=True))
+    assert (data["reason"], data["jobs"]["completed"], data["counts"]["completed"]) == ("test", [str(JOB_ID)], 7)
+    assert first.is_clean
+    assert not total.is_clean
+
+
+def test_exit_report_lists_killed_processes() -> None:
+    report = ExitReport(killed=[41]) + ExitReport(killed=[42])
+    assert format_exit_report(report, json=False)[-1].endswith(": 41 42")
+    assert not report.is_clean
