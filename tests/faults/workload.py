@@ -99,7 +99,7 @@ class Workload:
             self._record_leases(taken.jobs)
         raise AssertionError(f"never completed: {self.enqueued - self.completed.keys()}")
 
-    # --- steps ------------------------------------------------------------------------------------------------------
+    # Steps
 
     def _new_job_id(self) -> JobId:
         job = make_job_id(len(self.enqueued) + 1)

@@ -93,7 +93,7 @@ class Simulation:
         """A random connector, using either the module or Lua."""
         return self.random.choice(self.clients)
 
-    # --- workers ----------------------------------------------------------------------------------------------------
+    # Workers
 
     def add_worker(self, *, uses_blpop: bool) -> None:
         taker = self.stack.enter_context(closing(BlockingTaker(self.server.unix_path)))
@@ -154,7 +154,7 @@ class Simulation:
         if not taken.ids or self.random.random() < 0.5:
             self._fetch(worker)
 
-    # --- between steps ----------------------------------------------------------------------------------------------
+    # Between steps
 
     def process_replies(self) -> None:
         """Process replies until none are left, then check the invariants."""
@@ -199,7 +199,7 @@ class Simulation:
         is_full = limit is not None and int(cast("bytes", in_flight or b"0")) >= int(cast("bytes", limit))
         return bool(execute("ZCARD", keys.lane(lane))) and not execute("SISMEMBER", keys.paused, lane) and not is_full
 
-    # --- steps ------------------------------------------------------------------------------------------------------
+    # Steps
 
     def step(self) -> None:
         """Run one random action."""

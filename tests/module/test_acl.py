@@ -152,7 +152,7 @@ def test_user_with_whole_queue_access_is_allowed(
     assert queue_state(body.dump(), MINE).keys() == after.keys()
 
 
-@pytest.mark.parametrize("user", ["part", pytest.param("most", marks=needs("prefix_rights"))])
+@pytest.mark.parametrize("user", ["part", pytest.param("most", marks=needs("prefix_acl"))])
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
 def test_user_with_partial_access_gets_noperm(server: RealServer, body: ModuleBody, sample: Sample, user: str) -> None:
     call, _, before = load_both_queues(body, sample)
@@ -175,7 +175,7 @@ def test_connector_falls_back_to_lua_with_partial_access(server: RealServer, bod
     assert verdict.job_id == J1
 
 
-@pytest.mark.parametrize("by", [pytest.param("command", marks=needs("prefix_rights")), "script"])
+@pytest.mark.parametrize("by", [pytest.param("command", marks=needs("prefix_acl")), "script"])
 def test_claim_requires_base_key_but_enqueue_does_not(server: RealServer, body: ModuleBody, by: str) -> None:
     with connect_as(server, "bare") as connection:
         calls: list[Call[object]] = [enqueue(MINE, J1, b"x"), claim(MINE, lease_ms=HOUR)]
@@ -274,7 +274,7 @@ def blocked_guest(server: RealServer, admin: RawConnection) -> Iterator[RawConne
         admin.execute("ACL", "DELUSER", "guest")
 
 
-@needs("database_rights")
+@needs("database_acl")
 def test_blocked_user_limited_to_current_database_is_served(server: RealServer, body: ModuleBody) -> None:
     admin = body.connection
     with blocked_guest(server, admin) as connection:
@@ -290,7 +290,7 @@ def test_blocked_user_limited_to_current_database_is_served(server: RealServer, 
         "resetkeys",
         "-emq.take",
         "nocommands",
-        pytest.param("resetdbs db=0", marks=needs("database_rights")),
+        pytest.param("resetdbs db=0", marks=needs("database_acl")),
     ],
 )
 def test_revoked_permissions_unblock_with_noperm(server: RealServer, body: ModuleBody, rules: str) -> None:

@@ -186,7 +186,7 @@ def test_documented_log_messages_are_harmless(server: RealServer, obstacle: str)
         server.stop()
     log = (server.directory / "server.log").read_text(encoding="utf-8")
     assert (LOAD_MESSAGE in log) == has_feature("module_categories")
-    unloads_on_shutdown = has_feature("prefix_rights")
+    unloads_on_shutdown = has_feature("prefix_acl")
     logged = [name for name, text in SHUTDOWN_MESSAGES.items() if text in log]
     assert logged == ([obstacle] if unloads_on_shutdown else [])
     assert re.search("ready to exit, bye bye", log)

@@ -41,7 +41,7 @@ def test_requires_commands_it_calls_or_replicates(module: str, command: str) -> 
 
 
 def test_requires_ping_on_older_servers(module: str) -> None:
-    assert loads_without(module, "PING") == has_feature("prefix_rights")
+    assert loads_without(module, "PING") == has_feature("prefix_acl")
 
 
 def test_requires_exists_in_cluster(module: str) -> None:

@@ -45,7 +45,7 @@ def test_partial_key_pattern_passes_without_prefix_check(server: RealServer, con
     assert connection.execute("ACL", "SETUSER", "most", "on", "nopass", "+@all", *patterns) == b"OK"
     with RawConnection(server.unix_path) as restricted:
         assert restricted.execute("AUTH", "most", "x") == b"OK"
-        assert isinstance(restricted.execute(*COMMAND), ErrorReply) == has_feature("prefix_rights")
+        assert isinstance(restricted.execute(*COMMAND), ErrorReply) == has_feature("prefix_acl")
 
 
 def test_transaction_shares_clock_except_on_redis_7_0(connection: RawConnection) -> None:

@@ -93,7 +93,7 @@ class BlockingTaker:
         self.connection.send([(request or TakeRequest()).command(keys)])
 
     def has_reply(self) -> bool:
-        """Return whether a reply has arrived. Run a command on another connection first, so the server has flushed it."""
+        """Return whether a reply has arrived. Run a command on another connection first to flush replies."""
         return self.connection.has_reply()
 
     def receive(self) -> TakeReply:

@@ -46,8 +46,8 @@ FEATURES: Final = {
     "field_ttl": Feature("hash field expiration (HPEXPIRE)", {"Valkey": (9, 0), "Redis": (7, 4)}),
     "no_touch": Feature("CLIENT NO-TOUCH", {"Valkey": (7, 2), "Redis": (7, 2)}),
     "module_categories": Feature("ACL categories for module commands (@write)", {"Valkey": (7, 2), "Redis": (7, 2)}),
-    "database_rights": Feature("per-database ACL permissions (ACL SETUSER … db=0)", {"Valkey": (9, 1)}),
-    "prefix_rights": Feature("ACL checks for key prefixes", {"Valkey": (9, 1)}),
+    "database_acl": Feature("per-database ACL permissions (ACL SETUSER … db=0)", {"Valkey": (9, 1)}),
+    "prefix_acl": Feature("ACL checks for key prefixes", {"Valkey": (9, 1)}),
 }
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import platformdirs
 import pytest
 
-from echomq import EchoMQ
+from echomq.client.connections import ServerAddress
 from echomq.embedded.paths import MAX_SOCKET_PATH_BYTES, ServerPaths, default_state_dir, private_dir_error, socket_url
 from echomq.errors import EmbeddedServerError, EmbeddedUnavailableError
 
@@ -26,9 +26,7 @@ def test_default_state_dir_requires_embedded_extra(monkeypatch: pytest.MonkeyPat
     monkeypatch.setitem(sys.modules, "platformdirs", None)
     with pytest.raises(EmbeddedUnavailableError, match="pip install"):
         default_state_dir({})
-    monkeypatch.delenv("ECHOMQ_HOME", raising=False)
-    monkeypatch.delenv("ECHOMQ_URL", raising=False)
-    assert "embedded server" in repr(EchoMQ())
+    assert str(ServerAddress(None, home=None, environ={})) == "the embedded server"
 
 
 def test_socket_url_is_percent_encoded() -> None:
