@@ -1,17 +1,12 @@
-"""Hears who wishes that a running job ends, and has it ended.
+"""Delivers cancellation requests from clients to the jobs that this worker holds.
 
-One subscription serves all queues of a worker. A message says which job; what was published while nobody listened, at
-the start and after a lost link, is asked for by `revisit` of all that runs. Where messages cannot be had (a server with
-RESP2 only, a user without the right to the channel) that is asked again and again instead, while something runs.
-
-A message may be here before the answer that brought its job: one that is not known yet is looked for a few times more.
-And it may cross the ending of a run that put its job off: that job is made ready, so that its next claim buries it.
+One pub/sub connection serves all of the worker's queues. The listener polls once after each reconnect for requests that
+it missed. If pub/sub is unavailable (RESP2, or no ACL permission for the channel), it polls periodically.
 """
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Final, Protocol
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
 
 import msgspec
 
@@ -22,144 +17,132 @@ from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import AttemptInfo
+from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
 from echomq.worker.outcome import is_cancellation
 from echomq.worker.service import Service, is_fatal
 
-__all__ = ["CancellationListener", "CancellationTracker", "_Cancellable"]
+__all__ = ["CancellationListener", "CancellationTracker"]
 
 _CHECK_INTERVAL_MS: Final = 1_000
 _POLL_INTERVAL_MS: Final = 5_000
+_PUBSUB_RETRY_INTERVAL_S: Final = 60
 _STOP_TIMEOUT_MS: Final = 1_000
 _RECHECK_DELAYS_S: Final = (0.05, 0.5, 2.0)
 _MAX_PENDING: Final = 10_000
 
 
-class _Cancellable(Protocol):
-    """Who runs jobs."""
-
-    @property
-    def running(self) -> Mapping[ActiveJob, None]:
-        """What runs now."""
-        ...
-
-    @property
-    def waiting(self) -> Mapping[ActiveJob, None]:
-        """What waits for a slot."""
-        ...
-
-    def handle_cancellation(self, hold: ActiveJob, reason: str) -> None:
-        """End a run, or what waits, since somebody wishes it."""
-        ...
-
-
-class _Event(msgspec.Struct):
+class _CancelMessage(msgspec.Struct):
     event: str
     job: str
     reason: str = ""
 
 
-_read: Final = msgspec.json.Decoder(_Event).decode
+_decode_message: Final = msgspec.json.Decoder(_CancelMessage).decode
 
 
 class CancellationTracker:
-    """The wishes about the running jobs of one queue. `put_off` has the last jobs that this worker has scheduled."""
+    """Matches cancellation requests to the jobs of one queue.
 
-    def __init__(self, jobs: AsyncJobs, runner: _Cancellable, put_off: Iterable[JobId] = ()) -> None:
-        self._put_off = put_off
+    It handles two races. A request can arrive before the fetch reply that delivers its job, so unmatched requests
+    are checked again a few times. A request can also arrive just after its job was retried or deferred. Such a job
+    is found in `recently_scheduled` and promoted, so that its next claim dead-letters it without the delay.
+    """
+
+    def __init__(self, jobs: AsyncJobs, executor: Executor, recently_scheduled: Iterable[JobId] = ()) -> None:
         self._jobs = jobs
-        self._runner = runner
+        self._executor = executor
+        self._recently_scheduled = recently_scheduled
         self._loop = asyncio.get_running_loop()
-        self._fresh: dict[JobId, str] = {}
+        self._new_requests: dict[JobId, str] = {}
         self._missed: set[JobId] = set()
-        self._waiting = 0
+        self._pending_count = 0
 
     @property
     def channel(self) -> bytes:
-        """Where they are published."""
+        """The queue's cancellation channel."""
         return self._jobs.keys.cancels
 
     @property
     def has_missed(self) -> bool:
-        """Whether there is something to follow up."""
+        """Whether `promote_missed` has work to do."""
         return bool(self._missed)
 
     def handle_message(self, payload: bytes) -> None:
-        """Take a message. One that is of somebody else's making is passed over."""
+        """Queue a published request. Requests that arrive together are applied in one pass over the jobs."""
         try:
-            event = _read(payload)
-            job = JobId.parse(event.job)
+            message = _decode_message(payload)
+            job_id = JobId.parse(message.job)
         except (msgspec.MsgspecError, EchoMQError) as error:
-            LOG.debug("queue %s: a message of %r is no wish: %s", self._jobs.queue, self.channel, error)
+            LOG.debug("queue %s: ignoring a malformed cancellation message: %s", self._jobs.queue, error)
             return
-        if event.event != "cancel" or job in self._fresh:
+        if message.event != "cancel" or job_id in self._new_requests:
             return
-        if self._waiting >= _MAX_PENDING:
-            LOG.warning("queue %s: so many jobs are cancelled at once that %s is passed over", self._jobs.queue, job)
+        if self._pending_count >= _MAX_PENDING:
+            LOG.warning("queue %s: too many pending cancellations, ignoring the one for %s", self._jobs.queue, job_id)
             return
-        self._waiting += 1
-        self._fresh[job] = event.reason
-        if len(self._fresh) == 1:
-            self._loop.call_soon(self._apply_fresh)
+        self._pending_count += 1
+        self._new_requests[job_id] = message.reason
+        if len(self._new_requests) == 1:
+            self._loop.call_soon(self._apply_new_requests)
 
     async def poll(self) -> None:
-        """Ask about all that runs or waits. Raises what a call can raise."""
-        holds = [hold for hold in self._held() if not hold.is_resolved]
-        if not holds:
+        """Query the server for cancellation requests for all running and waiting jobs."""
+        jobs = self._unresolved_jobs()
+        if not jobs:
             return
-        answers = await self._jobs.get_attempt_info([hold.job_id for hold in holds])
-        for hold, answer in zip(holds, answers, strict=True):
-            if isinstance(answer, AttemptInfo) and answer.cancel_reason is not None:
-                self._end(hold, answer.cancel_reason)
+        verdicts = await self._jobs.get_attempt_info([job.job_id for job in jobs])
+        for job, verdict in zip(jobs, verdicts, strict=True):
+            if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None:
+                self._cancel(job, verdict.cancel_reason)
 
     async def promote_missed(self) -> None:
-        """Make those ready that were put off although they are to end. Raises what a call can raise."""
+        """Promote jobs that were retried or deferred just before their cancellation request arrived."""
         if not self._missed:
             return
         missed, self._missed = self._missed, set()
-        for answer in await self._jobs.get_attempt_info(list(missed)):
-            if isinstance(answer, AttemptInfo) and answer.cancel_reason is not None:
-                await self._jobs.promote_now(answer.job_id)
+        for verdict in await self._jobs.get_attempt_info(list(missed)):
+            if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None:
+                await self._jobs.promote_now(verdict.job_id)
 
-    def _apply_fresh(self) -> None:
-        fresh, self._fresh = self._fresh, {}
-        self._apply(fresh, 0)
+    def _apply_new_requests(self) -> None:
+        requests, self._new_requests = self._new_requests, {}
+        self._apply(requests, 0)
 
-    def _apply(self, wished: dict[JobId, str], times: int) -> None:
-        """End what runs or waits of these. The others are looked for a few times more."""
-        self._waiting -= len(wished)
-        # A later attempt asks for itself as it begins, and may be of a job that was dead and retried since.
-        held = (hold for hold in self._held() if not hold.is_resolved and (not times or hold.token == 1))
-        found = [hold for hold in held if hold.job_id in wished]
-        for hold in found:
-            self._end(hold, wished[hold.job_id])
-        left = wished.keys() - {hold.job_id for hold in found}
-        self._missed |= left.intersection(self._put_off)
-        if left and times < len(_RECHECK_DELAYS_S):
-            self._waiting += len(left)
-            rest = {job: wished[job] for job in left}
-            self._loop.call_later(_RECHECK_DELAYS_S[times], self._apply, rest, times + 1)
+    def _apply(self, requests: dict[JobId, str], rechecks: int) -> None:
+        self._pending_count -= len(requests)
+        unmatched = dict(requests)
+        for job in self._unresolved_jobs():
+            # Rechecks apply only to first attempts. A later attempt checks for itself when it starts, and may be a
+            # manual retry to which the old request no longer applies.
+            if job.job_id in requests and (rechecks == 0 or job.token == 1):
+                self._cancel(job, requests[job.job_id])
+                unmatched.pop(job.job_id, None)
+        self._missed |= unmatched.keys() & self._recently_scheduled
+        if unmatched and rechecks < len(_RECHECK_DELAYS_S):
+            self._pending_count += len(unmatched)
+            self._loop.call_later(_RECHECK_DELAYS_S[rechecks], self._apply, unmatched, rechecks + 1)
 
-    def _held(self) -> Mapping[ActiveJob, None]:
-        return {**self._runner.running, **self._runner.waiting} if self._runner.waiting else self._runner.running
+    def _unresolved_jobs(self) -> list[ActiveJob]:
+        return [job for job in (*self._executor.running, *self._executor.waiting) if not job.is_resolved]
 
-    def _end(self, hold: ActiveJob, reason: str) -> None:
-        if hold in self._held() and not hold.is_resolved and not is_cancellation(hold.abort_reason or ""):
-            LOG.debug("queue %s: %r is told to end, since it is cancelled: %s", self._jobs.queue, hold, reason)
-            self._runner.handle_cancellation(hold, reason)
+    def _cancel(self, job: ActiveJob, reason: str) -> None:
+        if not job.is_resolved and not is_cancellation(job.abort_reason or ""):
+            LOG.debug("queue %s: cancelling %r: %s", self._jobs.queue, job, reason)
+            self._executor.handle_cancellation(job, reason)
 
 
 class CancellationListener(Service):
-    """Listens for all queues of a worker. `new_subscription` connects."""
+    """Subscribes to the cancellation channels of all trackers. Runs for the duration of an `async with` block."""
 
     def __init__(
-        self, wishes: Iterable[CancellationTracker], create_pubsub: Callable[[], Awaitable[AsyncPubSub]]
+        self, trackers: Iterable[CancellationTracker], create_pubsub: Callable[[], Awaitable[AsyncPubSub]]
     ) -> None:
-        super().__init__("cancels")
-        self._by_channel = {each.channel: each for each in wishes}
+        super().__init__("cancellation listener")
+        self._trackers = list(trackers)
         self._create_pubsub = create_pubsub
-        self._repeats = LogThrottle()
+        self._log_throttle = LogThrottle()
 
     async def __aenter__(self) -> None:
         self.start()
@@ -174,15 +157,15 @@ class CancellationListener(Service):
                 async with await self._create_pubsub() as pubsub:
                     await self._listen_until_stopped(pubsub)
             except (RequiresResp3Error, ServerError) as error:
-                self._tell("running jobs are asked about instead, since messages cannot be had", error)
-                await self._look_again_and_again()
+                self._log_error("Pub/sub is unavailable, polling for job cancellations instead", error)
+                await self._poll_temporarily()
             except EchoMQError as error:
                 if is_fatal(error):
-                    return  # the loops that cannot do without the link raise it
-                self._tell("nobody hears for now who wishes that jobs end", error)
+                    return  # The fetcher gets the same error and stops the worker.
+                self._log_error("Failed to subscribe to job cancellations, retrying", error)
                 await self._sleep(_CHECK_INTERVAL_MS)
-            except Exception:  # a bug must not end it in silence, nor take the worker down
-                LOG.exception("listening for wishes that jobs end has failed, and begins again")
+            except Exception:  # A bug here should be visible, but should not stop the worker.
+                LOG.exception("Unexpected error in the cancellation listener, restarting it")
                 await self._sleep(_POLL_INTERVAL_MS)
 
     async def _listen_until_stopped(self, pubsub: AsyncPubSub) -> None:
@@ -200,38 +183,40 @@ class CancellationListener(Service):
 
     async def _listen(self, pubsub: AsyncPubSub) -> None:
         """Stay subscribed, and poll after each reconnect for requests that were published in between."""
-        for channel, tracker in self._by_channel.items():
-            pubsub.add_handler(channel, tracker.handle_message)
+        for tracker in self._trackers:
+            pubsub.add_handler(tracker.channel, tracker.handle_message)
         disconnected = asyncio.Event()
         pubsub.add_disconnect_handler(disconnected.set)
         polled_generation = 0
         while True:
             disconnected.clear()
             generation = await pubsub.subscribe()
-            if generation != polled_generation and await self._ask(CancellationTracker.poll):
+            if generation != polled_generation and await self._for_each_tracker(CancellationTracker.poll):
                 polled_generation = generation
-            if any(tracker.has_missed for tracker in self._by_channel.values()):
-                await self._ask(CancellationTracker.promote_missed)
+            if any(tracker.has_missed for tracker in self._trackers):
+                await self._for_each_tracker(CancellationTracker.promote_missed)
             await wait_event(disconnected, _CHECK_INTERVAL_MS / 1000)
 
-    async def _look_again_and_again(self) -> None:
-        until_s = asyncio.get_running_loop().time() + 60  # then the server may have become another
-        while not self.is_stopping and asyncio.get_running_loop().time() < until_s:
-            await self._ask(CancellationTracker.poll)
+    async def _poll_temporarily(self) -> None:
+        """Poll until it is time to try pub/sub again, in case the server or its ACL has changed."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _PUBSUB_RETRY_INTERVAL_S
+        while not self.is_stopping and loop.time() < deadline:
+            await self._for_each_tracker(CancellationTracker.poll)
             await self._sleep(_POLL_INTERVAL_MS)
 
-    async def _ask(self, ask: Callable[[CancellationTracker], Awaitable[None]]) -> bool:
+    async def _for_each_tracker(self, operation: Callable[[CancellationTracker], Awaitable[None]]) -> bool:
+        """Run an operation on all trackers and return whether it succeeded. Only fatal errors are raised."""
         try:
-            for wishes in self._by_channel.values():
-                await ask(wishes)
+            for tracker in self._trackers:
+                await operation(tracker)
         except EchoMQError as error:
             if is_fatal(error):
                 raise
-            self._tell("whether running jobs are to end is asked again", error)
+            self._log_error("Failed to check for job cancellations", error)
             return False
-        self._repeats.reset()
+        self._log_throttle.reset()
         return True
 
-    def _tell(self, what: str, error: EchoMQError) -> None:
-        level = logging.WARNING if self._repeats.should_log(f"{type(error).__name__} {error}") else logging.DEBUG
-        LOG.log(level, "%s: %s", what, error)
+    def _log_error(self, message: str, error: EchoMQError) -> None:
+        LOG.log(self._log_throttle.level(error), "%s: %s", message, error)

@@ -1,53 +1,48 @@
+"""Tests for choosing the acknowledgement of a finished attempt."""
+
 import pytest
 
-from echomq import Backoff
 from echomq.protocol.records import Completion, Token
-from echomq.worker import WorkerOptions
+from echomq.tasks.retry import Backoff, RetryPolicy
 from echomq.worker.outcome import (
     AckAction,
-    Cancelled,
+    BuryAction,
+    DeferAction,
     DropAction,
-    Outcome,
-    Raised,
     ReleaseAction,
     RetryAction,
-    Returned,
+    RetryDefaults,
+    action_for_error,
     resolve_action,
 )
 from tests.support.fakes import FixedRandom
 from tests.unit.worker.helpers import make_active_job, make_job_id
 
-OPTIONS = WorkerOptions(max_attempts=4, result_ttl=60, backoff=Backoff(jitter=0.0))
+RETRY = RetryAction(1_000, 4, "boom")
+ACTIONS = [Completion(make_job_id(), Token(1), b"r", 60_000), RETRY, DeferAction(5), BuryAction("bad"), ReleaseAction()]
 
 
-@pytest.mark.parametrize(
-    ("outcome", "token", "is_cancelled", "expected"),
-    [
-        (Returned(b"r"), 1, False, Completion(make_job_id(), Token(1), b"r", 60_000)),
-        (Returned(None), 7, False, Completion(make_job_id(), Token(7), None, 60_000)),
-        (Returned(b"r"), 2, True, Completion(make_job_id(), Token(2), b"r", 60_000)),
-        (Raised("boom"), 1, False, RetryAction(1_000, 4, "boom")),
-        (Raised("boom"), 3, False, RetryAction(4_000, 4, "boom")),
-        (Raised("boom"), 99, False, RetryAction(900_000, 4, "boom")),
-        (Raised("boom"), 3, True, ReleaseAction()),
-        (Cancelled(), 3, True, ReleaseAction()),
-    ],
-)
-def test_each_outcome_has_its_call(outcome: Outcome, token: int, is_cancelled: bool, expected: AckAction) -> None:
-    attempt = make_active_job(token=token, deadline_ms=100)
-    attempt.cancelled_by_worker = is_cancelled
-    assert resolve_action(attempt, outcome, OPTIONS, FixedRandom(0.5), now_ms=99) == expected
+@pytest.mark.parametrize("action", ACTIONS)
+class TestResolveAction:
+    def test_keeps_action_while_lease_is_held(self, action: AckAction) -> None:
+        assert resolve_action(make_active_job(deadline_ms=100), action, now_ms=99) is action
+
+    def test_shutdown_turns_only_retries_into_releases(self, action: AckAction) -> None:
+        job = make_active_job(deadline_ms=100)
+        job.cancelled_by_worker = True
+        assert resolve_action(job, action, now_ms=99) == (ReleaseAction() if action is RETRY else action)
+
+    def test_lost_lease_drops_action(self, action: AckAction) -> None:
+        job = make_active_job(deadline_ms=100)
+        job.lost_reason = "claimed again"
+        assert resolve_action(job, action, now_ms=99) == DropAction("claimed again")
+
+    def test_expired_lease_drops_action(self, action: AckAction) -> None:
+        assert isinstance(resolve_action(make_active_job(deadline_ms=100), action, now_ms=100), DropAction)
 
 
-@pytest.mark.parametrize("outcome", [Returned(b"r"), Raised("boom"), Cancelled()])
-def test_a_lost_lease_overrules_every_outcome(outcome: Outcome) -> None:
-    attempt = make_active_job(deadline_ms=100)
-    attempt.lost_reason = "somebody else has it"
-    assert resolve_action(attempt, outcome, OPTIONS, FixedRandom(0.5), now_ms=99) == DropAction("somebody else has it")
-
-
-@pytest.mark.parametrize("outcome", [Returned(b"r"), Raised("boom"), Cancelled()])
-def test_a_lease_that_ran_out_unnoticed_overrules_every_outcome(outcome: Outcome) -> None:
-    assert isinstance(
-        resolve_action(make_active_job(deadline_ms=100), outcome, OPTIONS, FixedRandom(0.5), now_ms=100), DropAction
-    )
+@pytest.mark.parametrize(("attempt", "delay_ms"), [(1, 1_000), (3, 4_000), (99, 900_000)])
+def test_empty_policy_uses_worker_defaults(attempt: int, delay_ms: int) -> None:
+    defaults = RetryDefaults(4, Backoff(jitter=0))
+    action = action_for_error(ValueError("boom"), RetryPolicy(), defaults, attempt=attempt, rng=FixedRandom(0.5))
+    assert action == RetryAction(delay_ms, 4, "ValueError: boom")

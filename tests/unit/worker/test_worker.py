@@ -1,31 +1,47 @@
-"""What a worker refuses when it is made."""
+"""Tests for constructing a worker."""
+
+from typing import Any
 
 import pytest
 
 from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.errors import InvalidNameError, InvalidOptionError
+from echomq.worker.worker import _describe_tasks
+
+UNREACHABLE_URL = "unix:///nowhere"
 
 
-async def handler(run: Context) -> None:
-    """Do nothing."""
+async def handler(ctx: Context) -> None: ...
 
 
-def test_a_handler_is_a_function() -> None:
-    with pytest.raises(InvalidOptionError, match="takes the Run"):
-        Worker.raw(EchoMQ("unix:///nowhere"), "q", 5)  # type: ignore[arg-type]  # the mistake under test
+def test_raw_handler_must_be_callable() -> None:
+    with pytest.raises(InvalidOptionError, match="handler"):
+        Worker.raw(EchoMQ(UNREACHABLE_URL), "q", 5)  # type: ignore[arg-type]
 
 
-def test_a_queue_has_a_valid_name() -> None:
+def test_rejects_invalid_queue_name() -> None:
     with pytest.raises(InvalidNameError):
-        Worker.raw(EchoMQ("unix:///nowhere"), "a:b", handler)
+        Worker.raw(EchoMQ(UNREACHABLE_URL), "a:b", handler)
 
 
-def test_options_are_worker_options() -> None:
-    with pytest.raises(InvalidOptionError, match="a WorkerOptions"):
-        Worker.raw(EchoMQ("unix:///nowhere"), "q", handler, options={"concurrency": 3})  # type: ignore[arg-type]  # the mistake
+@pytest.mark.parametrize(("name", "value"), [("options", {"concurrency": 3}), ("max_jobs", 0), ("queues", ["a", "a"])])
+def test_rejects_invalid_argument(name: str, value: Any) -> None:
+    with pytest.raises(InvalidOptionError, match=name):
+        Worker(EchoMQ(UNREACHABLE_URL), **{name: value})
 
 
-@pytest.mark.parametrize("wrong", [{"factor": "2"}, {"jitter": None}, {"factor": True}, {"factor": float("nan")}])
-def test_a_backoff_is_made_of_numbers(wrong: dict[str, float]) -> None:
+@pytest.mark.parametrize("options", [{"factor": "2"}, {"jitter": None}, {"factor": True}, {"factor": float("nan")}])
+def test_backoff_rejects_non_numbers(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidOptionError):
-        Backoff(**wrong)  # type: ignore[arg-type]  # the mistake under test
+        Backoff(**options)
+
+
+@pytest.mark.parametrize(
+    ("count", "suffix"), [(0, "tasks: none"), (1, "tasks: t00"), (2, "tasks: t00, t01"), (23, "t18, t19 and 3 more")]
+)
+def test_startup_line_lists_a_limited_number_of_tasks(count: int, suffix: str) -> None:
+    app = EchoMQ(UNREACHABLE_URL)
+    app.task(name="other", queue="other")(handler)
+    for number in range(count):
+        app.task(name=f"t{number:02}", queue="q")(handler)
+    assert _describe_tasks(app, "q").endswith(suffix)

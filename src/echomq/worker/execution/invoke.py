@@ -243,5 +243,5 @@ def _encode_yielded(task_name: str, value: object) -> bytes:
     try:
         return b'{"value":' + encode("json", value) + b"}"
     except Exception as error:
-        problem = f"yielded {type(value).__name__}, which cannot be serialized: {describe_codec_error(error)}"
+        problem = f"yielded {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
         raise InvalidResultError(task_name, problem) from error

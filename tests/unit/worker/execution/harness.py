@@ -1,85 +1,159 @@
-"""A runner of tasks without a server, for tests."""
+"""Runs an `Executor` without a server and records the actions that it produces."""
 
+import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+import functools
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Self
+from typing import Any
 
-from echomq.app import EchoMQ
-from echomq.protocol.records import Claimed, Token
-from echomq.tasks import Backoff
-from echomq.worker.execution.executor import Executor
-from echomq.worker.execution.invoke import WorkerResources
+import pytest
+
+from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOptions
+from echomq.client import AsyncJobs
+from echomq.protocol.records import AttemptInfo, Completion, Token
+from echomq.worker import RawHandler, WorkerStats
+from echomq.worker.execution.executor import Executor, WorkerResources
+from echomq.worker.execution.invoke import RawInvoker, TaskResolver
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.job import ActiveJob
-from echomq.worker.outcome import Outcome
-from echomq.worker.stats import WorkerStats
+from echomq.worker.outcome import (
+    AckAction,
+)
 from tests.support.fakes import FixedRandom
-from tests.unit.worker.helpers import make_job_id, make_resources, wait_until
-
-__all__ = ["ExecutorHarness", "payload_for"]
+from tests.unit.worker.helpers import make_job_id, make_resources
 
 
 class ExecutorHarness:
-    """A runner of an application's tasks, and the endings it told."""
+    """An executor with two threads and one subprocess.
+
+    The executor is created on first use, so register tasks and middleware and change attributes before that.
+    """
 
     def __init__(self) -> None:
-        self.app = EchoMQ("valkey://127.0.0.1:1")  # nothing connects
-        self.endings: list[tuple[ActiveJob, Outcome]] = []
-        self.counts = WorkerStats()
-        self.pool = ThreadPoolExecutor(2)
-        self.given: dict[type, object] = {}
+        self.app = EchoMQ("valkey://127.0.0.1:1")  # Never connects.
+        self.cancel_timeout = 3600.0
+        self.raw_handler: RawHandler | None = None
+        self.lifespan_resources: dict[type, object] = {}
+        self.threads = ThreadPoolExecutor(2)
         self.processes = ProcessPool(1)
-        self.runner: Executor
+        self.stats = WorkerStats()
+        self.finished: list[tuple[ActiveJob, AckAction]] = []
+        self.interrupts: list[KeyboardInterrupt] = []
+        self._job_finished = asyncio.Event()
 
-    @classmethod
-    @contextlib.contextmanager
-    def open(cls) -> Iterator[Self]:
-        bench = cls()
-        yield bench
-        bench.processes.close()
-        bench.pool.shutdown()
-
-    def begin(self, *, grace_ms: int = 50, on_interrupt: Callable[[KeyboardInterrupt], None] | None = None) -> None:
-        self.runner = Executor(
-            WorkerResources(
-                registry=self.app.registry,
-                threads=self.pool,
-                processes=self.processes,
-                server_clock=self.app.session.server_clock,
-                counts=self.counts,
-                backoff=Backoff.fixed(7),
-                grace_ms=grace_ms,
-                dice=FixedRandom(0.5),
-                given=self.given,
-                middleware=self.app.middleware,
-            ),
-            make_resources(self.app.jobs("mail")),
-            on_end=lambda hold, outcome: self.endings.append((hold, outcome)),
-            on_interrupt=on_interrupt,
+    @functools.cached_property
+    def executor(self) -> Executor:
+        raw_invoker = None if self.raw_handler is None else RawInvoker(self.raw_handler, 60_000)
+        resources = WorkerResources(
+            resolver=raw_invoker or TaskResolver(self.app.registry, self.lifespan_resources),
+            options=WorkerOptions(backoff=Backoff.fixed(7), cancel_timeout=self.cancel_timeout),
+            threads=self.threads,
+            processes=self.processes,
+            server_clock=self.app.session.server_clock,
+            stats=self.stats,
+            rng=FixedRandom(0.5),
+            lifespan_resources=self.lifespan_resources,
+            middleware=self.app.middleware,
         )
+        queue = make_resources(self.app.jobs("mail"))
+        return Executor(resources, queue, on_finished=self._record, on_interrupt=self.interrupts.append)
 
-    def start(self, payload: bytes | None, *, attempt: int = 1) -> ActiveJob:
-        hold = ActiveJob.from_claim(Claimed(make_job_id(), payload, Token(attempt)), deadline_ms=10**15)
-        self.runner.start(hold)
-        return hold
+    def close(self) -> None:
+        self.processes.close()
+        self.threads.shutdown()
 
-    async def next_outcome(self, payload: bytes | None) -> Outcome:
-        """Run one more job and return how it ended."""
-        self.endings.clear()
-        self.start(payload)
-        await wait_until(lambda: bool(self.endings))
-        ((_, outcome),) = self.endings
-        return outcome
+    def task(self, kind: str, body: Callable[[Context], object], *, returns: object = Any, **options: Any) -> Any:
+        """Register a task named "sample" that calls `body`. `kind` is "coroutine", "generator" or "thread"."""
 
-    async def outcome(self, payload: bytes | None) -> Outcome:
-        self.begin()
-        self.start(payload)
-        await wait_until(lambda: bool(self.endings))
-        ((_, outcome),) = self.endings
-        return outcome
+        async def coroutine(ctx: Context) -> object:
+            return body(ctx)
+
+        async def generator(ctx: Context) -> AsyncIterator[object]:
+            if (value := body(ctx)) is not None:
+                yield value
+
+        def thread(ctx: Context) -> object:
+            return body(ctx)
+
+        coroutine.__annotations__["return"] = thread.__annotations__["return"] = returns
+        functions: dict[str, Any] = {"coroutine": coroutine, "generator": generator, "thread": thread}
+        return self.app.task(name="sample", **options)(functions[kind])
+
+    def register(self, task: Task[..., Any]) -> Task[..., Any]:
+        """Register a task that was defined on another app."""
+        self.app.registry.add(task)
+        return task
+
+    def start(self, payload: bytes | None = b"", *, attempt: int = 1) -> ActiveJob:
+        job = ActiveJob(make_job_id(), Token(attempt), payload, None, deadline_ms=10**15, queue="mail")
+        self.executor.start(job)
+        return job
+
+    async def action_for(self, job: ActiveJob) -> AckAction:
+        """Wait for the first action reported for a job."""
+        async with asyncio.timeout(120):
+            while not job.is_resolved:
+                self._job_finished.clear()
+                await self._job_finished.wait()
+        return next(action for finished_job, action in self.finished if finished_job is job)
+
+    async def run_payload(self, payload: bytes | None = b"", *, attempt: int = 1) -> AckAction:
+        return await self.action_for(self.start(payload, attempt=attempt))
+
+    async def run(self, task: Any, *args: object) -> AckAction:
+        return await self.run_payload(payload_for(task, *args))
+
+    @contextlib.contextmanager
+    def busy_threads(self) -> Iterator[None]:
+        """Occupy both threads, so that sync jobs have to wait."""
+        release = threading.Event()
+        for _ in range(2):
+            self.threads.submit(release.wait)
+        try:
+            yield
+        finally:
+            release.set()
+
+    def _record(self, job: ActiveJob, action: AckAction) -> None:
+        job.is_resolved = True
+        self.finished.append((job, action))
+        self._job_finished.set()
+
+
+class NoopMiddleware(Middleware):
+    """Does nothing, but makes the executor take its middleware path."""
+
+    @contextlib.contextmanager
+    def around(self, ctx: Context) -> Iterator[None]:
+        yield
+
+    async def after(self, ctx: Context, value: object, error: BaseException | None) -> None:
+        await asyncio.sleep(0)
 
 
 def payload_for(task: Any, *args: object) -> bytes:
     payload: bytes = task.message(*args).payload()
     return payload
+
+
+def completion(result: bytes | None = None, ttl_ms: int | None = 600_000) -> Completion:
+    """Return the action expected for a successful first attempt."""
+    return Completion(make_job_id(), Token(1), result, ttl_ms)
+
+
+def logged_events(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.event for record in caplog.records if hasattr(record, "event")]
+
+
+def stub_history(monkeypatch: pytest.MonkeyPatch, uncounted: int = 0, **fields: Any) -> list[list[JobId]]:
+    """Give every job the same `AttemptInfo`, and return a list that collects the requests."""
+    requests: list[list[JobId]] = []
+
+    async def get_attempt_info(_jobs: AsyncJobs, job_ids: list[JobId]) -> list[AttemptInfo]:
+        requests.append(job_ids)
+        return [AttemptInfo(job_id, uncounted, **fields) for job_id in job_ids]
+
+    monkeypatch.setattr(AsyncJobs, "get_attempt_info", get_attempt_info)
+    return requests

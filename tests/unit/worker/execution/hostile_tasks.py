@@ -1,4 +1,4 @@
-"""All that a task can raise or return to hurt whoever runs it, by name, and a task of each kind that does it."""
+"""Exceptions and return values designed to break a worker, and a task of each kind that produces them by name."""
 
 import asyncio
 import threading
@@ -7,174 +7,156 @@ from typing import Any, NoReturn
 
 from echomq import EchoMQ
 
-__all__ = ["RAISED", "RETURNED", "app", "by_kind"]
-
 app = EchoMQ("valkey://nowhere.invalid:1")
 
 
-class NoText(Exception):
+class RaisingStrError(Exception):
     def __str__(self) -> str:
-        raise ValueError("no text for you")
+        raise ValueError("broken __str__")
 
 
-class TextIsNoText(Exception):
+class NonStringStrError(Exception):
     def __str__(self) -> str:
-        return 7  # type: ignore[return-value]  # noqa: PLE0307 - the misdeed under test
+        return 7  # type: ignore[return-value]  # noqa: PLE0307 - deliberately broken
 
 
-class TextExits(Exception):
+class ExitingStrError(Exception):
     def __str__(self) -> str:
         raise SystemExit(9)
 
 
-class Untouchable(Exception):
-    """Nothing can be asked of it."""
-
+class RaisingAttributesError(Exception):
     def __getattribute__(self, name: str) -> NoReturn:
-        raise RuntimeError(f"no {name} for you")
+        raise RuntimeError(f"broken {name}")
 
 
-class Liar(Exception):
-    """Says that it is something else."""
-
-    @property  # type: ignore[misc]  # the misdeed under test
+class RaisingClassError(Exception):
+    @property  # type: ignore[misc]
     def __class__(self) -> type:
-        raise RuntimeError("no class for you")
+        raise RuntimeError("broken __class__")
 
 
-class _Nameless(type):
+class NamelessMeta(type):
     def __getattribute__(cls, name: str) -> object:
         if name in ("__qualname__", "__module__", "__name__"):
-            raise RuntimeError(f"no {name} for you")
+            raise RuntimeError(f"broken {name}")
         return super().__getattribute__(name)
 
 
-class OfNamelessType(Exception, metaclass=_Nameless):
-    """Its type has no name."""
+class NamelessError(Exception, metaclass=NamelessMeta):
+    pass
 
 
-class Bottomless(BaseExceptionGroup[BaseException]):
+class RaisingMembersGroup(BaseExceptionGroup[BaseException]):
     @property
     def exceptions(self) -> tuple[BaseException, ...]:
-        raise RuntimeError("no members for you")
+        raise RuntimeError("broken exceptions")
 
 
-class Unpicklable(Exception):
+class UnpicklableError(Exception):
     def __init__(self) -> None:
-        super().__init__("it holds a lock")
+        super().__init__("holds a lock")
         self.lock = threading.Lock()
 
 
-class NoWay(BaseException):
-    """No Exception, so that nothing catches it by chance."""
+class Panic(BaseException):
+    pass
 
 
-def _deep_group() -> BaseException:
+class BrokenAwaitable:
+    def __await__(self) -> NoReturn:
+        raise RuntimeError("must not be awaited")
+
+
+def nested_group() -> BaseException:
     group: BaseException = ValueError("innermost")
     for _ in range(500):
         group = BaseExceptionGroup("level", [group])
     return group
 
 
-def _circle() -> BaseException:
-    one, other = ValueError("one"), ValueError("other")
-    one.__cause__, other.__cause__ = other, one
-    return one
+def cyclic_causes() -> BaseException:
+    first, second = ValueError("first"), ValueError("second")
+    first.__cause__, second.__cause__ = second, first
+    return first
 
 
-def _endless(depth: int = 0) -> int:
-    return _endless(depth + 1) + 1
+def overflow_stack() -> BaseException:
+    return overflow_stack()
 
 
-def _runs_deep() -> NoReturn:
-    _endless()
-    raise AssertionError
+def cyclic_list() -> list[Any]:
+    items: list[Any] = []
+    items.append(items)
+    return items
 
 
-RAISED: dict[str, BaseException | Callable[[], BaseException]] = {
-    "ten megabytes": lambda: ValueError("x" * 10_000_000),
-    "half a surrogate pair": ValueError("\ud800 \udcff"),
-    "control characters": ValueError("a\x00b\x1b[31m"),
-    "no text": NoText(),
-    "text is no text": TextIsNoText(),
-    "text exits": TextExits(),
-    "untouchable": Untouchable(),
-    "liar": Liar(),
-    "nameless type": OfNamelessType(),
-    "group": ExceptionGroup("many", [ValueError(str(n)) for n in range(10_000)]),
-    "group of base exceptions": BaseExceptionGroup("g", [SystemExit(1), KeyError("k")]),
-    "deep group": _deep_group,
-    "bottomless group": lambda: Bottomless("g", [ValueError("x")]),
-    "circle of causes": _circle,
-    "unpicklable": Unpicklable(),
-    "base exception": NoWay("out"),
-    "exit": SystemExit(3),
-    "generator exit": GeneratorExit(),
-    "stop iteration": StopIteration("value"),
-    "stop async iteration": StopAsyncIteration(),
-    "cancelled by itself": asyncio.CancelledError("not the worker"),
-    "memory": MemoryError(),
-    "recursion": _runs_deep,
-    "unicode": UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"),
+EXCEPTIONS: dict[str, Callable[[], BaseException]] = {
+    "huge message": lambda: ValueError("x" * 10_000_000),
+    "lone surrogates": lambda: ValueError("\ud800 \udcff"),
+    "control characters": lambda: ValueError("a\x00b\x1b[31m"),
+    "__str__ raises": RaisingStrError,
+    "__str__ returns int": NonStringStrError,
+    "__str__ exits": ExitingStrError,
+    "attributes raise": RaisingAttributesError,
+    "__class__ raises": RaisingClassError,
+    "type name raises": NamelessError,
+    "huge group": lambda: ExceptionGroup("many", [ValueError(str(n)) for n in range(10_000)]),
+    "base exception group": lambda: BaseExceptionGroup("g", [SystemExit(1), KeyError("k")]),
+    "nested group": nested_group,
+    "group members raise": lambda: RaisingMembersGroup("g", [ValueError("x")]),
+    "cyclic causes": cyclic_causes,
+    "unpicklable": UnpicklableError,
+    "BaseException": Panic,
+    "SystemExit": lambda: SystemExit(3),
+    "GeneratorExit": GeneratorExit,
+    "StopIteration": lambda: StopIteration("value"),
+    "StopAsyncIteration": StopAsyncIteration,
+    "CancelledError": asyncio.CancelledError,
+    "MemoryError": MemoryError,
+    "RecursionError": overflow_stack,
+    "UnicodeDecodeError": lambda: UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"),
+}
+
+RESULTS: dict[str, Callable[[], object]] = {
+    "object": object,
+    "function": lambda: cyclic_list,
+    "cyclic list": cyclic_list,
+    "invalid Unicode": lambda: "\ud800",
+    "tuple key": lambda: {(1, 2): 3},
+    "lock": threading.Lock,
+    "awaitable": BrokenAwaitable,
 }
 
 
-class _NoForm:
-    def __await__(self) -> NoReturn:
-        raise RuntimeError("nobody awaits me")
+def run_case(case: str) -> Any:
+    if case in EXCEPTIONS:
+        raise EXCEPTIONS[case]()
+    return RESULTS[case]() if case in RESULTS else None
 
 
-def _cyclic() -> list[Any]:
-    circle: list[Any] = []
-    circle.append(circle)
-    return circle
-
-
-RETURNED: dict[str, Callable[[], object]] = {
-    "an object": object,
-    "a function": lambda: _cyclic,
-    "a circle": _cyclic,
-    "half a surrogate pair": lambda: "\ud800",
-    "a key that is no text": lambda: {(1, 2): 3},
-    "a lock": threading.Lock,
-    "something to await": _NoForm,
-}
-
-
-def act(how: str) -> Any:
-    if how in RAISED:
-        what = RAISED[how]
-        raise what if isinstance(what, BaseException) else what()
-    return RETURNED[how]() if how in RETURNED else how
-
-
-@app.task(name="coroutine", backoff=7)
-async def coroutine(how: str) -> Any:
+@app.task(backoff=7)
+async def coroutine(case: str) -> Any:
     await asyncio.sleep(0)
-    return act(how)
+    return run_case(case)
 
 
-@app.task(name="coroutine_at_once", backoff=7)
-async def coroutine_at_once(how: str) -> Any:
-    return act(how)
+@app.task(backoff=7)
+async def coroutine_without_await(case: str) -> Any:
+    return run_case(case)
 
 
-@app.task(name="generator", backoff=7)
-async def generator(how: str) -> AsyncIterator[Any]:
-    act(how)
-    none: list[Any] = []
-    for nothing in none:
-        yield nothing
+@app.task(backoff=7)
+async def generator(case: str) -> AsyncIterator[Any]:
+    if (value := run_case(case)) is not None:
+        yield value
 
 
-@app.task(name="thread", backoff=7)
-def thread(how: str) -> Any:
-    return act(how)
+@app.task(backoff=7)
+def thread(case: str) -> Any:
+    return run_case(case)
 
 
-@app.task(name="process", cpu=True, backoff=7)
-def process(how: str) -> Any:
-    return act(how)
-
-
-by_kind: dict[str, Any] = {task.name: task for task in (coroutine, coroutine_at_once, generator, thread, process)}
+@app.task(cpu=True, backoff=7)
+def process(case: str) -> Any:
+    return run_case(case)

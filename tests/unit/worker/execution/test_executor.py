@@ -1,315 +1,234 @@
-"""Every way in which a task can end, in the loop and in a thread, as an outcome."""
+"""Tests for turning a task's result or exception into an acknowledgement."""
 
-import contextlib
-from collections.abc import AsyncIterator, Callable, Iterator
+import threading
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from echomq.client._async.jobs import AsyncJobs
+from echomq import Context, Fail, JobId, Retry
+from echomq.client import AsyncJobs
 from echomq.errors import DisconnectedError
-from echomq.tasks import Context, Fail, Middleware, Retry
-from echomq.worker import outcome as judge
-from echomq.worker.execution.thread_pool import ThreadPool
-from echomq.worker.outcome import Answered, Buried, Failed, Postponed
+from echomq.protocol.records import Completion
+from echomq.worker import outcome
+from echomq.worker.outcome import BuryAction, DeferAction, RetryAction
 from tests.unit.worker.execution import cpu_tasks
-from tests.unit.worker.execution.harness import ExecutorHarness, payload_for
+from tests.unit.worker.execution.harness import ExecutorHarness, NoopMiddleware, completion, logged_events
+
+async_and_sync = pytest.mark.parametrize("kind", ["coroutine", "thread"])
 
 
-async def test_a_value_is_kept_as_long_as_the_task_says(bench: ExecutorHarness) -> None:
-    @bench.app.task(result_ttl=3)
+def raise_boom(_ctx: Context) -> None:
+    raise ValueError("boom")
+
+
+def raise_system_exit(*_args: object) -> None:
+    raise SystemExit(3)
+
+
+def frame_names(error: str) -> list[str]:
+    return [line.rpartition(" ")[2] for line in error.splitlines() if line.startswith("  File ")]
+
+
+async def test_result_is_stored_with_task_ttl(harness: ExecutorHarness) -> None:
+    @harness.app.task(result_ttl=3)
     async def add(a: int, b: int) -> int:
         return a + b
 
-    assert await bench.outcome(payload_for(add, 1, 2)) == Answered(b"3", 3_000)
+    assert await harness.run(add, 1, 2) == completion(b"3", 3_000)
 
 
-async def test_a_plain_function_runs_in_a_thread(bench: ExecutorHarness) -> None:
-    @bench.app.task(result_ttl=3)
+async def test_sync_task_runs_in_thread(harness: ExecutorHarness) -> None:
+    @harness.app.task(result_ttl=3)
     def add(a: int, b: int) -> int:
+        assert threading.current_thread() is not threading.main_thread()
         return a + b
 
-    assert await bench.outcome(payload_for(add, 1, 2)) == Answered(b"3", 3_000)
+    assert await harness.run(add, 1, 2) == completion(b"3", 3_000)
 
 
-async def test_nothing_is_kept_for_a_task_that_returns_nothing(bench: ExecutorHarness) -> None:
-    @bench.app.task
+async def test_task_returning_none_stores_no_result(harness: ExecutorHarness) -> None:
+    @harness.app.task
     async def send() -> None: ...
 
-    assert await bench.outcome(payload_for(send)) == Answered(None, None)
+    assert await harness.run(send) == completion(ttl_ms=None)
 
 
-async def test_what_is_raised_is_a_failure_with_the_tasks_wait_and_cap(bench: ExecutorHarness) -> None:
-    @bench.app.task(max_attempts=5, backoff=2)
-    async def fail() -> None:
-        raise ValueError("boom")
-
-    outcome = await bench.outcome(payload_for(fail))
-    assert isinstance(outcome, Failed)
-    assert outcome.error.startswith("ValueError: boom")
-    assert (outcome.delay_ms, outcome.max_attempts) == (2_000, 5)
+async def test_exception_retries_with_task_backoff_and_max_attempts(harness: ExecutorHarness) -> None:
+    action = await harness.run(harness.task("coroutine", raise_boom, max_attempts=5, backoff=2))
+    assert isinstance(action, RetryAction)
+    assert action.error.startswith("ValueError: boom")
+    assert (action.delay_ms, action.max_attempts) == (2_000, 5)
 
 
-async def test_what_must_not_be_retried_is_dead_at_once(bench: ExecutorHarness) -> None:
-    @bench.app.task(never_retry=(KeyError,))
-    async def fail() -> None:
-        raise KeyError("x")
-
-    outcome = await bench.outcome(payload_for(fail))
-    assert isinstance(outcome, Buried)
-    assert outcome.error.splitlines()[0] == "KeyError: 'x' (not retried: never_retry names KeyError)"
-
-
-async def test_a_failure_that_decide_gives_up_says_what_it_was_and_why(bench: ExecutorHarness) -> None:
-    @bench.app.task(retry_strategy=lambda *_: Fail("the card is gone"))
-    async def fail() -> None:
-        raise ValueError("no money")
-
-    outcome = await bench.outcome(payload_for(fail))
-    assert isinstance(outcome, Buried)
-    assert outcome.error.splitlines()[0] == "ValueError: no money (the card is gone)"
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"never_retry": ValueError}, "not retried: ValueError is in never_retry"),
+        ({"retry_strategy": lambda *_: Fail("card expired")}, "card expired"),
+    ],
+)
+async def test_permanent_failure_stores_error_and_reason(
+    harness: ExecutorHarness, options: dict[str, Any], reason: str
+) -> None:
+    action = await harness.run(harness.task("coroutine", raise_boom, **options))
+    assert isinstance(action, BuryAction)
+    assert action.error.splitlines()[0] == f"ValueError: boom ({reason})"
 
 
-def declared(bench: ExecutorHarness, kind: str, run: Callable[[Context], object], *, hooked: bool) -> Any:
-    """Declare a task of a kind that does this, inside hooks or without."""
-
-    class Around(Middleware):
-        @contextlib.contextmanager
-        def around(self, ctx: Context) -> Iterator[None]:
-            yield
-
-    async def coroutine(ctx: Context) -> None:
-        run(ctx)
-
-    async def generator(ctx: Context) -> AsyncIterator[None]:
-        run(ctx)
-        yield
-
-    def thread(ctx: Context) -> None:
-        run(ctx)
-
-    if hooked:
-        bench.app.add_middleware(Around())
-    functions: dict[str, Any] = {"coroutine": coroutine, "generator": generator, "thread": thread}
-    return bench.app.task(functions[kind])
-
-
-@pytest.mark.parametrize("hooked", [False, True])
+@pytest.mark.parametrize("with_middleware", [False, True])
 @pytest.mark.parametrize("kind", ["coroutine", "generator", "thread"])
-async def test_a_traceback_begins_with_the_tasks_own_lines_and_keeps_all_that_follow(
-    bench: ExecutorHarness, kind: str, hooked: bool
+async def test_traceback_starts_at_task_and_keeps_deeper_frames(
+    harness: ExecutorHarness, kind: str, with_middleware: bool
 ) -> None:
-    def run(ctx: Context) -> None:
-        ctx.progress_sync(7)  # which raises in echomq
+    def body(ctx: Context) -> None:
+        ctx.progress_sync(7)  # Raises inside echomq.
 
-    outcome = await bench.outcome(payload_for(declared(bench, kind, run, hooked=hooked)))
-    assert isinstance(outcome, Failed)
-    frames = [line for line in outcome.error.splitlines() if line.startswith("  File ")]
-    assert [frame.rpartition(" ")[2] for frame in frames[:2]] == [kind, "run"]
-    assert frames[-1].endswith("in progress_bytes")
-
-
-@pytest.mark.parametrize("kind", ["coroutine", "thread"])
-async def test_a_line_of_the_log_that_is_no_text_is_refused_with_a_sentence(bench: ExecutorHarness, kind: str) -> None:
-    def run(ctx: Context) -> None:
-        ctx.log_sync({"total": 1})  # type: ignore[arg-type]  # the mistake under test
-
-    outcome = await bench.outcome(payload_for(declared(bench, kind, run, hooked=False)))
-    assert isinstance(outcome, Failed)
-    assert "line={'total': 1} is not possible: allowed is a str" in outcome.error
+    if with_middleware:
+        harness.app.add_middleware(NoopMiddleware())
+    action = await harness.run(harness.task(kind, body))
+    assert isinstance(action, RetryAction)
+    assert frame_names(action.error) == [kind, "body", "progress_sync", "encode_progress"]
 
 
-async def test_a_traceback_from_a_process_begins_with_the_tasks_own_lines(bench: ExecutorHarness) -> None:
-    bench.app.registry.add(cpu_tasks.misbehave)
-    outcome = await bench.outcome(payload_for(cpu_tasks.misbehave, "raise"))
-    assert isinstance(outcome, Failed)
-    frames = [line for line in outcome.error.splitlines() if line.startswith("  File ")]
-    assert len(frames) == 1
-    assert frames[0].endswith("in misbehave")
+async def test_subprocess_traceback_starts_at_task(harness: ExecutorHarness) -> None:
+    action = await harness.run(harness.register(cpu_tasks.misbehave), "raise")
+    assert isinstance(action, RetryAction)
+    assert frame_names(action.error) == ["misbehave"]
 
 
-async def test_a_handler_decides_by_its_context(bench: ExecutorHarness) -> None:
-    @bench.app.task
-    async def snooze(ctx: Context) -> None:
-        ctx.snooze(3)
-
-    @bench.app.task
-    def give_up(ctx: Context) -> None:
-        ctx.fail("no such account")
-
-    assert await bench.outcome(payload_for(snooze)) == Postponed(3_000)
-    bench.endings.clear()
-    outcome = await bench.outcome(payload_for(give_up))
-    assert isinstance(outcome, Buried)
-    assert outcome.error.splitlines()[0] == "no such account"
+@async_and_sync
+async def test_log_line_must_be_string(harness: ExecutorHarness, kind: str) -> None:
+    line: Any = {"total": 1}
+    action = await harness.run(harness.task(kind, lambda ctx: ctx.log_sync(line)))
+    assert isinstance(action, RetryAction)
+    assert "line must be a string" in action.error
 
 
-async def test_a_result_that_cannot_be_encoded_is_a_failure_that_says_so(bench: ExecutorHarness) -> None:
-    @bench.app.task(result_ttl=3)
-    async def odd() -> Any:
-        return object()
-
-    outcome = await bench.outcome(payload_for(odd))
-    assert isinstance(outcome, Buried)
-    assert outcome.error.startswith("the task odd returned an object, which cannot be encoded")
-    assert "\n" not in outcome.error, "no traceback, which would be one of echomq"
+@async_and_sync
+async def test_snooze_defers_job(harness: ExecutorHarness, kind: str) -> None:
+    assert await harness.run(harness.task(kind, lambda ctx: ctx.snooze(3))) == DeferAction(3_000)
 
 
-@pytest.mark.parametrize("kind", ["coroutine", "thread"])
-@pytest.mark.parametrize("hooked", [False, True])
-async def test_a_result_that_does_not_fit_the_hint_is_a_failure_for_good(
-    bench: ExecutorHarness, kind: str, hooked: bool
+@async_and_sync
+async def test_fail_buries_job(harness: ExecutorHarness, kind: str) -> None:
+    action = await harness.run(harness.task(kind, lambda ctx: ctx.fail("no such account")))
+    assert isinstance(action, BuryAction)
+    assert action.error.splitlines()[0] == "no such account"
+
+
+@pytest.mark.parametrize(("kind", "verb"), [("coroutine", "returned"), ("generator", "yielded")])
+async def test_unserializable_value_buries_job(harness: ExecutorHarness, kind: str, verb: str) -> None:
+    action = await harness.run(harness.task(kind, lambda _: object()))
+    assert isinstance(action, BuryAction)
+    assert action.error.startswith(f"Task sample {verb} object, which cannot be encoded")
+    assert "\n" not in action.error, "a traceback would only show echomq's frames"
+
+
+@async_and_sync
+@pytest.mark.parametrize("with_middleware", [False, True])
+async def test_wrong_result_type_buries_job_without_consulting_strategy(
+    harness: ExecutorHarness, kind: str, with_middleware: bool
 ) -> None:
-    asked: list[BaseException] = []
+    errors: list[BaseException] = []
 
-    class Around(Middleware):
-        def before(self, ctx: Context) -> None: ...
+    def always_retry(error: BaseException, _attempt: int) -> Retry:
+        errors.append(error)
+        return Retry()
 
-    def plain() -> int:
-        return "three"  # type: ignore[return-value]  # the mistake under test
-
-    async def coroutine() -> int:
-        return plain()
-
-    def decide(error: BaseException, _attempt: int) -> Retry:
-        asked.append(error)
-        return Retry(0.005)
-
-    if hooked:
-        bench.app.add_middleware(Around())
-    function: Any = coroutine if kind == "coroutine" else plain
-    task: Any = bench.app.task(name="count", max_attempts=5, retry_strategy=decide)(function)
-    outcome = await bench.outcome(payload_for(task))
-    assert isinstance(outcome, Buried)
-    assert outcome.error.startswith("the task count returned a str, and its hint says int: ")
-    assert asked == []
+    if with_middleware:
+        harness.app.add_middleware(NoopMiddleware())
+    action = await harness.run(harness.task(kind, lambda _: "three", returns=int, retry_strategy=always_retry))
+    assert isinstance(action, BuryAction)
+    assert action.error.startswith("Task sample returned str, but its return type is int")
+    assert errors == []
 
 
-@pytest.mark.parametrize("kind", ["coroutine", "thread"])
-async def test_a_value_in_place_of_none_is_dropped_and_told_once(
-    bench: ExecutorHarness, kind: str, caplog: pytest.LogCaptureFixture
+@async_and_sync
+async def test_value_from_none_task_is_discarded_with_one_warning(
+    harness: ExecutorHarness, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def plain() -> None:
-        return 5  # type: ignore[return-value]  # the mistake under test
-
-    async def coroutine() -> None:
-        return plain()
-
-    functions: dict[str, Any] = {"coroutine": coroutine, "thread": plain}
-    task: Any = bench.app.task(name="send")(functions[kind])
-    bench.begin()
+    task = harness.task(kind, lambda _: 5, returns=None)
     for _ in range(3):
-        assert await bench.next_outcome(payload_for(task)) == Answered(None, None)
+        assert await harness.run(task) == completion(ttl_ms=None)
     (record,) = caplog.records
-    assert "the task send returned a value of the type int, which is dropped" in record.getMessage()
+    assert record.args == ("sample", "int")
 
 
-async def test_what_a_task_drops_by_its_own_word_is_not_told(
-    bench: ExecutorHarness, caplog: pytest.LogCaptureFixture
+async def test_result_is_discarded_silently_when_storage_is_disabled(
+    harness: ExecutorHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @bench.app.task(result_ttl=None)
-    async def send() -> int:
-        return "five"  # type: ignore[return-value]  # nobody is given it
-
-    assert await bench.outcome(payload_for(send)) == Answered(None, None)
+    task = harness.task("coroutine", lambda _: "five", returns=int, result_ttl=None)
+    assert await harness.run(task) == completion(ttl_ms=None)
     assert not caplog.records
 
 
-async def test_a_yielded_value_that_cannot_be_encoded_is_a_failure_that_says_so(bench: ExecutorHarness) -> None:
-    @bench.app.task(encoding="msgpack")
+async def test_connection_error_while_publishing_yielded_progress_does_not_fail_job(
+    harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    sent: list[bytes] = []
+
+    async def update_progress(_jobs: AsyncJobs, _job_id: JobId, progress: bytes, **_: object) -> None:
+        sent.append(progress)
+        raise DisconnectedError("connection lost")
+
+    monkeypatch.setattr(AsyncJobs, "update_progress", update_progress)
+
+    @harness.app.task
     async def stream() -> AsyncIterator[object]:
-        yield object()
+        for value in (0.5, "half", 2):
+            yield value
 
-    outcome = await bench.outcome(payload_for(stream))
-    assert isinstance(outcome, Buried)
-    assert outcome.error.startswith("the task stream yielded a value of the type object, which cannot be encoded")
+    assert isinstance(await harness.run(stream), Completion)
+    assert sent == [b'{"fraction":0.5}', b'{"message":"half"}', b'{"value":2}']
+    assert harness.stats.errors == 3
+    assert logged_events(caplog) == ["progress_failed"] * 3
 
 
-async def test_progress_that_the_link_does_not_carry_is_no_failure(
-    bench: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@async_and_sync
+async def test_system_exit_in_retry_strategy_does_not_stop_executor(harness: ExecutorHarness, kind: str) -> None:
+    task = harness.task(kind, raise_boom, retry_strategy=raise_system_exit)
+    action = await harness.run(task)
+    assert isinstance(action, RetryAction)
+    assert "`retry_strategy` raised SystemExit" in action.error
+    assert isinstance(await harness.run(task), RetryAction)
+
+
+@async_and_sync
+async def test_bug_in_retry_logic_falls_back_to_retry(
+    harness: ExecutorHarness, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def lost(*_: object, **__: object) -> None:
-        raise DisconnectedError("the link is down")
-
-    monkeypatch.setattr(AsyncJobs, "update_progress", lost)
-
-    @bench.app.task
-    async def stream() -> AsyncIterator[int]:
-        yield 1
-        yield 2
-
-    assert isinstance(await bench.outcome(payload_for(stream)), Answered)
-    assert bench.counts.errors == 2
-    assert "could not be told" in caplog.text
+    monkeypatch.setattr(outcome, "decide_retry", raise_system_exit)
+    action = await harness.run(harness.task(kind, raise_boom, max_attempts=4))
+    assert action == RetryAction(7_000, 4, "ValueError: (applying the retry policy raised SystemExit)")
 
 
-@pytest.mark.parametrize("kind", ["coroutine", "thread"])
-async def test_a_decision_that_exits_ends_neither_the_worker_nor_the_other_jobs(
-    bench: ExecutorHarness, kind: str
+@pytest.mark.parametrize("source", ["ctx.fail", "strategy fail", "strategy retry"])
+async def test_long_reason_is_truncated(harness: ExecutorHarness, source: str) -> None:
+    reason = "y" * 1_000_000
+    decisions: dict[str, Retry | Fail] = {"strategy fail": Fail(reason), "strategy retry": Retry(reason=reason)}
+
+    @harness.app.task(retry_strategy=lambda *_: decisions.get(source))
+    async def fail(ctx: Context) -> None:
+        if source == "ctx.fail":
+            ctx.fail(reason)
+        raise ValueError("boom")
+
+    action = await harness.run(fail)
+    assert isinstance(action, BuryAction | RetryAction)
+    assert len(action.error) < 20_000
+    assert "y" * 2_000 in action.error
+    assert "(1000000 characters)" in action.error
+
+
+async def test_failure_to_submit_to_thread_pool_fails_job_and_frees_slot(
+    harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def leave(_error: BaseException, _attempt: int) -> None:
-        raise SystemExit(3)
-
-    async def fail_in_loop() -> None:
-        raise ValueError("boom")
-
-    def fail() -> None:
-        raise ValueError("boom")
-
-    task: Any = bench.app.task(retry_strategy=leave)(fail_in_loop if kind == "coroutine" else fail)
-    outcome = await bench.outcome(payload_for(task))
-    assert isinstance(outcome, Failed)
-    assert "`decide` raised SystemExit" in outcome.error
-    assert isinstance(await bench.next_outcome(payload_for(task)), Failed)
-
-
-@pytest.mark.parametrize("kind", ["coroutine", "thread"])
-async def test_a_failure_that_cannot_be_judged_is_a_failure(
-    bench: ExecutorHarness, kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def broken(*_args: object, **_named: object) -> None:
-        raise SystemExit(3)
-
-    async def fail_in_loop() -> None:
-        raise ValueError("boom")
-
-    def fail() -> None:
-        raise ValueError("boom")
-
-    monkeypatch.setattr(judge, "decide_retry", broken)
-    task: Any = bench.app.task(max_attempts=4)(fail_in_loop if kind == "coroutine" else fail)
-    text = "ValueError: (the failure could not be judged: SystemExit)"
-    assert await bench.outcome(payload_for(task)) == Failed(text, 7_000, 4)
-
-
-@pytest.mark.parametrize("how", ["fail", "give up", "note"])
-async def test_a_reason_of_any_length_becomes_text_of_some_kilobytes(bench: ExecutorHarness, how: str) -> None:
-    decided: dict[str, Retry | Fail] = {"give up": Fail("y" * 1_000_000), "note": Retry(0.005, reason="y" * 1_000_000)}
-
-    @bench.app.task(retry_strategy=lambda *_: decided.get(how))
-    async def end(ctx: Context) -> None:
-        if how == "fail":
-            ctx.fail("y" * 1_000_000)
-        raise ValueError("boom")
-
-    outcome = await bench.outcome(payload_for(end))
-    assert isinstance(outcome, Buried | Failed)
-    assert len(outcome.error) < 20_000
-    assert "y" * 2_000 in outcome.error
-    assert "(1000000 characters)" in outcome.error
-
-
-async def test_a_run_that_cannot_be_placed_is_a_failure_of_its_job(
-    bench: ExecutorHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    @bench.app.task
-    def plain() -> None: ...
-
-    def submit(_threads: ThreadPool, _work: object) -> None:
+    def submit(*_args: object) -> None:
         raise MemoryError
 
-    monkeypatch.setattr(ThreadPool, "submit", submit)
-    outcome = await bench.outcome(payload_for(plain))
-    assert isinstance(outcome, Failed)
-    assert "MemoryError" in outcome.error
-    assert not bench.runner.running
+    monkeypatch.setattr(harness.threads, "submit", submit)
+    action = await harness.run(harness.task("thread", lambda _: None))
+    assert isinstance(action, RetryAction)
+    assert "MemoryError" in action.error
+    assert not harness.executor.running

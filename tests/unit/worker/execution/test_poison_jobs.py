@@ -1,225 +1,197 @@
-"""The last attempt of jobs whose worker died: one at a time, told to the server before it begins, or put off."""
+"""Tests for isolating suspects: jobs that a worker crash has left with one attempt."""
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
-from echomq.client._async.jobs import AsyncJobs
+from echomq import JobId
+from echomq.client import AsyncJobs
 from echomq.errors import DisconnectedError
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import AttemptInfo, Gone, Stale, Token, Updated
+from echomq.protocol.records import Completion, Gone, Stale, Token, Updated
 from echomq.worker.execution import prepare
 from echomq.worker.execution.prepare import PoisonJobGate
-from echomq.worker.outcome import Answered, Cancelled, Postponed
+from echomq.worker.job import ActiveJob
+from echomq.worker.outcome import (
+    DeferAction,
+    ReleaseAction,
+    RetryAction,
+)
 from tests.unit.worker.execution import cpu_tasks
-from tests.unit.worker.execution.harness import ExecutorHarness, payload_for
-from tests.unit.worker.helpers import ManualLoopTime, make_active_job, wait_until
+from tests.unit.worker.execution.harness import (
+    ExecutorHarness,
+    payload_for,
+    stub_history,
+)
+from tests.unit.worker.helpers import ManualLoopTime, make_active_job, make_job_id, wait_until
 
-Answers = list[Updated | Stale | Gone | Exception]
 
-
-class TestTurns:
-    async def test_one_has_its_turn_at_a_time_and_the_next_one_when_it_has_ended(self) -> None:
-        those, first, second = PoisonJobGate(), make_active_job(), make_active_job()
-        assert await those.acquire(first, in_subprocess=False)
-        waiting = asyncio.ensure_future(those.acquire(second, in_subprocess=False))
+class TestGate:
+    async def test_admits_one_job_at_a_time(self) -> None:
+        gate, first, second = PoisonJobGate(), make_active_job(), make_active_job()
+        assert await gate.acquire(first, in_subprocess=False)
+        waiter = asyncio.ensure_future(gate.acquire(second, in_subprocess=False))
+        gate.release(second)  # Has no effect, since it does not hold the gate.
         await asyncio.sleep(0)
-        assert not waiting.done()
-        those.release(second)  # which has none yet
-        those.release(first)
-        assert await waiting
+        assert not waiter.done()
+        gate.release(first)
+        assert await waiter
 
-    async def test_who_waits_behind_others_for_longer_than_a_moment_gets_none(
-        self, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        time, those, first, second = ManualLoopTime(monkeypatch), PoisonJobGate(), make_active_job(), make_active_job()
-        assert await those.acquire(first, in_subprocess=False)
-        waiting = asyncio.ensure_future(those.acquire(second, in_subprocess=False))
-        await time.advance(0)
-        await time.advance(900)
-        assert not waiting.done()
-        await time.advance(200)
-        assert await waiting is False
-        assert await those.acquire(second, in_subprocess=False) is False, (
-            "it does not wait behind one that is at it for long"
-        )
-        those.release(first)
-        assert await those.acquire(second, in_subprocess=False)
+    async def test_waiter_gives_up_after_timeout(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        clock = ManualLoopTime(monkeypatch)
+        gate, first, second = PoisonJobGate(), make_active_job(), make_active_job()
+        assert await gate.acquire(first, in_subprocess=False)
+        waiter = asyncio.ensure_future(gate.acquire(second, in_subprocess=False))
+        await clock.advance(0)
+        await clock.advance(900)
+        assert not waiter.done()
+        await clock.advance(200)
+        assert not await waiter
+        assert not await gate.acquire(second, in_subprocess=False), "must not wait behind a long job"
+        gate.release(first)
+        assert await gate.acquire(second, in_subprocess=False)
 
-    async def test_jobs_in_processes_of_their_own_run_together_and_beside_no_other(
-        self, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        time, those, apart, other, inside = (
-            ManualLoopTime(monkeypatch),
-            PoisonJobGate(),
-            make_active_job(),
-            make_active_job(),
-            make_active_job(),
-        )
-        assert await those.acquire(apart, in_subprocess=True)
-        assert await those.acquire(other, in_subprocess=True)
-        await time.advance(1_100)
-        assert not await those.acquire(inside, in_subprocess=False)
-        those.release(apart)
-        assert not await those.acquire(inside, in_subprocess=False)
-        those.release(other)
-        assert await those.acquire(inside, in_subprocess=False)
-        await time.advance(1_100)
-        assert not await those.acquire(apart, in_subprocess=True)
+    async def test_subprocess_jobs_share_gate_only_with_each_other(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        clock, gate = ManualLoopTime(monkeypatch), PoisonJobGate()
+        first, second, in_process = (make_active_job() for _ in range(3))
+        assert await gate.acquire(first, in_subprocess=True)
+        assert await gate.acquire(second, in_subprocess=True)
+        await clock.advance(1_100)
+        for holder in (first, second):
+            assert not await gate.acquire(in_process, in_subprocess=False)
+            gate.release(holder)
+        assert await gate.acquire(in_process, in_subprocess=False)
+        await clock.advance(1_100)
+        assert not await gate.acquire(first, in_subprocess=True)
 
 
-class Told:
-    """What the server says of earlier attempts, and of those that begin."""
+class Suspects:
+    """Starts jobs whose second attempt ended in a lease expiry, and fakes `mark_started`.
 
-    def __init__(self) -> None:
-        self.lapsed = 2
-        self.unspent = 0
-        self.answers: Answers = []
-        self.begun: list[Token] = []
+    Attributes:
+        running: One event per running job. Setting it lets the job return.
+        marked: The tokens passed to `mark_started`.
+        replies: Scripted replies for `mark_started`, used before the default of `Updated`.
+    """
 
-    async def revisit(self, jobs: list[JobId]) -> list[AttemptInfo]:
-        return [AttemptInfo(job, self.unspent, expired_attempt=self.lapsed) for job in jobs]
+    def __init__(self, harness: ExecutorHarness) -> None:
+        self.running: list[asyncio.Event] = []
+        self.marked: list[Token] = []
+        self.replies: list[Stale | Gone | Exception] = []
+        self._harness = harness
 
-    async def begin(self, job: JobId, token: Token) -> Updated | Stale | Gone:
-        self.begun.append(token)
-        answer = self.answers.pop(0) if self.answers else Updated(job)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        @harness.app.task
+        async def block() -> None:
+            self.running.append(asyncio.Event())
+            await self.running[-1].wait()
+
+        self._payload = payload_for(block)
+
+    def start(self, attempt: int = 3) -> ActiveJob:
+        return self._harness.start(self._payload, attempt=attempt)
+
+    async def wait_for_running(self, count: int) -> None:
+        await wait_until(lambda: len(self.running) == count)
+
+    async def mark_started(self, job_id: JobId, token: Token) -> Updated | Stale | Gone:
+        self.marked.append(token)
+        reply = self.replies.pop(0) if self.replies else Updated(job_id)
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Told:
-    told = Told()
-    monkeypatch.setattr(AsyncJobs, "get_attempt_info", lambda _, jobs: told.revisit(jobs))
-    monkeypatch.setattr(AsyncJobs, "mark_started", lambda _, job, token: told.begin(job, token))
+def suspects(harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch) -> Suspects:
+    suspects = Suspects(harness)
+    stub_history(monkeypatch, expired_attempt=2)
+    monkeypatch.setattr(AsyncJobs, "mark_started", suspects.mark_started)
     monkeypatch.setattr(prepare, "_RETRY_DELAY_S", 0.0)
-    return told
+    monkeypatch.setattr(prepare, "_GATE_TIMEOUT_S", 600.0)
+    return suspects
 
 
-@pytest.fixture
-async def waits(bench: ExecutorHarness) -> tuple[bytes, list[asyncio.Event]]:
-    """Return the message of a task that runs until its event is set, and the events of its runs."""
-    runs: list[asyncio.Event] = []
-
-    @bench.app.task
-    async def wait() -> None:
-        runs.append(asyncio.Event())
-        await runs[-1].wait()
-
-    bench.begin()
-    return payload_for(wait), runs
+async def test_suspects_are_marked_started_and_run_one_at_a_time(harness: ExecutorHarness, suspects: Suspects) -> None:
+    jobs = [suspects.start() for _ in range(3)]
+    for count in range(1, 4):
+        await suspects.wait_for_running(1)
+        assert len(suspects.marked) == count
+        suspects.running.pop().set()
+    assert [type(await harness.action_for(job)) for job in jobs] == [Completion] * 3
 
 
-Waits = tuple[bytes, list[asyncio.Event]]
+async def test_ordinary_jobs_run_alongside_suspect(suspects: Suspects, monkeypatch: pytest.MonkeyPatch) -> None:
+    suspects.start()
+    await suspects.wait_for_running(1)
+    stub_history(monkeypatch)
+    suspects.start(attempt=2)
+    suspects.start(attempt=1)
+    await suspects.wait_for_running(3)
+    assert suspects.marked == [3]
 
 
-async def test_last_attempts_run_one_at_a_time_and_the_server_is_told_first(
-    bench: ExecutorHarness, told: Told, waits: Waits
+async def test_blocked_suspect_backs_off_and_eventually_bypasses_gate(
+    harness: ExecutorHarness, suspects: Suspects, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    payload, runs = waits
-    for _ in range(3):
-        bench.start(payload, attempt=3)
-    for number in range(1, 4):
-        await wait_until(lambda: bool(runs))
-        assert len(told.begun) == number
-        runs.pop().set()
-    await wait_until(lambda: len(bench.endings) == 3)
-    assert all(isinstance(outcome, Answered) for _, outcome in bench.endings)
-
-
-async def test_others_run_beside_them_and_are_not_told_of(bench: ExecutorHarness, told: Told, waits: Waits) -> None:
-    payload, runs = waits
-    bench.start(payload, attempt=3)
-    await wait_until(lambda: len(runs) == 1)
-    told.lapsed = 0
-    bench.start(payload, attempt=2)
-    bench.start(payload, attempt=1)
-    await wait_until(lambda: len(runs) == 3)
-    assert told.begun == [3]
-
-
-async def test_who_waits_behind_a_long_one_is_put_off_for_longer_each_time_and_runs_at_last_all_the_same(
-    bench: ExecutorHarness, told: Told, waits: Waits, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    payload, runs = waits
     monkeypatch.setattr(prepare, "_GATE_TIMEOUT_S", 0.0)
-    bench.start(payload, attempt=3)
-    await wait_until(lambda: len(runs) == 1)
-    for attempt in range(3, 15):
-        bench.start(payload, attempt=attempt)
-        await wait_until(lambda: len(bench.runner.running) == 1)
-    delays = [outcome.delay_ms for _, outcome in bench.endings if isinstance(outcome, Postponed)]
+    suspects.start()
+    await suspects.wait_for_running(1)
+    actions = [await harness.action_for(suspects.start(attempt)) for attempt in range(3, 15)]
+    delays = [action.delay_ms for action in actions if isinstance(action, DeferAction)]
     assert len(delays) == 12
     assert delays == sorted(delays)
     assert delays[0] < 1_000
-    bench.start(payload, attempt=15)
-    await wait_until(lambda: len(runs) == 2)
-    assert told.begun == [3, 15]
+    suspects.start(attempt=15)
+    await suspects.wait_for_running(2)
+    assert suspects.marked == [3, 15]
 
 
-async def test_a_process_of_its_own_has_its_turn_too(bench: ExecutorHarness, told: Told) -> None:
-    bench.app.registry.add(cpu_tasks.misbehave)
-    bench.begin()
-    bench.start(payload_for(cpu_tasks.misbehave, "raise"), attempt=3)
-    await wait_until(lambda: bool(bench.endings))
-    assert told.begun == [3]
+async def test_cpu_suspect_is_marked_started(harness: ExecutorHarness, suspects: Suspects) -> None:
+    await harness.run_payload(payload_for(harness.register(cpu_tasks.pid)), attempt=3)
+    assert suspects.marked == [3]
 
 
-@pytest.mark.parametrize("answer", [Stale, Gone])
-async def test_a_job_that_is_not_ours_any_more_does_not_begin(
-    bench: ExecutorHarness, told: Told, waits: Waits, answer: Callable[[JobId], Stale | Gone]
+async def test_raw_suspect_is_marked_started(harness: ExecutorHarness, suspects: Suspects) -> None:
+    harness.raw_handler = lambda _: None
+    await harness.run_payload(attempt=3)
+    assert suspects.marked == [3]
+
+
+@pytest.mark.parametrize(
+    ("reply", "expected"),
+    [(Stale(make_job_id()), ReleaseAction), (Gone(make_job_id()), ReleaseAction), (ZeroDivisionError(), RetryAction)],
+)
+async def test_failed_mark_skips_job_and_releases_gate(
+    harness: ExecutorHarness, suspects: Suspects, reply: Stale | Gone | Exception, expected: type
 ) -> None:
-    payload, runs = waits
-    told.answers = [answer(make_active_job().job_id)]
-    first = bench.start(payload, attempt=3)
-    await wait_until(lambda: bool(bench.endings))
-    assert bench.endings == [(first, Cancelled())]
-    bench.start(payload, attempt=3)
-    await wait_until(lambda: len(runs) == 1)
+    suspects.replies = [reply]
+    assert isinstance(await harness.action_for(suspects.start()), expected)
+    assert not suspects.running
+    suspects.start()
+    await suspects.wait_for_running(1)
 
 
-async def test_that_a_job_begins_is_told_again_when_the_link_was_lost(
-    bench: ExecutorHarness, told: Told, waits: Waits
+async def test_mark_is_retried_after_connection_error(suspects: Suspects) -> None:
+    suspects.replies = [DisconnectedError("connection lost")]
+    suspects.start()
+    await suspects.wait_for_running(1)
+    assert suspects.marked == [3, 3]
+
+
+async def test_suspect_interrupted_before_start_releases_gate(
+    harness: ExecutorHarness, suspects: Suspects, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    payload, runs = waits
-    told.answers = [DisconnectedError("the link was lost")]
-    bench.start(payload, attempt=3)
-    await wait_until(lambda: len(runs) == 1)
-    assert told.begun == [3, 3]
+    requested = asyncio.Event()
 
-
-async def test_a_job_that_is_to_end_before_it_begins_gives_its_turn_back(
-    bench: ExecutorHarness, told: Told, waits: Waits, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    payload, runs = waits
-    asked = asyncio.Event()
-
-    async def begin(_jobs: AsyncJobs, _job: JobId, _token: Token) -> Updated:
-        asked.set()
+    async def hang(*_args: object) -> None:
+        requested.set()
         await asyncio.Event().wait()
-        raise AssertionError
 
     with monkeypatch.context() as patch:
-        patch.setattr(AsyncJobs, "mark_started", begin)
-        first = bench.start(payload, attempt=3)
-        await asked.wait()
-        second = bench.start(payload, attempt=3)
-        await wait_until(lambda: second.cancel is not None)
-        bench.runner.cancel(first, "the worker is stopping")
-        bench.runner.cancel(second, "the worker is stopping")
-    assert bench.endings == [(first, Cancelled()), (second, Cancelled())]
-    bench.start(payload, attempt=3)
-    await wait_until(lambda: len(runs) == 1)
-
-
-async def test_a_bug_as_it_begins_fails_the_job_and_gives_its_turn_back(
-    bench: ExecutorHarness, told: Told, waits: Waits
-) -> None:
-    payload, runs = waits
-    told.answers = [ZeroDivisionError()]
-    bench.start(payload, attempt=3)
-    bench.start(payload, attempt=3)
-    await wait_until(lambda: len(runs) == 1)
-    assert len(bench.endings) == 1
+        patch.setattr(AsyncJobs, "mark_started", hang)
+        holder, waiter = suspects.start(), suspects.start()
+        await requested.wait()
+        harness.executor.cancel(holder, "shutdown")
+        harness.executor.cancel(waiter, "shutdown")
+    assert harness.finished == [(holder, ReleaseAction()), (waiter, ReleaseAction())]
+    suspects.start()
+    await suspects.wait_for_running(1)

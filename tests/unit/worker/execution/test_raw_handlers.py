@@ -1,231 +1,171 @@
-"""Every way in which a handler can end, in the loop and in a thread."""
+"""Tests for running `Worker.raw` handlers on the event loop and in threads."""
 
 import asyncio
-import contextvars
 import functools
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
 
-from echomq import Context
-from echomq.worker.execution.executor import RawExecutor, RawHandler
-from echomq.worker.job import ActiveJob, current_job
-from echomq.worker.outcome import Buried, Cancelled, Outcome, Raised, Returned
-from tests.unit.worker.helpers import make_active_job, make_resources, wait_until
+from echomq import Context, current_job
+from echomq.worker import RawHandler
+from echomq.worker.outcome import (
+    AckAction,
+    BuryAction,
+    ReleaseAction,
+    RetryAction,
+)
+from tests.unit.worker.execution.harness import (
+    ExecutorHarness,
+    completion,
+)
+from tests.unit.worker.helpers import make_job_id, wait_until
+
+async_and_sync = pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
 
 
-class OwnBase(BaseException):
+class Panic(BaseException):
     pass
 
 
-class CallableObject:
-    async def __call__(self, run: Context) -> bytes:
-        return b"from an object"
+class AsyncCallable:
+    async def __call__(self, ctx: Context) -> bytes:
+        return b"done"
 
 
-class Bench:
-    """A runner, and the endings it told."""
-
-    def __init__(self, handler: RawHandler, *, threads: int = 2, ctrl_c_raises: bool = False) -> None:
-        self.endings: list[tuple[ActiveJob, Outcome]] = []
-        self.interrupts: list[KeyboardInterrupt] = []
-        self.runner = RawExecutor(
-            handler,
-            make_resources(),
-            threads=threads,
-            on_end=lambda h, o: self.endings.append((h, o)),
-            on_interrupt=self.interrupts.append if ctrl_c_raises else None,
-        )
-
-    async def outcome(self) -> Outcome:
-        self.runner.start(make_active_job())
-        async with asyncio.timeout(60):
-            await self.runner.wait_idle()
-        self.runner.close()
-        ((_, outcome),) = self.endings
-        return outcome
+async def return_argument(result: bytes, _ctx: Context) -> bytes:
+    return result
 
 
-def both(handler: Callable[[Context], Any]) -> list[RawHandler]:
-    async def in_loop(run: Context) -> bytes | None:
-        result: bytes | None = handler(run)
-        return result
+async def run_handler(harness: ExecutorHarness, handler: Callable[[Context], Any], *, is_async: bool) -> AckAction:
+    async def async_handler(ctx: Context) -> Any:
+        return handler(ctx)
 
-    return [in_loop, handler]
+    harness.raw_handler = async_handler if is_async else handler
+    return await harness.run_payload(b"\x00payload")
 
 
-def raising(error: BaseException) -> Callable[[Context], bytes]:
-    def handler(run: Context) -> bytes:
+def raising(error: BaseException) -> Callable[[Context], None]:
+    def handler(ctx: Context) -> None:
         raise error
 
     return handler
 
 
-@pytest.mark.parametrize("kind", [0, 1], ids=["loop", "thread"])
+@async_and_sync
 @pytest.mark.parametrize("result", [b"", b"\x00\xff", None])
-async def test_bytes_and_none_are_results(kind: int, result: bytes | None) -> None:
-    assert await Bench(both(lambda _: result)[kind]).outcome() == Returned(result)
+async def test_bytes_and_none_are_valid_results(harness: ExecutorHarness, is_async: bool, result: bytes | None) -> None:
+    assert await run_handler(harness, lambda _: result, is_async=is_async) == completion(result, 60_000)
 
 
-@pytest.mark.parametrize("kind", [0, 1], ids=["loop", "thread"])
+@async_and_sync
 @pytest.mark.parametrize("result", ["text", 0, False, bytearray(b"x"), {"a": 1}, object(), float("nan")])
-async def test_any_other_result_is_a_failure_that_names_its_type(kind: int, result: object) -> None:
-    outcome = await Bench(both(lambda _: result)[kind]).outcome()
-    assert isinstance(outcome, Buried)  # the work was done
-    assert f"returned a {type(result).__name__}" in outcome.error
+async def test_other_result_types_bury_job(harness: ExecutorHarness, is_async: bool, result: object) -> None:
+    action = await run_handler(harness, lambda _: result, is_async=is_async)
+    assert isinstance(action, BuryAction)  # A retry would repeat work that is already done.
+    assert f"returned {type(result).__name__}" in action.error
 
 
-@pytest.mark.parametrize("kind", [0, 1], ids=["loop", "thread"])
+@async_and_sync
 @pytest.mark.parametrize(
-    ("error", "words"),
+    ("error", "expected"),
     [
         (ValueError("boom"), "ValueError: boom"),
         (ValueError(), "ValueError"),
         (SystemExit(3), "SystemExit: 3"),
         (GeneratorExit(), "GeneratorExit"),
-        (OwnBase("own"), "OwnBase: own"),
+        (Panic("boom"), "Panic: boom"),
         (RecursionError(), "RecursionError"),
         (StopAsyncIteration(), "StopAsyncIteration"),
         (StopIteration(), "StopIteration"),
         (asyncio.CancelledError(), "CancelledError"),
-        (BaseExceptionGroup("g", [KeyboardInterrupt(), ValueError("in it")]), "ValueError: in it"),
+        (BaseExceptionGroup("g", [KeyboardInterrupt(), ValueError("member")]), "ValueError: member"),
         (ValueError("\udcff"), "ValueError: ?"),
     ],
 )
-async def test_whatever_is_raised_is_a_failure_of_the_job(kind: int, error: BaseException, words: str) -> None:
-    outcome = await Bench(both(raising(error))[kind]).outcome()
-    assert isinstance(outcome, Raised)
-    assert words in outcome.error
+async def test_any_exception_fails_attempt(
+    harness: ExecutorHarness, is_async: bool, error: BaseException, expected: str
+) -> None:
+    action = await run_handler(harness, raising(error), is_async=is_async)
+    assert isinstance(action, RetryAction)
+    assert expected in action.error
 
 
-@pytest.mark.parametrize("kind", [0, 1], ids=["loop", "thread"])
-async def test_a_keyboard_interrupt_of_the_handlers_own_is_a_failure(kind: int) -> None:
-    outcome = await Bench(both(raising(KeyboardInterrupt()))[kind]).outcome()
-    assert isinstance(outcome, Raised)
-    assert outcome.error.startswith("KeyboardInterrupt")
-
-
-async def test_a_keyboard_interrupt_in_a_thread_is_always_the_handlers_own() -> None:
-    bench = Bench(raising(KeyboardInterrupt()), ctrl_c_raises=True)
-    assert isinstance(await bench.outcome(), Raised)
-    assert not bench.interrupts
-
-
-async def test_a_keyboard_interrupt_that_may_be_the_users_fails_the_attempt_and_is_told() -> None:
+@async_and_sync
+async def test_keyboard_interrupt_fails_attempt_and_is_reported_only_from_event_loop(
+    harness: ExecutorHarness, is_async: bool
+) -> None:
     error = KeyboardInterrupt()
-    bench = Bench(both(raising(error))[0], ctrl_c_raises=True)
-    assert isinstance(await bench.outcome(), Raised)
-    assert bench.interrupts == [error]
+    action = await run_handler(harness, raising(error), is_async=is_async)
+    assert isinstance(action, RetryAction)
+    assert action.error.startswith("KeyboardInterrupt")
+    assert harness.interrupts == ([error] if is_async else [])
 
 
-async def test_a_plain_function_that_returns_a_coroutine_fails_and_leaves_no_warning() -> None:
-    async def inner() -> bytes:
-        return b"never"
-
-    def handler(run: Context) -> Awaitable[bytes]:
-        return inner()
-
-    outcome = await Bench(handler).outcome()
-    assert isinstance(outcome, Buried)
-    assert "async def" in outcome.error
+async def test_sync_handler_returning_coroutine_buries_job(harness: ExecutorHarness) -> None:
+    action = await run_handler(harness, lambda ctx: return_argument(b"", ctx), is_async=False)
+    assert isinstance(action, BuryAction)
+    assert "async def" in action.error
 
 
-async def test_partials_and_objects_of_coroutines_run_in_the_loop() -> None:
-    async def handler(_extra: int, run: Context) -> bytes:
-        return b"from a partial"
-
-    for made, result in ((functools.partial(handler, 1), b"from a partial"), (CallableObject(), b"from an object")):
-        bench = Bench(made)
-        assert bench.runner.in_loop
-        assert await bench.outcome() == Returned(result)
+@pytest.mark.parametrize("handler", [functools.partial(return_argument, b"done"), AsyncCallable()])
+async def test_async_partials_and_callable_objects_are_awaited(harness: ExecutorHarness, handler: RawHandler) -> None:
+    harness.raw_handler = handler
+    assert await harness.run_payload() == completion(b"done", 60_000)
 
 
-async def test_a_handler_cancelled_by_the_worker_is_cancelled() -> None:
-    began = asyncio.Event()
-
-    async def handler(run: Context) -> None:
-        began.set()
-        await asyncio.Event().wait()
-
-    bench, attempt = Bench(handler), make_active_job()
-    bench.runner.start(attempt)
-    await began.wait()
-    bench.runner.cancel(attempt, "stopping")
-    await bench.runner.wait_idle()
-    assert bench.endings == [(attempt, Cancelled())]
-
-
-async def test_a_handler_that_finishes_in_spite_of_its_cancelling_has_a_result() -> None:
-    began = asyncio.Event()
-
-    async def handler(run: Context) -> bytes:
-        began.set()
+@pytest.mark.parametrize("returns_result", [False, True])
+async def test_shutdown_releases_job_unless_handler_returns_result(
+    harness: ExecutorHarness, returns_result: bool
+) -> None:
+    async def handler(ctx: Context) -> bytes:
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            return b"done all the same"
-        return b"never"
+            if not returns_result:
+                raise
+        return b"done"
 
-    bench, attempt = Bench(handler), make_active_job()
-    bench.runner.start(attempt)
-    await began.wait()
-    bench.runner.cancel(attempt, "stopping")
-    await bench.runner.wait_idle()
-    assert bench.endings == [(attempt, Returned(b"done all the same"))]
-
-
-async def test_a_handler_that_was_never_begun_is_cancelled_once() -> None:
-    ran = []
-
-    async def handler(run: Context) -> None:
-        ran.append(run)
-
-    bench, attempt = Bench(handler), make_active_job()
-    bench.runner.start(attempt)
-    bench.runner.cancel(attempt, "stopping")
-    await bench.runner.wait_idle()
-    await asyncio.sleep(0)
-    assert bench.endings == [(attempt, Cancelled())]
-    assert not ran
+    harness.raw_handler = handler
+    job = harness.start()
+    await wait_until(lambda: job.is_started)
+    harness.executor.cancel(job, "shutdown")
+    await harness.executor.wait_idle()
+    assert harness.finished == [(job, completion(b"done", 60_000) if returns_result else ReleaseAction())]
 
 
-async def test_a_function_that_waits_for_a_thread_can_be_cancelled_and_one_that_runs_cannot() -> None:
-    began, go_on = threading.Event(), threading.Event()
-    ran = []
+async def test_shutdown_releases_queued_sync_job_but_lets_running_ones_finish(harness: ExecutorHarness) -> None:
+    proceed = threading.Event()
+    payloads: list[bytes | None] = []
 
-    def handler(run: Context) -> None:
-        ran.append(run.job_id)
-        began.set()
-        go_on.wait(10)
+    def handler(ctx: Context) -> None:
+        payloads.append(ctx.payload)
+        proceed.wait(60)
 
-    bench, first, second = Bench(handler, threads=1), make_active_job(1), make_active_job(2)
-    bench.runner.start(first)
-    bench.runner.start(second)
-    await asyncio.to_thread(began.wait, 10)
-    bench.runner.cancel(second, "stopping")
-    bench.runner.cancel(first, "stopping")
-    await wait_until(lambda: len(bench.runner.running) == 1)
-    assert bench.endings == [(second, Cancelled())]
-    go_on.set()
-    await bench.runner.wait_idle()
-    bench.runner.close()
-    assert bench.endings[1:] == [(first, Returned(None))]
-    assert ran == [first.job_id]
+    harness.raw_handler = handler
+    running, queued = [harness.start(b"running") for _ in range(2)], harness.start(b"queued")
+    await wait_until(lambda: len(payloads) == 2)
+    for job in (*running, queued):
+        harness.executor.cancel(job, "shutdown")
+    await harness.action_for(queued)
+    assert harness.finished == [(queued, ReleaseAction())]
+    assert queued.never_ran
+    proceed.set()
+    assert [await harness.action_for(job) for job in running] == [completion(None, 60_000)] * 2
+    assert payloads == [b"running"] * 2
 
 
-@pytest.mark.parametrize("kind", [0, 1], ids=["loop", "thread"])
-async def test_the_job_is_known_to_whatever_the_handler_calls(kind: int) -> None:
-    seen = []
-    assert await Bench(both(lambda _: seen.append(current_job()))[kind]).outcome() == Returned(None)
-    assert seen == [make_active_job().job_id]
+@async_and_sync
+async def test_handler_sees_job_and_context_variables(harness: ExecutorHarness, is_async: bool) -> None:
+    variable: ContextVar[str] = ContextVar("variable")
+    variable.set("inherited")
+    seen: list[object] = []
+
+    def handler(ctx: Context) -> None:
+        seen.extend([current_job(), variable.get(), ctx.payload, ctx.task, ctx.headers, ctx.timeout])
+
+    await run_handler(harness, handler, is_async=is_async)
+    assert seen == [make_job_id(), "inherited", b"\x00payload", "", {}, None]
     assert current_job() is None
-
-
-async def test_a_handler_sees_the_context_of_whoever_runs_the_worker() -> None:
-    var: contextvars.ContextVar[str] = contextvars.ContextVar("var", default="unset")
-    var.set("set")
-    seen = []
-    await Bench(lambda _: seen.append(var.get())).outcome()
-    assert seen == ["set"]

@@ -1,0 +1,37 @@
+"""Tests for the IPC framing shared by task processes and the supervisor."""
+
+import asyncio
+import socket
+
+import msgspec
+import pytest
+
+from echomq.worker.execution import ipc
+
+
+def test_frames_round_trip_until_connection_closes() -> None:
+    sender, receiver = socket.socketpair()
+    with receiver:
+        with sender:
+            sender.sendall(ipc.encode_frame("one") + ipc.encode_frame([2]) + ipc.encode_frame("truncated")[:-1])
+        assert [msgspec.msgpack.decode(ipc.recv_frame(receiver)) for _ in range(2)] == ["one", [2]]
+        with pytest.raises(EOFError):
+            ipc.recv_frame(receiver)
+
+
+async def test_oversized_frame_is_rejected_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
+    reader = asyncio.StreamReader()
+    reader.feed_data(ipc.encode_frame("x" * 20))
+    monkeypatch.setattr(ipc, "MAX_FRAME_BYTES", 10)
+    with pytest.raises(ValueError, match="IPC limit"):
+        await ipc.read_frame(reader)
+    with pytest.raises(ValueError, match="IPC limit"):
+        ipc.encode_frame("x" * 20)
+
+
+@pytest.mark.parametrize(
+    ("returncode", "expected"),
+    [(3, "exited with code 3"), (-9, "was killed by SIGKILL"), (-99, "was killed by signal 99")],
+)
+def test_describe_exit(returncode: int, expected: str) -> None:
+    assert ipc.describe_exit(returncode) == expected

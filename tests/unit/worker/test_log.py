@@ -1,0 +1,55 @@
+"""Tests for the per-job log lines."""
+
+import logging
+from typing import Any
+
+import pytest
+
+from echomq.protocol.records import Completed, Completion, Dead, Delayed, Released, Scheduled, Token
+from echomq.worker.job import ActiveJob
+from echomq.worker.log import log_ack, log_job_event
+from echomq.worker.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
+from tests.unit.worker.helpers import make_active_job, make_job_id
+
+JOB_ID = make_job_id()
+
+
+@pytest.mark.parametrize(
+    ("action", "verdict", "event", "level"),
+    [
+        (Completion(JOB_ID, Token(2)), Completed, "completed", "DEBUG"),
+        (RetryAction(1_000, 3, "100% broken"), Scheduled, "retrying", "WARNING"),
+        (RetryAction(1_000, 3, "cancelled: by the bank"), Dead, "dead", "ERROR"),
+        (BuryAction("no such user"), Dead, "dead", "ERROR"),
+        (BuryAction("cancelled: not needed"), Dead, "cancelled", "INFO"),
+        (BuryAction("expired: too late"), Dead, "expired", "WARNING"),
+        (DeferAction(1_000), Delayed, "deferred", "INFO"),
+        (ReleaseAction(), Released, "released", "INFO"),
+    ],
+)
+def test_outcome_is_logged_with_job_details_in_text_and_fields(
+    action: AckAction, verdict: Any, event: str, level: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, "echomq.worker")
+    job = ActiveJob(JOB_ID, Token(2), b"", "acme", 0, "mail", task_name="send", started_at=1.0, finished_at=1.25)
+    log_ack(job, action, verdict(JOB_ID))
+    (record,) = caplog.records
+    assert record.levelname == level
+    assert record.getMessage().endswith(f"[task=send job_id={JOB_ID} queue=mail lane=acme attempt=2 duration=0.250s]")
+    expected = {"event": event, "task": "send", "job_id": str(JOB_ID), "attempt": 2, "duration": 0.25}
+    assert {name: getattr(record, name) for name in expected} == expected
+
+
+def test_unknown_details_are_omitted_from_text(caplog: pytest.LogCaptureFixture) -> None:
+    log_job_event(logging.ERROR, "lost", make_active_job(), "Job lost")
+    assert caplog.messages == [f"Job lost [job_id={JOB_ID} attempt=1]"]
+    assert vars(caplog.records[0])["duration"] is None
+
+
+@pytest.mark.parametrize(("verdict", "level"), [(Scheduled, "DEBUG"), (Dead, "ERROR")])
+def test_traceback_is_attached_to_one_record(verdict: Any, level: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "echomq.worker")
+    log_ack(make_active_job(), RetryAction(1_000, 3, "ValueError\n  File x"), verdict(JOB_ID))
+    assert [(record.levelname, record.exc_text) for record in caplog.records if record.exc_text] == [
+        (level, "  File x")
+    ]
