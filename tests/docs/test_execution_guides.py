@@ -1,0 +1,25 @@
+"""Checks for the guides on timeouts and dependencies that the generic example runner does not cover."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from echomq import Context
+from tests.docs.pages import environment, files_of, page, promised
+
+
+def test_subprocess_example_runs_as_script(tmp_path: Path) -> None:
+    source = files_of(page("docs/how-to/timeouts.md"))["images.py"]
+    path = tmp_path / "images.py"
+    path.write_text(source, encoding="utf-8")
+    env = environment(tmp_path / "home")
+    output = subprocess.check_output([sys.executable, "-W", "error", path], env=env, text=True, timeout=120)
+    assert output.splitlines() == promised(source)
+
+
+def test_context_table_lists_every_public_member() -> None:
+    table = page("docs/how-to/dependencies.md").partition("| Context member |")[2].partition("\n\n")[0]
+    cells = re.findall(r"^\| (`.*?) \|", table, re.MULTILINE)
+    documented = [name for cell in cells for name in re.findall(r"`(\w+)", cell)]
+    assert sorted(documented) == [name for name in dir(Context) if not name.startswith("_")]
