@@ -1,6 +1,6 @@
-"""Tasks that tests run in workers: what they are told to do is an argument. `python -m` of it is a worker of them.
+"""Sample tasks, and a worker for them: `python -m tests.faults.worker.task_samples URL QUEUE OPTIONS_JSON`.
 
-`signs` is a directory: a file in it says that something happened, and another one lets a task go on.
+The tasks print "start", "end" and "cancelled" lines for tests to wait on.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 from echomq import Context, EchoMQ
 from echomq.worker import Worker, WorkerOptions, run_until_signal
@@ -18,48 +19,46 @@ from echomq.worker import Worker, WorkerOptions, run_until_signal
 app = EchoMQ("valkey://nowhere.invalid:1")
 
 
-def register_tasks(served: EchoMQ) -> None:
-    """Have an application serve these tasks. Their jobs are enqueued as payloads, to whatever queue."""
+def register_tasks(worker_app: EchoMQ) -> None:
+    """Register the sample tasks on another app."""
     for task in app.registry:
-        served.registry.add(task)
+        worker_app.registry.add(task)
 
 
-def say(text: str) -> None:
+def emit(text: str) -> None:
     os.write(1, f"{text}\n".encode())
 
 
 @app.task(backoff=0.05)
-async def act(ctx: Context, what: str, value: str = "") -> str:
-    if what == "quiet":
+async def async_task(ctx: Context, mode: str, seconds: str = "") -> str:
+    if mode == "quiet":
         return ""
-    say(f"start {ctx.job_id} {ctx.attempt}")
+    emit(f"start {ctx.job_id} {ctx.attempt}")
     try:
-        match what:
-            case "die":
-                os.kill(os.getpid(), signal.SIGKILL)
+        match mode:
             case "exit":
                 os._exit(137)
             case "first-waits" if ctx.attempt == 1:
                 await asyncio.Event().wait()
             case "sleep":
-                await asyncio.sleep(float(value))
+                await asyncio.sleep(float(seconds))
             case "wait":
                 await asyncio.Event().wait()
             case "block":
-                time.sleep(float(value))  # noqa: ASYNC251 - the misdeed under test
+                time.sleep(float(seconds))  # noqa: ASYNC251 - deliberately blocks the event loop
             case _:
                 pass
     except asyncio.CancelledError:
-        say(f"cancelled {ctx.job_id} {ctx.attempt}")
+        emit(f"cancelled {ctx.job_id} {ctx.attempt}")
         raise
-    say(f"end {ctx.job_id} {ctx.attempt}")
+    emit(f"end {ctx.job_id} {ctx.attempt}")
     return f"done by {os.getpid()}"
 
 
 @app.task(cpu=True, backoff=0.05, timeout=60)
-def compute(ctx: Context, what: str, value: str = "") -> str:
-    say(f"start {ctx.job_id} {ctx.attempt}")
-    match what:
+def cpu_task(ctx: Context, mode: str, seconds: str = "") -> str:
+    emit(f"start {ctx.job_id} {ctx.attempt}")
+    match mode:
         case "exit":
             os._exit(137)
         case "report":
@@ -71,67 +70,62 @@ def compute(ctx: Context, what: str, value: str = "") -> str:
         case "checkpoint":
             return str(ctx.checkpoint_value)
         case "wait":
-            time.sleep(float(value or 1000))
+            time.sleep(float(seconds or 1000))
         case _:
             pass
     return f"done by {os.getpid()}"
 
 
-@app.task(backoff=0.05)
-def plain(ctx: Context, signs: str) -> str:
-    """Say that it began, and wait until it is told to end, by whatever way."""
-    say(f"start {ctx.job_id} {ctx.attempt}")
-    Path(signs, f"began-{ctx.attempt}").touch()
-    while not Path(signs, "go-on").exists():
-        if ctx.cancelled is not None:
-            return f"cancelled: {ctx.cancelled}"
+@app.task
+def poll_cancelled(ctx: Context, started_file: str) -> str:
+    """Wait to be interrupted, and return the reason."""
+    Path(started_file).touch()
+    while (reason := ctx.cancelled) is None:
         time.sleep(0.005)
-    return "went on"
+    return reason
 
 
-def told(ctx: Context, signs: str, name: str) -> str:
-    """Say that a job began, and wait until a file is there."""
-    say(f"start {ctx.job_id} {ctx.attempt}")
-    while not Path(signs, name).exists():
+def wait_for_file(path: str) -> None:
+    while not Path(path).exists():
         time.sleep(0.005)
-    return "done"
 
 
 @app.task
-def culprit(ctx: Context, signs: str) -> None:
-    """End the worker when it is told to."""
-    told(signs, "exit", ctx)
+def crash_worker(ctx: Context, trigger_file: str) -> None:
+    """Exit the worker process once the file exists."""
+    emit(f"start {ctx.job_id} {ctx.attempt}")
+    wait_for_file(trigger_file)
     os._exit(137)
 
 
+def run_healthy(ctx: Context, finish_file: str) -> str:
+    """Run until the file exists, but return immediately from the third attempt on."""
+    emit(f"start {ctx.job_id} {ctx.attempt}")
+    if ctx.attempt < 3:
+        wait_for_file(finish_file)
+    return "done"
+
+
+healthy_sync = app.task(name="healthy_sync")(run_healthy)
+healthy_cpu = app.task(name="healthy_cpu", cpu=True)(run_healthy)
+
+
 @app.task
-def neighbour(ctx: Context, signs: str) -> str:
-    """Run until it is told to end, and at its last attempt for a moment."""
-    return told(signs, "go-on" if ctx.attempt < 3 else ".", ctx)
+async def count(limit: int) -> AsyncIterator[int]:
+    for number in range(limit):
+        yield number
 
 
-@app.task(cpu=True)
-def neighbour_apart(ctx: Context, signs: str) -> str:
-    """As `neighbour`, in a process of its own."""
-    return told(signs, "go-on" if ctx.attempt < 3 else ".", ctx)
-
-
-@app.task
-async def count(most: int) -> AsyncIterator[int]:
-    for at in range(most):
-        yield at
-
-
-async def main(options: dict[str, int]) -> None:
+async def main(url: str, queue: str, options: dict[str, Any]) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    async with EchoMQ(sys.argv[1]) as served:
+    async with EchoMQ(url) as served:
         register_tasks(served)
-        worker = Worker(served, sys.argv[2], options=WorkerOptions(**options))  # type: ignore[arg-type]  # whole numbers
-        asyncio.get_running_loop().call_soon(say, "ready")
+        worker = Worker(served, queue, options=WorkerOptions(**options))
+        asyncio.get_running_loop().call_soon(emit, "ready")
         await run_until_signal(worker)
-        counts = worker.stats
-        say(f"refused {counts.lost + counts.stale} completed {counts.completed}")
+        stats = worker.stats
+        emit(f"discarded {stats.lost + stats.stale} completed {stats.completed}")
 
 
 if __name__ == "__main__":
-    asyncio.run(main(json.loads(sys.argv[3])))
+    asyncio.run(main(sys.argv[1], sys.argv[2], json.loads(sys.argv[3])))

@@ -1,4 +1,4 @@
-"""Workers of tasks that are killed, frozen, or end themselves in the middle: nothing is lost, nothing counts twice."""
+"""When a task worker is killed, frozen or crashed by a job, no job is lost or completed twice."""
 
 import asyncio
 import signal
@@ -27,110 +27,116 @@ OPTIONS = {
 }
 
 
-async def enqueued(app: EchoMQ, queue: str, task: Task[..., Any], *args: object, times: int = 1) -> list[JobId]:
+async def enqueue(app: EchoMQ, queue: str, task: Task[..., Any], *args: object, times: int = 1) -> list[JobId]:
     payload = task.message(*args).payload()
-    return [answer.job_id for answer in await app.jobs(queue).enqueue_many([payload] * times)]
+    return [verdict.job_id for verdict in await app.jobs(queue).enqueue_many([payload] * times)]
 
 
-def runs(worker: WorkerProcess, what: str) -> Counter[str]:
-    """Return how often each job began or ended in a worker."""
-    return Counter(line.split()[1] for line in worker.out if line.startswith(f"{what} "))
+def count_events(worker: WorkerProcess, event: str) -> Counter[str]:
+    """Count a worker's "start" or "end" lines by job id."""
+    return Counter(line.split()[1] for line in worker.out if line.startswith(f"{event} "))
 
 
+@pytest.mark.extended
 @repeated
-async def test_all_of_a_hundred_jobs_of_a_killed_worker_run_again_and_each_completes_once(
+async def test_hundred_jobs_of_killed_worker_each_complete_once(
     server: RealServer, app: EchoMQ, queue: str, time_number: int
 ) -> None:
-    """Within one lease and a beat, by the server's clock. Half a lease more is for a machine that is busy elsewhere."""
+    """Recovery takes one lease plus a poll on the server clock. Half a lease is added for busy machines."""
     options = {**OPTIONS, "lease": 2 * LEASE_MS / 1000, "concurrency": 100}
     jobs = app.jobs(queue)
-    ids = await enqueued(app, queue, samples.act, "first-waits", times=100)
-    async with task_worker_process(server.url, queue, **options) as doomed:
-        await doomed.wait_for_line("start", times=100)
-        async with task_worker_process(server.url, queue, **options) as other:
-            doomed.kill()
+    job_ids = await enqueue(app, queue, samples.async_task, "first-waits", times=100)
+    async with task_worker_process(server.url, queue, **options) as victim:
+        await victim.wait_for_line("start", times=100)
+        async with task_worker_process(server.url, queue, **options) as survivor:
+            victim.kill()
             killed_ms = await app.session.server_clock.now_ms()
-            await other.wait_for_line("end", times=100)
+            await survivor.wait_for_line("end", times=100)
             await wait_for_counts(jobs, completed=100, pending=0, active=0, schedule=0, dead=0)
-            assert runs(other, "end") == Counter(map(str, ids))
-    ends = [end for end in await jobs.get_results(ids) if isinstance(end, Finished)]
-    assert [end.attempts for end in ends] == [2] * 100
-    late_ms = max(end.completed_at_ms for end in ends) - killed_ms
-    assert late_ms / 1000 < 1.5 * options["lease"] + options["poll_interval"] / 2
+            assert count_events(survivor, "end") == Counter(map(str, job_ids))
+    outcomes = [outcome for outcome in await jobs.get_results(job_ids) if isinstance(outcome, Finished)]
+    assert [outcome.attempts for outcome in outcomes] == [2] * 100
+    recovery_ms = max(outcome.completed_at_ms for outcome in outcomes) - killed_ms
+    assert recovery_ms / 1000 < 1.5 * options["lease"] + options["poll_interval"] / 2
 
 
+@pytest.mark.extended
 @repeated
-@pytest.mark.parametrize(("task", "what"), [(samples.act, "block"), (samples.compute, "wait")], ids=["loop", "process"])
-async def test_the_late_result_of_a_worker_that_was_frozen_for_three_leases_is_refused(
-    server: RealServer, app: EchoMQ, queue: str, task: Task[..., Any], what: str, time_number: int
+@pytest.mark.parametrize(
+    ("task", "mode"), [(samples.async_task, "block"), (samples.cpu_task, "wait")], ids=["loop", "process"]
+)
+async def test_late_result_of_frozen_worker_is_discarded(
+    server: RealServer, app: EchoMQ, queue: str, task: Task[..., Any], mode: str, time_number: int
 ) -> None:
     jobs = app.jobs(queue)
-    (job,) = await enqueued(app, queue, task, what, "1")
+    (job_id,) = await enqueue(app, queue, task, mode, "1")
     async with task_worker_process(server.url, queue, **OPTIONS) as frozen:
-        await frozen.wait_for_line(f"start {job} 1")
+        await frozen.wait_for_line(f"start {job_id} 1")
         frozen.signal(signal.SIGSTOP)
         stopped_s = time.monotonic()
-        async with task_worker_process(server.url, queue, **OPTIONS) as other:
-            await other.wait_for_line(f"start {job} 2")
+        async with task_worker_process(server.url, queue, **OPTIONS) as survivor:
+            await survivor.wait_for_line(f"start {job_id} 2")
             await wait_for_counts(jobs, completed=1)
             await asyncio.sleep(max(0.0, stopped_s + 3 * LEASE_MS / 1000 - time.monotonic()))
             frozen.signal(signal.SIGCONT)
             frozen.signal(signal.SIGTERM)
-            assert await frozen.wait_for_line("refused ") == "refused 1 completed 0"
-    end = await jobs.get_result(job)
-    assert isinstance(end, Finished)
-    assert end.attempts == 2
+            assert await frozen.wait_for_line("discarded ") == "discarded 1 completed 0"
+    outcome = await jobs.get_result(job_id)
+    assert isinstance(outcome, Finished)
+    assert outcome.attempts == 2
     await wait_for_counts(jobs, completed=1, pending=0, active=0, schedule=0, dead=0)
 
 
+@pytest.mark.extended
 @repeated
 @pytest.mark.parametrize("slots", [1, 30])
-async def test_a_task_that_ends_its_worker_at_once_is_dead_after_three_runs_and_harms_nobody_else(
+async def test_task_that_crashes_worker_immediately_is_dead_after_three_attempts(
     server: RealServer, app: EchoMQ, queue: str, slots: int, time_number: int
 ) -> None:
     jobs = app.jobs(queue)
-    (poison,) = await enqueued(app, queue, samples.act, "exit")
-    good = await enqueued(app, queue, samples.act, "sleep", "0.01", times=20)
+    (poison,) = await enqueue(app, queue, samples.async_task, "exit")
+    healthy = await enqueue(app, queue, samples.async_task, "sleep", "0.01", times=20)
     for attempt in (1, 2, 3):
         async with task_worker_process(server.url, queue, **OPTIONS, concurrency=slots) as victim:
             await victim.wait_for_line(f"start {poison} {attempt}")
             assert await victim.exit_code() == 137
     async with task_worker_process(server.url, queue, **OPTIONS, concurrency=4):
-        await wait_for_counts(jobs, completed=len(good), dead=1, pending=0, active=0, schedule=0)
+        await wait_for_counts(jobs, completed=len(healthy), dead=1, pending=0, active=0, schedule=0)
     assert await jobs.get_result(poison) == Failed(poison, "lease lapsed on attempt 3, and no attempt is left", 3)
-    assert all(isinstance(end, Finished) for end in await jobs.get_results(good))
+    assert all(isinstance(outcome, Finished) for outcome in await jobs.get_results(healthy))
 
 
+@pytest.mark.sample(1)
 @repeated
-async def test_a_task_that_ends_its_worker_takes_none_with_it_of_all_that_run_beside_it(
+async def test_poison_job_does_not_dead_letter_jobs_running_alongside_it(
     server: RealServer, app: EchoMQ, queue: str, tmp_path: Path, time_number: int
 ) -> None:
-    jobs, signs = app.jobs(queue), str(tmp_path)
-    ends = 0
+    jobs = app.jobs(queue)
+    crash_file, finish_file = tmp_path / "crash", tmp_path / "finish"
 
-    async def neighbours() -> list[JobId]:
-        good = await enqueued(app, queue, samples.neighbour, signs, times=6)
-        return good + await enqueued(app, queue, samples.neighbour_apart, signs, times=2)
+    async def enqueue_healthy() -> list[JobId]:
+        sync_jobs = await enqueue(app, queue, samples.healthy_sync, str(finish_file), times=6)
+        return sync_jobs + await enqueue(app, queue, samples.healthy_cpu, str(finish_file), times=2)
 
-    async def ends_beside(running: list[JobId]) -> int:
-        (tmp_path / "exit").unlink(missing_ok=True)
+    async def crash_while_running(running: list[JobId]) -> None:
+        crash_file.unlink(missing_ok=True)
         async with task_worker_process(server.url, queue, **OPTIONS, concurrency=30) as victim:
-            for job in (poison, *running):
-                await victim.wait_for_line(f"start {job}")
-            (tmp_path / "exit").touch()
+            for job_id in (poison, *running):
+                await victim.wait_for_line(f"start {job_id}")
+            crash_file.touch()
             assert await victim.exit_code() == 137
-            return runs(victim, "start")[str(poison)]
+            assert count_events(victim, "start")[str(poison)] == 1
 
-    (poison,) = await enqueued(app, queue, samples.culprit, signs)
-    good = await neighbours()
-    ends += await ends_beside(good)
-    ends += await ends_beside(good)
-    others = await neighbours()  # the first ones would be dead if they ran beside it now
-    ends += await ends_beside(others)
-    assert ends == 3
-    (tmp_path / "go-on").touch()
+    (poison,) = await enqueue(app, queue, samples.crash_worker, str(crash_file))
+    healthy = await enqueue_healthy()
+    await crash_while_running(healthy)
+    await crash_while_running(healthy)
+    # The first group is now on its last attempt, and would be dead-lettered if it ran during the third crash.
+    others = await enqueue_healthy()
+    await crash_while_running(others)
+    finish_file.touch()
     async with task_worker_process(server.url, queue, **OPTIONS, concurrency=30) as last:
-        await wait_for_counts(jobs, completed=len(good + others), dead=1, pending=0, active=0, schedule=0)
-        assert not runs(last, "start")[str(poison)]
+        await wait_for_counts(jobs, completed=len(healthy + others), dead=1, pending=0, active=0, schedule=0)
+        assert not count_events(last, "start")[str(poison)]
     assert isinstance(await jobs.get_result(poison), Failed)
-    assert all(isinstance(end, Finished) for end in await jobs.get_results(good + others))
+    assert all(isinstance(outcome, Finished) for outcome in await jobs.get_results(healthy + others))

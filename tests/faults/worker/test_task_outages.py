@@ -1,4 +1,4 @@
-"""A server that goes away while programs enqueue and workers run: what was acknowledged is not lost (case 31)."""
+"""No successfully enqueued job is lost when the server restarts, crashes or fails over under load."""
 
 import asyncio
 import contextlib
@@ -17,11 +17,11 @@ from echomq.worker import Worker
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import eventually, fast_options, repeated, running_worker, wait_for_counts
 
-BETWEEN = 300
+JOBS_PER_PHASE = 300
 
 
 class Producer:
-    """Enqueues without end, whatever happens to the server, and notes which jobs were acknowledged."""
+    """Enqueues continuously, ignoring errors, and records the jobs that the server acknowledged."""
 
     def __init__(self, task: Task[..., None], size: int) -> None:
         self.acknowledged: set[JobId] = set()
@@ -37,14 +37,14 @@ class Producer:
                     handles = [await self._task.enqueue(*items[0])]
                 else:
                     handles = await self._task.enqueue_many(items)
-            except EchoMQError:  # it may have happened, or not: nobody was promised anything
+            except EchoMQError:  # These jobs may or may not exist, so they are not checked.
                 await asyncio.sleep(0.01)
             else:
                 self.acknowledged.update(handle.job_id for handle in handles)
 
 
 class Traffic:
-    """What is enqueued, and what has run."""
+    """The producers and workers of a test, and the jobs that have run."""
 
     def __init__(self, task: Task[..., None], ran: set[JobId], workers: list[Worker]) -> None:
         self.ran = ran
@@ -55,84 +55,86 @@ class Traffic:
     def acknowledged(self) -> set[JobId]:
         return set().union(*(producer.acknowledged for producer in self.producers))
 
-    async def goes_on(self) -> None:
-        """Wait until each producer was answered again, and so many more jobs have run."""
-        known = [len(producer.acknowledged) for producer in self.producers]
-        enough = len(self.ran) + BETWEEN
+    async def wait_for_progress(self) -> None:
+        """Wait until every producer has enqueued again and `JOBS_PER_PHASE` more jobs have run."""
+        before = [len(producer.acknowledged) for producer in self.producers]
+        target = len(self.ran) + JOBS_PER_PHASE
 
-        async def does() -> bool:
+        async def has_progressed() -> bool:
             now = [len(producer.acknowledged) for producer in self.producers]
-            return len(self.ran) >= enough and all(new > old for new, old in zip(now, known, strict=True))
+            return len(self.ran) >= target and all(new > old for new, old in zip(now, before, strict=True))
 
-        await eventually(does)
+        await eventually(has_progressed)
 
 
 @contextlib.asynccontextmanager
-async def traffic(url: str) -> AsyncIterator[Traffic]:
-    """Have programs enqueue and workers run during the block. Afterwards each acknowledged job has to have run."""
+async def run_traffic(url: str) -> AsyncIterator[Traffic]:
+    """Run producers and workers during the block, then assert that every acknowledged job has run."""
     ran: set[JobId] = set()
-    over = asyncio.Event()
+    stop = asyncio.Event()
     async with EchoMQ(url) as app:
 
         @app.task(queue="q", max_attempts=1_000)
-        async def note(ctx: Context, number: int) -> None:
+        async def record(ctx: Context, number: int) -> None:
             await asyncio.sleep(0.001)
             ran.add(ctx.job_id)
 
         workers = [Worker(app, options=fast_options(lease=2, concurrency=20)) for _ in range(2)]
-        stage = Traffic(note, ran, workers)
+        load = Traffic(record, ran, workers)
         async with running_worker(workers[0]), running_worker(workers[1]):
-            producing = [asyncio.create_task(producer.produce(over)) for producer in stage.producers]
+            producing = [asyncio.create_task(producer.produce(stop)) for producer in load.producers]
             try:
-                yield stage
+                yield load
             finally:
-                over.set()
+                stop.set()
                 await asyncio.gather(*producing)
             await wait_for_counts(app.jobs("q"), pending=0, active=0, schedule=0, dead=0)
-    assert stage.acknowledged <= ran
+    assert load.acknowledged <= ran
 
 
+@pytest.mark.sample(2)
 @repeated
-@pytest.mark.parametrize(("how", "appendfsync"), [("restart", "everysec"), ("crash", "always")])
-async def test_each_job_that_was_acknowledged_runs_although_the_server_goes_away_under_load(
-    how: str, appendfsync: str, caplog: pytest.LogCaptureFixture, time_number: int
+@pytest.mark.parametrize(("failure", "appendfsync"), [("restart", "everysec"), ("crash", "always")])
+async def test_acknowledged_jobs_survive_server_restart(
+    failure: str, appendfsync: str, caplog: pytest.LogCaptureFixture, time_number: int
 ) -> None:
     with valkey_server("--appendfsync", appendfsync, persistent=True) as server, caplog.at_level(logging.CRITICAL):
-        async with traffic(server.url) as stage:
+        async with run_traffic(server.url) as load:
             for _ in range(2):
-                await stage.goes_on()
-                await asyncio.to_thread(server.stop if how == "restart" else server.kill)
+                await load.wait_for_progress()
+                await asyncio.to_thread(server.stop if failure == "restart" else server.kill)
                 await asyncio.to_thread(server.start)
-            await stage.goes_on()
+            await load.wait_for_progress()
 
 
-async def test_a_primary_that_becomes_a_replica_under_load_costs_no_job_and_workers_follow_its_name(
+@pytest.mark.sample(1)
+async def test_workers_follow_failover_without_losing_jobs(
     server_arguments: tuple[str, ...], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The name is that of a file, which leads to the new primary some time after the old one refuses all writes."""
-    name = tmp_path / "s"
+    """A symlink stands in for DNS. It moves to the new primary only after the old one has rejected writes."""
+    socket_path = tmp_path / "s"
     with (
         valkey_server(*server_arguments, "--repl-diskless-sync-delay", "0", tcp=True) as old,
         valkey_server(*server_arguments, "--replicaof", f"127.0.0.1 {old.port}", tcp=True) as new,
         caplog.at_level(logging.CRITICAL),
     ):
-        await eventually(lambda: says(new, "INFO", "replication", part=b"master_link_status:up"))
-        name.symlink_to(old.unix_path)
-        async with traffic(f"unix://{name}") as stage:
-            await stage.goes_on()
+        await eventually(lambda: reply_contains(new, "INFO", "replication", text=b"master_link_status:up"))
+        socket_path.symlink_to(old.unix_path)
+        async with run_traffic(f"unix://{socket_path}") as load:
+            await load.wait_for_progress()
             assert old.execute("FAILOVER") == b"+OK\r\n"
-            await eventually(lambda: says(new, "ROLE", part=b"master"))
-            errors = [worker.stats.errors for worker in stage.workers]
+            await eventually(lambda: reply_contains(new, "ROLE", text=b"master"))
+            errors = [worker.stats.errors for worker in load.workers]
 
-            async def are_refused() -> bool:
-                return all(worker.stats.errors > so_far for worker, so_far in zip(stage.workers, errors, strict=True))
+            async def all_workers_saw_errors() -> bool:
+                return all(worker.stats.errors > before for worker, before in zip(load.workers, errors, strict=True))
 
-            await eventually(are_refused)
-            assert await says(old, "INFO", "errorstats", part=b"errorstat_READONLY")
-            name.unlink()
-            name.symlink_to(new.unix_path)
-            await stage.goes_on()
+            await eventually(all_workers_saw_errors)
+            assert await reply_contains(old, "INFO", "errorstats", text=b"errorstat_READONLY")
+            socket_path.unlink()
+            socket_path.symlink_to(new.unix_path)
+            await load.wait_for_progress()
 
 
-async def says(server: RealServer, *words: str, part: bytes) -> bool:
-    return part in await asyncio.to_thread(server.execute, *words)
+async def reply_contains(server: RealServer, *command: str, text: bytes) -> bool:
+    return text in await asyncio.to_thread(server.execute, *command)

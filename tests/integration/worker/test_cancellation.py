@@ -1,84 +1,94 @@
-"""Cancels that cross something else: the claim of their job, the end of its time, its ending, or its retry."""
+"""Tests for cancellation requests that race with a claim, a timeout or an acknowledgement."""
 
 import asyncio
 import threading
+from typing import Any
 
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import CancelRequested, Claimed, Token
+from echomq.protocol.records import CancelRequested, Claimed, Failed, Token
 from echomq.worker import Worker
 from echomq.worker.cancellation import CancellationTracker
 from echomq.worker.job import ActiveJob
+from tests.integration.worker.helpers import poll_until, wait_for_result
 from tests.support.jobs import J1, J2
 from tests.support.workers import PATIENCE_S, fast_options, running_worker
-from tests.unit.worker.helpers import wait_until
 
 
-class Runner:
+class FakeExecutor:
     def __init__(self) -> None:
         self.running: dict[ActiveJob, None] = {}
         self.waiting: dict[ActiveJob, None] = {}
-        self.told: list[tuple[JobId, str]] = []
+        self.cancelled: list[tuple[JobId, str]] = []
 
-    def handle_cancellation(self, hold: ActiveJob, reason: str) -> None:
-        self.told.append((hold.job_id, reason))
+    def handle_cancellation(self, job: ActiveJob, reason: str) -> None:
+        self.cancelled.append((job.job_id, reason))
 
 
-async def test_a_cancel_ahead_of_the_answer_with_its_job_is_kept_for_it_and_for_no_retry(
-    app: EchoMQ, queue: str
-) -> None:
-    runner = Runner()
-    wishes = CancellationTracker(app.jobs(queue), runner)
-    for job in (J1, J2):
-        wishes.handle_message(b'{"event":"cancel","job":"%s","reason":"why"}' % str(job).encode())
-    wishes.handle_message(b"no json")
-    wishes.handle_message(b'{"event":"cancel","job":"no id"}')
+async def test_request_that_arrives_before_its_job_applies_only_to_first_attempt(app: EchoMQ, queue: str) -> None:
+    executor: Any = FakeExecutor()
+    tracker = CancellationTracker(app.jobs(queue), executor)
+    for job_id in (J1, J2):
+        tracker.handle_message(b'{"event":"cancel","job":"%s","reason":"obsolete"}' % str(job_id).encode())
+    tracker.handle_message(b"not JSON")
+    tracker.handle_message(b'{"event":"cancel","job":"not an id"}')
     await asyncio.sleep(0)
-    for job, token in ((J1, 1), (J2, 2)):
-        runner.running[ActiveJob.from_claim(Claimed(job, b"", Token(token)), deadline_ms=0)] = None
-    await wait_until(lambda: bool(runner.told))
-    assert runner.told == [(J1, "why")]
+    for job_id, token in ((J1, 1), (J2, 2)):
+        executor.running[ActiveJob.from_claim(Claimed(job_id, b"", Token(token)), deadline_ms=0)] = None
+    await poll_until(lambda: bool(executor.cancelled))
+    assert executor.cancelled == [(J1, "obsolete")]
 
 
-async def test_a_job_that_is_cancelled_when_its_time_is_over_is_dead(app: EchoMQ, queue: str) -> None:
-    let_go = threading.Event()
+async def test_raw_handler_can_be_cancelled(app: EchoMQ, queue: str) -> None:
+    async def handler(ctx: Context) -> None:
+        await app.jobs(queue).cancel(ctx.job_id, reason="obsolete")
+        await asyncio.Event().wait()
 
-    @app.task(queue=queue, timeout=0.05, backoff=0, max_attempts=1_000)  # again, if its thread began too late
-    def long(ctx: Context) -> None:
-        while ctx.cancelled != "cancelled: enough" and not let_go.wait(0.005):
+    job_id = (await app.jobs(queue).enqueue(b"")).job_id
+    async with Worker.raw(app, queue, handler):
+        assert await wait_for_result(app, queue, job_id) == Failed(job_id, "cancelled: obsolete", 1)
+
+
+async def test_cancelling_timed_out_job_buries_it(app: EchoMQ, queue: str) -> None:
+    proceed = threading.Event()
+
+    @app.task(queue=queue, timeout=0.05, backoff=0, max_attempts=1_000)  # Retries if it times out before starting.
+    def slow(ctx: Context) -> None:
+        while ctx.cancelled != "cancelled: enough" and not proceed.wait(0.005):
             pass
 
     worker = Worker(app, queue, options=fast_options(lease=3600, cancel_timeout=3600))
     async with running_worker(worker):
         try:
-            handle = await long.enqueue()
-            await wait_until(lambda: worker.stats.stuck == 1)
+            handle = await slow.enqueue()
+            await poll_until(lambda: worker.stats.stuck >= 1 and worker.running == 1)
             await handle.cancel("enough")
             with pytest.raises(JobFailedError, match="enough"):
                 await handle.result(timeout=PATIENCE_S)
         finally:
-            let_go.set()
+            proceed.set()
 
 
-async def test_a_job_that_is_put_off_before_its_cancel_is_heard_does_not_wait_to_be_dead(
+async def test_job_snoozed_just_before_cancellation_is_buried_without_delay(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listens = asyncio.Event()
+    subscribed = asyncio.Event()
 
-    async def look(_: CancellationTracker) -> None:
-        listens.set()
+    async def poll(_: CancellationTracker) -> None:
+        subscribed.set()
 
     @app.task(queue=queue)
-    async def cross(ctx: Context) -> None:
-        assert isinstance(app.jobs_sync(queue).cancel(ctx.job_id, reason="enough"), CancelRequested)  # the loop stands
+    async def cancel_then_snooze(ctx: Context) -> None:
+        # The sync call blocks the event loop, so the worker receives the request only after the snooze.
+        assert isinstance(app.jobs_sync(queue).cancel(ctx.job_id, reason="enough"), CancelRequested)
         ctx.snooze(3600)
 
-    monkeypatch.setattr(CancellationTracker, "poll", look)
+    monkeypatch.setattr(CancellationTracker, "poll", poll)
     worker = Worker(app, queue, options=fast_options(lease=3600))
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
-        await listens.wait()
+        await subscribed.wait()
         with pytest.raises(JobFailedError, match="enough"):
-            await (await cross.enqueue()).result()
+            await (await cancel_then_snooze.enqueue()).result()
     assert worker.stats.deferred == 1

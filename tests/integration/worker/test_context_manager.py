@@ -1,4 +1,4 @@
-"""A worker that runs beside a block of code."""
+"""Tests for `async with Worker(...)`."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from echomq import EchoMQ, JobFailedError, Worker
 from echomq.errors import AlreadyRunningError, InvalidTaskError
 
 
-async def test_a_worker_runs_beside_a_block_and_ends_with_it(app: EchoMQ, queue: str) -> None:
+async def test_worker_runs_for_duration_of_block(app: EchoMQ, queue: str) -> None:
     @app.task(queue=queue)
     async def double(number: int) -> int:
         return 2 * number
@@ -17,7 +17,7 @@ async def test_a_worker_runs_beside_a_block_and_ends_with_it(app: EchoMQ, queue:
     def fail(number: int) -> int:
         raise LookupError(f"nothing at {number}")
 
-    for _ in range(2):  # it can be run again
+    for _ in range(2):  # The app can be reused by another worker.
         async with Worker(app, queue) as worker:
             assert await (await double.enqueue(21)).result(timeout=30) == 42
             with pytest.raises(JobFailedError, match="LookupError: nothing at 7"):
@@ -26,27 +26,27 @@ async def test_a_worker_runs_beside_a_block_and_ends_with_it(app: EchoMQ, queue:
         assert worker.stats.completed == 1
 
 
-async def test_results_of_a_thousand_jobs_come_as_they_end(app: EchoMQ, queue: str) -> None:
+async def test_many_results_are_delivered_by_notification(app: EchoMQ, queue: str) -> None:
     @app.task(queue=queue)
     async def double(number: int) -> int:
         return 2 * number
 
     async with Worker(app, queue):
         handles = await double.enqueue_many([(number,) for number in range(1_000)])
-        async with asyncio.timeout(20):  # long before all are asked about again
+        async with asyncio.timeout(20):  # Shorter than the interval of the fallback poll.
             results = await asyncio.gather(*(handle.result() for handle in handles))
     assert results == [2 * number for number in range(1_000)]
 
 
-async def test_an_error_of_the_block_is_what_leaves_it(app: EchoMQ, queue: str) -> None:
-    with pytest.raises(LookupError, match="ours"):
+async def test_exception_in_block_propagates(app: EchoMQ, queue: str) -> None:
+    with pytest.raises(LookupError, match="from the block"):
         async with Worker(app, queue):
-            raise LookupError("ours")
+            raise LookupError("from the block")
 
 
-async def test_a_worker_that_goes_down_ends_the_block_with_its_error(app: EchoMQ, queue: str) -> None:
+async def test_worker_crash_interrupts_block_with_its_exception(app: EchoMQ, queue: str) -> None:
     @app.task(queue=queue)
-    async def later(value: "Undefined") -> None: ...  # type: ignore[name-defined]  # noqa: F821 - that is the case
+    async def broken(value: "Undefined") -> None: ...  # type: ignore[name-defined]  # noqa: F821 - fails at startup
 
     with pytest.raises(InvalidTaskError, match="Undefined"):
         async with Worker(app, queue):
@@ -56,7 +56,7 @@ async def test_a_worker_that_goes_down_ends_the_block_with_its_error(app: EchoMQ
     assert task.cancelling() == 0
 
 
-async def test_a_block_that_is_cancelled_stops_the_worker(app: EchoMQ, queue: str) -> None:
+async def test_cancelling_block_stops_worker(app: EchoMQ, queue: str) -> None:
     worker = Worker(app, queue)
     inside = asyncio.Event()
 
@@ -70,12 +70,12 @@ async def test_a_block_that_is_cancelled_stops_the_worker(app: EchoMQ, queue: st
     running.cancel()
     await asyncio.wait([running])
     assert running.cancelled()
-    assert repr(worker)
-    async with worker:  # it is free again
+    assert repr(worker) == f"Worker({queue})"
+    async with worker:  # It can be entered again.
         pass
 
 
-async def test_it_cannot_run_beside_two_blocks(app: EchoMQ, queue: str) -> None:
+async def test_worker_cannot_be_entered_twice(app: EchoMQ, queue: str) -> None:
     async with Worker(app, queue) as worker:
         with pytest.raises(AlreadyRunningError):
             async with worker:

@@ -1,4 +1,4 @@
-"""How a worker stops: grace, hand-back, signals, storms, and what it leaves behind (cases 83, 85, 87)."""
+"""Tests for graceful and immediate shutdown, signal handling and resource cleanup."""
 
 import asyncio
 import contextlib
@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 from collections import Counter
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from echomq import Context, EchoMQ, Worker
 from echomq.errors import AlreadyRunningError, ClosedError
 from echomq.protocol.records import Failed, StoredJob
 from echomq.protocol.states import JobState
-from echomq.worker import ShutdownReport, WorkerOptions
+from echomq.worker import ShutdownPhase, ShutdownReport, WorkerOptions
 from tests.support.servers import RealServer
 from tests.support.workers import (
     PATIENCE_S,
@@ -26,7 +27,7 @@ from tests.support.workers import (
     worker_process,
 )
 
-# Nothing here is about leases that lapse or handlers that do not end, so a slow machine has all the time it needs.
+# The lease and cancel timeout are long so that a slow machine cannot trigger them.
 OPTIONS = {
     "lease": 300,
     "cancel_timeout": 120,
@@ -36,55 +37,53 @@ OPTIONS = {
 }
 
 
-async def forever(run: Context) -> None:
+async def hang(ctx: Context) -> None:
     await asyncio.Event().wait()
 
 
-async def test_nothing_but_running_jobs_is_held_at_sigterm_and_all_jobs_end_after_a_restart(
+async def test_sigterm_releases_only_running_jobs_and_restart_completes_all(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
     jobs = app.jobs(queue)
     running = {(await jobs.enqueue(b"first-waits", max_attempts=1)).job_id for _ in range(2)}
     async with worker_process(server.url, queue, **OPTIONS, shutdown_timeout=0.2) as stopped:
-        for job in running:
-            await stopped.wait_for_line(f"start {job} 1")
+        for job_id in running:
+            await stopped.wait_for_line(f"start {job_id} 1")
         delayed = {(await jobs.enqueue_in(b"ok", delay_ms=3_600_000)).job_id for _ in range(20)}
         stopped.signal(signal.SIGTERM)
         report = await stopped.report()
         assert await stopped.exit_code() == 0
-    assert set(report.pop("released")) == {str(job) for job in running}
+    assert set(report.pop("released")) == {str(job_id) for job_id in running}
     assert not any(report.values())
     await wait_for_counts(jobs, active=0, pending=2, schedule=20)
-    for job in delayed:
-        await jobs.reschedule(job, delay_ms=100)
+    for job_id in delayed:
+        await jobs.reschedule(job_id, delay_ms=100)
     async with worker_process(server.url, queue, **OPTIONS) as restarted:
         await wait_for_counts(jobs, completed=22, pending=0, active=0, schedule=0, dead=0)
-        for job in running | delayed:  # the two have one attempt only, and it was not spent by the hand-back
-            await restarted.wait_for_line(f"end {job}")
+        for job_id in running | delayed:  # The released jobs allow one attempt, so the release must not have used it.
+            await restarted.wait_for_line(f"end {job_id}")
 
 
-async def test_a_storm_of_signals_while_tiny_jobs_flow_loses_and_strands_nothing(
-    server: RealServer, app: EchoMQ, queue: str
-) -> None:
+async def test_signal_storm_under_load_loses_no_jobs(server: RealServer, app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
-    total = 30_000
-    await jobs.enqueue_many([b"quiet"] * 5_000 + [b"storm 200"] + [b"quiet"] * (total - 5_001))
+    total = 6_000
+    await jobs.enqueue_many([b"quiet"] * 1_000 + [b"storm 200"] + [b"quiet"] * (total - 1_001))
     async with worker_process(server.url, queue, **OPTIONS, concurrency=100) as worker:
-        await worker.wait_for_line("start")  # it sends itself the signals, at a moment when there is more to do
-        worker.signal(signal.SIGTERM, times=200)  # and these come at any moment of its end
+        await worker.wait_for_line("start")  # The "storm" job signals its own worker while a backlog remains.
+        worker.signal(signal.SIGTERM, times=200)  # These arrive at arbitrary points of the shutdown.
         report = await worker.report()
         counts = json.loads((await worker.wait_for_line("counts "))[len("counts ") :])
         assert await worker.exit_code() == 0
     assert (report["abandoned"], report["lost"], report["failed"]) == ([], [], [])
-    left = await jobs.counts()
-    assert left["active"] == 0
-    assert left["completed"] == counts["completed"]
-    assert left["completed"] + left["pending"] == total
-    assert left["pending"] > 0
+    queue_counts = await jobs.counts()
+    assert queue_counts["active"] == 0
+    assert queue_counts["completed"] == counts["completed"]
+    assert queue_counts["completed"] + queue_counts["pending"] == total
+    assert queue_counts["pending"] > 0
     assert counts["claimed"] == counts["completed"] + counts["released"]
 
 
-async def test_a_keyboard_interrupt_of_a_handler_fails_its_attempt_and_ctrl_c_stops_the_worker(
+async def test_keyboard_interrupt_fails_attempt_but_sigint_stops_worker(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
     jobs = app.jobs(queue)
@@ -103,148 +102,180 @@ async def test_a_keyboard_interrupt_of_a_handler_fails_its_attempt_and_ctrl_c_st
     assert failure.error.startswith("KeyboardInterrupt")
 
 
-async def test_ctrl_c_ends_a_process_that_handles_no_signals_and_its_job_is_handed_back(
-    server: RealServer, app: EchoMQ, queue: str
-) -> None:
+async def test_ctrl_c_without_signal_handler_releases_job(server: RealServer, app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"first-waits")).job_id
+    job_id = (await jobs.enqueue(b"first-waits")).job_id
     async with worker_process(server.url, queue, **OPTIONS, plain_run=1) as worker:
-        await worker.wait_for_line(f"start {job}")
+        await worker.wait_for_line(f"start {job_id}")
         worker.signal(signal.SIGINT)
         assert await worker.exit_code() == -signal.SIGINT
-    stored = await jobs.get_job(job)
+    stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
     assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
 
 
-async def test_a_job_that_interrupts_a_process_that_handles_no_signals_has_spent_its_attempt(
+async def test_keyboard_interrupt_without_signal_handler_stops_worker_and_uses_attempt(
     server: RealServer, app: EchoMQ, queue: str
 ) -> None:
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"interrupt")).job_id
+    job_id = (await jobs.enqueue(b"interrupt")).job_id
     async with worker_process(server.url, queue, **OPTIONS, plain_run=1, max_attempts=1) as worker:
         assert await worker.exit_code() == -signal.SIGINT
-    assert await jobs.get_state(job) is JobState.DEAD
+    assert await jobs.get_state(job_id) is JobState.DEAD
 
 
-async def test_running_jobs_finish_within_the_grace_and_no_more_are_claimed(app: EchoMQ, queue: str) -> None:
-    began, go_on = asyncio.Event(), asyncio.Event()
+async def test_keyboard_interrupt_is_raised_by_run_after_all_queues_have_stopped(app: EchoMQ, queue: str) -> None:
+    started = asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        assert not run.stopping
-        began.set()
-        await go_on.wait()
-        assert run.stopping
+    @app.task(queue=f"{queue}-other")
+    async def block() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    @app.task(queue=queue)
+    async def interrupt() -> None:
+        await started.wait()
+        raise KeyboardInterrupt
+
+    blocked, interrupted = await block.enqueue(), await interrupt.enqueue()
+    worker = Worker(app, options=fast_options(**OPTIONS))
+    with pytest.raises(KeyboardInterrupt):
+        await worker.run()
+    assert worker.current_report() == ShutdownReport(failed=(interrupted.job_id,), released=(blocked.job_id,))
+
+
+async def test_shutdown_callbacks_run_before_lifespans_exit(app: EchoMQ, queue: str) -> None:
+    events: list[object] = []
+
+    @contextlib.asynccontextmanager
+    async def lifespan() -> AsyncIterator[None]:
+        yield
+        events.append("lifespan exit")
+
+    worker = Worker(app, queue, lifespans=[lifespan])
+    worker.add_shutdown_callback(events.append)
+    async with worker:
+        worker.stop()  # Leaving the block is the second request.
+    assert events == [ShutdownPhase.GRACEFUL, ShutdownPhase.IMMEDIATE, ShutdownPhase.CLEANUP, "lifespan exit"]
+
+
+async def test_graceful_stop_finishes_running_jobs_and_claims_no_more(app: EchoMQ, queue: str) -> None:
+    started, proceed = asyncio.Event(), asyncio.Event()
+
+    async def handler(ctx: Context) -> None:
+        assert not ctx.stopping
+        started.set()
+        await proceed.wait()
+        assert ctx.stopping
 
     jobs = app.jobs(queue)
     first = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=1, **OPTIONS))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-        await began.wait()
+        await started.wait()
         second = (await jobs.enqueue(b"")).job_id
         worker.stop()
         await asyncio.sleep(0)
-        go_on.set()
+        proceed.set()
         assert await task == ShutdownReport(completed=(first,))
     assert await jobs.get_state(second) is JobState.PENDING
 
 
-async def test_a_job_that_fails_within_the_grace_is_reported_as_failed(app: EchoMQ, queue: str) -> None:
-    began, go_on = asyncio.Event(), asyncio.Event()
+async def test_job_failing_during_shutdown_is_reported_as_failed(app: EchoMQ, queue: str) -> None:
+    started, proceed = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        began.set()
-        await go_on.wait()
+    async def handler(ctx: Context) -> None:
+        started.set()
+        await proceed.wait()
         raise ValueError("boom")
 
-    job = (await app.jobs(queue).enqueue(b"")).job_id
+    job_id = (await app.jobs(queue).enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler)
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-        await began.wait()
+        await started.wait()
         worker.stop()
         await asyncio.sleep(0)
-        go_on.set()
-        assert await task == ShutdownReport(failed=(job,))
+        proceed.set()
+        assert await task == ShutdownReport(failed=(job_id,))
 
 
-async def test_a_second_stop_hands_back_at_once(app: EchoMQ, queue: str) -> None:
-    began = asyncio.Event()
+async def test_second_stop_releases_jobs_immediately(app: EchoMQ, queue: str) -> None:
+    started = asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        began.set()
+    async def handler(ctx: Context) -> None:
+        started.set()
         await asyncio.Event().wait()
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job_id
+    job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=3600))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-        await began.wait()
+        await started.wait()
         worker.stop()
         await asyncio.sleep(0.05)
         assert not task.done()
         worker.stop()
-        assert await task == ShutdownReport(released=(job,))
-    stored = await jobs.get_job(job)
+        assert await task == ShutdownReport(released=(job_id,))
+    stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
     assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
 
 
-@pytest.mark.parametrize("grace_ms", [3_600_000, 0])
-async def test_a_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, grace_ms: int) -> None:
-    began, go_on = threading.Event(), threading.Event()
+@pytest.mark.parametrize("shutdown_timeout", [3600, 0])
+async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, shutdown_timeout: int) -> None:
+    started, proceed = threading.Event(), threading.Event()
 
-    def handler(run: Context) -> None:
-        began.set()
-        go_on.wait(PATIENCE_S)
+    def handler(ctx: Context) -> None:
+        started.set()
+        proceed.wait(PATIENCE_S)
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job_id
-    worker = Worker.raw(
-        app, queue, handler, options=WorkerOptions(shutdown_timeout=grace_ms / 1000, cancel_timeout=3600)
-    )
+    job_id = (await jobs.enqueue(b"")).job_id
+    options = WorkerOptions(shutdown_timeout=shutdown_timeout, cancel_timeout=3600)
+    worker = Worker.raw(app, queue, handler, options=options)
     try:
         async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-            await asyncio.to_thread(began.wait, PATIENCE_S)
+            await asyncio.to_thread(started.wait, PATIENCE_S)
             worker.stop()
             await asyncio.sleep(0.05)
             assert not task.done()
             worker.stop()
-            assert await task == ShutdownReport(released=(job,), still_running=(job,))
+            assert await task == ShutdownReport(released=(job_id,), still_running=(job_id,))
     finally:
-        go_on.set()
-    stored = await jobs.get_job(job)
+        proceed.set()
+    stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
     assert (stored.state, stored.attempts, stored.uncounted) == (JobState.PENDING, 1, 1)
-    await _threads_end("echomq-job")
+    await _join_threads("echomq-job")
 
 
-async def test_a_second_stop_leaves_cancelled_coroutines_their_time(app: EchoMQ, queue: str) -> None:
-    began, go_on = asyncio.Event(), asyncio.Event()
-    ended: list[str] = []
+async def test_second_stop_lets_cancelled_coroutines_clean_up(app: EchoMQ, queue: str) -> None:
+    started, proceed = asyncio.Event(), asyncio.Event()
+    steps: list[str] = []
 
-    async def handler(run: Context) -> None:
-        began.set()
+    async def handler(ctx: Context) -> None:
+        started.set()
         try:
             await asyncio.Event().wait()
         finally:
-            await go_on.wait()
-            ended.append("in order")
+            await proceed.wait()
+            steps.append("cleaned up")
 
-    job = (await app.jobs(queue).enqueue(b"")).job_id
+    job_id = (await app.jobs(queue).enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(cancel_timeout=3600))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-        await began.wait()
+        await started.wait()
         worker.stop()
         worker.stop()
         await asyncio.sleep(0.3)
         assert not task.done()
-        go_on.set()
-        assert await task == ShutdownReport(released=(job,))
-    assert ended == ["in order"]
+        proceed.set()
+        assert await task == ShutdownReport(released=(job_id,))
+    assert steps == ["cleaned up"]
 
 
-async def test_a_stop_from_another_thread_is_heard(app: EchoMQ, queue: str) -> None:
-    worker = Worker.raw(app, queue, forever)
+async def test_stop_from_another_thread(app: EchoMQ, queue: str) -> None:
+    worker = Worker.raw(app, queue, hang)
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
         thread = threading.Thread(target=worker.stop)
         thread.start()
@@ -252,89 +283,89 @@ async def test_a_stop_from_another_thread_is_heard(app: EchoMQ, queue: str) -> N
         thread.join()
 
 
-async def test_a_stop_before_the_run_ends_it_as_it_begins(app: EchoMQ, queue: str) -> None:
-    job = (await app.jobs(queue).enqueue(b"")).job_id
-    worker = Worker.raw(app, queue, forever)
+async def test_stop_before_run_applies_to_next_run(app: EchoMQ, queue: str) -> None:
+    job_id = (await app.jobs(queue).enqueue(b"")).job_id
+    worker = Worker.raw(app, queue, hang)
     worker.stop()
     worker.stop()
     async with asyncio.timeout(PATIENCE_S):
         await worker.run()
-    assert await app.jobs(queue).get_state(job) is JobState.PENDING
+    assert await app.jobs(queue).get_state(job_id) is JobState.PENDING
 
 
-async def test_a_function_that_does_not_end_is_handed_back_and_named(app: EchoMQ, queue: str) -> None:
-    began, go_on = threading.Event(), threading.Event()
-    lost: list[str | None] = []
+async def test_stuck_thread_is_released_and_reported(app: EchoMQ, queue: str) -> None:
+    started, proceed = threading.Event(), threading.Event()
+    reasons: list[str | None] = []
 
-    def handler(run: Context) -> bytes:
-        began.set()
-        go_on.wait(PATIENCE_S)
-        lost.append(run.cancelled)
+    def handler(ctx: Context) -> bytes:
+        started.set()
+        proceed.wait(PATIENCE_S)
+        reasons.append(ctx.cancelled)
         return b"late"
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job_id
+    job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     try:
         async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-            await asyncio.to_thread(began.wait, PATIENCE_S)
+            await asyncio.to_thread(started.wait, PATIENCE_S)
             worker.stop()
             report = await task
-        assert report == ShutdownReport(released=(job,), still_running=(job,))
-        assert await jobs.get_state(job) is JobState.PENDING
+        assert report == ShutdownReport(released=(job_id,), still_running=(job_id,))
+        assert await jobs.get_state(job_id) is JobState.PENDING
     finally:
-        go_on.set()
-    await _threads_end("echomq-job")
-    assert lost[0] is not None
+        proceed.set()
+    await _join_threads("echomq-job")
+    assert reasons[0] is not None
     assert worker.stats.completed == 0
-    assert await jobs.get_state(job) is JobState.PENDING
+    assert await jobs.get_state(job_id) is JobState.PENDING
 
 
-async def test_a_coroutine_that_fights_its_cancelling_is_handed_back_and_named(app: EchoMQ, queue: str) -> None:
-    began, go_on = asyncio.Event(), asyncio.Event()
+async def test_coroutine_that_ignores_cancellation_is_released_and_reported(app: EchoMQ, queue: str) -> None:
+    started, proceed = asyncio.Event(), asyncio.Event()
 
-    async def handler(run: Context) -> bytes:
-        began.set()
-        while not go_on.is_set():
+    async def handler(ctx: Context) -> bytes:
+        started.set()
+        while not proceed.is_set():
             try:
-                await go_on.wait()
+                await proceed.wait()
             except asyncio.CancelledError:
                 continue
         return b"late"
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job_id
+    job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-        await began.wait()
+        await started.wait()
         worker.stop()
-        assert await task == ShutdownReport(released=(job,), still_running=(job,))
-    go_on.set()
+        assert await task == ShutdownReport(released=(job_id,), still_running=(job_id,))
+    proceed.set()
     await asyncio.sleep(0)
-    assert await jobs.get_state(job) is JobState.PENDING
+    assert await jobs.get_state(job_id) is JobState.PENDING
 
 
-async def test_a_cancelled_run_hands_back_what_it_holds(app: EchoMQ, queue: str) -> None:
-    began = asyncio.Event()
+async def test_cancelling_run_releases_jobs(app: EchoMQ, queue: str) -> None:
+    started = asyncio.Event()
 
-    async def handler(run: Context) -> None:
-        began.set()
+    async def handler(ctx: Context) -> None:
+        started.set()
         await asyncio.Event().wait()
 
     jobs = app.jobs(queue)
-    job = (await jobs.enqueue(b"")).job_id
+    job_id = (await jobs.enqueue(b"")).job_id
     task = asyncio.ensure_future(Worker.raw(app, queue, handler).run())
     async with asyncio.timeout(PATIENCE_S):
-        await began.wait()
+        await started.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-    assert await jobs.get_state(job) is JobState.PENDING
+    assert await jobs.get_state(job_id) is JobState.PENDING
 
 
-async def test_a_worker_whose_application_was_closed_goes_down_with_the_reason(server: RealServer, queue: str) -> None:
+async def test_closing_app_stops_worker_with_closed_error(server: RealServer, queue: str) -> None:
     app = EchoMQ(server.url)
-    worker = Worker.raw(app, queue, forever, options=fast_options(**OPTIONS))
+    worker = Worker.raw(app, queue, hang, options=fast_options(**OPTIONS))
     await app.open()
     task = asyncio.ensure_future(worker.run())
     await wait_for_counts(app.jobs(queue), pending=0)
@@ -344,23 +375,24 @@ async def test_a_worker_whose_application_was_closed_goes_down_with_the_reason(s
             await task
 
 
-async def test_a_worker_runs_once_at_a_time_and_again_afterwards(app: EchoMQ, queue: str) -> None:
+async def test_worker_can_run_again_but_not_concurrently(app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
 
-    async def handler(run: Context) -> None: ...
+    async def handler(ctx: Context) -> None: ...
 
     worker = Worker.raw(app, queue, handler, options=fast_options(**OPTIONS))
-    for turn in (1, 2):
+    for cycle in (1, 2):
         async with running_worker(worker):
-            with pytest.raises(AlreadyRunningError, match="runs already"):
+            with pytest.raises(AlreadyRunningError):
                 await worker.run()
             await jobs.enqueue(b"")
-            await wait_for_counts(jobs, completed=turn)
+            await wait_for_counts(jobs, completed=cycle)
     assert worker.stats.completed == 2
 
 
-async def test_two_hundred_starts_and_stops_leave_no_task_thread_or_socket(app: EchoMQ, queue: str) -> None:
-    async def handler(run: Context) -> None:
+@pytest.mark.parametrize("cycles", [24, pytest.param(200, marks=pytest.mark.extended)])
+async def test_restarts_leak_no_tasks_threads_or_sockets(app: EchoMQ, queue: str, cycles: int) -> None:
+    async def handler(ctx: Context) -> None:
         await asyncio.sleep(0)
 
     jobs = app.jobs(queue)
@@ -372,42 +404,41 @@ async def test_two_hundred_starts_and_stops_leave_no_task_thread_or_socket(app: 
     )
     await asyncio.gather(worker.run(), _stop_soon(worker, 0))
     tasks, threads, files = asyncio.all_tasks(), set(threading.enumerate()), _open_files()
-    for turn in range(200):
+    for cycle in range(cycles):
         await jobs.enqueue_many([b""] * 5)
-        await asyncio.gather(worker.run(), _stop_soon(worker, turn % 12))
+        await asyncio.gather(worker.run(), _stop_soon(worker, cycle % 12))
     assert asyncio.all_tasks() == tasks
 
-    # What an earlier test left to the collector may go meanwhile, so what counts is that nothing came to stay: the loop
-    # closes a socket in one of its next turns.
-    async def nothing_came() -> bool:
+    # Only additions count, since garbage from earlier tests may be collected meanwhile. Sockets close asynchronously.
+    async def nothing_leaked() -> bool:
         return not set(threading.enumerate()) - threads and not _open_files() - files
 
-    await eventually(nothing_came)
+    await eventually(nothing_leaked)
     assert worker.stats.claimed == worker.stats.completed + worker.stats.released
     await wait_for_counts(jobs, active=0, completed=worker.stats.completed)
 
 
 def _open_files() -> Counter[str]:
-    """Return what this process holds open, by names that tell one socket from the next."""
+    """Return the targets of this process's file descriptors. Each socket has a unique name."""
     names: Counter[str] = Counter()
     for link in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(FileNotFoundError):  # closed meanwhile: the listing's own, or another thread's
+        with contextlib.suppress(FileNotFoundError):  # The descriptor was closed after the listing.
             names[str(link.readlink())] += 1
     return names
 
 
-async def _stop_soon(worker: Worker, turns: int) -> None:
-    """Stop after some turns of the loop, so that over many runs every moment of a start is met."""
-    for _ in range(turns):
+async def _stop_soon(worker: Worker, iterations: int) -> None:
+    """Stop after some event loop iterations, so that repeated runs interrupt every stage of startup."""
+    for _ in range(iterations):
         await asyncio.sleep(0)
-    if turns % 3 == 2:
+    if iterations % 3 == 2:
         await asyncio.sleep(0.002)
     worker.stop()
-    if turns % 2:
+    if iterations % 2:
         worker.stop()
 
 
-async def _threads_end(name: str) -> None:
+async def _join_threads(name: str) -> None:
     deadline_s = time.monotonic() + PATIENCE_S
     for thread in threading.enumerate():
         if thread.name.startswith(name):

@@ -1,4 +1,4 @@
-"""Slots that are kept by handlers which were given up and do not end."""
+"""Tests for slots occupied by handlers that ignore their timeout."""
 
 import asyncio
 import contextlib
@@ -13,24 +13,24 @@ from echomq.worker.runtime.monitors import stop_when_idle
 from tests.support.workers import PATIENCE_S, fast_options, running_worker
 
 
-@pytest.mark.parametrize(("slots", "end"), [(1, WorkerExitCode.LIMIT_REACHED), (2, WorkerExitCode.OK)])
-async def test_a_handler_that_was_given_up_keeps_no_burst_from_ending(
-    app: EchoMQ, queue: str, slots: int, end: WorkerExitCode
+@pytest.mark.parametrize(("slots", "exit_code"), [(1, WorkerExitCode.LIMIT_REACHED), (2, WorkerExitCode.OK)])
+async def test_stuck_handler_does_not_keep_burst_worker_alive(
+    app: EchoMQ, queue: str, slots: int, exit_code: WorkerExitCode
 ) -> None:
-    let_go = asyncio.Event()
+    proceed = asyncio.Event()
 
     @app.task(queue=queue, timeout=0.02, max_attempts=1)
-    async def stubborn() -> None:
-        while not let_go.is_set():
+    async def ignore_cancellation() -> None:
+        while not proceed.is_set():
             with contextlib.suppress(asyncio.CancelledError):
-                await let_go.wait()
+                await proceed.wait()
 
-    await stubborn.enqueue()
+    await ignore_cancellation.enqueue()
     worker = Worker(app, queue, options=fast_options(concurrency=slots, cancel_timeout=0.02, lease=3600))
-    ending = ExitReason(worker)
+    exit_reason = ExitReason(worker)
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         try:
-            await stop_when_idle(worker, ending, HealthMonitor(app, worker, stall_ms=1))
+            await stop_when_idle(worker, exit_reason, HealthMonitor(app, worker, stall_ms=1))
         finally:
-            let_go.set()
-    assert (ending.code, worker.stats.dead) == (end, 1)
+            proceed.set()
+    assert (exit_reason.code, worker.stats.dead) == (exit_code, 1)

@@ -131,7 +131,8 @@ RESULTS: dict[str, Callable[[], object]] = {
 
 def run_case(case: str) -> Any:
     if case in EXCEPTIONS:
-        raise EXCEPTIONS[case]()
+        error = EXCEPTIONS[case]()
+        raise error
     return RESULTS[case]() if case in RESULTS else None
 
 
