@@ -75,12 +75,12 @@ class CancellationTracker:
             message = _decode_message(payload)
             job_id = JobId.parse(message.job)
         except (msgspec.MsgspecError, EchoMQError) as error:
-            LOG.debug("queue %s: ignoring a malformed cancellation message: %s", self._jobs.queue, error)
+            LOG.debug("Queue %s: ignoring a malformed cancellation message: %s", self._jobs.queue, error)
             return
         if message.event != "cancel" or job_id in self._new_requests:
             return
         if self._pending_count >= _MAX_PENDING:
-            LOG.warning("queue %s: too many pending cancellations, ignoring the one for %s", self._jobs.queue, job_id)
+            LOG.warning("Queue %s: too many pending cancellations, ignoring the one for %s", self._jobs.queue, job_id)
             return
         self._pending_count += 1
         self._new_requests[job_id] = message.reason
@@ -129,7 +129,7 @@ class CancellationTracker:
 
     def _cancel(self, job: ActiveJob, reason: str) -> None:
         if not job.is_resolved and not is_cancellation(job.abort_reason or ""):
-            LOG.debug("queue %s: cancelling %r: %s", self._jobs.queue, job, reason)
+            LOG.debug("Queue %s: cancelling %r: %s", self._jobs.queue, job, reason)
             self._executor.handle_cancellation(job, reason)
 
 

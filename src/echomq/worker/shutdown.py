@@ -93,7 +93,7 @@ class ShutdownReportBuilder:
         """Log and return the final report."""
         report = self.snapshot(still_running)
         LOG.info(
-            "queue %s: worker stopped (during shutdown: %d completed, %d failed, %d released, %d abandoned, %d lost)",
+            "Queue %s: worker stopped (during shutdown: %d completed, %d failed, %d released, %d abandoned, %d lost)",
             self._queue,
             len(report.completed),
             len(report.failed),
@@ -103,13 +103,13 @@ class ShutdownReportBuilder:
         )
         if report.abandoned:
             LOG.error(
-                "queue %s: failed to acknowledge these jobs, which may run again when their leases expire: %s",
+                "Queue %s: failed to acknowledge these jobs, which may run again when their leases expire: %s",
                 self._queue,
                 ", ".join(map(str, report.abandoned)),
             )
         if report.still_running:
             LOG.error(
-                "queue %s: these jobs did not stop and are still running: %s",
+                "Queue %s: these jobs did not stop and are still running: %s",
                 self._queue,
                 ", ".join(map(str, report.still_running)),
             )

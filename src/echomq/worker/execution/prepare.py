@@ -197,7 +197,7 @@ async def _retry(job: ActiveJob, description: str, request: Callable[[], Awaitab
         try:
             return await request()
         except EchoMQError as error:
-            LOG.debug("queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
+            LOG.debug("Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
         await asyncio.sleep(_RETRY_DELAY_S)
 
 

@@ -75,7 +75,7 @@ class ThreadPool:
 
     def _schedule_retry(self, item: _WorkItem[T], error: RuntimeError) -> None:
         if self._log_throttle.should_log(str(error)):
-            LOG.warning("queue %s: failed to start a thread; jobs wait until one is available: %s", self._queue, error)
+            LOG.warning("Queue %s: failed to start a thread; jobs wait until one is available: %s", self._queue, error)
         self._loop.call_later(_RETRY_DELAY_S, self._retry_thread_start, item)
 
     def _retry_thread_start(self, item: _WorkItem[T]) -> None:
