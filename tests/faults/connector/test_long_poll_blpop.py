@@ -97,11 +97,11 @@ async def test_token_arriving_after_wake_is_buffered(client: AsyncConnector) -> 
     waiting = await start_parking(client, poller)
     poller.wake()
     assert await waiting is None
-    assert not poller.has_token
+    assert poller.take_token() is None
     await client.command("LPUSH", KEY, "4")
     await buffered.wait()
     assert poller.take_token() == b"4"
-    assert not poller.has_token
+    assert poller.take_token() is None
     poller.wake()  # A no-op when nothing is waiting.
 
 

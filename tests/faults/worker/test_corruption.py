@@ -6,20 +6,17 @@ import logging
 import pytest
 
 from echomq import Context, EchoMQ, Worker
-from echomq.client._async.jobs import AsyncJobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import NewJob
+from tests.support.server_probe import ServerProbe
 from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
 
 NON_UTF8_ID = JobId.from_server(b"JOB\xff\xfe")
 
 
-async def command(jobs: AsyncJobs, *parts: str | bytes | int) -> None:
-    client = await jobs._executor.connector()  # type: ignore[attr-defined]
-    await client.command(*parts)
-
-
-async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(app: EchoMQ, queue: str) -> None:
+async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(
+    app: EchoMQ, queue: str, probe: ServerProbe
+) -> None:
     jobs = app.jobs(queue)
     ran: list[JobId] = []
 
@@ -28,8 +25,8 @@ async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(app: EchoM
 
     enqueued = {verdict.job_id for verdict in await jobs.enqueue_many([b""] * 20)}
     expired = {claimed.job_id for claimed in (await jobs.claim_many(lease_ms=1, size=10)).jobs}  # type: ignore[union-attr]
-    await command(jobs, "HSET", jobs.keys.job(NON_UTF8_ID), "state", "active", "attempts", "1", "payload", "x")
-    await command(jobs, "ZADD", jobs.keys.active, 1, NON_UTF8_ID)
+    await probe.client.command("HSET", jobs.keys.job(NON_UTF8_ID), "state", "active", "attempts", "1", "payload", "x")
+    await probe.client.command("ZADD", jobs.keys.active, 1, NON_UTF8_ID)
     worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):
         await wait_for_counts(jobs, completed=21, pending=0, active=0, schedule=0, dead=0)
@@ -39,14 +36,14 @@ async def test_expired_lease_with_non_utf8_id_does_not_block_recovery(app: EchoM
 
 
 async def test_corrupt_lanes_are_logged_and_resume_after_repair(
-    app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture
+    app: EchoMQ, queue: str, probe: ServerProbe, caplog: pytest.LogCaptureFixture
 ) -> None:
     jobs, total = app.jobs(queue), 300  # more lanes than one fetch examines
 
     async def handler(ctx: Context) -> None: ...
 
     await jobs.enqueue_many([NewJob(await jobs.mint(), b"", lane=f"lane-{number}") for number in range(total)])
-    await command(jobs, "SET", jobs.keys.group_active, "corrupt")
+    await probe.client.command("SET", jobs.keys.group_active, "corrupt")
     worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=1))
     async with running_worker(worker):
 
@@ -54,14 +51,14 @@ async def test_corrupt_lanes_are_logged_and_resume_after_repair(
             return worker.stats.errors >= 3
 
         await eventually(has_failed)
-        await command(jobs, "DEL", jobs.keys.group_active)
+        await probe.client.command("DEL", jobs.keys.group_active)
         await wait_for_counts(jobs, completed=total, active=0)
     assert f"Queue {queue}: cannot claim pending jobs" in caplog.text
 
 
 @pytest.mark.parametrize("outcome", ["returns", "raises"])
 async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
-    app: EchoMQ, queue: str, outcome: str, caplog: pytest.LogCaptureFixture
+    app: EchoMQ, queue: str, probe: ServerProbe, outcome: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     jobs = app.jobs(queue)
     runs: list[JobId] = []
@@ -81,7 +78,7 @@ async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
     with caplog.at_level(logging.ERROR, "echomq.worker"):
         async with running_worker(worker), asyncio.timeout(PATIENCE_S):
             await all_running.wait()
-            await command(jobs, "SET", jobs.keys.job(corrupt_id), "wrong type")
+            await probe.client.command("SET", jobs.keys.job(corrupt_id), "wrong type")
             proceed.set()
             await wait_for_counts(jobs, completed=50)
             await eventually(lambda: _as_awaitable(worker.stats.corrupt == 1))
@@ -94,7 +91,9 @@ async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
     await wait_for_counts(jobs, active=0)
 
 
-async def test_corrupt_key_blocks_only_one_maintenance_service_until_repaired(app: EchoMQ, queue: str) -> None:
+async def test_corrupt_key_blocks_only_one_maintenance_service_until_repaired(
+    app: EchoMQ, queue: str, probe: ServerProbe
+) -> None:
     jobs = app.jobs(queue)
     ran: list[bytes | None] = []
 
@@ -103,7 +102,7 @@ async def test_corrupt_key_blocks_only_one_maintenance_service_until_repaired(ap
 
     expired = (await jobs.enqueue(b"expired", max_attempts=1)).job_id
     await jobs.claim(lease_ms=1)  # the last attempt expires, so reaping has to write to the dead set
-    await command(jobs, "SET", jobs.keys.dead, "wrong type")
+    await probe.client.command("SET", jobs.keys.dead, "wrong type")
     worker = Worker.raw(app, queue, handler, options=fast_options())
     async with running_worker(worker):
         await eventually(lambda: _as_awaitable(worker.stats.errors >= 2))
@@ -111,7 +110,7 @@ async def test_corrupt_key_blocks_only_one_maintenance_service_until_repaired(ap
         await wait_for_counts(jobs, completed=1)
         assert ran == [b"due"]
         assert worker.stats.promoted == 1
-        await command(jobs, "DEL", jobs.keys.dead)
+        await probe.client.command("DEL", jobs.keys.dead)
         await wait_for_counts(jobs, dead=1, active=0)
     assert worker.stats.reaped_dead == 1
     assert [entry.job_id for entry in (await jobs.browse("dead")).jobs] == [expired]

@@ -13,6 +13,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.records import Claimed, Finished
 from echomq.protocol.transitions.claim import claim
 from echomq.worker import WorkerOptions
+from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import (
     FAST_INTERVALS,
@@ -28,6 +29,7 @@ LEASE_MS = 4_000  # tolerates a machine stall of more than two seconds
 SHORT_LEASE_MS = 2_000
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("lease_lengths", [1.5, pytest.param(10, marks=pytest.mark.extended)])
 async def test_job_that_outlasts_its_lease_runs_once(app: EchoMQ, queue: str, lease_lengths: float) -> None:
     runs: list[int] = []
@@ -86,7 +88,7 @@ async def test_handler_blocking_event_loop_keeps_lease_and_is_logged(
 
 
 async def test_rejected_renewal_cancels_async_handler_and_discards_result(
-    app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture
+    app: EchoMQ, queue: str, probe: ServerProbe, caplog: pytest.LogCaptureFixture
 ) -> None:
     started, cancelled = asyncio.Event(), asyncio.Event()
     seen: list[str | None] = []
@@ -106,7 +108,7 @@ async def test_rejected_renewal_cancels_async_handler_and_discards_result(
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
             await started.wait()
-            new_claim = await _steal(jobs)
+            new_claim = await _steal(jobs, probe)
             await cancelled.wait()
             worker.stop()
             await task
@@ -118,7 +120,9 @@ async def test_rejected_renewal_cancels_async_handler_and_discards_result(
     assert await _result(jobs, job_id) == b"second attempt"
 
 
-async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(app: EchoMQ, queue: str) -> None:
+async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(
+    app: EchoMQ, queue: str, probe: ServerProbe
+) -> None:
     started = asyncio.Event()
     loop = asyncio.get_running_loop()
 
@@ -134,14 +138,14 @@ async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(a
     worker = Worker.raw(app, queue, handler, options=_without_maintenance())
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await started.wait()
-        new_claim = await _steal(jobs)
+        new_claim = await _steal(jobs, probe)
         await eventually(lambda: _is_idle(worker))
     assert (worker.stats.lost, worker.stats.completed, worker.stats.stale) == (1, 0, 0)
     await jobs.complete(job_id, new_claim.token, result=b"second attempt", result_ttl_ms=60_000)
     assert await _result(jobs, job_id) == b"second attempt"
 
 
-async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str) -> None:
+async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     started, proceed, done = asyncio.Event(), asyncio.Event(), asyncio.Event()
     seen: list[bool] = []
 
@@ -158,14 +162,13 @@ async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str
     worker = Worker.raw(app, queue, handler, options=_without_maintenance(lease_ms=60_000))
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await started.wait()
-        await _steal(jobs)
+        await _steal(jobs, probe)
         proceed.set()
         await done.wait()
     assert seen == [True]
     assert (worker.stats.lost, worker.stats.completed) == (1, 0)
 
 
-@pytest.mark.sample(1)
 async def test_unresponsive_server_causes_lease_loss_and_rerun(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -215,19 +218,18 @@ def _without_maintenance(lease_ms: int = 6_000) -> WorkerOptions:
     return WorkerOptions(lease=lease_ms / 1000, concurrency=1, reap_interval=3600, promote_interval=3600)
 
 
-async def _steal(jobs: AsyncJobs) -> Claimed:
+async def _steal(jobs: AsyncJobs, probe: ServerProbe) -> Claimed:
     """Force the only active job's lease to expire, then claim the job as another worker would.
 
     Pausing the queue keeps the worker from claiming it first. The raw `claim` transition ignores the pause.
     """
     (leased,) = (await jobs.browse("active")).jobs
-    client = await jobs._executor.connector()  # type: ignore[attr-defined]
     await jobs.pause()
     recovered: tuple[JobId, ...] = ()
     while not recovered:  # retry if a renewal gets in between
-        await client.command("ZADD", jobs.keys.active, "XX", "1", leased.job_id)
+        await probe.client.command("ZADD", jobs.keys.active, "XX", "1", leased.job_id)
         recovered = (await jobs.reap()).recovered
-    claimed = await client.run(claim(jobs.keys, lease_ms=3_600_000))
+    claimed = await probe.client.run(claim(jobs.keys, lease_ms=3_600_000))
     assert isinstance(claimed, Claimed)
     await jobs.resume()
     return claimed

@@ -90,8 +90,8 @@ async def test_stopping_while_jobs_arrive_loses_no_job_or_attempt(
 
 
 async def test_stops_without_client_unblock_permission(server: RealServer, queue: str, probe: ServerProbe) -> None:
-    await probe.client.command("ACL", "SETUSER", "plain", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
-    async with EchoMQ(server.url.replace("unix://", "unix://plain:secret@")) as app:
+    await probe.client.command("ACL", "SETUSER", "restricted", "on", ">secret", "~*", "&*", "+@all", "-client|unblock")
+    async with EchoMQ(server.url.replace("unix://", "unix://restricted:secret@")) as app:
         worker = Worker.raw(app, queue, RecordingHandler(), options=WorkerOptions(poll_interval=3600))
         async with running_worker(worker):
             await probe.wait_for_blocked(1)

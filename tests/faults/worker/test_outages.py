@@ -74,7 +74,7 @@ async def test_delayed_jobs_survive_server_restart() -> None:
     assert min(late_ms) >= -1
 
 
-@pytest.mark.parametrize("how", ["restart", "crash"])
+@pytest.mark.parametrize("how", [pytest.param("restart", marks=pytest.mark.extended), "crash"])
 async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.LogCaptureFixture) -> None:
     period_ms = 20
 

@@ -40,7 +40,7 @@ def count_events(worker: WorkerProcess, event: str) -> Counter[str]:
 @pytest.mark.extended
 @repeated
 async def test_hundred_jobs_of_killed_worker_each_complete_once(
-    server: RealServer, app: EchoMQ, queue: str, time_number: int
+    server: RealServer, app: EchoMQ, queue: str, repetition: int
 ) -> None:
     """Recovery takes one lease plus a poll on the server clock. Half a lease is added for busy machines."""
     options = {**OPTIONS, "lease": 2 * LEASE_MS / 1000, "concurrency": 100}
@@ -66,7 +66,7 @@ async def test_hundred_jobs_of_killed_worker_each_complete_once(
     ("task", "mode"), [(samples.async_task, "block"), (samples.cpu_task, "wait")], ids=["loop", "process"]
 )
 async def test_late_result_of_frozen_worker_is_discarded(
-    server: RealServer, app: EchoMQ, queue: str, task: Task[..., Any], mode: str, time_number: int
+    server: RealServer, app: EchoMQ, queue: str, task: Task[..., Any], mode: str, repetition: int
 ) -> None:
     jobs = app.jobs(queue)
     (job_id,) = await enqueue(app, queue, task, mode, "1")
@@ -91,7 +91,7 @@ async def test_late_result_of_frozen_worker_is_discarded(
 @repeated
 @pytest.mark.parametrize("slots", [1, 30])
 async def test_task_that_crashes_worker_immediately_is_dead_after_three_attempts(
-    server: RealServer, app: EchoMQ, queue: str, slots: int, time_number: int
+    server: RealServer, app: EchoMQ, queue: str, slots: int, repetition: int
 ) -> None:
     jobs = app.jobs(queue)
     (poison,) = await enqueue(app, queue, samples.async_task, "exit")
@@ -109,7 +109,7 @@ async def test_task_that_crashes_worker_immediately_is_dead_after_three_attempts
 @pytest.mark.sample(1)
 @repeated
 async def test_poison_job_does_not_dead_letter_jobs_running_alongside_it(
-    server: RealServer, app: EchoMQ, queue: str, tmp_path: Path, time_number: int
+    server: RealServer, app: EchoMQ, queue: str, tmp_path: Path, repetition: int
 ) -> None:
     jobs = app.jobs(queue)
     crash_file, finish_file = tmp_path / "crash", tmp_path / "finish"

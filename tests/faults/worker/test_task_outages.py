@@ -96,7 +96,7 @@ async def run_traffic(url: str) -> AsyncIterator[Traffic]:
 @repeated
 @pytest.mark.parametrize(("failure", "appendfsync"), [("restart", "everysec"), ("crash", "always")])
 async def test_acknowledged_jobs_survive_server_restart(
-    failure: str, appendfsync: str, caplog: pytest.LogCaptureFixture, time_number: int
+    failure: str, appendfsync: str, caplog: pytest.LogCaptureFixture, repetition: int
 ) -> None:
     with valkey_server("--appendfsync", appendfsync, persistent=True) as server, caplog.at_level(logging.CRITICAL):
         async with run_traffic(server.url) as load:

@@ -71,7 +71,7 @@ def assert_three_to_one(tenants: TenantQueue) -> None:
     assert longest_wait(starts, "heavy") <= 1
 
 
-@pytest.mark.parametrize("size", [1, 100])
+@pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.extended), 100])
 def test_skewed_backlogs_get_equal_shares(tenants: TenantQueue, size: int) -> None:
     enqueue_skewed_backlogs(tenants, minimum=40)
     while len(tenants.starts) < 50 * 40:

@@ -82,11 +82,6 @@ class LongPollConnection:
             on_disconnect=self._handle_disconnect,
         )
 
-    @property
-    def has_token(self) -> bool:
-        """Whether a wake-up token arrived outside `park` and is buffered."""
-        return self._token is not None
-
     def set_token_callback(self, callback: Callable[[], None]) -> None:
         """Set the callback that runs when a wake-up token is buffered."""
         self._on_token = callback

@@ -1,8 +1,8 @@
-"""The delay between connection attempts."""
+"""Tests for the backoff used by reconnects and other internal retry loops."""
 
 import pytest
 
-from echomq._utils.backoff import backoff_delay_ms
+from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from tests.support.fakes import FixedRandom
 
 
@@ -20,3 +20,10 @@ def test_adds_up_to_50_percent_jitter() -> None:
 
 def test_bounds_are_configurable() -> None:
     assert [backoff_delay_ms(attempt, FixedRandom(0), initial_ms=1, max_ms=3) for attempt in range(4)] == [1, 2, 3, 3]
+
+
+def test_retries_immediately_then_doubles_delay_up_to_maximum() -> None:
+    backoff = ExponentialBackoff(FixedRandom(0.0), initial_ms=20, max_ms=100, immediate_retries=2)
+    assert [backoff.next_delay_ms() for _ in range(7)] == [0, 0, 20, 40, 80, 100, 100]
+    backoff.reset()
+    assert [backoff.next_delay_ms() for _ in range(3)] == [0, 0, 20]
