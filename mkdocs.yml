@@ -31,7 +31,8 @@ plugins:
         python:
           paths: [src]
           options:
-            filters: ["!^_"]
+            docstring_options: { warn_missing_types: false }
+            filters: ["!^_", "!^session"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true

@@ -1,4 +1,4 @@
-"""`python -m echomq`: the command `echomq`, for whoever has several Pythons and wants the one that is named."""
+"""Entry point for `python -m echomq`."""
 
 from echomq.cli.main import run
 

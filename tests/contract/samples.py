@@ -373,7 +373,7 @@ SAMPLES: Final = (
         "register_schedule",
         lambda c: (
             c.seed().schedule("s", due=5),
-            register_schedule(c.keys, NewSchedule(name="t", trigger=Every(HOUR), payload=b"x", lane=RED)),
+            register_schedule(c.keys, NewSchedule(name="t", trigger=Every.from_ms(HOUR), payload=b"x", lane=RED)),
         ),
     ),
     Sample(
@@ -384,7 +384,7 @@ SAMPLES: Final = (
                 c.keys,
                 NewSchedule(
                     name="s",
-                    trigger=Every(2 * HOUR, c.body.at_ms(1)),
+                    trigger=Every.from_ms(2 * HOUR, c.body.at_ms(1)),
                     payload=b"x",
                     max_attempts=3,
                     misfire=MisfirePolicy.all(),

@@ -39,7 +39,7 @@ policies = st.sampled_from(
         MisfirePolicy.once(),
         MisfirePolicy.all(max_catch_up=2),
         MisfirePolicy.all(),
-        MisfirePolicy.skip(grace_ms=HOUR // 2),
+        MisfirePolicy.skip(grace=1800),
     ]
 )
 hourly = Cron("0 * * * *")
@@ -69,7 +69,7 @@ class ScheduleRules(LaneRules):
         self, name: str, period: int, phase: int | None, misfire: MisfirePolicy, lane: str | None, overlaps: bool
     ) -> None:
         def call_for(body: Body) -> Call[object]:
-            trigger = Every(period * HOUR, None if phase is None else body.at_ms(self.now + phase))
+            trigger = Every.from_ms(period * HOUR, None if phase is None else body.at_ms(self.now + phase))
             new = NewSchedule(
                 name=name,
                 trigger=trigger,

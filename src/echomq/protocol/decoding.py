@@ -167,7 +167,7 @@ def decode_trigger(
         ValueError: A field is malformed.
     """
     if every_ms:
-        return Every(int(every_ms), int(phase_ms))
+        return Every.from_ms(int(every_ms), int(phase_ms))
     return Cron(cron.decode(), zone.decode(), DstGapPolicy(skipped.decode()), DstFoldPolicy(repeated.decode()))
 
 

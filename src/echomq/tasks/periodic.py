@@ -198,7 +198,7 @@ def build_trigger(**options: Unpack[TriggerOptions]) -> Trigger:
     _check_trigger_options(options)
     every, cron, offset = options.get("every"), options.get("cron"), options.get("offset")
     if every is not None:
-        return Every(to_ms("every", every, minimum=1), None if offset is None else to_ms("offset", offset))
+        return Every.from_ms(to_ms("every", every, minimum=1), None if offset is None else to_ms("offset", offset))
     assert cron is not None
     dst_gap, dst_fold = options.get("dst_gap", DstGapPolicy.CRON), options.get("dst_fold", DstFoldPolicy.CRON)
     try:

@@ -15,8 +15,8 @@ def test_returns_due_schedules_with_triggers(case: Case) -> None:
     berlin = Cron("30 2 * * *", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH)
     expected = (
         DueSchedule("a", -2, berlin, MisfirePolicy()),
-        DueSchedule("b", -1, Every(4 * HOUR, 3), MisfirePolicy.all(max_catch_up=7)),
-        DueSchedule("c", 0, Every(HOUR, 0), MisfirePolicy.skip(grace_ms=5)),
+        DueSchedule("b", -1, Every.from_ms(4 * HOUR, 3), MisfirePolicy.all(max_catch_up=7)),
+        DueSchedule("c", 0, Every.from_ms(HOUR, 0), MisfirePolicy.skip(grace=0.005)),
     )
     case.assert_no_change(due_schedules(case.keys), DueSchedules(0, expected, 3))
 
@@ -72,7 +72,7 @@ def test_corrupt_record_is_reported_and_disabled(case: Case) -> None:
     seed = case.seed().schedule("s", due=-1)
     names = add_corrupt(-2)
     case.given(seed)
-    expected = (DueSchedule("s", -1, Every(HOUR, 0), MisfirePolicy()),)
+    expected = (DueSchedule("s", -1, Every.from_ms(HOUR, 0), MisfirePolicy()),)
     add_corrupt(NEVER)
     case.assert_step(due_schedules(case.keys), DueSchedules(0, expected, None, corrupt=tuple(names)), seed)
     case.assert_no_change(due_schedules(case.keys), DueSchedules(0, expected, None))
@@ -94,5 +94,5 @@ def test_counts_due_repeatable_jobs(case: Case) -> None:
     case.given(seed)
     case.assert_no_change(due_schedules(case.keys), DueSchedules(0, (), None, repeats=2))
     case.given(case.seed().schedule("s", due=-1).string(case.keys.repeat, b"foreign data"))
-    expected = (DueSchedule("s", -1, Every(HOUR, 0), MisfirePolicy()),)
+    expected = (DueSchedule("s", -1, Every.from_ms(HOUR, 0), MisfirePolicy()),)
     case.assert_no_change(due_schedules(case.keys), DueSchedules(0, expected, None, repeats=1))

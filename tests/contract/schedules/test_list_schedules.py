@@ -9,7 +9,7 @@ from tests.support.state import HOUR, NEVER
 
 
 def stored(name: str, due: int | None) -> StoredSchedule:
-    return StoredSchedule(name=name, next_at_ms=due, trigger=Every(HOUR, 0), payload=b"p")
+    return StoredSchedule(name=name, next_at_ms=due, trigger=Every.from_ms(HOUR, 0), payload=b"p")
 
 
 def test_orders_by_next_run_with_paused_last(case: Case) -> None:
@@ -20,7 +20,7 @@ def test_orders_by_next_run_with_paused_last(case: Case) -> None:
         .schedule("c", due=-1)
         .schedule("d", due=4)
     )
-    paused = StoredSchedule(name="a", next_at_ms=None, trigger=Every(HOUR, 0), payload=b"p", paused=True)
+    paused = StoredSchedule(name="a", next_at_ms=None, trigger=Every.from_ms(HOUR, 0), payload=b"p", paused=True)
     page = SchedulePage((stored("c", -1), stored("b", 4), stored("d", 4), paused), 0, None)
     case.assert_no_change(list_schedules(case.keys), page)
 
@@ -95,7 +95,7 @@ def test_corrupt_record_is_returned_with_error(case: Case) -> None:
     assert all(faults.values())
     assert "Mars/Olympus" in faults["b"]
     assert "misfire policy" in faults["c"]
-    assert page.schedules[2].trigger == Every(HOUR, case.body.at_ms(0))
+    assert page.schedules[2].trigger == Every.from_ms(HOUR, case.body.at_ms(0))
 
 
 def test_get_schedule_requires_record(case: Case) -> None:
@@ -106,7 +106,7 @@ def test_get_schedule_requires_record(case: Case) -> None:
 
 
 def test_next_runs_start_at_stored_next_run() -> None:
-    hourly = StoredSchedule(name="s", next_at_ms=7 * HOUR, trigger=Every(HOUR, 0), payload=b"")
+    hourly = StoredSchedule(name="s", next_at_ms=7 * HOUR, trigger=Every.from_ms(HOUR, 0), payload=b"")
     assert hourly.next_runs() == tuple(hour * HOUR for hour in range(7, 12))
     assert hourly.next_runs(1) == (7 * HOUR,)
     daily = StoredSchedule(name="s", next_at_ms=24 * HOUR, trigger=Cron("@daily"), payload=b"")

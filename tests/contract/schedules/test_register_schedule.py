@@ -22,7 +22,7 @@ from tests.support.jobs import J1, RED
 from tests.support.state import HOUR, NEVER
 
 CREATED, KEPT, UPDATED, RETIMED = ScheduleChange
-hourly = NewSchedule(name="s", trigger=Every(HOUR), payload=b"p")
+hourly = NewSchedule(name="s", trigger=Every.from_ms(HOUR), payload=b"p")
 hourly_cron = NewSchedule(name="s", trigger=Cron("0 * * * *"), payload=b"p")
 
 
@@ -39,7 +39,7 @@ def test_interval_first_runs_one_period_from_now(case: Case) -> None:
     case.body.advance(3)
     new = replace(
         hourly,
-        trigger=Every(2 * HOUR),
+        trigger=Every.from_ms(2 * HOUR),
         lane=RED,
         max_attempts=4,
         misfire=MisfirePolicy.all(max_catch_up=7),
@@ -52,13 +52,13 @@ def test_interval_first_runs_one_period_from_now(case: Case) -> None:
 
 def test_phase_aligns_ticks(case: Case) -> None:
     case.body.advance(9)
-    new = replace(hourly, trigger=Every(5 * HOUR, case.body.at_ms(2)))
+    new = replace(hourly, trigger=Every.from_ms(5 * HOUR, case.body.at_ms(2)))
     after = case.seed().schedule("s", due=12, every_ms=5 * HOUR, phase_ms=2).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", CREATED, 12), after)
 
 
 def test_future_phase_extends_backward(case: Case) -> None:
-    new = replace(hourly, trigger=Every(5 * HOUR, case.body.at_ms(17)))
+    new = replace(hourly, trigger=Every.from_ms(5 * HOUR, case.body.at_ms(17)))
     case.assert_step(
         register_schedule(case.keys, new),
         ScheduleRegistered("s", CREATED, 2),
@@ -68,10 +68,10 @@ def test_future_phase_extends_backward(case: Case) -> None:
 
 def test_unchanged_registration_keeps_next_run(case: Case) -> None:
     """Restarting workers must not shift the phase or lose a tick that is already due."""
-    new = replace(hourly, trigger=Every(4 * HOUR))
+    new = replace(hourly, trigger=Every.from_ms(4 * HOUR))
     case.given(case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2, fires=7, last_id=J1, last_tick=-2))
     case.assert_no_change(register_schedule(case.keys, new), ScheduleRegistered("s", KEPT, 2))
-    same = replace(hourly, trigger=Every(4 * HOUR, case.body.at_ms(2)))
+    same = replace(hourly, trigger=Every.from_ms(4 * HOUR, case.body.at_ms(2)))
     case.assert_no_change(register_schedule(case.keys, same), ScheduleRegistered("s", KEPT, 2))
     case.body.advance(9)
     case.assert_no_change(register_schedule(case.keys, new), ScheduleRegistered("s", KEPT, 2))
@@ -81,7 +81,7 @@ def test_updating_other_fields_keeps_next_run(case: Case) -> None:
     seed = case.seed().schedule("s", due=2, phase_ms=2, group=b"red", max_attempts=3, fires=7, dropped=1)
     case.given(seed)
     case.body.advance(1)
-    new = replace(hourly, payload=b"other", misfire=MisfirePolicy.skip(grace_ms=5))
+    new = replace(hourly, payload=b"other", misfire=MisfirePolicy.skip(grace=0.005))
     after = seed.copy().schedule("s", due=2, template=b"other", missed=b"skip", grace_ms=5)
     after.without(case.keys.schedule_record("s"), b"group", b"max_attempts")
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", UPDATED, 2), after)
@@ -90,14 +90,14 @@ def test_updating_other_fields_keeps_next_run(case: Case) -> None:
 @pytest.mark.parametrize("due", [-1, 2])
 def test_new_interval_recomputes_next_run(case: Case, due: int) -> None:
     case.given(case.seed().schedule("s", due=due, fires=7))
-    new = replace(hourly, trigger=Every(3 * HOUR))
+    new = replace(hourly, trigger=Every.from_ms(3 * HOUR))
     after = case.seed().schedule("s", due=3, every_ms=3 * HOUR, phase_ms=3, fires=7).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
 
 def test_new_phase_recomputes_next_run(case: Case) -> None:
     case.given(case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2))
-    new = replace(hourly, trigger=Every(4 * HOUR, case.body.at_ms(3)))
+    new = replace(hourly, trigger=Every.from_ms(4 * HOUR, case.body.at_ms(3)))
     after = case.seed().schedule("s", due=3, every_ms=4 * HOUR, phase_ms=3).wake_tokens(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
@@ -105,14 +105,14 @@ def test_new_phase_recomputes_next_run(case: Case) -> None:
 def test_next_run_is_corrected_after_clock_moves_back(case: Case) -> None:
     case.given(case.seed().schedule("s", due=1000, every_ms=4 * HOUR, phase_ms=2))
     after = case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2).wake_tokens(1)
-    new = replace(hourly, trigger=Every(4 * HOUR))
+    new = replace(hourly, trigger=Every.from_ms(4 * HOUR))
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 2), after)
 
 
 def test_restores_missing_index_entry(case: Case) -> None:
     case.given(case.seed().schedule("s", due=None, every_ms=4 * HOUR, phase_ms=3, fires=7))
     after = case.seed().schedule("s", due=3, every_ms=4 * HOUR, phase_ms=3, fires=7).wake_tokens(1)
-    new = replace(hourly, trigger=Every(4 * HOUR))
+    new = replace(hourly, trigger=Every.from_ms(4 * HOUR))
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
 
@@ -206,7 +206,7 @@ def test_pause_survives_registration(case: Case) -> None:
     case.assert_step(
         register_schedule(case.keys, replace(hourly, payload=b"x")), ScheduleRegistered("s", UPDATED, None), after
     )
-    other = replace(hourly, trigger=Every(3 * HOUR))
+    other = replace(hourly, trigger=Every.from_ms(3 * HOUR))
     after = seed.copy().schedule("s", due=NEVER, every_ms=3 * HOUR, phase_ms=3)
     case.assert_step(register_schedule(case.keys, other), ScheduleRegistered("s", RETIMED, None), after)
     after = case.seed().cron("s", due=NEVER, paused=b"1")
@@ -219,7 +219,7 @@ def test_pause_survives_registration(case: Case) -> None:
 def test_no_wakeup_unless_schedule_is_earliest(case: Case) -> None:
     case.given(case.seed().schedule("r", due=1))
     after = case.seed().schedule("r", due=1).schedule("s", due=2, every_ms=2 * HOUR, phase_ms=2)
-    new = replace(hourly, trigger=Every(2 * HOUR))
+    new = replace(hourly, trigger=Every.from_ms(2 * HOUR))
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", CREATED, 2), after)
 
 

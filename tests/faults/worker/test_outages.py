@@ -90,7 +90,7 @@ async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.L
             schedules = app.schedules("q")
             workers = [Worker.raw(app, "q", handler, options=fast_options(lease=2)) for _ in range(2)]
             registered = await schedules.register(
-                "s", Every(period_ms, 0), b"", misfire=MisfirePolicy.all(max_catch_up=1000)
+                "s", Every.from_ms(period_ms, 0), b"", misfire=MisfirePolicy.all(max_catch_up=1000)
             )
             async with running_worker(workers[0]), running_worker(workers[1]):
                 for times in (20, 40):

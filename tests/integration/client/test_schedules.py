@@ -116,7 +116,7 @@ def test_register_stores_all_fields(schedules: SyncSchedules, time: LuaBody) -> 
 
 def test_concurrent_register_many_is_idempotent(app: EchoMQ, time: LuaBody) -> None:
     new = [NewSchedule(name=f"s{number}", trigger=QUARTERS, payload=b"") for number in range(30)]
-    new += [NewSchedule(name=f"p{number}", trigger=Every(HOUR + number), payload=b"") for number in range(30)]
+    new += [NewSchedule(name=f"p{number}", trigger=Every.from_ms(HOUR + number), payload=b"") for number in range(30)]
 
     async def register() -> list[ScheduleRegistered]:
         return await app.schedules("mail").register_many(new)
@@ -174,13 +174,13 @@ def test_invalid_arguments_are_rejected(app: EchoMQ) -> None:
 
 
 def test_pause_survives_registration_and_skips_ticks(schedules: SyncSchedules, time: LuaBody) -> None:
-    first = schedules.register("hourly", Every(HOUR), b"").next_at_ms
+    first = schedules.register("hourly", Every.from_ms(HOUR), b"").next_at_ms
     assert first is not None
     assert schedules.pause("hourly") == SchedulePaused("hourly")
     assert stored(schedules, "hourly").next_runs() == ()
     time.advance(5)
     assert schedules.fire_due().fired == ()
-    assert schedules.register("hourly", Every(HOUR), b"").next_at_ms is None
+    assert schedules.register("hourly", Every.from_ms(HOUR), b"").next_at_ms is None
     resumed = schedules.resume("hourly")
     assert isinstance(resumed, ScheduleResumed)
     assert (resumed.next_at_ms - first) % HOUR == 0, "the phase must be preserved"
@@ -188,7 +188,7 @@ def test_pause_survives_registration_and_skips_ticks(schedules: SyncSchedules, t
 
 
 def test_run_now(app: EchoMQ, schedules: SyncSchedules) -> None:
-    schedules.register("hourly", Every(HOUR), b"x", lane="acme")
+    schedules.register("hourly", Every.from_ms(HOUR), b"x", lane="acme")
     before = stored(schedules, "hourly").next_at_ms
     occurrence = schedules.run_now("hourly")
     assert isinstance(occurrence, Occurrence)
@@ -200,7 +200,7 @@ def test_run_now(app: EchoMQ, schedules: SyncSchedules) -> None:
 
 
 def test_remove(schedules: SyncSchedules) -> None:
-    schedules.register("hourly", Every(HOUR), b"")
+    schedules.register("hourly", Every.from_ms(HOUR), b"")
     assert schedules.remove("hourly") == ScheduleRemoved("hourly")
     for call in (schedules.remove, schedules.pause, schedules.resume, schedules.get, schedules.run_now):
         assert call("hourly") == ScheduleGone("hourly")
@@ -208,7 +208,7 @@ def test_remove(schedules: SyncSchedules) -> None:
 
 def test_list_orders_by_next_run(app: EchoMQ, schedules: SyncSchedules) -> None:
     for number in range(7):
-        schedules.register(f"s{number}", Every((7 - number) * HOUR), b"")
+        schedules.register(f"s{number}", Every.from_ms((7 - number) * HOUR), b"")
     schedules.pause("s3")
     names = ["s6", "s5", "s4", "s2", "s1", "s0", "s3"]
     assert [schedule.name for schedule in schedules.list_all(limit=2)] == names
@@ -226,7 +226,7 @@ def test_list_orders_by_next_run(app: EchoMQ, schedules: SyncSchedules) -> None:
 
 
 def test_fire_due_enqueues_ticks_and_reports_next_run(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
-    next_at_ms = schedules.register("hourly", Every(HOUR), b"x", misfire=MisfirePolicy.all()).next_at_ms
+    next_at_ms = schedules.register("hourly", Every.from_ms(HOUR), b"x", misfire=MisfirePolicy.all()).next_at_ms
     idle = schedules.fire_due()
     assert idle == FireDueResult((), more=False, now_ms=idle.now_ms, next_at_ms=next_at_ms)
     assert next_at_ms is not None
@@ -245,7 +245,7 @@ def test_fire_due_enqueues_ticks_and_reports_next_run(app: EchoMQ, schedules: Sy
 def test_removing_an_occurrence_does_not_stop_the_schedule(
     app: EchoMQ, schedules: SyncSchedules, time: LuaBody
 ) -> None:
-    schedules.register("hourly", Every(HOUR), b"", overlaps=False)
+    schedules.register("hourly", Every.from_ms(HOUR), b"", overlaps=False)
     for _ in range(3):
         time.advance(1)
         result = schedules.fire_due()
@@ -255,7 +255,7 @@ def test_removing_an_occurrence_does_not_stop_the_schedule(
 
 def test_fire_due_limits_jobs_per_call(schedules: SyncSchedules, time: LuaBody) -> None:
     for name in ("a", "b"):
-        schedules.register(name, Every(MINUTE), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
+        schedules.register(name, Every.from_ms(MINUTE), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     time.advance(12)
     result = schedules.fire_due()
     assert [len(schedule.occurrences) for schedule in result.fired] == [720]
@@ -264,9 +264,9 @@ def test_fire_due_limits_jobs_per_call(schedules: SyncSchedules, time: LuaBody) 
 
 
 def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: SyncSchedules, time: LuaBody) -> None:
-    schedules.register("flat", Every(HOUR), b"")
-    schedules.register("lane", Every(HOUR), b"", lane="acme")
-    schedules.register("broken", Every(HOUR), b"")
+    schedules.register("flat", Every.from_ms(HOUR), b"")
+    schedules.register("lane", Every.from_ms(HOUR), b"", lane="acme")
+    schedules.register("broken", Every.from_ms(HOUR), b"")
     with app.session.create_sync_connector() as client:
         client.command("SET", schedules.keys.pending, "another program's")
         client.command("HSET", schedules.keys.schedule_record("broken"), "every_ms", "often")
@@ -292,7 +292,7 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: SyncSchedules
     lease = NodeIdLease(node_id=7)
     colliding = CollidingJobs("mail", app.session_manager.sync_executor, lambda: lease, max_payload_bytes=10)
     other = SyncSchedules(colliding, app.session_manager.sync_executor, lambda: lease, max_payload_bytes=10)
-    other.register("hourly", Every(HOUR), b"")
+    other.register("hourly", Every.from_ms(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired
     (retried,) = fired.occurrences
@@ -327,9 +327,9 @@ JUMPS_H = [1, 2, -1, 1, 3, -2, 2, 1, -3, 4] * 2
 
 def sample_schedules() -> list[NewSchedule]:
     """Return a mix of cron schedules and irregular intervals from 15 minutes to 2 hours."""
-    periods = [Every((15 + 3 * number) * MINUTE + 7 * number) for number in range(36)]
+    periods = [Every.from_ms((15 + 3 * number) * MINUTE + 7 * number) for number in range(36)]
     crons = [QUARTERS, Cron("0 * * * *"), Cron("*/20 * * * *", "Asia/Kolkata"), Cron("5,50 * * * *")]
-    triggers = periods + crons * 3 + [Every(20 * MINUTE, LONG_AGO + MINUTE), Every(HOUR, LONG_AGO)]
+    triggers = periods + crons * 3 + [Every.from_ms(20 * MINUTE, LONG_AGO + MINUTE), Every.from_ms(HOUR, LONG_AGO)]
     return [
         NewSchedule(
             name=f"s{index:02}",

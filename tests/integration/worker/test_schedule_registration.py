@@ -73,7 +73,7 @@ async def test_restart_and_option_changes_keep_next_run_time(server: RealServer,
 async def test_restart_keeps_pause_and_manual_schedules(app: EchoMQ, queue: str) -> None:
     register_tidy_task(app, queue)
     app.every(3600)(app.registry.get("tidy"))
-    await app.schedules(queue).register("manual", Every(3_600_000), b"")
+    await app.schedules(queue).register("manual", Every.from_ms(3_600_000), b"")
     await run_until_registered(app, queue, "tidy")
     await app.schedules(queue).pause("tidy")
     found = await run_until_registered(app, queue, "tidy")
@@ -88,7 +88,7 @@ async def test_undeclared_schedule_is_logged_but_kept(
     app.every(3600)(app.registry.get("tidy"))
     app.every(3600, name="obsolete")(app.registry.get("tidy"))
     await run_until_registered(app, queue, "tidy", "obsolete")
-    await app.schedules(queue).register("manual", Every(3_600_000), b'{"task": "tidy"}')
+    await app.schedules(queue).register("manual", Every.from_ms(3_600_000), b'{"task": "tidy"}')
     async with EchoMQ(server.url) as newer:
         register_tidy_task(newer, queue)
         newer.every(3600)(newer.registry.get("tidy"))
@@ -105,7 +105,7 @@ async def test_undeclared_schedule_is_logged_but_kept(
 async def test_takeover_logs_previous_source(app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture) -> None:
     register_tidy_task(app, queue)
     app.every(3600)(app.registry.get("tidy"))
-    other = NewSchedule(name="tidy", trigger=Every(60_000), payload=b"", source="another.program")
+    other = NewSchedule(name="tidy", trigger=Every.from_ms(60_000), payload=b"", source="another.program")
     await app.schedules(queue).register_many([other])
     with caplog.at_level(logging.INFO, "echomq.worker"):
         await run_until_registered(app, queue, "tidy")

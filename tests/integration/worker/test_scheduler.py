@@ -64,7 +64,7 @@ async def test_idle_worker_fires_schedule_without_polling(
     async with running_worker(make_worker(app, queue, recorder)):
         await probe.wait_for_blocked(1)
         async with record_commands(server, probe) as commands:
-            await app.schedules(queue).register("s", Every(100), b"", misfire=MisfirePolicy.all())
+            await app.schedules(queue).register("s", Every.from_ms(100), b"", misfire=MisfirePolicy.all())
             await recorder.done()
     schedule = await load_schedule(app, queue, "s")
     assert schedule.dropped == 0
@@ -103,14 +103,14 @@ async def test_fires_while_all_slots_are_busy(app: EchoMQ, queue: str) -> None:
     await app.jobs(queue).enqueue(b"")
     async with running_worker(busy):
         await wait_for_counts(app.jobs(queue), active=1)
-        await app.schedules(queue).register("s", Every(30), b"")
+        await app.schedules(queue).register("s", Every.from_ms(30), b"")
         await wait_for_pending(app, queue)
         proceed.set()
 
 
 async def test_fires_while_queue_is_paused(app: EchoMQ, queue: str) -> None:
     await app.jobs(queue).pause()
-    await app.schedules(queue).register("s", Every(20), b"")
+    await app.schedules(queue).register("s", Every.from_ms(20), b"")
     async with running_worker(make_worker(app, queue, RecordingHandler(1), schedule_interval=0.01)):
         await wait_for_pending(app, queue)
 
@@ -121,7 +121,7 @@ async def test_fires_while_queue_is_paused(app: EchoMQ, queue: str) -> None:
 async def test_competing_workers_fire_each_tick_once(app: EchoMQ, queue: str) -> None:
     recorder = RecordingHandler(120)
     workers = [make_worker(app, queue, recorder, schedule_interval=(1 + index) / 1000) for index in range(4)]
-    await app.schedules(queue).register("s", Every(10), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
+    await app.schedules(queue).register("s", Every.from_ms(10), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     async with (
         running_worker(workers[0]),
         running_worker(workers[1]),
@@ -141,7 +141,7 @@ async def test_tick_fires_once_if_worker_is_killed_while_firing(
     server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, moment: int
 ) -> None:
     schedules = app.schedules(queue)
-    registered = await schedules.register("s", Every(HOUR_MS), b"", misfire=MisfirePolicy.all())
+    registered = await schedules.register("s", Every.from_ms(HOUR_MS), b"", misfire=MisfirePolicy.all())
     assert registered.next_at_ms is not None
     await probe.client.command("ZADD", QueueKeys(queue).schedules, registered.next_at_ms - HOUR_MS, "s")
     async with worker_process(server.url, queue, dies_at=moment, **NO_POLLING) as victim:
@@ -160,7 +160,7 @@ async def test_tick_fires_once_if_worker_is_killed_while_firing(
 async def test_repeated_worker_kills_lose_or_duplicate_no_tick(server: RealServer, app: EchoMQ, queue: str) -> None:
     period_ms, kills = 10, 4
     schedules, jobs = app.schedules(queue), app.jobs(queue)
-    await schedules.register("s", Every(period_ms, 0), b"quiet", misfire=MisfirePolicy.all(max_catch_up=1000))
+    await schedules.register("s", Every.from_ms(period_ms, 0), b"quiet", misfire=MisfirePolicy.all(max_catch_up=1000))
     first = (await load_schedule(app, queue, "s")).next_at_ms
     assert first is not None
     async with contextlib.AsyncExitStack() as stack:
@@ -185,7 +185,7 @@ async def test_repeated_worker_kills_lose_or_duplicate_no_tick(server: RealServe
 
 async def test_long_overdue_schedule_is_fired_at_startup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     """Fetch replies do not report due times this old, so only the sweep can find it."""
-    registered = await app.schedules(queue).register("s", Every(HOUR_MS), b"")
+    registered = await app.schedules(queue).register("s", Every.from_ms(HOUR_MS), b"")
     assert registered.next_at_ms is not None
     await probe.client.command("ZADD", QueueKeys(queue).schedules, registered.next_at_ms - 30 * HOUR_MS, "s")
     recorder = RecordingHandler(1)
@@ -212,8 +212,8 @@ async def test_schedule_continues_after_failed_or_overlapping_runs(app: EchoMQ, 
 
     options = WorkerOptions(**NO_POLLING)  # type: ignore[arg-type]
     schedules = app.schedules(queue)
-    await schedules.register("long", Every(20), b"long", overlaps=False)
-    await schedules.register("fails", Every(30), b"fails", max_attempts=1)
+    await schedules.register("long", Every.from_ms(20), b"long", overlaps=False)
+    await schedules.register("fails", Every.from_ms(30), b"fails", max_attempts=1)
     async with running_worker(Worker.raw(app, queue, handler, options=options)):
         async with asyncio.timeout(PATIENCE_S):
             await proceed.wait()
@@ -226,7 +226,7 @@ async def test_schedule_continues_after_failed_or_overlapping_runs(app: EchoMQ, 
 async def test_schedule_continues_after_its_job_is_removed(app: EchoMQ, queue: str) -> None:
     jobs, schedules = app.jobs(queue), app.schedules(queue)
     await jobs.pause()
-    await schedules.register("s", Every(50), b"")
+    await schedules.register("s", Every.from_ms(50), b"")
     async with running_worker(make_worker(app, queue, RecordingHandler(1), schedule_interval=0.01)):
         await wait_for_pending(app, queue, minimum=1)
         first = (await load_schedule(app, queue, "s")).last_job_id

@@ -37,9 +37,9 @@ async def test_schedule_is_fired_only_by_worker_with_its_task(
     server: RealServer, app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     schedules = app.schedules(queue)
-    await schedules.register("old", Every(20), b'{"task": "renamed"}')
-    await schedules.register("new", Every(20), b'{"task": "known"}')
-    await schedules.register("none", Every(20), b"no envelope")
+    await schedules.register("old", Every.from_ms(20), b'{"task": "renamed"}')
+    await schedules.register("new", Every.from_ms(20), b'{"task": "known"}')
+    await schedules.register("none", Every.from_ms(20), b"no envelope")
     worker, done = make_worker(app, queue, expected=10)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         async with running_worker(worker), asyncio.timeout(PATIENCE_S):
@@ -65,8 +65,8 @@ async def test_schedule_is_fired_only_by_worker_with_its_task(
 async def test_many_skipped_schedules_do_not_block_others(app: EchoMQ, queue: str) -> None:
     schedules = app.schedules(queue)
     for number in range(25):
-        await schedules.register(f"old-{number}", Every(1), b'{"task": "renamed"}')
-    await schedules.register("new", Every(20), b'{"task": "known"}', misfire=MisfirePolicy.all())
+        await schedules.register(f"old-{number}", Every.from_ms(1), b'{"task": "renamed"}')
+    await schedules.register("new", Every.from_ms(20), b'{"task": "known"}', misfire=MisfirePolicy.all())
     worker, done = make_worker(app, queue, expected=10, maintenance_batch_size=4)
     async with running_worker(worker), asyncio.timeout(PATIENCE_S):
         await done.wait()
@@ -79,7 +79,7 @@ async def test_idle_worker_does_not_spin_on_skipped_schedule(
 ) -> None:
     """Fetch replies report the schedule as due for a minute, during which the worker must back off."""
     schedules = app.schedules(queue)
-    await schedules.register("old", Every(HOUR_MS), b'{"task": "renamed"}')
+    await schedules.register("old", Every.from_ms(HOUR_MS), b'{"task": "renamed"}')
     due_ms = (await schedules.list()).now_ms - overdue_ms
     await probe.client.command("ZADD", schedules.keys.schedules, due_ms, "old")
     async with running_worker(Worker(app, queue, options=WorkerOptions())):

@@ -22,7 +22,7 @@ def schedules(app: FakeApp) -> SyncSchedules:
     """An hourly and a nightly schedule, with the clock stopped at 2026-01-01T00:00Z."""
     app.keyspace.now_ms = START_MS
     client = app.schedules_sync("mail")
-    client.register("hourly", Every(HOUR_MS, 0), b'{"task": "digest"}')
+    client.register("hourly", Every.from_ms(HOUR_MS, 0), b'{"task": "digest"}')
     cli(
         "schedule add mail nightly --cron '30 2 * * *' --timezone Europe/Berlin --payload raw --lane acme"
         " --misfire skip --misfire-grace 90s --no-overlap"
@@ -47,7 +47,7 @@ def test_list_shows_trigger_and_next_runs(schedules: SyncSchedules) -> None:
 def test_list_flags_schedules_removed_from_code(app: FakeApp, schedules: SyncSchedules) -> None:
     def declare(*names: str, source: str) -> None:
         schedules.register_many(
-            [NewSchedule(name=name, trigger=Every(HOUR_MS, 0), payload=b"", source=source) for name in names]
+            [NewSchedule(name=name, trigger=Every.from_ms(HOUR_MS, 0), payload=b"", source=source) for name in names]
         )
 
     declare("kept", "removed", source="myapp.tasks")
@@ -206,7 +206,7 @@ def test_add_rejects_invalid_options(flags: str, message: str) -> None:
 )
 def test_duration_round_trip(text: str, ms: int) -> None:
     assert parse_duration_ms("--every", text) == ms
-    assert format_trigger(Every(ms)) == f"every {text.lower()}"
+    assert format_trigger(Every.from_ms(ms)) == f"every {text.lower()}"
 
 
 @pytest.mark.parametrize("text", ["", "5", "m", "5m3h", "-5m", "1.5h", "5 m", "5μ"])

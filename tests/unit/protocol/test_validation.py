@@ -89,7 +89,7 @@ DAILY = NewSchedule(name="n", trigger=Cron("@daily"), payload=b"")
 
 
 def register(**overrides: object) -> Call[object]:
-    fields = {"name": "n", "trigger": Every(5), "payload": b"", **overrides}
+    fields = {"name": "n", "trigger": Every.from_ms(5), "payload": b"", **overrides}
     return register_schedule(KEYS, NewSchedule(**fields))  # type: ignore[arg-type]  # deliberately untyped
 
 

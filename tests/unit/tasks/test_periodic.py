@@ -62,8 +62,8 @@ def test_task_can_have_multiple_schedules(app: EchoMQ) -> None:
     def report(region: str) -> None: ...
 
     schedules = {periodic.name: periodic.to_schedule() for periodic in app.periodic_registry}
-    assert schedules["eu"].trigger == Every(3_600_000, 60_000)
-    assert schedules["us"].trigger == Every(90_000)
+    assert schedules["eu"].trigger == Every.from_ms(3_600_000, 60_000)
+    assert schedules["us"].trigger == Every.from_ms(90_000)
     assert (schedules["eu"].lane, schedules["us"].lane) == ("acme", "plain")
     assert [msgspec.json.decode(schedule.payload)["args"] for schedule in schedules.values()] == [
         {"region": "us"},
@@ -182,8 +182,8 @@ def test_check_reports_unresolved_forward_reference(app: EchoMQ) -> None:
 
 
 def test_build_trigger() -> None:
-    assert build_trigger(every=1.5) == Every(1_500)
-    assert build_trigger(every=timedelta(days=1), offset=timedelta(hours=2)) == Every(86_400_000, 7_200_000)
+    assert build_trigger(every=1.5) == Every.from_ms(1_500)
+    assert build_trigger(every=timedelta(days=1), offset=timedelta(hours=2)) == Every.from_ms(86_400_000, 7_200_000)
     cron = build_trigger(cron="@daily", tz="Europe/Berlin", dst_gap=DstGapPolicy.SKIP, dst_fold=DstFoldPolicy.BOTH)
     assert cron == Cron("0 0 * * *", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH)
 
@@ -211,14 +211,16 @@ def test_rejects_task_in_place_of_message(app: EchoMQ) -> None:
         app.schedule_sync("x", send_mail, cron="@daily")  # type: ignore[arg-type]
     assert "`send_mail.message(...)`" in exc_info.value.expected
     with pytest.raises(InvalidOptionError, match=r"the result of `task\.message"):
-        build_schedule("x", "send_mail", Every(1))  # type: ignore[arg-type]
+        build_schedule("x", "send_mail", Every.from_ms(1))  # type: ignore[arg-type]
 
 
 def test_schedule_takes_payload_and_lane_from_message(app: EchoMQ) -> None:
     @app.task(expires_in=60)
     async def welcome(user_id: int) -> None: ...
 
-    schedule = build_schedule("w", welcome.options(lane="acme", timeout=2, headers={"a": "b"}).message(7), Every(1000))
+    schedule = build_schedule(
+        "w", welcome.options(lane="acme", timeout=2, headers={"a": "b"}).message(7), Every.from_ms(1000)
+    )
     assert msgspec.json.decode(schedule.payload) == {
         "task": "welcome",
         "args": {"user_id": 7},
@@ -234,4 +236,4 @@ def test_rejects_single_job_options(app: EchoMQ, option: dict[str, Any]) -> None
     async def welcome(user_id: int) -> None: ...
 
     with pytest.raises(InvalidOptionError, match="unset for a schedule"):
-        build_schedule("w", welcome.options(**option).message(7), Every(1000))
+        build_schedule("w", welcome.options(**option).message(7), Every.from_ms(1000))

@@ -117,7 +117,7 @@ def test_existing_clients_are_redirected(test: MemoryApp) -> None:
     assert isinstance(mail.enqueue(b"raw", job_id=verdict.job_id), Duplicate)
     (lane,) = test.app.lanes_sync("mail").list_all()
     assert (lane.lane, lane.depth) == ("acme", 1)
-    test.app.schedules_sync("mail").register("hourly", Every(3_600_000), b"raw")
+    test.app.schedules_sync("mail").register("hourly", Every.from_ms(3_600_000), b"raw")
     (schedule,) = test.app.schedules_sync("mail").list_all()
     assert schedule.next_at_ms == (NOON + timedelta(hours=1)).timestamp() * 1000
 

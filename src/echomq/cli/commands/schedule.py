@@ -193,7 +193,7 @@ def add(
     """
     trigger: Trigger
     if every is not None and cron is None:
-        trigger = Every(parse_duration_ms("--every", every))
+        trigger = Every.from_ms(parse_duration_ms("--every", every))
     elif cron is not None and every is None:
         trigger = Cron(cron, timezone, dst_gap, dst_fold)
     else:

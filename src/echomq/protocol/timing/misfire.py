@@ -5,7 +5,7 @@ from enum import StrEnum
 from itertools import islice, takewhile
 from typing import Final, Self, assert_never
 
-from echomq._utils.validation import check_number
+from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.timing.triggers import Cron, Every, Trigger
 
@@ -63,9 +63,9 @@ class MisfirePolicy:
         check_number("max_catch_up", self.max_catch_up, minimum=1, maximum=MAX_CATCH_UP)
 
     @classmethod
-    def skip(cls, *, grace_ms: int = 60_000) -> Self:
-        """Enqueue the most recent run if it is at most `grace_ms` late, and drop the others."""
-        return cls(MisfireMode.SKIP, grace_ms=grace_ms)
+    def skip(cls, *, grace: Duration = 60) -> Self:
+        """Enqueue the most recent run if it is at most `grace` (seconds or a timedelta) late, and drop the others."""
+        return cls(MisfireMode.SKIP, grace_ms=to_ms("grace", grace))
 
     @classmethod
     def once(cls) -> Self:

@@ -2,11 +2,10 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import timedelta
 from enum import StrEnum
 from typing import Final, Self, TypeAlias
 
-from echomq._utils.validation import check_number
+from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.timing.cron import CronRule, has_fixed_times, load_timezone, normalize_expression
 
@@ -17,8 +16,6 @@ MAX_PERIOD_MS: Final = 10**12
 
 MAX_PHASE_MS: Final = 10**14 - 1
 """The latest phase, in the year 5138."""
-
-_MS: Final = timedelta(milliseconds=1)
 
 
 class DstGapPolicy(StrEnum):
@@ -43,37 +40,42 @@ class DstFoldPolicy(StrEnum):
     """Run both times."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Every:
     """A trigger that fires at a fixed interval.
 
+    Args:
+        period: The interval, in seconds or as a timedelta.
+        offset: Aligns the runs to this offset from the Unix epoch. For example, 0 makes an hourly trigger fire on the
+            full hour in UTC. By default, the first run is one interval after the schedule is registered.
+
     Attributes:
-        period_ms: The interval in milliseconds. See also `from_timedelta`.
-        phase_ms: The Unix time in ms of any one run. For example, 0 aligns an hourly trigger to the full hour in UTC.
-            By default, the first run is one interval after the schedule is registered.
+        period_ms: The interval in milliseconds.
+        phase_ms: The Unix time in milliseconds of any one run, or None if the runs are not aligned.
 
     Raises:
         InvalidOptionError: A value is out of range.
     """
 
     period_ms: int
-    phase_ms: int | None = None
+    phase_ms: int | None
 
-    def __post_init__(self) -> None:
-        check_number("period_ms", self.period_ms, minimum=1, maximum=MAX_PERIOD_MS)
-        if self.phase_ms is not None:
-            check_number("phase_ms", self.phase_ms, minimum=0, maximum=MAX_PHASE_MS)
+    def __init__(self, period: Duration, *, offset: Duration | None = None) -> None:
+        self._set(to_ms("period", period, minimum=1), None if offset is None else to_ms("offset", offset))
 
     @classmethod
-    def from_timedelta(cls, period: timedelta, *, phase_ms: int | None = None) -> Self:
-        """Create a trigger from a timedelta.
+    def from_ms(cls, period_ms: int, phase_ms: int | None = None) -> Self:
+        """Create a trigger from the integer milliseconds that the protocol stores."""
+        trigger = cls.__new__(cls)
+        cls._set(trigger, period_ms, phase_ms)
+        return trigger
 
-        Raises:
-            InvalidOptionError: The period is not a positive multiple of one millisecond.
-        """
-        if not isinstance(period, timedelta) or period % _MS:
-            raise InvalidOptionError("period", period, "a timedelta of whole milliseconds")
-        return cls(period // _MS, phase_ms)
+    def _set(self, period_ms: int, phase_ms: int | None) -> None:
+        check_number("period_ms", period_ms, minimum=1, maximum=MAX_PERIOD_MS)
+        if phase_ms is not None:
+            check_number("phase_ms", phase_ms, minimum=0, maximum=MAX_PHASE_MS)
+        object.__setattr__(self, "period_ms", period_ms)
+        object.__setattr__(self, "phase_ms", phase_ms)
 
     def runs_after(self, after_ms: int) -> Iterator[int]:
         """Yield the run times after `after_ms`, in Unix ms.

@@ -39,7 +39,7 @@ __all__ = ["CASES"]
 
 CASES: tuple[CallCase, ...] = (
     call_case(
-        register_schedule(KEYS, NewSchedule(name="n", trigger=Every(9), payload=b"p")),
+        register_schedule(KEYS, NewSchedule(name="n", trigger=Every.from_ms(9), payload=b"p")),
         "schedules:n schedules wake",
         (b"n", 9, b"", b"", b"", b"", b"", b"p", b"", b"", b"once", 60_000, 100, b"allow", b"", b"", b""),
         ([b"created", b"12"], ScheduleRegistered("n", ScheduleChange.CREATED, 12)),
@@ -71,7 +71,8 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(
         register_schedule(
-            KEYS, NewSchedule(name="n", trigger=Every(9, 2), payload=b"p", misfire=MisfirePolicy.skip(grace_ms=5))
+            KEYS,
+            NewSchedule(name="n", trigger=Every.from_ms(9, 2), payload=b"p", misfire=MisfirePolicy.skip(grace=0.005)),
         ),
         "schedules:n schedules wake",
         (b"n", 9, 2, b"", b"", b"", b"", b"p", b"", b"", b"skip", 5, 100, b"allow", b"", b"", b""),
@@ -98,7 +99,7 @@ CASES: tuple[CallCase, ...] = (
         ([b"now", b"11"], StaleReferenceTime("n", 11)),
         ([b"gone"], ScheduleGone("n")),
     ),
-    call_case(resume_schedule(KEYS, "n", trigger=Every(9, 2)), "schedules:n schedules wake", (b"n", b"", b"")),
+    call_case(resume_schedule(KEYS, "n", trigger=Every.from_ms(9, 2)), "schedules:n schedules wake", (b"n", b"", b"")),
     call_case(
         resume_schedule(KEYS, "n", trigger=Cron("@hourly"), after_ms=3_600_000),
         "schedules:n schedules wake",
@@ -133,7 +134,7 @@ CASES: tuple[CallCase, ...] = (
             DueSchedules(
                 11,
                 (
-                    DueSchedule("n", 10, Every(9, 2), MisfirePolicy(MisfirePolicy.all().mode, 5, 7)),
+                    DueSchedule("n", 10, Every.from_ms(9, 2), MisfirePolicy(MisfirePolicy.all().mode, 5, 7)),
                     DueSchedule(
                         "m",
                         11,
@@ -201,7 +202,7 @@ CASES: tuple[CallCase, ...] = (
                     StoredSchedule(
                         name="n",
                         next_at_ms=12,
-                        trigger=Every(9, 2),
+                        trigger=Every.from_ms(9, 2),
                         payload=b"p",
                         lane="red",
                         misfire=MisfirePolicy(MisfirePolicy.skip().mode, 5, 7),

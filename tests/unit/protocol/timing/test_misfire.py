@@ -13,7 +13,7 @@ from echomq.protocol.timing.misfire import MAX_COUNTED_TICKS
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 policies = st.one_of(
-    st.builds(MisfirePolicy.skip, grace_ms=st.integers(0, 3 * HOUR)),
+    st.builds(MisfirePolicy.skip, grace=st.floats(0, 3 * 3600)),
     st.just(MisfirePolicy.once()),
     st.builds(MisfirePolicy.all, max_catch_up=st.integers(1, 30)),
 )
@@ -28,19 +28,17 @@ def test_tick_missed_during_restart_fires_once() -> None:
     due, now = unix_ms("2026-06-01 16:00:00"), unix_ms("2026-06-01 16:00:16")
     for policy in (MisfirePolicy(), MisfirePolicy.skip(), MisfirePolicy.all()):
         assert plan_firing(daily, policy, due_ms=due, now_ms=now) == FiringPlan((due,), 0, due + DAY)
-    assert plan_firing(daily, MisfirePolicy.skip(grace_ms=15_000), due_ms=due, now_ms=now) == FiringPlan(
-        (), 1, due + DAY
-    )
+    assert plan_firing(daily, MisfirePolicy.skip(grace=15), due_ms=due, now_ms=now) == FiringPlan((), 1, due + DAY)
 
 
-@pytest.mark.parametrize("trigger", [Cron("0 * * * *"), Every(HOUR)])
+@pytest.mark.parametrize("trigger", [Cron("0 * * * *"), Every.from_ms(HOUR)])
 def test_policies_after_a_three_day_outage(trigger: Cron | Every) -> None:
     due, now = unix_ms("2026-06-01 16:00:00"), unix_ms("2026-06-04 16:30:00")
     last = unix_ms("2026-06-04 16:00:00")
     after = last + HOUR
     assert plan_firing(trigger, MisfirePolicy.once(), due_ms=due, now_ms=now) == FiringPlan((last,), 72, after)
     assert plan_firing(trigger, MisfirePolicy.skip(), due_ms=due, now_ms=now) == FiringPlan((), 73, after)
-    assert plan_firing(trigger, MisfirePolicy.skip(grace_ms=30 * MINUTE), due_ms=due, now_ms=now) == FiringPlan(
+    assert plan_firing(trigger, MisfirePolicy.skip(grace=1800), due_ms=due, now_ms=now) == FiringPlan(
         (last,), 72, after
     )
     assert plan_firing(trigger, MisfirePolicy.all(max_catch_up=2), due_ms=due, now_ms=now) == FiringPlan(
@@ -50,14 +48,14 @@ def test_policies_after_a_three_day_outage(trigger: Cron | Every) -> None:
 
 
 def test_tick_is_due_at_its_exact_time() -> None:
-    assert plan_firing(Every(5), MisfirePolicy(), due_ms=100, now_ms=100) == FiringPlan((100,), 0, 105)
-    assert plan_firing(Every(5), MisfirePolicy(), due_ms=100, now_ms=104) == FiringPlan((100,), 0, 105)
-    assert plan_firing(Every(5), MisfirePolicy(), due_ms=100, now_ms=105) == FiringPlan((105,), 1, 110)
+    assert plan_firing(Every.from_ms(5), MisfirePolicy(), due_ms=100, now_ms=100) == FiringPlan((100,), 0, 105)
+    assert plan_firing(Every.from_ms(5), MisfirePolicy(), due_ms=100, now_ms=104) == FiringPlan((100,), 0, 105)
+    assert plan_firing(Every.from_ms(5), MisfirePolicy(), due_ms=100, now_ms=105) == FiringPlan((105,), 1, 110)
 
 
 @given(
     trigger=st.one_of(
-        st.integers(1, DAY).map(Every),
+        st.integers(1, DAY).map(Every.from_ms),
         st.sampled_from([Cron("*/7 * * * *", "Europe/Berlin"), Cron("30 2 * * *", "America/New_York")]),
     ),
     policy=policies,
@@ -67,7 +65,7 @@ def test_tick_is_due_at_its_exact_time() -> None:
 @settings(max_examples=200)
 def test_every_due_tick_is_fired_or_dropped(trigger: Cron | Every, policy: MisfirePolicy, due: int, late: int) -> None:
     if isinstance(trigger, Every):
-        trigger = Every(trigger.period_ms, due)
+        trigger = Every.from_ms(trigger.period_ms, due)
     now = due + late if isinstance(trigger, Cron) else due + min(late, 500 * trigger.period_ms)
     plan = plan_firing(trigger, policy, due_ms=due, now_ms=now)
     ticks = [due, *takewhile(lambda tick: tick <= now, trigger.runs_after(due))]

@@ -80,19 +80,20 @@ def test_dst_policies_accept_strings() -> None:
 @pytest.mark.parametrize("period", [0, -1, MAX_PERIOD_MS + 1, 1.5, True, None])
 def test_rejects_invalid_period(period: int) -> None:
     with pytest.raises(InvalidOptionError, match="period_ms"):
-        Every(period)
+        Every.from_ms(period)
 
 
-def test_every_from_timedelta() -> None:
-    assert Every.from_timedelta(timedelta(minutes=5), phase_ms=7) == Every(300_000, 7)
-    for period in (timedelta(microseconds=1), timedelta(0), 5):
+def test_every_takes_seconds_or_timedelta() -> None:
+    assert Every(timedelta(minutes=5), offset=0.007) == Every.from_ms(300_000, 7)
+    assert Every(60).period_ms == 60_000
+    for period in (timedelta(microseconds=1), timedelta(0), -5, MAX_PERIOD_MS):
         with pytest.raises(InvalidOptionError):
-            Every.from_timedelta(period)  # type: ignore[arg-type]  # deliberately invalid
+            Every(period)
 
 
 @given(period=st.integers(1, 10**9), phase=st.integers(0, 10**13), after=st.integers(0, 10**13))
 def test_interval_ticks_align_with_phase(period: int, phase: int, after: int) -> None:
-    runs = list(islice(Every(period, phase).runs_after(after), 3))
+    runs = list(islice(Every.from_ms(period, phase).runs_after(after), 3))
     assert after < runs[0] <= after + period
     assert all((run - phase) % period == 0 for run in runs)
     assert runs == [runs[0], runs[0] + period, runs[0] + 2 * period]
@@ -100,4 +101,4 @@ def test_interval_ticks_align_with_phase(period: int, phase: int, after: int) ->
 
 def test_runs_after_requires_a_phase() -> None:
     with pytest.raises(InvalidOptionError, match="phase_ms"):
-        next(Every(5).runs_after(0))
+        next(Every.from_ms(5).runs_after(0))

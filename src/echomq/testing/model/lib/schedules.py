@@ -99,7 +99,7 @@ def load_schedule(space: Keyspace, key: bytes) -> ScheduleRecord | None:
     assert maximum is not None
     return ScheduleRecord(
         row=row,
-        trigger=None if period is None else Every(period, phase),
+        trigger=None if period is None else Every.from_ms(period, phase),
         misfire=MisfirePolicy(MisfireMode(mode.decode()), grace, maximum),
     )
 

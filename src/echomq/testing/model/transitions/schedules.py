@@ -107,7 +107,7 @@ def _compute_next_run(
 
 
 def _first_tick(now_ms: int, period_ms: int, phase_ms: int | None) -> int:
-    return now_ms + period_ms if phase_ms is None else next(Every(period_ms, phase_ms).runs_after(now_ms))
+    return now_ms + period_ms if phase_ms is None else next(Every.from_ms(period_ms, phase_ms).runs_after(now_ms))
 
 
 def _set_next_run(space: Keyspace, call: CallArgs, tick: float) -> None:
