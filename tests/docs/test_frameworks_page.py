@@ -79,7 +79,10 @@ def more(send, job):
 """,
     "flask": """
 def more(send, job):
-    return {"anonymous enqueue": send("POST", "/shout/hello", None), "anonymous result": send("GET", f"/result/{job}", None)}
+    return {
+        "anonymous enqueue": send("POST", "/shout/hello", None),
+        "anonymous result": send("GET", f"/result/{job}", None),
+    }
 """,
     "django": """
 def more(send, job):

@@ -1,5 +1,6 @@
 """The common test interface of the Lua scripts, the C module and the in-memory model."""
 
+import copy
 import dataclasses
 from collections.abc import Sequence
 from math import inf
@@ -106,4 +107,7 @@ def in_hours(verdict: Verdict, start_ms: int) -> Verdict:
             changed[field.name] = round(value / HOUR)
         elif isinstance(value, tuple) or dataclasses.is_dataclass(value):
             changed[field.name] = in_hours(value, start_ms)
-    return dataclasses.replace(verdict, **changed)
+    converted = copy.copy(verdict)  # dataclasses.replace() does not support the custom constructor of `Every`
+    for name, value in changed.items():
+        object.__setattr__(converted, name, value)
+    return converted
