@@ -99,6 +99,7 @@ def test_prints_text_summary(real_server: RealServer, tree: SampleTree) -> None:
     assert out.endswith("OK: no jobs were lost and all results are correct.\n")
 
 
+@pytest.mark.extended
 def test_limit_truncates_file_list(real_server: RealServer, tree: SampleTree) -> None:
     with start_demo(real_server, str(tree.directory), "--limit", "20", "--json") as process:
         out, err = process.communicate(timeout=TIMEOUT_S)

@@ -89,6 +89,7 @@ def test_no_result_is_lost_when_busy_worker_is_killed(
     assert not [pid for pid in worker_pids(recorder) if is_running(pid)]
 
 
+@pytest.mark.extended
 def test_small_lanes_do_not_wait_for_large_lane(
     real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay
 ) -> None:
@@ -118,6 +119,7 @@ def test_equal_folders_get_equal_shares(real_server: RealServer, tmp_path: Path,
     assert report.fairness.median > 0.9
 
 
+@pytest.mark.extended
 def test_kills_worker_even_with_single_file(
     real_server: RealServer, tmp_path: Path, recorder: RecordingDisplay
 ) -> None:
@@ -140,6 +142,7 @@ def test_detects_wrong_result(real_server: RealServer, tree: SampleTree, recorde
     assert no_demo_keys(real_server)
 
 
+@pytest.mark.extended
 def test_detects_dead_job(real_server: RealServer, tree: SampleTree, recorder: RecordingDisplay) -> None:
     report = run_scenario(real_server, tree.directory, recorder, "-c", FAILING_WORKER)
 

@@ -21,8 +21,8 @@ def emit(text: str) -> None:
 
 @app.task(queue="mail")
 async def greet(ctx: Context, name: str) -> str:
-    LOG.info("greeting %s", name, extra={"customer": name})
-    emit(f"greeting {name} {os.getpid()}")
+    LOG.info("hello %s", name, extra={"customer": name})
+    emit(f"hello {name} {os.getpid()}")
     return name
 
 

@@ -23,6 +23,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[RealServer]:
 
 
 @pytest.mark.parametrize("queues", ["mail", "mail,bills"])
+@pytest.mark.sample(2)
 async def test_exits_after_last_job(server: RealServer, shop: ModuleType, queues: str) -> None:
     """The final long poll must end even though no event wakes it."""
     await shop.greet.enqueue("first")
@@ -32,6 +33,7 @@ async def test_exits_after_last_job(server: RealServer, shop: ModuleType, queues
     assert (report["reason"], report["counts"]["completed"]) == ("no jobs left", 1)
 
 
+@pytest.mark.sample(1)
 async def test_ignores_paused_queues_and_future_jobs(server: RealServer, shop: ModuleType) -> None:
     await shop.app.jobs("bills").pause()
     await shop.noop.enqueue()
@@ -45,6 +47,7 @@ async def test_ignores_paused_queues_and_future_jobs(server: RealServer, shop: M
     assert (await shop.app.jobs("mail").counts(("schedule",)))["schedule"] == 1
 
 
+@pytest.mark.sample(1)
 async def test_runs_jobs_enqueued_by_other_jobs(server: RealServer, shop: ModuleType) -> None:
     await shop.chain.enqueue(40)
     await shop.noop.options(delay=0.3).enqueue()  # May or may not become due before the burst ends.
@@ -59,6 +62,7 @@ async def test_runs_jobs_enqueued_by_other_jobs(server: RealServer, shop: Module
     assert (await shop.app.jobs("mail").counts(("schedule",)))["schedule"] == 1
 
 
+@pytest.mark.sample(1)
 async def test_exits_when_no_job_is_ready(server: RealServer, shop: ModuleType) -> None:
     await shop.app.jobs("bills").pause()
     await shop.noop.enqueue()
@@ -67,6 +71,7 @@ async def test_exits_when_no_job_is_ready(server: RealServer, shop: ModuleType) 
     assert parse_report(worker.out[-1])["counts"]["claimed"] == 0
 
 
+@pytest.mark.sample(1)
 async def test_supervisor_exits_after_all_processes_finish(server: RealServer, shop: ModuleType) -> None:
     for number in range(50):
         await shop.greet.enqueue(str(number))
@@ -74,4 +79,4 @@ async def test_supervisor_exits_after_all_processes_finish(server: RealServer, s
         assert await worker.exit_code() == 0
     assert worker.out[-1].startswith("Worker stopped (no jobs left): 50 completed")
     assert sum(line.startswith("Worker stopped") for line in worker.out) == 1
-    assert sum(line.startswith("greeting") for line in worker.out) == 50
+    assert sum(line.startswith("hello") for line in worker.out) == 50

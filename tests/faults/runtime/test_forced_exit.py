@@ -14,7 +14,6 @@ from tests.support.servers import RealServer
 APP = "tests.faults.runtime.stuck:app"
 JSON_LOGS = ("--log-format", "json")
 LONG_TIMEOUTS = ("--shutdown-timeout", "3600", "--lease", "300")
-PROCESSES = pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.extended)])
 
 
 @pytest.fixture
@@ -46,7 +45,7 @@ async def test_task_that_ignores_cancellation(server: RealServer, app: EchoMQ, p
     assert await app.jobs("stuck").get_state(job_id) is JobState.PENDING
 
 
-@PROCESSES
+@pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.extended)])
 async def test_task_that_blocks_event_loop(server: RealServer, app: EchoMQ, processes: str) -> None:
     job_id = await enqueue(app, "block")
     async with start_worker(
@@ -77,7 +76,7 @@ async def test_lifespan_that_hangs_on_exit(server: RealServer, app: EchoMQ) -> N
         ("thread", "Non-daemon threads: user-thread"),
         pytest.param("pool", "Non-daemon threads: user-thread", marks=pytest.mark.extended),
         pytest.param("to_thread", "Non-daemon threads: asyncio", marks=pytest.mark.extended),
-        ("atexit", "shutdown timed out"),
+        pytest.param("atexit", "shutdown timed out", marks=pytest.mark.extended),
         ("task", "_ignore_cancellation"),
         ("generator", "shutdown_asyncgens"),
     ],
@@ -102,6 +101,7 @@ async def test_system_exit_in_background_task_releases_jobs(server: RealServer, 
 
 
 @pytest.mark.parametrize("times", [1, 2])
+@pytest.mark.sample(1)
 async def test_idle_threads_and_atexit_hooks_do_not_force_exit(server: RealServer, app: EchoMQ, times: int) -> None:
     await enqueue(app, "leak")
     async with start_worker(server.url, *LONG_TIMEOUTS, app=APP) as worker:

@@ -17,7 +17,7 @@ async def test_max_jobs_starts_exactly_that_many(server: RealServer, shop: Modul
         assert await worker.exit_code() == 6
     report = parse_report(worker.out[-1])
     assert report["reason"] == "job limit reached"
-    assert report["counts"]["completed"] == sum(line.startswith("greeting") for line in worker.out) == 3
+    assert report["counts"]["completed"] == sum(line.startswith("hello") for line in worker.out) == 3
     counts = await shop.app.jobs("mail").counts(("pending", "active", "completed"))
     assert (counts["pending"], counts["active"], counts["completed"]) == (7, 0, 3)
 

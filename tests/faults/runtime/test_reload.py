@@ -12,35 +12,37 @@ from tests.support.servers import RealServer
 
 APP = """
 import os
-import greetings
+import settings
 from echomq import EchoMQ
 
 app = EchoMQ()
-if hasattr(greetings, "lifespan"):
-    app.lifespan(greetings.lifespan)
+if hasattr(settings, "lifespan"):
+    app.lifespan(settings.lifespan)
 
 @app.task(queue="mail")
 async def greet(name: str) -> None:
-    os.write(1, f"{greetings.GREETING} {name}\\n".encode())
+    os.write(1, f"{settings.PREFIX} {name}\\n".encode())
 """
 
 
 @pytest.fixture
-def greetings(tmp_path: Path) -> Path:
+def settings(tmp_path: Path) -> Path:
     """The path of a module that the application in `tmp_path` imports."""
     (tmp_path / "watched.py").write_text(APP)
-    return tmp_path / "greetings.py"
+    return tmp_path / "settings.py"
 
 
-async def test_restarts_when_module_changes(server: RealServer, shop: ModuleType, greetings: Path) -> None:
-    await asyncio.to_thread(greetings.write_text, "GREETING = 'hello'\n")
-    async with start_worker(server.url, "--reload", app="watched:app", cwd=greetings.parent) as worker:
+async def test_restarts_when_module_changes(server: RealServer, shop: ModuleType, settings: Path) -> None:
+    await asyncio.to_thread(settings.write_text, "PREFIX = 'hello'\n")
+    async with start_worker(
+        server.url, "--reload", app="watched:app", cwd=settings.parent, PYTHONDONTWRITEBYTECODE=""
+    ) as worker:
         await shop.greet.enqueue("Ada")
         await worker.wait_for_output("hello Ada")
 
         # The same size and possibly the same second, which a bytecode cache would miss.
-        await asyncio.to_thread(greetings.write_text, "GREETING = 'salve'\n")
-        await worker.wait_for_log("greetings.py changed; reloading")
+        await asyncio.to_thread(settings.write_text, "PREFIX = 'salve'\n")
+        await worker.wait_for_log("settings.py changed; reloading")
         await worker.wait_for_log(") started", times=2)
         await shop.greet.enqueue("Cato")
         await worker.wait_for_output("salve Cato")
@@ -52,19 +54,20 @@ async def test_restarts_when_module_changes(server: RealServer, shop: ModuleType
 @pytest.mark.parametrize(
     ("source", "error"),
     [
-        ("GREETING = \n", "SyntaxError"),
+        ("PREFIX = \n", "SyntaxError"),
         ("async def lifespan():\n    raise RuntimeError('no database'); yield\n", "no database"),
     ],
 )
+@pytest.mark.sample(1)
 async def test_waits_for_broken_code_to_be_fixed(
-    server: RealServer, shop: ModuleType, greetings: Path, source: str, error: str
+    server: RealServer, shop: ModuleType, settings: Path, source: str, error: str
 ) -> None:
-    await asyncio.to_thread(greetings.write_text, source)
-    async with start_worker(server.url, "--reload", app="watched:app", cwd=greetings.parent) as worker:
+    await asyncio.to_thread(settings.write_text, source)
+    async with start_worker(server.url, "--reload", app="watched:app", cwd=settings.parent) as worker:
         await worker.wait_for_log(error)
         await worker.wait_for_log("waiting for a code change")
 
-        await asyncio.to_thread(greetings.write_text, "GREETING = 'hello'\n")
+        await asyncio.to_thread(settings.write_text, "PREFIX = 'hello'\n")
         await shop.greet.enqueue("Ada")
         await worker.wait_for_output("hello Ada")
 

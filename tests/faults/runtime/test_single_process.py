@@ -92,7 +92,7 @@ async def test_json_logs_identify_job(server: RealServer, shop: ModuleType) -> N
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
     lines = [json.loads(line) for line in worker.log]
-    (record,) = [line for line in lines if line["message"] == "greeting Ada"]
+    (record,) = [line for line in lines if line["message"] == "hello Ada"]
     assert {
         "name": "shop",
         "levelname": "INFO",
@@ -145,6 +145,7 @@ async def test_unreachable_server_prints_one_line_error(tmp_path: Path) -> None:
         ("tests.faults.runtime.shop:app", "mail:0", "weight"),
     ],
 )
+@pytest.mark.sample(1)
 async def test_invalid_arguments_print_one_line_error(app: str, queues: str, message: str, server: RealServer) -> None:
     async with start_worker(server.url, "--queues", queues, app=app) as worker:
         assert await worker.exit_code() == 2
@@ -169,6 +170,7 @@ async def test_sigterm_interrupts_application_import(server: RealServer, tmp_pat
         ("yield; raise RuntimeError('the pool was lost')", "RuntimeError: the pool was lost"),
     ],
 )
+@pytest.mark.sample(2)
 async def test_lifespan_failure_shows_user_traceback(server: RealServer, tmp_path: Path, body: str, error: str) -> None:
     module = tmp_path / "down.py"
     module.write_text(

@@ -90,11 +90,11 @@ async def test_replaces_process_at_job_limit_without_delay(server: RealServer, s
     for number in range(6):
         await shop.greet.enqueue(str(number))
     async with start_worker(server.url, *TWO_PROCESSES, "--max-jobs", "2") as worker:
-        await worker.wait_for_output("greeting", times=6)
+        await worker.wait_for_output("hello", times=6)
         await worker.wait_for_log("exited with code 6; restarting now")
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
-    by_pid = [line.split()[-1] for line in worker.out if line.startswith("greeting")]
+    by_pid = [line.split()[-1] for line in worker.out if line.startswith("hello")]
     assert max(by_pid.count(pid) for pid in by_pid) == 2
 
 

@@ -126,6 +126,7 @@ def test_broken_pipe_exits_silently() -> None:
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="requires /dev/full")
 @pytest.mark.parametrize("arguments", [["version"], ["version", "--json"], ["--version"], ["--help"]])
+@pytest.mark.sample(2)
 def test_full_disk_has_dedicated_exit_code(arguments: list[str]) -> None:
     with Path("/dev/full").open("wb") as full:
         result = subprocess.run([*ECHOMQ, *arguments], stdout=full, stderr=subprocess.PIPE, text=True, check=False)

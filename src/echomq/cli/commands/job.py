@@ -60,7 +60,7 @@ from echomq.protocol.records import (
 from echomq.protocol.states import JobState, SetName
 from echomq.tasks.serialization.envelope import peek_task_name
 
-__all__ = ["group"]
+__all__ = ["add", "cancel", "group", "list_jobs", "logs", "remove", "retry", "show", "state"]
 
 
 group = command_group("job", "Enqueue, inspect, cancel and retry jobs.")

@@ -39,7 +39,7 @@ from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Gone, LaneInfo, NotInLane, Reassigned
 from echomq.protocol.states import JobState
 
-__all__ = ["group"]
+__all__ = ["LaneArgument", "drain", "group", "list_lanes", "move", "pause", "resume", "set_limit", "set_weight", "show"]
 
 
 group = command_group("lane", "Inspect and configure the lanes of a queue.")

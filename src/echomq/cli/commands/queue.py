@@ -15,7 +15,7 @@ from echomq.cli.output import Record, confirm, format_limit, notice, print_recor
 from echomq.protocol.records import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.states import COUNT_NAMES, CountName
 
-__all__ = ["group"]
+__all__ = ["concurrency", "drain", "group", "list_queues", "obliterate", "pause", "resume", "show_counts"]
 
 
 group = command_group("queue", "Inspect, pause, drain and delete queues.")

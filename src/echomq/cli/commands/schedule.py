@@ -42,7 +42,7 @@ from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
 
-__all__ = ["group"]
+__all__ = ["NameArgument", "add", "group", "list_schedules", "next_runs", "pause", "remove", "resume", "run", "show"]
 
 
 group = command_group("schedule", "Manage cron and interval schedules.")
