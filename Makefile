@@ -21,6 +21,8 @@ CODE := src tests tools bench hatch_build.py
 GENERATORS := generate_sync tables module_page cli_reference
 PYTEST := -m pytest -n auto --dist worksteal --script-flush-hz=50
 DEV := $(VENV)/installed $(VENV)/group-dev
+# Without cached bytecode, every test process compiles the test modules again.
+unexport PYTHONDONTWRITEBYTECODE
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 

@@ -35,7 +35,7 @@ STREAMS = [("stream", 1, False), ("stream 20", 20, False), ("chain", 1, True), (
 MODES = ("lua", "module")
 
 WARM_UP = 100
-BEAT_MS = 100
+POLL_INTERVAL_S = 0.2
 
 
 def main() -> None:
@@ -216,15 +216,13 @@ async def _idle_cost(server: RealServer, workers: int, polls: int) -> float:
         for _ in range(workers):
             app = await stack.enter_async_context(EchoMQ(server.url))
             await stack.enter_async_context(
-                _serving(
-                    Worker.raw(app, "bench.idle", handler, options=WorkerOptions(poll_interval=2 * BEAT_MS / 1000))
-                )
+                _serving(Worker.raw(app, "bench.idle", handler, options=WorkerOptions(poll_interval=POLL_INTERVAL_S)))
             )
         await _until_parked(server, workers)
         start_s = time.perf_counter()
         async with _monitor(server) as commands:
-            await asyncio.sleep(polls * BEAT_MS / 1000)
-        return len(commands) / ((time.perf_counter() - start_s) * 1000 / BEAT_MS) / workers
+            await asyncio.sleep(polls * POLL_INTERVAL_S)
+        return len(commands) / ((time.perf_counter() - start_s) / POLL_INTERVAL_S) / workers
 
 
 @contextlib.asynccontextmanager

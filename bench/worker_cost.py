@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.protocol.records import ClaimedMany, Completion
-from echomq.worker import RawHandler, Worker, WorkerOptions
+from echomq.worker import RawHandler, WorkerOptions
 from tests.support.servers import RealServer, valkey_server
 
 SLOTS = 100
@@ -125,7 +125,7 @@ def _counting(count: int) -> tuple[Callable[[], None], asyncio.Event]:
     return one_done, done
 
 
-async def _run_until(worker: Worker | Worker, done: asyncio.Event, count: int) -> None:
+async def _run_until(worker: Worker, done: asyncio.Event, count: int) -> None:
     task = asyncio.ensure_future(worker.run())
     await done.wait()
     worker.stop()

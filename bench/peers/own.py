@@ -13,10 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from echomq import ConnectionOptions, Context, EchoMQ, Worker
-from echomq.tasks import Context
-from echomq.worker import WorkerOptions
-from echomq.worker.worker import Worker
+from echomq import ConnectionOptions, Context, EchoMQ, Worker, WorkerOptions
 from peers.aio import Send, SendMany, Tally, send_bulk, send_each, work
 from peers.tally import arguments, send_all
 

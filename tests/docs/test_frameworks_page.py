@@ -51,7 +51,7 @@ COMMON = """
     job = json.loads(body)["job"]
     import web_helpers, jobs
     with jobs.app:
-        broken = jobs.app.blocking_jobs("web").enqueue(b'{"task": "shout", "args": {}}').job_id
+        broken = jobs.app.jobs_sync("web").enqueue(b'{"task": "shout", "args": {}}').job_id
         failed = web_helpers.make_ticket(broken, "acme")
         absent = web_helpers.make_ticket("JOB0JZGkP8smrw", "acme")
         print(json.dumps({
@@ -194,5 +194,5 @@ def test_django_dependency_recovers_from_database_restart(project: Path) -> None
 
 
 def test_connection_error_maps_to_503(project: Path) -> None:
-    program = "import web_helpers, echomq.errors as e; print(web_helpers.error_response(e.DisconnectedError('unreachable'))[1])"
+    program = "import web_helpers, echomq.errors as e; print(web_helpers.error_response(e.DisconnectedError('x'))[1])"
     assert run(program, project) == "503\n"

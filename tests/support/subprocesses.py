@@ -9,9 +9,9 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["PATIENCE_S", "Subprocess", "run_python"]
+__all__ = ["WAIT_TIMEOUT_S", "Subprocess", "run_python"]
 
-PATIENCE_S: Final = 120.0  # Only reached when a test fails.
+WAIT_TIMEOUT_S: Final = 120.0  # Only reached when a test fails.
 
 
 def run_python(*arguments: str, **environ: str) -> list[str]:
@@ -21,7 +21,7 @@ def run_python(*arguments: str, **environ: str) -> list[str]:
         env={**os.environ, **environ},
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
         check=False,
     )
     assert (result.returncode, result.stderr) == (0, "")
@@ -53,7 +53,7 @@ class Subprocess:
 
     async def exit_code(self) -> int:
         """Wait for the process to exit and for all of its output to be read."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await asyncio.gather(*self._readers)
             return await self.process.wait()
 
@@ -61,7 +61,7 @@ class Subprocess:
         self, lines: list[str], predicate: Callable[[str], bool], description: str, *, times: int = 1
     ) -> str:
         """Wait until `times` lines match and return the last one. `description` is used in the failure message."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             while True:
                 self._output_received.clear()
                 if len(matches := [line for line in lines if predicate(line)]) >= times:

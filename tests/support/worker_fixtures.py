@@ -11,7 +11,7 @@ from echomq.worker import consumer
 from echomq.worker.fetch import fetcher
 from tests.support.server_probe import ServerProbe, open_probe
 from tests.support.servers import RealServer, built_module, valkey_server
-from tests.support.workers import PATIENCE_S
+from tests.support.workers import WAIT_TIMEOUT_S
 
 __all__ = ["app", "long_shutdown_timeouts", "probe", "queue", "server", "server_arguments", "with_module"]
 
@@ -41,9 +41,9 @@ def server(server_arguments: tuple[str, ...]) -> Iterator[RealServer]:
 @pytest.fixture(autouse=True)
 def long_shutdown_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stopping worker from mistaking a busy machine for an unresponsive server."""
-    monkeypatch.setattr(consumer, "SERVICE_STOP_TIMEOUT_MS", int(PATIENCE_S * 1000))
-    monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr(fetcher, "_FORWARD_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(consumer, "SERVICE_STOP_TIMEOUT_MS", int(WAIT_TIMEOUT_S * 1000))
+    monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(fetcher, "_FORWARD_TIMEOUT_S", WAIT_TIMEOUT_S)
 
 
 @pytest.fixture

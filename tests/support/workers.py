@@ -14,11 +14,11 @@ import pytest
 from echomq import Worker
 from echomq.client._async.jobs import AsyncJobs
 from echomq.worker import ShutdownReport, WorkerOptions
-from tests.support.subprocesses import PATIENCE_S, Subprocess
+from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
 
 __all__ = [
     "FAST_INTERVALS",
-    "PATIENCE_S",
+    "WAIT_TIMEOUT_S",
     "WorkerProcess",
     "eventually",
     "fast_options",
@@ -43,7 +43,7 @@ def fast_options(**options: Any) -> WorkerOptions:
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
     """Poll until the condition is true."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while not await condition():  # noqa: ASYNC110 - server state has no event to wait for
             await asyncio.sleep(0.01)
 
@@ -67,7 +67,7 @@ async def running_worker(worker: Worker) -> AsyncIterator["asyncio.Task[Shutdown
         yield task
     finally:
         worker.stop()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await task
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from echomq.protocol.ids import JobId
-from tests.support.subprocesses import PATIENCE_S, Subprocess
+from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
 
-__all__ = ["PATIENCE_S", "WorkerCommand", "children_of", "parse_report", "start_worker"]
+__all__ = ["WAIT_TIMEOUT_S", "WorkerCommand", "children_of", "parse_report", "start_worker"]
 
 _ROOT = Path(__file__).parents[3]
 _SHOP = "tests.faults.runtime.shop:app"

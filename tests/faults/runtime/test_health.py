@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.faults.runtime.helpers import PATIENCE_S, WorkerCommand, start_worker
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, start_worker
 from tests.support.servers import RealServer, valkey_server
 
 HEALTH_FLAGS = ("--health-port", "0", "--shutdown-timeout", "0.1")
@@ -22,7 +22,7 @@ HEALTH_FLAGS = ("--health-port", "0", "--shutdown-timeout", "0.1")
 async def get(port: int, path: str) -> tuple[int, dict[str, Any]]:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         response = await reader.read()
     writer.close()
     head, _, body = response.partition(b"\r\n\r\n")
@@ -37,7 +37,7 @@ async def health_port(worker: WorkerCommand) -> int:
 
 async def wait_for_status(port: int, path: str, status: int) -> dict[str, Any]:
     """Poll an endpoint until it returns the given status, and return the body."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while True:
             actual, body = await get(port, path)
             if actual == status:
@@ -66,7 +66,7 @@ async def test_reports_port_in_use(server: RealServer, processes: str) -> None:
 async def test_server_outage_fails_readiness_but_not_liveness(private_server: RealServer, processes: str) -> None:
     async with start_worker(private_server.url, *HEALTH_FLAGS, "--processes", processes) as worker:
         port = await health_port(worker)
-        async with asyncio.timeout(PATIENCE_S):  # The probe passes with one ready process; wait for all of them.
+        async with asyncio.timeout(WAIT_TIMEOUT_S):  # The probe passes with one ready process; wait for all of them.
             body = await wait_for_status(port, "/ready", 200)
             while [process["readiness_error"] for process in body["processes"]] != [None] * int(processes):
                 body = await wait_for_status(port, "/ready", 200)
@@ -112,7 +112,7 @@ async def test_survives_malformed_requests(server: RealServer, shop: ModuleType)
             writer.write(request)
             if request == b"GET":
                 writer.write_eof()
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
                 with contextlib.suppress(ConnectionResetError):
                     assert b"200" not in await reader.read()
             writer.close()

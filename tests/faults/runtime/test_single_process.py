@@ -9,7 +9,7 @@ import pytest
 
 from echomq import JobFailedError
 from echomq.protocol.states import JobState
-from tests.faults.runtime.helpers import PATIENCE_S, parse_report, start_worker
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, parse_report, start_worker
 from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
 
@@ -41,7 +41,7 @@ async def test_job_can_be_cancelled_during_graceful_shutdown(server: RealServer,
         assert await worker.exit_code() == 0
     assert report["jobs"]["released"] == []
     with pytest.raises(JobFailedError, match="not wanted"):
-        await waiting.result(timeout=PATIENCE_S)
+        await waiting.result(timeout=WAIT_TIMEOUT_S)
 
 
 async def test_second_signal_stops_immediately(server: RealServer, shop: ModuleType) -> None:

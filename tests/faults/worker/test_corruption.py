@@ -9,7 +9,7 @@ from echomq import Context, EchoMQ, Worker
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import NewJob
 from tests.support.server_probe import ServerProbe
-from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 NON_UTF8_ID = JobId.from_server(b"JOB\xff\xfe")
 
@@ -76,7 +76,7 @@ async def test_job_corrupted_while_running_is_logged_and_does_not_affect_others(
     await jobs.enqueue_many([b""] * 50)
     worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=51, lease=300))
     with caplog.at_level(logging.ERROR, "echomq.worker"):
-        async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+        async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
             await all_running.wait()
             await probe.client.command("SET", jobs.keys.job(corrupt_id), "wrong type")
             proceed.set()

@@ -10,7 +10,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.records import Failed, Finished, StoredJob, Token
 from echomq.protocol.states import JobState
 from tests.support.servers import RealServer
-from tests.support.workers import PATIENCE_S, fast_options, running_worker, wait_for_counts, worker_process
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts, worker_process
 
 LEASE_MS = 4_000  # Renewal tolerates a stall of about 2 seconds.
 OPTIONS = {"lease": LEASE_MS / 1000, "reap_interval": 0.1, "promote_interval": 0.05, "poll_interval": 0.2}
@@ -77,7 +77,7 @@ async def test_job_delayed_beyond_lease_runs_once_with_three_workers(app: EchoMQ
         running_worker(workers[0]),
         running_worker(workers[1]),
         running_worker(workers[2]),
-        asyncio.timeout(PATIENCE_S),
+        asyncio.timeout(WAIT_TIMEOUT_S),
     ):
         await done.wait()
     ((run_job_id, attempt, started_s),) = runs

@@ -17,7 +17,7 @@ from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import (
     FAST_INTERVALS,
-    PATIENCE_S,
+    WAIT_TIMEOUT_S,
     eventually,
     fast_options,
     running_worker,
@@ -44,7 +44,7 @@ async def test_job_that_outlasts_its_lease_runs_once(app: EchoMQ, queue: str, le
     options = fast_options(lease=SHORT_LEASE_MS / 1000, result_ttl=60)
     job_id = (await app.jobs(queue).enqueue(b"")).job_id
     first, second = (Worker.raw(app, queue, handler, options=options) for _ in range(2))
-    async with running_worker(first), running_worker(second), asyncio.timeout(PATIENCE_S):
+    async with running_worker(first), running_worker(second), asyncio.timeout(WAIT_TIMEOUT_S):
         await done.wait()
     assert runs == [1]
     assert first.stats.recovered + second.stats.recovered == 0
@@ -73,7 +73,7 @@ async def test_handler_blocking_event_loop_keeps_lease_and_is_logged(
     worker = Worker.raw(app, queue, handler, options=options)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
         job_id = (await jobs.enqueue(b"sleep 0")).job_id
-        async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+        async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
             await started.wait()
             async with worker_process(server.url, queue, lease=LEASE_MS / 1000, **FAST_INTERVALS) as other:
                 other_is_ready.set()  # the other worker would reap the job if its lease expired
@@ -106,7 +106,7 @@ async def test_rejected_renewal_cancels_async_handler_and_discards_result(
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=_without_maintenance())
     with caplog.at_level(logging.WARNING, "echomq.worker"):
-        async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
+        async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
             await started.wait()
             new_claim = await _steal(jobs, probe)
             await cancelled.wait()
@@ -128,7 +128,7 @@ async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(
 
     def handler(ctx: Context) -> bytes:
         loop.call_soon_threadsafe(started.set)
-        deadline_s = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + WAIT_TIMEOUT_S
         while not ctx.cancelled and time.monotonic() < deadline_s:
             time.sleep(0.01)
         return b"late"
@@ -136,7 +136,7 @@ async def test_rejected_renewal_is_visible_to_sync_handler_and_discards_result(
     jobs = app.jobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=_without_maintenance())
-    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         new_claim = await _steal(jobs, probe)
         await eventually(lambda: _is_idle(worker))
@@ -160,7 +160,7 @@ async def test_rejected_progress_update_marks_lease_lost(app: EchoMQ, queue: str
     jobs = app.jobs(queue)
     await jobs.enqueue(b"")
     worker = Worker.raw(app, queue, handler, options=_without_maintenance(lease_ms=60_000))
-    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         await _steal(jobs, probe)
         proceed.set()
@@ -187,7 +187,7 @@ async def test_unresponsive_server_causes_lease_loss_and_rerun(
             lost.set()
 
     with valkey_server() as server, caplog.at_level(logging.ERROR, "echomq.worker"):
-        async with EchoMQ(server.url) as app, asyncio.timeout(PATIENCE_S):
+        async with EchoMQ(server.url) as app, asyncio.timeout(WAIT_TIMEOUT_S):
             jobs = app.jobs("q")
             worker = Worker.raw(app, "q", handler, options=fast_options(lease=LEASE_MS / 1000, max_attempts=1_000))
             job_id = (await jobs.enqueue(b"")).job_id

@@ -22,7 +22,7 @@ from tests.support.connection import RawConnection
 from tests.support.server_probe import ServerProbe, open_probe, record_commands
 from tests.support.servers import RealServer, built_module, valkey_server
 from tests.support.unloading import assert_server_survives, unload
-from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_for_counts, worker_process
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts, worker_process
 
 pytestmark = [
     pytest.mark.usefixtures("with_module"),
@@ -42,7 +42,7 @@ class RecordingHandler:
         self._called.set()
 
     async def wait_for_call(self) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await self._called.wait()
         self._called.clear()
 

@@ -13,7 +13,7 @@ import pytest
 from echomq import Backoff, Context, EchoMQ, Every, MisfirePolicy, Worker
 from echomq.protocol.records import StoredSchedule
 from tests.support.servers import RealServer, valkey_server
-from tests.support.workers import PATIENCE_S, fast_options, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts
 
 
 @pytest.mark.parametrize("how", ["restart", "crash"])
@@ -41,7 +41,7 @@ async def test_server_restart_loses_no_jobs(how: str, caplog: pytest.LogCaptureF
             )
             async with running_worker(first), running_worker(second):
                 for quarter in (1, 2):
-                    async with asyncio.timeout(PATIENCE_S):
+                    async with asyncio.timeout(WAIT_TIMEOUT_S):
                         while len(done) < quarter * total // 4:  # noqa: ASYNC110 - polls a counter
                             await asyncio.sleep(0.001)
                     if how == "crash":
@@ -81,7 +81,7 @@ async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.L
     async def handler(ctx: Context) -> None: ...
 
     async def wait_until_fired(times: int) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             while sum(worker.stats.fired for worker in workers) < times:  # noqa: ASYNC110 - polls a counter
                 await asyncio.sleep(0.001)
 

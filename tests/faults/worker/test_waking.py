@@ -20,7 +20,7 @@ from echomq.protocol.transitions.enqueue import enqueue
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server
-from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_for_counts, worker_process
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts, worker_process
 
 HOUR_MS: Final = 3_600_000
 K: Final = 4
@@ -54,7 +54,7 @@ class Fleet:
         return sum(worker.stats.woken for worker in self.workers)
 
     async def wait_until_all_running(self) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await self.all_running.wait()
 
 
@@ -353,7 +353,7 @@ async def test_all_delayed_jobs_run_as_watcher_role_moves(app: EchoMQ, queue: st
             delay_ms = rng.choice([1, 7, 40, 200, 700])
             await jobs.enqueue_in(b"", delay_ms=delay_ms, lane="a" if number % 2 else None)
             await asyncio.sleep(rng.random() / 150)  # spread the jobs out so that different workers become the watcher
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await all_started.wait()
     assert sum(worker.stats.promoted for worker in workers) == total
 
@@ -388,7 +388,7 @@ async def test_worker_tracks_due_time_of_its_own_retries(app: EchoMQ, queue: str
     async with running_worker(Worker.raw(app, queue, handler, options=options)):
         await probe.wait_for_blocked(1)
         await app.jobs(queue).enqueue(b"")
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await second.wait()
     assert attempts == [1, 2]
 
@@ -416,7 +416,7 @@ async def test_finds_job_enqueued_without_wakeup(
         await probe.wait_for_blocked(1)
         call = enqueue(jobs.keys, await jobs.mint(), b"")
         await probe.client.run(replace(call, keys=call.keys[:2]))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await ran.wait()
     assert worker.stats.woken == (1 if with_module else 0)
 
@@ -456,7 +456,7 @@ async def test_job_runs_even_if_woken_worker_is_killed(
             victim.signal(signal.SIGSTOP)  # it has waited longest, so it receives the wake-up
             await app.jobs(queue).enqueue(b"")
             victim.kill()
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
                 await ran.wait()
 
 
@@ -503,7 +503,7 @@ async def test_stopping_idle_worker_loses_no_wakeup(app: EchoMQ, queue: str, pro
     async def run_one() -> None:
         ran.clear()
         await jobs.enqueue(b"")
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await ran.wait()
 
     options = WorkerOptions(poll_interval=3600)
@@ -585,6 +585,6 @@ async def test_falls_back_to_polling_without_blpop_permission(
 
             await eventually(has_failed)
             await app.jobs(queue).enqueue(b"")
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
                 await ran.wait()
     assert "falling back to polling" in caplog.text

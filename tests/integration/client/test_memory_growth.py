@@ -16,7 +16,7 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.protocol.records import ClaimedMany, Completed, Completion, Finished
 from echomq.worker import Worker, WorkerOptions
 from tests.support.servers import RealServer, valkey_server
-from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts
 
 JOBS = 1_000
 RESULT_TTL_MS = 600_000
@@ -126,12 +126,12 @@ async def test_awaiting_results_leaks_no_objects_or_keys(
 
         async def run_round() -> None:
             handles = await double.enqueue_many([(number,) for number in range(size)])
-            results = await asyncio.gather(*[handle.result(timeout=PATIENCE_S) for handle in handles])
+            results = await asyncio.gather(*[handle.result(timeout=WAIT_TIMEOUT_S) for handle in handles])
             assert results == [2 * number for number in range(size)]
 
         async with running_worker(Worker(app, options=WorkerOptions(concurrency=100))):
             handle = await double.enqueue(1)
-            await handle.result(timeout=PATIENCE_S)
+            await handle.result(timeout=WAIT_TIMEOUT_S)
             keys = count_keys(server)
             growth = await measure_growth(run_round)
 

@@ -21,7 +21,7 @@ from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, built_module, valkey_server
 
 ROOT = Path(__file__).parents[3]
-PATIENCE_S = 120.0  # only reached if the test fails
+WAIT_TIMEOUT_S = 120.0  # only reached if the test fails
 OPTIONS = {"lease": 2, "reap_interval": 0.1, "poll_interval": 0.4, "concurrency": 10, "max_attempts": 100}
 MIN_BACKLOG = 180
 BACKLOGS = {"tenant-0": 1_500, **{f"tenant-{number}": MIN_BACKLOG for number in range(1, 10)}}
@@ -107,7 +107,7 @@ def worker_process(server: RealServer, queue: str) -> Iterator[subprocess.Popen[
 
 def observe_until(observer: LimitObserver, condition: Callable[[], bool]) -> None:
     """Check the limits in a tight loop until the condition is true."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
     while not condition():
         for _ in range(20):
             observer.check()

@@ -14,7 +14,7 @@ from echomq.worker.cancellation import CancellationTracker
 from echomq.worker.job import ActiveJob
 from tests.integration.worker.helpers import poll_until, wait_for_result
 from tests.support.jobs import J1, J2
-from tests.support.workers import PATIENCE_S, fast_options, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 
 
 class FakeExecutor:
@@ -66,7 +66,7 @@ async def test_cancelling_timed_out_job_buries_it(app: EchoMQ, queue: str) -> No
             await poll_until(lambda: worker.stats.stuck >= 1 and worker.running == 1)
             await handle.cancel("enough")
             with pytest.raises(JobFailedError, match="enough"):
-                await handle.result(timeout=PATIENCE_S)
+                await handle.result(timeout=WAIT_TIMEOUT_S)
         finally:
             proceed.set()
 
@@ -87,7 +87,7 @@ async def test_job_snoozed_just_before_cancellation_is_buried_without_delay(
 
     monkeypatch.setattr(CancellationTracker, "poll", poll)
     worker = Worker(app, queue, options=fast_options(lease=3600))
-    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         await subscribed.wait()
         with pytest.raises(JobFailedError, match="enough"):
             await (await cancel_then_snooze.enqueue()).result()

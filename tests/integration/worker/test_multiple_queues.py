@@ -12,7 +12,7 @@ import pytest
 from echomq import EchoMQ, JobFailedError, Worker, WorkerOptions
 from tests.support.server_probe import open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server
-from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 TaskFunction = Callable[[], Coroutine[Any, Any, None]]
 
@@ -53,7 +53,7 @@ class Workload:
         await self.tasks[kind].enqueue_many([()] * jobs)
 
     async def wait_for_starts(self, jobs: int) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             while len(self.order) < jobs:
                 self.changed.clear()
                 await self.changed.wait()
@@ -184,7 +184,7 @@ async def test_job_waiting_for_slot_is_released_on_stop(app: EchoMQ, queue: str)
         await workload.add("b", 1)
         await wait_for_counts(app.jobs(workload.queues["b"]), pending=0, active=1)
         worker.stop()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             report = await asyncio.shield(run_task)
     assert len(report.released) == 2
     await wait_for_counts(app.jobs(workload.queues["b"]), pending=1, active=0)
@@ -202,7 +202,7 @@ async def test_job_waiting_for_slot_can_be_cancelled(app: EchoMQ, queue: str) ->
         await wait_for_counts(app.jobs(workload.queues["b"]), pending=0, active=1)
         await handle.cancel("not needed")
         with pytest.raises(JobFailedError, match="not needed"):
-            await handle.result(timeout=PATIENCE_S)
+            await handle.result(timeout=WAIT_TIMEOUT_S)
         await wait_for_counts(app.jobs(workload.queues["b"]), active=0, dead=1)
         await workload.add("b", 1)
         workload.gate.set()
@@ -286,7 +286,7 @@ async def test_context_variables_do_not_leak_to_next_job_in_slot(app: EchoMQ, qu
             for task in tasks:
                 await task.enqueue(n)
             await asyncio.sleep(0.01)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             while len(seen) < 120:
                 changed.clear()
                 await changed.wait()

@@ -8,7 +8,7 @@ import pytest
 
 from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.protocol.records import Failed, Finished, Logs, StoredJob
-from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 
 async def test_busy_queue_does_not_starve_maintenance(app: EchoMQ, queue: str) -> None:
@@ -30,7 +30,7 @@ async def test_busy_queue_does_not_starve_maintenance(app: EchoMQ, queue: str) -
     await jobs.enqueue_many([b""] * 200)
     options = fast_options(concurrency=20)
     worker = Worker.raw(app, queue, handler, options=options)
-    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         await both_ran.wait()
         assert (await jobs.counts())["pending"] > 0
     assert attempts == {b"expired": 2, b"due": 1}
@@ -51,7 +51,7 @@ async def test_worker_reaps_and_promotes_without_separate_process(app: EchoMQ, q
     await jobs.claim(lease_ms=1)  # simulates a worker that dies after claiming
     await jobs.enqueue_in(b"due", delay_ms=1)
     worker = Worker.raw(app, queue, handler, options=fast_options())
-    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         await both_ran.wait()
     assert sorted(ran) == [(b"due", 1), (b"expired", 2)]
     await wait_for_counts(jobs, pending=0, active=0, schedule=0, dead=0, completed=2)
@@ -150,18 +150,18 @@ async def test_progress_and_logs_are_stored_on_job(app: EchoMQ, queue: str, kind
         await ctx.progress(0.5)
         await ctx.log("half")
         reported.set()
-        await asyncio.to_thread(proceed.wait, PATIENCE_S)
+        await asyncio.to_thread(proceed.wait, WAIT_TIMEOUT_S)
 
     def sync_handler(ctx: Context) -> None:
         ctx.progress_sync(0.5)
         ctx.log_sync("half")
         reported.set()
-        proceed.wait(PATIENCE_S)
+        proceed.wait(WAIT_TIMEOUT_S)
 
     job_id = (await jobs.enqueue(b"")).job_id
     try:
         async with running_worker(Worker.raw(app, queue, async_handler if kind == "loop" else sync_handler)):
-            await asyncio.to_thread(reported.wait, PATIENCE_S)
+            await asyncio.to_thread(reported.wait, WAIT_TIMEOUT_S)
             stored = await jobs.get_job(job_id)
             assert isinstance(stored, StoredJob)
             assert stored.progress == b'{"fraction":0.5}'
@@ -172,7 +172,7 @@ async def test_progress_and_logs_are_stored_on_job(app: EchoMQ, queue: str, kind
 
 
 async def test_sync_handlers_use_all_slots(app: EchoMQ, queue: str) -> None:
-    barrier = threading.Barrier(4, timeout=PATIENCE_S)
+    barrier = threading.Barrier(4, timeout=WAIT_TIMEOUT_S)
 
     def handler(ctx: Context) -> None:
         barrier.wait()

@@ -11,7 +11,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import NewSchedule, StoredSchedule
 from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer
-from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker
 
 
 def register_tidy_task(app: EchoMQ, queue: str) -> asyncio.Event:
@@ -49,7 +49,7 @@ async def test_declared_schedules_are_registered_and_fired(app: EchoMQ, queue: s
     ran = register_tidy_task(app, queue)
     app.every(0.05)(app.registry.get("tidy"))
     app.cron("0 3 * * *", tz="Europe/Berlin", name="at-night")(app.registry.get("tidy"))
-    async with running_worker(Worker(app, options=WorkerOptions())), asyncio.timeout(PATIENCE_S):
+    async with running_worker(Worker(app, options=WorkerOptions())), asyncio.timeout(WAIT_TIMEOUT_S):
         await ran.wait()
     found = await load_schedules(app, queue)
     assert set(found) == {"tidy", "at-night"}
@@ -93,7 +93,7 @@ async def test_undeclared_schedule_is_logged_but_kept(
         register_tidy_task(newer, queue)
         newer.every(3600)(newer.registry.get("tidy"))
         with caplog.at_level(logging.WARNING, "echomq.worker"):
-            async with running_worker(Worker(newer, queue, options=fast_options())), asyncio.timeout(PATIENCE_S):
+            async with running_worker(Worker(newer, queue, options=fast_options())), asyncio.timeout(WAIT_TIMEOUT_S):
                 while "no longer declared" not in caplog.text:  # noqa: ASYNC110 - polls the log
                     await asyncio.sleep(0.01)
     (warning,) = [message for message in caplog.messages if "no longer declared" in message]
@@ -157,7 +157,7 @@ async def test_schedule_registers_task_with_arguments(app: EchoMQ, queue: str) -
         if len(ran) == 3:
             done.set()
 
-    async with running_worker(Worker(app, queue)), asyncio.timeout(PATIENCE_S):
+    async with running_worker(Worker(app, queue)), asyncio.timeout(WAIT_TIMEOUT_S):
         await app.schedule("of-42", digest.options(lane="acme").message(42), every=0.05)
         await done.wait()
     found = (await load_schedules(app, queue))["of-42"]

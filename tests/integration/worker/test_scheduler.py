@@ -15,7 +15,7 @@ from echomq.protocol.records import Failed, StoredSchedule
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, record_commands
 from tests.support.servers import RealServer
-from tests.support.workers import PATIENCE_S, eventually, running_worker, wait_for_counts, worker_process
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts, worker_process
 
 HOUR_MS: Final = 3_600_000
 NO_POLLING: Final = {
@@ -40,7 +40,7 @@ class RecordingHandler:
             self._done.set()
 
     async def done(self) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await self._done.wait()
 
 
@@ -215,7 +215,7 @@ async def test_schedule_continues_after_failed_or_overlapping_runs(app: EchoMQ, 
     await schedules.register("long", Every.from_ms(20), b"long", overlaps=False)
     await schedules.register("fails", Every.from_ms(30), b"fails", max_attempts=1)
     async with running_worker(Worker.raw(app, queue, handler, options=options)):
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await proceed.wait()
     schedule = await load_schedule(app, queue, "long")
     assert schedule.dropped > 0, "ticks were skipped while the job ran"

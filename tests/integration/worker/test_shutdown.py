@@ -19,7 +19,7 @@ from echomq.protocol.states import JobState
 from echomq.worker import ShutdownPhase, ShutdownReport, WorkerOptions
 from tests.support.servers import RealServer
 from tests.support.workers import (
-    PATIENCE_S,
+    WAIT_TIMEOUT_S,
     eventually,
     fast_options,
     running_worker,
@@ -171,7 +171,7 @@ async def test_graceful_stop_finishes_running_jobs_and_claims_no_more(app: EchoM
     jobs = app.jobs(queue)
     first = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=fast_options(concurrency=1, **OPTIONS))
-    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         second = (await jobs.enqueue(b"")).job_id
         worker.stop()
@@ -191,7 +191,7 @@ async def test_job_failing_during_shutdown_is_reported_as_failed(app: EchoMQ, qu
 
     job_id = (await app.jobs(queue).enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler)
-    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         worker.stop()
         await asyncio.sleep(0)
@@ -209,7 +209,7 @@ async def test_second_stop_releases_jobs_immediately(app: EchoMQ, queue: str) ->
     jobs = app.jobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=3600))
-    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         worker.stop()
         await asyncio.sleep(0.05)
@@ -227,15 +227,15 @@ async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, sh
 
     def handler(ctx: Context) -> None:
         started.set()
-        proceed.wait(PATIENCE_S)
+        proceed.wait(WAIT_TIMEOUT_S)
 
     jobs = app.jobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     options = WorkerOptions(shutdown_timeout=shutdown_timeout, cancel_timeout=3600)
     worker = Worker.raw(app, queue, handler, options=options)
     try:
-        async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-            await asyncio.to_thread(started.wait, PATIENCE_S)
+        async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
+            await asyncio.to_thread(started.wait, WAIT_TIMEOUT_S)
             worker.stop()
             await asyncio.sleep(0.05)
             assert not task.done()
@@ -263,7 +263,7 @@ async def test_second_stop_lets_cancelled_coroutines_clean_up(app: EchoMQ, queue
 
     job_id = (await app.jobs(queue).enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(cancel_timeout=3600))
-    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         worker.stop()
         worker.stop()
@@ -276,7 +276,7 @@ async def test_second_stop_lets_cancelled_coroutines_clean_up(app: EchoMQ, queue
 
 async def test_stop_from_another_thread(app: EchoMQ, queue: str) -> None:
     worker = Worker.raw(app, queue, hang)
-    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         thread = threading.Thread(target=worker.stop)
         thread.start()
         assert await task == ShutdownReport()
@@ -288,7 +288,7 @@ async def test_stop_before_run_applies_to_next_run(app: EchoMQ, queue: str) -> N
     worker = Worker.raw(app, queue, hang)
     worker.stop()
     worker.stop()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         await worker.run()
     assert await app.jobs(queue).get_state(job_id) is JobState.PENDING
 
@@ -299,7 +299,7 @@ async def test_stuck_thread_is_released_and_reported(app: EchoMQ, queue: str) ->
 
     def handler(ctx: Context) -> bytes:
         started.set()
-        proceed.wait(PATIENCE_S)
+        proceed.wait(WAIT_TIMEOUT_S)
         reasons.append(ctx.cancelled)
         return b"late"
 
@@ -307,8 +307,8 @@ async def test_stuck_thread_is_released_and_reported(app: EchoMQ, queue: str) ->
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
     try:
-        async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
-            await asyncio.to_thread(started.wait, PATIENCE_S)
+        async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
+            await asyncio.to_thread(started.wait, WAIT_TIMEOUT_S)
             worker.stop()
             report = await task
         assert report == ShutdownReport(released=(job_id,), still_running=(job_id,))
@@ -336,7 +336,7 @@ async def test_coroutine_that_ignores_cancellation_is_released_and_reported(app:
     jobs = app.jobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     worker = Worker.raw(app, queue, handler, options=WorkerOptions(shutdown_timeout=0, cancel_timeout=0.05))
-    async with running_worker(worker) as task, asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         worker.stop()
         assert await task == ShutdownReport(released=(job_id,), still_running=(job_id,))
@@ -355,7 +355,7 @@ async def test_cancelling_run_releases_jobs(app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
     job_id = (await jobs.enqueue(b"")).job_id
     task = asyncio.ensure_future(Worker.raw(app, queue, handler).run())
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         await started.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -370,7 +370,7 @@ async def test_closing_app_stops_worker_with_closed_error(server: RealServer, qu
     task = asyncio.ensure_future(worker.run())
     await wait_for_counts(app.jobs(queue), pending=0)
     await app.aclose()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         with pytest.raises(ClosedError):
             await task
 
@@ -439,7 +439,7 @@ async def _stop_soon(worker: Worker, iterations: int) -> None:
 
 
 async def _join_threads(name: str) -> None:
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + WAIT_TIMEOUT_S
     for thread in threading.enumerate():
         if thread.name.startswith(name):
             await asyncio.to_thread(thread.join, deadline_s - time.monotonic())

@@ -10,7 +10,7 @@ from echomq.worker import Worker
 from echomq.worker.runtime.exit import ExitReason, WorkerExitCode
 from echomq.worker.runtime.health import HealthMonitor
 from echomq.worker.runtime.monitors import stop_when_idle
-from tests.support.workers import PATIENCE_S, fast_options, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 
 
 @pytest.mark.parametrize(("slots", "exit_code"), [(1, WorkerExitCode.LIMIT_REACHED), (2, WorkerExitCode.OK)])
@@ -28,7 +28,7 @@ async def test_stuck_handler_does_not_keep_burst_worker_alive(
     await ignore_cancellation.enqueue()
     worker = Worker(app, queue, options=fast_options(concurrency=slots, cancel_timeout=0.02, lease=3600))
     exit_reason = ExitReason(worker)
-    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         try:
             await stop_when_idle(worker, exit_reason, HealthMonitor(app, worker, stall_ms=1))
         finally:

@@ -16,7 +16,7 @@ from echomq.tasks import Fail, Task
 from echomq.worker import Worker, cancellation
 from tests.faults.worker import task_samples as samples
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
-from tests.support.workers import PATIENCE_S, fast_options, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ async def test_sync_task_resumes_from_checkpoint(app: EchoMQ, queue: str) -> Non
         return [previous, ctx.checkpoint_value]
 
     async with Worker(app, queue, options=fast_options()):
-        assert await (await resume.enqueue()).result(timeout=PATIENCE_S) == [1, 2]
+        assert await (await resume.enqueue()).result(timeout=WAIT_TIMEOUT_S) == [1, 2]
 
 
 async def test_error_of_msgpack_task_is_stored_as_text(app: EchoMQ, queue: str) -> None:
@@ -96,7 +96,7 @@ async def test_error_of_msgpack_task_is_stored_as_text(app: EchoMQ, queue: str) 
     async with running_worker(Worker(app, queue, options=fast_options())):
         handle = await odd.enqueue(b"\xff")
         with pytest.raises(JobFailedError) as failed:
-            await handle.result(timeout=PATIENCE_S)
+            await handle.result(timeout=WAIT_TIMEOUT_S)
     row = await app.jobs(queue).get_job(handle.job_id)
     assert isinstance(row, StoredJob)
     assert row.last_error == failed.value.error
@@ -201,7 +201,7 @@ async def test_shutdown_releases_running_job_without_using_attempt(
     async with running_worker(worker) as running:
         await poll_until(lambda: worker.running == 1)
         worker.stop()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             report = await running
     assert report.released == (job_id,)
     stored = await app.jobs(queue).get_job(job_id)
@@ -222,7 +222,7 @@ async def test_task_is_cancelled_when_server_rejects_its_update(app: EchoMQ, que
             cancelled.set()
 
     worker = Worker(app, queue, options=fast_options(lease=3600, shutdown_timeout=0))
-    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         await report.enqueue()
         await cancelled.wait()
     assert worker.stats.lost == 1

@@ -9,7 +9,7 @@ from echomq import Context, EchoMQ, Every, MisfirePolicy, Worker, WorkerOptions
 from echomq.protocol.records import StoredSchedule
 from tests.support.server_probe import ServerProbe, record_commands
 from tests.support.servers import RealServer
-from tests.support.workers import PATIENCE_S, eventually, fast_options, running_worker
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker
 
 HOUR_MS = 3_600_000
 
@@ -42,7 +42,7 @@ async def test_schedule_is_fired_only_by_worker_with_its_task(
     await schedules.register("none", Every.from_ms(20), b"no envelope")
     worker, done = make_worker(app, queue, expected=10)
     with caplog.at_level(logging.WARNING, "echomq.worker"):
-        async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+        async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
             await done.wait()
     assert await fire_count(app, queue, "old") == 0
     assert await fire_count(app, queue, "none") > 0
@@ -68,7 +68,7 @@ async def test_many_skipped_schedules_do_not_block_others(app: EchoMQ, queue: st
         await schedules.register(f"old-{number}", Every.from_ms(1), b'{"task": "renamed"}')
     await schedules.register("new", Every.from_ms(20), b'{"task": "known"}', misfire=MisfirePolicy.all())
     worker, done = make_worker(app, queue, expected=10, maintenance_batch_size=4)
-    async with running_worker(worker), asyncio.timeout(PATIENCE_S):
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
         await done.wait()
     assert [await fire_count(app, queue, f"old-{number}") for number in (0, 24)] == [0, 0]
 

@@ -45,7 +45,15 @@ from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.outcome import BuryAction, action_for_error
 from echomq.worker.stats import rss_bytes
 
-__all__ = ["MAIN_MODULE_NAME", "PROCESS_MARKER", "SETUP_HOOK_VARIABLE", "find_task", "is_task_process", "main"]
+__all__ = [
+    "MAIN_MODULE_NAME",
+    "PROCESS_MARKER",
+    "SETUP_HOOK_VARIABLE",
+    "ModuleLoader",
+    "find_task",
+    "is_task_process",
+    "main",
+]
 
 PROCESS_MARKER: Final = "echomq-process"
 """A command-line argument that identifies task processes, for example in `ps`."""

@@ -39,7 +39,7 @@ from echomq.worker.execution.process_main import PROCESS_MARKER, find_task
 from echomq.worker.log import LOG
 from echomq.worker.outcome import BuryAction, DeferAction, EndAttempt, RetryAction
 
-__all__ = ["ProcessPool", "RemoteTaskError", "check_cpu_tasks"]
+__all__ = ["ProcessPool", "RemoteTaskError", "TaskProcess", "check_cpu_tasks"]
 
 _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 
