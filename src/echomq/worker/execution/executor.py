@@ -51,6 +51,7 @@ __all__ = ["Executor", "WorkerResources"]
 T = TypeVar("T")
 
 _DEFAULT_POLICY: Final = RetryPolicy()
+_TIME_SLICE_S: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,6 +105,7 @@ class Executor:
         self._loop = asyncio.get_running_loop()
         self._idle = asyncio.Event()
         self._new_jobs: list[ActiveJob] = []
+        self._time_slice_end: float | None = None
         self._overdue: set[ActiveJob] = set()
         self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.backoff)
         self._cancel_timeout_ms = resources.options.cancel_timeout_ms
@@ -188,6 +190,8 @@ class Executor:
         CURRENT_JOB.set(job)
         invoker = None
         try:
+            while len(self.running) > 1 and self._should_yield():  # noqa: ASYNC110 - waits for the next iteration
+                await asyncio.sleep(0)
             invoker = await self._preparer.prepare(job)
             action = await self._execute(job, invoker)
         except (EndAttempt, RemoteTaskError) as error:
@@ -204,6 +208,20 @@ class Executor:
         except BaseException as error:
             action = self._action_for_error(job, error)
         self._finish(job, action)
+
+    def _should_yield(self) -> bool:
+        """Return whether the jobs started in this event loop iteration have used up its time slice.
+
+        Otherwise a batch of async jobs that block would delay acknowledgements and shutdown until the last one returns.
+        """
+        now = monotonic()
+        if self._time_slice_end is None:
+            self._time_slice_end = now + _TIME_SLICE_S
+            self._loop.call_soon(self._reset_time_slice)
+        return now > self._time_slice_end
+
+    def _reset_time_slice(self) -> None:
+        self._time_slice_end = None
 
     def _finish(self, job: ActiveJob, action: AckAction) -> None:
         """Free the job's slot and report its action. Does nothing if the job has already finished."""

@@ -1,6 +1,7 @@
 """Each job runs in its own asyncio task, with its own context variables."""
 
 import asyncio
+import time
 from contextvars import ContextVar
 from typing import Any
 
@@ -116,3 +117,18 @@ async def test_job_is_released_if_other_code_cancels_its_task_before_it_starts(h
     assert await harness.action_for(job) == ReleaseAction()
     assert job.never_ran
     assert not harness.executor.running
+
+
+async def test_event_loop_runs_between_jobs_that_block_it(harness: ExecutorHarness) -> None:
+    events: list[str] = []
+
+    @harness.app.task
+    async def block(number: int) -> None:
+        events.append(f"job {number}")
+        asyncio.get_running_loop().call_soon(events.append, "callback")
+        time.sleep(0.06)  # noqa: ASYNC251 - longer than the executor's time slice
+
+    for number in range(4):
+        harness.start(payload_for(block, number))
+    await harness.executor.wait_idle()
+    assert events == [event for number in range(4) for event in (f"job {number}", "callback")]
