@@ -190,7 +190,7 @@ class Executor:
         CURRENT_JOB.set(job)
         invoker = None
         try:
-            while len(self.running) > 1 and self._should_yield():  # noqa: ASYNC110 - waits for the next iteration
+            while self._should_yield():  # noqa: ASYNC110 - waits for the next iteration
                 await asyncio.sleep(0)
             invoker = await self._preparer.prepare(job)
             action = await self._execute(job, invoker)
@@ -214,11 +214,12 @@ class Executor:
 
         Otherwise a batch of async jobs that block would delay acknowledgements and shutdown until the last one returns.
         """
-        now = monotonic()
-        if self._time_slice_end is None:
-            self._time_slice_end = now + _TIME_SLICE_S
+        if self._time_slice_end is not None:
+            return monotonic() > self._time_slice_end
+        if len(self.running) > 1:
+            self._time_slice_end = monotonic() + _TIME_SLICE_S
             self._loop.call_soon(self._reset_time_slice)
-        return now > self._time_slice_end
+        return False
 
     def _reset_time_slice(self) -> None:
         self._time_slice_end = None
