@@ -53,8 +53,7 @@ class Simulation:
     """The state of one simulation.
 
     With `reliable_wakeups`, every step pushes the wake-up tokens that the protocol requires. Otherwise some steps write
-    to
-    the keys directly, and only workers in EMQ.TAKE are expected to notice.
+    to the keys directly, and only workers in EMQ.TAKE are expected to notice.
     """
 
     server: RealServer

@@ -21,8 +21,7 @@ async def run_in_thread(function: Callable[[], T], *, defer_cancel: bool = False
     """Run a blocking function in a new thread, or inline if no thread can be started.
 
     `asyncio.to_thread` uses the default executor. If the application filled it with jobs that are waiting for the
-    server,
-    reconnecting through it would deadlock.
+    server, reconnecting through it would deadlock.
 
     Cancellation does not stop the function. With `defer_cancel`, it is not propagated until the function has returned.
     """

@@ -39,8 +39,7 @@ class LeaseFuture(Future[None]):
     """Completes when a lease request finishes.
 
     Synchronous code on the requesting thread cannot wait for it without deadlocking. It sets `is_abandoned` instead,
-    and
-    its next `prepare` returns a new request.
+    and its next `prepare` returns a new request.
     """
 
     def __init__(self) -> None:

@@ -44,12 +44,10 @@ class AsyncLanes(AsyncQueueBase):
     """The lanes of one queue. Returned by `EchoMQ.lanes` (asyncio) or `EchoMQ.lanes_sync`.
 
     A lane usually holds the jobs of one tenant. Lanes are served round-robin, so one tenant's backlog does not delay
-    the
-    others. They are created by enqueueing with `lane=`, and their settings persist while they are empty.
+    the others. They are created by enqueueing with `lane=`, and their settings persist while they are empty.
 
     Lane names are 1 to 128 characters from `A-Z a-z 0-9 . _ @ + -`. Other names raise `InvalidNameError`. Every method
-    can
-    also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`.
+    can also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`.
     """
 
     # Settings
@@ -111,8 +109,7 @@ class AsyncLanes(AsyncQueueBase):
         """Claim the oldest job of the next lane for `lease_ms`. Jobs without a lane are ignored.
 
         Acknowledge the job through the jobs client. Not idempotent: if the reply is lost, the job becomes available
-        again
-        when its lease expires.
+        again when its lease expires.
         """
         return await self._executor.run(gclaim(self._keys, lease_ms=lease_ms))
 
@@ -137,8 +134,7 @@ class AsyncLanes(AsyncQueueBase):
         """Return the total number of pending jobs in all lanes.
 
         Reads 1,000 lanes per call, so the total is not a snapshot. A lane created by another client implementation is
-        only
-        included once a claim has visited it.
+        only included once a claim has visited it.
         """
         count = 0
         after: bytes | None = None
@@ -174,8 +170,7 @@ class AsyncLanes(AsyncQueueBase):
         """Iterate over all lanes, reading `limit` (1 to 1000) per call.
 
         This is not a snapshot. A lane created by another client implementation may be skipped or repeated if it is
-        served
-        during the iteration.
+        served during the iteration.
         """
         cursor: str | None = None
         while True:

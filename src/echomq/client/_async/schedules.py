@@ -94,8 +94,7 @@ class AsyncSchedules(AsyncQueueBase):
         """Create or update a schedule.
 
         If the trigger is unchanged, the next run time, pause state and counters are preserved. Otherwise the next run
-        is the
-        new trigger's first tick after now.
+        is the new trigger's first tick after now.
 
         Args:
             name: The schedule's name.

@@ -95,8 +95,7 @@ class SyncSchedules(SyncQueueBase):
         """Create or update a schedule.
 
         If the trigger is unchanged, the next run time, pause state and counters are preserved. Otherwise the next run
-        is the
-        new trigger's first tick after now.
+        is the new trigger's first tick after now.
 
         Args:
             name: The schedule's name.

@@ -143,8 +143,7 @@ class AsyncConnection(asyncio.Protocol):
     """Drives a `RespProtocol` over an asyncio transport.
 
     `on_disconnect` is called once, when the connection stops accepting calls. `on_error` sees every error reply and
-    returns
-    True to close the connection.
+    returns True to close the connection.
 
     Attributes:
         ready: Resolves after the handshake, or fails with its error.
@@ -333,9 +332,8 @@ class AsyncConnection(asyncio.Protocol):
         """Write the queued commands.
 
         The server may have closed an idle connection without the event loop having noticed yet. If the socket is
-        readable,
-        the write is deferred until the loop has read it. The calls can then be retried instead of having an unknown
-        outcome.
+        readable, the write is deferred until the loop has read it. The calls can then be retried instead of having an
+        unknown outcome.
         """
         self._flush_scheduled = False
         protocol, transport = self.protocol, self.transport

@@ -31,10 +31,8 @@ class AsyncConnector:
     """Runs calls for one event loop over one pipelined connection per node.
 
     Connects on first use and reconnects automatically, including after a fork. A call raises `ConnectionFailedError` if
-    it
-    was not sent, and `OutcomeUnknownError` if it was sent but no reply arrived. Cancelling a caller does not withdraw
-    its
-    call or affect other calls.
+    it was not sent, and `OutcomeUnknownError` if it was sent but no reply arrived. Cancelling a caller does not
+    withdraw its call or affect other calls.
     """
 
     def __init__(

@@ -56,8 +56,7 @@ class SyncConnection:
     The constructor connects and completes the handshake, or raises `ConnectionFailedError`.
 
     `is_clean` is False while an operation is using the socket. An exception from a signal handler can leave unread
-    replies
-    or a partial command behind. The flag then stays False, which makes the connection unusable.
+    replies or a partial command behind. The flag then stays False, which makes the connection unusable.
     """
 
     def __init__(
@@ -316,8 +315,7 @@ class SyncConnection:
         """Read once, busy-waiting briefly first: a local server replies faster than a sleeping thread wakes up.
 
         A reply that is there immediately means that the server shares our CPU core. Spinning would only delay it, so
-        the next
-        few spins are skipped.
+        the next few spins are skipped.
         """
         if not self._spin_s:
             return self._receive()

@@ -35,9 +35,8 @@ class SyncConnector:
     """Runs calls one exchange at a time. Thread-safe, and starts no threads.
 
     Connects on first use and reconnects automatically, including after a fork. A call raises `ConnectionFailedError` if
-    it
-    was not sent, `OutcomeUnknownError` if it was sent but no reply arrived, and `ReentrantCallError` if it interrupts
-    another call on the same thread.
+    it was not sent, `OutcomeUnknownError` if it was sent but no reply arrived, and `ReentrantCallError` if it
+    interrupts another call on the same thread.
     """
 
     def __init__(

@@ -30,8 +30,7 @@ class SyncPubSub:
 
     Entering it, or the first `get`, connects and waits for the server to confirm the channels. That can raise
     `ConnectionFailedError`, `RequiresResp3Error`, or `ServerError` for a rejected channel. Later disconnects are
-    handled by
-    resubscribing.
+    handled by resubscribing.
 
     Attributes:
         reconnects: The number of reconnects so far. Messages may have been lost during each.
