@@ -9,20 +9,20 @@ __all__ = ["closest_name", "did_you_mean", "pluralize"]
 # What other task queues call our options.
 _SYNONYMS: Final = {
     "at": ("eta", "run_at", "defer_until"),
-    "backoff": ("retry_delay", "retry_backoff"),
+    "backoff": ("retry_delay", "default_retry_delay", "retry_backoff"),
     "cpu": ("process",),
     "delay": ("countdown", "delay_ms", "defer_by"),
     "encoding": ("serializer",),
     "expires_in": ("ttl", "expires", "max_age"),
     "headers": ("metadata",),
     "job_id": ("id", "job", "task_id"),
-    "lane": ("group", "tenant", "priority"),
+    "lane": ("group", "tenant"),
     "max_attempts": ("retries", "max_retries", "retry", "attempts", "tries"),
     "never_retry": ("throws",),
     "queue": ("queue_name",),
-    "result_ttl": ("keep_result", "result_expires", "ignore_result"),
+    "result_ttl": ("keep_result", "result_expires"),
     "retry_on": ("autoretry_for",),
-    "timeout": ("time_limit", "timeout_ms"),
+    "timeout": ("time_limit", "soft_time_limit", "timeout_ms"),
     "version": ("v",),
 }
 

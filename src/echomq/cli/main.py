@@ -22,10 +22,12 @@ def run() -> None:
             file=sys.stderr,
         )
         sys.exit(ExitCode.FAILED)
-    from echomq.cli.app import app  # noqa: PLC0415 - requires the extra
-
     try:
+        from echomq.cli.app import app  # noqa: PLC0415 - requires the extra
+
         app()
+    except KeyboardInterrupt:  # Ctrl-C during startup, before a command can handle it.
+        sys.exit(ExitCode.INTERRUPTED)
     except OSError as error:  # Printing the help failed. Commands handle their own errors.
         failure = output_failure(error)
         notice(str(failure))

@@ -244,6 +244,10 @@ def check_options(options: Mapping[str, object]) -> None:
             continue
         if name in _ENQUEUE_ONLY_OPTIONS:
             hint = f"Set it when enqueueing: `task.options({name}=...).enqueue(...)`."
+        elif name == "bind":
+            hint = "Remove it and replace `self` with `ctx: Context`."
+        elif name == "ignore_result":
+            hint = "To discard results, use `result_ttl=None`."
         else:
             hint = did_you_mean(name, valid_names)
         raise UnknownOptionError("task", name, value, valid_names, hint=hint)

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -167,6 +167,18 @@ class Task(Generic[P, R]):
             return function
 
         return register
+
+    if not TYPE_CHECKING:  # Type checkers should keep rejecting these Celery methods.
+        # A property rather than `__getattr__`, which would slow down every attribute lookup.
+        @property
+        def delay(self) -> None:
+            """Raise `AttributeError` with the equivalent of Celery's method."""
+            raise AttributeError(
+                "Tasks have no `delay` or `apply_async` method. Use `task.enqueue_sync(...)` or"
+                " `await task.enqueue(...)`, and set job options with `task.options(...)`."
+            )
+
+        apply_async = delay
 
     def _load_codec(self) -> ArgumentCodec:
         # Loaded on first use because annotations may contain forward references.

@@ -351,7 +351,7 @@ class Worker:
             return
         if self._stop_requests == 1 and self._options.shutdown_timeout_ms and self.running:
             LOG.info(
-                "Shutting down: waiting up to %gs for %s to finish. Send the signal again to stop immediately.",
+                "Shutting down: waiting up to %gs for %s to finish. Press Ctrl-C or send SIGTERM again to stop now.",
                 self._options.shutdown_timeout_ms / 1000,
                 pluralize(self.running, "job"),
             )

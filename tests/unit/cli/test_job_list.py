@@ -55,7 +55,7 @@ def test_columns_depend_on_state(jobs: SyncJobs, state: str, extra_columns: list
 
 @pytest.mark.parametrize(
     ("state", "message"),
-    [("peding", "did you mean pending"), ("completed", "cannot be listed"), ("failed", "cannot be listed")],
+    [("peding", "did you mean pending"), ("completed", "cannot be listed"), ("failed", "`dead`")],
 )
 def test_rejects_invalid_state(state: str, message: str) -> None:
     assert message in cli(f"job list mail {state}", code=ExitCode.USAGE).stderr

@@ -284,3 +284,16 @@ def test_decorator_with_options_is_reusable() -> None:
 def test_handle_decodes_result() -> None:
     handle: JobHandle[str] = make_app().task(welcome).enqueue_sync(1)
     assert handle.decode(b'"welcome 1"') == "welcome 1"
+
+
+@pytest.mark.parametrize("method", ["delay", "apply_async"])
+def test_celery_method_suggests_enqueue(method: str) -> None:
+    with pytest.raises(AttributeError, match="enqueue_sync"):
+        getattr(make_app().task(welcome), method)
+
+
+@pytest.mark.parametrize(("option", "replacement"), [("bind", "ctx: Context"), ("ignore_result", "result_ttl=None")])
+def test_celery_option_suggests_replacement(option: str, replacement: str) -> None:
+    options: dict[str, Any] = {option: True}
+    with pytest.raises(InvalidOptionError, match=replacement):
+        make_app().task(**options)(welcome)

@@ -245,7 +245,7 @@ def _parse_state(text: str) -> SetName:
     if text == "completed":
         raise ValidationError("completed jobs are deleted and cannot be listed; use `echomq job show` to get a result")
     if text == "failed":
-        raise ValidationError("failed jobs cannot be listed as such; use `scheduled` (awaiting a retry) or `dead`")
+        raise ValidationError("there is no `failed` state; use `scheduled` (awaiting a retry) or `dead`")
     if text not in _SETS_BY_STATE:
         raise ValidationError(
             f"STATE must be pending, active, scheduled or dead, got {text!r}{suggestion(text, _SETS_BY_STATE)}"

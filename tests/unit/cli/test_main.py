@@ -1,0 +1,14 @@
+"""The entry point of the `echomq` command."""
+
+from unittest.mock import patch
+
+import pytest
+
+from echomq.cli.exit_codes import ExitCode
+from echomq.cli.main import run
+
+
+def test_ctrl_c_during_startup_exits_without_traceback() -> None:
+    with patch("echomq.cli.app.app", side_effect=KeyboardInterrupt), pytest.raises(SystemExit) as raised:
+        run()
+    assert raised.value.code == ExitCode.INTERRUPTED
