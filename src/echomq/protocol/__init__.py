@@ -1,6 +1,17 @@
 """The EchoMQ protocol: ids, keys, transitions and verdicts. Performs no network I/O.
 
 This package exports the types that the low-level clients in `echomq.client` accept and return.
+
+Terms (see also `docs/architecture.md`):
+
+* A *transition* is one atomic server operation, such as `enqueue` or `complete`.
+* Its *handle* is the function in `transitions/` that builds the `Call`. It is unrelated to `JobHandle`.
+* Its *body* is the code that executes it: a Lua script, a C command or a function of the in-memory model.
+* Its *verdict* is the decoded reply, such as `Completed` or `Stale`.
+* A *lane* is a partition of a queue. The wire protocol calls it a group, hence the `g` in `gclaim` and `gpause`.
+  The tests use two lanes, `RED` and `BLUE`.
+* The *flat set* is the `pending` sorted set, which holds the ready jobs that have no lane.
+* `claim` leases one job from the flat set. `take`, which workers use, leases a batch from the lanes and the flat set.
 """
 
 from echomq.protocol.ids import BrandedId, JobId, Minter

@@ -38,7 +38,13 @@ class Middleware:
         raise NotImplementedError
 
     def after(self, ctx: Context, value: object, error: BaseException | None) -> Awaitable[None] | None:
-        """Run after the task has returned `value` or raised `error`. Exceptions raised here are only logged."""
+        """Run after the task has returned or raised. Exceptions raised here are only logged.
+
+        Args:
+            ctx: The context of the attempt.
+            value: The task's return value, if it succeeded.
+            error: The exception that was raised, or None.
+        """
         raise NotImplementedError
 
 

@@ -62,11 +62,24 @@ class Backoff:
 
     @classmethod
     def fixed(cls, delay: Duration, *, jitter: float = 0.0) -> Self:
-        """Return a backoff with the same delay, in seconds or as a timedelta, after every attempt."""
+        """Return a backoff with the same delay after every attempt.
+
+        Args:
+            delay: The delay, in seconds or as a timedelta.
+            jitter: The fraction of the delay that is random, from 0 to 1.
+
+        Raises:
+            InvalidOptionError: A value is out of range.
+        """
         return cls(initial=delay, maximum=delay, factor=1.0, jitter=jitter)
 
     def delay_ms(self, attempt: int, rng: RandomSource) -> int:
-        """Return the delay in milliseconds after the given attempt, counting from 1."""
+        """Return the delay before the next attempt, in milliseconds.
+
+        Args:
+            attempt: The attempt that failed, counting from 1.
+            rng: The source of jitter.
+        """
         exponent = min(max(attempt, 1) - 1, _MAX_EXPONENT)
         delay_ms = min(to_ms("initial", self.initial) * self.factor**exponent, to_ms("maximum", self.maximum))
         return int(delay_ms * (1.0 - self.jitter + self.jitter * rng.fraction()))

@@ -205,7 +205,13 @@ class AsyncJobs(AsyncEnqueuer):
         )
 
     async def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Gone | Stale:
-        """Dead-letter an active job, regardless of its remaining attempts."""
+        """Dead-letter an active job, regardless of its remaining attempts.
+
+        Args:
+            job_id: The job to dead-letter.
+            token: The fencing token from the claim.
+            error: The error message to store.
+        """
         return await self._executor.run(bury(self._keys, JobId.parse(job_id), token, error=error))
 
     async def release(self, job_id: JobId | str, token: Token, *, not_started: bool = False) -> Released | Stale | Gone:
@@ -253,7 +259,16 @@ class AsyncJobs(AsyncEnqueuer):
 
     # During an attempt
     async def extend(self, job_id: JobId | str, token: Token, *, lease_ms: int) -> Extended | Gone | Stale:
-        """Extend a lease to `lease_ms` from now. Stop working on the job if this returns `Stale` or `Gone`."""
+        """Extend the lease of an active job.
+
+        Args:
+            job_id: The active job.
+            token: The fencing token from the claim.
+            lease_ms: The new lease duration, measured from now on the server clock.
+
+        Returns:
+            `Extended`, or `Stale` or `Gone` if the caller has lost the job and must stop working on it.
+        """
         return await self._executor.run(extend(self._keys, JobId.parse(job_id), token, lease_ms=lease_ms))
 
     async def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
@@ -265,11 +280,25 @@ class AsyncJobs(AsyncEnqueuer):
         return NotExtended(tuple(job_id for batch in await self._run_all(calls) for job_id in batch.job_ids))
 
     async def save_checkpoint(self, job_id: JobId | str, token: Token, checkpoint: bytes) -> Updated | Gone | Stale:
-        """Store up to 64 KiB for later attempts, replacing any previous checkpoint."""
+        """Store a checkpoint for later attempts, replacing any previous one.
+
+        Args:
+            job_id: The active job.
+            token: The fencing token from the claim.
+            checkpoint: The data to store, at most 64 KiB.
+
+        Raises:
+            PayloadTooLargeError: The checkpoint is too large.
+        """
         return await self._executor.run(save_checkpoint(self._keys, JobId.parse(job_id), token, checkpoint))
 
     async def mark_started(self, job_id: JobId | str, token: Token) -> Updated | Gone | Stale:
-        """Record that an attempt following a lease expiry has started, so that it counts if its lease expires too."""
+        """Record that an attempt following a lease expiry has started, so that it counts if its lease expires too.
+
+        Args:
+            job_id: The active job.
+            token: The fencing token from the claim.
+        """
         return await self._executor.run(mark_started(self._keys, JobId.parse(job_id), token))
 
     async def get_attempt_info(self, job_ids: Sequence[JobId | str]) -> list[AttemptInfo | Gone | Corrupt]:
@@ -412,13 +441,23 @@ class AsyncJobs(AsyncEnqueuer):
         )
 
     async def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
-        """Delete a batch of jobs that have been dead for at least `age_ms`. Pass the returned `after` to continue."""
+        """Delete a batch of old dead jobs.
+
+        Args:
+            age_ms: The minimum time since a job was dead-lettered.
+            limit: The number of dead jobs to examine, from 1 to 1000.
+            after: The `after` value of the previous batch.
+        """
         return await self._executor.run(purge(self._keys, age_ms=age_ms, limit=limit, after=after))
 
     async def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually.
 
         This scans the keyspace and is meant for operators. Pass the returned `cursor` to continue.
+
+        Args:
+            cursor: The cursor returned by the previous call. None starts a new scan.
+            budget: The approximate number of keys to scan, from 1 to 1000.
         """
         return await self._executor.run(repair(self._keys, cursor=cursor, budget=budget))
 
@@ -448,7 +487,11 @@ class AsyncJobs(AsyncEnqueuer):
         )
 
     async def counts(self, names: Sequence[CountName | str] = COUNT_NAMES) -> Counts:
-        """Return the number of jobs per state, and the completed and failed totals. Excludes jobs pending in lanes."""
+        """Return the number of jobs per state, and the completed and failed totals. Excludes jobs pending in lanes.
+
+        Args:
+            names: The counts to read. By default, all of them.
+        """
         return await self._executor.run(counts(self._keys, names))
 
     async def metrics(self, name: CountName | str) -> Metrics:

@@ -153,7 +153,14 @@ class SyncLanes(SyncQueueBase):
     def browse(
         self, lane: str, *, limit: int = 100, newest_first: bool = True, after: BrowsedJob | None = None
     ) -> Page:
-        """Return a page of the lane's pending jobs. Pass the page's `after` to get the next one."""
+        """Return a page of the lane's pending jobs.
+
+        Args:
+            lane: The lane to list.
+            limit: The page size.
+            newest_first: The sort order.
+            after: The `after` value of the previous page.
+        """
         return self._executor.run(
             browse(self._keys, SetName.PENDING, lane=lane, limit=limit, newest_first=newest_first, after=after)
         )
