@@ -1,16 +1,29 @@
 """Strict decoders for the parts of a reply.
 
 They raise `MalformedReplyError` on an unexpected shape. A handle catches it and raises `reply_error(...)` instead, so
-that the user sees the whole reply.
+that the user sees the whole reply. The `decode_*_reply` functions decode a whole reply, so they raise that error
+themselves.
 """
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from echomq.errors import ValidationError
-from echomq.protocol.call import Reply
+from echomq.protocol.call import ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Claimed, Failed, Finished, Gone, Paused, StoredSchedule, Token, Waiting
+from echomq.protocol.records import (
+    Claimed,
+    Drained,
+    Failed,
+    Finished,
+    Gone,
+    Paused,
+    Stale,
+    StoredSchedule,
+    Token,
+    Updated,
+    Waiting,
+)
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger
 
@@ -20,6 +33,8 @@ __all__ = [
     "decode_claim",
     "decode_claims",
     "decode_claims_or_paused",
+    "decode_count_reply",
+    "decode_drain_reply",
     "decode_id_cursor",
     "decode_int",
     "decode_job_id",
@@ -31,6 +46,7 @@ __all__ = [
     "decode_schedule",
     "decode_state",
     "decode_trigger",
+    "decode_update_reply",
 ]
 
 
@@ -232,3 +248,34 @@ def _read_misfire_policy(fields: dict[bytes, bytes]) -> tuple[MisfirePolicy, str
 def _read_int(fields: dict[bytes, bytes], name: bytes) -> int | None:
     value = fields.get(name, b"")
     return int(value) if value.isdigit() else None
+
+
+def decode_update_reply(transition: Transition, job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
+    """Decode the reply to an update of one job field."""
+    match reply:
+        case int(1):
+            return Updated(job_id)
+        case int(-1):
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
+        case _:
+            raise reply_error(transition, job_id, reply)
+
+
+def decode_count_reply(transition: Transition, queue: str, reply: Reply) -> int:
+    """Decode a reply that is a number of jobs."""
+    match reply:
+        case int(count) if count >= 0:
+            return count
+        case _:
+            raise reply_error(transition, queue, reply)
+
+
+def decode_drain_reply(transition: Transition, queue: str, limit: int, reply: Reply) -> Drained:
+    """Decode the number of deleted jobs. A full batch means that more may remain."""
+    match reply:
+        case int(count) if count >= 0:
+            return Drained(count, count >= limit)
+        case _:
+            raise reply_error(transition, queue, reply)

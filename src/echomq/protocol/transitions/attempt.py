@@ -9,7 +9,14 @@ from functools import partial
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
-from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_int, decode_job_ids, decode_per_job
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_int,
+    decode_job_ids,
+    decode_per_job,
+    decode_update_reply,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import AttemptInfo, Corrupt, Extended, Gone, Logged, NotExtended, Stale, Token, Updated
@@ -224,19 +231,9 @@ def update_progress(
     args: tuple[Arg, ...] = (check_progress(progress), job_id, keys.base)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(UPDATE_PROGRESS, (keys.job(job_id),), args, partial(_decode_update_progress, job_id), job_id)
-
-
-def _decode_update_progress(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
-    match reply:
-        case int(1):
-            return Updated(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
-        case _:
-            raise reply_error(UPDATE_PROGRESS, job_id, reply)
+    return Call(
+        UPDATE_PROGRESS, (keys.job(job_id),), args, partial(decode_update_reply, UPDATE_PROGRESS, job_id), job_id
+    )
 
 
 ADD_LOG = Transition(

@@ -168,16 +168,16 @@ def gwclaim(keys: QueueKeys, *, lease_ms: int) -> Call[tuple[Claimed, ...] | Pau
         GWCLAIM,
         (keys.ring, keys.active, keys.meta),
         (keys.base, check_lease(lease_ms)),
-        partial(_decode_gwclaim, keys.queue),
+        partial(_decode_lane_batch, GWCLAIM, keys.queue),
         keys.queue,
     )
 
 
-def _decode_gwclaim(queue: str, reply: Reply) -> tuple[Claimed, ...] | Paused:
+def _decode_lane_batch(transition: Transition, queue: str, reply: Reply) -> tuple[Claimed, ...] | Paused:
     try:
         return decode_claims_or_paused(reply)
     except MalformedReplyError:
-        raise reply_error(GWCLAIM, queue, reply) from None
+        raise reply_error(transition, queue, reply) from None
 
 
 GBCLAIM = Transition(
@@ -196,16 +196,9 @@ def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Cl
         GBCLAIM,
         (keys.ring, keys.active, keys.meta),
         (keys.base, check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)),
-        partial(_decode_gbclaim, keys.queue),
+        partial(_decode_lane_batch, GBCLAIM, keys.queue),
         keys.queue,
     )
-
-
-def _decode_gbclaim(queue: str, reply: Reply) -> tuple[Claimed, ...] | Paused:
-    try:
-        return decode_claims_or_paused(reply)
-    except MalformedReplyError:
-        raise reply_error(GBCLAIM, queue, reply) from None
 
 
 TAKE = Transition(

@@ -8,7 +8,7 @@ from typing import Final
 
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
-from echomq.protocol.decoding import MalformedReplyError, decode_id_cursor, decode_int
+from echomq.protocol.decoding import MalformedReplyError, decode_id_cursor, decode_int, decode_update_reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import (
@@ -301,16 +301,4 @@ def update_data(
     args: tuple[Arg, ...] = (check_bytes("payload", payload),)
     if token is not None:
         args = (*args, check_token(token))
-    return Call(UPDATE_DATA, (keys.job(job_id),), args, partial(_decode_update_data, job_id), job_id)
-
-
-def _decode_update_data(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
-    match reply:
-        case int(1):
-            return Updated(job_id)
-        case int(-1):
-            return Gone(job_id)
-        case ErrorReply(code="EMQSTALE"):
-            return Stale(job_id)
-        case _:
-            raise reply_error(UPDATE_DATA, job_id, reply)
+    return Call(UPDATE_DATA, (keys.job(job_id),), args, partial(decode_update_reply, UPDATE_DATA, job_id), job_id)

@@ -6,7 +6,15 @@ from typing import Final
 
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Call, Reply, Transition, reply_error
-from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_id_cursor, decode_int, decode_lane
+from echomq.protocol.decoding import (
+    MalformedReplyError,
+    decode_bytes,
+    decode_count_reply,
+    decode_drain_reply,
+    decode_id_cursor,
+    decode_int,
+    decode_lane,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.limits import MAX_BATCH_SIZE
@@ -136,15 +144,7 @@ DEPTH = Transition(name="depth", keys=("lane",), args=(), idempotent=True)
 
 def depth(keys: QueueKeys, lane: str) -> Call[int]:
     """Count the jobs waiting in a lane. Read-only."""
-    return Call(DEPTH, (keys.lane(lane),), (), partial(_decode_depth, keys.queue), keys.queue)
-
-
-def _decode_depth(queue: str, reply: Reply) -> int:
-    match reply:
-        case int(count) if count >= 0:
-            return count
-        case _:
-            raise reply_error(DEPTH, queue, reply)
+    return Call(DEPTH, (keys.lane(lane),), (), partial(decode_count_reply, DEPTH, keys.queue), keys.queue)
 
 
 WAITING = Transition(name="waiting", keys=("base",), args=("after", "limit"), idempotent=True)
@@ -192,14 +192,18 @@ def gpause(keys: QueueKeys, lane: str) -> Call[LaneUpdated]:
     Takes time linear in the number of serviceable lanes. Safe to retry.
     """
     return Call(
-        GPAUSE, (keys.paused, keys.ring), (check_lane(lane),), partial(_decode_gpause, keys.queue, lane), keys.queue
+        GPAUSE,
+        (keys.paused, keys.ring),
+        (check_lane(lane),),
+        partial(_decode_lane_updated, GPAUSE, keys.queue, lane),
+        keys.queue,
     )
 
 
-def _decode_gpause(queue: str, lane: str, reply: Reply) -> LaneUpdated:
+def _decode_lane_updated(transition: Transition, queue: str, lane: str, reply: Reply) -> LaneUpdated:
     if reply == 1:
         return LaneUpdated(lane)
-    raise reply_error(GPAUSE, queue, reply)
+    raise reply_error(transition, queue, reply)
 
 
 GRESUME = Transition(
@@ -216,15 +220,9 @@ def gresume(keys: QueueKeys, lane: str) -> Call[LaneUpdated]:
         GRESUME,
         (keys.paused, keys.ring, keys.group_limit, keys.group_active, keys.wake),
         (keys.base, check_lane(lane)),
-        partial(_decode_gresume, keys.queue, lane),
+        partial(_decode_lane_updated, GRESUME, keys.queue, lane),
         keys.queue,
     )
-
-
-def _decode_gresume(queue: str, lane: str, reply: Reply) -> LaneUpdated:
-    if reply == 1:
-        return LaneUpdated(lane)
-    raise reply_error(GRESUME, queue, reply)
 
 
 GLIMIT = Transition(
@@ -244,15 +242,9 @@ def glimit(keys: QueueKeys, lane: str, limit: int | None) -> Call[LaneUpdated]:
         GLIMIT,
         (keys.group_limit, keys.group_active, keys.ring, keys.paused, keys.wake),
         (keys.base, check_lane(lane), check_concurrency_limit("lane", limit)),
-        partial(_decode_glimit, keys.queue, lane),
+        partial(_decode_lane_updated, GLIMIT, keys.queue, lane),
         keys.queue,
     )
-
-
-def _decode_glimit(queue: str, lane: str, reply: Reply) -> LaneUpdated:
-    if reply == 1:
-        return LaneUpdated(lane)
-    raise reply_error(GLIMIT, queue, reply)
 
 
 GWEIGHT = Transition(name="gweight", keys=("gweight",), args=("group", "weight"), idempotent=True)
@@ -264,15 +256,9 @@ def gweight(keys: QueueKeys, lane: str, weight: int | None) -> Call[LaneUpdated]
         GWEIGHT,
         (keys.group_weight,),
         (check_lane(lane), check_weight(weight)),
-        partial(_decode_gweight, keys.queue, lane),
+        partial(_decode_lane_updated, GWEIGHT, keys.queue, lane),
         keys.queue,
     )
-
-
-def _decode_gweight(queue: str, lane: str, reply: Reply) -> LaneUpdated:
-    if reply == 1:
-        return LaneUpdated(lane)
-    raise reply_error(GWEIGHT, queue, reply)
 
 
 GREASSIGN = Transition(
@@ -337,14 +323,6 @@ def gdrain(keys: QueueKeys, lane: str, *, limit: int = 1000) -> Call[Drained]:
         GDRAIN,
         (keys.base, keys.lane(lane), keys.ring),
         (check_lane(lane), check_limit(limit)),
-        partial(_decode_gdrain, keys.queue, limit),
+        partial(decode_drain_reply, GDRAIN, keys.queue, limit),
         keys.queue,
     )
-
-
-def _decode_gdrain(queue: str, limit: int, reply: Reply) -> Drained:
-    match reply:
-        case int(count) if count >= 0:
-            return Drained(count, count >= limit)
-        case _:
-            raise reply_error(GDRAIN, queue, reply)

@@ -8,7 +8,7 @@ from functools import partial
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
-from echomq.protocol.decoding import MalformedReplyError, decode_id_cursor, decode_job_ids
+from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_id_cursor, decode_job_ids
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.limits import MAX_BATCH_SIZE
@@ -104,15 +104,9 @@ def greap_group(keys: QueueKeys, lane: str, *, limit: int = 100, max_attempts: i
     args: tuple[Arg, ...] = (check_lane(lane), check_limit(limit))
     if max_attempts is not None:
         args = (*args, check_number("max_attempts", max_attempts, minimum=1))
-    return Call(GREAP_GROUP, (keys.active, keys.base), args, partial(_decode_greap_group, keys.queue), keys.queue)
-
-
-def _decode_greap_group(queue: str, reply: Reply) -> int:
-    match reply:
-        case int(count) if count >= 0:
-            return count
-        case _:
-            raise reply_error(GREAP_GROUP, queue, reply)
+    return Call(
+        GREAP_GROUP, (keys.active, keys.base), args, partial(decode_count_reply, GREAP_GROUP, keys.queue), keys.queue
+    )
 
 
 PURGE = Transition(

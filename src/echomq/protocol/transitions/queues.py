@@ -4,6 +4,7 @@ from functools import partial
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
+from echomq.protocol.decoding import decode_drain_reply
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import (
@@ -127,17 +128,9 @@ def drain(keys: QueueKeys, *, schedule: bool = False, limit: int = 1000) -> Call
         DRAIN,
         (*base_keys, keys.schedule) if schedule else base_keys,
         (check_limit(limit),),
-        partial(_decode_drain, keys.queue, limit),
+        partial(decode_drain_reply, DRAIN, keys.queue, limit),
         keys.queue,
     )
-
-
-def _decode_drain(queue: str, limit: int, reply: Reply) -> Drained:
-    match reply:
-        case int(count) if count >= 0:
-            return Drained(count, count >= limit)
-        case _:
-            raise reply_error(DRAIN, queue, reply)
 
 
 OBLITERATE = Transition(
