@@ -39,10 +39,6 @@ class TaskRequest(msgspec.Struct, frozen=True):
         """The headers that the job was enqueued with."""
         return self.envelope.headers or {}
 
-    def is_expired(self, server_ms: int) -> bool:
-        """Return whether the job has expired at the given server time."""
-        return self.envelope.expires_at is not None and server_ms >= self.envelope.expires_at
-
     def to_call_args(self, injected: Mapping[str, object]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return `(args, kwargs)` for the function, given the value of each injected parameter by name."""
         return self.codec.to_call_args(self.arguments, injected)

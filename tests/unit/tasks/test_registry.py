@@ -23,7 +23,7 @@ def test_decodes_arguments_and_options() -> None:
     assert [(param.name, param.dependency) for param in request.injected] == [("ctx", Context)]
     assert request.to_call_args({"ctx": None}) == ((), {"user_id": 42, "ctx": None})
     assert (request.timeout_ms, dict(request.headers)) == (30_000, {"trace": "1"})
-    assert [request.is_expired(now) for now in (4, 5, 6)] == [False, True, True]
+    assert request.envelope.expires_at == 5
 
 
 def test_job_timeout_overrides_task_timeout() -> None:
@@ -31,7 +31,7 @@ def test_job_timeout_overrides_task_timeout() -> None:
     app.task(timeout=30)(welcome)
 
     request = app.registry.decode(b'{"task":"welcome","args":{"user_id":42},"timeout_ms":7}')
-    assert (request.timeout_ms, request.headers, request.is_expired(2**60)) == (7, {}, False)
+    assert (request.timeout_ms, request.headers, request.envelope.expires_at) == (7, {}, None)
 
 
 def test_decodes_either_encoding() -> None:
