@@ -162,7 +162,7 @@ def _dead_child(case: Case) -> Seed:
 
 
 def _lanes(case: Case) -> Seed:
-    """Two lanes and the flat set, with work and with settings."""
+    """Two lanes and the flat set, with pending jobs and lane settings."""
     seed = case.seed().pending(J1, group=RED.encode()).pending(J2, group=RED.encode()).pending(J3, group=BLUE.encode())
     return seed.pending(J4).weight(RED, 2).limit(BLUE, 3)
 

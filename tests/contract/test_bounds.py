@@ -122,7 +122,7 @@ def test_single_job_cost_is_independent_of_queue_size(
         case.body.flush()
         case.body.load(populate(case.seed(), state, count).state())
         costs.append(commands(build(case.keys)))
-    assert costs[0] == costs[1], f"{name} needs {costs} commands among 10 and {MANY}"
+    assert costs[0] == costs[1], f"{name} needs {costs} commands at sizes 10 and {MANY}"
 
 
 @lua_only

@@ -254,7 +254,7 @@ def test_invalid_numeric_argument_is_rejected_before_writing(case: Case, sample:
         case.given(seed)
         before = case.body.dump()
         reply = case.body.reply(replace(call, args=args))
-        assert isinstance(reply, ErrorReply), f"{transition.name} took {name}={garbage!r}"
+        assert isinstance(reply, ErrorReply), f"{transition.name} accepted {name}={garbage!r}"
         assert case.body.dump() == before
 
 

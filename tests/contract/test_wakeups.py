@@ -124,7 +124,7 @@ def test_base_protocol_schedule_pushes_no_wakeup(case: Case) -> None:
 
 
 def test_one_token_per_entering_lane_plus_remainder(case: Case) -> None:
-    """Two lanes enter with three and one job, and two jobs join the flat set: six wake-ups in three tokens."""
+    """Six jobs (three and one in two new lanes, two in the flat set) produce three wake-up tokens."""
     jobs = [NewJob(make_job_id(number), b"", lane="a") for number in (1, 2, 3)]
     jobs += [NewJob(make_job_id(4), b"", lane="b"), NewJob(make_job_id(5), b""), NewJob(make_job_id(6), b"")]
     case.body.run(enqueue_many(case.keys, jobs))
@@ -171,7 +171,7 @@ def test_earliest_scheduled_job_wakes_one_worker(case: Case) -> None:
     )
     case.body.delete([case.keys.wake])
     case.body.run(enqueue_in(case.keys, J2, b"p", delay_ms=6 * HOUR))
-    assert case.wake_tokens() == (), "it is not the first"
+    assert case.wake_tokens() == (), "another job is due earlier"
     case.body.run(enqueue_at(case.keys, J3, b"p", at_ms=case.body.at_ms(4)))
     assert case.wake_tokens() == (1,)
     case.body.run(enqueue_at(case.keys, J4, b"p", at_ms=case.body.at_ms(3)))

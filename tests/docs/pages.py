@@ -20,11 +20,11 @@ __all__ = [
     "ROOT",
     "check_program",
     "environment",
+    "expected_output",
     "files_of",
-    "operate",
     "page",
     "programs_of",
-    "promised",
+    "run_echomq",
     "run_program",
     "running_worker",
     "serving",
@@ -52,7 +52,7 @@ def files_of(text: str) -> dict[str, str]:
     return {match[1]: program for program in _PROGRAM.findall(text) if (match := _FILE.match(program))}
 
 
-def promised(program: str) -> list[str]:
+def expected_output(program: str) -> list[str]:
     """Return the expected output of each `print` call, in order."""
     return re.findall(r"print\(.*\) +# (.*)$", program, re.MULTILINE)
 
@@ -63,7 +63,7 @@ def environment(home: Path) -> dict[str, str]:
     return {**environ, "ECHOMQ_HOME": str(home)}
 
 
-def operate(home: Path, *arguments: str) -> str:
+def run_echomq(home: Path, *arguments: str) -> str:
     """Run an `echomq` command and return its standard output."""
     result = subprocess.run(
         [sys.executable, "-W", "error", "-m", "echomq", *arguments],
@@ -132,6 +132,6 @@ def run_program(program: str, home: Path) -> list[str]:
 def check_program(program: str, home: Path) -> None:
     """Run a program and compare its output with the comments after its `print` calls."""
     printed = run_program(program, home)
-    assert len(printed) == len(promised(program)), printed
-    for line, pattern in zip(printed, promised(program), strict=True):
+    assert len(printed) == len(expected_output(program)), printed
+    for line, pattern in zip(printed, expected_output(program), strict=True):
         assert re.fullmatch(re.escape(pattern).replace("…", ".+"), line), (line, pattern)

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from echomq import Context
-from tests.docs.pages import environment, files_of, page, promised
+from tests.docs.pages import environment, expected_output, files_of, page
 
 
 def test_subprocess_example_runs_as_script(tmp_path: Path) -> None:
@@ -15,7 +15,7 @@ def test_subprocess_example_runs_as_script(tmp_path: Path) -> None:
     path.write_text(source, encoding="utf-8")
     env = environment(tmp_path / "home")
     output = subprocess.check_output([sys.executable, "-W", "error", path], env=env, text=True, timeout=120)
-    assert output.splitlines() == promised(source)
+    assert output.splitlines() == expected_output(source)
 
 
 def test_context_table_lists_every_public_member() -> None:

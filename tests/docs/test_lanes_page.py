@@ -24,7 +24,7 @@ def test_diagram_is_accessible_and_self_contained(path: str) -> None:
 
     assert svg.findtext(f"{SVG}title")
     assert svg.findtext(f"{SVG}desc")
-    assert not re.search(r"href|<script|<image|@import|url\((?!#)", text), "nothing is fetched from elsewhere"
+    assert not re.search(r"href|<script|<image|@import|url\((?!#)", text), "the SVG must be self-contained"
     # The text is dark, so dark themes need an opaque background.
     background = svg.find(f"{SVG}rect")
     assert background is not None

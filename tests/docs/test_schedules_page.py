@@ -4,11 +4,11 @@ import re
 from pathlib import Path
 
 from echomq import Cron, EchoMQ
-from tests.docs.pages import operate, page
+from tests.docs.pages import page, run_echomq
 
 
 def test_schedule_next_output(tmp_path: Path) -> None:
     [(command, output)] = re.findall(r"\$ echomq (schedule next .*)\n([^`]+)", page("docs/how-to/schedules.md"))
     with EchoMQ(home=tmp_path, environ={}) as app:
         app.schedules_sync("periodic").register("nightly", Cron("30 2 * * *", "Europe/Berlin"), b"")
-        assert operate(tmp_path, *command.split()).splitlines() == output.splitlines()
+        assert run_echomq(tmp_path, *command.split()).splitlines() == output.splitlines()

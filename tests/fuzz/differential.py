@@ -36,7 +36,7 @@ from tests.support.servers import free_port
 __all__ = ["ALLOCATION_FAILED", "Fuzzer", "main"]
 
 _ROOT = Path(__file__).parents[2]
-_CALLS = 12
+_CALLS_PER_CASE = 12
 # Errors for input that the Lua scripts accept.
 _MODULE_ONLY_ERRORS = ("must be a whole number", "longer than 64 KiB", "must start with", "same queue", "base must be")
 ALLOCATION_FAILED = "memory allocation failed"
@@ -48,7 +48,11 @@ def _comparable_reply(reply: Reply) -> object:
     return ("error", reply.code) if isinstance(reply, ErrorReply) else reply
 
 
-_USERS = {"whole": ["~emq:{q}:*"], "part": ["~emq:{q}:[a-z]*"], "other": ["~emq:{x}:*", "~{q}:*", "~x*"]}
+_USERS = {
+    "full_access": ["~emq:{q}:*"],
+    "partial_access": ["~emq:{q}:[a-z]*"],
+    "other_queue": ["~emq:{x}:*", "~{q}:*", "~x*"],
+}
 _ENCODINGS = {
     "hash-max-listpack-entries": (512, 512, 0, 3),
     "hash-max-listpack-value": (64, 64, 4),
@@ -107,7 +111,7 @@ class Fuzzer:
         )
         time.sleep(0.003)  # let 1 ms TTLs expire
         before = dump(self.connection)
-        for _ in range(_CALLS):
+        for _ in range(_CALLS_PER_CASE):
             call = random_call(rng, self.transitions, tokens(before[0]))
             self.history = [*commands, call.command]
             user = rng.choice([*_USERS]) if rng.random() < 0.05 else ""
@@ -123,8 +127,8 @@ class Fuzzer:
         lua_replies: list[Reply] = []
         if user:
             reply = self.users[user].execute(*call.command)
-            declares_all_keys = transition.name in ("enqueue", "extend") and user == "part"
-            if user != "whole" and not declares_all_keys and not isinstance(reply, ErrorReply):
+            declares_all_keys = transition.name in ("enqueue", "extend") and user == "partial_access"
+            if user != "full_access" and not declares_all_keys and not isinstance(reply, ErrorReply):
                 raise FuzzError(f"user {user} was not rejected: {reply!r:.300}")
         elif standalone:
             reply = self.connection.execute(*call.command)
@@ -188,12 +192,12 @@ def main(fuzzer_class: type[Fuzzer] = Fuzzer) -> int:
     try:
         with (
             fuzz_server(
-                *(directory / "m", "--port", port, "--loadmodule", module, "--enable-module-command", "yes"),
+                *(directory / "primary", "--port", port, "--loadmodule", module, "--enable-module-command", "yes"),
                 sanitized=sanitized,
                 fail_alloc_one_in=fail_alloc_one_in,
             ) as primary,
             fuzz_server(
-                directory / "r", "--port", "0", "--replicaof", f"127.0.0.1 {port}", sanitized=False
+                directory / "replica", "--port", "0", "--replicaof", f"127.0.0.1 {port}", sanitized=False
             ) as replica_server,
             RawConnection(primary[0]) as connection,
             RawConnection(replica_server[0]) as replica,
@@ -218,8 +222,8 @@ def main(fuzzer_class: type[Fuzzer] = Fuzzer) -> int:
                 except (ConnectionError, OSError) as error:
                     process.wait(20)
                     print(f"CRASH seed {options.seed} case {number}: {fuzz.history[-1]!r:.3000}\n   {error!r}")
-                    print((directory / "m" / "output").read_text(errors="replace")[:6000])
-                    log = (directory / "m" / "log").read_text(errors="replace")
+                    print((directory / "primary" / "output").read_text(errors="replace")[:6000])
+                    log = (directory / "primary" / "log").read_text(errors="replace")
                     print(log[max(log.find("BUG REPORT START") - 200, 0) :][:6000])
                     return 1
                 if options.case is not None:

@@ -43,7 +43,7 @@ USERS = {
     ],
     # Keys not starting with "g". The pattern does not match the base itself, which claims declare.
     "bare": ["~emq:{a}:[^g]*", "~{emq}:*"],
-    "most": ["~emq:{a}:[^g]*", "~emq:{a}:", "~{emq}:*"],
+    "most_keys": ["~emq:{a}:[^g]*", "~emq:{a}:", "~{emq}:*"],
 }
 HERE = Path(__file__).parent
 
@@ -152,7 +152,7 @@ def test_user_with_whole_queue_access_is_allowed(
     assert queue_state(body.dump(), MINE).keys() == after.keys()
 
 
-@pytest.mark.parametrize("user", ["part", pytest.param("most", marks=needs("prefix_acl"))])
+@pytest.mark.parametrize("user", ["part", pytest.param("most_keys", marks=needs("prefix_acl"))])
 @pytest.mark.parametrize("sample", NATIVE_SAMPLES, ids=str)
 def test_user_with_partial_access_gets_noperm(server: RealServer, body: ModuleBody, sample: Sample, user: str) -> None:
     call, _, before = load_both_queues(body, sample)

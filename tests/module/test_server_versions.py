@@ -42,9 +42,9 @@ def connection(server: RealServer) -> Iterator[RawConnection]:
 def test_partial_key_pattern_passes_without_prefix_check(server: RealServer, connection: RawConnection) -> None:
     assert "[^g]*" in PAGE
     patterns = [f"~{KEYS.base.decode()}[^g]*", f"~{KEYS.base.decode()}"]
-    assert connection.execute("ACL", "SETUSER", "most", "on", "nopass", "+@all", *patterns) == b"OK"
+    assert connection.execute("ACL", "SETUSER", "most_keys", "on", "nopass", "+@all", *patterns) == b"OK"
     with RawConnection(server.unix_path) as restricted:
-        assert restricted.execute("AUTH", "most", "x") == b"OK"
+        assert restricted.execute("AUTH", "most_keys", "x") == b"OK"
         assert isinstance(restricted.execute(*COMMAND), ErrorReply) == has_feature("prefix_acl")
 
 

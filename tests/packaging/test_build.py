@@ -13,7 +13,7 @@ from tests.support.servers import built_module
 
 ROOT = Path(__file__).parents[2]
 SO = "echomq/_native/emq.so"
-WHY_NOT = "echomq/_native/why_not.txt"
+BUILD_FAILURE_FILE = "echomq/_native/why_not.txt"
 PARTS = ("src", "module", "pyproject.toml", "hatch_build.py", "README.md", "LICENSE")
 
 
@@ -45,7 +45,7 @@ def wheel(tree: Path) -> tuple[str, list[str]]:
 def recorded_reason(tree: Path) -> str:
     [path] = (tree / "out").glob("*.whl")
     with zipfile.ZipFile(path) as archive:
-        return archive.read(WHY_NOT).decode()
+        return archive.read(BUILD_FAILURE_FILE).decode()
 
 
 def test_builds_pure_wheel_without_compiler(tree: Path) -> None:
@@ -106,4 +106,4 @@ def test_builds_platform_wheel_with_module(tree: Path) -> None:
     assert "-py3-none-" in name
     assert not name.endswith("-any.whl")
     assert SO in contents
-    assert WHY_NOT not in contents
+    assert BUILD_FAILURE_FILE not in contents

@@ -64,7 +64,7 @@ class _Editor:
         return empty if entry is None else entry.value
 
     def done(self) -> State:
-        """Return the changed state; empty collections are absent keys."""
+        """Return the changed state, omitting empty collections."""
         for key, pairs in self._hashes.items():
             self._put(key, "hash", pairs)
         for key, scores in self._zsets.items():

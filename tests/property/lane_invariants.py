@@ -18,9 +18,9 @@ def check_ring(view: QueueView) -> None:
     assert len(set(ring)) == len(ring), f"duplicate entry on the ring {ring}"
     for group in {*view.groups(), *ring}:
         if view.serviceable(group):
-            assert group in ring, f"the lane of {group!r} is serviceable and not on the ring {ring}"
+            assert group in ring, f"serviceable lane {group!r} is missing from the ring {ring}"
         else:
-            assert group not in ring, f"the lane of {group!r} cannot be served and is on the ring {ring}"
+            assert group not in ring, f"unserviceable lane {group!r} is on the ring {ring}"
 
 
 def check_counts(view: QueueView, unreliable_counts: AbstractSet[bytes]) -> None:
@@ -57,12 +57,14 @@ def check_wakes(view: QueueView) -> None:
     """Assert that the wake-up tokens, the watch and the rotation state are well formed."""
     tokens = view.tokens()
     assert len(tokens) <= MAX_WAKE_TOKENS, f"{len(tokens)} wake tokens"
-    assert all(_WAKE_TOKEN.fullmatch(token) and int(token) <= 1000 for token in tokens), f"the wake tokens are {tokens}"
+    assert all(_WAKE_TOKEN.fullmatch(token) and int(token) <= 1000 for token in tokens), (
+        f"invalid wake-up tokens {tokens}"
+    )
     watch = view.state.get(view.keys.watch)
     if watch is not None:
         assert isinstance(watch.value, bytes)
-        assert _WATCH.fullmatch(watch.value), f"the watch is {watch.value!r}"
-        assert watch.ttl is not None, "the watch never expires"
+        assert _WATCH.fullmatch(watch.value), f"invalid watch value {watch.value!r}"
+        assert watch.ttl is not None, "the watch key has no TTL"
     _check_rotation(view)
 
 

@@ -64,7 +64,7 @@ class LaneRules(Machine):
             self.check_served(before, jobs)
             assert len({claimed.lane for claimed in jobs}) <= 1, "one turn served two lanes"
             if jobs and is_predictable(before):
-                assert jobs[0].lane == before.ring()[0].decode(), "it was the turn of another lane"
+                assert jobs[0].lane == before.ring()[0].decode(), "a lane was served out of turn"
 
     @rule(size=sizes, lease=leases, wakeups=wake_tokens, watcher=watchers, park_ms=st.sampled_from([1_000, HOUR]))
     def take(self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int) -> None:

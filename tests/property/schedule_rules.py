@@ -174,7 +174,7 @@ class ScheduleRules(LaneRules):
         if isinstance(trigger, Every):
             period = trigger.period_ms // HOUR
             assert all((hour - due) % period == 0 for hour in [*ticks, verdict.next_at_ms]), "the phase is lost"
-            assert verdict.next_at_ms > self.now or len(ticks) == ids, "ticks were left though there were ids"
+            assert verdict.next_at_ms > self.now or len(ticks) == ids, "due ticks were not fired despite unused ids"
 
     def members_of(self, key: bytes) -> dict[bytes, int]:
         return QueueView(self.keys, self.state).members(key)

@@ -17,7 +17,7 @@ LINEAR_SEARCH_WINDOW = 50
 """Number of jobs that retry interleaving searches one by one."""
 
 FLAT = b""
-"""The name of the flat set among the lanes."""
+"""The placeholder lane name for the flat set."""
 
 
 @dataclass
@@ -74,11 +74,11 @@ def check_take(before: QueueView, after: QueueView, size: int, taken: Taken) -> 
     expected = predict(before, size)
     actual = [FLAT if one.lane is None else one.lane.encode() for one in taken.jobs]
     assert actual == expected.served, f"the lanes {actual} were served, expected {expected.served}"
-    assert list(after.ring()) == expected.ring, f"the ring is {after.ring()} and not {expected.ring}"
+    assert list(after.ring()) == expected.ring, f"the ring is {after.ring()}, expected {expected.ring}"
     assert after.fields(after.keys.rota) == expected.rotation, (
-        f"rota is {after.fields(after.keys.rota)} and not {expected.rotation}"
+        f"rota is {after.fields(after.keys.rota)}, expected {expected.rotation}"
     )
-    assert taken.more is expected.more, f"more is {taken.more} and not {expected.more}"
+    assert taken.more is expected.more, f"more is {taken.more}, expected {expected.more}"
     for lane in dict.fromkeys(actual):
         _check_interleaving(
             before, after, lane, [one.job_id for one in taken.jobs if (one.lane or "").encode() == lane]

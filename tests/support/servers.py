@@ -29,7 +29,7 @@ _TIMEOUT_S = 20.0
 
 
 class RealServer:
-    """One server process that can be stopped, killed, frozen and started again under the same address."""
+    """One server process that can be stopped, killed, frozen and restarted at the same address."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class RealServer:
 
     def start(self) -> None:
         """Start the process and wait until it replies to PING."""
-        assert self._process is None, "this server is running already"
+        assert self._process is None, "this server is already running"
         command = [*self._program, "--port", str(self.port), "--unixsocket", self.unix_path]
         command += ["--dir", str(self.directory), "--logfile", str(self._log), *self._arguments]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)

@@ -109,7 +109,7 @@ class Seed:
         return other
 
     def state(self) -> State:
-        """Return the state; empty collections are absent keys, as on a server."""
+        """Return the state, omitting empty collections as a server does."""
         found: State = {}
         found.update((key, self._entry("zset", key, dict(scores))) for key, scores in self.zsets.items() if scores)
         found.update((key, self._entry("hash", key, dict(pairs))) for key, pairs in self.hashes.items() if pairs)

@@ -93,7 +93,7 @@ def test_pause_must_be_checked_separately(case: Case) -> None:
     case.assert_no_change(is_paused(case.keys), False)
 
 
-def test_any_value_of_paused_counts(case: Case) -> None:
+def test_any_paused_value_pauses_queue(case: Case) -> None:
     case.given(case.seed().fields(case.keys.meta, paused=b""))
     case.assert_no_change(is_paused(case.keys), True)
 

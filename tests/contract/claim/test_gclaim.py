@@ -177,7 +177,7 @@ def test_reads_at_most_1000_rows(case: Case, make_call: ClaimFactory) -> None:
     assert_claims(case, make_call)
     state = case.body.dump()
     assert set(state[lane].value) <= {make_job_id(number) for number in (1000, 1001, 2000)}
-    assert state[case.keys.ring].value == (red,), "a lane with a job in it stays on the ring"
+    assert state[case.keys.ring].value == (red,), "a non-empty lane stays on the ring"
 
 
 @all_claims

@@ -27,7 +27,7 @@ def waiting(case: Case, group: str, pattern: str) -> Seed:
 
 
 def order(case: Case, sizes: list[int]) -> str:
-    """Return the numbers of the jobs in the order in which takes of these sizes serve them."""
+    """Run one take per size and return the job numbers in claim order."""
     numbers = {bytes(make_job_id(number)): number for number in range(1, 60)}
     return " ".join(str(numbers[job]) for size in sizes for job in take_jobs(case, size))
 
@@ -64,7 +64,7 @@ def test_fresh_job_follows_each_retry(case: Case, group: str, pattern: str, serv
 def test_linear_search_finds_first_fresh_job_within_50(case: Case, group: str) -> None:
     mixed = "rr" + "r" * 47 + "f" + "rrr" + "f"
     case.given(waiting(case, group, mixed))
-    assert order(case, [1, 1, 1, 1]) == "1 50 2 54", "the older one first, though the newest is fresh as well"
+    assert order(case, [1, 1, 1, 1]) == "1 50 2 54", "first attempts are served oldest first"
     at_window_edge = "rr" + "r" * 49 + "f" + "r"
     case.given(waiting(case, group, at_window_edge))
     assert order(case, [2]) == "1 52"

@@ -29,7 +29,7 @@ def fill_lane(seed: Seed, group: str, first: int, count: int, attempts: int = 0)
 
 
 def lanes_served(case: Case, size: int) -> str:
-    """Return the first letters of the lanes, in the order in which they were served; `-` is the flat set."""
+    """Return the initial of each job's lane, in claim order; `-` is the flat set."""
     names = [(claimed.lane or "-") for claimed in run_take(case, size).jobs]
     return "".join({RED: "r", BLUE: "b"}.get(name, name[0]) for name in names)
 
@@ -111,7 +111,7 @@ def test_flat_set_gets_one_turn_per_round(case: Case) -> None:
     order = "".join(lanes_served(case, 1) for _ in range(9))
     assert order == "rb-" * 3
     assert "".join(lanes_served(case, 4) for _ in range(3)) == "rb-" * 4
-    assert case.body.dump()[case.keys.rota].value == {b"flat": b"2"}, "all entries are ahead of it after its turn"
+    assert case.body.dump()[case.keys.rota].value == {b"flat": b"2"}, "the flat set moves to the back after its turn"
 
 
 def test_flat_set_gets_all_turns_without_lanes(case: Case) -> None:
@@ -354,7 +354,7 @@ def test_reads_at_most_size_plus_100_rows(case: Case) -> None:
         assert (verdict.jobs, verdict.more) == ((), True)
         state = case.body.dump()
         assert state[case.keys.ring].value == (red,)
-        assert len(state[case.keys.lane(RED)].value) == left + 1, "101 rows are read in a call"
+        assert len(state[case.keys.lane(RED)].value) == left + 1, "one call reads 101 rows"
     assert take_jobs(case, 1) == [make_job_id(9000)]
     case.assert_state(case.seed().active(make_job_id(9000), 1, expires=1, group=red).in_flight(RED, 1))
 

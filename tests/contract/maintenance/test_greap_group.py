@@ -8,7 +8,7 @@ from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED
 
 red, blue = RED.encode(), BLUE.encode()
-LAPSED = b"lease lapsed on attempt 3, and no attempt is left"
+LEASE_EXPIRED = b"lease lapsed on attempt 3, and no attempt is left"
 
 
 def test_recovers_only_named_lane(case: Case) -> None:
@@ -34,14 +34,21 @@ def test_wakes_for_each_recovered_job(case: Case) -> None:
 def test_dead_letters_exhausted_job(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-2, group=red).active(J2, 1, expires=-1, group=red).in_flight(RED, 2)
     case.given(seed)
-    after = seed.copy().dead(J1, last_error=LAPSED, died_at=0).pending(J2).in_flight(RED, None).failed(1).wake_tokens(1)
+    after = (
+        seed.copy()
+        .dead(J1, last_error=LEASE_EXPIRED, died_at=0)
+        .pending(J2)
+        .in_flight(RED, None)
+        .failed(1)
+        .wake_tokens(1)
+    )
     case.assert_step(greap_group(case.keys, RED, max_attempts=3), 2, after)
 
 
 def test_uses_max_attempts_of_job(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-2, group=red, max_attempts=3).in_flight(RED, 1)
     case.given(seed)
-    after = seed.copy().dead(J1, last_error=LAPSED, died_at=0).in_flight(RED, None).failed(1)
+    after = seed.copy().dead(J1, last_error=LEASE_EXPIRED, died_at=0).in_flight(RED, None).failed(1)
     case.assert_step(greap_group(case.keys, RED), 1, after)
 
 

@@ -133,7 +133,7 @@ def notifications(case: Case, call: Call[object]) -> list[tuple[bytes, Finished 
 
 
 DONE, DEAD, GONE = Finished(J1, b"\x00\nr", 2, 0), Failed(J1, "boom", 2), Gone(J1)
-LAPSED = Failed(J1, "lease lapsed on attempt 2, and no attempt is left", 2)
+LEASE_EXPIRED = Failed(J1, "lease lapsed on attempt 2, and no attempt is left", 2)
 TERMINAL_CALLS: dict[str, tuple[Callable[[Case], Call[object]], object]] = {
     "complete": (lambda c: complete(c.keys, J1, TWO, result=b"\x00\nr"), DONE),
     "complete and keep": (lambda c: complete(c.keys, J1, TWO, result=b"\x00\nr", result_ttl_ms=HOUR), DONE),
@@ -145,8 +145,8 @@ TERMINAL_CALLS: dict[str, tuple[Callable[[Case], Call[object]], object]] = {
     "remove": (lambda c: remove(c.keys, J1), GONE),
 }
 REAP_CALLS: dict[str, tuple[Callable[[Case], Call[object]], object]] = {
-    "reap": (lambda c: reap(c.keys, max_attempts=2), LAPSED),
-    "greap_group": (lambda c: greap_group(c.keys, RED, max_attempts=2), LAPSED),
+    "reap": (lambda c: reap(c.keys, max_attempts=2), LEASE_EXPIRED),
+    "greap_group": (lambda c: greap_group(c.keys, RED, max_attempts=2), LEASE_EXPIRED),
 }
 all_terminal_calls = pytest.mark.parametrize("name", [*TERMINAL_CALLS, *REAP_CALLS])
 
@@ -201,14 +201,14 @@ def test_removing_waiting_job_notifies(case: Case, state: str, operation: Callab
     assert notifications(case, operation(case.keys, J1)) == [(b"done:me", Gone(J1))]
 
 
-@pytest.mark.parametrize("name", ["retry again", "release", "stale", "recovered", "asked"])
+@pytest.mark.parametrize("name", ["retry again", "release", "stale", "recovered", "cancel requested"])
 def test_non_terminal_transitions_do_not_notify(case: Case, name: str) -> None:
     calls: dict[str, Call[object]] = {
         "retry again": retry(case.keys, J1, TWO, delay_ms=0, max_attempts=3, error="boom"),
         "release": release(case.keys, J1, TWO),
         "stale": complete(case.keys, J1, ONE),
         "recovered": reap(case.keys, max_attempts=3),
-        "asked": cancel(case.keys, J1),
+        "cancel requested": cancel(case.keys, J1),
     }
     case.given(case.seed().active(J1, 2, expires=-1 if name == "recovered" else 1, watchers=b"me"))
     assert [item for item in notifications(case, calls[name]) if item[0] != b"cancels"] == []
@@ -233,7 +233,7 @@ def test_reap_notifies_for_each_dead_job(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=-2, watchers=b"a").active(J2, 1, expires=-1, watchers=b"a")
     case.given(seed.active(J3, 2, expires=-1, watchers=b"b", group=red).in_flight(RED, 1))
     messages = notifications(case, reap(case.keys, max_attempts=2))
-    assert messages == [(b"done:a", LAPSED), (b"done:b", replace(LAPSED, job_id=J3))]
+    assert messages == [(b"done:a", LEASE_EXPIRED), (b"done:b", replace(LEASE_EXPIRED, job_id=J3))]
 
 
 @pytest.mark.parametrize("operation", ["bury", "reap", "cancel"])
@@ -251,7 +251,7 @@ def test_failed_parent_notifies_its_listeners(case: Case, operation: str) -> Non
             seed.pending(J1, parent=PARENT, watchers=b"c")
             call = cancel(case.keys, J1)
     case.given(seed)
-    outcome = {"bury": DEAD, "reap": LAPSED, "cancel": GONE}[operation]
+    outcome = {"bury": DEAD, "reap": LEASE_EXPIRED, "cancel": GONE}[operation]
     assert notifications(case, call) == [(b"done:p", Failed(PARENT, "", 0)), (b"done:c", outcome)]
     assert b"watchers" not in dict(case.body.dump()[row].value)  # type: ignore[arg-type]  # a hash
 

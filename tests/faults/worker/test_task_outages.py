@@ -80,16 +80,16 @@ async def run_traffic(url: str) -> AsyncIterator[Traffic]:
             ran.add(ctx.job_id)
 
         workers = [Worker(app, options=fast_options(lease=2, concurrency=20)) for _ in range(2)]
-        load = Traffic(record, ran, workers)
+        traffic = Traffic(record, ran, workers)
         async with running_worker(workers[0]), running_worker(workers[1]):
-            producing = [asyncio.create_task(producer.produce(stop)) for producer in load.producers]
+            producing = [asyncio.create_task(producer.produce(stop)) for producer in traffic.producers]
             try:
-                yield load
+                yield traffic
             finally:
                 stop.set()
                 await asyncio.gather(*producing)
             await wait_for_counts(app.jobs("q"), pending=0, active=0, schedule=0, dead=0)
-    assert load.acknowledged <= ran
+    assert traffic.acknowledged <= ran
 
 
 @pytest.mark.sample(2)
@@ -99,12 +99,12 @@ async def test_acknowledged_jobs_survive_server_restart(
     failure: str, appendfsync: str, caplog: pytest.LogCaptureFixture, repetition: int
 ) -> None:
     with valkey_server("--appendfsync", appendfsync, persistent=True) as server, caplog.at_level(logging.CRITICAL):
-        async with run_traffic(server.url) as load:
+        async with run_traffic(server.url) as traffic:
             for _ in range(2):
-                await load.wait_for_progress()
+                await traffic.wait_for_progress()
                 await asyncio.to_thread(server.stop if failure == "restart" else server.kill)
                 await asyncio.to_thread(server.start)
-            await load.wait_for_progress()
+            await traffic.wait_for_progress()
 
 
 @pytest.mark.sample(1)
@@ -120,20 +120,20 @@ async def test_workers_follow_failover_without_losing_jobs(
     ):
         await eventually(lambda: reply_contains(new, "INFO", "replication", text=b"master_link_status:up"))
         socket_path.symlink_to(old.unix_path)
-        async with run_traffic(f"unix://{socket_path}") as load:
-            await load.wait_for_progress()
+        async with run_traffic(f"unix://{socket_path}") as traffic:
+            await traffic.wait_for_progress()
             assert old.execute("FAILOVER") == b"+OK\r\n"
             await eventually(lambda: reply_contains(new, "ROLE", text=b"master"))
-            errors = [worker.stats.errors for worker in load.workers]
+            errors = [worker.stats.errors for worker in traffic.workers]
 
             async def all_workers_saw_errors() -> bool:
-                return all(worker.stats.errors > before for worker, before in zip(load.workers, errors, strict=True))
+                return all(worker.stats.errors > before for worker, before in zip(traffic.workers, errors, strict=True))
 
             await eventually(all_workers_saw_errors)
             assert await reply_contains(old, "INFO", "errorstats", text=b"errorstat_READONLY")
             socket_path.unlink()
             socket_path.symlink_to(new.unix_path)
-            await load.wait_for_progress()
+            await traffic.wait_for_progress()
 
 
 async def reply_contains(server: RealServer, *command: str, text: bytes) -> bool:

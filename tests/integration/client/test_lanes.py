@@ -62,7 +62,7 @@ def test_every_enqueue_method_accepts_a_lane(app: EchoMQ) -> None:
 
     assert mail.promote().count == 1
     assert (lanes.depth("acme"), lanes.depth("zoo")) == (1, 1)
-    assert mail.counts()["pending"] == 0, "none of them is in the flat set"
+    assert mail.counts()["pending"] == 0, "jobs in lanes are not counted"
 
 
 def test_enqueue_many_spans_lanes_and_reports_duplicates(app: EchoMQ) -> None:
@@ -250,7 +250,7 @@ def test_lists_empty_and_unregistered_lanes_once(app: EchoMQ) -> None:
 
     for limit in (1000, 70):
         found = [info.lane for info in lanes.list_all(limit=limit)]
-        assert found[0] == "t0007", "those with jobs come first"
+        assert found[0] == "t0007", "non-empty lanes are listed first"
         assert len(found) == len(set(found)) == 1201
         assert {f"t{n:04}" for n in range(1200)} < set(found)
 

@@ -102,7 +102,7 @@ with EchoMQ(sys.argv[1]) as app:
     for _ in range(int(sys.argv[2])):
         pid = os.fork()
         if pid == 0:
-            signal.alarm(20)  # a child that hangs is killed and seen by its status
+            signal.alarm(20)  # Kill a hung child so that the parent sees a failure.
             jobs.mint()
             os._exit(0)
         assert os.waitpid(pid, 0)[1] == 0, "a forked child hung or failed"

@@ -105,7 +105,7 @@ async def test_remaining_messages_can_be_enqueued_after_disconnect(
             numbers = [
                 app.registry.decode(row.payload).to_call_args({})[1] for row in rows if isinstance(row, StoredJob)
             ]
-            assert numbers == [{"number": number} for number in range(0, total, total // 50)], "each under its own id"
+            assert numbers == [{"number": number} for number in range(0, total, total // 50)], "ids must match payloads"
             counts = await app.jobs(queue).counts()
             assert counts["pending"] + counts["schedule"] + (await app.lanes(queue).depth("a")) == total
 

@@ -183,13 +183,13 @@ class TestReplies:
     @given(st.binary(max_size=200), st.integers(1, 7))
     def test_random_bytes_parse_or_fail_cleanly(self, data: bytes, step: int) -> None:
         protocol = with_in_flight(*"abcdefgh")
-        answered: list[str | None] = []
+        replied: list[str | None] = []
         for index in range(0, len(data), step):
-            answered += [entry for entry, _ in protocol.receive(data[index : index + step]) if entry is not None]
+            replied += [entry for entry, _ in protocol.receive(data[index : index + step]) if entry is not None]
             if protocol.error is not None:
                 assert isinstance(protocol.error, ProtocolError)
                 break
-        assert [*answered, *protocol.abort(DisconnectedError("x")).sent] == list("abcdefgh"), (
+        assert [*replied, *protocol.abort(DisconnectedError("x")).sent] == list("abcdefgh"), (
             "every command is accounted for exactly once"
         )
 

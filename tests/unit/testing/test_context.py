@@ -78,7 +78,7 @@ def test_validates_reports_like_a_worker() -> None:
         (lambda ctx: ctx.fail("no"), Fail),
     ],
 )
-def test_decisions_are_raised(decide: "object", expected: type[BaseException]) -> None:
+def test_control_flow_methods_raise(decide: "object", expected: type[BaseException]) -> None:
     assert callable(decide)
     with pytest.raises(expected):
         decide(FakeJob().context)

@@ -206,7 +206,7 @@ class AsyncConnection(asyncio.Protocol):
         self._flush_soon()
 
     def submit_all(self, batch: list[PendingBatchItem]) -> None:
-        """Queue the calls of a batch, all or none."""
+        """Queue all calls of a batch, or none of them on error."""
         encode = self._dispatcher.encode
         commands = [encode(pending.call) for pending in batch]
         loads = [load for pending in batch if (load := self._prepare(pending.call.transition)) is not None]

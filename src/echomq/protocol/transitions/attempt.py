@@ -161,17 +161,17 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
             return Gone(job_id)
         case b"broken":
             return Corrupt(job_id)
-        case [unspent, checkpoint, cancel, unknown, lapsed, unbegun]:
+        case [uncounted, checkpoint, cancel, unknown, lease_expired, not_started]:
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
                 job_id,
-                decode_int(unspent),
+                decode_int(uncounted),
                 checkpoint_data,
                 reason,
                 decode_int(unknown),
-                decode_int(lapsed),
-                decode_int(unbegun),
+                decode_int(lease_expired),
+                decode_int(not_started),
             )
         case _:
             raise MalformedReplyError

@@ -34,6 +34,7 @@ class Expression:
 
     @property
     def is_fixed(self) -> bool:
+        """Whether the expression names specific times of day, with no wildcard minute or hour."""
         return self.minute.source[0] != "*" and self.hour.source[0] != "*"
 
     def matches(self, wall: datetime) -> bool:

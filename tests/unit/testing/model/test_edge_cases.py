@@ -239,7 +239,7 @@ def test_claim_many_respects_pause(client: RawModelClient) -> None:
     assert client.space.dump() == before
 
 
-@pytest.mark.parametrize("lock", ["string", "field with a TTL", "field without one, leased"])
+@pytest.mark.parametrize("lock", ["string", "field with a TTL", "field without a TTL, leased"])
 def test_locked_job_is_not_removed(client: RawModelClient, lock: str) -> None:
     client.enqueue(client.job(1))
     row = client.space.hash(client.keys.job(client.job(1)))
@@ -249,7 +249,7 @@ def test_locked_job_is_not_removed(client: RawModelClient, lock: str) -> None:
         row.set(b"lock", b"1")
     if lock == "field with a TTL":
         row.expire_field_in(b"lock", 50)
-    if lock == "field without one, leased":
+    if lock == "field without a TTL, leased":
         client.claim()
     assert str(remove(client, client.job(1))).startswith("EMQLOCK")
     client.space.delete(client.keys.job_lock(client.job(1)))

@@ -279,9 +279,9 @@ def has_deadlines(space: Keyspace, names: KeyNames) -> bool:
 
 def _next_deadline(space: Keyspace, names: KeyNames) -> float:
     """Return the next due time or lease expiry in Unix ms, or infinity."""
-    firsts = [space.zset(names.key(name)).pairs()[:1] for name in (b"schedule", b"active")]
+    heads = [space.zset(names.key(name)).pairs()[:1] for name in (b"schedule", b"active")]
     runs = [run for run in _next_runs(space, names) if run >= space.now_ms - OVERDUE_SCHEDULE_MS]
-    return min([score for first in firsts for _, score in first] + runs, default=inf)
+    return min([score for head in heads for _, score in head] + runs, default=inf)
 
 
 def _next_runs(space: Keyspace, names: KeyNames) -> list[float]:

@@ -132,13 +132,13 @@ class Job:
         """The number of attempts that count toward `max_attempts`."""
         return self.row.require_int(b"attempts") - self.row.require_int(b"unspent")
 
-    def is_exhausted(self, default_max: int | None, *, after: int = 0) -> bool:
+    def is_exhausted(self, default_limit: int | None, *, after: int = 0) -> bool:
         """Return whether the job has no attempts left, or would have none `after` that many more.
 
-        The job's own limit overrides `default_max`. With neither, attempts are unlimited. Raises `NotAnIntegerError`.
+        The job's own limit overrides `default_limit`. With neither, attempts are unlimited. Raises `NotAnIntegerError`.
         """
         counted = self.counted_attempts + after
-        max_attempts = self.row.require_int(b"max_attempts") if b"max_attempts" in self.row else default_max
+        max_attempts = self.row.require_int(b"max_attempts") if b"max_attempts" in self.row else default_limit
         return max_attempts is not None and counted >= max_attempts
 
     @property

@@ -293,16 +293,16 @@ class _Rotator:
 
     def give_turn(self, name: LaneName, capacity: int, budget: ReadBudget, *, in_front: bool) -> int:
         """Serve one turn, requeue the lane if it has more to serve, and return the number of jobs served."""
-        again = name in self.visited
-        if again and in_front:
+        was_visited = name in self.visited
+        if was_visited and in_front:
             return 0  # Drop a duplicate ring entry.
-        share = self._resumed_share(name, again=again)
+        share = self._resumed_share(name, was_visited=was_visited)
         cursor = self.cursor_for(name)
-        if name is not None and not again:
+        if name is not None and not was_visited:
             self.visited.append(name)
         if name is not None and cursor.is_corrupt:
             self.corrupt.add(name)
-            if again:
+            if was_visited:
                 self.deferred.append(name)
             else:
                 self.tail.append(name)
@@ -317,15 +317,15 @@ class _Rotator:
             self.tail.append(name)
         return served
 
-    def _resumed_share(self, name: LaneName, *, again: bool) -> int | None:
+    def _resumed_share(self, name: LaneName, *, was_visited: bool) -> int | None:
         """Return the remainder of the previous call's partial turn, if its lane is this one and is still first."""
         turn = self.rotation.partial_turn
-        resumes = turn is not None and name == turn.group and self.consumed == 1 and not again
+        resumes = turn is not None and name == turn.group and self.consumed == 1 and not was_visited
         return turn.left if turn is not None and resumes else None
 
     def _keep_in_front(self, name: LaneName, served: int, share: int, *, in_front: bool) -> None:
         """Keep a lane at the front because the capacity or the read budget ran out during its turn."""
-        resumes = served > 0 or self._resumed_share(name, again=not in_front) is not None
+        resumes = served > 0 or self._resumed_share(name, was_visited=not in_front) is not None
         if not in_front:
             self.tail.appendleft(name)
         elif name is None:

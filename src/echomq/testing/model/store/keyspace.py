@@ -24,7 +24,7 @@ __all__ = ["START_MS", "CorruptDataError", "KeyTypeError", "Keyspace"]
 START_MS: Final = 1_767_225_600_000
 """The default clock of a new keyspace: 2026-01-01T00:00:00Z, in Unix ms."""
 
-PUBLISHED_MAX: Final = 10_000
+MAX_PUBLISHED_MESSAGES: Final = 10_000
 """Number of published messages to retain."""
 
 
@@ -38,7 +38,7 @@ class Keyspace(Store):
 
     def __init__(self, *, now_ms: int = START_MS) -> None:
         super().__init__(now_ms=now_ms)
-        self.published: deque[tuple[bytes, bytes]] = deque(maxlen=PUBLISHED_MAX)
+        self.published: deque[tuple[bytes, bytes]] = deque(maxlen=MAX_PUBLISHED_MESSAGES)
 
     def advance(self, ms: int) -> None:
         """Move the clock forward."""
@@ -124,7 +124,7 @@ def _data_of(dumped: KeyDump) -> Data:
         case KeyType.ZSET:
             table = ScoreTable()
             for member, score in _pairs(value):
-                assert not isinstance(score, bytes), "a sorted set holds scores"
+                assert not isinstance(score, bytes), "sorted set scores must be numbers"
                 table.put(member, score)
             return table
         case KeyType.HASH:
@@ -136,5 +136,5 @@ def _data_of(dumped: KeyDump) -> Data:
 
 def _pairs(value: Value) -> Iterator[tuple[bytes, bytes | float]]:
     for pair in value:
-        assert isinstance(pair, tuple), "a sorted set and a hash hold pairs"
+        assert isinstance(pair, tuple), "sorted set and hash entries must be pairs"
         yield pair

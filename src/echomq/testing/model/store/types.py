@@ -230,7 +230,7 @@ class ZSet(KeyView):
         return removed
 
     def score(self, member: bytes) -> float | None:
-        """Return a member's score, None when it is not in the set (ZSCORE)."""
+        """Return a member's score, or None if it is missing (ZSCORE)."""
         table = self._table()
         return None if table is None else table.scores.get(member)
 
@@ -247,7 +247,7 @@ class ZSet(KeyView):
         return () if table is None else tuple((member, score) for score, member in table.order)
 
     def first_members(self, limit: int) -> tuple[bytes, ...]:
-        """Return the first members in set order, at most `limit`."""
+        """Return the first `limit` members in set order."""
         table = self._table()
         return () if table is None else tuple(member for _, member in table.order[: max(limit, 0)])
 

@@ -80,7 +80,7 @@ def _describe_lane(script: ScriptRun, group: bytes) -> Reply:
 
 
 def depth(space: Keyspace, call: CallArgs) -> Reply:
-    """Return how many jobs wait in a lane."""
+    """Count the jobs waiting in a lane."""
     return len(space.zset(call.keys["lane"]))
 
 

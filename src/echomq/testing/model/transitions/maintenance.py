@@ -68,7 +68,7 @@ def _reap_expired(
 ) -> tuple[int, list[Reply], list[Reply], list[Reply]]:
     """Reap one lane or all, and return the count and the recovered, dead and ghost ids."""
     script, active = ScriptRun(space, call.names), space.zset(call.keys["active"])
-    default_max = call.integer("max_attempts") if call.args["max_attempts"] else None
+    default_limit = call.integer("max_attempts") if call.args["max_attempts"] else None
     job_ids = active.up_to(space.now_ms, call.limit("limit", default=DEFAULT_BATCH_SIZE))
     candidates = [(job_id, inspect_job(script, job_id)) for job_id in job_ids]
     if group is not None:
@@ -78,7 +78,7 @@ def _reap_expired(
     expired, found = [job_id for job_id, _ in candidates], [entry for _, entry in candidates]
     track_starts = call.args.get("begins") == b"1"
     outcomes = {
-        entry.id: _reap_outcome(entry, default_max, track_starts=track_starts)
+        entry.id: _reap_outcome(entry, default_limit, track_starts=track_starts)
         for entry in found
         if isinstance(entry, Job)
     }
@@ -114,16 +114,18 @@ class _Requeue:
     value: bytes = b""
 
 
-def _reap_outcome(job: Job, default_max: int | None, *, track_starts: bool) -> DeadLetter | CorruptDataError | _Requeue:
+def _reap_outcome(
+    job: Job, default_limit: int | None, *, track_starts: bool
+) -> DeadLetter | CorruptDataError | _Requeue:
     """Decide, without writing, whether to requeue the job or to dead-letter it as exhausted or corrupt."""
     corruption = lane_error(job)
     try:
-        if job.is_exhausted(default_max):
+        if job.is_exhausted(default_limit):
             if not job.is_expiry_free:
                 return corruption or DeadLetter.of(job)
             return corruption or _Requeue(b"unspent", b"%d" % (job.row.require_int(b"unspent") + 1))
         # Mark a job with one attempt left, so that this attempt counts only once a worker starts it.
-        is_marked = track_starts and job.is_exhausted(default_max, after=1)
+        is_marked = track_starts and job.is_exhausted(default_limit, after=1)
         return corruption or (_Requeue(b"lapsed", job.token) if is_marked else _Requeue())
     except CorruptDataError as error:
         return error
