@@ -71,7 +71,7 @@ def _run(asan: str, flags: list[str]) -> tuple[int, str]:
     """Return the server's exit code and output, plus the end of its log on failure."""
     settings = ("--port", "0", "--loadmodule", str(_ROOT / "module" / "emq-guided.so"), "--crash-log-enabled", "no")
     with tempfile.TemporaryDirectory(prefix="emq-") as directory:
-        server_dir = Path(directory, "m")
+        server_dir = Path(directory, "server")
         with (
             fuzz_server(server_dir, *settings, sanitized=True, asan=asan) as (path, process),
             RawConnection(path) as connection,
