@@ -2,6 +2,7 @@
 
 import logging
 import os
+from datetime import datetime
 from enum import Enum
 from typing import Any, Final
 
@@ -10,7 +11,6 @@ from pythonjsonlogger.defaults import unknown_default
 from pythonjsonlogger.msgspec import MsgspecFormatter
 
 from echomq.errors import InvalidOptionError
-from echomq.protocol.ids import JobId
 from echomq.worker.execution.process_main import SETUP_HOOK_VARIABLE
 from echomq.worker.log import COMPLETED_LOG, JOB_FIELDS, JobLogFilter
 
@@ -31,6 +31,7 @@ LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 
 _SETTINGS_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_LOG"
 _MAX_EXTRA_LENGTH: Final = 10_000
+_MAX_EXTRA_DEPTH: Final = 5
 _UNTRUNCATED_FIELDS: Final = ("message", "exc_info", "stack_info")
 
 
@@ -112,12 +113,12 @@ class JsonLogFormatter(MsgspecFormatter):
         super().__init__("%(levelname)s %(name)s %(message)s %(process)d", timestamp=True)
 
     def process_log_record(self, log_data: dict[str, Any]) -> dict[str, Any]:
-        """Drop empty job fields and truncate long strings passed in `extra`."""
+        """Drop empty job fields and convert the values passed in `extra`."""
         for name, value in list(log_data.items()):
             if name in JOB_FIELDS and value == "":
                 del log_data[name]
-            elif isinstance(value, str | JobId) and name not in _UNTRUNCATED_FIELDS:
-                log_data[name] = str(value)[:_MAX_EXTRA_LENGTH]  # A JobId is bytes and would be base64-encoded.
+            elif name not in _UNTRUNCATED_FIELDS:
+                log_data[name] = _to_json_value(value)
         return log_data
 
     def jsonify_log_record(self, log_data: dict[str, Any]) -> str:
@@ -132,3 +133,18 @@ class JsonLogFormatter(MsgspecFormatter):
                     for name, value in log_data.items()
                 }
             )
+
+
+def _to_json_value(value: object, depth: int = 0) -> object:
+    """Keep JSON data structured and turn other objects into truncated strings.
+
+    The encoder would otherwise write every field of a dataclass, including secrets that its `repr` hides.
+    """
+    if value is None or isinstance(value, int | float | datetime):
+        return value
+    if depth < _MAX_EXTRA_DEPTH:
+        if type(value) is dict:
+            return {unknown_default(key): _to_json_value(item, depth + 1) for key, item in value.items()}
+        if type(value) is list or type(value) is tuple:
+            return [_to_json_value(item, depth + 1) for item in value]
+    return unknown_default(value)[:_MAX_EXTRA_LENGTH]

@@ -3,6 +3,7 @@
 import json
 import logging
 
+from echomq import ConnectionOptions
 from echomq.protocol.ids import JobId
 from echomq.worker.log import JobLogFilter
 from echomq.worker.runtime.exit import ExitReport, format_exit_report
@@ -38,6 +39,14 @@ def test_text_appends_job_fields_except_to_job_events() -> None:
 def test_json_keeps_structured_extras() -> None:
     data = json.loads(format_record(JsonLogFormatter(), "hello", user={"ids": [1]}, ratio=float("nan"), job_id=JOB_ID))
     assert (data["user"], data["ratio"], data["job_id"]) == ({"ids": [1]}, None, str(JOB_ID))
+
+
+def test_json_omits_fields_hidden_from_repr() -> None:
+    options = ConnectionOptions(url="valkey://:hunter2@host")
+    line = format_record(JsonLogFormatter(), "hello", options=options, nested={"all": [options]})
+
+    assert "hunter2" not in line
+    assert json.loads(line)["nested"] == {"all": [str(options)]}
 
 
 def test_json_survives_unserializable_values() -> None:
