@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 from difflib import get_close_matches
-from typing import Final
+from typing import Final, NoReturn
 
-__all__ = ["closest_name", "did_you_mean", "pluralize"]
+__all__ = ["AttributeHint", "closest_name", "did_you_mean", "pluralize"]
 
 # What other task queues call our options.
 _SYNONYMS: Final = {
@@ -18,7 +18,7 @@ _SYNONYMS: Final = {
     "job_id": ("id", "job", "task_id"),
     "lane": ("group", "tenant"),
     "max_attempts": ("retries", "max_retries", "retry", "attempts", "tries"),
-    "never_retry": ("throws",),
+    "never_retry": ("throws", "dont_autoretry_for"),
     "queue": ("queue_name",),
     "result_ttl": ("keep_result", "result_expires"),
     "retry_on": ("autoretry_for",),
@@ -44,3 +44,19 @@ def did_you_mean(name: str, valid_names: Iterable[str]) -> str:
     """Return a suggestion such as "Did you mean `delay`?", or an empty string if nothing is close."""
     match = closest_name(name, valid_names)
     return "" if match is None else f"Did you mean `{match}`?"
+
+
+class AttributeHint:
+    """A descriptor for an attribute that does not exist. Its `AttributeError` says what to use instead.
+
+    Unlike `__getattr__`, it does not slow down access to the other attributes.
+    """
+
+    def __init__(self, replacement: str) -> None:
+        self._replacement = replacement
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._message = f"{owner.__name__} has no attribute {name!r}. Use {self._replacement}."
+
+    def __get__(self, instance: object, owner: type | None = None) -> NoReturn:
+        raise AttributeError(self._message)

@@ -31,6 +31,7 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.keys import QueueKeys
+from echomq.tasks.status import TEST_SERVER
 
 __all__ = ["Session", "SessionManager", "keep_sessions_open"]
 
@@ -162,7 +163,7 @@ class SessionManager:
 
     def describe_server(self) -> str:
         """Describe the current server for logs and error messages."""
-        return "the test server" if self._is_overridden else str(self.current.address)
+        return TEST_SERVER if self._is_overridden else str(self.current.address)
 
     async def open(self) -> None:
         """Connect the running event loop, starting a new session if the current one is closed."""

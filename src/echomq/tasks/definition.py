@@ -36,6 +36,12 @@ DEFAULT_RESULT_TTL_MS: Final = 600_000
 
 _TASK_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers")
+_CELERY_OPTION_HINTS: Final = {
+    "acks_late": "Jobs are always acknowledged after they run.",
+    "bind": "Remove it and replace `self` with `ctx: Context`.",
+    "ignore_result": "Use `result_ttl=None` to discard results.",
+    "max_retries": "Did you mean `max_attempts`? It also counts the first attempt.",
+}
 
 Upgrade = Callable[[dict[str, Any]], dict[str, Any]]
 """Converts the arguments of one payload version to those of the next."""
@@ -244,12 +250,8 @@ def check_options(options: Mapping[str, object]) -> None:
             continue
         if name in _ENQUEUE_ONLY_OPTIONS:
             hint = f"Set it when enqueueing: `task.options({name}=...).enqueue(...)`."
-        elif name == "bind":
-            hint = "Remove it and replace `self` with `ctx: Context`."
-        elif name == "ignore_result":
-            hint = "To discard results, use `result_ttl=None`."
         else:
-            hint = did_you_mean(name, valid_names)
+            hint = _CELERY_OPTION_HINTS.get(name) or did_you_mean(name, valid_names)
         raise UnknownOptionError("task", name, value, valid_names, hint=hint)
 
 

@@ -1,10 +1,11 @@
 """`JobHandle`: wait for, inspect or cancel an enqueued job."""
 
 from collections.abc import AsyncGenerator
-from typing import Any, Generic, Protocol, TypeVar, assert_never, cast
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, assert_never, cast
 
 import msgspec
 
+from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
 from echomq.protocol.ids import JobId
@@ -36,6 +37,10 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     definition: TaskDefinition
     is_new: bool = True
     backend: "HandleBackend | None" = None
+
+    if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
+        get = AttributeHint("`job.result_sync()` or `await job.result()`")
+        id = AttributeHint("`str(job.job_id)`")
 
     async def result(self, timeout: Duration | None = None) -> R:  # noqa: ASYNC109 - the error reports the job's status
         """Wait for the job to finish and return its result.

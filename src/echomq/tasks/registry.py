@@ -103,6 +103,8 @@ class TaskRegistry:
 
 def _describe_duplicate(existing: Task[..., Any], new: Task[..., Any]) -> str:
     first, second = existing.definition.location, new.definition.location
+    if first == second and existing.__module__ == new.__module__:
+        return f"the function at {first} is already registered. To register it again, pass a different `name=`."
     if first == second:
         modules = f"{existing.__module__} and {new.__module__}"
         return f"the module at {first} was imported twice, as {modules}. Import it under one name."

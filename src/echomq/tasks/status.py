@@ -11,7 +11,19 @@ from echomq.errors import parse_dead_reason
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 
-__all__ = ["JobChanged", "JobEvent", "JobLogged", "JobProgressed", "JobStatus", "Progress", "parse_progress"]
+__all__ = [
+    "TEST_SERVER",
+    "JobChanged",
+    "JobEvent",
+    "JobLogged",
+    "JobProgressed",
+    "JobStatus",
+    "Progress",
+    "parse_progress",
+]
+
+TEST_SERVER: Final = "the test server"
+"""The value of `JobStatus.server` while the application is under test."""
 
 _MAX_ERROR_LENGTH: Final = 200
 
@@ -194,6 +206,8 @@ def _describe_workers(status: JobStatus) -> str | None:
     queue = f"queue {status.queue}" if status.server is None else f"queue {status.queue} on {status.server}"
     if status.workers is None:
         return f"no jobs are active in {queue} (is a worker running?)"
+    if status.server == TEST_SERVER:
+        return f"no worker is consuming {queue} (run its jobs with `drain()` or `drain_sync()`)"
     return f"no worker is consuming {queue} (start one with `echomq worker module:app --queues {status.queue}`)"
 
 

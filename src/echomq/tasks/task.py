@@ -4,6 +4,7 @@ import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
+from echomq._utils.text import AttributeHint
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskDefinition, Upgrade
@@ -38,6 +39,10 @@ class Task(Generic[P, R]):
         overrides: The enqueue options that were set with `options()`.
         resolved_options: The task's defaults with `overrides` applied.
     """
+
+    if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
+        delay = AttributeHint("`task.enqueue_sync(...)` or `await task.enqueue(...)`")
+        apply_async = AttributeHint("`task.options(...).enqueue_sync(...)` or `await task.options(...).enqueue(...)`")
 
     def __init__(self, definition: TaskDefinition, backend: TaskBackend) -> None:
         functools.update_wrapper(cast("Callable[..., object]", self), definition.function)
@@ -167,18 +172,6 @@ class Task(Generic[P, R]):
             return function
 
         return register
-
-    if not TYPE_CHECKING:  # Type checkers should keep rejecting these Celery methods.
-        # A property rather than `__getattr__`, which would slow down every attribute lookup.
-        @property
-        def delay(self) -> None:
-            """Raise `AttributeError` with the equivalent of Celery's method."""
-            raise AttributeError(
-                "Tasks have no `delay` or `apply_async` method. Use `task.enqueue_sync(...)` or"
-                " `await task.enqueue(...)`, and set job options with `task.options(...)`."
-            )
-
-        apply_async = delay
 
     def _load_codec(self) -> ArgumentCodec:
         # Loaded on first use because annotations may contain forward references.

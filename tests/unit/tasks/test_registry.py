@@ -81,6 +81,14 @@ def test_double_import_error_shows_both_module_names() -> None:
         app.task(duplicate)
 
 
+def test_registering_twice_is_not_reported_as_double_import() -> None:
+    app = make_app()
+    app.task(welcome)
+
+    with pytest.raises(InvalidTaskError, match="already registered"):
+        app.task(welcome)
+
+
 def test_lists_tasks_and_queues() -> None:
     app = make_app()
     tasks: list[Any] = [app.task(queue=queue, name=queue)(welcome) for queue in ("mail", "bills")]

@@ -297,3 +297,9 @@ def test_celery_option_suggests_replacement(option: str, replacement: str) -> No
     options: dict[str, Any] = {option: True}
     with pytest.raises(InvalidOptionError, match=replacement):
         make_app().task(**options)(welcome)
+
+
+@pytest.mark.parametrize(("name", "replacement"), [("get", "result_sync"), ("id", "job_id")])
+def test_celery_result_attribute_suggests_replacement(name: str, replacement: str) -> None:
+    with pytest.raises(AttributeError, match=replacement):
+        getattr(make_app().task(welcome).enqueue_sync(1), name)

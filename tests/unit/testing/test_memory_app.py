@@ -105,7 +105,7 @@ def test_result_of_failed_job_raises(test: MemoryApp) -> None:
 
 def test_result_times_out_without_drain(test: MemoryApp) -> None:
     handle = welcome.enqueue_sync(1)
-    with pytest.raises(ResultTimeoutError, match="0 jobs ahead"):
+    with pytest.raises(ResultTimeoutError, match=r"0 jobs ahead.*drain_sync"):
         handle.result_sync(timeout=0)
     assert isinstance(handle.cancel_sync(), Cancelled)
     assert not test.enqueued()

@@ -38,7 +38,7 @@ Arguments = msgspec.Struct
 
 _POSITIONAL_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _COMPLEX_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-_CONTEXT_NAMES: Final = ("ctx", "context")
+_CONTEXT_NAMES: Final = ("ctx", "context", "self")
 _PARAMETER_IN_PATH: Final = re.compile(r"at `(?:key` in `)?\$\.(\w+)")
 _PARAMETER_IN_TEXT: Final = re.compile(r"(?:argument:?|field) [`'](\w+)[`']$")
 
@@ -114,7 +114,7 @@ class ArgumentCodec:
             reraise_if_from_signal_handler(error)
             raise self._invalid_arguments(self._describe(error), bound) from error
         if difference is not None:
-            raise self._invalid_arguments(difference, bound)
+            raise self._round_trip_error(difference, bound)
         return encoded
 
     def encode_batch(self, batch: Sequence[tuple[Any, ...]]) -> list[bytes] | None:
@@ -236,6 +236,13 @@ class ArgumentCodec:
             except Exception as field_error:
                 return self._invalid_arguments(f"{describe_codec_error(field_error)} - at `$.{name}`")
         return self._invalid_arguments(describe_codec_error(error))
+
+    def _round_trip_error(self, difference: str, bound: Arguments) -> InvalidArgumentsError:
+        name = _find_parameter(difference)
+        for param in self._signature.parameters:
+            if param.name == name and param.hint is Any and not contains_non_finite(getattr(bound, param.name)):
+                difference += f" (annotate `{name}` with its type, or pass a JSON value)"
+        return self._invalid_arguments(difference, bound)
 
     def _describe(self, error: Exception) -> str:
         reason = describe_codec_error(error)

@@ -165,7 +165,7 @@ def recursive() -> list[Any]:
         (str, b"ab", "bytes would be decoded as str - at `$.value`"),
         (bytes, "YWI=", "str would be decoded as bytes - at `$.value`"),
         (str, UUID(int=1), "UUID would be decoded as str - at `$.value`"),
-        (Any, date(2030, 1, 1), "date would be decoded as str - at `$.value`"),
+        (Any, date(2030, 1, 1), "date would be decoded as str - at `$.value` (annotate `value`"),
         (Any, {1: 2}, "key 1 changes when serialized - at `$.value`"),
         (dict[str, Any], {"a": [1, {2}]}, "set would be decoded as list - at `$.value[…][1]`"),
         (set[int], [1, 1], "list would be decoded as set - at `$.value`"),
