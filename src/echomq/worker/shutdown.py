@@ -92,15 +92,8 @@ class ShutdownReportBuilder:
     def finish(self, still_running: Sequence[JobId]) -> ShutdownReport:
         """Log and return the final report."""
         report = self.snapshot(still_running)
-        LOG.info(
-            "Queue %s: worker stopped (during shutdown: %d completed, %d failed, %d released, %d abandoned, %d lost)",
-            self._queue,
-            len(report.completed),
-            len(report.failed),
-            len(report.released),
-            len(report.abandoned),
-            len(report.lost),
-        )
+        counts = ", ".join(f"{len(job_ids)} {category}" for category, job_ids in self._job_ids.items() if job_ids)
+        LOG.info("Queue %s: worker stopped%s", self._queue, f" (during shutdown: {counts})" if counts else "")
         if report.abandoned:
             LOG.error(
                 "Queue %s: failed to acknowledge these jobs, which may run again when their leases expire: %s",

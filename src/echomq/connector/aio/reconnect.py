@@ -112,8 +112,8 @@ class ReconnectingConnection:
             async with asyncio.timeout_at(deadline):
                 await waiter
         except TimeoutError:
-            cause = "" if self._last_error is None else f" ({self._last_error})"
-            raise DisconnectedError(f"Timed out connecting to {self.address}{cause}") from self._last_error
+            detail = f" to {self.address}" if self._last_error is None else f": {self._last_error}"
+            raise DisconnectedError(f"Timed out connecting{detail}") from self._last_error
         finally:
             self._waiters.pop(waiter, None)
 

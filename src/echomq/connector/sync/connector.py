@@ -195,15 +195,15 @@ class SyncConnector:
             try:
                 connection = self._connections[address] = self._open_connection(address, deadline)
             except (DisconnectedError, ConnectTimeoutError) as error:
-                self._back_off(address, deadline, error)
+                self._back_off(deadline, error)
             else:
                 return connection
 
-    def _back_off(self, address: Address, deadline: float, error: ConnectionFailedError) -> None:
+    def _back_off(self, deadline: float, error: ConnectionFailedError) -> None:
         delay_ms = self._backoff.next_delay_ms()
         remaining_s = deadline - time.monotonic()
         if remaining_s <= delay_ms / 1000:
-            raise DisconnectedError(f"Timed out connecting to {address} ({error})") from error
+            raise DisconnectedError(f"Timed out connecting: {error}") from error
         self._sleep(delay_ms / 1000)
 
     def _open_connection(self, address: Address, deadline: float | None = None) -> SyncConnection:

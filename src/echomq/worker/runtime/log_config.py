@@ -90,6 +90,11 @@ def _promote_completed_to_info(record: logging.LogRecord) -> bool:
     return True
 
 
+def _is_job_event(fields: dict[str, Any]) -> bool:
+    """Return whether a record comes from `log_job_event`, which appends the job fields to the message."""
+    return "event" in fields and fields["name"].startswith("echomq.")
+
+
 class TextLogFormatter(logging.Formatter):
     """Formats a record as `time level [pid] logger message [job fields]`."""
 
@@ -100,7 +105,7 @@ class TextLogFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
         """Append the job fields, except to the worker's job events, which already contain them."""
         line = super().formatMessage(record)
-        if not getattr(record, "job_id", "") or (hasattr(record, "event") and record.name.startswith("echomq.")):
+        if not getattr(record, "job_id", "") or _is_job_event(vars(record)):
             return line
         details = " ".join(f"{name}={value}" for name in JOB_FIELDS if (value := getattr(record, name, "")))
         return f"{line} [{details}]"
@@ -113,7 +118,9 @@ class JsonLogFormatter(MsgspecFormatter):
         super().__init__("%(levelname)s %(name)s %(message)s %(process)d", timestamp=True)
 
     def process_log_record(self, log_data: dict[str, Any]) -> dict[str, Any]:
-        """Drop empty job fields and convert the values passed in `extra`."""
+        """Drop empty and duplicated job fields, and convert the values passed in `extra`."""
+        if _is_job_event(log_data):
+            log_data["message"] = log_data["message"].rsplit(" [", 1)[0]
         for name, value in list(log_data.items()):
             if name in JOB_FIELDS and value == "":
                 del log_data[name]

@@ -36,6 +36,14 @@ def test_text_appends_job_fields_except_to_job_events() -> None:
     assert format_record(TextLogFormatter(), "hello", name="echomq.worker", event="dead", job_id="X").endswith(" hello")
 
 
+def test_json_message_does_not_repeat_job_fields() -> None:
+    message = "Job failed: [Errno 2] [job_id=X]"
+    job_event = format_record(JsonLogFormatter(), message, name="echomq.worker", event="dead", job_id="X")
+
+    assert json.loads(job_event)["message"] == "Job failed: [Errno 2]"
+    assert json.loads(format_record(JsonLogFormatter(), message, event="sale"))["message"] == message
+
+
 def test_json_keeps_structured_extras() -> None:
     data = json.loads(format_record(JsonLogFormatter(), "hello", user={"ids": [1]}, ratio=float("nan"), job_id=JOB_ID))
     assert (data["user"], data["ratio"], data["job_id"]) == ({"ids": [1]}, None, str(JOB_ID))
