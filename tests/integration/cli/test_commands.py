@@ -27,7 +27,7 @@ def test_job_commands() -> None:
     ]
     assert cli(f"job show mail {job_id} --json").data["payload_base64"] == "/wA="
 
-    delayed_id = cli(f"job add mail {'y' * 500} --delay-ms 60000 --json").data["job_id"]
+    delayed_id = cli(f"job add mail {'y' * 500} --delay 1m --json").data["job_id"]
     output = cli(f"job show mail {delayed_id}").stdout
     assert "y" * 500 + "\n" in output
     assert "due at" in output
@@ -49,14 +49,14 @@ def test_lane_commands() -> None:
 
     result = cli("lane list mail --sort depth --paused --limited --json")
     (row,) = result.data["lanes"]
-    assert (row["lane"], row["waiting"], row["limit"], row["weight"], row["paused"]) == ("acme", 2, 3, 2, True)
-    assert result.notices == ["total: 1 lane with jobs, 2 jobs waiting"]
+    assert (row["lane"], row["pending"], row["limit"], row["weight"], row["paused"]) == ("acme", 2, 3, 2, True)
+    assert result.notices == ["total: 1 lane with jobs, 2 jobs pending"]
     assert "did you mean acme?" in cli("lane show mail acem", code=3).stderr
     assert len(cli("job list mail --lane acme --json").data["jobs"]) == 2
 
     counts = cli("queue counts mail --json").data
-    assert (counts["lanes"], counts["waiting_in_lanes"], counts["concurrency"]) == (1, 2, None)
-    assert cli("queue pause mail --json").data["waiting"] == 2
+    assert (counts["lanes"], counts["pending_in_lanes"], counts["concurrency"]) == (1, 2, None)
+    assert cli("queue pause mail --json").data["pending_in_lanes"] == 2
     assert "the queue is paused" in cli("lane show mail acme").stderr
 
     assert cli("lane drain mail acme", code=4).stdout == ""

@@ -99,7 +99,10 @@ def test_module_path() -> None:
     [
         ("", WorkerOptions()),
         (
-            "--max-attempts 5 --cpu-processes 2 --purge-dead 86400 --shutdown-timeout 0.5 --lease 7 --concurrency 3",
+            (
+                "--max-attempts 5 --cpu-processes 2 --purge-dead-after 86400"
+                " --shutdown-timeout 0.5 --lease 7 --concurrency 3"
+            ),
             WorkerOptions(
                 max_attempts=5, cpu_processes=2, purge_dead_after=86_400, shutdown_timeout=0.5, lease=7, concurrency=3
             ),

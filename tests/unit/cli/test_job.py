@@ -37,18 +37,18 @@ def test_add_with_explicit_id_is_idempotent(jobs: SyncJobs) -> None:
 
 
 def test_add_with_delay_schedules_job(jobs: SyncJobs) -> None:
-    assert cli("job add mail x --delay-ms 5000 --json").data["status"] == "scheduled"
+    assert cli("job add mail x --delay 5s --json").data["status"] == "scheduled"
     assert jobs.counts()["schedule"] == 1
 
 
-@pytest.mark.parametrize(("flags", "depth"), [("", 1), ("--delay-ms 5000", 0)])
+@pytest.mark.parametrize(("flags", "depth"), [("", 1), ("--delay 5s", 0)])
 def test_add_to_lane(lanes: SyncLanes, flags: str, depth: int) -> None:
     job_id = cli(f"job add mail x --lane acme {flags} --json").data["job_id"]
     assert cli(f"job show mail {job_id} --json").data["lane"] == "acme"
     assert lanes.depth("acme") == depth
 
 
-@pytest.mark.parametrize("flags", ["", "--delay-ms 5000"])
+@pytest.mark.parametrize("flags", ["", "--delay 5s"])
 def test_add_with_lost_reply_suggests_idempotent_retry(app: FakeApp, flags: str) -> None:
     app.lose_replies_to = {"enqueue", "schedule"}
     result = cli(f"job add mail x {flags}", code=ExitCode.FAILED)

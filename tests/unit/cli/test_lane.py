@@ -49,7 +49,7 @@ def test_list_shows_counts_and_settings(lanes: SyncLanes) -> None:
         ["zoo", "1", "0", "none", "3", "True"],
     ]
     acme, zoo = cli("lane list mail --json").data["lanes"]
-    assert (acme["waiting"], acme["running"], acme["limit"]) == (2, 1, 7)
+    assert (acme["pending"], acme["active"], acme["limit"]) == (2, 1, 7)
     assert (zoo["limit"], zoo["weight"], zoo["paused"]) == (None, 3, True)
     assert zoo["oldest_created_at"].endswith("Z")
 
@@ -78,7 +78,7 @@ def test_list_sorts_before_applying_limit(sort: str, names: list[str]) -> None:
 
     assert (column(full.data["lanes"], "lane"), full.data["is_complete"]) == (names, True)
     assert (column(truncated.data["lanes"], "lane"), truncated.data["is_complete"]) == (names[:2], False)
-    assert full.notices == truncated.notices[1:] == ["total: 4 lanes with jobs, 7 jobs waiting"]
+    assert full.notices == truncated.notices[1:] == ["total: 4 lanes with jobs, 7 jobs pending"]
 
 
 @pytest.mark.usefixtures("varied_lanes")
@@ -89,14 +89,14 @@ def test_list_sorts_before_applying_limit(sort: str, names: list[str]) -> None:
 def test_list_filters(flags: str, names: list[str]) -> None:
     result = cli(f"lane list mail {flags} --limit 2 --json")
     assert (column(result.data["lanes"], "lane"), result.data["is_complete"]) == (names, True)
-    assert result.notices == ["total: 4 lanes with jobs, 7 jobs waiting"]
+    assert result.notices == ["total: 4 lanes with jobs, 7 jobs pending"]
 
 
 @pytest.mark.usefixtures("two_lanes")
 def test_list_reports_when_no_lane_matches() -> None:
     result = cli("lane list mail --paused --limited")
     assert result.stdout == ""
-    assert result.notices == ["no lanes match the filters", "total: 2 lanes with jobs, 3 jobs waiting"]
+    assert result.notices == ["no lanes match the filters", "total: 2 lanes with jobs, 3 jobs pending"]
 
 
 @pytest.mark.usefixtures("two_lanes")
@@ -104,7 +104,7 @@ def test_list_reports_incomplete_scan(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("echomq.cli.commands.lane._MAX_SCANNED_LANES", 1)
     result = cli("lane list mail --sort depth --json")
     assert (column(result.data["lanes"], "lane"), result.data["is_complete"]) == (["acme"], False)
-    assert result.notices == ["stopped scanning after 1 lane", "total: 2 lanes with jobs, 3 jobs waiting"]
+    assert result.notices == ["stopped scanning after 1 lane", "total: 2 lanes with jobs, 3 jobs pending"]
 
 
 @pytest.mark.usefixtures("two_lanes")
@@ -127,7 +127,7 @@ def test_list_escapes_names_written_by_other_clients(app: FakeApp, lanes: SyncLa
 @pytest.mark.usefixtures("two_lanes")
 def test_show() -> None:
     data = cli("lane show mail acme --json").data
-    assert (data["queue"], data["lane"], data["waiting"], data["running"]) == ("mail", "acme", 2, 1)
+    assert (data["queue"], data["lane"], data["pending"], data["active"]) == ("mail", "acme", 2, 1)
 
 
 @pytest.mark.usefixtures("two_lanes")
@@ -156,7 +156,7 @@ def test_rejects_invalid_lane_name(lane: str) -> None:
 
 @pytest.mark.usefixtures("two_lanes")
 def test_pause_and_resume(jobs: SyncJobs) -> None:
-    assert cli("lane pause mail acme --json").data == {"queue": "mail", "lane": "acme", "paused": True, "waiting": 2}
+    assert cli("lane pause mail acme --json").data == {"queue": "mail", "lane": "acme", "paused": True, "pending": 2}
     assert [job.lane for job in take_all(jobs)] == ["zoo"]
     cli("lane resume mail acme")
     assert [job.lane for job in take_all(jobs)] == ["acme", "acme"]
@@ -177,7 +177,7 @@ def test_setting_on_unknown_lane_warns_and_can_be_undone(change: str, undo: str)
     # The setting alone makes the lane known.
     assert cli(change).notices == []
     data = cli("lane show mail acem --json").data
-    assert (data["waiting"], data["running"], data["oldest"]) == (0, 0, None)
+    assert (data["pending"], data["active"], data["oldest"]) == (0, 0, None)
 
     assert cli(undo).notices == []
     cli("lane show mail acem", code=ExitCode.PRECONDITION_FAILED)

@@ -23,7 +23,7 @@ def test_counts(jobs: SyncJobs) -> None:
         "completed": 0,
         "failed": 0,
         "lanes": 0,
-        "waiting_in_lanes": 0,
+        "pending_in_lanes": 0,
         "concurrency": None,
         "paused": False,
     }
@@ -44,7 +44,7 @@ def test_counts_includes_lanes_and_concurrency_limit(jobs: SyncJobs) -> None:
         pending_job(jobs, lane=lane)
     jobs.set_concurrency(25)
     data = cli("queue counts mail --json").data
-    assert (data["pending"], data["lanes"], data["waiting_in_lanes"], data["concurrency"]) == (0, 2, 3, 25)
+    assert (data["pending"], data["lanes"], data["pending_in_lanes"], data["concurrency"]) == (0, 2, 3, 25)
 
 
 def test_counts_works_without_scan_permission(app: FakeApp, jobs: SyncJobs) -> None:
@@ -79,16 +79,16 @@ def test_queue_with_jobs_only_in_lanes_is_not_scanned_for(app: FakeApp, jobs: Sy
 
 def test_set_and_remove_concurrency_limit(jobs: SyncJobs) -> None:
     jobs.enqueue_many([b"x"] * 3)
-    assert cli("queue concurrency mail 1 --json").data == {"queue": "mail", "concurrency": 1, "running": 0}
+    assert cli("queue concurrency mail 1 --json").data == {"queue": "mail", "concurrency": 1, "active": 0}
     assert len(take_all(jobs)) == 1
-    assert cli("queue concurrency mail none").words == [["queue", "mail"], ["concurrency", "none"], ["running", "1"]]
+    assert cli("queue concurrency mail none").words == [["queue", "mail"], ["concurrency", "none"], ["active", "1"]]
     assert len(take_all(jobs)) == 2
 
 
 def test_pause_and_resume(jobs: SyncJobs) -> None:
     for lane in (None, "acme", "acme"):
         pending_job(jobs, lane=lane)
-    backlog = {"queue": "mail", "waiting": 3, "running": 0, "lanes": 1, "waiting_in_lanes": 2}
+    backlog = {"queue": "mail", "pending": 1, "active": 0, "lanes": 1, "pending_in_lanes": 2}
 
     assert cli("queue pause mail --json").data == {"paused": True, **backlog}
     assert not take_all(jobs)
@@ -160,7 +160,7 @@ def test_list_includes_queues_without_jobs(app: FakeApp, jobs: SyncJobs) -> None
 
     data = cli("queue list --json").data
 
-    assert [(row["queue"], row["pending"], row["lanes"], row["waiting_in_lanes"]) for row in data["queues"]] == [
+    assert [(row["queue"], row["pending"], row["lanes"], row["pending_in_lanes"]) for row in data["queues"]] == [
         ("mail", 1, 1, 1),
         ("news", 0, 0, 0),
     ]

@@ -36,6 +36,7 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
+from echomq.cli.timing import parse_duration_ms
 from echomq.client._sync.jobs import SyncJobs
 from echomq.errors import CANCELLED, EXPIRED, ValidationError, parse_dead_reason
 from echomq.protocol.ids import JobId
@@ -76,21 +77,31 @@ _MAX_LISTED_ERROR_BYTES: Final = 1024 * 1024
 _REASON_PREFIX_BYTES: Final = 32  # Enough to recognize the "cancelled:" and "expired:" prefixes.
 
 
-@command(group, examples=["echomq job add mail '{\"to\": 7}'", "echomq job add mail - < payload.bin"])
+@command(
+    group,
+    examples=[
+        """echomq job add mail '{"task": "welcome", "args": {"user_id": 7}}'""",
+        "echomq job add mail - < payload.bin",
+    ],
+)
 def add(
     queue: QueueArgument,
     payload: Annotated[str, typer.Argument(metavar="PAYLOAD", help="Raw payload, or - to read it from stdin.")] = "",
     *,
     raw_id: JobIdOption = None,
-    delay_ms: Annotated[
-        int | None, typer.Option(min=0, envvar="ECHOMQ_DELAY_MS", help="Delay the job by this many milliseconds.")
+    delay: Annotated[
+        str | None, typer.Option(envvar="ECHOMQ_DELAY", help="Delay the job, for example by 30s, 5m or 1h30m.")
     ] = None,
     lane: LaneOption = None,
     max_attempts: MaxAttemptsOption = None,
     url: UrlOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Enqueue a job with a raw payload."""
+    """Enqueue a job with a raw payload.
+
+    To run a task, pass a JSON object with its name and arguments, as in the first example.
+    """
+    delay_ms = None if delay is None else parse_duration_ms("--delay", delay)
     with EchoMQ(url) as app:
         jobs, data = app.jobs_sync(queue), read_payload(payload)
         job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)

@@ -61,7 +61,7 @@ def list_lanes(
     *,
     limit: LimitOption = 100,
     sort: Annotated[
-        _SortOrder, typer.Option(envvar="ECHOMQ_SORT", help="Sort by name, most waiting jobs, or oldest waiting job.")
+        _SortOrder, typer.Option(envvar="ECHOMQ_SORT", help="Sort by name, most pending jobs, or oldest pending job.")
     ] = _SortOrder.NAME,
     paused: Annotated[bool, typer.Option("--paused", envvar="ECHOMQ_PAUSED", help="Only list paused lanes.")] = False,
     limited: Annotated[
@@ -80,7 +80,7 @@ def list_lanes(
         if sort is _SortOrder.DEPTH:
             matches.sort(key=lambda info: -info.depth)
         elif sort is _SortOrder.AGE:
-            # Job ids sort by creation time. Lanes without waiting jobs go last.
+            # Job ids sort by creation time. Lanes without pending jobs go last.
             matches.sort(key=lambda info: (info.oldest is None, bytes(info.oldest or b"")))
 
         rows = [_lane_row(info, json=json) for info in matches[:limit]]
@@ -98,13 +98,13 @@ def list_lanes(
 
         if scanned_all:
             lane_count = sum(bool(info.depth or info.in_flight) for info in scanned)
-            waiting = sum(info.depth for info in scanned)
+            pending = sum(info.depth for info in scanned)
         else:
-            lane_count, waiting = app.inspector_sync().count_lanes(queue), lanes.waiting()
-        notice(f"total: {pluralize(lane_count, 'lane')} with jobs, {pluralize(waiting, 'job')} waiting")
+            lane_count, pending = app.inspector_sync().count_lanes(queue), lanes.waiting()
+        notice(f"total: {pluralize(lane_count, 'lane')} with jobs, {pluralize(pending, 'job')} pending")
 
 
-@command(group, examples=["echomq lane show mail acme", "echomq lane show mail acme --json | jq .waiting"])
+@command(group, examples=["echomq lane show mail acme", "echomq lane show mail acme --json | jq .pending"])
 def show(queue: QueueArgument, lane: LaneArgument, *, url: UrlOption = None, json: JsonOption = False) -> ExitCode:
     """Show a lane's job counts and settings."""
     with EchoMQ(url) as app:
@@ -226,14 +226,14 @@ def _change_setting(url: str | None, queue: str, lane: str, *, undo: str | None)
 
 
 def _print_setting(lanes: SyncLanes, lane: str, setting: Record, *, json: bool) -> None:
-    print_record({"queue": lanes.queue, "lane": lane, **setting, "waiting": lanes.depth(lane)}, json=json)
+    print_record({"queue": lanes.queue, "lane": lane, **setting, "pending": lanes.depth(lane)}, json=json)
 
 
 def _lane_row(info: LaneInfo, *, json: bool) -> Record:
     return {
         "lane": info.lane,
-        "waiting": info.depth,
-        "running": info.in_flight,
+        "pending": info.depth,
+        "active": info.in_flight,
         "limit": format_limit(info.limit, json=json),
         "weight": info.weight,
         "paused": info.paused,

@@ -43,7 +43,9 @@ def list_queues(*, url: UrlOption = None, json: JsonOption = False) -> None:
 def show_counts(queue: QueueArgument, *, url: UrlOption = None, json: JsonOption = False) -> None:
     """Show a queue's job counts and settings.
 
-    `pending` counts jobs without a lane. Pending jobs in lanes are counted as `waiting_in_lanes`.
+    `pending` counts jobs without a lane. Pending jobs in lanes are counted as `pending_in_lanes`.
+
+    `completed` and `failed` are running totals. `failed` counts how often a job was dead-lettered.
     """
     with EchoMQ(url) as app:
         inspector = app.inspector_sync()
@@ -83,9 +85,9 @@ def concurrency(
     with EchoMQ(url) as app:
         jobs = app.jobs_sync(queue)
         is_unknown = warn_if_queue_unknown(app, queue)
-        running = jobs.counts()["active"]
+        active = jobs.counts()["active"]
         jobs.set_concurrency(limit)
-    print_record({"queue": queue, "concurrency": format_limit(limit, json=json), "running": running}, json=json)
+    print_record({"queue": queue, "concurrency": format_limit(limit, json=json), "active": active}, json=json)
     if is_unknown and limit is not None:
         notice(f"applied anyway; undo with `echomq queue concurrency {queue} none`")
 
@@ -167,15 +169,15 @@ def _queue_row(app: EchoMQ, queue: str) -> Record:
         # Use the job state's name, because "schedule" would suggest the `echomq schedule` commands.
         **{"scheduled" if name is CountName.SCHEDULE else str(name): counts[name] for name in COUNT_NAMES},
         "lanes": app.inspector_sync().count_lanes(queue),
-        "waiting_in_lanes": app.lanes_sync(queue).waiting(),
+        "pending_in_lanes": app.lanes_sync(queue).waiting(),
     }
 
 
 def _backlog(app: EchoMQ, queue: str) -> Record:
     counts, in_lanes = app.jobs_sync(queue).counts(), app.lanes_sync(queue).waiting()
     return {
-        "waiting": counts["pending"] + in_lanes,
-        "running": counts["active"],
+        "pending": counts["pending"],
+        "active": counts["active"],
         "lanes": app.inspector_sync().count_lanes(queue),
-        "waiting_in_lanes": in_lanes,
+        "pending_in_lanes": in_lanes,
     }

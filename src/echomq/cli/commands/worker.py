@@ -118,10 +118,10 @@ def worker(
             help="Size of each worker's process pool for cpu=True tasks. Defaults to the number of CPUs.",
         ),
     ] = None,
-    purge_dead: Annotated[
+    purge_dead_after: Annotated[
         float | None,
         typer.Option(
-            envvar="ECHOMQ_PURGE_DEAD",
+            envvar="ECHOMQ_PURGE_DEAD_AFTER",
             metavar="SECONDS",
             help="Delete dead jobs after this long. By default they are kept.",
         ),
@@ -153,7 +153,7 @@ def worker(
             lease=lease,
             max_attempts=max_attempts,
             cpu_processes=cpu_processes,
-            purge_dead_after=purge_dead,
+            purge_dead_after=purge_dead_after,
         ),
         processes=processes,
         burst=burst,
