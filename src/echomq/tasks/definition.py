@@ -8,6 +8,7 @@ from enum import StrEnum
 from types import FunctionType
 from typing import Any, Final, TypedDict
 
+from echomq._utils.introspection import get_signature
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownOptionError, UnknownTaskError
@@ -261,7 +262,7 @@ def _check_function(function: object) -> None:
         raise InvalidTaskError(str(label), _describe_non_function(function))
     if function.__name__ == "<lambda>":
         raise InvalidTaskError("<lambda>", "a lambda has no name or annotations. Define the function with `def`.")
-    first = next(iter(inspect.signature(function).parameters), None)
+    first = next(iter(get_signature(function).parameters), None)
     owner = function.__qualname__.rpartition(".")[0]
     if first in ("self", "cls") and owner and not owner.endswith("<locals>"):
         raise InvalidTaskError(function.__qualname__, "methods cannot be tasks. Use a module-level function.")

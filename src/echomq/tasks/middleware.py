@@ -5,6 +5,7 @@ from collections.abc import Awaitable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any
 
+from echomq._utils.introspection import get_signature
 from echomq.errors import InvalidOptionError
 from echomq.tasks.context import Context
 
@@ -73,9 +74,9 @@ def _check_hook(middleware: Middleware, name: str, *parameters: str) -> None:
     if name == "around" and inspect.iscoroutinefunction(hook):
         raise InvalidOptionError(label, "a coroutine function", "a function that returns a context manager")
     try:
-        inspect.signature(hook).bind(*parameters)
+        get_signature(hook).bind(*parameters)
     except TypeError:
         expected = f"a method that takes {', '.join(parameters)}"
-        raise InvalidOptionError(label, str(inspect.signature(hook)), expected) from None
+        raise InvalidOptionError(label, str(get_signature(hook)), expected) from None
     except ValueError:  # Some built-in callables have no signature.
         pass

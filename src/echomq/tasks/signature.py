@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, Final
 
+from echomq._utils.introspection import get_signature
 from echomq.tasks.context import Context, Depends
 from echomq.tasks.serialization.hints import UnsupportedHintError, check_hint, resolve_hints
 
@@ -75,7 +76,7 @@ def inspect_signature(function: Callable[..., object]) -> TaskSignature:
     hints = resolve_hints(function)
     parameters = tuple(
         _classify(param, hints.get(param.name, Any), position)
-        for position, param in enumerate(inspect.signature(function).parameters.values())
+        for position, param in enumerate(get_signature(function).parameters.values())
     )
     returns = hints.get("return", Any)
     if inspect.isasyncgenfunction(inspect.unwrap(function)):

@@ -25,6 +25,7 @@ from msgspec.inspect import (
     type_info,
 )
 
+from echomq._utils.introspection import get_annotations
 from echomq.tasks.serialization.codecs import is_pydantic_constraint, is_supported_custom_type
 
 __all__ = [
@@ -79,13 +80,13 @@ def resolve_hints(function: Callable[..., object]) -> dict[str, object]:
     """
     inner = inspect.unwrap(function)
     namespace = getattr(inner, "__globals__", {})
-    return {name: _resolve(name, hint, namespace) for name, hint in inspect.get_annotations(inner).items()}
+    return {name: _resolve(name, hint, namespace) for name, hint in get_annotations(inner).items()}
 
 
 def returns_none(function: Callable[..., object]) -> bool:
     """Return whether the function is annotated `-> None`. False if the annotation is missing or unresolved."""
     inner = inspect.unwrap(function)
-    annotation = inspect.get_annotations(inner).get("return", Any)
+    annotation = get_annotations(inner).get("return", Any)
     try:
         return _resolve("return", annotation, getattr(inner, "__globals__", {})) is types.NoneType
     except (UnresolvedHintError, UnsupportedHintError):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from typing import Any, Final
 
+from echomq._utils.introspection import get_signature
 from echomq.app import Lifespan
 from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks.context import Context, Depends, find_resource
@@ -122,7 +123,7 @@ class _Provider:
 def _takes_context(provider: Callable[..., Any]) -> bool:
     """Return whether a provider requires the `Context`. Raise `TypeError` if it requires anything else."""
     try:
-        parameters = inspect.signature(provider).parameters.values()
+        parameters = get_signature(provider).parameters.values()
     except (TypeError, ValueError):  # Classes written in C may have no signature.
         return False
     required = [param for param in parameters if param.default is param.empty and param.kind not in _VARIADIC]

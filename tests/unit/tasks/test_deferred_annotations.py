@@ -1,0 +1,31 @@
+"""Unquoted forward references, which Python 3.14 evaluates lazily."""
+
+import sys
+from typing import Any
+
+import pytest
+
+from echomq import EchoMQ, InvalidArgumentsError
+from echomq.errors import InvalidTaskError
+
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="deferred annotations need Python 3.14")
+
+
+@pytest.fixture
+def namespace() -> dict[str, Any]:
+    """The globals of a module whose task refers to `OrderId` before that is defined."""
+    namespace: dict[str, Any] = {"app": EchoMQ(), "__name__": __name__}
+    exec("@app.task\ndef ship(orders: list[OrderId]) -> OrderId: ...", namespace)
+    return namespace
+
+
+def test_type_can_be_defined_after_the_task(namespace: dict[str, Any]) -> None:
+    namespace["OrderId"] = int
+    assert b'"orders":[1]' in namespace["ship"].message([1]).payload()
+    with pytest.raises(InvalidArgumentsError):
+        namespace["ship"].message(["one"])
+
+
+def test_undefined_type_is_reported_on_first_use(namespace: dict[str, Any]) -> None:
+    with pytest.raises(InvalidTaskError, match="OrderId"):
+        namespace["ship"].message([1])
