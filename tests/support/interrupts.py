@@ -23,11 +23,14 @@ def _interrupt_at(point: int, call: Callable[[], object]) -> bool:
     """Interrupt echomq code at the nth function entry or C return, and return whether that point was reached."""
     remaining, is_reached = point, False
 
-    def profiler(frame: FrameType, event: str, _: object) -> None:
+    def profiler(frame: FrameType, event: str, function: object) -> None:
         nonlocal remaining, is_reached
         if event not in {"call", "c_return"} or not frame.f_globals.get("__name__", "").startswith("echomq."):
             return
         if frame.f_code.co_flags & inspect.CO_GENERATOR:  # Generator finalizers swallow exceptions.
+            return
+        # Python 3.14 reports the start of `with lock:` as a call. Only the interpreter can protect that point.
+        if getattr(function, "__name__", None) == "__enter__":
             return
         if not remaining:
             is_reached = True

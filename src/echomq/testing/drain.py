@@ -6,7 +6,8 @@ jobs.
 
 import asyncio
 import contextlib
-from asyncio.events import _get_running_loop, _set_running_loop
+from asyncio.events import _set_running_loop
+from asyncio.tasks import _enter_task, _leave_task
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -60,7 +61,9 @@ class InlinePool(ThreadPoolExecutor):
         """Call the function immediately and return a finished future."""
         future: Future[R] = Future()
         future.set_running_or_notify_cancel()
-        loop = _get_running_loop()
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        _leave_task(loop, task)  # Python 3.14 tracks the current task per thread instead of per loop.
         _set_running_loop(None)
         try:
             future.set_result(fn(*args, **kwargs))
@@ -68,6 +71,7 @@ class InlinePool(ThreadPoolExecutor):
             future.set_exception(error)
         finally:
             _set_running_loop(loop)
+            _enter_task(loop, task)
         return future
 
 

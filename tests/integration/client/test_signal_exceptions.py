@@ -19,7 +19,7 @@ from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 
 # A socket interrupted before it is assigned to anything is closed by the garbage collector, with a warning.
-pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored.*<socket:pytest.PytestUnraisableExceptionWarning")
 
 
 def test_next_call_gets_its_own_reply(server: RealServer) -> None:
