@@ -15,11 +15,12 @@
 PYTHON ?= $(shell for v in 3.11 3.12 3.13 3.14 3; do command -v python$$v && break; done)
 VENV ?= .venv
 SECONDS ?= 120
+FLUSH_HZ ?= 10
 BIN := $(VENV)/bin
 SOURCES := $(shell find src module/src -not -path '*/__pycache__*' -type f)
 CODE := src tests tools bench hatch_build.py
 GENERATORS := generate_sync tables module_page cli_reference
-PYTEST := -m pytest -n auto --dist worksteal --script-flush-hz=50
+PYTEST := -m pytest -n auto --dist worksteal --script-flush-hz=$(FLUSH_HZ)
 DEV := $(VENV)/installed $(VENV)/group-dev
 # Without cached bytecode, every test process compiles the test modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -50,7 +51,7 @@ test-servers: $(DEV)
 	$(BIN)/python -m tools.server_matrix $(ARGS)
 
 test-all:
-	$(MAKE) test test-servers fuzz ARGS=--extended
+	$(MAKE) test test-servers fuzz ARGS=--extended FLUSH_HZ=50
 
 soak: $(DEV)
 	$(BIN)/pytest --extended tests/property --hypothesis-profile=soak -p no:randomly

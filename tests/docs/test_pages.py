@@ -11,7 +11,7 @@ from tests.docs.pages import PAGES, ROOT, files_of, page, programs_of
 
 LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)")
 CODE_BLOCK = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
-# The frameworks guide imports packages that are not installed by default.
+# The frameworks guide imports packages without type annotations.
 TYPED_PAGES = [path for path in PAGES if "```python" in page(path) and not path.endswith("frameworks.md")]
 
 

@@ -4,13 +4,15 @@ import contextlib
 import json
 import os
 import re
-import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.e2e.helpers import SampleTree
@@ -61,14 +63,13 @@ def demo_keys(server: RealServer) -> list[bytes]:
 
 def wait_for_exit(pid: int) -> bool:
     """Wait for a process that is not our child to exit. Return False on timeout."""
-    try:
-        handle = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([handle], [], [], TIMEOUT_S)[0])
-    finally:
-        os.close(handle)
+    deadline = time.monotonic() + TIMEOUT_S
+    with suppress(psutil.NoSuchProcess):
+        while psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(0.01)
+    return True
 
 
 def test_prints_json_to_stdout_and_progress_to_stderr(real_server: RealServer, tree: SampleTree) -> None:

@@ -406,7 +406,7 @@ async def test_traceback_is_logged_only_for_dead_job(
     assert error in dead.getMessage()
     assert logging.Formatter().format(dead) == f"{dead.getMessage()}\n{trace}"
     fields = json.loads(JsonLogFormatter().format(dead))
-    assert fields["message"] == dead.getMessage()
+    assert fields["message"] == f"Job failed permanently: {error}"
     assert trace in fields.values()
 
 

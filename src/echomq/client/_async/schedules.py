@@ -4,6 +4,7 @@ Cron ticks are computed on the client, starting from its own clock. If that give
 clock would, the server returns `StaleReferenceTime` with its time, and the call is repeated.
 """
 
+import builtins
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import replace
 
@@ -117,7 +118,7 @@ class AsyncSchedules(AsyncQueueBase):
         verdicts = await self.register_many([schedule])
         return verdicts[0]
 
-    async def register_many(self, schedules: Iterable[NewSchedule]) -> list[ScheduleRegistered]:
+    async def register_many(self, schedules: Iterable[NewSchedule]) -> builtins.list[ScheduleRegistered]:
         """Pipeline `register` for several schedules, and return the verdicts in order.
 
         All schedules are validated first. The call is not atomic: if it raises, some may have been registered.

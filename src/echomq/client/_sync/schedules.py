@@ -5,6 +5,7 @@ Cron ticks are computed on the client, starting from its own clock. If that give
 clock would, the server returns `StaleReferenceTime` with its time, and the call is repeated.
 """
 
+import builtins
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
@@ -118,7 +119,7 @@ class SyncSchedules(SyncQueueBase):
         verdicts = self.register_many([schedule])
         return verdicts[0]
 
-    def register_many(self, schedules: Iterable[NewSchedule]) -> list[ScheduleRegistered]:
+    def register_many(self, schedules: Iterable[NewSchedule]) -> builtins.list[ScheduleRegistered]:
         """Pipeline `register` for several schedules, and return the verdicts in order.
 
         All schedules are validated first. The call is not atomic: if it raises, some may have been registered.

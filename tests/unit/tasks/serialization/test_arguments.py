@@ -255,9 +255,9 @@ def default_recursion_limit() -> Iterator[None]:
 def test_deep_nesting_is_rejected_on_encode_and_decode() -> None:
     task = echo_task(Any)
     assert round_trip(task, deep(100)) == deep(100)
-    assert rejection(task, deep(5_000))[1].startswith("the value is nested too deeply")
+    assert rejection(task, deep(1_000_000))[1].startswith("the value is nested too deeply")
     with pytest.raises(DecodeError, match="nested too deeply"):
-        json_codec(task).decode(b'{"value":' + b"[" * 100_000 + b"]" * 100_000 + b"}")
+        json_codec(task).decode(b'{"value":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}")
 
 
 def json_codec(task: Task[..., Any]) -> Any:

@@ -84,7 +84,7 @@ def test_accepts_omitted_reordered_repeated_and_unknown_keys(payload: bytes) -> 
         (b'{"task":"a","headers":{"a":1}}', "Expected `str`, got `int` - at `$.headers[...]`"),
         (b'{"task":"a","args":{"a":tru}}', "malformed"),
         (b'{"task":"a","args":{}}{}', "malformed"),
-        (b'{"task":"a","args":' + b"[" * 100_000 + b"]" * 100_000 + b"}", "nested too deeply"),
+        (b'{"task":"a","args":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}", "nested too deeply"),
         (b"\x81\xa4task", "truncated"),
         (b"\x81\x01\x02", "Expected `str`"),
     ],
