@@ -117,6 +117,12 @@ def test_reports_start_timeout(state_dir: StateDir) -> None:
     with pytest.raises(EmbeddedServerError, match="Timed out"):
         acquire(state_dir.path, start_timeout_ms=1, linger_ms=state_dir.linger_ms)
 
+    # The daemon keeps starting. Teardown can only wait for it once it holds its lock.
+    deadline = time.monotonic() + TIMEOUT_S
+    while "started" not in state_dir.log():
+        assert time.monotonic() < deadline, state_dir.log()
+        time.sleep(0.005)
+
 
 @pytest.mark.extended
 def test_next_client_recovers_after_crash_loop(state_dir: StateDir) -> None:
