@@ -1,0 +1,122 @@
+"""Records for workflows. See docs/protocol/workflows.md."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from msgspec import Struct
+
+from echomq.protocol.ids import JobId
+
+__all__ = ["NewStep", "StepInfo", "StepJob", "StepState", "Trigger", "WorkflowInfo", "WorkflowState"]
+
+
+class Trigger(StrEnum):
+    """Whether a step runs once all of its dependencies have finished. If it does not, it is skipped.
+
+    Attributes:
+        SUCCESS: Every dependency completed.
+        DONE: Always.
+        FAILURE: At least one dependency did not complete.
+    """
+
+    SUCCESS = "success"
+    DONE = "done"
+    FAILURE = "failure"
+
+
+class StepState(StrEnum):
+    """The state of a step.
+
+    Attributes:
+        WAITING: A dependency has not finished. The step's job does not exist yet.
+        RELEASED: The job was enqueued, and is waiting, running or being retried.
+        COMPLETED: The job succeeded.
+        FAILED: The job was dead-lettered, or it disappeared.
+        SKIPPED: The step's trigger was not met.
+        CANCELLED: The workflow was cancelled first.
+    """
+
+    WAITING = "waiting"
+    RELEASED = "released"
+    COMPLETED = "completed"
+    FAILED = "failed"
+    SKIPPED = "skipped"
+    CANCELLED = "cancelled"
+
+
+class WorkflowState(StrEnum):
+    """The state of a workflow. When every step has finished, it is completed if its last step is."""
+
+    RUNNING = "running"
+    COMPLETED = "completed"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+
+class StepJob(Struct, frozen=True, gc=False):
+    """The job that is enqueued when a step is released. `delay_ms` counts from the release."""
+
+    job_id: JobId
+    queue: str
+    payload: bytes
+    lane: str | None = None
+    max_attempts: int | None = None
+    priority: int = 0
+    delay_ms: int = 0
+
+
+class NewStep(Struct, frozen=True, gc=False):
+    """A step to submit.
+
+    Attributes:
+        name: The task name, or empty for a join.
+        job: None for a join, which completes as soon as it is triggered.
+        dependencies: The distinct indexes of earlier steps.
+    """
+
+    name: str
+    job: StepJob | None
+    dependencies: tuple[int, ...] = ()
+    trigger: Trigger = Trigger.SUCCESS
+
+
+class StepInfo(Struct, frozen=True, gc=False):
+    """A stored step. `job_id` and `queue` are None for a join.
+
+    Attributes:
+        result: The job's result, if it completed.
+        error: The job's last error, if it failed.
+    """
+
+    index: int
+    name: str
+    state: StepState
+    trigger: Trigger
+    dependencies: tuple[int, ...]
+    job_id: JobId | None = None
+    queue: str | None = None
+    result: bytes | None = None
+    error: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkflowInfo:
+    """A summary of a workflow.
+
+    Attributes:
+        size: The number of steps, including joins.
+        counts: The number of steps in each state, without joins.
+        failed_step: The index of a step that failed, if any did.
+        output: The bytes that were passed to `submit`.
+    """
+
+    workflow_id: JobId
+    queue: str
+    name: str
+    state: WorkflowState
+    size: int
+    counts: dict[StepState, int]
+    failed_step: int | None
+    output: bytes
+    created_at_ms: int
+    finished_at_ms: int | None
