@@ -39,6 +39,7 @@ from echomq.tasks import (
     Task,
 )
 from echomq.tasks.history import HistoryOptions, JobRecord
+from echomq.tasks.limits import Rate
 from echomq.worker import ShutdownReport, Worker, WorkerOptions, current_job
 
 __all__ = [
@@ -68,6 +69,7 @@ __all__ = [
     "MisfirePolicy",
     "OutcomeUnknownError",
     "PartialEnqueueError",
+    "Rate",
     "ResultNotFoundError",
     "ResultTimeoutError",
     "Retry",

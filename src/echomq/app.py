@@ -51,6 +51,7 @@ from echomq.tasks import (
 )
 from echomq.tasks.definition import ExecutorName
 from echomq.tasks.discovery import check_import_path
+from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import build_schedule, build_trigger
 
@@ -183,6 +184,7 @@ class EchoMQ:
         self._registry = TaskRegistry()
         self._lifespans: list[Lifespan] = []
         self._middleware = MiddlewareStack()
+        self._limits: dict[str, DeclaredLimits] = {}
         backend = ClientBackend(
             self._sessions,
             self._middleware,
@@ -246,6 +248,39 @@ class EchoMQ:
             raise InvalidOptionError("module", module, "a module name such as 'tasks', or None")
         for package in packages:
             self._registry.add_package(check_import_path("package", package), module)
+
+    def limits(
+        self, queue: str, *, lanes: Mapping[Any, LaneLimitOptions] | None = None, **options: Unpack[LimitOptions]
+    ) -> None:
+        """Declare the limits of a queue and its lanes. Does not contact the server.
+
+        Workers store the limits before they claim a job. A limit that an operator changes keeps its new value until
+        you change or remove it here.
+
+        Example:
+            ```py
+            app.limits("mail", rate="100/s", lane_rate="30/m", lanes={"acme": {"rate": "600/m"}})
+            ```
+
+        Args:
+            queue: The queue name.
+            lanes: Limits for individual lanes, by lane. See `echomq.tasks.LaneLimitOptions`.
+            **options: See `echomq.tasks.LimitOptions`.
+
+        Raises:
+            InvalidNameError: The name of the queue or of a lane is invalid.
+            InvalidOptionError: A limit is invalid, or the queue already has different limits.
+        """
+        shards = self._sessions.async_shards.declared_count(check_queue(queue)) or 1
+        declared = DeclaredLimits.from_options(options, lanes, shards=shards)
+        if self._limits.setdefault(queue, declared) != declared:
+            hint = "Declare all limits of a queue in one call."
+            raise InvalidOptionError("queue", queue, "a queue whose limits are not declared yet", hint=hint)
+
+    @property
+    def declared_limits(self) -> Mapping[str, DeclaredLimits]:
+        """The limits declared with `limits`, by queue."""
+        return self._limits
 
     def cron(
         self,

@@ -17,6 +17,7 @@ TOP_LEVEL_NAMES = [
     "Backoff", "Retry", "Snooze", "Fail",
     "JobHandle", "JobId", "JobState", "JobStatus", "JobRecord", "HistoryOptions",
     "Cron", "Every", "MisfirePolicy",
+    "Rate",
     "Worker", "WorkerOptions", "ShutdownReport", "current_job",
     "EchoMQError", "InvalidArgumentsError", "ConnectionFailedError", "OutcomeUnknownError", "PartialEnqueueError",
     "JobFailedError", "JobTimeoutError", "ResultTimeoutError", "ResultNotFoundError",

@@ -9,6 +9,7 @@ from echomq.tasks.decorator import TaskDecorator
 from echomq.tasks.definition import TaskDefinition, TaskKind, TaskOptions
 from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
 from echomq.tasks.history import Attempt, HistoryOptions, JobFilter, JobPage, JobRecord
+from echomq.tasks.limits import LaneLimitOptions, LimitOptions, Rate
 from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions, TaskBackend
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
@@ -38,10 +39,13 @@ __all__ = [
     "JobProgressed",
     "JobRecord",
     "JobStatus",
+    "LaneLimitOptions",
+    "LimitOptions",
     "Message",
     "Middleware",
     "PeriodicRegistry",
     "PeriodicTask",
+    "Rate",
     "ResolvedOptions",
     "Retry",
     "RetryPolicy",
