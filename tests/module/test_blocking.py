@@ -368,7 +368,7 @@ def test_remaining_wakeups_are_forwarded_to_blpop_clients(
         for number, client in enumerate(parked, 3):
             client.send([("BLPOP", keys.wake, 30)])
             wait_for_blocked(connection, number)
-        batch: list[CommandPart] = [part for number in range(7) for part in (make_job_id(number), "x", "", "")]
+        batch: list[CommandPart] = [part for number in range(7) for part in (make_job_id(number), "x", "", "", "")]
         assert connection.execute("EMQ.ENQUEUE_MANY", keys.pending, keys.base, *batch) == [1] * 7
         assert [waiter.receive().ids for waiter in waiters] == [[make_job_id(0)], [make_job_id(1)]]
         assert [client.receive() for client in parked] == [[keys.wake, count] for count in (b"1", b"1", b"3")]

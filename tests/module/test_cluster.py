@@ -27,7 +27,7 @@ CALLS: dict[str, tuple[CommandPart, ...]] = {
     "extend_many": ("EMQ.EXTEND_MANY", KEYS.active, KEYS.base, 1000, J2, 1),
     "claim": ("EMQ.CLAIM", KEYS.pending, KEYS.active, KEYS.base, 1000),
     "take": take_command(KEYS, 1000, 1),
-    "enqueue_many": ("EMQ.ENQUEUE_MANY", KEYS.pending, KEYS.base, J1, "again", "", ""),
+    "enqueue_many": ("EMQ.ENQUEUE_MANY", KEYS.pending, KEYS.base, J1, "again", "", "", ""),
 }
 
 

@@ -99,7 +99,7 @@ def test_forwards_large_error_to_parent(body: ModuleBody) -> None:
 # Argument counts
 
 BATCHES: dict[str, tuple[list[bytes], list[bytes]]] = {
-    "ENQUEUE_MANY": ([KEYS.pending, KEYS.base], [b"JOB", b"p", b"", b""]),
+    "ENQUEUE_MANY": ([KEYS.pending, KEYS.base], [b"JOB", b"p", b"", b"", b""]),
     "COMPLETE_MANY": ([KEYS.active, KEYS.base], [b"JOB", b"1", b"", b""]),
     "COMPLETE_RECORDED": ([KEYS.active, KEYS.base, b"1", b"1", b"1", b"1", b"r"], [b"JOB", b"1", b"", b""]),
     "EXTEND_MANY": ([KEYS.active, KEYS.base, b"1000"], [b"JOB", b"1"]),

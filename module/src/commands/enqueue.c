@@ -23,6 +23,14 @@ static int reply_bad_id(struct emq_cmd *cmd, struct emq_span id) {
     return emq_reply_error_text(cmd, text);
 }
 
+/* Parse an optional priority argument. Replies and returns false if it is invalid. */
+static bool priority_arg(struct emq_cmd *cmd, int pos, int *priority) {
+    *priority = 0;
+    if (!emq_has_arg(cmd, pos) || emq_parse_priority(emq_arg(cmd, pos), priority)) return true;
+    emq_reply_error_text(cmd, "ERR priority must be a whole number from -100 to 100");
+    return false;
+}
+
 /* Validate the job and parse max_attempts (0 if not given). Replies and returns false if the job is invalid or
  * already exists. */
 static bool check_new_job(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *id, int max_attempts_pos,
@@ -46,9 +54,9 @@ static bool check_new_job(struct emq_cmd *cmd, struct emq_key *row, RedisModuleS
 }
 
 static void create_row(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *payload, RedisModuleString *group,
-                       long long max_attempts) {
+                       long long max_attempts, int priority) {
     /* The payload goes first: a large value converts the hash's encoding, which is cheapest while it is empty. */
-    RedisModuleString *pairs[10] = {emq_interned[EMQ_PAYLOAD],  payload,
+    RedisModuleString *pairs[12] = {emq_interned[EMQ_PAYLOAD],  payload,
                                     emq_interned[EMQ_STATE],    emq_interned[EMQ_PENDING],
                                     emq_interned[EMQ_ATTEMPTS], emq_interned[EMQ_ZERO]};
     size_t count = 6;
@@ -60,16 +68,22 @@ static void create_row(struct emq_cmd *cmd, struct emq_key *row, RedisModuleStri
         pairs[count++] = emq_interned[EMQ_MAX_ATTEMPTS];
         pairs[count++] = emq_int_string(cmd, max_attempts);
     }
+    if (priority != 0) {
+        pairs[count++] = emq_interned[EMQ_PRIORITY];
+        pairs[count++] = emq_priority_string(priority);
+    }
     emq_delete(cmd, row); /* a leftover row without `attempts` */
     emq_hset(cmd, row, pairs, count);
 }
 
 int emq_enqueue(struct emq_cmd *cmd) {
-    enum { JOB, PENDING, WAKE, ID, PAYLOAD, MAX_ATTEMPTS };
+    enum { JOB, PENDING, WAKE, ID, PAYLOAD, MAX_ATTEMPTS, PRIORITY };
     RedisModuleString *id = cmd->argv[ID];
     long long max_attempts;
+    int priority;
     struct emq_key *row = emq_open_arg(cmd, JOB, EMQ_HASH, true);
     if (!check_new_job(cmd, row, id, MAX_ATTEMPTS, &max_attempts)) return REDISMODULE_OK;
+    if (!priority_arg(cmd, PRIORITY, &priority)) return REDISMODULE_OK;
     struct emq_key *wake = emq_open_arg(cmd, WAKE, EMQ_LIST, true);
     struct emq_key *pending = emq_open_arg(cmd, PENDING, EMQ_ZSET, true);
     if (wake->wrong_type) return emq_reply_error(cmd, emq_type_error(wake));
@@ -77,41 +91,44 @@ int emq_enqueue(struct emq_cmd *cmd) {
     if (!emq_begin_writes(cmd, 2)) return REDISMODULE_OK;
 
     bool wake_was_empty = emq_length(wake) == 0;
-    emq_zadd(cmd, pending, 0, id);
-    create_row(cmd, row, cmd->argv[PAYLOAD], NULL, max_attempts);
+    emq_zadd(cmd, pending, -priority, id);
+    create_row(cmd, row, cmd->argv[PAYLOAD], NULL, max_attempts, priority);
     if (wake_was_empty) emq_lpush(cmd, wake, emq_interned[EMQ_ONE]);
     return emq_reply_int(cmd, 1);
 }
 
 int emq_genqueue(struct emq_cmd *cmd) {
-    enum { JOB, LANE, RING, PAUSED, GLIMIT, GACTIVE, WAKE, LANES, ID, PAYLOAD, GROUP, MAX_ATTEMPTS };
+    enum { JOB, LANE, RING, PAUSED, GLIMIT, GACTIVE, WAKE, LANES, ID, PAYLOAD, GROUP, MAX_ATTEMPTS, PRIORITY };
     RedisModuleString *id = cmd->argv[ID];
     long long max_attempts;
+    int priority;
     struct emq_key *row = emq_open_arg(cmd, JOB, EMQ_HASH, true);
     if (!check_new_job(cmd, row, id, MAX_ATTEMPTS, &max_attempts)) return REDISMODULE_OK;
+    if (!priority_arg(cmd, PRIORITY, &priority)) return REDISMODULE_OK;
     struct emq_lane_ref *lane = emq_load_lane(cmd, cmd->argv[GROUP]);
     if (lane->state.corrupt) return emq_reply_error(cmd, lane->error);
     if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
 
-    emq_add_to_lane(cmd, lane, id);
-    create_row(cmd, row, cmd->argv[PAYLOAD], cmd->argv[GROUP], max_attempts);
+    emq_add_to_lane(cmd, lane, id, priority);
+    create_row(cmd, row, cmd->argv[PAYLOAD], cmd->argv[GROUP], max_attempts, priority);
     emq_flush_lanes(cmd);
     return emq_reply_int(cmd, 1);
 }
 
 /* ---- EMQ.ENQUEUE_MANY -------------------------------------------------------------------------------------------- */
 
-enum { PENDING, BASE, JOBS, PAYLOAD = 1, MAX_ATTEMPTS, GROUP, ARGS_PER_JOB };
+enum { PENDING, BASE, JOBS, PAYLOAD = 1, MAX_ATTEMPTS, GROUP, PRIORITY, ARGS_PER_JOB };
 
 struct new_job {
     struct emq_key *row;
     struct emq_lane_ref *lane;
     RedisModuleString **args;
+    int priority;
 };
 
 struct enqueue_batch {
     struct new_job new_jobs[EMQ_MAX_BATCH];
-    RedisModuleString *flat[EMQ_MAX_BATCH];
+    struct emq_ready_entry flat[EMQ_MAX_BATCH];
     struct emq_lane_job lane_jobs[EMQ_MAX_BATCH];
     bool is_new[EMQ_MAX_BATCH];
     uint32_t count, new_count, flat_count, lane_job_count;
@@ -130,6 +147,7 @@ static bool plan_job(struct emq_cmd *cmd, struct enqueue_batch *batch, uint32_t 
     RedisModuleString **args = cmd->argv + arg_pos;
     struct emq_span id = emq_arg(cmd, arg_pos);
     long long max_attempts;
+    int priority;
     bool duplicate;
     if (id.len < 3 || memcmp(id.ptr, "JOB", 3) != 0) {
         reply_bad_batch_id(cmd, id);
@@ -138,6 +156,7 @@ static bool plan_job(struct emq_cmd *cmd, struct enqueue_batch *batch, uint32_t 
     if (emq_has_arg(cmd, arg_pos + MAX_ATTEMPTS) &&
         !emq_int_arg(cmd, arg_pos + MAX_ATTEMPTS, "max_attempts", 1, EMQ_MAX_COUNTER, &max_attempts))
         return false;
+    if (!priority_arg(cmd, arg_pos + PRIORITY, &priority)) return false;
     struct emq_key *row = emq_batch_row(cmd, arg_pos, true, &duplicate);
     if (row->wrong_type) {
         emq_reply_error(cmd, emq_corrupt_row_error(*args));
@@ -146,15 +165,17 @@ static bool plan_job(struct emq_cmd *cmd, struct enqueue_batch *batch, uint32_t 
     /* The only rows opened so far belong to this batch, so `duplicate` means a repeated id. */
     batch->is_new[pos] = !duplicate && (emq_is_absent(row) || emq_hget(cmd, row, emq_interned[EMQ_ATTEMPTS]) == NULL);
     if (!batch->is_new[pos]) return true;
-    struct new_job new_job = {row, emq_has_arg(cmd, arg_pos + GROUP) ? emq_load_lane(cmd, args[GROUP]) : NULL, args};
+    struct emq_lane_ref *lane = emq_has_arg(cmd, arg_pos + GROUP) ? emq_load_lane(cmd, args[GROUP]) : NULL;
+    struct new_job new_job = {row, lane, args, priority};
     if (new_job.lane != NULL && new_job.lane->state.corrupt) {
         emq_reply_error(cmd, new_job.lane->error);
         return false;
     }
+    struct emq_ready_entry entry = {*args, priority};
     if (new_job.lane == NULL) {
-        batch->flat[batch->flat_count++] = *args;
+        batch->flat[batch->flat_count++] = entry;
     } else {
-        batch->lane_jobs[batch->lane_job_count++] = (struct emq_lane_job){new_job.lane, *args};
+        batch->lane_jobs[batch->lane_job_count++] = (struct emq_lane_job){new_job.lane, entry};
     }
     batch->new_jobs[batch->new_count++] = new_job;
     return true;
@@ -163,7 +184,7 @@ static bool plan_job(struct emq_cmd *cmd, struct enqueue_batch *batch, uint32_t 
 static void create_batch_row(struct emq_cmd *cmd, struct new_job *new_job) {
     /* Same field order as create_row. */
     RedisModuleString **args = new_job->args;
-    RedisModuleString *pairs[10] = {emq_interned[EMQ_PAYLOAD],  args[PAYLOAD],
+    RedisModuleString *pairs[12] = {emq_interned[EMQ_PAYLOAD],  args[PAYLOAD],
                                     emq_interned[EMQ_STATE],    emq_interned[EMQ_PENDING],
                                     emq_interned[EMQ_ATTEMPTS], emq_interned[EMQ_ZERO]};
     size_t count = 6;
@@ -174,6 +195,10 @@ static void create_batch_row(struct emq_cmd *cmd, struct new_job *new_job) {
     if (emq_span_of(args[MAX_ATTEMPTS]).len > 0) {
         pairs[count++] = emq_interned[EMQ_MAX_ATTEMPTS];
         pairs[count++] = args[MAX_ATTEMPTS];
+    }
+    if (new_job->priority != 0) {
+        pairs[count++] = emq_interned[EMQ_PRIORITY];
+        pairs[count++] = emq_priority_string(new_job->priority);
     }
     emq_delete(cmd, new_job->row); /* a leftover row without `attempts` */
     emq_hset(cmd, new_job->row, pairs, count);
@@ -194,7 +219,7 @@ int emq_enqueue_many(struct emq_cmd *cmd) {
     }
     if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
 
-    emq_zadd_all(cmd, pending, 0, batch.flat, batch.flat_count);
+    emq_add_to_ready_set(cmd, pending, batch.flat, batch.flat_count);
     cmd->flat_added = batch.flat_count;
     emq_add_to_lanes(cmd, batch.lane_jobs, batch.lane_job_count);
     for (uint32_t i = 0; i < batch.new_count; i++) create_batch_row(cmd, &batch.new_jobs[i]);

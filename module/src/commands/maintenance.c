@@ -29,7 +29,8 @@ struct due_job {
 };
 
 struct promote_batch {
-    RedisModuleString *due[EMQ_MAX_BATCH], *flat[EMQ_MAX_BATCH], *dead[EMQ_MAX_BATCH];
+    RedisModuleString *due[EMQ_MAX_BATCH], *dead[EMQ_MAX_BATCH];
+    struct emq_ready_entry flat[EMQ_MAX_BATCH];
     struct due_job ready[EMQ_MAX_BATCH], corrupt[EMQ_MAX_BATCH];
     struct emq_lane_job lane_jobs[EMQ_MAX_BATCH];
     uint32_t due_count, flat_count, lane_job_count, dead_count, ready_count, corrupt_count;
@@ -49,10 +50,11 @@ static void plan_promotion(struct emq_cmd *cmd, struct promote_batch *batch, Red
         batch->corrupt[batch->corrupt_count++] = job;
         return;
     }
+    struct emq_ready_entry entry = {id, emq_row_priority(row)};
     if (job.lane == NULL) {
-        batch->flat[batch->flat_count++] = id;
+        batch->flat[batch->flat_count++] = entry;
     } else {
-        batch->lane_jobs[batch->lane_job_count++] = (struct emq_lane_job){job.lane, id};
+        batch->lane_jobs[batch->lane_job_count++] = (struct emq_lane_job){job.lane, entry};
     }
     batch->ready[batch->ready_count++] = job;
 }
@@ -62,7 +64,7 @@ static void write_promotions(struct emq_cmd *cmd, struct promote_batch *batch, s
     RedisModuleString *pairs[] = {emq_interned[EMQ_STATE], emq_interned[EMQ_PENDING], emq_interned[EMQ_READY_AT],
                                   emq_timestamp_string(cmd, emq_now(cmd))};
     emq_zrem_all(cmd, schedule, batch->due, batch->due_count);
-    emq_zadd_all(cmd, pending, 0, batch->flat, batch->flat_count);
+    emq_add_to_ready_set(cmd, pending, batch->flat, batch->flat_count);
     cmd->flat_added = batch->flat_count;
     emq_add_to_lanes(cmd, batch->lane_jobs, batch->lane_job_count);
     for (uint32_t i = 0; i < batch->ready_count; i++) emq_hset(cmd, batch->ready[i].row, pairs, 4);
@@ -112,7 +114,7 @@ struct expired_job {
 
 struct reap_batch {
     RedisModuleString *expired[EMQ_MAX_BATCH], *recovered[EMQ_MAX_BATCH], *dead[EMQ_MAX_BATCH], *ghosts[EMQ_MAX_BATCH];
-    RedisModuleString *flat[EMQ_MAX_BATCH];
+    struct emq_ready_entry flat[EMQ_MAX_BATCH];
     struct emq_lane_job lane_jobs[EMQ_MAX_BATCH];
     struct expired_job jobs[EMQ_MAX_BATCH];
     struct emq_parent parents[EMQ_MAX_BATCH];
@@ -190,10 +192,11 @@ static void plan_expiry(struct emq_cmd *cmd, struct reap_batch *batch, RedisModu
         batch->dead[batch->dead_count++] = id;
     } else {
         batch->recovered[batch->recovered_count++] = id;
+        struct emq_ready_entry entry = {id, emq_row_priority(row)};
         if (job->lane == NULL) {
-            batch->flat[batch->flat_count++] = id;
+            batch->flat[batch->flat_count++] = entry;
         } else {
-            batch->lane_jobs[batch->lane_job_count++] = (struct emq_lane_job){job->lane, id};
+            batch->lane_jobs[batch->lane_job_count++] = (struct emq_lane_job){job->lane, entry};
         }
     }
 }
@@ -227,7 +230,7 @@ static size_t extra_pairs(const struct expired_job *job, RedisModuleString **pai
 
 static void requeue_all(struct emq_cmd *cmd, struct reap_batch *batch) {
     if (batch->flat_count > 0)
-        emq_zadd_all(cmd, emq_queue_key(cmd, EMQ_KEY_PENDING), 0, batch->flat, batch->flat_count);
+        emq_add_to_ready_set(cmd, emq_queue_key(cmd, EMQ_KEY_PENDING), batch->flat, batch->flat_count);
     cmd->flat_added = batch->flat_count;
     emq_add_to_lanes(cmd, batch->lane_jobs, batch->lane_job_count);
     for (uint32_t i = 0; i < batch->count; i++) {

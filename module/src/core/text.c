@@ -6,6 +6,7 @@
 #include "util/parse.h"
 
 RedisModuleString *emq_interned[EMQ_INTERNED_COUNT];
+static RedisModuleString *priority_strings[2 * EMQ_MAX_PRIORITY + 1];
 
 void emq_intern_strings(void) {
     static const char *const texts[EMQ_INTERNED_COUNT] = {
@@ -14,6 +15,7 @@ void emq_intern_strings(void) {
         [EMQ_PAYLOAD] = "payload",
         [EMQ_GROUP] = "group",
         [EMQ_MAX_ATTEMPTS] = "max_attempts",
+        [EMQ_PRIORITY] = "priority",
         [EMQ_UNSPENT] = "unspent",
         [EMQ_UNBEGUN] = "unbegun",
         [EMQ_PARENT] = "parent",
@@ -41,7 +43,11 @@ void emq_intern_strings(void) {
     };
     for (int i = 0; i < EMQ_INTERNED_COUNT; i++)
         emq_interned[i] = RedisModule_CreateString(NULL, texts[i], strlen(texts[i]));
+    for (int i = 0; i <= 2 * EMQ_MAX_PRIORITY; i++)
+        priority_strings[i] = RedisModule_CreateStringFromLongLong(NULL, i - EMQ_MAX_PRIORITY);
 }
+
+RedisModuleString *emq_priority_string(int priority) { return priority_strings[priority + EMQ_MAX_PRIORITY]; }
 
 bool emq_equal(const RedisModuleString *a, const RedisModuleString *b) {
     if (a == NULL || b == NULL) return a == b;

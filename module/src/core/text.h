@@ -14,6 +14,7 @@ enum emq_interned_id {
     EMQ_PAYLOAD,
     EMQ_GROUP,
     EMQ_MAX_ATTEMPTS,
+    EMQ_PRIORITY,
     EMQ_UNSPENT,
     EMQ_UNBEGUN,
     EMQ_PARENT,
@@ -42,7 +43,12 @@ enum emq_interned_id {
 };
 extern RedisModuleString *emq_interned[EMQ_INTERNED_COUNT];
 
+#define EMQ_MAX_PRIORITY 100
+
 void emq_intern_strings(void);
+
+/* Return the interned decimal form of a priority, or of the score that is its negative. */
+RedisModuleString *emq_priority_string(int priority);
 
 static inline struct emq_span emq_span_of(const RedisModuleString *string) {
     struct emq_span text;

@@ -7,6 +7,7 @@
 #include "policy/lanes.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
+#include "storage/rows.h"
 #include "storage/write.h"
 #include "util/table.h"
 
@@ -103,8 +104,8 @@ struct emq_error emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active
 
 /* ---- Moving jobs ------------------------------------------------------------------------------------------------- */
 
-void emq_add_to_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id) {
-    if (emq_zadd(cmd, lane->set, 0, id)) lane->state.depth++;
+void emq_add_to_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id, int priority) {
+    if (emq_zadd(cmd, lane->set, -priority, id)) lane->state.depth++;
 }
 
 bool emq_remove_from_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id) {
@@ -115,10 +116,11 @@ bool emq_remove_from_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisM
 }
 
 void emq_make_ready(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *id, struct emq_lane_ref *lane) {
+    int priority = emq_row_priority(row);
     if (lane != NULL) {
-        emq_add_to_lane(cmd, lane, id);
+        emq_add_to_lane(cmd, lane, id, priority);
     } else {
-        emq_zadd(cmd, emq_queue_key(cmd, EMQ_KEY_PENDING), 0, id);
+        emq_zadd(cmd, emq_queue_key(cmd, EMQ_KEY_PENDING), -priority, id);
         cmd->flat_added++;
     }
     RedisModuleString *pairs[] = {emq_interned[EMQ_STATE], emq_interned[EMQ_PENDING]};

@@ -18,10 +18,10 @@ struct emq_error emq_load_destination(struct emq_cmd *cmd, RedisModuleString *gr
 /* Record the free slots below the queue concurrency limit, so that ending a lease can wake a worker. */
 struct emq_error emq_load_free_slots(struct emq_cmd *cmd, struct emq_key *active);
 
-void emq_add_to_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id);
+void emq_add_to_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id, int priority);
 bool emq_remove_from_lane(struct emq_cmd *cmd, struct emq_lane_ref *lane, RedisModuleString *id);
 
-/* Mark a job as pending and add it to its lane, or to the flat set if `lane` is NULL. */
+/* Mark a job as pending and add it to its lane, or to the flat set if `lane` is NULL, at its row's priority. */
 void emq_make_ready(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *id, struct emq_lane_ref *lane);
 
 /* Remove a job from the active set, or from its ready set if the lease was already reaped. Returns false, with

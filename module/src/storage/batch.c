@@ -84,9 +84,29 @@ uint32_t emq_zadd_all(struct emq_cmd *cmd, struct emq_key *key, long long score,
     return added;
 }
 
+uint32_t emq_add_to_ready_set(struct emq_cmd *cmd, struct emq_key *set, const struct emq_ready_entry *entries,
+                              uint32_t count) {
+    RedisModuleString *pairs[2 * EMQ_MAX_BATCH];
+    size_t changed = 0;
+    uint32_t added = 0;
+    if (set->wrong_type || set->handle == NULL) return 0;
+    for (uint32_t i = 0; i < count; i++) {
+        int flags = 0, score = -entries[i].priority;
+        RedisModule_ZsetAdd(set->handle, score, entries[i].id, &flags);
+        if (flags & REDISMODULE_ZADD_NOP) continue;
+        added += (flags & REDISMODULE_ZADD_ADDED) != 0;
+        pairs[changed++] = emq_priority_string(score);
+        pairs[changed++] = entries[i].id;
+    }
+    if (changed == 0) return 0;
+    RedisModule_Replicate(cmd->ctx, "ZADD", "sv", set->name, pairs, changed);
+    notify_zset(cmd, set, "zadd");
+    return added;
+}
+
 /* Group the jobs by lane with a counting sort. */
 void emq_add_to_lanes(struct emq_cmd *cmd, const struct emq_lane_job *jobs, uint32_t count) {
-    RedisModuleString *ids[EMQ_MAX_BATCH];
+    struct emq_ready_entry entries[EMQ_MAX_BATCH];
     uint32_t from = 0;
     if (count == 0) return;
     for (uint32_t i = 0; i < count; i++) jobs[i].lane->sort_offset++;
@@ -96,12 +116,12 @@ void emq_add_to_lanes(struct emq_cmd *cmd, const struct emq_lane_job *jobs, uint
         lane->sort_offset = from;
         from += job_count;
     }
-    for (uint32_t i = 0; i < count; i++) ids[jobs[i].lane->sort_offset++] = jobs[i].id;
+    for (uint32_t i = 0; i < count; i++) entries[jobs[i].lane->sort_offset++] = jobs[i].entry;
     from = 0;
     for (uint32_t i = 0; i < cmd->lanes.count; i++) {
         struct emq_lane_ref *lane = emq_table_at(&cmd->lanes, i);
         if (lane->sort_offset > from)
-            lane->state.depth += emq_zadd_all(cmd, lane->set, 0, ids + from, lane->sort_offset - from);
+            lane->state.depth += emq_add_to_ready_set(cmd, lane->set, entries + from, lane->sort_offset - from);
         from = lane->sort_offset;
         lane->sort_offset = 0;
     }

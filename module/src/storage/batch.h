@@ -30,9 +30,19 @@ uint32_t emq_zadd_all(struct emq_cmd *cmd, struct emq_key *key, long long score,
                       uint32_t count);
 void emq_zrem_all(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **ids, uint32_t count);
 
+/* A member of a ready set. Its score is the negative of its priority. */
+struct emq_ready_entry {
+    RedisModuleString *id;
+    int priority;
+};
+
+/* Add jobs to a ready set with one ZADD, and return the number of new members. */
+uint32_t emq_add_to_ready_set(struct emq_cmd *cmd, struct emq_key *set, const struct emq_ready_entry *entries,
+                              uint32_t count);
+
 struct emq_lane_job {
     struct emq_lane_ref *lane;
-    RedisModuleString *id;
+    struct emq_ready_entry entry;
 };
 
 /* Add jobs to their lanes with one ZADD per lane. The lanes must not be corrupt. */

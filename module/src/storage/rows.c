@@ -5,6 +5,7 @@
 #include "core/string_cache.h"
 #include "storage/keys.h"
 #include "storage/write.h"
+#include "util/parse.h"
 
 struct emq_key *emq_open_row(struct emq_cmd *cmd, struct emq_span id) {
     return emq_open_derived(cmd, "job:", id, "", EMQ_HASH, true);
@@ -40,6 +41,25 @@ struct emq_error emq_load_attempts_left(struct emq_cmd *cmd, struct emq_key *row
 long long emq_next_crash(struct emq_cmd *cmd, struct emq_key *row) {
     long long crashes;
     return emq_to_counter(emq_hget(cmd, row, emq_interned[EMQ_CRASHES]), 0, &crashes) ? crashes + 1 : 1;
+}
+
+bool emq_parse_priority(struct emq_span text, int *priority) {
+    long long number;
+    if (!emq_parse_counter(text.ptr, text.len, &number)) return false;
+    if (number < -EMQ_MAX_PRIORITY || number > EMQ_MAX_PRIORITY) return false;
+    *priority = (int)number;
+    return true;
+}
+
+int emq_row_priority(struct emq_key *row) {
+    RedisModuleString *text = NULL;
+    int priority = 0;
+    if (row->wrong_type || row->handle == NULL) return 0;
+    RedisModule_HashGet(row->handle, REDISMODULE_HASH_NONE, emq_interned[EMQ_PRIORITY], &text, NULL);
+    if (text == NULL) return 0;
+    emq_parse_priority(emq_span_of(text), &priority);
+    RedisModule_FreeString(NULL, text);
+    return priority;
 }
 
 /* Only the module writes claimed_at; other clients may ignore it. */

@@ -21,6 +21,12 @@ struct emq_error emq_load_attempts_left(struct emq_cmd *cmd, struct emq_key *row
 /* Return the row's crash count plus one. A malformed count is treated as 0. */
 long long emq_next_crash(struct emq_cmd *cmd, struct emq_key *row);
 
+/* Parse a priority. Returns false and leaves `priority` unchanged if it is malformed or out of range. */
+bool emq_parse_priority(struct emq_span text, int *priority);
+
+/* Return the row's priority, or 0 if it is missing or invalid. Keeps no string, so it is safe while writing. */
+int emq_row_priority(struct emq_key *row);
+
 void emq_lease(struct emq_cmd *cmd, struct emq_key *row, struct emq_key *active, RedisModuleString *id, long long token,
                long long lease_ms);
 

@@ -31,8 +31,9 @@ bool emq_zadd(struct emq_cmd *cmd, struct emq_key *key, long long score, RedisMo
     if (is_unwritable(key) || RedisModule_ZsetAdd(key->handle, (double)score, member, &flags) != REDISMODULE_OK)
         return false;
     if (flags & REDISMODULE_ZADD_NOP) return false;
+    bool is_interned = score >= -EMQ_MAX_PRIORITY && score <= EMQ_MAX_PRIORITY;
     RedisModule_Replicate(cmd->ctx, "ZADD", "sss", key->name,
-                          score == 0 ? emq_interned[EMQ_ZERO] : emq_timestamp_string(cmd, score), member);
+                          is_interned ? emq_priority_string((int)score) : emq_timestamp_string(cmd, score), member);
     notify(cmd, key, REDISMODULE_NOTIFY_ZSET, "zadd");
     return (flags & REDISMODULE_ZADD_ADDED) != 0;
 }

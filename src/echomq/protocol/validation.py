@@ -15,6 +15,7 @@ __all__ = [
     "MAX_CONCURRENCY_LIMIT",
     "MAX_LANE_WEIGHT",
     "MAX_LEASE_MS",
+    "MAX_PRIORITY",
     "MAX_PROGRESS_BYTES",
     "MAX_TIMESTAMP_MS",
     "check_batch",
@@ -26,6 +27,7 @@ __all__ = [
     "check_lease",
     "check_limit",
     "check_max_attempts",
+    "check_priority",
     "check_progress",
     "check_token",
     "check_watcher",
@@ -53,6 +55,9 @@ MAX_CONCURRENCY_LIMIT = 10**15 - 1
 
 MAX_LANE_WEIGHT = 1000
 """The largest lane weight, so that a turn fits into one batch."""
+
+MAX_PRIORITY = 100
+"""The highest job priority. The lowest is its negative."""
 
 _MAX_CURSOR_DIGITS = 20
 
@@ -93,6 +98,14 @@ def check_max_attempts(max_attempts: int) -> int:
     if type(max_attempts) is int and 1 <= max_attempts <= MAX_ATTEMPTS_LIMIT:  # fast path: runs on every enqueue
         return max_attempts
     return check_number("max_attempts", max_attempts, minimum=1, maximum=MAX_ATTEMPTS_LIMIT)
+
+
+def check_priority(priority: int) -> int:
+    """Validate a job's priority."""
+    if not isinstance(priority, int) or isinstance(priority, bool) or abs(priority) > MAX_PRIORITY:
+        expected = f"an integer from {-MAX_PRIORITY} to {MAX_PRIORITY} (higher runs first, and the default is 0)"
+        raise InvalidOptionError("priority", priority, expected)
+    return int(priority)  # An IntEnum member becomes a plain integer.
 
 
 def check_concurrency_limit(scope: str, limit: int | None) -> bytes | int:

@@ -28,6 +28,8 @@ class TaskDecorator:
         aliases: Former names of the task. Workers also run the jobs that were enqueued under these names.
         queue: The queue for its jobs. Defaults to the application's queue, normally "default".
         lane: The default lane for its jobs. Defaults to no lane.
+        priority: The default priority of its jobs, from -100 to 100. Higher runs first within a lane, or among the jobs
+            without a lane. Defaults to 0.
         max_attempts: Total number of attempts, including the first. Defaults to the worker's setting, normally 20.
         timeout: Time after which an attempt is interrupted. Defaults to no limit.
         hard_timeout: Time after which an attempt that has not stopped is terminated with its process. Defaults to

@@ -13,6 +13,7 @@ from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownOptionError, UnknownTaskError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
+from echomq.protocol.validation import check_priority
 from echomq.tasks.history import HistoryMode
 from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
@@ -78,6 +79,7 @@ class TaskOptions(TypedDict, total=False):
     aliases: Sequence[str]
     queue: str
     lane: LaneName | None
+    priority: int
     max_attempts: int | None
     timeout: Duration | None
     hard_timeout: Duration | None
@@ -221,6 +223,7 @@ class TaskDefinition:
     aliases: tuple[str, ...]
     queue: str
     lane: str | None
+    priority: int = 0
     function: Callable[..., Any]
     kind: TaskKind
     policy: RetryPolicy
@@ -301,6 +304,7 @@ def define_task(
         aliases=check_aliases(name, options.get("aliases", ())),
         queue=check_queue(options.get("queue", "default")),
         lane=None if lane is None else lane_name(lane),
+        priority=check_priority(options.get("priority", 0)),
         function=function,
         kind=kind,
         policy=_retry_policy(options),

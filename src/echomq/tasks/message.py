@@ -1,6 +1,6 @@
 """Enqueue options, and the serialized form of a job that has not been sent yet."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypedDict, TypeVar
 
@@ -11,7 +11,7 @@ from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_
 from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionError, UnknownOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
-from echomq.protocol.validation import check_max_attempts
+from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit
 from echomq.tasks.handle import JobHandle
 
@@ -28,6 +28,7 @@ class EnqueueOptions(TypedDict, total=False):
 
     queue: str
     lane: LaneName | None
+    priority: int
     delay: Duration | None
     at: datetime | None
     job_id: JobId | str
@@ -50,6 +51,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     lane: str | None = None
+    priority: int = 0
     delay_ms: int | None = None
     at_ms: int | None = None
     job_id: JobId | None = None
@@ -158,9 +160,12 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
             raise InvalidOptionError("at", options["at"], "omitted when `delay` is set")
         changes = {"delay_ms": None, "at_ms": None}  # Either option replaces the previous due time.
     for name, value in options.items():
-        if name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
-            field, resolved = _resolve_option(name, value)
-            changes[field] = resolved
+        if name in _RESOLVERS:
+            field, resolve = _RESOLVERS[name]
+            changes[field] = resolve(value)
+        elif name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
+            hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
+            raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=hint)
     return msgspec.structs.replace(base, **changes)
 
 
@@ -176,31 +181,6 @@ def unexpected_keyword_error(task: str, name: str, parameters: tuple[str, ...]) 
     else:
         hint = f"Valid parameters: {', '.join(parameters) or 'none'}"
     return InvalidArgumentsError(task, f"got an unexpected keyword argument {name!r}. {hint}", parameter=name)
-
-
-def _resolve_option(name: str, value: Any) -> tuple[str, object]:
-    """Return the `ResolvedOptions` field and the validated value for one option."""
-    match name:
-        case "lane":
-            return "lane", None if value is None else lane_name(value)
-        case "delay":
-            return "delay_ms", None if value is None else to_ms(name, value)
-        case "at":
-            return "at_ms", None if value is None else to_unix_ms(name, value)
-        case "job_id":
-            return "job_id", _parse_job_id(value)
-        case "max_attempts":
-            return "max_attempts", check_max_attempts(value)
-        case "timeout":
-            return "timeout_ms", to_ms(name, value, minimum=1)
-        case "expires_in":
-            return "expires_in_ms", None if value is None else to_ms(name, value, minimum=1)
-        case "headers":
-            return "headers", _check_headers(value)
-        case "on_commit":
-            return "on_commit", check_on_commit(value)
-    hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
-    raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=hint)
 
 
 def _task_option_hint(name: str) -> str:
@@ -229,3 +209,18 @@ def _is_utf8(value: object) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+# For each enqueue option, its `ResolvedOptions` field and the function that validates its value.
+_RESOLVERS: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
+    "lane": ("lane", lambda value: None if value is None else lane_name(value)),
+    "priority": ("priority", check_priority),
+    "delay": ("delay_ms", lambda value: None if value is None else to_ms("delay", value)),
+    "at": ("at_ms", lambda value: None if value is None else to_unix_ms("at", value)),
+    "job_id": ("job_id", _parse_job_id),
+    "max_attempts": ("max_attempts", check_max_attempts),
+    "timeout": ("timeout_ms", lambda value: to_ms("timeout", value, minimum=1)),
+    "expires_in": ("expires_in_ms", lambda value: None if value is None else to_ms("expires_in", value, minimum=1)),
+    "headers": ("headers", _check_headers),
+    "on_commit": ("on_commit", check_on_commit),
+}

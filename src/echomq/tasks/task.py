@@ -61,6 +61,7 @@ class Task(Generic[P, R]):
         self.overrides: Mapping[str, object] = _NO_OVERRIDES
         self.resolved_options = ResolvedOptions(
             lane=definition.lane,
+            priority=definition.priority,
             max_attempts=definition.policy.max_attempts,
             expires_in_ms=definition.expires_in_ms,
             on_commit=definition.on_commit,
@@ -147,6 +148,7 @@ class Task(Generic[P, R]):
         Keyword Args:
             queue: The queue to use instead of the task's. A worker must consume it; see `echomq worker --queues`.
             lane: The lane to wait in (a string, integer or UUID), or None for no lane.
+            priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
             delay: How long to wait before the job can run.
             at: When the job can run, as a timezone-aware datetime. Cannot be combined with `delay`.
             job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id that is still in the queue has no effect.

@@ -271,7 +271,7 @@ def test_enqueue_uniform_matches_enqueue_many(max_attempts: int | None, lane: st
 
 
 def test_accepts_maximum_batch_size() -> None:
-    assert len(enqueue_many(KEYS, [NewJob(JOB, b"")] * MAX_BATCH_SIZE).args) == 4 * MAX_BATCH_SIZE
+    assert len(enqueue_many(KEYS, [NewJob(JOB, b"")] * MAX_BATCH_SIZE).args) == 5 * MAX_BATCH_SIZE
     assert len(complete_many(KEYS, [Completion(JOB, TOKEN)] * MAX_BATCH_SIZE).args) == 4 * MAX_BATCH_SIZE
     assert len(extend_many(KEYS, [(JOB, TOKEN)] * MAX_BATCH_SIZE, lease_ms=1).args) == 2 * MAX_BATCH_SIZE + 2
 

@@ -105,6 +105,7 @@ class AsyncEnqueuer(AsyncQueueBase):
         lane: LaneName | None = None,
         job_id: JobId | str | None = None,
         max_attempts: int | None = None,
+        priority: int = 0,
     ) -> Enqueued | Duplicate:
         """Enqueue a job that is ready to run.
 
@@ -113,6 +114,7 @@ class AsyncEnqueuer(AsyncQueueBase):
             lane: The lane to put the job in. Jobs without a lane share one turn in the rotation.
             job_id: An id from `mint`, which makes the call idempotent until the job completes. Defaults to a new id.
             max_attempts: Overrides the worker's maximum number of attempts.
+            priority: From -100 to 100. Higher runs first among the jobs of the same lane, or those without a lane.
 
         Returns:
             `Enqueued`, or `Duplicate` if `job_id` already exists. The existing job is left unchanged.
@@ -125,10 +127,13 @@ class AsyncEnqueuer(AsyncQueueBase):
         new_id = self._node_lease().try_mint() or await self.mint() if job_id is None else JobId.parse(job_id)
         layout = self._known_layout()
         keys = await self.keys_for(new_id, lane) if layout is None else layout.only or layout.for_job(new_id, lane)
-        verdict = await self._executor.run(_enqueue_call(keys, new_id, payload, lane, max_attempts))
+        verdict = await self._executor.run(_enqueue_call(keys, new_id, payload, lane, max_attempts, priority))
         if job_id is None and type(verdict) is not Enqueued:
             verdict = await self._retry_collision(
-                new_id, lane, lambda keys, other_id: _enqueue_call(keys, other_id, payload, lane, max_attempts), verdict
+                new_id,
+                lane,
+                lambda keys, other_id: _enqueue_call(keys, other_id, payload, lane, max_attempts, priority),
+                verdict,
             )
         if self.publishes_events:
             await self._publish_enqueued([(verdict, payload, lane)])
@@ -142,6 +147,7 @@ class AsyncEnqueuer(AsyncQueueBase):
         lane: LaneName | None = None,
         job_id: JobId | str | None = None,
         max_attempts: int | None = None,
+        priority: int = 0,
     ) -> Scheduled | Duplicate:
         """Like `enqueue`, but schedule the job for `at_ms` in Unix milliseconds. A past time is due immediately."""
         check_size("payload", payload, self._max_payload_bytes)
@@ -149,7 +155,9 @@ class AsyncEnqueuer(AsyncQueueBase):
             job_id,
             payload,
             lane,
-            lambda keys, new_id: enqueue_at(keys, new_id, payload, at_ms=at_ms, lane=lane, max_attempts=max_attempts),
+            lambda keys, new_id: enqueue_at(
+                keys, new_id, payload, at_ms=at_ms, lane=lane, max_attempts=max_attempts, priority=priority
+            ),
         )
 
     async def enqueue_in(
@@ -160,6 +168,7 @@ class AsyncEnqueuer(AsyncQueueBase):
         lane: LaneName | None = None,
         job_id: JobId | str | None = None,
         max_attempts: int | None = None,
+        priority: int = 0,
     ) -> Scheduled | Duplicate:
         """Like `enqueue`, but schedule the job `delay_ms` from now on the server clock."""
         check_size("payload", payload, self._max_payload_bytes)
@@ -168,12 +177,17 @@ class AsyncEnqueuer(AsyncQueueBase):
             payload,
             lane,
             lambda keys, new_id: enqueue_in(
-                keys, new_id, payload, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts
+                keys, new_id, payload, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts, priority=priority
             ),
         )
 
     async def enqueue_many(
-        self, jobs: Iterable[bytes | NewJob], *, lane: LaneName | None = None, max_attempts: int | None = None
+        self,
+        jobs: Iterable[bytes | NewJob],
+        *,
+        lane: LaneName | None = None,
+        max_attempts: int | None = None,
+        priority: int = 0,
     ) -> list[Enqueued | Duplicate]:
         """Enqueue jobs in pipelined, atomic batches of up to 1,000 jobs or 4 MiB.
 
@@ -183,6 +197,7 @@ class AsyncEnqueuer(AsyncQueueBase):
             jobs: Payloads, which get new ids, or `NewJob` objects, which carry their own id and options.
             lane: The lane for jobs given as payloads.
             max_attempts: The maximum number of attempts for jobs given as payloads.
+            priority: The priority of jobs given as payloads.
 
         Returns:
             One verdict per job, in order.
@@ -193,10 +208,13 @@ class AsyncEnqueuer(AsyncQueueBase):
         """
         items = list(jobs)
         if {*map(type, items)} == {bytes}:
-            return await self._enqueue_payloads(cast("list[bytes]", items), lane, max_attempts)
+            return await self._enqueue_payloads(cast("list[bytes]", items), lane, max_attempts, priority)
         minted = {index for index, item in enumerate(items) if not isinstance(item, NewJob)}
         ids = iter(await self.mint_many(len(minted)))
-        new_jobs = [item if isinstance(item, NewJob) else NewJob(next(ids), item, max_attempts, lane) for item in items]
+        new_jobs = [
+            item if isinstance(item, NewJob) else NewJob(next(ids), item, max_attempts, lane, priority)
+            for item in items
+        ]
         check_sizes("payload", [job.payload for job in new_jobs], self._max_payload_bytes)
         verdicts = await self._enqueue_batches(await self._plan_batches(new_jobs), len(new_jobs), lambda: new_jobs)
         duplicates = [
@@ -209,7 +227,7 @@ class AsyncEnqueuer(AsyncQueueBase):
         )
 
     async def _enqueue_payloads(
-        self, payloads: list[bytes], lane: LaneName | None, max_attempts: int | None
+        self, payloads: list[bytes], lane: LaneName | None, max_attempts: int | None, priority: int
     ) -> list[Enqueued | Duplicate]:
         """Fast path for jobs that differ only in their payload."""
         check_sizes("payload", payloads, self._max_payload_bytes)
@@ -219,17 +237,24 @@ class AsyncEnqueuer(AsyncQueueBase):
         if lane is None:
             groups = (await self._layout()).group_jobs(ids, None)
         batches = [
-            _Batch(positions, enqueue_uniform(keys, _pick(ids, positions), batch, max_attempts=max_attempts, lane=lane))
+            _Batch(
+                positions,
+                enqueue_uniform(
+                    keys, _pick(ids, positions), batch, max_attempts=max_attempts, priority=priority, lane=lane
+                ),
+            )
             for keys, positions, batch in _split_groups(groups, payloads, len)
         ]
         verdicts = await self._enqueue_batches(
-            batches, len(ids), lambda: [NewJob(*pair, max_attempts, lane) for pair in zip(ids, payloads, strict=True)]
+            batches,
+            len(ids),
+            lambda: [NewJob(*pair, max_attempts, lane, priority) for pair in zip(ids, payloads, strict=True)],
         )
         duplicates = [index for index, verdict in enumerate(verdicts) if type(verdict) is Duplicate]
         if not duplicates:
             return verdicts
         return await self._retry_collisions(
-            verdicts, {index: NewJob(ids[index], payloads[index], max_attempts, lane) for index in duplicates}
+            verdicts, {index: NewJob(ids[index], payloads[index], max_attempts, lane, priority) for index in duplicates}
         )
 
     async def _layout_for(self, job_id: JobId, lane: LaneName | None) -> ShardLayout:
@@ -367,11 +392,11 @@ class AsyncEnqueuer(AsyncQueueBase):
 
 
 def _enqueue_call(
-    keys: QueueKeys, job_id: JobId, payload: bytes, lane: LaneName | None, max_attempts: int | None
+    keys: QueueKeys, job_id: JobId, payload: bytes, lane: LaneName | None, max_attempts: int | None, priority: int
 ) -> Call[Enqueued | Duplicate]:
     if lane is None:
-        return enqueue(keys, job_id, payload, max_attempts=max_attempts)
-    return genqueue(keys, job_id, payload, lane=lane, max_attempts=max_attempts)
+        return enqueue(keys, job_id, payload, max_attempts=max_attempts, priority=priority)
+    return genqueue(keys, job_id, payload, lane=lane, max_attempts=max_attempts, priority=priority)
 
 
 def _split_groups(

@@ -67,6 +67,7 @@ class AsyncProducer:
                 lane=options.lane,
                 job_id=options.job_id,
                 max_attempts=options.max_attempts,
+                priority=options.priority,
             )
         elif options.at_ms is not None:
             verdict = await jobs.enqueue_at(
@@ -75,10 +76,15 @@ class AsyncProducer:
                 lane=options.lane,
                 job_id=options.job_id,
                 max_attempts=options.max_attempts,
+                priority=options.priority,
             )
         else:
             verdict = await jobs.enqueue(
-                payload, lane=options.lane, job_id=options.job_id, max_attempts=options.max_attempts
+                payload,
+                lane=options.lane,
+                job_id=options.job_id,
+                max_attempts=options.max_attempts,
+                priority=options.priority,
             )
         shard = None if jobs.declared_shards == 1 else _shard_of(jobs, verdict.job_id, options.lane)
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, shard)
@@ -129,7 +135,9 @@ class AsyncProducer:
         jobs = self._get_jobs(definition.queue)
         payloads = definition.writer.write_batch(arguments)
         try:
-            verdicts = await jobs.enqueue_many(payloads, lane=options.lane, max_attempts=options.max_attempts)
+            verdicts = await jobs.enqueue_many(
+                payloads, lane=options.lane, max_attempts=options.max_attempts, priority=options.priority
+            )
         except PartialEnqueueError as error:
             remaining = iter(error.remaining)
             ids = [next(remaining).job_id if verdict is None else verdict.job_id for verdict in error.results]
@@ -160,7 +168,9 @@ class AsyncProducer:
         for index, (message, payload) in enumerate(zip(messages, payloads, strict=True)):
             options, jobs = message.options, self._get_jobs(message.definition.queue)
             if options.delay_ms is None and options.at_ms is None:
-                ready_by_queue[jobs][index] = NewJob(ids[index], payload, options.max_attempts, options.lane)
+                ready_by_queue[jobs][index] = NewJob(
+                    ids[index], payload, options.max_attempts, options.lane, options.priority
+                )
             else:
                 keys = await jobs.keys_for(ids[index], options.lane)
                 call = _schedule_call(keys, message, ids[index], payload)
@@ -209,8 +219,20 @@ def _schedule_call(keys: QueueKeys, message: Message[R], job_id: JobId, payload:
     options = message.options
     if options.at_ms is not None:
         return enqueue_at(
-            keys, job_id, payload, at_ms=options.at_ms, lane=options.lane, max_attempts=options.max_attempts
+            keys,
+            job_id,
+            payload,
+            at_ms=options.at_ms,
+            lane=options.lane,
+            max_attempts=options.max_attempts,
+            priority=options.priority,
         )
     return enqueue_in(
-        keys, job_id, payload, delay_ms=options.delay_ms or 0, lane=options.lane, max_attempts=options.max_attempts
+        keys,
+        job_id,
+        payload,
+        delay_ms=options.delay_ms or 0,
+        lane=options.lane,
+        max_attempts=options.max_attempts,
+        priority=options.priority,
     )

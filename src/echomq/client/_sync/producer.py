@@ -68,6 +68,7 @@ class SyncProducer:
                 lane=options.lane,
                 job_id=options.job_id,
                 max_attempts=options.max_attempts,
+                priority=options.priority,
             )
         elif options.at_ms is not None:
             verdict = jobs.enqueue_at(
@@ -76,9 +77,16 @@ class SyncProducer:
                 lane=options.lane,
                 job_id=options.job_id,
                 max_attempts=options.max_attempts,
+                priority=options.priority,
             )
         else:
-            verdict = jobs.enqueue(payload, lane=options.lane, job_id=options.job_id, max_attempts=options.max_attempts)
+            verdict = jobs.enqueue(
+                payload,
+                lane=options.lane,
+                job_id=options.job_id,
+                max_attempts=options.max_attempts,
+                priority=options.priority,
+            )
         shard = None if jobs.declared_shards == 1 else _shard_of(jobs, verdict.job_id, options.lane)
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, shard)
 
@@ -128,7 +136,9 @@ class SyncProducer:
         jobs = self._get_jobs(definition.queue)
         payloads = definition.writer.write_batch(arguments)
         try:
-            verdicts = jobs.enqueue_many(payloads, lane=options.lane, max_attempts=options.max_attempts)
+            verdicts = jobs.enqueue_many(
+                payloads, lane=options.lane, max_attempts=options.max_attempts, priority=options.priority
+            )
         except PartialEnqueueError as error:
             remaining = iter(error.remaining)
             ids = [next(remaining).job_id if verdict is None else verdict.job_id for verdict in error.results]
@@ -159,7 +169,9 @@ class SyncProducer:
         for index, (message, payload) in enumerate(zip(messages, payloads, strict=True)):
             options, jobs = message.options, self._get_jobs(message.definition.queue)
             if options.delay_ms is None and options.at_ms is None:
-                ready_by_queue[jobs][index] = NewJob(ids[index], payload, options.max_attempts, options.lane)
+                ready_by_queue[jobs][index] = NewJob(
+                    ids[index], payload, options.max_attempts, options.lane, options.priority
+                )
             else:
                 keys = jobs.keys_for(ids[index], options.lane)
                 call = _schedule_call(keys, message, ids[index], payload)
@@ -208,8 +220,20 @@ def _schedule_call(keys: QueueKeys, message: Message[R], job_id: JobId, payload:
     options = message.options
     if options.at_ms is not None:
         return enqueue_at(
-            keys, job_id, payload, at_ms=options.at_ms, lane=options.lane, max_attempts=options.max_attempts
+            keys,
+            job_id,
+            payload,
+            at_ms=options.at_ms,
+            lane=options.lane,
+            max_attempts=options.max_attempts,
+            priority=options.priority,
         )
     return enqueue_in(
-        keys, job_id, payload, delay_ms=options.delay_ms or 0, lane=options.lane, max_attempts=options.max_attempts
+        keys,
+        job_id,
+        payload,
+        delay_ms=options.delay_ms or 0,
+        lane=options.lane,
+        max_attempts=options.max_attempts,
+        priority=options.priority,
     )

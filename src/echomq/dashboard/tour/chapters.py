@@ -35,7 +35,7 @@ _DUPLICATE_CHECK: Final = Mark(
 _CHECK_RESULT: Final = Mark(
     "enqueue.lua", "= check_new_job(", "If a check produced a reply, return it before any write.", last="end"
 )
-_ADD_TO_PENDING: Final = Mark("enqueue.lua", "'ZADD', pending_key", "Score 0, so the set is ordered by id.")
+_ADD_TO_PENDING: Final = Mark("enqueue.lua", "'ZADD', pending_key", "The default score is 0: id order.")
 _CREATE_ROW: Final = Mark("enqueue.lua", "create_job(job_key, fields", "Write the row.")
 _READ_OLDEST: Final = Mark("claim.lua", "'ZRANGE', pending_key", "Read the smallest id, which is the oldest job.")
 _NEXT_TOKEN: Final = Mark("claim.lua", "attempt_count + 1", "The reply: id, payload and the next attempt number.")
@@ -445,7 +445,9 @@ async def _lanes(queue: ScratchQueue, **backlogs: int) -> AsyncIterator[Step]:
     join_ring = Mark(
         "lib/flush_lanes.lua", "'RPUSH', ring_key, entering", "A lane that now has work joins at the tail."
     )
-    add_to_lane = Mark("genqueue.lua", "add_to_lane(lane, id)", "Like `enqueue`, but into the lane.", "flush_lanes(")
+    add_to_lane = Mark(
+        "genqueue.lua", "add_to_lane(lane, id, job", "Like `enqueue`, but into the lane.", "flush_lanes("
+    )
     jobs = [(lane, f"{lane} {number}".encode()) for lane in lanes for number in range(1, backlogs[lane] + 1)]
     yield Step(
         "A lane joins the ring",

@@ -54,6 +54,7 @@ class NewJob(Struct, frozen=True, gc=False):
     payload: bytes
     max_attempts: int | None = None
     lane: LaneName | None = None
+    priority: int = 0
 
 
 class Enqueued(Struct, frozen=True, gc=False):

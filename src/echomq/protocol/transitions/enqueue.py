@@ -1,7 +1,8 @@
 """Transitions that create jobs.
 
 Enqueuing an existing id changes nothing and returns `Duplicate`. Once a job has completed, its id can be enqueued
-again. `max_attempts` sets the job's own attempt limit; None leaves it to the worker.
+again. `max_attempts` sets the job's own attempt limit; None leaves it to the worker. `priority`, from
+-100 to 100, orders the job within its lane or the flat set: higher runs first.
 """
 
 from collections.abc import Sequence
@@ -15,7 +16,7 @@ from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled
-from echomq.protocol.validation import check_batch, check_bytes, check_due, check_max_attempts
+from echomq.protocol.validation import check_batch, check_bytes, check_due, check_max_attempts, check_priority
 
 __all__ = [
     "ENQUEUE",
@@ -39,21 +40,27 @@ T = TypeVar("T")
 ENQUEUE = Transition(
     name="enqueue",
     keys=("job", "pending", "wake"),
-    args=("id", "payload", "max_attempts"),
-    optional_args=1,
+    args=("id", "payload", "max_attempts", "priority"),
+    optional_args=2,
     optional_keys=1,
     idempotent=True,
 )
 
 
 def enqueue(
-    keys: QueueKeys, job_id: JobId, payload: bytes, *, max_attempts: int | None = None
+    keys: QueueKeys, job_id: JobId, payload: bytes, *, max_attempts: int | None = None, priority: int = 0
 ) -> Call[Enqueued | Duplicate]:
     """Add a job to the flat set and wake a worker. Safe to retry until the job completes."""
     args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload))
-    if max_attempts is not None:
+    if priority:
+        args = (*args, _encode_max_attempts(max_attempts), check_priority(priority))
+    elif max_attempts is not None:
         args = (*args, check_max_attempts(max_attempts))
     return Call(ENQUEUE, (keys.job(job_id), keys.pending, keys.wake), args, partial(_decode_enqueue, job_id), job_id)
+
+
+def _encode_max_attempts(max_attempts: int | None) -> Arg:
+    return b"" if max_attempts is None else check_max_attempts(max_attempts)
 
 
 def _decode_enqueue(job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
@@ -68,7 +75,7 @@ ENQUEUE_MANY = Transition(
     name="enqueue_many",
     keys=("pending", "base"),
     args=(),
-    more_args=("id", "payload", "max_attempts", "group"),
+    more_args=("id", "payload", "max_attempts", "group", "priority"),
     idempotent=True,
 )
 
@@ -85,7 +92,8 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
     for job_id, new_job in zip(ids, jobs, strict=True):
         attempt_limit = b"" if new_job.max_attempts is None else check_max_attempts(new_job.max_attempts)
         group = b"" if new_job.lane is None else check_lane(new_job.lane)
-        args += (job_id, check_bytes("payload", new_job.payload), attempt_limit, group)
+        priority = check_priority(new_job.priority) if new_job.priority else b""
+        args += (job_id, check_bytes("payload", new_job.payload), attempt_limit, group, priority)
     return Call(
         ENQUEUE_MANY, (keys.pending, keys.base), args, partial(_decode_enqueue_many, keys.queue, ids), keys.queue
     )
@@ -98,19 +106,23 @@ def enqueue_uniform(
     *,
     max_attempts: int | None,
     lane: LaneName | None,
+    priority: int = 0,
 ) -> Call[tuple[Enqueued | Duplicate, ...]]:
-    """Faster `enqueue_many` for jobs that share a lane and attempt limit. Safe to retry until one completes."""
+    """Faster `enqueue_many` for jobs that differ only in their payload. Safe to retry until one completes."""
     check_batch("jobs", job_ids)
     if {*map(type, payloads)} != {bytes}:
         for payload in payloads:
             check_bytes("payload", payload)
-    args = [b""] * (len(ENQUEUE_MANY.more_args) * len(job_ids))
-    args[0::4] = job_ids
-    args[1::4] = payloads
+    step = len(ENQUEUE_MANY.more_args)
+    args = [b""] * (step * len(job_ids))
+    args[0::step] = job_ids
+    args[1::step] = payloads
     if max_attempts is not None:
-        args[2::4] = [b"%d" % check_max_attempts(max_attempts)] * len(job_ids)
+        args[2::step] = [b"%d" % check_max_attempts(max_attempts)] * len(job_ids)
     if lane is not None:
-        args[3::4] = [check_lane(lane)] * len(job_ids)
+        args[3::step] = [check_lane(lane)] * len(job_ids)
+    if priority:
+        args[4::step] = [b"%d" % check_priority(priority)] * len(job_ids)
     return Call(
         ENQUEUE_MANY,
         (keys.pending, keys.base),
@@ -136,19 +148,27 @@ def _decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -
 GENQUEUE = Transition(
     name="genqueue",
     keys=("job", "lane", "ring", "paused", "glimit", "gactive", "wake", "lanes"),
-    args=("id", "payload", "group", "max_attempts"),
-    optional_args=1,
+    args=("id", "payload", "group", "max_attempts", "priority"),
+    optional_args=2,
     optional_keys=1,
     idempotent=True,
 )
 
 
 def genqueue(
-    keys: QueueKeys, job_id: JobId, payload: bytes, *, lane: LaneName, max_attempts: int | None = None
+    keys: QueueKeys,
+    job_id: JobId,
+    payload: bytes,
+    *,
+    lane: LaneName,
+    max_attempts: int | None = None,
+    priority: int = 0,
 ) -> Call[Enqueued | Duplicate]:
     """Add a job to a lane, and wake a worker if the lane is serviceable. Safe to retry until the job completes."""
     args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), check_lane(lane))
-    if max_attempts is not None:
+    if priority:
+        args = (*args, _encode_max_attempts(max_attempts), check_priority(priority))
+    elif max_attempts is not None:
         args = (*args, check_max_attempts(max_attempts))
     return Call(
         GENQUEUE,
@@ -181,8 +201,8 @@ def _decode_genqueue(job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
 SCHEDULE = Transition(
     name="schedule",
     keys=("job", "schedule", "wake"),
-    args=("id", "payload", "mode", "value", "max_attempts", "group"),
-    optional_args=2,
+    args=("id", "payload", "mode", "value", "max_attempts", "group", "priority"),
+    optional_args=3,
     optional_keys=1,
     idempotent=True,
 )
@@ -196,9 +216,10 @@ def enqueue_at(
     at_ms: int,
     lane: LaneName | None = None,
     max_attempts: int | None = None,
+    priority: int = 0,
 ) -> Call[Scheduled | Duplicate]:
     """Add a job that becomes ready at the Unix time `at_ms`. Safe to retry until the job completes."""
-    return _schedule(keys, job_id, payload, check_due(delay_ms=None, at_ms=at_ms), lane, max_attempts)
+    return _schedule(keys, job_id, payload, check_due(delay_ms=None, at_ms=at_ms), lane, max_attempts, priority)
 
 
 def enqueue_in(
@@ -209,9 +230,10 @@ def enqueue_in(
     delay_ms: int,
     lane: LaneName | None = None,
     max_attempts: int | None = None,
+    priority: int = 0,
 ) -> Call[Scheduled | Duplicate]:
     """Add a job that becomes ready after `delay_ms`. Safe to retry until the job completes."""
-    return _schedule(keys, job_id, payload, check_due(delay_ms=delay_ms, at_ms=None), lane, max_attempts)
+    return _schedule(keys, job_id, payload, check_due(delay_ms=delay_ms, at_ms=None), lane, max_attempts, priority)
 
 
 def _schedule(
@@ -221,10 +243,13 @@ def _schedule(
     due: tuple[bytes, int],
     lane: LaneName | None,
     max_attempts: int | None,
+    priority: int,
 ) -> Call[Scheduled | Duplicate]:
     args: tuple[Arg, ...] = (job_id, check_bytes("payload", payload), *due)
-    attempt_limit: Arg = b"" if max_attempts is None else check_max_attempts(max_attempts)
-    if lane is not None:
+    attempt_limit = _encode_max_attempts(max_attempts)
+    if priority:
+        args = (*args, attempt_limit, b"" if lane is None else check_lane(lane), check_priority(priority))
+    elif lane is not None:
         args = (*args, attempt_limit, check_lane(lane))
     elif max_attempts is not None:
         args = (*args, attempt_limit)

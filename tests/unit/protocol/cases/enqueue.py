@@ -10,9 +10,9 @@ CASES: tuple[CallCase, ...] = (
     call_case(enqueue(KEYS, JOB, b"p"), "$ pending wake", (JOB, b"p"), (1, Enqueued(JOB)), (0, Duplicate(JOB))),
     call_case(enqueue(KEYS, JOB, b"p", max_attempts=4), "$ pending wake", (JOB, b"p", 4)),
     call_case(
-        enqueue_many(KEYS, [NewJob(JOB, b"p"), NewJob(OTHER_JOB, b"q", 4, "red")]),
+        enqueue_many(KEYS, [NewJob(JOB, b"p"), NewJob(OTHER_JOB, b"q", 4, "red", -5)]),
         "pending .",
-        (JOB, b"p", b"", b"", OTHER_JOB, b"q", 4, b"red"),
+        (JOB, b"p", b"", b"", b"", OTHER_JOB, b"q", 4, b"red", -5),
         ([1, 0], (Enqueued(JOB), Duplicate(OTHER_JOB))),
     ),
     call_case(

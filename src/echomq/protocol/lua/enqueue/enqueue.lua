@@ -8,6 +8,7 @@
 --   id              job id
 --   payload         opaque bytes
 --   [max_attempts]  the job's own attempt limit, or empty
+--   [priority]      -100 to 100, or empty for 0
 -- Reply:
 --   `1`: enqueued
 --   `0`: a job with this id exists
@@ -17,14 +18,14 @@
 -- A partial row (one without `attempts`) is replaced. Otherwise a stray write could block the id forever.
 --@use create_job
 
-local reply, fields, attempt_limit = check_new_job(job_key, id, max_attempts)
+local reply, fields, attempt_limit, job_priority = check_new_job(job_key, id, max_attempts, priority)
 if reply then
   return reply
 end
 local wake_length = wake_key and redis.call('LLEN', wake_key)
 
-redis.call('ZADD', pending_key, 0, id)
-create_job(job_key, fields, 'pending', payload, attempt_limit)
+redis.call('ZADD', pending_key, 0 - job_priority, id)
+create_job(job_key, fields, 'pending', payload, attempt_limit, nil, job_priority)
 if wake_length == 0 then
   redis.call('LPUSH', wake_key, '1')
 end

@@ -8,6 +8,7 @@
 --   {payload}       opaque bytes
 --   {max_attempts}  the job's own attempt limit, or empty
 --   {group}         lane name, or empty for the flat set
+--   {priority}      -100 to 100, or empty for 0
 -- Reply:
 --   `[status, ...]`: per job, 1 if enqueued or 0 if duplicate
 --   `EMQKIND`: an id does not start with JOB
@@ -30,8 +31,8 @@ if count > 1000 then
 end
 local row_prefix = base_key .. 'job:'
 local replies, ready, new_indexes, partial_rows, seen = {}, {}, {}, {}, {}
-local groups, seen_groups = {}, {}
-for pos = more_args_at + 3, #ARGV, 4 do
+local groups, seen_groups, priorities = {}, {}, {}
+for pos = more_args_at + 3, #ARGV, more_args_width do
   local group = ARGV[pos]
   if group ~= '' and not seen_groups[group] then
     seen_groups[group], groups[#groups + 1] = true, group
@@ -40,12 +41,12 @@ end
 prefetch_lanes(base_key, groups)
 local keys = {}
 for i = 1, count do
-  keys[i] = row_prefix .. ARGV[more_args_at + (i - 1) * 4]
+  keys[i] = row_prefix .. ARGV[more_args_at + (i - 1) * more_args_width]
 end
 -- Usually every id is new, which a single EXISTS confirms.
 local all_new = count > 0 and call('EXISTS', unpack(keys)) == 0
 for i = 1, count do
-  local pos = more_args_at + (i - 1) * 4
+  local pos = more_args_at + (i - 1) * more_args_width
   local id, group = ARGV[pos], ARGV[pos + 3]
   if sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' is no job id')
@@ -53,6 +54,7 @@ for i = 1, count do
   if ARGV[pos + 2] ~= '' then
     parse_int('max_attempts', ARGV[pos + 2], 1, 999999999999999)
   end
+  local priority = ARGV[pos + 4] ~= '' and parse_int('priority', ARGV[pos + 4], -100, 100) or nil
   local job_key = keys[i]
   local fields = all_new and 0 or pcall('HLEN', job_key)
   if type(fields) == 'table' and is_wrong_type(fields) then
@@ -63,12 +65,15 @@ for i = 1, count do
   else
     replies[i], seen[id] = 1, true
     new_indexes[#new_indexes + 1] = i
+    if priority then
+      priorities[id] = priority
+    end
     if fields > 0 then
       partial_rows[#partial_rows + 1] = job_key
     end
     if group == '' then
       local used = #ready
-      ready[used + 1], ready[used + 2] = 0, id
+      ready[used + 1], ready[used + 2] = 0 - (priority or 0), id
     else
       local lane = or_raise(load_lane(base_key, group))
       lane.new_ids = lane.new_ids or {}
@@ -85,17 +90,17 @@ call_in_chunks('ZADD', pending_key, ready)
 changes.flat = #ready / 2
 for _, lane in ipairs(loaded_lanes) do
   if lane.new_ids then
-    add_many_to_lane(lane, lane.new_ids)
+    add_many_to_lane(lane, lane.new_ids, priorities)
   end
 end
 for _, job_key in ipairs(partial_rows) do
   call('DEL', job_key)
 end
 for _, i in ipairs(new_indexes) do
-  local pos = more_args_at + (i - 1) * 4
+  local pos = more_args_at + (i - 1) * more_args_width
   local attempt_limit, group = ARGV[pos + 2], ARGV[pos + 3]
   create_job(keys[i], 0, 'pending', ARGV[pos + 1], attempt_limit ~= '' and attempt_limit or nil,
-    group ~= '' and group or nil)
+    group ~= '' and group or nil, priorities[ARGV[pos]])
 end
 flush_lanes(base_key)
 return replies

@@ -14,6 +14,7 @@
 --   payload         opaque bytes
 --   group           lane name
 --   [max_attempts]  the job's own attempt limit, or empty
+--   [priority]      -100 to 100, or empty for 0
 -- Reply:
 --   `1`: enqueued
 --   `0`: a job with this id exists
@@ -28,14 +29,14 @@
 --@use create_job
 --@use flush_lanes
 
-local reply, fields, attempt_limit = check_new_job(job_key, id, max_attempts)
+local reply, fields, attempt_limit, job_priority = check_new_job(job_key, id, max_attempts, priority)
 if reply then
   return reply
 end
 local base = queue_base(job_key, id)
 local lane = or_raise(load_lane(base, group))
 
-add_to_lane(lane, id)
-create_job(job_key, fields, 'pending', payload, attempt_limit, group)
+add_to_lane(lane, id, job_priority)
+create_job(job_key, fields, 'pending', payload, attempt_limit, group, job_priority)
 flush_lanes(base, not lanes_key)
 return 1

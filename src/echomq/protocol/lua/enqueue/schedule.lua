@@ -11,6 +11,7 @@
 --   value           delay in ms, or Unix time in ms
 --   [max_attempts]  the job's own attempt limit, or empty
 --   [group]         lane name, or empty for the flat set
+--   [priority]      -100 to 100, or empty for 0
 -- Reply:
 --   `1`: scheduled
 --   `0`: a job with this id exists
@@ -23,13 +24,13 @@
 --@use create_job
 
 local due = due_time(mode, value)
-local reply, fields, attempt_limit = check_new_job(job_key, id, max_attempts)
+local reply, fields, attempt_limit, job_priority = check_new_job(job_key, id, max_attempts, priority)
 if reply then
   return reply
 end
 local wake_length = wake_key and redis.call('LLEN', wake_key)
 
 redis.call('ZADD', schedule_key, due, id)
-create_job(job_key, fields, 'scheduled', payload, attempt_limit, group ~= '' and group or nil)
+create_job(job_key, fields, 'scheduled', payload, attempt_limit, group ~= '' and group or nil, job_priority)
 wake_if_earliest(schedule_key, wake_key, wake_length, id)
 return 1

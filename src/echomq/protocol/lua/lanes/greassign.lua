@@ -21,12 +21,13 @@
 --@use is_wrong_type
 --@use corrupt_row_error
 --@use or_raise
+--@use parse_priority
 --@use load_lane
 --@use add_to_lane
 --@use remove_from_lane
 --@use flush_lanes
 
-local row = redis.pcall('HMGET', job_key, 'attempts', 'group')
+local row = redis.pcall('HMGET', job_key, 'attempts', 'group', 'priority')
 if row.err and is_wrong_type(row) then
   return corrupt_row_error(id)
 end
@@ -42,6 +43,6 @@ if not remove_from_lane(from, id) then
   return -2
 end
 redis.call('HSET', job_key, 'group', destination)
-add_to_lane(to, id)
+add_to_lane(to, id, parse_priority(row[3]))
 flush_lanes(base)
 return 1

@@ -12,6 +12,7 @@
 -- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered.
 --@use is_wrong_type
 --@use parse_limit
+--@use parse_priority
 --@use now_ms
 --@use load_lane
 --@use add_many_to_lane
@@ -29,11 +30,14 @@ if #due == 0 then
   return 0
 end
 
-local rows, groups, seen_groups = {}, {}, {}
+local rows, groups, seen_groups, priorities = {}, {}, {}, {}
 for i = 1, #due do
-  local row = pcall('HMGET', row_prefix .. due[i], 'attempts', 'group')
+  local row = pcall('HMGET', row_prefix .. due[i], 'attempts', 'group', 'priority')
   local group = row[1] and row[2]
   rows[i] = row
+  if row[3] then
+    priorities[due[i]] = parse_priority(row[3])
+  end
   if group and not seen_groups[group] then
     seen_groups[group], groups[#groups + 1] = true, group
   end
@@ -58,7 +62,7 @@ for i = 1, #due do
   elseif row[1] then
     ready[#ready + 1] = job_key
     local used = #flat
-    flat[used + 1], flat[used + 2] = 0, id
+    flat[used + 1], flat[used + 2] = 0 - (priorities[id] or 0), id
   end
 end
 if #flat > 0 then
@@ -74,7 +78,7 @@ call_in_chunks('ZADD', pending_key, flat)
 changes.flat = #flat / 2
 for _, lane in ipairs(loaded_lanes) do
   if lane.new_ids then
-    add_many_to_lane(lane, lane.new_ids)
+    add_many_to_lane(lane, lane.new_ids, priorities)
   end
 end
 for i = 1, #ready do

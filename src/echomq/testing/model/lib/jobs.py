@@ -17,6 +17,7 @@ from typing import Final, Self
 from echomq.errors import InvalidIdError
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.ids import JobId
+from echomq.protocol.validation import MAX_PRIORITY
 from echomq.testing.model.lib.lanes import KeyNames, ReadySet
 from echomq.testing.model.lib.script import CallArgs, ScriptRun, try_read
 from echomq.testing.model.store.base import CorruptDataError, KeyTypeError, parse_int
@@ -49,6 +50,7 @@ __all__ = [
     "make_ready",
     "next_cursor",
     "ready_since",
+    "stored_priority",
 ]
 
 
@@ -211,9 +213,15 @@ def leave_active(active: ZSet, job: Job) -> None:
         ready_set.discard(job.id)
 
 
+def stored_priority(row: Hash) -> int:
+    """Return the `priority` field of a job or a schedule, or 0 if it is missing or invalid."""
+    priority = parse_int(row.get(b"priority") or b"0") or 0
+    return priority if abs(priority) <= MAX_PRIORITY else 0
+
+
 def make_ready(job: Job) -> None:
-    """Put a job in its lane or in the flat set."""
-    job.ready_set.put(job.id)
+    """Put a job in its lane or in the flat set, at the priority in its row."""
+    job.ready_set.put(job.id, stored_priority(job.row))
     job.row.set(b"state", b"pending")
 
 

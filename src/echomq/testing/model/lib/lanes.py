@@ -64,9 +64,9 @@ class FlatSet:
     ready: ZSet
     arrived: int = 0
 
-    def put(self, job: bytes) -> None:
-        """Add a job. All scores are 0, so jobs are ordered by id."""
-        self.ready.add(job, 0)
+    def put(self, job: bytes, priority: int = 0) -> None:
+        """Add a job, ordered by descending priority and then by id."""
+        self.ready.add(job, -priority)
         self.arrived += 1
 
     def discard(self, job: bytes) -> bool:
@@ -114,10 +114,10 @@ class Lane:
         depth = 0 if self.ready is None else len(self.ready)
         return LaneStatus(depth, self.in_flight or 0, self.limit, self.paused)
 
-    def put(self, job: bytes) -> None:
-        """Add a job, ordered by id."""
+    def put(self, job: bytes, priority: int = 0) -> None:
+        """Add a job, ordered by descending priority and then by id."""
         if self.ready is not None:
-            self.ready.add(job, 0)
+            self.ready.add(job, -priority)
 
     def discard(self, job: bytes) -> bool:
         """Remove a job and return whether it was present."""

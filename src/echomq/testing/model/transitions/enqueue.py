@@ -29,7 +29,7 @@ def enqueue(space: Keyspace, call: CallArgs) -> Reply:
 class _Target(Protocol):
     """The set that receives a new job."""
 
-    def put(self, job: bytes) -> None: ...
+    def put(self, job: bytes, priority: int) -> None: ...
 
 
 def _flat_set(script: ScriptRun, call: CallArgs) -> ReadySet:
@@ -48,15 +48,24 @@ def _enqueue_one(
     row = script.space.hash(call.keys["job"])
     if b"attempts" in row:
         return 0
-    _write_job(row, target(), job, state, call.args["payload"], call.args["max_attempts"], group)
+    _write_job(
+        row, target(), job, state, call.args["payload"], call.args["max_attempts"], group, call.integer("priority")
+    )
     return 1
 
 
 def _write_job(
-    row: Hash, target: _Target, job: bytes, state: bytes, payload: bytes, max_attempts: bytes, group: bytes | None
+    row: Hash,
+    target: _Target,
+    job: bytes,
+    state: bytes,
+    payload: bytes,
+    max_attempts: bytes,
+    group: bytes | None,
+    priority: int = 0,
 ) -> None:
     row.delete()  # Discard any partial row left by another client.
-    target.put(job)
+    target.put(job, priority)
     row.set(b"state", state)
     row.set(b"attempts", 0)
     row.set(b"payload", payload)
@@ -64,6 +73,8 @@ def _write_job(
         row.set(b"group", group)
     if max_attempts:
         row.set(b"max_attempts", max_attempts)
+    if priority:
+        row.set(b"priority", priority)
 
 
 def genqueue(space: Keyspace, call: CallArgs) -> Reply:
@@ -103,7 +114,7 @@ class _ScheduledSet:
     waiting: ZSet
     due_ms: int
 
-    def put(self, job: bytes) -> None:
+    def put(self, job: bytes, priority: int) -> None:
         self.waiting.add(job, self.due_ms)
 
 
@@ -114,7 +125,7 @@ def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
     """
     script = ScriptRun(space, call.names)
     new_ids: set[bytes] = set()
-    for job, _payload, _max_attempts, group in call.more_args:
+    for job, _payload, _max_attempts, group, _priority in call.more_args:
         if not is_job_id(job):
             return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} is no job id")
         if has_corrupt_row(script, job):
@@ -123,11 +134,12 @@ def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
             script.ready_set_for_insert(group or None)  # Validate before writing.
             new_ids.add(job)
     replies: list[Reply] = []
-    for job, payload, max_attempts, group in call.more_args:
+    for job, payload, max_attempts, group, priority in call.more_args:
         row = space.hash(call.names.row(job))
         replies.append(0 if b"attempts" in row else 1)
         if b"attempts" not in row:
-            _write_job(row, script.ready_set(group or None), job, b"pending", payload, max_attempts, group or None)
+            target = script.ready_set(group or None)
+            _write_job(row, target, job, b"pending", payload, max_attempts, group or None, int(priority or 0))
     script.flush()
     return replies
 

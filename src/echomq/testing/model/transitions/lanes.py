@@ -6,7 +6,7 @@ from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.transitions.lanes import IDLE_LANES
-from echomq.testing.model.lib.jobs import corrupt_row_error, delete_job, has_corrupt_row, ready_since
+from echomq.testing.model.lib.jobs import corrupt_row_error, delete_job, has_corrupt_row, ready_since, stored_priority
 from echomq.testing.model.lib.lanes import Lane
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.store.keyspace import Keyspace
@@ -179,7 +179,7 @@ def greassign(space: Keyspace, call: CallArgs) -> Reply:
     if not source.discard(job_id):
         return -2
     row.set(b"group", destination)
-    target.put(job_id)
+    target.put(job_id, stored_priority(row))
     script.flush()
     return 1
 

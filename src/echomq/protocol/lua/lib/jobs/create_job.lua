@@ -1,13 +1,14 @@
 -- The two halves of enqueuing a job: check_new_job validates, create_job writes the row.
 --
--- check_new_job returns nil, the field count of any partial row, and the parsed max_attempts if the id is free.
--- Otherwise it returns the reply: 0 (duplicate), EMQKIND or WRONGTYPE. A single HLEN checks both existence and type.
+-- check_new_job returns nil, the field count of any partial row, and the parsed max_attempts and priority if the id
+-- is free. Otherwise it returns the reply: 0 (duplicate), EMQKIND or WRONGTYPE. One HLEN checks existence and type.
 --
 -- Callers add the id to its sorted set between the two. If that fails (wrong type, out of memory), nothing is written.
+-- The score in a ready set is `0 - priority`.
 --@use is_wrong_type
 --@use parse_int
 --@use corrupt_row_error
-local function check_new_job(job_key, id, max_attempts)
+local function check_new_job(job_key, id, max_attempts, priority)
   if string.sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
   end
@@ -21,10 +22,11 @@ local function check_new_job(job_key, id, max_attempts)
     end
   end
   local has_limit = max_attempts and max_attempts ~= ''
-  return nil, fields, has_limit and parse_int('max_attempts', max_attempts, 1, 999999999999999) or nil
+  return nil, fields, has_limit and parse_int('max_attempts', max_attempts, 1, 999999999999999) or nil,
+    priority and priority ~= '' and parse_int('priority', priority, -100, 100) or 0
 end
 
-local function create_job(job_key, fields, state, payload, attempt_limit, group)
+local function create_job(job_key, fields, state, payload, attempt_limit, group, priority)
   if fields > 0 then
     redis.call('DEL', job_key)
   end
@@ -37,5 +39,8 @@ local function create_job(job_key, fields, state, payload, attempt_limit, group)
   else
     redis.call('HSET', job_key, 'state', state, 'attempts', '0', 'payload', payload, 'group', group, 'max_attempts',
       attempt_limit)
+  end
+  if priority and priority ~= 0 then
+    redis.call('HSET', job_key, 'priority', priority)
   end
 end

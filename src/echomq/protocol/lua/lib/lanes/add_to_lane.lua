@@ -1,4 +1,4 @@
--- Add an id to a lane. Requires flush_lanes.
-local function add_to_lane(lane, id)
-  lane.depth = lane.depth + redis.call('ZADD', lane.key, 0, id)
+-- Add an id to a lane. `priority` is a number, or nil for 0. Requires flush_lanes.
+local function add_to_lane(lane, id, priority)
+  lane.depth = lane.depth + redis.call('ZADD', lane.key, 0 - (priority or 0), id)
 end
