@@ -89,6 +89,7 @@ FAMILY_TITLES = {
     "claim": "Claiming",
     "attempt": "During an attempt",
     "ack": "Acknowledging",
+    "flows": "Flows",
     "maintenance": "Maintenance",
     "jobs": "Managing jobs",
     "queries": "Queries",

@@ -9,7 +9,7 @@ from typing import Final
 
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, NewJob, NewSchedule, Retention, Token
+from echomq.protocol.records import Completion, FlowNode, NewJob, NewSchedule, Retention, Token
 from echomq.protocol.states import CountName, SetName
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
 from echomq.protocol.transitions.ack import bury, complete, complete_many, complete_recorded, delay, release, retry
@@ -27,6 +27,7 @@ from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim
 from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.transitions.events import publish_events
 from echomq.protocol.transitions.firing import due_schedules, fire_repeats, fire_schedule, run_schedule
+from echomq.protocol.transitions.flows import enqueue_flow, get_children
 from echomq.protocol.transitions.history import read_history, save_failures
 from echomq.protocol.transitions.jobs import (
     cancel,
@@ -229,6 +230,21 @@ SAMPLES: Final = (
     Sample(
         "enqueue_many", lambda c: (c.seed().pending(J2), enqueue_many(c.keys, [NewJob(J1, b"x"), NewJob(J3, b"y")]))
     ),
+    Sample(
+        "enqueue_flow",
+        lambda c: (
+            c.seed().pending(J2),
+            enqueue_flow(
+                c.keys,
+                [
+                    FlowNode(PARENT, b"p", children=2),
+                    FlowNode(J1, b"x", 2, RED, parent=PARENT),
+                    FlowNode(J3, b"y", parent=PARENT),
+                ],
+            ),
+        ),
+    ),
+    Sample("get_children", lambda c: (c.seed().awaiting_children(J2, 1), get_children(c.keys, J2))),
     Sample("enqueue_in", lambda c: (c.seed(), enqueue_in(c.keys, J1, b"x", delay_ms=HOUR))),
     Sample("enqueue_at", lambda c: (c.seed(), enqueue_at(c.keys, J1, b"x", at_ms=c.body.at_ms(3)))),
     Sample("claim", lambda c: (c.seed().pending(J1).pending(J2), claim(c.keys, lease_ms=HOUR))),

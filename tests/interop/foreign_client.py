@@ -104,6 +104,28 @@ class ForeignClient:
 
     # --- lanes ------------------------------------------------------------------------------------------------------
 
+    def enqueue_flow(self, parent: bytes, children: list[bytes]) -> None:
+        """Write the keys that the base protocol's script writes."""
+        execute = self.connection.execute
+        execute("HSET", self.row(parent), "state", "awaiting_children", "attempts", 0, "payload", "parent")
+        execute("SET", self.row(parent) + b":dependencies", len(children))
+        for child in children:
+            execute("HSET", self.row(child), "state", "pending", "attempts", 0, "payload", "child", "parent", parent)
+            execute("ZADD", self.key("pending"), 0, child)
+            execute("HSET", self.row(child), "parent_policy", "fp")
+
+    def complete_child(self, job: bytes, token: int, result: bytes) -> None:
+        """Complete a job whose parent is in the same queue."""
+        execute, parent = self.connection.execute, self.fields(job)[b"parent"]
+        assert self.complete(job, token) == 1
+        execute("HSET", self.row(parent) + b":processed", job, result)
+        if execute("DECR", self.row(parent) + b":dependencies") == 0:
+            execute("ZADD", self.key("pending"), 0, parent)
+            execute("HSET", self.row(parent), "state", "pending")
+
+    def children_results(self, parent: bytes) -> dict[bytes, bytes]:
+        return self.fields(parent + b":processed")
+
     def genqueue(self, job: bytes, payload: bytes, group: str) -> Reply:
         keys: list[CommandPart] = [self.row(job), self.lane(group)]
         keys += [self.key(name) for name in ("ring", "paused", "glimit", "gactive", "wake")]

@@ -70,6 +70,7 @@ static void write_promotions(struct emq_cmd *cmd, struct promote_batch *batch, s
     for (uint32_t i = 0; i < batch->ready_count; i++) emq_hset(cmd, batch->ready[i].row, pairs, 4);
     if (batch->dead_count > 0) emq_zadd_all(cmd, emq_queue_key(cmd, EMQ_KEY_DEAD), 0, batch->dead, batch->dead_count);
     for (uint32_t i = 0; i < batch->corrupt_count; i++) {
+        emq_report_corrupt(cmd, batch->corrupt[i].row);
         emq_mark_corrupt(cmd, batch->corrupt[i].row, batch->corrupt[i].lane->error);
     }
     emq_flush_lanes(cmd);
@@ -252,6 +253,7 @@ static long long write_expiries(struct emq_cmd *cmd, struct reap_batch *batch, s
         struct expired_job *job = &batch->jobs[i];
         if (job->lane != NULL) emq_adjust_in_flight(&job->lane->state, -1);
         if (job->error.code != EMQ_OK) {
+            emq_report_corrupt(cmd, job->row);
             emq_mark_corrupt(cmd, job->row, job->error);
         } else if (job->dies) {
             dead_letter(cmd, job);

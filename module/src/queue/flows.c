@@ -101,11 +101,10 @@ void emq_child_completed(struct emq_cmd *cmd, struct emq_parent *parent, RedisMo
     }
 }
 
-static void push_failure(struct emq_cmd *cmd, struct emq_span queue, RedisModuleString *parent,
-                         RedisModuleString *child, bool ignored, RedisModuleString *reason) {
-    struct emq_span parts[] = {EMQ_EMPTY_SPAN,      emq_literal("fail"), queue,
-                               emq_span_of(parent), emq_span_of(child),  emq_literal(ignored ? "id" : "fp"),
-                               emq_span_of(reason)};
+static void push_failure(struct emq_cmd *cmd, struct emq_span queue, RedisModuleString *parent, struct emq_span child,
+                         bool ignored, struct emq_span reason) {
+    struct emq_span policy = emq_literal(ignored ? "id" : "fp");
+    struct emq_span parts[] = {EMQ_EMPTY_SPAN, emq_literal("fail"), queue, emq_span_of(parent), child, policy, reason};
     emq_rpush(cmd, emq_queue_key(cmd, EMQ_KEY_OUTBOX), emq_join(cmd, parts, 7, "\0", 1));
 }
 
@@ -115,7 +114,7 @@ void emq_child_died(struct emq_cmd *cmd, struct emq_parent *parent, RedisModuleS
                     RedisModuleString *reason) {
     if (!parent->exists) return;
     if (parent->queue != NULL) {
-        push_failure(cmd, emq_span_of(parent->queue), parent->id, id, ignored, reason);
+        push_failure(cmd, emq_span_of(parent->queue), parent->id, emq_span_of(id), ignored, emq_span_of(reason));
         return;
     }
     if (ignored) {
@@ -136,5 +135,17 @@ void emq_child_died(struct emq_cmd *cmd, struct emq_parent *parent, RedisModuleS
     emq_notify_dead(cmd, parent->row, parent->id, error != NULL ? error : emq_interned[EMQ_EMPTY]);
     if (parent->parent == NULL) return;
     struct emq_span queue = parent->parent_queue != NULL ? emq_span_of(parent->parent_queue) : queue_name(cmd);
-    push_failure(cmd, queue, parent->parent, parent->id, parent->failure_ignored, reason);
+    push_failure(cmd, queue, parent->parent, emq_span_of(parent->id), parent->failure_ignored, emq_span_of(reason));
+}
+
+void emq_report_corrupt(struct emq_cmd *cmd, struct emq_key *row) {
+    RedisModuleString *parent = emq_hget(cmd, row, emq_interned[EMQ_PARENT]);
+    if (parent == NULL || emq_equal_cstr(emq_hget(cmd, row, emq_interned[EMQ_STATE]), "dead")) return;
+    if (emq_queue_key(cmd, EMQ_KEY_OUTBOX)->wrong_type) return;
+    RedisModuleString *queue = emq_hget(cmd, row, emq_interned[EMQ_PARENT_QUEUE]);
+    bool ignored = emq_equal_cstr(emq_hget(cmd, row, emq_interned[EMQ_PARENT_POLICY]), "id");
+    size_t prefix = cmd->base.len + strlen("job:");
+    struct emq_span id = {row->entry.name.ptr + prefix, row->entry.name.len - prefix};
+    push_failure(cmd, queue != NULL ? emq_span_of(queue) : queue_name(cmd), parent, id, ignored,
+                 emq_literal("corrupt data"));
 }

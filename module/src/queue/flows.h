@@ -25,4 +25,7 @@ void emq_child_completed(struct emq_cmd *cmd, struct emq_parent *parent, RedisMo
 void emq_child_died(struct emq_cmd *cmd, struct emq_parent *parent, RedisModuleString *id, bool ignored,
                     RedisModuleString *reason);
 
+/* Tell the parent, if any, that a job is about to be buried as corrupt. This always goes through the outbox. */
+void emq_report_corrupt(struct emq_cmd *cmd, struct emq_key *row);
+
 #endif

@@ -5,6 +5,7 @@
 #include "core/memory.h"
 #include "core/string_cache.h"
 #include "core/text.h"
+#include "queue/flows.h"
 #include "queue/lane_state.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
@@ -63,7 +64,9 @@ void emq_move_skipped(struct emq_cmd *cmd, struct emq_skipped *skipped) {
         struct emq_skipped_job *job = &skipped->jobs[i];
         if (job->relocate) continue;
         emq_zadd(cmd, emq_queue_key(cmd, EMQ_KEY_DEAD), 0, job->id);
-        if (job->error.code != EMQ_OK) emq_mark_corrupt(cmd, job->row, job->error);
+        if (job->error.code == EMQ_OK) continue;
+        emq_report_corrupt(cmd, job->row);
+        emq_mark_corrupt(cmd, job->row, job->error);
     }
     for (uint32_t i = 0; i < skipped->count; i++) {
         struct emq_skipped_job *job = &skipped->jobs[i];

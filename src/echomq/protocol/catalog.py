@@ -15,9 +15,10 @@ from echomq.protocol.transitions.attempt import (
 )
 from echomq.protocol.transitions.audit import APPEND_AUDIT, READ_AUDIT
 from echomq.protocol.transitions.claim import CLAIM, CLAIM_MANY, GBCLAIM, GCLAIM, GWCLAIM, TAKE, WAKE
-from echomq.protocol.transitions.enqueue import ENQUEUE, ENQUEUE_MANY, GENQUEUE, SCHEDULE
+from echomq.protocol.transitions.enqueue import ENQUEUE, ENQUEUE_FLOW, ENQUEUE_MANY, GENQUEUE, SCHEDULE
 from echomq.protocol.transitions.events import PUBLISH_EVENTS
 from echomq.protocol.transitions.firing import DUE_SCHEDULES, FIRE_REPEATS, FIRE_SCHEDULE, RUN_SCHEDULE
+from echomq.protocol.transitions.flows import GET_CHILDREN
 from echomq.protocol.transitions.history import READ_HISTORY, SAVE_FAILURES
 from echomq.protocol.transitions.jobs import (
     CANCEL,
@@ -90,6 +91,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     DRAIN,
     DUE_SCHEDULES,
     ENQUEUE,
+    ENQUEUE_FLOW,
     ENQUEUE_MANY,
     EXTEND,
     EXTEND_MANY,
@@ -99,6 +101,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     GCLAIM,
     GDRAIN,
     GENQUEUE,
+    GET_CHILDREN,
     GET_JOB,
     GET_POSITION,
     GET_RESULT,

@@ -74,6 +74,8 @@ COUNT_NAMES: Final = tuple(CountName)
 STATE_CHANGES: Final[tuple[tuple[JobState | None, str, JobState | None], ...]] = (
     (None, "enqueue", JobState.PENDING),
     (None, "enqueue_many", JobState.PENDING),
+    (None, "enqueue_flow", JobState.PENDING),
+    (None, "enqueue_flow", JobState.AWAITING_CHILDREN),
     (None, "schedule", JobState.SCHEDULED),
     (None, "fire_schedule", JobState.PENDING),
     (None, "fire_schedule", JobState.DEAD),  # the lane is corrupt

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from echomq import Context, EchoMQ, Worker
-from echomq.protocol.records import Completion, Counts, NewSchedule, Retention
+from echomq.protocol.records import Completion, Counts, FlowJob, NewSchedule, Retention
 from echomq.protocol.timing import Every
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 
@@ -184,6 +184,9 @@ class Tour:
         assert await inspector.task_stats() == []
         assert await self.history.get(soon) is not None
         await jobs.remove(soon)
+        parent, _ = await jobs.enqueue_flow(FlowJob(b"parent", [FlowJob(b"child")]))
+        await jobs.get_children(parent.job_id)
+        await jobs.remove(parent.job_id)
         await jobs.drain()
 
     async def _lanes(self) -> None:

@@ -37,6 +37,7 @@ UNBOUNDED = {
     "open-ended loop": r"(?<!')\brepeat\b|\bwhile true\b",  # 'repeat' in quotes is a key name
 }
 ALLOWED_UNBOUNDED = {
+    "get_children": {"full collection"},  # Rejects hashes with more than 10,000 fields.
     "get_job": {"full collection"},  # a row has about ten fields
     "lanes": {"key scan"},  # one batch per call
     "obliterate": {"keyspace scan"},  # one batch per call

@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Self, TypeVar
 
-from echomq.client._async.enqueue import AsyncEnqueuer
 from echomq.client._async.events import publish
+from echomq.client._async.flows import AsyncFlowEnqueuer
 from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
@@ -113,7 +113,7 @@ __all__ = ["AsyncJobs"]
 T = TypeVar("T")
 
 
-class AsyncJobs(AsyncEnqueuer):
+class AsyncJobs(AsyncFlowEnqueuer):
     """The jobs of one queue. Returned by `EchoMQ.jobs` (asyncio) or `EchoMQ.jobs_sync`.
 
     Job ids may be `JobId` objects or strings. Payloads and results are bytes, and durations are milliseconds.

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Self, TypeVar
 
-from echomq.client._sync.enqueue import SyncEnqueuer
 from echomq.client._sync.events import publish
+from echomq.client._sync.flows import SyncFlowEnqueuer
 from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
@@ -114,7 +114,7 @@ __all__ = ["SyncJobs"]
 T = TypeVar("T")
 
 
-class SyncJobs(SyncEnqueuer):
+class SyncJobs(SyncFlowEnqueuer):
     """The jobs of one queue. Returned by `EchoMQ.jobs` (asyncio) or `EchoMQ.jobs_sync`.
 
     Job ids may be `JobId` objects or strings. Payloads and results are bytes, and durations are milliseconds.

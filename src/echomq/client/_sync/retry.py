@@ -32,7 +32,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE, select_batch_error
 from echomq.protocol.records import Finished, Gone, StoredJob
-from echomq.protocol.transitions.enqueue import ENQUEUE_MANY, jobs_in, select_jobs, verdict_for
+from echomq.protocol.transitions.enqueue import jobs_in, select_jobs, verdict_for
 from echomq.protocol.transitions.monitoring import register_queues
 from echomq.protocol.transitions.queries import get_job
 from echomq.protocol.transitions.results import get_result
@@ -86,7 +86,7 @@ class _Enqueue:
             error.__cause__ = self.result if isinstance(self.result, EchoMQError) else None
         elif isinstance(error, OutcomeUnknownError) and error.operation != self.call.description:  # From a lookup.
             error = type(error)(self.call.description, idempotent=True, reason=error.reason)
-        if isinstance(error, OutcomeUnknownError) and self.call.transition is not ENQUEUE_MANY:
+        if isinstance(error, OutcomeUnknownError) and not self.call.transition.more_args:
             error.job_id = str(self.call.subject)
         return error
 

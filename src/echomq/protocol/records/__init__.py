@@ -26,6 +26,7 @@ from echomq.protocol.records.attempts import (
     Taken,
     Token,
 )
+from echomq.protocol.records.flows import Children, FlowJob, FlowNode
 from echomq.protocol.records.history import HistoryBatch, HistoryBatches, Retention
 from echomq.protocol.records.jobs import (
     Absent,
@@ -117,6 +118,7 @@ __all__ = [
     "BrowsedJob",
     "CancelRequested",
     "Cancelled",
+    "Children",
     "Claimed",
     "ClaimedMany",
     "Completed",
@@ -136,6 +138,8 @@ __all__ = [
     "Failed",
     "Finished",
     "FireDueResult",
+    "FlowJob",
+    "FlowNode",
     "Gone",
     "HasActiveJobs",
     "HistoryBatch",

@@ -20,10 +20,12 @@ from echomq.protocol.validation import check_batch, check_bytes, check_due, chec
 
 __all__ = [
     "ENQUEUE",
+    "ENQUEUE_FLOW",
     "ENQUEUE_MANY",
     "ENQUEUE_TRANSITIONS",
     "GENQUEUE",
     "SCHEDULE",
+    "decode_enqueue_many",
     "enqueue",
     "enqueue_at",
     "enqueue_in",
@@ -95,7 +97,7 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
         priority = check_priority(new_job.priority) if new_job.priority else b""
         args += (job_id, check_bytes("payload", new_job.payload), attempt_limit, group, priority)
     return Call(
-        ENQUEUE_MANY, (keys.pending, keys.base), args, partial(_decode_enqueue_many, keys.queue, ids), keys.queue
+        ENQUEUE_MANY, (keys.pending, keys.base), args, partial(decode_enqueue_many, keys.queue, ids), keys.queue
     )
 
 
@@ -127,12 +129,13 @@ def enqueue_uniform(
         ENQUEUE_MANY,
         (keys.pending, keys.base),
         args,
-        partial(_decode_enqueue_many, keys.queue, tuple(job_ids)),
+        partial(decode_enqueue_many, keys.queue, tuple(job_ids)),
         keys.queue,
     )
 
 
-def _decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[Enqueued | Duplicate, ...]:
+def decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[Enqueued | Duplicate, ...]:
+    """Convert the reply of a batch transition to one verdict per job."""
     if reply == [1] * len(job_ids):
         return tuple([Enqueued(job_id) for job_id in job_ids])
     if isinstance(reply, list) and len(reply) == len(job_ids) and all(status in (0, 1) for status in reply):
@@ -266,7 +269,18 @@ def _decode_schedule(job_id: JobId, reply: Reply) -> Scheduled | Duplicate:
             raise reply_error(SCHEDULE, job_id, reply)
 
 
-ENQUEUE_TRANSITIONS: Final = frozenset({ENQUEUE.name, ENQUEUE_MANY.name, GENQUEUE.name, SCHEDULE.name})
+# Its handle is in flows.py.
+ENQUEUE_FLOW = Transition(
+    name="enqueue_flow",
+    keys=("pending", "base"),
+    args=(),
+    more_args=("id", "payload", "max_attempts", "group", "children", "parent", "parent_queue", "policy"),
+    idempotent=True,
+)
+
+ENQUEUE_TRANSITIONS: Final = frozenset(
+    {ENQUEUE.name, ENQUEUE_FLOW.name, ENQUEUE_MANY.name, GENQUEUE.name, SCHEDULE.name}
+)
 """The names of the transitions whose calls the functions below accept."""
 
 
@@ -280,15 +294,15 @@ def select_jobs(call: Call[T], selected: Sequence[bool]) -> Call[T]:
     """Return a call that enqueues only the selected jobs, of which there must be at least one."""
     if all(selected):
         return call
-    step = len(ENQUEUE_MANY.more_args)
+    step = len(call.transition.more_args)
     args = [
         arg for start in compress(range(0, len(call.args), step), selected) for arg in call.args[start : start + step]
     ]
     job_ids = cast("tuple[JobId, ...]", tuple(args[::step]))
-    return replace(call, args=args, decode=partial(_decode_enqueue_many, str(call.subject), job_ids))
+    return replace(call, args=args, decode=partial(decode_enqueue_many, str(call.subject), job_ids))
 
 
 def verdict_for(call: Call[T], is_new: Sequence[bool]) -> T:
     """Return the verdict of a call, given which of its jobs are new."""
     statuses = [int(flag) for flag in is_new]
-    return call.decode(statuses if call.transition is ENQUEUE_MANY else statuses[0])
+    return call.decode(statuses if call.transition.more_args else statuses[0])

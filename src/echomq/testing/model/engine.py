@@ -19,6 +19,7 @@ from echomq.testing.model.transitions import (
     enqueue,
     events,
     firing,
+    flows,
     history,
     jobs,
     lanes,
@@ -37,6 +38,7 @@ T = TypeVar("T")
 
 BODIES: Final[Bodies] = {
     **enqueue.BODIES,
+    **flows.BODIES,
     **claim.BODIES,
     **ack.BODIES,
     **attempt.BODIES,

@@ -15,7 +15,8 @@
 --   `-1`: there is no row and no stored result
 --   `EMQLOCK`: another client has locked the job
 --
--- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid.
+-- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
+-- parent treats the job as failed.
 --@use is_wrong_type
 --@use queue_base
 --@use load_lane
@@ -23,6 +24,7 @@
 --@use remove_from_ready
 --@use is_locked
 --@use now_ms
+--@use child_lost
 --@use delete_job
 --@use notify_watchers
 --@use load_concurrency
@@ -78,6 +80,7 @@ end
 if owns_dedup then
   call('DEL', dedup_key)
 end
+child_lost(base, job_key, id, 'removed')
 delete_job(job_key)
 call('DEL', result_key)
 if not corrupt and row[4] and row[3] then

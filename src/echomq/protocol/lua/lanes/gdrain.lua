@@ -11,11 +11,12 @@
 --   `count`: jobs deleted; call again if it equals the limit
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Active jobs and the lane's settings are not affected.
+-- Active jobs and the lane's settings are not affected. A flow parent treats a deleted child as failed.
 --@use parse_limit
 --@use or_raise
 --@use load_lane
 --@use call_in_chunks
+--@use child_lost
 --@use delete_job
 --@use flush_lanes
 
@@ -26,6 +27,7 @@ local ids = redis.call('ZRANGE', lane_key, 0, max_count - 1)
 call_in_chunks('ZREM', lane_key, ids)
 lane.depth = lane.depth - #ids
 for i = 1, #ids do
+  child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
   delete_job(row_prefix .. ids[i])
 end
 flush_lanes(base_key)

@@ -9,9 +9,10 @@
 -- Reply:
 --   `count`: jobs deleted; call again if it equals the limit
 --
--- Active jobs, dead jobs, lanes and schedules are not affected.
+-- Active jobs, dead jobs, lanes and schedules are not affected. A flow parent treats a deleted child as failed.
 --@use parse_limit
 --@use call_in_chunks
+--@use child_lost
 --@use delete_job
 
 local max_count = parse_limit('limit', limit, 1000)
@@ -28,10 +29,10 @@ call_in_chunks('ZREM', pending_key, waiting)
 if #scheduled > 0 then
   call_in_chunks('ZREM', schedule_key, scheduled)
 end
-for i = 1, #waiting do
-  delete_job(row_prefix .. waiting[i])
-end
-for i = 1, #scheduled do
-  delete_job(row_prefix .. scheduled[i])
+for _, ids in ipairs({ waiting, scheduled }) do
+  for i = 1, #ids do
+    child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
+    delete_job(row_prefix .. ids[i])
+  end
 end
 return #waiting + #scheduled

@@ -35,6 +35,7 @@ __all__ = [
     "bury_as_corrupt",
     "bury_corrupt_rows",
     "check_write_access",
+    "child_lost",
     "corrupt_row_error",
     "delete_job",
     "describe_jobs",
@@ -197,11 +198,23 @@ def lane_error(job: Job) -> CorruptDataError | None:
 
 
 def bury_as_corrupt(job: Job, error: CorruptDataError) -> None:
-    """Dead-letter a job that cannot be served, without updating metrics or notifying its parent."""
+    """Dead-letter a job that cannot be served, without updating metrics."""
+    child_lost(job.space, job.names, job.id, b"corrupt data")
     job.script.zset(b"dead").add(job.id, 0)
     job.row.set(b"last_error", error.text)
     job.row.set(b"state", b"dead")
     job.row.set(b"died_at", job.space.now_ms)
+
+
+def child_lost(space: Keyspace, names: KeyNames, job: bytes, error: bytes) -> None:
+    """Tell a flow parent through the outbox that its child will not run. A dead child has already been reported."""
+    with suppress(CorruptDataError):
+        row = space.hash(names.row(job))
+        parent, queue = row.get(b"parent"), row.get(b"parent_queue")
+        if parent is not None and row.get(b"state") != b"dead":
+            policy = b"id" if row.get(b"parent_policy") == b"id" else b"fp"
+            fields = (b"", b"fail", names.queue if queue is None else queue, parent, job, policy, error)
+            space.list(names.key(b"flow:outbox")).push(b"\0".join(fields))
 
 
 def leave_active(active: ZSet, job: Job) -> None:

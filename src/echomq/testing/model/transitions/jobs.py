@@ -13,6 +13,7 @@ from echomq.testing.model.lib.jobs import (
     NoJob,
     as_text,
     check_write_access,
+    child_lost,
     delete_job,
     due_at,
     has_corrupt_row,
@@ -124,6 +125,7 @@ def remove(space: Keyspace, call: CallArgs) -> Reply:
         dedup_key.delete()
     job = inspect_job(script, job_id)
     watchers = Watchers(job) if isinstance(job, Job) else None
+    child_lost(space, names, job_id, b"removed")
     delete_job(space, names, job_id)
     space.delete(names.subkey(job_id, b"result"))
     if watchers is not None:

@@ -6,7 +6,14 @@ from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.transitions.lanes import IDLE_LANES
-from echomq.testing.model.lib.jobs import corrupt_row_error, delete_job, has_corrupt_row, ready_since, stored_priority
+from echomq.testing.model.lib.jobs import (
+    child_lost,
+    corrupt_row_error,
+    delete_job,
+    has_corrupt_row,
+    ready_since,
+    stored_priority,
+)
 from echomq.testing.model.lib.lanes import Lane
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.store.keyspace import Keyspace
@@ -191,6 +198,7 @@ def gdrain(space: Keyspace, call: CallArgs) -> Reply:
     candidates = () if lane.ready is None else lane.ready.first_members(call.limit("limit"))
     for job_id in candidates:
         lane.discard(job_id)
+        child_lost(space, names, job_id, b"removed")
         delete_job(space, names, job_id)
     script.flush()
     return len(candidates)

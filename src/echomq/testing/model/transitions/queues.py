@@ -3,7 +3,7 @@
 from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.testing.model.lib.jobs import delete_job
+from echomq.testing.model.lib.jobs import child_lost, delete_job
 from echomq.testing.model.lib.lanes import KeyNames
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, concurrency_limit, try_read
 from echomq.testing.model.store.base import KeyTypeError
@@ -98,6 +98,7 @@ def drain(space: Keyspace, call: CallArgs) -> Reply:
     for zset in sets:
         for job_id in zset.first_members(limit - drained):
             zset.remove(job_id)
+            child_lost(space, names, job_id, b"removed")
             delete_job(space, names, job_id)
             drained += 1
     return drained

@@ -1,0 +1,132 @@
+"""Parent and child jobs as the base protocol defines them, for sharing queues with other implementations."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from echomq.client._async.enqueue import AsyncEnqueuer
+from echomq.client._async.events import publish_enqueued
+from echomq.errors import InvalidOptionError
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys, check_queue
+from echomq.protocol.limits import MAX_BATCH_SIZE, check_size
+from echomq.protocol.records import Children, Duplicate, Enqueued, FlowJob, FlowNode, Gone
+from echomq.protocol.transitions.flows import enqueue_flow, get_children
+
+__all__ = ["AsyncFlowEnqueuer"]
+
+
+@dataclass(frozen=True, slots=True)
+class _Placement:
+    """A job and its shard. `stage` counts the changes of shard between the root and the job."""
+
+    node: FlowNode
+    keys: QueueKeys
+    stage: int
+    parent: "_Placement | None"
+
+
+class AsyncFlowEnqueuer(AsyncEnqueuer):
+    """The methods of the jobs client that deal with flows."""
+
+    async def enqueue_flow(self, root: FlowJob) -> list[Enqueued | Duplicate]:
+        """Enqueue a tree of up to 1,000 jobs, in which each parent runs after its children.
+
+        A flow on one shard is added atomically. Otherwise parents are added first, and an error can leave them waiting.
+        Give every job a `job_id` to be able to call this method again, which then adds only what is missing.
+
+        For tasks, use a workflow instead.
+
+        Args:
+            root: The job that runs last. Its queue defaults to this one.
+
+        Returns:
+            One verdict per job: the root, then each level of the tree in order.
+
+        Raises:
+            InvalidOptionError: The flow has too many jobs, or an id appears twice.
+            PayloadTooLargeError: A payload exceeds `max_payload_bytes`.
+        """
+        placements = await self._place_flow(root)
+        stages: dict[tuple[int, bytes], list[_Placement]] = {}
+        for placement in sorted(placements, key=lambda placement: placement.stage):
+            stages.setdefault((placement.stage, placement.keys.base), []).append(placement)
+        for members in stages.values():  # Validate everything before the first write.
+            enqueue_flow(members[0].keys, [member.node for member in members])
+        verdicts: dict[JobId, Enqueued | Duplicate] = {}
+        for members in stages.values():
+            if nodes := await self._expected_nodes(members, verdicts):
+                added = await self._executor.run(enqueue_flow(members[0].keys, nodes))
+                verdicts.update((verdict.job_id, verdict) for verdict in added)
+        ordered = [verdicts.get(each.node.job_id) or Duplicate(each.node.job_id) for each in placements]
+        if self.publishes_events:
+            pairs = zip(placements, ordered, strict=True)
+            jobs = [(each.keys, verdict, each.node.payload, each.node.lane) for each, verdict in pairs]
+            await publish_enqueued(self._executor, jobs)
+        return ordered
+
+    async def get_children(self, job_id: JobId | str) -> Children | Gone:
+        """Return the results and errors of a flow parent's children. They are deleted when the parent completes."""
+        return await self._run_for_job(job_id, lambda keys: get_children(keys, JobId.parse(job_id)))
+
+    async def _place_flow(self, root: FlowJob) -> list[_Placement]:
+        """Give each job an id and a shard, level by level."""
+        placements: dict[JobId, _Placement] = {}
+        todo: list[tuple[FlowJob, _Placement | None]] = [(root, None)]
+        for job, parent in todo:
+            if len(todo) > MAX_BATCH_SIZE:
+                hint = "Use a workflow for larger graphs."
+                raise InvalidOptionError("root", len(todo), f"a flow of at most {MAX_BATCH_SIZE} jobs", hint=hint)
+            if not isinstance(job, FlowJob):
+                raise InvalidOptionError("job", job, "a FlowJob")
+            check_size("payload", job.payload, self._max_payload_bytes)
+            job_id = await self.mint() if job.job_id is None else JobId.parse(job.job_id)
+            if job_id in placements:
+                raise InvalidOptionError("job_id", str(job_id), "unique within the flow")
+            queue = job.queue or (self.queue if parent is None else parent.keys.queue)
+            keys = await self._for_queue(queue).keys_for(job_id, job.lane)
+            is_remote = parent is not None and parent.keys.base != keys.base
+            node = FlowNode(
+                job_id,
+                job.payload,
+                job.max_attempts,
+                job.lane,
+                len(job.children),
+                None if parent is None else parent.node.job_id,
+                parent.keys.wire_name if parent is not None and is_remote else None,
+                job.ignore_failure,
+            )
+            placements[job_id] = _Placement(node, keys, 0 if parent is None else parent.stage + is_remote, parent)
+            todo += [(child, placements[job_id]) for child in job.children]
+        return list(placements.values())
+
+    def _for_queue(self, queue: str) -> AsyncEnqueuer:
+        if check_queue(queue) == self.queue:
+            return self
+        return AsyncEnqueuer(
+            queue,
+            self._executor,
+            self._node_lease,
+            max_payload_bytes=self._max_payload_bytes,
+            namespace=self._keys.namespace,
+            directory=self._directory,
+        )
+
+    async def _expected_nodes(
+        self, members: Sequence[_Placement], verdicts: dict[JobId, Enqueued | Duplicate]
+    ) -> list[FlowNode]:
+        """Leave out the jobs that a parent on another shard no longer waits for, which the script cannot check."""
+        reports: dict[JobId, Children | Gone] = {}
+        nodes = []
+        for member in members:
+            node, parent = member.node, member.parent
+            if parent is not None and node.parent_queue and not isinstance(verdicts.get(parent.node.job_id), Enqueued):
+                parent_id = parent.node.job_id
+                if parent_id not in reports:
+                    reports[parent_id] = await self._executor.run(get_children(parent.keys, parent_id))
+                report = reports[parent_id]
+                if isinstance(report, Gone) or not report.is_waiting:
+                    continue
+                if node.job_id in report.results or node.job_id in report.errors:
+                    continue
+            nodes.append(node)
+        return nodes

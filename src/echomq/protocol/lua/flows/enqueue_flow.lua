@@ -1,0 +1,105 @@
+-- enqueue_flow: Add up to 1000 jobs of a flow atomically, each parent before its children.
+--
+-- Keys:
+--   pending         ready jobs without a lane (zset)
+--   base            the queue's key prefix
+-- Args:
+--   {id}            job id
+--   {payload}       opaque bytes
+--   {max_attempts}  the job's own attempt limit, or empty
+--   {group}         lane name, or empty for the flat set
+--   {children}      the number of its children in all queues; a job with children waits for them
+--   {parent}        the parent's id, or empty
+--   {parent_queue}  the parent's queue, or empty for this one
+--   {policy}        `id` if the parent ignores this job's failure, or else `fp`
+-- Reply:
+--   `[status, ...]`: per job, 1 if added or 0 if not
+--   `EMQKIND`: an id does not start with JOB
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- A job is not added if it exists or has a stored result, or if its parent is in this queue and is not waiting for it.
+-- If such a job will never report to the parent, because it has finished or belongs to another parent, its outcome is
+-- appended to the outbox.
+--@use create_job
+--@use load_destination
+--@use make_ready
+--@use queue_name
+--@use flush_lanes
+
+local call, base = redis.call, base_key
+if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
+  return redis.error_reply('ERR enqueue_flow takes at most 1000 jobs')
+end
+local replies, added, new_jobs, entries = {}, {}, {}, {}
+
+local function is_expected(id, parent)
+  if added[parent] then
+    return true
+  end
+  local key = base .. 'job:' .. parent
+  return call('HGET', key, 'state') == 'awaiting_children' and call('HEXISTS', key .. ':processed', id) == 0
+    and call('HEXISTS', key .. ':unsuccessful', id) == 0
+end
+
+for pos = more_args_at, #ARGV, more_args_width do
+  local id, payload, max_attempts, group, children, parent, parent_queue, policy = unpack(ARGV, pos, pos + 7)
+  local key = base .. 'job:' .. id
+  local rejection, fields, attempt_limit = check_new_job(key, id, max_attempts)
+  if rejection and rejection ~= 0 then
+    return rejection
+  end
+  children, policy = parse_int('children', children, 0), policy == 'id' and 'id' or 'fp'
+  local status = 0
+  if not added[id] and (parent == '' or parent_queue ~= '' or is_expected(id, parent)) then
+    local result, reason = not rejection and call('HGET', key .. ':result', 'result'), nil
+    if rejection then
+      local row = call('HMGET', key, 'parent', 'state', 'last_error')
+      reason = row[1] ~= parent and 'the id belongs to another job' or row[2] == 'dead' and (row[3] or '')
+    elseif not result then
+      if children > 0 then
+        call('GET', key .. ':dependencies') -- type check
+      end
+      group = group ~= '' and group or nil
+      status, added[id] = 1, true
+      new_jobs[#new_jobs + 1] = {
+        id = id, key = key, fields = fields, payload = payload, attempt_limit = attempt_limit, group = group,
+        lane = children == 0 and load_destination(base, group), children = children, parent = parent,
+        parent_queue = parent_queue, policy = policy,
+      }
+    end
+    if parent ~= '' and (result or reason) then
+      local queue = parent_queue ~= '' and parent_queue or queue_name(base)
+      local entry = reason and { '', 'fail', queue, parent, id, policy, reason }
+        or { queue, parent, id, result ~= '' and result or id }
+      entries[#entries + 1] = table.concat(entry, '\0')
+    end
+  end
+  replies[#replies + 1] = status
+end
+call('ZCARD', pending_key) -- type check
+if #entries > 0 then
+  call('LLEN', base .. 'flow:outbox') -- type check
+  call('RPUSH', base .. 'flow:outbox', unpack(entries))
+end
+
+for _, job in ipairs(new_jobs) do
+  local key = job.key
+  -- HSET first: unlike DEL, it is rejected at maxmemory.
+  call('HSET', key, 'attempts', '0')
+  create_job(key, job.fields, 'awaiting_children', job.payload, job.attempt_limit, job.group)
+  if job.parent ~= '' then
+    call('HSET', key, 'parent', job.parent, 'parent_policy', job.policy)
+    if job.parent_queue ~= '' then
+      call('HSET', key, 'parent_queue', job.parent_queue)
+    end
+  end
+  if job.children > 0 then
+    -- Other clients leave these behind when they complete a parent.
+    call('DEL', key .. ':processed', key .. ':failed', key .. ':unsuccessful')
+    call('SET', key .. ':dependencies', job.children)
+  else
+    make_ready(base, job.id, key, job.group, job.lane)
+  end
+end
+flush_lanes(base)
+return replies

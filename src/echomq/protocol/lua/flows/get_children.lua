@@ -1,0 +1,36 @@
+-- get_children: Read what the children of a flow parent have reported.
+--
+-- Keys:
+--   job  the parent's row (hash)
+-- Reply:
+--   `[state, remaining, results, ignored, failed]`: the last three are flat lists of child ids and values, in id order
+--   `["gone"]`: the job does not exist
+--   `ERR`: one of the lists has more than 10000 children
+--   `WRONGTYPE`: a key has the wrong type
+--@use read_row
+--@use parse_counter
+--@use byte_less
+
+local row, corruption = read_row(job_key, 'attempts', 'state')
+if not row then
+  return corruption
+end
+if not row[1] then
+  return { 'gone' }
+end
+local reply = { row[2] or '', math.max(parse_counter(redis.call('GET', job_key .. ':dependencies') or '0') or 0, 0) }
+for _, suffix in ipairs({ ':processed', ':unsuccessful', ':failed' }) do
+  if redis.call('HLEN', job_key .. suffix) > 10000 then
+    return redis.error_reply('ERR get_children reads at most 10000 children')
+  end
+  local fields, ids, values, sorted = redis.call('HGETALL', job_key .. suffix), {}, {}, {}
+  for i = 1, #fields, 2 do
+    ids[#ids + 1], values[fields[i]] = fields[i], fields[i + 1]
+  end
+  table.sort(ids, function(left, right) return byte_less(left, right) end)
+  for i, id in ipairs(ids) do
+    sorted[2 * i - 1], sorted[2 * i] = id, values[id]
+  end
+  reply[#reply + 1] = sorted
+end
+return reply

@@ -1,0 +1,39 @@
+"""Flows can be created by either side and processed by the other."""
+
+from echomq.protocol.records import Children, Claimed, FlowNode
+from echomq.protocol.transitions.ack import complete
+from echomq.protocol.transitions.claim import claim
+from echomq.protocol.transitions.flows import enqueue_flow, get_children
+from tests.interop.foreign_client import ForeignClient
+from tests.support.case import Case
+from tests.support.jobs import J1, J2, PARENT
+from tests.support.state import HOUR
+
+
+def test_foreign_worker_finishes_the_children_of_an_echomq_flow(echo: Case, foreign: ForeignClient) -> None:
+    children = [FlowNode(child, b"child", parent=PARENT) for child in (J1, J2)]
+    echo.body.run(enqueue_flow(echo.keys, [FlowNode(PARENT, b"parent", children=2), *children]))
+    for child in (J1, J2):
+        assert foreign.fields(PARENT)[b"state"] == b"awaiting_children"
+        foreign.claim(HOUR)
+        foreign.complete_child(child, 1, b"by " + child)
+
+    results = {J1: b"by " + J1, J2: b"by " + J2}
+    assert echo.body.run(get_children(echo.keys, PARENT)) == Children(
+        is_waiting=False, remaining=0, results=results, errors={}
+    )
+    claimed = echo.body.run(claim(echo.keys, lease_ms=HOUR))
+    assert isinstance(claimed, Claimed)
+    assert claimed.job_id == PARENT
+
+
+def test_echomq_worker_finishes_the_children_of_a_foreign_flow(echo: Case, foreign: ForeignClient) -> None:
+    foreign.enqueue_flow(PARENT, [J1, J2])
+    for _ in range(2):
+        claimed = echo.body.run(claim(echo.keys, lease_ms=HOUR))
+        assert isinstance(claimed, Claimed)
+        echo.body.run(complete(echo.keys, claimed.job_id, claimed.token, result=b"r"))
+
+    assert foreign.children_results(PARENT) == {J1: b"r", J2: b"r"}
+    foreign.claim(HOUR)
+    assert foreign.fields(PARENT)[b"state"] == b"active"
