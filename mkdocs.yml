@@ -116,6 +116,7 @@ nav:
       - protocol/ids.md
       - protocol/keys.md
       - protocol/shards.md
+      - protocol/backlog.md
       - protocol/jobs.md
       - protocol/states.md
       - protocol/claiming.md

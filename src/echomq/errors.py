@@ -61,6 +61,7 @@ __all__ = [
     "PayloadTooLargeError",
     "ProtocolError",
     "ProtocolVersionError",
+    "QueueFullError",
     "ReadOnlyError",
     "ReentrantCallError",
     "ReplyTimeoutError",
@@ -319,6 +320,33 @@ class OutOfMemoryError(ServerError):
     advice = "Raise maxmemory or let workers empty the queue, then retry; nothing was written."
 
 
+class QueueFullError(ServerError):
+    """The queue or lane has reached its `max_backlog`. The job was not enqueued.
+
+    Attributes:
+        queue: The queue name.
+        lane: The lane that is full, or None if the queue is.
+        backlog: The number of jobs that are ready to run there. For a sharded queue, in the job's shard.
+        max_backlog: The limit. For a sharded queue, that shard's part of it.
+    """
+
+    def __init__(self, queue: str, lane: str | None, backlog: int, max_backlog: int, *, operation: str) -> None:
+        subject = f"Queue {queue}" if lane is None else f"Lane {lane} of queue {queue}"
+        EchoMQError.__init__(
+            self,
+            f"{subject} is full: its backlog is {backlog} and max_backlog is {max_backlog}. Retry later, wait with"
+            " `task.options(wait_for_capacity=...)`, add workers or raise the limit.",
+        )
+        self.reply = self.code = "full"
+        self.operation = operation
+        self.queue = queue
+        self.lane = lane
+        self.backlog = backlog
+        self.max_backlog = max_backlog
+        # For the call of one batch, which admits the jobs that fit: a verdict or None for each job.
+        self.verdicts: Sequence[Any] = ()
+
+
 class ReadOnlyError(ServerError):
     """The server is a read-only replica."""
 
@@ -482,7 +510,7 @@ class PartialEnqueueError(EchoMQError):
     """A bulk enqueue failed after some jobs were, or may have been, enqueued.
 
     Attributes:
-        results: One entry per item, in order: its normal return value, or None if its outcome is unknown.
+        results: One entry per item, in order: its normal return value, or None if it failed or may have.
         remaining: The items without a result. Pass them to the same method to retry. They keep their job ids, so jobs
             that are already in the queue are not duplicated.
         cause: The error that interrupted the operation.

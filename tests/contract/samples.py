@@ -23,6 +23,7 @@ from echomq.protocol.transitions.attempt import (
     update_progress,
 )
 from echomq.protocol.transitions.audit import append_audit, read_audit
+from echomq.protocol.transitions.backlog import get_max_backlog, set_max_backlog
 from echomq.protocol.transitions.claim import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.transitions.events import publish_events
@@ -506,6 +507,8 @@ SAMPLES: Final = (
         "fire_repeats",
         lambda c: (c.seed().repeat("s", due=-2).repeat("t", due=1).pending(J1), fire_repeats(c.keys, [J5, J6])),
     ),
+    Sample("set_max_backlog", lambda c: (c.seed().fields(c.keys.backlog, max=1), set_max_backlog(c.keys, 2))),
+    Sample("get_max_backlog", lambda c: (c.seed().fields(c.keys.backlog, max=1), get_max_backlog(c.keys, [RED]))),
     Sample("append_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), append_audit(None, b"b", keep=9))),
     Sample("read_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), read_audit(None, start=0, count=9))),
     Sample("register_queues", lambda c: (c.seed().member(b"{emq}:queues", b"a", -1), register_queues([c.keys]))),

@@ -140,7 +140,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         case.body.run(call)
     except ServerError as error:
         raise AssertionError(f"{call.description} failed over an empty database") from error
-    sets = ("gweight", "glimit", "gpause", "set_concurrency", "shard_counts", "register_schedule")
+    sets = ("gweight", "glimit", "gpause", "set_concurrency", "set_max_backlog", "shard_counts", "register_schedule")
     creates_keys = ("enqueue", "enqueue_flow", "genqueue", "enqueue_many", "schedule", "pause", "lease_node", *sets)
     if call.transition.name not in (*creates_keys, "append_audit", "register_queues", "report_worker", "record_series"):
         case.assert_state({})

@@ -42,6 +42,7 @@ from echomq.protocol.transitions.queries import browse, counts, get_job, get_sta
 from echomq.protocol.transitions.queues import drain, pause, resume
 from echomq.protocol.transitions.results import get_result, watch_many
 from tests.property import foreign
+from tests.property.backlog_rules import BacklogRules
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, PARENTS, POOL, holders, leases, limits, picks, run_or_reject
 from tests.property.schedule_rules import ScheduleRules
@@ -58,7 +59,7 @@ optional_lanes = st.sampled_from([None, *GROUPS])
 locks = st.sampled_from(["string", *(["field"] if has_feature("field_ttl") else []), "field without a TTL"])
 
 
-class LockStep(ScheduleRules):
+class LockStep(BacklogRules, ScheduleRules):
     """A random sequence of operations, applied to several implementations in lockstep."""
 
     @initialize(

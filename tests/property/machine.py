@@ -11,7 +11,7 @@ from typing import TypeVar, cast
 import hypothesis.strategies as st
 from hypothesis.stateful import RuleBasedStateMachine
 
-from echomq.errors import ServerError
+from echomq.errors import QueueFullError, ServerError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -76,6 +76,9 @@ class Machine(RuleBasedStateMachine):
         verdicts = [run_or_reject(body, call) for body in self.bodies]
         self.compare(call.description, verdicts)
         verdict = verdicts[0]
+        if isinstance(verdict, Rejected) and verdict.kind is QueueFullError:  # A batch admits the jobs that fit.
+            self.check(call.description, before, set())
+            return None
         if isinstance(verdict, Rejected):
             assert self.state == before.state, f"{call.description} failed but changed the state"
             return None

@@ -79,7 +79,6 @@ bool emq_recheck_permissions(struct emq_cmd *cmd, RedisModuleString *user, Redis
 }
 
 bool emq_check_queue_access(struct emq_cmd *cmd) {
-    if (cmd->spec->declares_all_keys) return true;
     bool null_safe = ValkeyModule_ACLCheckKeyPrefixPermissions != NULL; /* see has_user */
     RedisModuleString *name = null_safe || has_user(cmd->ctx) ? RedisModule_GetCurrentUserName(cmd->ctx) : NULL;
     if (name == NULL) return true;

@@ -139,7 +139,7 @@ bool emq_validate_call(struct emq_cmd *cmd) {
     } else if (!has_valid_lengths(cmd)) {
         emq_reply_error_text(cmd, "ERR keys, ids and numbers must not be longer than 64 KiB");
     } else {
-        return check_single_queue(cmd) && emq_check_queue_access(cmd) &&
+        return check_single_queue(cmd) && (cmd->spec->declares_all_keys || emq_check_queue_access(cmd)) &&
                (!emq_in_cluster || emq_check_slot_stable(cmd));
     }
     return false;

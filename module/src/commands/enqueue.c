@@ -6,9 +6,11 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "access/acl.h"
 #include "core/context.h"
 #include "core/reply.h"
 #include "core/text.h"
+#include "queue/backlog.h"
 #include "queue/lane_state.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
@@ -76,6 +78,19 @@ static void create_row(struct emq_cmd *cmd, struct emq_key *row, RedisModuleStri
     emq_hset(cmd, row, pairs, count);
 }
 
+/* Apply the backlog limits and begin the writes. Replies and returns false if the job cannot be added. */
+static bool begin_enqueue(struct emq_cmd *cmd, struct emq_lane_ref *lane, size_t strings) {
+    if (!emq_has_backlog_limits(cmd)) return emq_begin_writes(cmd, strings);
+    /* Counting reads keys that the command does not declare. */
+    if (cmd->spec->declares_all_keys && !emq_check_queue_access(cmd)) return false;
+    struct emq_backlog backlog = emq_load_backlog(cmd, 1);
+    struct emq_rejection rejection = emq_admit_job(cmd, &backlog, lane);
+    if (!emq_begin_writes(cmd, strings + EMQ_BACKLOG_STRINGS)) return false;
+    emq_save_backlog(cmd, &backlog);
+    if (rejection.limit > 0) emq_reply_full(cmd, rejection);
+    return rejection.limit == 0;
+}
+
 int emq_enqueue(struct emq_cmd *cmd) {
     enum { JOB, PENDING, WAKE, ID, PAYLOAD, MAX_ATTEMPTS, PRIORITY };
     RedisModuleString *id = cmd->argv[ID];
@@ -88,7 +103,7 @@ int emq_enqueue(struct emq_cmd *cmd) {
     struct emq_key *pending = emq_open_arg(cmd, PENDING, EMQ_ZSET, true);
     if (wake->wrong_type) return emq_reply_error(cmd, emq_type_error(wake));
     if (pending->wrong_type) return emq_reply_error(cmd, emq_type_error(pending));
-    if (!emq_begin_writes(cmd, 2)) return REDISMODULE_OK;
+    if (!begin_enqueue(cmd, NULL, 2)) return REDISMODULE_OK;
 
     bool wake_was_empty = emq_length(wake) == 0;
     emq_zadd(cmd, pending, -priority, id);
@@ -107,7 +122,7 @@ int emq_genqueue(struct emq_cmd *cmd) {
     if (!priority_arg(cmd, PRIORITY, &priority)) return REDISMODULE_OK;
     struct emq_lane_ref *lane = emq_load_lane(cmd, cmd->argv[GROUP]);
     if (lane->state.corrupt) return emq_reply_error(cmd, lane->error);
-    if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
+    if (!begin_enqueue(cmd, lane, 4)) return REDISMODULE_OK;
 
     emq_add_to_lane(cmd, lane, id, priority);
     create_row(cmd, row, cmd->argv[PAYLOAD], cmd->argv[GROUP], max_attempts, priority);
@@ -131,6 +146,8 @@ struct enqueue_batch {
     struct emq_ready_entry flat[EMQ_MAX_BATCH];
     struct emq_lane_job lane_jobs[EMQ_MAX_BATCH];
     bool is_new[EMQ_MAX_BATCH];
+    struct emq_rejection rejections[EMQ_MAX_BATCH]; /* valid where is_new is set */
+    struct emq_backlog backlog;
     uint32_t count, new_count, flat_count, lane_job_count;
 };
 
@@ -171,6 +188,8 @@ static bool plan_job(struct emq_cmd *cmd, struct enqueue_batch *batch, uint32_t 
         emq_reply_error(cmd, new_job.lane->error);
         return false;
     }
+    batch->rejections[pos] = emq_admit_job(cmd, &batch->backlog, new_job.lane);
+    if (batch->rejections[pos].limit > 0) return true;
     struct emq_ready_entry entry = {*args, priority};
     if (new_job.lane == NULL) {
         batch->flat[batch->flat_count++] = entry;
@@ -208,6 +227,7 @@ int emq_enqueue_many(struct emq_cmd *cmd) {
     struct enqueue_batch batch;
     batch.new_count = batch.flat_count = batch.lane_job_count = 0;
     if (!emq_batch_count(cmd, JOBS, ARGS_PER_JOB, &batch.count)) return REDISMODULE_OK;
+    batch.backlog = emq_load_backlog(cmd, batch.count);
     for (uint32_t pos = 0; pos < batch.count; pos++) {
         if (!plan_job(cmd, &batch, pos)) return REDISMODULE_OK;
     }
@@ -217,14 +237,21 @@ int emq_enqueue_many(struct emq_cmd *cmd) {
         struct emq_key *wake = emq_queue_key(cmd, EMQ_KEY_WAKE);
         if (wake->wrong_type) return emq_reply_error(cmd, emq_type_error(wake));
     }
-    if (!emq_begin_writes(cmd, 4)) return REDISMODULE_OK;
+    if (!emq_begin_writes(cmd, 4 + EMQ_BACKLOG_STRINGS)) return REDISMODULE_OK;
 
+    emq_save_backlog(cmd, &batch.backlog);
     emq_add_to_ready_set(cmd, pending, batch.flat, batch.flat_count);
     cmd->flat_added = batch.flat_count;
     emq_add_to_lanes(cmd, batch.lane_jobs, batch.lane_job_count);
     for (uint32_t i = 0; i < batch.new_count; i++) create_batch_row(cmd, &batch.new_jobs[i]);
     emq_flush_lanes(cmd);
     RedisModule_ReplyWithArray(cmd->ctx, (long)batch.count);
-    for (uint32_t pos = 0; pos < batch.count; pos++) emq_reply_int(cmd, batch.is_new[pos]);
+    for (uint32_t pos = 0; pos < batch.count; pos++) {
+        if (batch.is_new[pos] && batch.rejections[pos].limit > 0) {
+            emq_reply_full(cmd, batch.rejections[pos]);
+        } else {
+            emq_reply_int(cmd, batch.is_new[pos]);
+        }
+    }
     return REDISMODULE_OK;
 }

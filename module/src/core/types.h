@@ -50,6 +50,7 @@ enum emq_key_id {
     EMQ_KEY_META,
     EMQ_KEY_FRESH_NEXT,
     EMQ_KEY_PENDING,
+    EMQ_KEY_BACKLOG,
     EMQ_KEY_DEAD,
     EMQ_KEY_OUTBOX,
     EMQ_KEY_COMPLETED,
@@ -68,6 +69,7 @@ struct emq_lane_ref {
     bool leaves_ring;     /* removal from the ring is pending */
     bool visited;         /* a claim already saw this lane on the ring */
     uint32_t sort_offset; /* scratch space for emq_add_to_lanes; otherwise 0 */
+    uint32_t admitted;    /* jobs for which emq_admit_job has reserved room */
 };
 
 struct emq_cmd;

@@ -79,9 +79,11 @@ class ClientBackend:
         self._jobs_sync = jobs_sync = cache(self.jobs_sync)
         self._shard = cache(lambda queue, index: jobs(queue).shard(index))
         self._shard_sync = cache(lambda queue, index: jobs_sync(queue).shard(index))
-        self._producer = AsyncProducer(jobs, aio, sessions.enqueue_time_ms, self, max_payload_bytes=max_payload_bytes)
+        self._producer = AsyncProducer(
+            jobs, aio, sessions.enqueue_time_ms, self, max_payload_bytes=max_payload_bytes, sleep=aio.sleep
+        )
         self._producer_sync = SyncProducer(
-            jobs_sync, sync, sessions.enqueue_time_ms_sync, self, max_payload_bytes=max_payload_bytes
+            jobs_sync, sync, sessions.enqueue_time_ms_sync, self, max_payload_bytes=max_payload_bytes, sleep=sync.sleep
         )
         self._hooked = AsyncHookedProducer(
             self._producer,

@@ -24,7 +24,9 @@ from echomq.protocol.transitions.monitoring import register_queues
 
 __all__ = ["SETTING_TRANSITIONS", "QueueRegistrar"]
 
-SETTING_TRANSITIONS: Final = frozenset({"pause", "set_concurrency", "gpause", "glimit", "gweight", "register_schedule"})
+SETTING_TRANSITIONS: Final = frozenset(
+    {"pause", "set_concurrency", "gpause", "glimit", "gweight", "set_max_backlog", "register_schedule"}
+)
 """The transitions other than enqueues that can create a queue."""
 
 _INTERVAL_S: Final = 1.0

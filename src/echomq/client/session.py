@@ -124,6 +124,7 @@ class Session:
         )
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
         self.shard_layouts: dict[str, ShardLayout] = {}
+        self.is_simulated = fakes is not None
         self.is_closed = False
         # Each waiter is listed with the key that its subscription follows, because addresses change in a failover.
         self._waiters_by_loop: dict[asyncio.AbstractEventLoop, list[tuple[bytes, AsyncResultWaiter]]] = {}
@@ -510,6 +511,10 @@ class _AsyncSessionExecutor:
     def retry(self, operation: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
         return self._sessions.current.enqueue_executor.retry(operation)
 
+    def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
+        """Wait for the server to change. The clock of an in-memory server stands still, so that takes no time."""
+        return asyncio.sleep(0 if self._sessions.current.is_simulated else seconds)
+
     async def wait(self, future: "Future[None]") -> None:
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.wrap_future(future), LEASE_WAIT_MS / 1000)
@@ -546,6 +551,9 @@ class _SyncSessionExecutor:
 
     def retry(self, operation: Callable[[], T]) -> T:
         return self._sessions.current.enqueue_executor_sync.retry(operation)
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(0 if self._sessions.current.is_simulated else seconds)
 
     def wait(self, future: "Future[None]") -> None:
         if isinstance(future, LeaseFuture) and future.thread == threading.get_ident():

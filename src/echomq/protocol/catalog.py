@@ -14,6 +14,7 @@ from echomq.protocol.transitions.attempt import (
     UPDATE_PROGRESS,
 )
 from echomq.protocol.transitions.audit import APPEND_AUDIT, READ_AUDIT
+from echomq.protocol.transitions.backlog import GET_MAX_BACKLOG, SET_MAX_BACKLOG
 from echomq.protocol.transitions.claim import CLAIM, CLAIM_MANY, GBCLAIM, GCLAIM, GWCLAIM, TAKE, WAKE
 from echomq.protocol.transitions.enqueue import ENQUEUE, ENQUEUE_FLOW, ENQUEUE_MANY, GENQUEUE, SCHEDULE
 from echomq.protocol.transitions.events import PUBLISH_EVENTS
@@ -103,6 +104,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     GENQUEUE,
     GET_CHILDREN,
     GET_JOB,
+    GET_MAX_BACKLOG,
     GET_POSITION,
     GET_RESULT,
     GET_STATE,
@@ -157,6 +159,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     SAVE_FAILURES,
     SCHEDULE,
     SET_CONCURRENCY,
+    SET_MAX_BACKLOG,
     SHARD_COUNTS,
     TAKE,
     UNREGISTER_QUEUE,

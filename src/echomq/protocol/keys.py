@@ -194,6 +194,7 @@ class QueueKeys:
     __slots__ = (
         "_job_prefix",
         "active",
+        "backlog",
         "barrier",
         "base",
         "bulk",
@@ -268,6 +269,7 @@ class QueueKeys:
         self.fresh_next: bytes = base + b"fresh_next"
         self.watch: bytes = base + b"watch"
         self.history: bytes = base + b"history"
+        self.backlog: bytes = base + b"backlog"
         self.barrier: bytes = base + b"barrier"
         self.bulk: bytes = base + b"bulk"
         self.bulk_lock: bytes = base + b"bulk:lock"

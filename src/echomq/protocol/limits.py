@@ -6,7 +6,14 @@ A script blocks the server while it runs, so batches are limited both in items a
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeVar
 
-from echomq.errors import EchoMQError, InvalidPayloadError, OutcomeUnknownError, PayloadTooLargeError, ProtocolError
+from echomq.errors import (
+    EchoMQError,
+    InvalidPayloadError,
+    OutcomeUnknownError,
+    PayloadTooLargeError,
+    ProtocolError,
+    QueueFullError,
+)
 
 __all__ = [
     "MAX_BATCH_BYTES",
@@ -61,6 +68,7 @@ def split_batches(items: Sequence[Item], size_of: Callable[[Item], int]) -> Iter
 def select_batch_error(results: Sequence[object]) -> EchoMQError | None:
     """Return the error to report for a list of batch results, preferring one whose outcome is unknown."""
     errors = [result for result in results if isinstance(result, EchoMQError)]
+    errors.sort(key=lambda error: isinstance(error, QueueFullError))  # Waiting for capacity fixes nothing else.
     return next(filter(is_outcome_unknown, errors), errors[0]) if errors else None
 
 

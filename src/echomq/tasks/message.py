@@ -37,6 +37,7 @@ class EnqueueOptions(TypedDict, total=False):
     expires_in: Duration | None
     headers: Mapping[str, str]
     on_commit: bool | None
+    wait_for_capacity: Duration | None
 
 
 _OPTION_NAMES: Final = tuple(EnqueueOptions.__annotations__)
@@ -60,10 +61,11 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     expires_in_ms: int | None = None
     headers: Mapping[str, str] | None = None
     on_commit: bool | None = None
+    wait_for_capacity_ms: int = 0
 
     @property
     def is_simple(self) -> bool:
-        """Whether the job is due immediately, gets a new id, and needs no optional envelope fields."""
+        """Whether the job is due immediately, gets a new id, and needs no optional envelope fields or wait."""
         return (
             self.delay_ms is None
             and self.at_ms is None
@@ -71,6 +73,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
             and self.expires_in_ms is None
             and self.timeout_ms is None
             and not self.headers
+            and not self.wait_for_capacity_ms
         )
 
 
@@ -223,4 +226,8 @@ _RESOLVERS: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
     "expires_in": ("expires_in_ms", lambda value: None if value is None else to_ms("expires_in", value, minimum=1)),
     "headers": ("headers", _check_headers),
     "on_commit": ("on_commit", check_on_commit),
+    "wait_for_capacity": (
+        "wait_for_capacity_ms",
+        lambda value: 0 if value is None else to_ms("wait_for_capacity", value),
+    ),
 }

@@ -93,6 +93,7 @@ class Task(Generic[P, R]):
         Raises:
             InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
             ConnectionFailedError: The server is unreachable. The job was not enqueued.
+            QueueFullError: The queue or lane is at its `max_backlog`. The job was not enqueued.
             DurabilityError: The server cannot provide the durability level. The job was not enqueued.
             OutcomeUnknownError: The job may have been enqueued. To retry, pass the error's `job_id` as an option.
         """
@@ -115,6 +116,7 @@ class Task(Generic[P, R]):
         Raises:
             InvalidArgumentsError: An item is invalid. The error's `index` identifies it.
             PartialEnqueueError: Some jobs were, or may have been, enqueued. Retry with the error's `remaining` items.
+            QueueFullError: No job fits under `max_backlog`. If some do, this is the `cause` of a `PartialEnqueueError`.
             ConnectionFailedError: The server is unreachable. No job was enqueued.
         """
         batch = self._check_batch(items)
@@ -157,6 +159,8 @@ class Task(Generic[P, R]):
             expires_in: Dead-letter the job if it has not started this long after it was due. None disables expiry.
             headers: String metadata, available to the task and to middleware as `ctx.headers`.
             on_commit: Whether middleware, such as the Django integration, waits for the current database transaction.
+            wait_for_capacity: How long to wait while the queue or lane is at its `max_backlog`. By default, enqueueing
+                raises `QueueFullError` immediately.
 
         Raises:
             ValidationError: An option is unknown or has an invalid value.

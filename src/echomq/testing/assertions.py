@@ -115,6 +115,8 @@ class JobMatcher:
                 return self._matches_expiry(job, request.envelope.expires_at)
             case "timeout":
                 return request.envelope.timeout_ms == self._options.timeout_ms
+            case "wait_for_capacity":  # Not a property of the job.
+                return True
             case "headers":
                 return request.headers == self._options.headers
             case _:  # lane, job_id, max_attempts

@@ -50,6 +50,7 @@ FIXED_KEYS = {
     "group_weight": b"gweight",
     "wake": b"wake",
     "history": b"history",
+    "backlog": b"backlog",
     "barrier": b"barrier",
     "bulk": b"bulk",
     "bulk_lock": b"bulk:lock",

@@ -17,6 +17,7 @@ from echomq.errors import (
     NodeLeaseExpiredError,
     OutcomeUnknownError,
     PartialEnqueueError,
+    QueueFullError,
 )
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
@@ -122,6 +123,7 @@ class AsyncEnqueuer(AsyncQueueBase):
         Raises:
             InvalidNameError: The lane name is invalid.
             PayloadTooLargeError: The payload exceeds `max_payload_bytes`.
+            QueueFullError: The queue or lane is at its backlog limit.
         """
         check_size("payload", payload, self._max_payload_bytes)
         new_id = self._node_lease().try_mint() or await self.mint() if job_id is None else JobId.parse(job_id)
@@ -204,7 +206,8 @@ class AsyncEnqueuer(AsyncQueueBase):
 
         Raises:
             PartialEnqueueError: A batch failed, but some jobs were or may have been enqueued. Pass its `remaining` jobs
-                to this method to finish.
+                to this method to finish. If its `cause` is a `QueueFullError`, they exceed a backlog limit.
+            QueueFullError: No job fits under the backlog limits.
         """
         items = list(jobs)
         if {*map(type, items)} == {bytes}:
@@ -282,12 +285,13 @@ class AsyncEnqueuer(AsyncQueueBase):
         results = await self._run_until_failure([batch.call for batch in batches], pipeline_size=pipeline_size)
         verdicts: list[Enqueued | Duplicate | None] = [None] * count
         for (positions, _), result in zip(batches, results, strict=True):
-            if isinstance(result, EchoMQError):
+            if isinstance(result, EchoMQError) and not isinstance(result, QueueFullError):
                 continue
+            found = result.verdicts if isinstance(result, QueueFullError) else result
             if isinstance(positions, range):
-                verdicts[positions.start : positions.stop] = result
+                verdicts[positions.start : positions.stop] = found
             else:
-                for position, verdict in zip(positions, result, strict=True):
+                for position, verdict in zip(positions, found, strict=True):
                     verdicts[position] = verdict
         if self.publishes_events:
             pairs = zip(verdicts, build_jobs(), strict=True)

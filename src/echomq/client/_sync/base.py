@@ -8,7 +8,7 @@ from typing import Final, Protocol, Self, TypeVar
 
 from echomq._utils.validation import check_number
 from echomq.client._sync.shards import SyncShardDirectory
-from echomq.errors import EchoMQError, InvalidOptionError, WrongTypeError
+from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError, WrongTypeError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
@@ -222,6 +222,7 @@ class SyncQueueBase:
                 results += self._executor.run_all(calls[start : start + pipeline_size])
             except EchoMQError as error:  # Nothing in this round trip was sent.
                 results.append(error)
-            if (failure := select_batch_error(results[start:])) is not None:
+            failure = select_batch_error(results[start:])
+            if failure is not None and not isinstance(failure, QueueFullError):  # Other lanes may have room.
                 return results + [failure] * (len(calls) - len(results))
         return results

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from echomq.client._sync.backpressure import enqueue_many_with_wait, enqueue_with_wait
 from echomq.client._sync.base import SyncCallExecutor
 from echomq.client._sync.events import publish_enqueued
 from echomq.client._sync.jobs import SyncJobs
@@ -45,16 +46,20 @@ class SyncProducer:
         backend: HandleBackend,
         *,
         max_payload_bytes: int,
+        sleep: Callable[[float], None],
     ) -> None:
         self._get_jobs = get_jobs
         self._executor = executor
         self._server_ms = server_ms
         self._backend = backend
+        self._sleep = sleep
         self._max_payload_bytes = max_payload_bytes
 
     def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
         options = message.options
+        if options.wait_for_capacity_ms:
+            return enqueue_with_wait(self.enqueue, message, self._sleep)
         expires_at = None
         if options.expires_in_ms is not None:
             expires_at = message.expires_at(self._server_ms())
@@ -99,6 +104,8 @@ class SyncProducer:
         """
         if not messages:
             return []
+        if any(message.options.wait_for_capacity_ms for message in messages):
+            return enqueue_many_with_wait(self.enqueue_many, messages, self._sleep)
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
         now_ms = self._server_ms() if has_expiry else 0
         payloads = [message.payload(expires_at=message.expires_at(now_ms)) for message in messages]

@@ -3,6 +3,7 @@
 Enqueuing an existing id changes nothing and returns `Duplicate`. Once a job has completed, its id can be enqueued
 again. `max_attempts` sets the job's own attempt limit; None leaves it to the worker. `priority`, from
 -100 to 100, orders the job within its lane or the flat set: higher runs first.
+At a backlog limit, decoding the reply raises `QueueFullError`.
 """
 
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ from typing import Final, TypeVar, cast
 
 from msgspec.structs import replace
 
+from echomq.errors import EchoMQError, QueueFullError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
@@ -28,6 +30,7 @@ __all__ = [
     "decode_enqueue_many",
     "enqueue",
     "enqueue_at",
+    "enqueue_error",
     "enqueue_in",
     "enqueue_many",
     "enqueue_uniform",
@@ -38,6 +41,17 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+
+
+def enqueue_error(transition: Transition, queue: str, subject: object, reply: Reply) -> EchoMQError:
+    """Like `reply_error`, but also recognize the reply of an enqueue at a backlog limit."""
+    match reply:
+        case [b"full", bytes(group), int(backlog), int(limit)]:
+            lane = group.decode(errors="replace") or None
+            return QueueFullError(queue, lane, backlog, limit, operation=f"{transition.name} of {subject}")
+        case _:
+            return reply_error(transition, subject, reply)
+
 
 ENQUEUE = Transition(
     name="enqueue",
@@ -58,19 +72,21 @@ def enqueue(
         args = (*args, _encode_max_attempts(max_attempts), check_priority(priority))
     elif max_attempts is not None:
         args = (*args, check_max_attempts(max_attempts))
-    return Call(ENQUEUE, (keys.job(job_id), keys.pending, keys.wake), args, partial(_decode_enqueue, job_id), job_id)
+    return Call(
+        ENQUEUE, (keys.job(job_id), keys.pending, keys.wake), args, partial(_decode_enqueue, keys.queue, job_id), job_id
+    )
 
 
 def _encode_max_attempts(max_attempts: int | None) -> Arg:
     return b"" if max_attempts is None else check_max_attempts(max_attempts)
 
 
-def _decode_enqueue(job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
+def _decode_enqueue(queue: str, job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
     if reply == 1:
         return Enqueued(job_id)
     if reply == 0:
         return Duplicate(job_id)
-    raise reply_error(ENQUEUE, job_id, reply)
+    raise enqueue_error(ENQUEUE, queue, job_id, reply)
 
 
 ENQUEUE_MANY = Transition(
@@ -86,6 +102,7 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
     """Add several jobs atomically and return one verdict per job, in order.
 
     An id that appears twice is a `Duplicate` the second time. An invalid id or corrupt key rejects the whole batch.
+    A backlog limit only rejects the jobs that do not fit, and the `QueueFullError` has the `verdicts` of the others.
     Safe to retry until one of the jobs completes.
     """
     check_batch("jobs", jobs)
@@ -145,6 +162,15 @@ def decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) ->
                 for job_id, status in zip(job_ids, reply, strict=True)
             ]
         )
+    if isinstance(reply, list) and len(reply) == len(job_ids):
+        rejections = [status for status in reply if status not in (0, 1)]
+        error = enqueue_error(ENQUEUE_MANY, queue, queue, rejections[0])
+        if isinstance(error, QueueFullError):
+            error.verdicts = [
+                Enqueued(job_id) if status == 1 else Duplicate(job_id) if status == 0 else None
+                for job_id, status in zip(job_ids, reply, strict=True)
+            ]
+            raise error
     raise reply_error(ENQUEUE_MANY, queue, reply)
 
 
@@ -186,19 +212,19 @@ def genqueue(
             keys.lanes,
         ),
         args,
-        partial(_decode_genqueue, job_id),
+        partial(_decode_genqueue, keys.queue, job_id),
         job_id,
     )
 
 
-def _decode_genqueue(job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
+def _decode_genqueue(queue: str, job_id: JobId, reply: Reply) -> Enqueued | Duplicate:
     match reply:
         case int(1):
             return Enqueued(job_id)
         case int(0):
             return Duplicate(job_id)
         case _:
-            raise reply_error(GENQUEUE, job_id, reply)
+            raise enqueue_error(GENQUEUE, queue, job_id, reply)
 
 
 SCHEDULE = Transition(
@@ -256,17 +282,23 @@ def _schedule(
         args = (*args, attempt_limit, check_lane(lane))
     elif max_attempts is not None:
         args = (*args, attempt_limit)
-    return Call(SCHEDULE, (keys.job(job_id), keys.schedule, keys.wake), args, partial(_decode_schedule, job_id), job_id)
+    return Call(
+        SCHEDULE,
+        (keys.job(job_id), keys.schedule, keys.wake),
+        args,
+        partial(_decode_schedule, keys.queue, job_id),
+        job_id,
+    )
 
 
-def _decode_schedule(job_id: JobId, reply: Reply) -> Scheduled | Duplicate:
+def _decode_schedule(queue: str, job_id: JobId, reply: Reply) -> Scheduled | Duplicate:
     match reply:
         case int(1):
             return Scheduled(job_id)
         case int(0):
             return Duplicate(job_id)
         case _:
-            raise reply_error(SCHEDULE, job_id, reply)
+            raise enqueue_error(SCHEDULE, queue, job_id, reply)
 
 
 # Its handle is in flows.py.

@@ -16,6 +16,7 @@ from echomq.protocol.records import (
     Resumed,
     ShardCounts,
 )
+from echomq.protocol.transitions.backlog import BacklogLimits, get_max_backlog, set_max_backlog
 from echomq.protocol.transitions.events import publish_events
 from echomq.protocol.transitions.nodes import lease_node, return_node
 from echomq.protocol.transitions.queues import (
@@ -43,6 +44,15 @@ CASES: tuple[CallCase, ...] = (
         "meta .",
         (b"3", b"3 12"),
         ([b"3 12", 1], ShardCounts((3, 12), is_in_use=True)),
+    ),
+    call_case(set_max_backlog(KEYS, 4), "backlog", (b"max", 4), (1, None)),
+    call_case(set_max_backlog(KEYS, None, each_lane=True), "backlog", (b"lane_max", b"")),
+    call_case(set_max_backlog(KEYS, "unlimited", lane="a"), "backlog", (b"g:a", b"unlimited")),
+    call_case(
+        get_max_backlog(KEYS, ["a", "b"]),
+        "backlog",
+        (b"a", b"b"),
+        ([b"4", b"", b"2", b""], BacklogLimits(4, None, {"a": 2})),
     ),
     call_case(is_paused(KEYS), "meta", (), (None, False), (b"1", True), (b"", True)),
     CallCase(

@@ -12,17 +12,28 @@
 -- Reply:
 --   `1`: enqueued
 --   `0`: a job with this id exists
+--   `["full", group, backlog, limit]`: the backlog of that lane, or of the queue if it is empty, is at its limit
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: the row is not a hash
 --
 -- A partial row (one without `attempts`) is replaced. Otherwise a stray write could block the id forever.
 --@use create_job
 
-local reply, fields, attempt_limit, job_priority = check_new_job(job_key, id, max_attempts, priority)
+local base = string.sub(pending_key, 1, -#'pending' - 1)
+local reply, fields, attempt_limit, job_priority, may_be_limited =
+  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
 if reply then
   return reply
 end
 local wake_length = wake_key and redis.call('LLEN', wake_key)
+if may_be_limited then
+--@use check_backlog
+  redis.call('ZCARD', pending_key) -- type check
+  local rejection = check_backlog(base)
+  if rejection then
+    return rejection
+  end
+end
 
 redis.call('ZADD', pending_key, 0 - job_priority, id)
 create_job(job_key, fields, 'pending', payload, attempt_limit, nil, job_priority)

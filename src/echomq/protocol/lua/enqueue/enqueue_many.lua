@@ -10,7 +10,7 @@
 --   {group}         lane name, or empty for the flat set
 --   {priority}      -100 to 100, or empty for 0
 -- Reply:
---   `[status, ...]`: per job, 1 if enqueued or 0 if duplicate
+--   `[status, ...]`: per job, 1 if enqueued, 0 if duplicate, or the `full` reply of `enqueue`
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
@@ -23,6 +23,7 @@
 --@use call_in_chunks
 --@use changes
 --@use flush_lanes
+--@use load_backlog
 
 local call, pcall, sub = redis.call, redis.pcall, string.sub
 local count = (#ARGV - more_args_at + 1) / more_args_width
@@ -45,6 +46,7 @@ for i = 1, count do
 end
 -- Usually every id is new, which a single EXISTS confirms.
 local all_new = count > 0 and call('EXISTS', unpack(keys)) == 0
+local backlog = call('EXISTS', base_key .. 'backlog') == 1 and load_backlog(base_key, count)
 for i = 1, count do
   local pos = more_args_at + (i - 1) * more_args_width
   local id, group = ARGV[pos], ARGV[pos + 3]
@@ -63,7 +65,12 @@ for i = 1, count do
   if seen[id] or (fields > 0 and call('HEXISTS', job_key, 'attempts') == 1) then
     replies[i] = 0
   else
-    replies[i], seen[id] = 1, true
+    if backlog and group ~= '' then
+      or_raise(load_lane(base_key, group))
+    end
+    replies[i], seen[id] = backlog and admit_job(backlog, group) or 1, true
+  end
+  if replies[i] == 1 then
     new_indexes[#new_indexes + 1] = i
     if priority then
       priorities[id] = priority
@@ -86,6 +93,9 @@ if #ready > 0 then
   or_raise(load_wake_length(base_key))
 end
 
+if backlog then
+  save_backlog(backlog)
+end
 call_in_chunks('ZADD', pending_key, ready)
 changes.flat = #ready / 2
 for _, lane in ipairs(loaded_lanes) do

@@ -18,6 +18,7 @@
 -- Reply:
 --   `1`: enqueued
 --   `0`: a job with this id exists
+--   `["full", group, backlog, limit]`: the backlog of that lane, or of the queue if it is empty, is at its limit
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
@@ -29,12 +30,20 @@
 --@use create_job
 --@use flush_lanes
 
-local reply, fields, attempt_limit, job_priority = check_new_job(job_key, id, max_attempts, priority)
+local base = queue_base(job_key, id)
+local reply, fields, attempt_limit, job_priority, may_be_limited =
+  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
 if reply then
   return reply
 end
-local base = queue_base(job_key, id)
 local lane = or_raise(load_lane(base, group))
+if may_be_limited then
+--@use check_backlog
+  local rejection = check_backlog(base, group)
+  if rejection then
+    return rejection
+  end
+end
 
 add_to_lane(lane, id, job_priority)
 create_job(job_key, fields, 'pending', payload, attempt_limit, group, job_priority)

@@ -15,6 +15,7 @@
 -- Reply:
 --   `1`: scheduled
 --   `0`: a job with this id exists
+--   `["full", group, backlog, limit]`: the backlog of that lane, or of the queue if it is empty, is at its limit
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: the row is not a hash
 --
@@ -24,11 +25,21 @@
 --@use create_job
 
 local due = due_time(mode, value)
-local reply, fields, attempt_limit, job_priority = check_new_job(job_key, id, max_attempts, priority)
+local base = string.sub(schedule_key, 1, -#'schedule' - 1)
+local reply, fields, attempt_limit, job_priority, may_be_limited =
+  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
 if reply then
   return reply
 end
 local wake_length = wake_key and redis.call('LLEN', wake_key)
+if may_be_limited then
+--@use check_backlog
+  redis.call('ZCARD', schedule_key) -- type check
+  local rejection = check_backlog(base, group)
+  if rejection then
+    return rejection
+  end
+end
 
 redis.call('ZADD', schedule_key, due, id)
 create_job(job_key, fields, 'scheduled', payload, attempt_limit, group ~= '' and group or nil, job_priority)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.testing.model.lib.backlog import Backlog
 from echomq.testing.model.lib.jobs import corrupt_row_error, due_at, has_corrupt_row, is_job_id
 from echomq.testing.model.lib.lanes import ReadySet
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun
@@ -15,7 +16,7 @@ __all__ = ["BODIES"]
 
 
 def enqueue(space: Keyspace, call: CallArgs) -> Reply:
-    """Add a ready job. Replies 1, 0 for a duplicate, or EMQKIND.
+    """Add a ready job. Replies 1, 0 for a duplicate, `full` at a backlog limit, or EMQKIND.
 
     If the call includes the `wake` key and that list is empty, one wake-up token is pushed.
     """
@@ -48,8 +49,13 @@ def _enqueue_one(
     row = script.space.hash(call.keys["job"])
     if b"attempts" in row:
         return 0
+    destination, backlog = target(), Backlog(script, 1)
+    rejection = backlog.admit(group)
+    backlog.save()
+    if rejection is not None:
+        return rejection
     _write_job(
-        row, target(), job, state, call.args["payload"], call.args["max_attempts"], group, call.integer("priority")
+        row, destination, job, state, call.args["payload"], call.args["max_attempts"], group, call.integer("priority")
     )
     return 1
 
@@ -119,25 +125,30 @@ class _ScheduledSet:
 
 
 def enqueue_many(space: Keyspace, call: CallArgs) -> Reply:
-    """Add several jobs atomically. Replies 1 (added) or 0 (duplicate) for each, in order.
+    """Add several jobs atomically. Replies 1 (added), 0 (duplicate) or `full` for each, in order.
 
     An invalid id, a corrupt row or a corrupt target lane rejects the whole batch.
     """
     script = ScriptRun(space, call.names)
+    backlog = Backlog(script, len(call.more_args))
     new_ids: set[bytes] = set()
+    replies: list[Reply] = []
     for job, _payload, _max_attempts, group, _priority in call.more_args:
         if not is_job_id(job):
             return ErrorReply(f"EMQKIND {job.decode('utf-8', 'replace')} is no job id")
         if has_corrupt_row(script, job):
             return corrupt_row_error(job)
-        if b"attempts" not in space.hash(call.names.row(job)) and job not in new_ids:
+        if b"attempts" in space.hash(call.names.row(job)) or job in new_ids:
+            replies.append(0)
+            continue
+        new_ids.add(job)
+        replies.append(backlog.admit(group or None) or 1)
+        if group or replies[-1] == 1:
             script.ready_set_for_insert(group or None)  # Validate before writing.
-            new_ids.add(job)
-    replies: list[Reply] = []
-    for job, payload, max_attempts, group, priority in call.more_args:
-        row = space.hash(call.names.row(job))
-        replies.append(0 if b"attempts" in row else 1)
-        if b"attempts" not in row:
+    backlog.save()
+    for (job, payload, max_attempts, group, priority), reply in zip(call.more_args, replies, strict=True):
+        if reply == 1:
+            row = space.hash(call.names.row(job))
             target = script.ready_set(group or None)
             _write_job(row, target, job, b"pending", payload, max_attempts, group or None, int(priority or 0))
     script.flush()

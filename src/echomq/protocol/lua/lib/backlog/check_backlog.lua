@@ -1,0 +1,8 @@
+-- Admit one job under the backlog limits, or return the `full` reply. This writes, so call it after all validation.
+--@use load_backlog
+local function check_backlog(base, group)
+  local backlog = load_backlog(base, 1)
+  local rejection = admit_job(backlog, group)
+  save_backlog(backlog)
+  return rejection
+end

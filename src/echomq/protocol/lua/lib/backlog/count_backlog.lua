@@ -1,0 +1,47 @@
+-- Count the queue's ready jobs, in lanes and in the flat set, with bounded work. See docs/protocol/backlog.md.
+--
+-- `total` in the `backlog` hash is the number of jobs admitted. Subtracting those that are active, scheduled, completed
+-- or failed gives the backlog, so no other transition has to maintain a counter. Jobs that are removed, or that arrive
+-- another way, cause drift. Each call therefore continues a pass over the lanes, and corrects `total` to agree with it.
+--
+-- Returns the backlog and the fields to store. `wanted` is the number of jobs that the caller is trying to add.
+--@use try_read
+--@use parse_counter
+--@use range_after
+local function count_backlog(base, limit, wanted)
+  local function size(suffix)
+    return try_read('ZCARD', base .. suffix) or 0
+  end
+  local function number(text)
+    return text and parse_counter(text) or 0
+  end
+  local flat = size('pending')
+  local left = size('active') + size('schedule') + number(try_read('HGET', base .. 'metrics:completed', 'count'))
+    + number(try_read('HGET', base .. 'metrics:failed', 'count'))
+  local stored = redis.call('HMGET', base .. 'backlog', 'total', 'cursor', 'counted', 'pass_total', 'pass_left')
+  local total, cursor = number(stored[1]), stored[2] or ''
+  local counted, pass_total, pass_left = number(stored[3]), number(stored[4]), number(stored[5])
+  local backlog = total - left
+
+  -- Read more lanes before a rejection, which drift must not cause for long.
+  local budget = math.min(math.max(10 * wanted, backlog + wanted > limit and 200 or 10), 1000)
+  if cursor == '' or size('lanes') <= budget then
+    cursor, counted, pass_total, pass_left = '', flat, total, left
+  end
+  local groups = try_read('ZRANGE', base .. 'lanes', range_after(cursor), '+', 'BYLEX', 'LIMIT', 0, budget + 1) or {}
+  for i = 1, math.min(#groups, budget) do
+    counted = counted + size('g:' .. groups[i] .. ':pending')
+  end
+  cursor = #groups > budget and groups[budget] or ''
+
+  -- Jobs have come and gone since the pass began, so it only gives bounds. They are equal if it took a single call.
+  local departed = left - pass_left
+  if cursor == '' then
+    backlog = math.min(backlog, counted + math.max(total - pass_total, 0) + math.max(-departed, 0))
+  end
+  backlog = math.max(backlog, counted - math.max(departed, 0), flat)
+  pass_total = pass_total + backlog + left - total -- A correction is not an arrival.
+  return backlog, {
+    'total', backlog + left, 'cursor', cursor, 'counted', counted, 'pass_total', pass_total, 'pass_left', pass_left,
+  }
+end

@@ -1,0 +1,48 @@
+-- Enforce the backlog limits of a queue. Only needed if its `backlog` key exists.
+--
+-- load_backlog reads the limits for a script that wants to add up to `wanted` jobs. admit_job reserves room for one and
+-- returns nil, or returns the reply `["full", group, backlog, limit]`, where `group` is empty for the queue's limit.
+-- Neither writes. Call save_backlog after all validation, even if no job was admitted. Invalid limits are ignored.
+--@use try_read
+--@use parse_counter
+--@use count_backlog
+local function parse_max_backlog(text)
+  local limit = text and parse_counter(text)
+  return limit and limit > 0 and limit or nil
+end
+
+local function load_backlog(base, wanted)
+  local limits = try_read('HMGET', base .. 'backlog', 'max', 'lane_max') or {}
+  local backlog = { base = base, limit = parse_max_backlog(limits[1]), lane_max = limits[2], lanes = {}, admitted = 0 }
+  if backlog.limit then
+    backlog.size, backlog.fields = count_backlog(base, backlog.limit, wanted)
+  end
+  return backlog
+end
+
+local function admit_job(backlog, group)
+  local base, lane = backlog.base, backlog.lanes[group or '']
+  if not lane and group and group ~= '' then
+    lane = { limit = parse_max_backlog(try_read('HGET', base .. 'backlog', 'g:' .. group) or backlog.lane_max) }
+    lane.size = lane.limit and try_read('ZCARD', base .. 'g:' .. group .. ':pending') or 0
+    backlog.lanes[group] = lane
+  end
+  if lane and lane.limit and lane.size >= lane.limit then
+    return { 'full', group, lane.size, lane.limit }
+  end
+  if backlog.limit and backlog.size + backlog.admitted >= backlog.limit then
+    return { 'full', '', backlog.size + backlog.admitted, backlog.limit }
+  end
+  backlog.admitted = backlog.admitted + 1
+  if lane then
+    lane.size = lane.size + 1
+  end
+  return nil
+end
+
+local function save_backlog(backlog)
+  if backlog.limit then
+    backlog.fields[2] = backlog.fields[2] + backlog.admitted
+    redis.call('HSET', backlog.base .. 'backlog', unpack(backlog.fields))
+  end
+end

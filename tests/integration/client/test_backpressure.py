@@ -1,0 +1,138 @@
+"""Enqueueing against backlog limits: errors, waiting and bulk calls."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from echomq import EchoMQ, PartialEnqueueError, Task, Worker
+from echomq.errors import InvalidOptionError, QueueFullError, WrongTypeError
+from echomq.protocol.transitions.backlog import set_max_backlog
+from echomq.testing import memory_app
+from tests.support.servers import RealServer
+
+
+def define(app: EchoMQ, queue: str) -> Task[[int], int]:
+    @app.task(queue=queue, name="double")
+    async def double(number: int) -> int:
+        return 2 * number
+
+    return double
+
+
+def limit(app: EchoMQ, queue: str, count: int, **scope: Any) -> None:
+    app.session.sync.run(set_max_backlog(app.jobs_sync(queue).keys, count, **scope))
+
+
+async def test_enqueue_raises_when_full(app: EchoMQ, queue: str) -> None:
+    double = define(app, queue)
+    limit(app, queue, 2)
+    limit(app, queue, 1, each_lane=True)
+    await double.options(lane=7).enqueue(1)
+    with pytest.raises(QueueFullError) as raised:
+        await double.options(lane=7).enqueue(2)
+    assert (raised.value.queue, raised.value.lane, raised.value.max_backlog) == (queue, "7", 1)
+    double.enqueue_sync(3)
+    for task in (double, double.options(delay=60), double.options(wait_for_capacity=0.05)):
+        with pytest.raises(QueueFullError):
+            task.enqueue_sync(4)
+        with pytest.raises(QueueFullError):
+            await task.enqueue_many([(4,), (5,)])
+
+
+def test_concurrent_producers_never_exceed_the_limit(app: EchoMQ, queue: str) -> None:
+    double = define(app, queue)
+    limit(app, queue, 100)
+
+    def is_admitted(number: int) -> bool:
+        try:
+            double.options(lane=number % 40).enqueue_sync(number)
+        except QueueFullError:
+            return False
+        return True
+
+    with ThreadPoolExecutor(4) as pool:
+        assert sum(pool.map(is_admitted, range(200))) == 100
+
+
+@pytest.mark.parametrize("wait", [None, 0.05])
+def test_enqueue_many_reports_the_jobs_that_do_not_fit(app: EchoMQ, queue: str, wait: float | None) -> None:
+    double = define(app, queue).options(wait_for_capacity=wait)
+    limit(app, queue, 3)
+    with pytest.raises(PartialEnqueueError) as raised:
+        double.enqueue_many_sync([(number,) for number in range(5)])
+    assert isinstance(raised.value.cause, QueueFullError)
+    assert [handle is not None for handle in raised.value.results] == [True, True, True, False, False]
+    assert [message.arguments for message in raised.value.remaining] == [double.message(n).arguments for n in (3, 4)]
+    limit(app, queue, 5)
+    assert [handle.is_new for handle in double.enqueue_many_sync(raised.value.remaining)] == [True, True]
+
+
+def test_full_lane_does_not_hold_back_later_batches(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("echomq.client._sync.enqueue.PIPELINE_SIZE", 1)
+    double = define(app, queue)
+    limit(app, queue, 1, each_lane=True)
+    messages = [double.options(lane="big").message(1)] * 1500 + [double.options(lane="small").message(2)]
+    with pytest.raises(PartialEnqueueError) as raised:
+        double.enqueue_many_sync(messages)
+    assert [index for index, handle in enumerate(raised.value.results) if handle is not None] == [0, 1500]
+
+
+async def test_waiting_producers_proceed_at_the_pace_of_the_worker(app: EchoMQ, queue: str) -> None:
+    double = define(app, queue).options(wait_for_capacity=120)
+    limit(app, queue, 10)
+    await double.enqueue_many([(0,)] * 10)
+    single = asyncio.create_task(double.enqueue(21))
+    bulk = asyncio.create_task(double.enqueue_many([(number,) for number in range(60)]))
+    in_thread = asyncio.create_task(asyncio.to_thread(double.enqueue_sync, 4))
+    assert not (await asyncio.wait([single, bulk, in_thread], timeout=0.1))[0]
+    async with Worker(app, queues=[queue]):
+        handles = [await single, await in_thread, *await bulk]
+        assert [await handle.result(60) for handle in handles] == [42, 8, *range(0, 120, 2)]
+
+
+async def test_waiting_for_a_stuck_lane_does_not_starve_another(app: EchoMQ, queue: str) -> None:
+    double = define(app, queue).options(wait_for_capacity=120)
+    limit(app, queue, 2, each_lane=True)
+    await app.lanes(queue).pause("stuck")
+    messages = [double.options(lane=lane).message(1) for lane in ["stuck"] * 50 + ["free"] * 10]
+    bulk = asyncio.create_task(double.enqueue_many(messages))
+    async with Worker(app, queues=[queue]), asyncio.timeout(60):
+        while (await app.jobs(queue).metrics("completed")).count < 10:
+            await asyncio.sleep(0.01)
+    assert not bulk.done()
+    bulk.cancel()
+
+
+async def test_other_errors_end_the_wait(app: EchoMQ, queue: str, server: RealServer) -> None:
+    double = define(app, queue).options(wait_for_capacity=120)
+    limit(app, queue, 1)
+    bulk = asyncio.create_task(double.options(lane="a").enqueue_many([(1,), (2,)]))
+    async with asyncio.timeout(60):
+        while not await app.lanes(queue).depth("a"):
+            await asyncio.sleep(0.01)
+    server.execute("SET", app.jobs(queue).keys.lane("a").decode(), "x")
+    with pytest.raises(PartialEnqueueError) as raised:
+        await bulk
+    assert isinstance(raised.value.cause, WrongTypeError)
+    assert len(raised.value.remaining) == 1
+
+
+def test_wait_takes_no_real_time_in_memory() -> None:
+    app = EchoMQ()
+    double = define(app, "q").options(wait_for_capacity=600)
+    with memory_app(app) as memory:
+        limit(app, "q", 1)
+        double.enqueue_sync(1)
+        with pytest.raises(QueueFullError):
+            double.enqueue_sync(2)
+        memory.assert_enqueued_once(double)
+        memory.drain_sync()
+        double.enqueue_sync(2)
+
+
+@pytest.mark.parametrize("value", [-1, "30", True])
+def test_rejects_invalid_wait(value: Any) -> None:
+    with pytest.raises(InvalidOptionError):
+        define(EchoMQ(), "q").options(wait_for_capacity=value)
