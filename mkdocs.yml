@@ -56,6 +56,7 @@ nav:
           - how-to/dependencies.md
           - how-to/hooks.md
           - how-to/schedules.md
+          - how-to/batch-tasks.md
           - how-to/lanes.md
           - how-to/testing.md
       - Integrate:

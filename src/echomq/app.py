@@ -38,6 +38,7 @@ from echomq.protocol.limits import MAX_PAYLOAD_BYTES
 from echomq.protocol.records import ScheduleRegistered
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
 from echomq.tasks import (
+    BatchTaskDecorator,
     HistoryOptions,
     Message,
     Middleware,
@@ -193,6 +194,7 @@ class EchoMQ:
         )
         self._backend, self._default_queue = backend, queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)}, default_executor=executor)
+        self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue}, default_executor=executor)
         self._periodic_registry = PeriodicRegistry()
 
     @property
@@ -202,6 +204,14 @@ class EchoMQ:
         See `echomq.tasks.TaskOptions` for the options.
         """
         return self._task
+
+    @property
+    def batch_task(self) -> BatchTaskDecorator:
+        """The decorator that defines a task whose function handles many jobs in one call.
+
+        See `echomq.tasks.BatchTaskDecorator` for the options.
+        """
+        return self._batch_task
 
     def task_by_name(self, name: str, *, queue: str | None = None, version: int = 1) -> Task[..., Any]:
         """Return a reference for enqueueing a task without importing it. Does not contact the server.

@@ -37,6 +37,8 @@ class RunningJob:
         lane: The job's lane, if it has one.
         attempt: The attempt number, starting at 1.
         started_at: When the attempt started, on the worker's clock.
+        batch_size: The number of jobs in its batch, or None if its task is not a batch task.
+        awaits_batch: Whether its batch has yet to start, because it is filling or has no slot.
     """
 
     job_id: JobId
@@ -45,6 +47,8 @@ class RunningJob:
     lane: str | None
     attempt: int
     started_at: datetime
+    batch_size: int | None = None
+    awaits_batch: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,7 +160,7 @@ class TaskStats:
 _Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=10**14)]
 
 
-class ReportedJob(msgspec.Struct, frozen=True, array_like=True):
+class ReportedJob(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The stored form of a `RunningJob`."""
 
     job_id: str
@@ -165,6 +169,8 @@ class ReportedJob(msgspec.Struct, frozen=True, array_like=True):
     lane: str | None
     attempt: int
     started_at: _Milliseconds
+    batch_size: int = 0
+    awaits_batch: bool = False
 
 
 class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -240,6 +246,8 @@ def worker_info(
                 lane=job.lane,
                 attempt=job.attempt,
                 started_at=_to_datetime(job.started_at),
+                batch_size=job.batch_size or None,
+                awaits_batch=job.awaits_batch,
             )
             for job in report.jobs
         ),

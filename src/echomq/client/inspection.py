@@ -249,12 +249,16 @@ def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerI
             free_slots = sum(max(w.concurrency - w.active, 0) for w in able if w.state == "running")
             status = replace(status, workers=len(workers), free_slots=free_slots)
     attempt = (record.job_id, status.attempts) if status.state is JobState.ACTIVE else None
+    reports = ((w, job) for w in workers for job in w.jobs if (job.job_id, job.attempt) == attempt)
+    worker, running = next(reports, (None, None))
+    if running is not None:
+        status = replace(status, batch_size=running.batch_size, awaits_batch=running.awaits_batch)
     return JobDetails(
         record=replace(record, state=status.state),
         status=status,
         due_at=from_unix_ms(status.due_at_ms),
         lease_expires_at=from_unix_ms(status.lease_expires_at_ms),
-        worker=next((w for w in workers for job in w.jobs if (job.job_id, job.attempt) == attempt), None),
+        worker=worker,
         reasons=status.reasons,
     )
 

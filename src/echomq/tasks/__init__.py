@@ -4,8 +4,9 @@ This package does no I/O. Tasks and job handles reach the server through `TaskBa
 `echomq.client` implements.
 """
 
+from echomq.tasks.batch import BatchItem
 from echomq.tasks.context import Context, Depends
-from echomq.tasks.decorator import TaskDecorator
+from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks.definition import TaskDefinition, TaskKind, TaskOptions
 from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
 from echomq.tasks.history import Attempt, HistoryOptions, JobFilter, JobPage, JobRecord
@@ -21,6 +22,8 @@ from echomq.tasks.task import Task, TaskFunction
 __all__ = [
     "Attempt",
     "Backoff",
+    "BatchItem",
+    "BatchTaskDecorator",
     "CancelResult",
     "Context",
     "ControlFlow",

@@ -1,18 +1,22 @@
-"""The `@app.task` decorator."""
+"""The `@app.task` and `@app.batch_task` decorators."""
 
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, cast, overload
 
+from echomq._utils.validation import Duration
+from echomq.tasks.batch import BATCH_OPTIONS, BatchItem, BatchPolicy
 from echomq.tasks.context import Context
 from echomq.tasks.definition import ExecutorName, TaskOptions, check_executor, check_options, define_task
 from echomq.tasks.message import TaskBackend
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.task import TaskFunction
 
-__all__ = ["TaskDecorator"]
+__all__ = ["BatchTaskDecorator", "BatchTaskOptions", "TaskDecorator"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
+CallR = TypeVar("CallR")
 G = TypeVar("G", bound=AsyncIterator[object])
 
 
@@ -118,6 +122,82 @@ class TaskDecorator:
             check_options(merged)
             return TaskDecorator(self._registry, self._backend, merged, default_executor=self._default_executor)
         definition = define_task(function, merged, self._registry.types, default_executor=self._default_executor)
+        task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
+        self._registry.add(task)
+        return task
+
+
+class BatchTaskOptions(TaskOptions, total=False):
+    """The keyword arguments of `@app.batch_task`. `BatchTaskDecorator` documents them."""
+
+    max_size: int
+    max_wait: Duration
+    per_lane: bool
+
+
+class BatchTaskDecorator:
+    """Register a function that handles many jobs in one call: `@app.batch_task(max_size=500, max_wait=2)`.
+
+    Callers enqueue one value per job. The function, which can be sync or async, receives a list of `BatchItem` and
+    reports their outcomes. A `Context` for the whole batch can precede that list, and `Depends` parameters can follow.
+
+    Example:
+        ```py
+        @app.batch_task
+        def index(items: list[BatchItem[int]]) -> None:
+            search.index([item.value for item in items])
+
+        index.enqueue_sync(42)
+        ```
+
+    Keyword Args:
+        max_size: The maximum number of jobs in a batch, from 1 to 1,000. Defaults to 100.
+        max_wait: How long a worker waits for more jobs after it has received the first, in seconds or as a timedelta.
+            Defaults to 1 second.
+        per_lane: Whether all jobs of a batch must be in the same lane. Defaults to False.
+        **options: The options of `@app.task`, except for `executor="process"`. Timeouts apply to the whole batch.
+    """
+
+    __slots__ = ("_backend", "_default_executor", "_options", "_registry")
+
+    def __init__(
+        self, registry: TaskRegistry, backend: TaskBackend, options: BatchTaskOptions, *, default_executor: ExecutorName
+    ) -> None:
+        self._default_executor: ExecutorName = default_executor
+        self._registry = registry
+        self._backend = backend
+        self._options = options
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[list[BatchItem[T, R]], P], CallR], /
+    ) -> TaskFunction[[T], R, Concatenate[list[BatchItem[T, R]], P], CallR]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Context, list[BatchItem[T, R]], P], CallR], /
+    ) -> TaskFunction[[T], R, Concatenate[Context, list[BatchItem[T, R]], P], CallR]: ...
+    @overload
+    def __call__(self, function: None = None, /, **options: Unpack[BatchTaskOptions]) -> "BatchTaskDecorator": ...
+    def __call__(self, function: Callable[..., Any] | None = None, /, **options: Unpack[BatchTaskOptions]) -> object:
+        """Register `function`, or return a reusable decorator with these options added.
+
+        Raises:
+            InvalidTaskError: The function cannot be a batch task, or its name is already registered.
+            ValidationError: An option is unknown or has an invalid value.
+        """
+        merged: BatchTaskOptions = {**self._options, **options}
+        task_options: dict[str, Any] = dict(merged)
+        policy = BatchPolicy.create(**{name: task_options.pop(name) for name in BATCH_OPTIONS if name in task_options})
+        check_options(task_options, extra_names=BATCH_OPTIONS)
+        if function is None:
+            return BatchTaskDecorator(self._registry, self._backend, merged, default_executor=self._default_executor)
+        definition = define_task(
+            function,
+            cast("TaskOptions", task_options),
+            self._registry.types,
+            default_executor=self._default_executor,
+            batch=policy,
+        )
         task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
         self._registry.add(task)
         return task

@@ -14,6 +14,7 @@ from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownOptionError, UnknownTaskError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
+from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
 from echomq.tasks.history import HistoryMode
 from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
@@ -28,7 +29,7 @@ from echomq.tasks.serialization.hints import (
 )
 from echomq.tasks.serialization.results import ResultCodec
 from echomq.tasks.serialization.tags import TypeRegistry
-from echomq.tasks.signature import TaskSignature, inspect_signature
+from echomq.tasks.signature import TaskSignature, batch_returns_none, inspect_signature
 
 __all__ = [
     "DEFAULT_RESULT_TTL_MS",
@@ -115,9 +116,12 @@ class TaskSchema:
         *,
         supplied: Sequence[str] = (),
         stores_result: bool = True,
+        is_batch: bool = False,
     ) -> None:
         self._task = task
-        self._inspect = partial(inspect_signature, function, types, supplied=supplied, stores_result=stores_result)
+        self._inspect = partial(
+            inspect_signature, function, types, supplied=supplied, stores_result=stores_result, is_batch=is_batch
+        )
         self._encoding: Encoding = encoding
         self._types = types
         self._signature: TaskSignature | None = None
@@ -215,6 +219,7 @@ class TaskDefinition:
     """A task's function and validated options, with durations in milliseconds.
 
     Attributes:
+        batch: How jobs are grouped, if this is a batch task. `schema` then describes one job.
         is_reference: True if only the task's name is known. Such a task can be enqueued but not run.
         by_queue: The copies that `on_queue` has made, shared by all of them.
     """
@@ -238,6 +243,7 @@ class TaskDefinition:
     writer: EnvelopeWriter
     upgrades: Upgrades
     on_commit: bool | None = None
+    batch: BatchPolicy | None = None
     is_reference: bool = False
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
@@ -277,6 +283,7 @@ def define_task(
     types: TypeRegistry | None = None,
     *,
     default_executor: ExecutorName = "thread",
+    batch: BatchPolicy | None = None,
 ) -> TaskDefinition:
     """Build the definition of a task that can use the application's registered `types`.
 
@@ -295,6 +302,8 @@ def define_task(
         raise InvalidOptionError("encoding", encoding, "'json' or 'msgpack'")
     version = check_number("version", options.get("version", 1), minimum=1, maximum=MAX_VERSION)
     kind = _task_kind(name, function, options.get("executor"), default_executor)
+    if batch is not None:
+        _check_batch_kind(name, kind)
     timeout_ms, grace_ms = _timeouts_ms(options)
     lane = options.get("lane")
     supplied = _check_supplied(options.get("supplied", ()))
@@ -310,13 +319,20 @@ def define_task(
         policy=_retry_policy(options),
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,
-        result_ttl_ms=_result_ttl_ms(options, kind, function),
+        result_ttl_ms=_result_ttl_ms(options, kind, function, is_batch=batch is not None),
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
         history=_history_mode(options.get("history", True)),
         encoding=encoding,
         schema=TaskSchema(
-            name, function, encoding, types or TypeRegistry(), supplied=supplied, stores_result=stores_result
+            name,
+            function,
+            encoding,
+            types or TypeRegistry(),
+            supplied=supplied,
+            stores_result=stores_result,
+            is_batch=batch is not None,
         ),
+        batch=batch,
         writer=EnvelopeWriter(name, version, encoding),
         upgrades=Upgrades(name, version),
         on_commit=check_on_commit(options.get("on_commit")),
@@ -336,13 +352,15 @@ def _remote_function(*args: Any, **kwargs: Any) -> Any:
     raise TypeError("A task reference cannot run")
 
 
-def check_options(options: Mapping[str, object]) -> None:
+def check_options(options: Mapping[str, object], *, extra_names: Sequence[str] = ()) -> None:
     """Raise `UnknownOptionError` if a name is not a task option."""
-    valid_names = tuple(TaskOptions.__annotations__)
+    valid_names = (*extra_names, *TaskOptions.__annotations__)
     for name, value in options.items():
         if name in valid_names:
             continue
-        if name in _ENQUEUE_ONLY_OPTIONS:
+        if name in BATCH_OPTIONS:
+            hint = "It is an option of `@app.batch_task`."
+        elif name in _ENQUEUE_ONLY_OPTIONS:
             hint = f"Set it when enqueueing: `task.options({name}=...).enqueue(...)`."
         else:
             hint = _CELERY_OPTION_HINTS.get(name) or did_you_mean(name, valid_names)
@@ -418,6 +436,13 @@ def _task_kind(
     return TaskKind.COROUTINE if is_coroutine else TaskKind.THREAD
 
 
+def _check_batch_kind(name: str, kind: TaskKind) -> None:
+    if kind is TaskKind.PROCESS:
+        raise InvalidTaskError(name, 'a batch task cannot use the process executor. Set `executor="thread"`.')
+    if kind is TaskKind.GENERATOR:
+        raise InvalidTaskError(name, "a batch task cannot be a generator. Use `item.context.progress(...)` instead.")
+
+
 def _retry_policy(options: TaskOptions) -> RetryPolicy:
     backoff = options.get("backoff")
     if not isinstance(backoff, Backoff | None):
@@ -462,7 +487,8 @@ def _timeouts_ms(options: TaskOptions) -> tuple[int | None, int | None]:
     return timeout_ms, hard_ms - timeout_ms
 
 
-def _result_ttl_ms(options: TaskOptions, kind: TaskKind, function: Callable[..., Any]) -> int | None:
+def _result_ttl_ms(options: TaskOptions, kind: TaskKind, function: Callable[..., Any], *, is_batch: bool) -> int | None:
     if "result_ttl" in options:
         return _optional_ms("result_ttl", options["result_ttl"])
-    return None if kind is TaskKind.GENERATOR or returns_none(function) else DEFAULT_RESULT_TTL_MS
+    has_no_result = batch_returns_none(function) if is_batch else returns_none(function)
+    return None if kind is TaskKind.GENERATOR or has_no_result else DEFAULT_RESULT_TTL_MS

@@ -4,21 +4,36 @@ import inspect
 import types
 import typing
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, Final
 
 from echomq._utils.introspection import get_signature
+from echomq.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.tasks.context import Context, Depends
-from echomq.tasks.serialization.hints import UnregisteredTypeError, UnsupportedHintError, check_hint, resolve_hints
+from echomq.tasks.serialization.hints import (
+    UnregisteredTypeError,
+    UnresolvedHintError,
+    UnsupportedHintError,
+    check_hint,
+    resolve_hints,
+)
 from echomq.tasks.serialization.tags import TypeRegistry
 
-__all__ = ["SUPPLIED_HINT", "InjectedParameter", "PayloadParameter", "TaskSignature", "inspect_signature"]
+__all__ = [
+    "SUPPLIED_HINT",
+    "InjectedParameter",
+    "PayloadParameter",
+    "TaskSignature",
+    "batch_returns_none",
+    "inspect_signature",
+]
 
 SUPPLIED_HINT: Final = "If a decorator supplies it, list it in `@app.task(supplied=[...])`."
 
 # These work in annotations even if the task's module only imports them under `if TYPE_CHECKING`.
-_FALLBACK_NAMES: Final = {"Context": Context, "Depends": Depends}
+_FALLBACK_NAMES: Final = {"BatchItem": BatchItem, "Context": Context, "Depends": Depends}
 _GENERATOR_TYPES: Final = frozenset({"AsyncIterator", "AsyncGenerator", "AsyncIterable"})
 _VARIADIC_KINDS: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -84,6 +99,7 @@ def inspect_signature(
     supplied: Sequence[str] = (),
     stores_result: bool = True,
     allow_undefined: bool = True,
+    is_batch: bool = False,
 ) -> TaskSignature:
     """Inspect and validate the signature of a task's function.
 
@@ -93,6 +109,7 @@ def inspect_signature(
         supplied: The parameters that a decorator supplies, whose annotations are ignored.
         stores_result: If False, the return type does not have to be serializable.
         allow_undefined: Treat names that are not defined at runtime as `Any`.
+        is_batch: Return the signature of one job of a batch task, which takes an item's value and returns its result.
 
     Raises:
         UnresolvedHintError: An annotation refers to a name that is not defined, or not defined yet.
@@ -105,6 +122,8 @@ def inspect_signature(
     remaining = [param for param in declared.values() if param.name not in supplied]
     names = [*(param.name for param in remaining), "return"]
     hints = resolve_hints(function, names, _FALLBACK_NAMES if allow_undefined else None)
+    if is_batch:
+        remaining, hints = _unbatch(remaining, hints)
     is_decorated = hasattr(function, "__wrapped__")
     try:
         parameters = tuple(
@@ -122,7 +141,50 @@ def inspect_signature(
         if stores_result:
             raise UnregisteredTypeError("return", f"{error} To discard the result, set `result_ttl=None`.") from None
         returns = Any
-    return TaskSignature(parameters, returns, tuple(supplied), is_decorated, _accepts_keywords(function, supplied))
+    accepts_keywords = is_batch or _accepts_keywords(function, supplied)
+    return TaskSignature(parameters, returns, tuple(supplied), is_decorated, accepts_keywords)
+
+
+def batch_returns_none(function: Callable[..., object]) -> bool:
+    """Return whether the items of a batch task have no result. False if their annotation is missing or unresolved."""
+    for name in get_signature(function).parameters:
+        with suppress(UnresolvedHintError, UnsupportedHintError):
+            item_types = _item_types(resolve_hints(function, [name], _FALLBACK_NAMES).get(name))
+            if item_types is not None:
+                return item_types[1] is types.NoneType
+    return False
+
+
+def _unbatch(parameters: list[Parameter], hints: dict[str, object]) -> tuple[list[Parameter], dict[str, object]]:
+    """Replace the list of items with one value, and the return type with the type of an item's result."""
+    dependencies = [_find_dependency(hints.get(param.name)) for param in parameters]
+    position = 1 if dependencies and isinstance(dependencies[0], type) else 0
+    example = "such as `items: list[BatchItem[int]]`"
+    if len(parameters) <= position:
+        raise UnsupportedHintError("items", f"is missing. A batch task takes a list of items, {example}.")
+    items = parameters[position]
+    item_types = _item_types(hints[items.name]) if items.name in hints else (Any, Any)
+    if item_types is None or items.kind not in (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD):
+        raise UnsupportedHintError(items.name, f"must be a positional parameter for the list of items, {example}.")
+    for param, dependency in zip(parameters[position + 1 :], dependencies[position + 1 :], strict=True):
+        if dependency is None:
+            problem = "is not allowed, because a job of a batch task has one value. Enqueue a dataclass or a tuple."
+            raise UnsupportedHintError(param.name, problem)
+    if hints.get("return", Any) not in (Any, types.NoneType):
+        raise UnsupportedHintError("return", "of a batch task must be None. Use `item.complete(result)` instead.")
+    unbatched = list(parameters)
+    unbatched[position] = Parameter(ITEM_PARAMETER, Parameter.POSITIONAL_OR_KEYWORD)
+    return unbatched, {**hints, ITEM_PARAMETER: item_types[0], "return": item_types[1]}
+
+
+def _item_types(hint: object) -> tuple[object, ...] | None:
+    """Return `(T, R)` for `list[BatchItem[T, R]]`, or None for any other annotation."""
+    arguments = typing.get_args(hint)
+    if typing.get_origin(hint) not in (list, Sequence) or len(arguments) != 1:
+        return None
+    if arguments[0] is BatchItem:
+        return Any, Any
+    return typing.get_args(arguments[0]) if typing.get_origin(arguments[0]) is BatchItem else None
 
 
 def _classify(

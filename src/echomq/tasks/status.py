@@ -72,6 +72,8 @@ class JobStatus:
         workers: The number of workers subscribed to the queue. Set under the same condition.
         workers_with_task: How many of the queue's workers know the job's task. Only the inspector sets this.
         free_slots: How many more jobs those workers can start. Only the inspector sets this.
+        batch_size: The number of jobs in the batch of an active job. Only the inspector sets this.
+        awaits_batch: Whether that batch has yet to start. Only the inspector sets this.
         server: The server address, for display.
         progress: The last progress report, undecoded. See `fraction` and `message`.
         error: The error of the last failed attempt.
@@ -97,6 +99,8 @@ class JobStatus:
     workers: int | None = None
     workers_with_task: int | None = None
     free_slots: int | None = None
+    batch_size: int | None = None
+    awaits_batch: bool = False
     server: str | None = None
     progress: bytes | None = None
     error: str | None = None
@@ -233,8 +237,12 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
     if overdue_s is not None:
         message = f"the lease of attempt {status.attempts} expired {overdue_s}s ago"
         return WaitReason("lease_expired", message, "its worker crashed or hangs; another worker will recover the job")
+    batch = "" if status.batch_size is None else f" in a batch of {pluralize(status.batch_size, 'job')}"
+    if status.awaits_batch:
+        hint = "it starts when it is full or `max_wait` has passed, and its worker has a free slot"
+        return WaitReason("batch_waiting", f"waiting{batch}", hint)
     since = "" if status.started_at_ms is None else f" since {_format_time(status.started_at_ms)}"
-    return WaitReason("running", f"running attempt {status.attempts}{since}")
+    return WaitReason("running", f"running attempt {status.attempts}{batch}{since}")
 
 
 def _describe_dead(status: JobStatus) -> WaitReason:

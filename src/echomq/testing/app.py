@@ -336,7 +336,8 @@ def _interrupts(report: DrainReport) -> tuple[BaseException, ...]:
 def _raise_errors(report: DrainReport, *, raise_errors: bool) -> None:
     __tracebackhide__ = True
     errors = report.errors if raise_errors else _interrupts(report)
-    if len(errors) > 1:
-        raise BaseExceptionGroup(f"{len(errors)} jobs failed", errors)
+    distinct = list({id(error): error for error in errors}.values())  # The jobs of a batch can share one.
+    if len(distinct) > 1:
+        raise BaseExceptionGroup(f"{len(errors)} jobs failed", distinct)
     for error in errors:
         raise error

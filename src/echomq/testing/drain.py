@@ -201,7 +201,7 @@ class Drain:
         self._job_finished = asyncio.Event()
         self._unacked: list[tuple[_DrainedQueue, ActiveJob, AckAction]] = []
         self._attempts: list[DrainedAttempt] = []
-        self._has_errors = False
+        self._error_ids: set[int] = set()
 
     async def run(self, *, stop_on_error: bool) -> DrainReport:
         """Run jobs until none is ready. Errors from tasks are returned in the report, not raised."""
@@ -210,7 +210,7 @@ class Drain:
         async with contextlib.AsyncExitStack() as stack:
             resources = await self._set_up(stack)
             try:
-                while not (stop_on_error and self._has_errors):
+                while not (stop_on_error and self._error_ids):
                     await self._add_queues(resources, stack)  # A job may have enqueued on another queue.
                     await self._fill_slots()
                     if not self._is_busy():
@@ -218,6 +218,7 @@ class Drain:
                     await self._wait_and_ack()
                 while self._is_busy():
                     await self._wait_and_ack()
+                await self._release_collected()
             except BaseException:
                 await self._abort()
                 raise
@@ -276,6 +277,9 @@ class Drain:
             else:
                 empty_queues = 0
                 await self._start(queue, claimed)
+        for queue in self._queues:  # No more jobs are ready, so waiting for `max_wait` would not fill a batch.
+            while self._running_count() < self._options.concurrency and queue.executor.batcher.flush_oldest():
+                pass
 
     async def _start(self, queue: "_DrainedQueue", claimed: Claimed) -> None:
         if self._started >= self._limit:
@@ -283,7 +287,22 @@ class Drain:
             raise DrainLimitError(self._started)
         self._started += 1
         deadline_ms = self._clock.monotonic_ms() + _LEASE_MS
-        queue.executor.start(ActiveJob.from_claim(claimed, deadline_ms=deadline_ms, queue=queue.name))
+        job = ActiveJob.from_claim(claimed, deadline_ms=deadline_ms, queue=queue.name)
+        if queue.executor.batcher.offer(job):
+            await queue.executor.batcher.wait_prepared()
+        else:
+            queue.executor.start(job)
+
+    async def _release_collected(self) -> None:
+        """Return the jobs of batches that have not started."""
+        self._cancel_collected()
+        while self._unacked:
+            await self._ack(*self._unacked.pop(0))
+
+    def _cancel_collected(self) -> None:
+        for queue in self._queues:
+            for job in list(queue.executor.batcher.jobs()):
+                queue.executor.cancel(job, "the drain has ended")
 
     def _on_finished(self, queue: "_DrainedQueue", job: ActiveJob, action: AckAction) -> None:
         if not job.is_resolved:
@@ -311,8 +330,9 @@ class Drain:
             await queue.executor.failure_hooks.wait_idle()
         error = queue.errors.pop(job, None) or self._decode_error(job)
         attempt = _describe_attempt(job, action, verdict, error)
-        if error is not None:
-            self._has_errors = True
+        is_repeated = job.is_batched and id(error) in self._error_ids  # One exception can fail a whole batch.
+        if error is not None and not is_repeated:
+            self._error_ids.add(id(error))
             error.__traceback__ = _strip_worker_frames(error.__traceback__)
             error.add_note(f"echomq: {attempt}")
         self._attempts.append(attempt)
@@ -329,6 +349,7 @@ class Drain:
 
     async def _abort(self) -> None:
         """Cancel the running jobs, and release those that stop within `cancel_timeout`."""
+        self._cancel_collected()
         for queue in self._queues:
             for job in list(queue.executor.running):
                 queue.executor.cancel(job, "the drain was interrupted")
@@ -362,6 +383,8 @@ class _DrainedQueue:
             on_error=self.errors.__setitem__,
             on_finished=partial(on_finished, self),
         )
+        self.executor.batcher.on_ready = self.executor.start
+        self.executor.batcher.uses_timers = False
         self._options = resources.options
         self._scheduler = Scheduler(
             app.schedules(name).shard(jobs.keys.shard),

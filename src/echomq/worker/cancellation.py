@@ -118,7 +118,7 @@ class CancellationTracker:
             self._loop.call_later(_RECHECK_DELAYS_S[rechecks], self._apply, unmatched, rechecks + 1)
 
     def _unresolved_jobs(self) -> list[ActiveJob]:
-        return [job for job in (*self._executor.running, *self._executor.waiting) if not job.is_resolved]
+        return [job for job in self._executor.held_jobs() if not job.is_resolved]
 
     def _cancel(self, job: ActiveJob, reason: str) -> None:
         if not job.is_resolved and not is_cancellation(job.abort_reason or ""):

@@ -22,6 +22,7 @@ from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
 from echomq.errors import EchoMQError, JobFailedError
 from echomq.protocol.ids import JobId
+from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Dead, StoredJob, Token
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.serialization.envelope import peek_task_name
@@ -31,7 +32,7 @@ from echomq.worker.ack.outcome import AckAction, BuryAction, DropAction, Release
 from echomq.worker.execution.executor import Executor
 from echomq.worker.fetch.fetcher import Fetcher
 from echomq.worker.heartbeat import Heartbeat
-from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
+from echomq.worker.job import ActiveBatch, ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.log import LOG, describe_shard, log_ack, log_job_event
 from echomq.worker.maintenance import Maintenance, RecoveryWindow
 from echomq.worker.monitoring.events import EventPublisher
@@ -78,6 +79,7 @@ class QueueConsumer:
         slots: This queue's share of the worker's slots.
         active: Holds the jobs whose leases are renewed.
         task_kinds: The kinds of task that are expected in the queue.
+        only_batches: Whether all of those tasks are batch tasks.
         heartbeat: The worker's heartbeat, which `ConsumerSet` starts and stops.
         outage: Logs connection failures.
         registrar: Registers the queue's schedules, which is up to shard 0. None for a raw worker.
@@ -109,6 +111,7 @@ class QueueConsumer:
         job_limit: JobLimit | None,
         metrics: QueueMetrics | None,
         task_summary: str,
+        only_batches: bool = False,
     ) -> None:
         self._queue = queue
         self._shard = shard
@@ -138,6 +141,9 @@ class QueueConsumer:
         self._resources.on_started = None if events is None else events.record_started
         self._executor = new_executor(self._resources, self._on_finished)
         self._hooks = self._executor.failure_hooks
+        self._batcher = self._executor.batcher
+        self._batcher.on_ready, self._batcher.on_prepared = self._on_batch_ready, self._on_batch_jobs_prepared
+        self._only_batches = only_batches
         self._recorder = AckRecorder(
             queue,
             self._active,
@@ -194,6 +200,7 @@ class QueueConsumer:
             free=self._free_capacity,
             on_claimed=self._on_claimed,
             is_blocked=lambda: self._ack_capacity() <= 0,
+            max_size=MAX_BATCH_SIZE if only_batches else None,
         )
         self._inherited: set[asyncio.Task[None]] = set()
         self._uses_processes = TaskKind.PROCESS in task_kinds
@@ -215,10 +222,18 @@ class QueueConsumer:
         """Return the jobs that occupy a slot. Thread-safe."""
         return list(self._executor.running)
 
+    def collected_jobs(self) -> list[ActiveJob]:
+        """Return the jobs whose batch is still filling or has no slot yet."""
+        return [
+            job
+            for job in self._executor.held_jobs()
+            if job.batch is not None and job.batch not in self._executor.running
+        ]
+
     def health(self) -> ConsumerHealth:
         """Return a snapshot for health checks."""
         stuck = sum(job.is_resolved or job.is_stuck for job in self._executor.running)
-        is_busy = self.running > stuck or self._executor.waiting or self._is_acking
+        is_busy = self.running > stuck or self._executor.waiting or self._is_acking or not self._batcher.is_empty
         return ConsumerHealth(
             queue=self._queue,
             last_fetch_ms=self._fetcher.last_fetch_ms,
@@ -233,7 +248,7 @@ class QueueConsumer:
     def current_report(self) -> ShutdownReport:
         """Return the shutdown report so far, listing unacknowledged jobs as abandoned. Thread-safe."""
         held = [job.job_id for job in self._active.snapshot()]
-        return self._report.snapshot([job.job_id for job in self.running_jobs()], held=held)
+        return self._report.snapshot(_job_ids(self.running_jobs()), held=held)
 
     async def run(self) -> ShutdownReport:
         """Process jobs until `stop` is called, then shut down.
@@ -321,10 +336,13 @@ class QueueConsumer:
         return MAX_PENDING_ACKS + self._options.concurrency - self._acker.pending_count - len(self._hooks.pending)
 
     def _free_capacity(self) -> int:
-        return self._limit_capacity(self._slots.free())
+        free = self._slots.free()
+        if self._only_batches and free > 0:  # One slot is enough for a whole batch.
+            free = max(free, self._batcher.room)
+        return self._limit_capacity(free)
 
     def _limit_capacity(self, free_slots: int) -> int:
-        free = min(free_slots, self._ack_capacity())
+        free = min(free_slots - len(self._batcher.preparing), self._ack_capacity())
         if self._uses_processes:
             limit = self._executor.process_fetch_limit(
                 only_processes=self._only_processes, has_backlog=not self._fetcher.is_idle
@@ -363,6 +381,9 @@ class QueueConsumer:
             allowed = self._job_limit.take(len(jobs))
             self._release(jobs[allowed:])
             jobs = jobs[:allowed]
+        self._start([job for job in jobs if not self._batcher.offer(job)] if self._batcher.task_names else jobs)
+
+    def _start(self, jobs: Sequence[ActiveJob]) -> None:
         acquire_slot = self._slots.acquire
         for index, job in enumerate(jobs):
             try:
@@ -374,6 +395,15 @@ class QueueConsumer:
                 self._release(jobs[index + 1 :])  # the worker is about to crash, which must not cost them an attempt
                 raise
 
+    def _on_batch_ready(self, batch: ActiveBatch) -> None:
+        if self._slots.acquire():
+            self._context.copy().run(self._executor.start, batch)
+        else:
+            self._executor.waiting[batch] = None
+
+    def _on_batch_jobs_prepared(self) -> None:
+        self._fetcher.slot_freed(is_last=True)
+
     def _on_finished(self, job: ActiveJob, action: AckAction) -> None:
         """Acknowledge a job and free its slot. Called twice for a handler that ignores a cancellation."""
         if not job.is_resolved:
@@ -383,12 +413,16 @@ class QueueConsumer:
                 self._record_lost(job, resolved.reason)
             else:
                 self._acker.add(PendingAck(job, resolved))
+        if job.is_batched:
+            return
         if job in self._executor.waiting:
             self._discard_waiting(job)
         elif job not in self._executor.running:
             self._slots.release()
             if self._slots.is_shared:
                 return
+            if self._executor.waiting and self._slots.acquire():
+                self.start_waiting_job()
         self.wake_fetcher()
 
     def _on_scheduled(self, job_id: JobId, delay_ms: int) -> None:
@@ -438,7 +472,10 @@ class QueueConsumer:
         """Return jobs to the queue without counting the attempt."""
         for job in jobs:
             job.is_resolved = True
-            self._acker.add(PendingAck(job, ReleaseAction()))
+            if isinstance(job, ActiveBatch):
+                self._release([member for member in job.jobs if not member.is_resolved])
+            else:
+                self._acker.add(PendingAck(job, ReleaseAction()))
 
     def _discard_waiting(self, job: ActiveJob) -> None:
         del self._executor.waiting[job]
@@ -465,9 +502,9 @@ class QueueConsumer:
         executor = self._executor
         timeout_ms = max(self._options.cancel_timeout_ms, SERVICE_STOP_TIMEOUT_MS)
         deadline_ms = self._clock.monotonic_ms() + self._options.shutdown_timeout_ms
-        for job in list(executor.waiting):
-            self._discard_waiting(job)
-            self._release([job])
+        self._release_waiting()
+        if not self._batcher.is_empty:
+            await self._flush_batches(min(timeout_ms, self._options.shutdown_timeout_ms))
 
         await self._wait_for_running_jobs(self._options.shutdown_timeout_ms)
         for job in [job for job in executor.running if not job.is_stuck]:
@@ -497,8 +534,25 @@ class QueueConsumer:
             await self._events.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
         await self._wait_for_hooks(deadline_ms)
         executor.close()
-        self.final_report = self._report.snapshot([job.job_id for job in still_running])
+        self.final_report = self._report.snapshot(_job_ids(still_running))
         return self.final_report
+
+    def _release_waiting(self) -> None:
+        for job in list(self._executor.waiting):
+            self._discard_waiting(job)
+            self._release([job])
+
+    async def _flush_batches(self, timeout_ms: int) -> None:
+        """Start the open batches for which a slot is free, and release the jobs of the others."""
+        if timeout_ms:
+            await wait_for_any(
+                self._batcher.wait_prepared(), self._stop_immediately.wait(), timeout_s=timeout_ms / 1000
+            )
+        while timeout_ms and not self._stop_immediately.is_set() and self._batcher.flush_oldest():
+            pass
+        self._release_waiting()
+        for job in list(self._batcher.jobs()):
+            self._executor.cancel(job, "the worker is stopping")
 
     def _give_up_on(self, job: ActiveJob) -> None:
         """Deal with a job whose handler is still running at the end of the shutdown."""
@@ -506,8 +560,9 @@ class QueueConsumer:
             job.is_resolved = True
         elif job.is_stuck:  # Releasing it would start a retry beside the attempt that timed out.
             job.is_resolved = True
-            self._active.discard([job])
-            self._report.record("abandoned", job.job_id)
+            self._active.discard(job.members)
+            for job_id in _job_ids([job]):
+                self._report.record("abandoned", job_id)
         else:
             job.lost_reason = "the worker stopped and released the job"
             self._release([job])
@@ -536,3 +591,7 @@ class QueueConsumer:
         if self._executor.running:
             remaining_s = max(0.0, deadline_s - loop.time())
             await wait_for_any(self._executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))
+
+
+def _job_ids(running: Sequence[ActiveJob]) -> list[JobId]:
+    return [member.job_id for job in running for member in job.members]

@@ -70,6 +70,10 @@ class ConsumerSet:
         """Return the jobs that occupy a slot. Thread-safe."""
         return [job for consumer in self._consumers for job in consumer.running_jobs()]
 
+    def collected_jobs(self) -> list[ActiveJob]:
+        """Return the jobs whose batch has not started."""
+        return [job for consumer in self._consumers for job in consumer.collected_jobs()]
+
     def fail_timed_out(self, queue: str, shard: int, job_id: JobId, token: Token, *, reason: str | None) -> None:
         """Pass an attempt whose process was replaced to the consumer of its shard, if there still is one."""
         if shard < len(self._by_queue.get(queue, ())):

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -18,11 +18,12 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.errors import DecodeError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Claimed, Token
+from echomq.tasks.batch import BatchItem
 from echomq.tasks.registry import TaskRequest
 from echomq.tasks.serialization.envelope import decode_envelope
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField
 
-__all__ = ["CURRENT_JOB", "ActiveJob", "ActiveJobSet", "QueueResources", "current_job"]
+__all__ = ["CURRENT_JOB", "ActiveBatch", "ActiveJob", "ActiveJobSet", "QueueResources", "current_job"]
 
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
 
@@ -65,6 +66,12 @@ class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create
     """The encoded earlier failures, for the history. None on the first attempt and until they have been loaded."""
     start_deadline: float | None = None
     """The event loop time at which the job expires unless it has started."""
+    is_suspect: bool = False
+    """Whether the job may have crashed a worker, and one more crash would dead-letter it."""
+    is_batched: bool = False
+    """Whether the job belongs to a batch task. If so, its batch takes a slot and runs in its place."""
+    batch: "ActiveBatch | None" = None
+    """Set from when the job joins a batch until it has an action."""
 
     # Execution state.
     asyncio_task: asyncio.Task[None] | None = None
@@ -171,6 +178,11 @@ class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create
         except msgspec.DecodeError:
             return self.checkpoint_data
 
+    @property
+    def members(self) -> "Collection[ActiveJob]":
+        """The claimed jobs that this object stands for: itself, unless it is a batch."""
+        return (self,)
+
     def has_lease(self, now_ms: int) -> bool:
         """Return whether the lease is presumed valid. A supervisor may have renewed it while this process stalled."""
         now_ms -= self.grace_ms
@@ -201,7 +213,66 @@ class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create
             reason = "the worker is shutting down"
         if reason is not None:
             self.abort_observed = True
+        elif (batch := self.batch) is not None:
+            return batch.observe_abort()
         return reason
+
+
+class ActiveBatch(ActiveJob, eq=False):
+    """One call of a batch task, which takes a slot and is run, timed and interrupted like a job.
+
+    It has no lease and is never acknowledged; its jobs are. For logs and middleware it has the id and attempt of its
+    first job, and the lane and headers that all of its jobs share.
+    """
+
+    jobs: dict[ActiveJob, BatchItem[Any, Any] | None] = msgspec.field(default_factory=dict)
+    """The jobs in the order in which they joined. Each gets its item when the batch starts."""
+    has_returned: bool = False
+    """Whether the task's function has returned normally. Dependencies and middleware can still fail after that."""
+
+    @classmethod
+    def of(cls, job: ActiveJob) -> Self:
+        """Create a batch of one prepared job."""
+        batch = cls(job.job_id, job.token, None, job.lane, job.deadline_ms, job.queue)
+        batch.task_name, batch.request, batch.timeout_ms = job.task_name, job.request, job.timeout_ms
+        batch.add(job)
+        return batch
+
+    def add(self, job: ActiveJob) -> None:
+        """Add a prepared job."""
+        self.jobs[job] = None
+        job.batch = self
+
+    def seal(self) -> None:
+        """Take the batch's identity from the jobs that it starts with."""
+        first = next(iter(self.jobs))
+        self.job_id, self.token = first.job_id, first.token
+        self.lane = first.lane if all(job.lane == first.lane for job in self.jobs) else None
+
+    def __repr__(self) -> str:
+        return f"batch of {len(self.jobs)} starting with {self.job_id}"
+
+    @property
+    def members(self) -> Collection[ActiveJob]:
+        """A snapshot of the jobs. Thread-safe."""
+        return list(self.jobs)
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether any job has no attempts left after this one."""
+        return any(job.is_last_attempt for job in self.members)
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that are the same for all jobs."""
+        first, *others = [job.headers for job in self.members]
+        return {name: value for name, value in first.items() if all(other.get(name) == value for other in others)}
+
+    def set_hard_deadline(self, deadline_ms: int, *, needs_loop: bool = False) -> None:
+        """Set the deadline of every job."""
+        for job in self.members:
+            # The table names only one job as blocking the event loop, and `needs_loop` would excuse the others.
+            job.set_hard_deadline(deadline_ms, needs_loop=False)
 
 
 class ActiveJobSet:

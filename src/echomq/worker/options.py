@@ -39,7 +39,7 @@ class WorkerOptions:
     """Settings for a `Worker`. Durations are given in seconds or as a `timedelta`.
 
     Args:
-        concurrency: Maximum number of jobs that run at the same time, from 1 to 10,000.
+        concurrency: Maximum number of jobs that run at the same time, from 1 to 10,000. A batch counts as one.
         process_pool_size: Maximum number of subprocesses for process tasks. None uses one per CPU core.
         max_jobs_per_child: Replace a task process after it has run this many jobs. None sets no limit.
         max_process_memory_bytes: Replace a task process if it uses more memory than this after a job.

@@ -283,7 +283,9 @@ class ExclusiveSlots(SlotAllocation):
         """Do nothing, since there are no reservations."""
 
     def acquire(self) -> bool:
-        """Take a slot. This always succeeds, because a fetch never exceeds the free slots."""
+        """Take a slot. A fetch never exceeds the free slots, so this only fails if batches compete for them."""
+        if not self._free:
+            return False
         self._free -= 1
         return True
 
@@ -292,7 +294,7 @@ class ExclusiveSlots(SlotAllocation):
         self._free += 1
 
     def discard_waiting(self) -> None:
-        """Do nothing, since jobs never wait."""
+        """Do nothing, since waiting jobs are not counted."""
 
 
 class SharedSlots(SlotAllocation):

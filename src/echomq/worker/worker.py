@@ -19,7 +19,7 @@ from echomq.errors import AlreadyRunningError, InvalidOptionError, ShardCountErr
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
 from echomq.protocol.records import Token
-from echomq.tasks.definition import TaskKind
+from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import source_module
 from echomq.worker.ack.outcome import AckAction
@@ -229,7 +229,9 @@ class Worker:
         """Return the job that runs in an asyncio task. Thread-safe. Internal: used by `echomq worker`."""
         consumers = self._consumers
         jobs = () if consumers is None or task is None else consumers.running_jobs()
-        return next((job for job in jobs if job.asyncio_task is task), None)
+        found = next((job for job in jobs if job.asyncio_task is task), None)
+        # Of a batch, prefer a job that still has a record in the supervisor's table.
+        return None if found is None else min(found.members, key=lambda job: job.table is None, default=None)
 
     def fail_timed_out(self, queue: str, shard: int, job_id: JobId, token: Token, *, reason: str | None) -> None:
         """Fail an attempt whose process was replaced. Internal: used by `echomq worker`."""
@@ -402,7 +404,8 @@ class Worker:
                 rng=self._rng,
                 slots=slots,
                 active=ActiveJobSet(table, shards.index((queue, shard))),
-                task_kinds=frozenset() if is_raw else _task_kinds(app, queue),
+                task_kinds=frozenset() if is_raw else frozenset(task.kind for task in _expected_tasks(app, queue)),
+                only_batches=not is_raw and {task.batch is not None for task in _expected_tasks(app, queue)} == {True},
                 heartbeat=heartbeat,
                 outage=outage,
                 registrar=registrars.get(queue),
@@ -435,6 +438,7 @@ class Worker:
             aliases=[alias for task in tasks for alias in task.aliases],
             publishes_events=self._app.publishes_events,
             running_jobs=consumers.running_jobs,
+            collected_jobs=consumers.collected_jobs,
             is_draining=lambda: self.is_stopping,
         )
         recorded = queues if options.record_metrics else []
@@ -569,10 +573,10 @@ def _create_registrar(app: EchoMQ, queue: str) -> ScheduleRegistrar:
     )
 
 
-def _task_kinds(app: EchoMQ, queue: str) -> frozenset[TaskKind]:
-    """Return the kinds of the queue's tasks. A queue that no task declares can receive any of them."""
+def _expected_tasks(app: EchoMQ, queue: str) -> list[TaskDefinition]:
+    """Return the queue's tasks. A queue that no task declares can receive any of them."""
     definitions = [task.definition for task in app.registry]
-    return frozenset(item.kind for item in [item for item in definitions if item.queue == queue] or definitions)
+    return [item for item in definitions if item.queue == queue] or definitions
 
 
 def _describe_tasks(app: EchoMQ, queue: str) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from echomq import Context, EchoMQ, JobTimeoutError, Middleware
 from echomq.client.results import diagnostics
+from echomq.tasks import BatchItem
 
 diagnostics.DEADLOCK_CHECK_INTERVAL_S = float(os.environ.get("DEADLOCK_CHECK_INTERVAL", "5"))  # type: ignore[misc]
 
@@ -181,3 +182,21 @@ def sync_parent() -> str:
 def process_parent() -> str:
     process_id.enqueue_sync().result_sync()
     return "pong"
+
+
+@app.batch_task(max_size=3, max_wait=3600, timeout=0.2, hard_timeout=0.4, max_attempts=1)
+def hang_in_batch(_items: list[BatchItem[int]]) -> None:
+    time.sleep(3600)
+
+
+@app.batch_task(max_size=3, max_wait=3600, timeout=0.2, hard_timeout=0.4, max_attempts=1)
+async def block_loop_in_batch(_items: list[BatchItem[int]]) -> None:
+    time.sleep(3600)  # noqa: ASYNC251
+
+
+@app.batch_task(max_size=3, max_wait=3600)
+def crash_in_batch(items: list[BatchItem[str, int]]) -> None:
+    if any(item.value == "poison" for item in items):
+        os.kill(os.getpid(), signal.SIGKILL)
+    for item in items:
+        item.complete(len(items))

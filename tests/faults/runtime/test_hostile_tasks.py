@@ -271,3 +271,19 @@ async def test_task_process_imports_the_application_before_the_task(server: Real
     server.execute("FLUSHALL")
     async with start_worker(server.url, app="boot:app", cwd=tmp_path) as worker:
         assert "Job completed" in await worker.wait_for_log("task=job")
+
+
+@pytest.mark.parametrize("name", ["hang_in_batch", pytest.param("block_loop_in_batch", marks=pytest.mark.extended)])
+async def test_hard_timeout_fails_every_job_of_a_batch(server: RealServer, tasks: ModuleType, name: str) -> None:
+    jobs = await getattr(tasks, name).enqueue_many([(1,), (2,), (3,)])
+    async with run_worker(server):
+        failures = [await failure_of(job) for job in jobs]
+    assert [(failure.attempts, "timed out" in failure.error) for failure in failures] == [(1, True)] * 3
+
+
+@pytest.mark.extended
+async def test_job_that_kills_its_worker_does_not_take_its_batch_along(server: RealServer, tasks: ModuleType) -> None:
+    first, poison, last = await tasks.crash_in_batch.enqueue_many([("a",), ("poison",), ("b",)])
+    async with run_worker(server, "--lease", "1", "--max-crashes", "2"):
+        await failure_of(poison)
+        assert [await job.result(timeout=WAIT_TIMEOUT_S) for job in (first, last)] == [1, 1]

@@ -10,6 +10,7 @@ from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone, Locke
 from echomq.protocol.states import JobState
 from echomq.tasks import (
     Backoff,
+    BatchItem,
     CancelResult,
     Context,
     Fail,
@@ -234,3 +235,18 @@ async def schedule(app: EchoMQ) -> None:
     assert_type(await often("us"), str)
     assert_type(await app.schedule("n", nightly.message("eu"), every=60, overlaps=False), ScheduleRegistered)
     assert_type(app.schedule_sync("n", nightly.message("eu"), cron="@daily", tz="UTC"), ScheduleRegistered)
+
+
+async def declare_batches(app: EchoMQ) -> None:
+    @app.batch_task
+    def index(items: list[BatchItem[int]]) -> None:
+        assert_type(items[0].value, int)
+        items[0].complete()
+
+    @app.batch_task(max_size=10, max_wait=timedelta(seconds=2), queue="ml")
+    async def score(ctx: Context, items: list[BatchItem[str, float]], db: str = "") -> None:
+        items[0].complete(0.5)
+
+    assert_type(index.enqueue_sync(1), JobHandle[None])
+    assert_type(await score.options(lane="acme").enqueue("text"), JobHandle[float])
+    index([BatchItem(1)])

@@ -1,6 +1,6 @@
 """Misuse of tasks and job handles."""
 
-from echomq.tasks import Context, JobHandle, Task, TaskDecorator
+from echomq.tasks import BatchItem, BatchTaskDecorator, Context, JobHandle, Task, TaskDecorator
 
 
 async def misuse(task: TaskDecorator, context: Context) -> None:
@@ -60,3 +60,12 @@ async def misuse(task: TaskDecorator, context: Context) -> None:
 
     other: Task[..., int] = welcome  # error: assignment
     print(text, other, renamed)
+
+
+def misuse_batches(batch_task: BatchTaskDecorator) -> None:
+    @batch_task(max_size=10)
+    def score(items: list[BatchItem[str, float]]) -> None:
+        items[0].complete("high")  # error: arg-type
+
+    score.enqueue_sync(["text"])  # error: arg-type
+    score("text")  # error: arg-type

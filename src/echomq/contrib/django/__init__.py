@@ -2,7 +2,7 @@
 
 Attributes:
     app: The project's `EchoMQ` application, configured by the `ECHOMQ` setting.
-    task: Its task decorator.
+    task: Its task decorator. Batch tasks use `app.batch_task`.
 """
 
 from typing import TYPE_CHECKING

@@ -1,5 +1,6 @@
 """The `Context` backends, which deliver a job's progress, log lines and checkpoints to the server."""
 
+import asyncio
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -12,7 +13,7 @@ from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownErro
 from echomq.protocol.records import Gone, Stale
 from echomq.tasks.context import UpdateKind
 from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
-from echomq.worker.job import ActiveJob, QueueResources
+from echomq.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.worker.log import log_job_event
 from echomq.worker.stats import WorkerStats
 
@@ -39,6 +40,9 @@ class LocalContextBackend:
 
     async def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Send an update. If the server rejects the fencing token, mark the job as lost."""
+        if isinstance(job, ActiveBatch):
+            await asyncio.gather(*(self.update(member, kind, data) for member in job.members))
+            return
         jobs = self._queue.jobs
         if kind == "checkpoint":
             _check_lease(job, await jobs.save_checkpoint(job.job_id, job.token, data))
@@ -50,6 +54,10 @@ class LocalContextBackend:
 
     def update_sync(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Synchronous version of `update`."""
+        if isinstance(job, ActiveBatch):
+            for member in job.members:
+                self.update_sync(member, kind, data)
+            return
         jobs = self._queue.jobs_sync()
         if kind == "checkpoint":
             _check_lease(job, jobs.save_checkpoint(job.job_id, job.token, data))

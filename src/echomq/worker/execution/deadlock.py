@@ -77,7 +77,7 @@ class DeadlockDetector:
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, executors = self._queues[queue]
-        claimed = (job for executor in executors for job in (*executor.running, *executor.waiting))
+        claimed = (job for executor in executors for job in executor.held_jobs())
         if any(job.job_id == job_id and job.never_ran for job in claimed):
             return True
         try:

@@ -5,6 +5,8 @@
 A timeout, a cancellation, a lost lease or a shutdown interrupts the job: a coroutine is cancelled, a subprocess is
 signalled or killed, and a thread has to notice `Context.cancelled`. A handler that ignores this is *stuck*. It keeps
 its slot until it returns. If it timed out, it also keeps its lease, so that no retry runs beside it.
+
+The jobs of a batch task run as one `ActiveBatch`, which is treated like a job until its action is split among them.
 """
 
 import asyncio
@@ -15,17 +17,18 @@ from dataclasses import dataclass, field
 from functools import partial
 from threading import get_ident
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from echomq._utils.aio import create_lazy_task
 from echomq._utils.clock import RandomSource
 from echomq.client.server_clock import ServerClock
-from echomq.errors import JobTimeoutError, TaskProcessExitedError
+from echomq.errors import EXPIRED, JobTimeoutError, TaskProcessExitedError
 from echomq.protocol.records import Completion
+from echomq.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.tasks.context import Context
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.tasks.retry import ControlFlow, RetryPolicy
+from echomq.tasks.retry import ControlFlow, Retry, RetryPolicy
 from echomq.worker.ack.outcome import (
     AckAction,
     BuryAction,
@@ -39,6 +42,7 @@ from echomq.worker.ack.outcome import (
     dictates_action,
     is_cancellation,
 )
+from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.hooks import FailureHooks
 from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
@@ -48,7 +52,7 @@ from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.execution.timeouts import TimeoutTracker
 from echomq.worker.execution.tracebacks import format_thread_stack
-from echomq.worker.job import CURRENT_JOB, ActiveJob, QueueResources
+from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources
 from echomq.worker.log import log_job_event
 from echomq.worker.options import WorkerOptions
 from echomq.worker.stats import WorkerStats
@@ -89,6 +93,7 @@ class Executor:
         queue: The queue's clients.
         on_finished: Called with each job's action. For a handler that ignores a cancellation it is called twice: when
             the executor gives up on it, and when it finally returns and leaves `running`. Only the first action counts.
+            For a batch it is called with each job, and then with the batch, which is already resolved.
         on_stuck: Called when a handler is still running in this process at its hard timeout.
         on_interrupt: Called when a job raises a `KeyboardInterrupt` on the event loop, which may be a real Ctrl-C.
         on_error: Called with each exception that goes to a retry policy, possibly from the job's thread.
@@ -96,6 +101,7 @@ class Executor:
     Attributes:
         running: The jobs that occupy a slot, as an ordered set.
         waiting: The claimed jobs that have no slot yet, as an ordered set. The consumer maintains it.
+        batcher: Collects the jobs of batch tasks. The caller offers it claimed jobs, and starts the closed batches.
         failure_hooks: The `on_retry` and `on_failure` hooks. The caller dispatches them after acknowledging a job.
     """
 
@@ -131,6 +137,12 @@ class Executor:
         self._preparer = JobPreparer(
             resources.resolver, queue.jobs, resources.server_clock, resources.poison_gate, resources.rng
         )
+        self.batcher = Batcher(
+            frozenset(resources.resolver.batch_invokers),
+            self._preparer,
+            concurrency=resources.options.concurrency,
+            on_rejected=self._reject_member,
+        )
         self._backend = LocalContextBackend(queue, resources.lifespan_resources, resources.stats)
         self._middleware = MiddlewareChain(resources.middleware)
         self._threads = ThreadPool(resources.threads, queue.jobs.queue)
@@ -156,6 +168,9 @@ class Executor:
     def cancel(self, job: ActiveJob, reason: str) -> None:
         """Interrupt a job because the worker is shutting down or has lost the lease."""
         job.cancelled_by_worker = True
+        if job.is_batched:
+            self._stop_member(job, ReleaseAction(), partial(self.cancel, reason=reason))
+            return
         self._interrupt(job, reason)
         if not job.is_started:
             self._finish(job, ReleaseAction())
@@ -165,7 +180,9 @@ class Executor:
         action = action_for_cancellation(reason)
         has_timed_out = job.abort_reason is not None
         job.abort_reason = action.error
-        if job in self.waiting:
+        if job.is_batched:
+            self._stop_member(job, action, partial(self.handle_cancellation, reason=reason))
+        elif job in self.waiting:
             self._on_finished(job, action)
         elif not job.is_started:
             self._interrupt(job, action.error)
@@ -174,6 +191,10 @@ class Executor:
             if not has_timed_out:  # A second CancelledError would interrupt the handler's cleanup.
                 self._interrupt(job, action.error)
             self._cancel_timeouts.add(job, self._cancel_timeout_ms)
+
+    def held_jobs(self) -> list[ActiveJob]:
+        """Return the jobs that are running, waiting for a slot or waiting for a batch to fill."""
+        return [*(job for unit in (*self.running, *self.waiting) for job in unit.members), *self.batcher.jobs()]
 
     async def action_for_inherited(self, job: ActiveJob, reason: str | None) -> AckAction:
         """Return the action for an attempt that timed out in another process, which has since been replaced."""
@@ -243,7 +264,7 @@ class Executor:
         try:
             while self._should_yield():  # noqa: ASYNC110 - waits for the next iteration
                 await asyncio.sleep(0)
-            invoker = await self._preparer.prepare(job)
+            invoker = self._prepare_batch(job) if isinstance(job, ActiveBatch) else await self._preparer.prepare(job)
             action = await self._execute(job, invoker)
         except EndAttempt as error:
             action, job.error = error.action, error.error
@@ -299,6 +320,8 @@ class Executor:
                 action = self._action_for_interruption(job)
         if len(self.running) == self._stuck_count:
             self._may_be_idle.set()
+        if isinstance(job, ActiveBatch) and not job.is_resolved:
+            self._finish_members(job, action)
         self._on_finished(job, action)
 
     def _end_preparation(self) -> None:
@@ -314,7 +337,8 @@ class Executor:
         job.is_awaiting_pool = not invoker.is_async
         self._end_preparation()
         if self._on_started is not None:
-            self._on_started(job)
+            for member in job.members:
+                self._on_started(member)
         if self._uses_subprocess(invoker):
             self._jobs_since_process_job = 0
             return Completion(job.job_id, job.token, await self._run_in_subprocess(job), invoker.result_ttl_ms)
@@ -371,9 +395,88 @@ class Executor:
             start_deadline=job.start_deadline,
         )
 
+    # Batches
+
+    def _prepare_batch(self, batch: ActiveBatch) -> Invoker:
+        """Drop the jobs that expired while they waited, and create the items of the others."""
+        now = self._loop.time()
+        for job in batch.members:
+            if job.start_deadline is not None and job.start_deadline <= now:
+                self.batcher.remove(job)
+                self._finish_member(job, BuryAction(f"{EXPIRED}: its batch did not start in time"))
+                continue
+            assert job.request is not None
+            job.is_started = True
+            job.max_attempts = job.max_attempts or self._retry_defaults.max_attempts
+            job.started_at = monotonic()
+            batch.jobs[job] = BatchItem(getattr(job.request.arguments, ITEM_PARAMETER), Context(job, self._backend))
+        if not batch.jobs:
+            raise EndAttempt(ReleaseAction())
+        batch.seal()
+        return self._resources.resolver.batch_invokers[batch.task_name]
+
+    def _stop_member(self, job: ActiveJob, action: AckAction, stop_batch: Callable[[ActiveBatch], None]) -> None:
+        """Take a job out of a batch that has not started. A running batch is stopped once no job needs it."""
+        batch = job.batch
+        if batch is None or not batch.is_started:
+            self.batcher.remove(job)
+            self._finish_member(job, action)
+            if batch is not None and not batch.jobs and batch in self.waiting:
+                batch.is_resolved = True
+                self._on_finished(batch, action)
+        elif all(member.cancelled_by_worker or member.abort_reason is not None for member in batch.jobs):
+            stop_batch(batch)
+
+    def _reject_member(self, job: ActiveJob, error: BaseException) -> None:
+        if isinstance(error, EndAttempt):
+            job.error = error.error
+            self._finish_member(job, error.action)
+        else:
+            self._finish_member(job, self._action_for_error(job, error))
+
+    def _finish_members(self, batch: ActiveBatch, action: AckAction) -> None:
+        batch.is_resolved = True
+        for job, item in batch.jobs.items():
+            job.batch = None
+            job.cancelled_by_worker |= batch.cancelled_by_worker
+            job.abort_observed |= batch.abort_observed
+            job.abort_reason = job.abort_reason or batch.abort_reason
+            job.is_awaiting_pool = batch.is_awaiting_pool
+            if batch.state:
+                job.state.update({**batch.state, **job.state})
+            self._finish_member(job, action if item is None else self._action_for_item(batch, action, job, item))
+
+    def _finish_member(self, job: ActiveJob, action: AckAction) -> None:
+        job.finished_at = monotonic()
+        self._resources.poison_gate.release(job)
+        self._on_finished(job, action)
+
+    def _action_for_item(
+        self, batch: ActiveBatch, action: AckAction, job: ActiveJob, item: BatchItem[Any, Any]
+    ) -> AckAction:
+        """Return the action for one job, given the action for the call as a whole."""
+        invoker = self._resources.resolver.batch_invokers[batch.task_name]
+        if item.error is not None:
+            return self._action_for_error(job, item.error)
+        # A failure after the function has returned may be that of a commit, which undoes what it has reported.
+        if item.is_completed and (isinstance(action, Completion) or not batch.has_returned):
+            job.abort_observed = False
+        elif batch.error is not None:
+            return self._action_for_error(job, batch.error)
+        elif not isinstance(action, Completion):
+            return action if job.abort_reason is None else self._action_for_interruption(job)
+        elif invoker.needs_results and not job.abort_observed:
+            return self._action_for_error(job, Retry(reason="the batch task reported no outcome for this job"))
+        try:
+            return self._action_for_result(job, invoker, item.result)
+        except BaseException as error:
+            return self._action_for_error(job, error)
+
     # Choosing the action
 
     def _action_for_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
+        if isinstance(job, ActiveBatch):  # Only marks the call as successful. Its jobs get their own actions.
+            return Completion(job.job_id, job.token, None, None)
         if value is None and job.abort_observed:  # `if ctx.cancelled: return` does not complete the job.
             return self._action_for_interruption(job)
         return Completion(job.job_id, job.token, invoker.encode_result(value), invoker.result_ttl_ms)
@@ -385,6 +488,9 @@ class Executor:
 
     def _action_for_error(self, job: ActiveJob, error: BaseException) -> AckAction:
         """Apply the retry policy, unless a cancellation or shutdown explains the exception."""
+        if isinstance(job, ActiveBatch):  # The policy is applied to each of its jobs instead.
+            job.error = error
+            return ReleaseAction()
         if job.abort_reason is not None and is_cancellation(job.abort_reason):
             return BuryAction(job.abort_reason)
         if job.cancelled_by_worker and job.abort_observed and not dictates_action(error):
@@ -456,7 +562,10 @@ class Executor:
     def _handle_ignored_cancellation(self, job: ActiveJob, _timeout_ms: int) -> None:
         if job in self.running and not job.is_resolved:
             self._mark_stuck(job, "it keeps its slot until it returns")
-            self._on_finished(job, self._action_for_interruption(job))
+            action = self._action_for_interruption(job)
+            if isinstance(job, ActiveBatch):
+                self._finish_members(job, action)
+            self._on_finished(job, action)
 
     def _mark_stuck(self, job: ActiveJob, consequence: str) -> None:
         reason, stack = job.abort_reason or "timed out", format_thread_stack(job.thread_id)

@@ -10,17 +10,26 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from typing import Any, Protocol, Self, TypeVar
 
 from echomq.errors import InvalidResultError
-from echomq.tasks.context import Context, encode_progress
+from echomq.tasks.context import Context, Depends, encode_progress
 from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.codecs import describe_codec_error, encode
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.dependencies import Injector
-from echomq.worker.job import ActiveJob
+from echomq.worker.job import ActiveBatch, ActiveJob
 from echomq.worker.log import LOG
 
-__all__ = ["Invoker", "MiddlewareChain", "RawHandler", "RawInvoker", "Resolver", "TaskInvoker", "TaskResolver"]
+__all__ = [
+    "BatchInvoker",
+    "Invoker",
+    "MiddlewareChain",
+    "RawHandler",
+    "RawInvoker",
+    "Resolver",
+    "TaskInvoker",
+    "TaskResolver",
+]
 
 T = TypeVar("T")
 
@@ -51,6 +60,9 @@ class Invoker(Protocol):
 class Resolver(Protocol):
     """Finds the handler for a job."""
 
+    batch_invokers: Mapping[str, "BatchInvoker"]
+    """The invokers of the batch tasks, by name and alias."""
+
     def resolve(self, job: ActiveJob) -> Invoker:
         """Return the job's invoker, or raise `DecodeError` or `UnknownTaskError`."""
         ...
@@ -65,7 +77,18 @@ class TaskResolver:
 
     def __init__(self, registry: TaskRegistry, lifespan_resources: Mapping[type, object]) -> None:
         self._registry = registry
-        self._invokers = {task.name: TaskInvoker(task.definition, lifespan_resources) for task in registry}
+        self._invokers = {
+            task.name: (TaskInvoker if task.definition.batch is None else BatchInvoker)(
+                task.definition, lifespan_resources
+            )
+            for task in registry
+        }
+        self.batch_invokers: Mapping[str, BatchInvoker] = {
+            name: invoker
+            for task in registry
+            if isinstance(invoker := self._invokers[task.name], BatchInvoker)
+            for name in task.definition.names
+        }
 
     def resolve(self, job: ActiveJob) -> Invoker:
         """Decode the payload into `job.request` and return the task's invoker."""
@@ -147,6 +170,36 @@ class TaskInvoker:
             LOG.warning("Task %s %s. This warning is logged once.", self._definition.name, problem)
 
 
+class BatchInvoker(TaskInvoker):
+    """Calls a batch task's function with the items of an `ActiveBatch`. `encode_result` is for one item's result.
+
+    Attributes:
+        needs_results: Whether the function must report every item, because None is not a valid result.
+    """
+
+    def __init__(self, definition: TaskDefinition, lifespan_resources: Mapping[type, object]) -> None:
+        super().__init__(definition, lifespan_resources)
+        signature, results = definition.schema.signature, definition.schema.results
+        self.needs_results = not (results.returns_none or results.is_untyped)
+        self._context_names = [param.name for param in signature.injected if not isinstance(param.dependency, Depends)]
+
+    def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
+        assert isinstance(job, ActiveBatch)
+        kwargs = dict(injected)
+        args = [*map(kwargs.pop, self._context_names), list(job.jobs.values())]
+        if self.is_async:
+            return self._await_call(job, args, kwargs)
+        return self._record_return(job, self._definition.function(*args, **kwargs))
+
+    async def _await_call(self, batch: ActiveBatch, args: list[object], kwargs: dict[str, object]) -> None:
+        self._record_return(batch, await self._definition.function(*args, **kwargs))
+
+    def _record_return(self, batch: ActiveBatch, value: object) -> None:
+        if _reject_awaitable(batch.task_name, value) is not None:
+            self._warn_once(f"returned {type(value).__name__}, which was discarded. Use `item.complete(result)`")
+        batch.has_returned = True
+
+
 class RawInvoker:
     """Calls the same handler for every job without decoding the payload. It acts as its own resolver."""
 
@@ -154,6 +207,7 @@ class RawInvoker:
         self.is_async = inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
         self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.THREAD
         self.result_ttl_ms = result_ttl_ms
+        self.batch_invokers: Mapping[str, BatchInvoker] = {}
         self._handler: Callable[[Context], Any] = handler
         self._name: str = getattr(handler, "__name__", type(handler).__name__)
 

@@ -163,6 +163,7 @@ class JobPreparer:
 
     async def _isolate_suspect(self, job: ActiveJob, invoker: Invoker, *, attempts_since_crash: int) -> None:
         """Gate a job that one more expired lease would dead-letter."""
+        job.is_suspect = True
         is_gated = attempts_since_crash <= _MAX_GATE_DEFERRALS
         if is_gated and not await self._gate.acquire(job, in_subprocess=invoker.kind is TaskKind.PROCESS):
             message = "Job may have crashed a worker and must wait for another suspect to finish"

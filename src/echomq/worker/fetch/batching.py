@@ -38,10 +38,14 @@ class Capacity:
             processes the second fetch while the worker runs the jobs of the first.
     """
 
-    def __init__(self, free: Callable[[], int], *, concurrency: int, batch_window_ms: int) -> None:
+    def __init__(
+        self, free: Callable[[], int], *, concurrency: int, batch_window_ms: int, max_batch: int | None = None
+    ) -> None:
         self.free = free
         self.min_batch = max(1, concurrency // 4)
-        self.max_batch = min(MAX_BATCH_SIZE, concurrency if concurrency < _MIN_SLOTS_TO_SPLIT else concurrency // 2)
+        self.max_batch = max_batch or min(
+            MAX_BATCH_SIZE, concurrency if concurrency < _MIN_SLOTS_TO_SPLIT else concurrency // 2
+        )
         self._batch_window_s = batch_window_ms / 1000
         self._changed = asyncio.Event()
         self._batch_ready = asyncio.Event()

@@ -93,6 +93,7 @@ class Fetcher(Service):
 
     `stop` does not abandon a fetch in flight, because its jobs are already leased. They are still passed to
     `on_claimed`, which must release them. While `is_blocked` returns true, the fetcher leaves its slots to others.
+    `max_size` replaces the limit on the size of a fetch, which otherwise follows from the concurrency.
 
     Attributes:
         is_idle: Whether the last fetch left no claimable jobs and reported the next due time.
@@ -116,6 +117,7 @@ class Fetcher(Service):
         free: Callable[[], int],
         on_claimed: Callable[[Sequence[ActiveJob]], None],
         is_blocked: Callable[[], bool] = lambda: False,
+        max_size: int | None = None,
     ) -> None:
         super().__init__("fetcher")
         self._jobs = jobs
@@ -132,7 +134,9 @@ class Fetcher(Service):
         # The server assigns the next due time to one idle worker, the watcher, which it identifies by this id.
         self._watcher_id = secrets.token_hex(8)
 
-        self._capacity = Capacity(free, concurrency=options.concurrency, batch_window_ms=options.batch_window_ms)
+        self._capacity = Capacity(
+            free, concurrency=options.concurrency, batch_window_ms=options.batch_window_ms, max_batch=max_size
+        )
         self._linger = Linger(options.batch_window_ms)
         self._waiter = IdleWaiter(self._queue, stats, new_long_poll=new_long_poll, on_wakeup=self._capacity.notify)
         self._due_timer = DueTimer(self._on_due)

@@ -98,6 +98,7 @@ class StatusReporter(Reporter):
         aliases: The former names of these tasks.
         publishes_events: Whether the worker publishes life-cycle events.
         running_jobs: Returns the jobs that occupy a slot.
+        collected_jobs: Returns the jobs whose batch has not started.
         is_draining: Returns whether the worker has begun to shut down.
     """
 
@@ -112,6 +113,7 @@ class StatusReporter(Reporter):
         aliases: Sequence[str],
         publishes_events: bool,
         running_jobs: Callable[[], Sequence[ActiveJob]],
+        collected_jobs: Callable[[], Sequence[ActiveJob]],
         is_draining: Callable[[], bool],
     ) -> None:
         super().__init__("worker report", session, options)
@@ -121,6 +123,7 @@ class StatusReporter(Reporter):
         self._is_raw = tasks is None
         self._publishes_events = publishes_events
         self._running_jobs = running_jobs
+        self._collected_jobs = collected_jobs
         self._is_draining = is_draining
         self._host = socket.gethostname()
         self._id = f"{self._host}:{os.getpid()}:{secrets.token_hex(3)}"
@@ -152,7 +155,8 @@ class StatusReporter(Reporter):
     def _build_report(self) -> WorkerReport:
         running, now = self._running_jobs(), time.monotonic()
         origin = time.time() - now
-        oldest = heapq.nsmallest(_MAX_REPORTED_JOBS, running, key=lambda job: job.started_at or now)
+        held = [*(member for job in running for member in job.members), *self._collected_jobs()]
+        oldest = heapq.nsmallest(_MAX_REPORTED_JOBS, held, key=lambda job: job.started_at or now)
         return WorkerReport(
             host=self._host,
             pid=os.getpid(),
@@ -225,7 +229,8 @@ async def run_reporters(reporters: Sequence[Reporter]) -> AsyncIterator[None]:
 
 def _describe_job(job: ActiveJob, started_at: float) -> ReportedJob:
     lane = None if job.lane is None else job.lane.encode(errors="replace").decode()
-    return ReportedJob(str(job.job_id), job.queue, job.task_name, lane, job.attempt, int(started_at * 1000))
+    batch = (0, False) if job.batch is None else (len(job.batch.jobs), not job.batch.is_started)
+    return ReportedJob(str(job.job_id), job.queue, job.task_name, lane, job.attempt, int(started_at * 1000), *batch)
 
 
 def _to_row(task: TaskMetrics) -> list[int]:

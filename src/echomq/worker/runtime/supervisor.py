@@ -24,6 +24,7 @@ from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.connector.credentials import Credentials
 from echomq.errors import ValidationError
+from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.worker.consumer import MAX_PENDING_ACKS
 from echomq.worker.execution.ipc import encode_frame, read_frame
 from echomq.worker.job_table import JobTable, TableField
@@ -336,7 +337,9 @@ class _ChildProcess:
         self._health_requests: deque[asyncio.Future[HealthReport]] = deque()
         self._writer: asyncio.StreamWriter | None = None
         # Each queue can hold running jobs, jobs that await acknowledgement, and as many inherited ones.
-        self._table = JobTable.create(2 * MAX_WORKER_SHARDS * (MAX_PENDING_ACKS + 2 * config.options.concurrency))
+        concurrency = config.options.concurrency
+        capacity = 2 * MAX_WORKER_SHARDS * (MAX_PENDING_ACKS + 2 * concurrency)
+        self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
         kwargs = {"table_fd": self._table.fd, "config_json": msgspec.json.encode(config).decode()}
         try:
             self._interpreter = ChildInterpreter(

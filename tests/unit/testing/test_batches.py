@@ -1,0 +1,129 @@
+"""Defining batch tasks, and running them with `drain`."""
+
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from echomq import Context, EchoMQ, InvalidArgumentsError
+from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownOptionError
+from echomq.tasks import BatchItem
+from echomq.testing import AttemptOutcome, MemoryApp, memory_app
+
+
+@dataclass
+class Point:
+    x: int
+
+
+@pytest.fixture
+def test() -> Iterator[MemoryApp]:
+    with memory_app(EchoMQ("unix:///nowhere/at/all.sock")) as test:
+        yield test
+
+
+def no_parameters() -> None: ...
+def only_context(ctx: Context) -> None: ...
+def plain_list(items: list[int]) -> None: ...
+def keyword_only(*, items: list[BatchItem[int]]) -> None: ...
+def extra_argument(items: list[BatchItem[int]], flag: bool) -> None: ...
+def returns_results(items: list[BatchItem[int]]) -> list[int]:
+    return []
+
+
+async def generator(items: list[BatchItem[int]]) -> AsyncIterator[float]:
+    yield 0.5
+
+
+def valid(items: list[BatchItem[int]]) -> None: ...
+
+
+@pytest.mark.parametrize(
+    "function", [no_parameters, only_context, plain_list, keyword_only, extra_argument, returns_results, generator]
+)
+def test_rejects_a_function_that_cannot_take_a_batch(test: MemoryApp, function: Any) -> None:
+    with pytest.raises(InvalidTaskError):
+        test.app.batch_task(function)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"max_size": 0}, InvalidOptionError),
+        ({"max_size": 1001}, InvalidOptionError),
+        ({"max_wait": -1}, InvalidOptionError),
+        ({"per_lane": "yes"}, InvalidOptionError),
+        ({"max_sizes": 5}, UnknownOptionError),
+        ({"executor": "process"}, InvalidTaskError),
+    ],
+)
+def test_rejects_invalid_options(test: MemoryApp, options: dict[str, Any], error: type[Exception]) -> None:
+    with pytest.raises(error):
+        test.app.batch_task(valid, **options)
+
+
+def test_values_are_validated_and_decoded_by_the_item_type(test: MemoryApp) -> None:
+    @test.app.batch_task
+    def mirror(points: "list[BatchItem[Point, Point]]") -> None:
+        for item in points:
+            item.complete(Point(-item.value.x))
+
+    with pytest.raises(InvalidArgumentsError):
+        mirror.enqueue_sync([Point(1)])  # type: ignore[arg-type]
+    job = mirror.enqueue_sync(Point(1))
+    test.assert_enqueued(mirror, Point(1))
+    test.drain_sync()
+    assert job.result_sync() == Point(-1)
+
+
+def test_results_are_stored_only_if_items_have_a_result_type(test: MemoryApp) -> None:
+    @test.app.batch_task
+    def with_result(items: list[BatchItem[int, int]]) -> None: ...
+
+    assert with_result.definition.result_ttl_ms is not None
+    assert test.app.batch_task(valid).definition.result_ttl_ms is None
+
+
+def test_drain_fills_batches_across_other_jobs_without_waiting(test: MemoryApp) -> None:
+    batches = []
+
+    @test.app.batch_task(max_size=3, max_wait=3600)
+    def record(items: list[BatchItem[int]]) -> None:
+        batches.append([item.value for item in items])
+
+    @test.app.task
+    def other() -> None: ...
+
+    for number in range(5):
+        record.enqueue_sync(number)
+        other.enqueue_sync()
+    assert test.drain_sync().outcomes == {AttemptOutcome.COMPLETED: 10}
+    assert batches == [[0, 1, 2], [3, 4]]
+
+
+def test_jobs_with_different_timeouts_are_not_batched_together(test: MemoryApp) -> None:
+    batches = []
+
+    @test.app.batch_task
+    def record(ctx: Context, items: list[BatchItem[int]]) -> None:
+        batches.append((ctx.timeout, len(items)))
+
+    for task in (record, record.options(timeout=60), record):
+        task.enqueue_sync(0)
+    test.drain_sync()
+    assert batches == [(None, 2), (60, 1)]
+
+
+def test_drain_raises_the_exception_of_a_batch_once_and_returns_collected_jobs(test: MemoryApp) -> None:
+    @test.app.batch_task(max_size=2)
+    def broken(items: list[BatchItem[int]]) -> None:
+        raise LookupError
+
+    collected = test.app.batch_task(valid)
+    collected.enqueue_sync(0)
+    broken.enqueue_many_sync([(1,), (2,)])
+    with pytest.raises(LookupError) as raised:
+        test.drain_sync()
+    assert len(raised.value.__notes__) == 1
+    assert (len(test.enqueued(broken)), len(test.enqueued(collected))) == (2, 1)
