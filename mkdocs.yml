@@ -121,6 +121,7 @@ nav:
       - protocol/jobs.md
       - protocol/states.md
       - protocol/claiming.md
+      - protocol/limits.md
       - protocol/schedules.md
       - protocol/events.md
       - protocol/history.md

@@ -10,6 +10,7 @@ from typing import Final
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Completion, FlowNode, NewJob, NewSchedule, Retention, Token
+from echomq.protocol.records.limits import RateLimit
 from echomq.protocol.states import CountName, SetName
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
 from echomq.protocol.transitions.ack import bury, complete, complete_many, complete_recorded, delay, release, retry
@@ -51,6 +52,7 @@ from echomq.protocol.transitions.lanes import (
     lanes,
     waiting,
 )
+from echomq.protocol.transitions.limits import get_limits, pause_for, recheck_lanes, set_lane_limits, set_limits
 from echomq.protocol.transitions.maintenance import greap_group, promote, purge, purge_jobs, reap, repair
 from echomq.protocol.transitions.monitoring import (
     list_queues,
@@ -158,6 +160,7 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
 
 ISOLATES_FAILURES: Final = frozenset(
     {
+        "recheck_lanes",
         "complete_many",
         "complete_recorded",
         "promote",
@@ -202,6 +205,13 @@ def _child(case: Case, attempts: int = 1, *, expires: int = 1, **fields: bytes) 
 
 def _dead_child(case: Case) -> Seed:
     return _family(case).dead(J1, 3, last_error=b"e", died_at=-2, **CHILD)
+
+
+_HOURLY: Final = RateLimit(1, HOUR)
+
+
+def _throttled(case: Case) -> Seed:
+    return _lanes(case).throttled(RED, until=1)
 
 
 def _lanes(case: Case) -> Seed:
@@ -425,6 +435,16 @@ SAMPLES: Final = (
     Sample("gresume", lambda c: (_lanes(c).paused_lanes(RED), gresume(c.keys, RED))),
     Sample("glimit", lambda c: (_lanes(c).in_flight(RED, 1), glimit(c.keys, RED, 1))),
     Sample("glimit none", lambda c: (_lanes(c).in_flight(BLUE, 3), glimit(c.keys, BLUE, None))),
+    Sample(
+        "set_limits", lambda c: (_lanes(c), set_limits(c.keys, rate=_HOURLY, lane_rate=_HOURLY, lane_concurrency=2))
+    ),
+    Sample("set_lane_limits", lambda c: (_lanes(c), set_lane_limits(c.keys, RED, rate=_HOURLY, concurrency=5))),
+    Sample(
+        "recheck_lanes", lambda c: (_throttled(c).fields(c.keys.group_defaults, recheck=b""), recheck_lanes(c.keys))
+    ),
+    Sample("pause_for", lambda c: (_lanes(c), pause_for(c.keys, duration_ms=HOUR))),
+    Sample("pause_for lane", lambda c: (_lanes(c), pause_for(c.keys, duration_ms=HOUR, lane=RED))),
+    Sample("get_limits", lambda c: (_throttled(c), get_limits(c.keys, [RED, BLUE]))),
     Sample("greassign", lambda c: (_lanes(c), greassign(c.keys, J3, RED))),
     Sample("gdrain", lambda c: (_with_subkeys(_lanes(c)), gdrain(c.keys, RED))),
     Sample("greap_group", lambda c: (_child(c, expires=-1), greap_group(c.keys, RED, max_attempts=3))),

@@ -36,7 +36,7 @@ SOURCE = Path(echomq.__file__).parent
 ADMIN_TRANSITIONS = {"obliterate", "repair"}
 WORKER_TRANSITIONS = {
     *("claim", "claim_many", "gclaim", "gbclaim", "gwclaim", "take"),
-    *("complete", "complete_many", "complete_recorded", "retry", "reap", "greap_group", "gpause"),
+    *("complete", "complete_many", "complete_recorded", "retry", "reap", "greap_group", "gpause", "pause_for"),
     *("report_worker", "record_series"),
 }
 # The commands that clients send directly, by the lowest role that does so.

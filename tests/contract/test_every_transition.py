@@ -141,8 +141,16 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
     except ServerError as error:
         raise AssertionError(f"{call.description} failed over an empty database") from error
     sets = ("gweight", "glimit", "gpause", "set_concurrency", "set_max_backlog", "shard_counts", "register_schedule")
+    limits = ("set_limits", "set_lane_limits", "pause_for")
     creates_keys = ("enqueue", "enqueue_flow", "genqueue", "enqueue_many", "schedule", "pause", "lease_node", *sets)
-    if call.transition.name not in (*creates_keys, "append_audit", "register_queues", "report_worker", "record_series"):
+    if call.transition.name not in (
+        *creates_keys,
+        *limits,
+        "append_audit",
+        "register_queues",
+        "report_worker",
+        "record_series",
+    ):
         case.assert_state({})
 
 
@@ -240,6 +248,11 @@ NUMBERS = frozenset(
         "max_bytes",
         "max_age_ms",
         "before",
+        "duration_ms",
+        "rate",
+        "lane_rate",
+        "lane_concurrency",
+        "concurrency",
     ]
 )
 """Names of numeric arguments."""

@@ -91,6 +91,10 @@ _TIMESTAMP_FIELDS = (
     "last_tick_ms",
     "last_at_ms",
     "declared_at_ms",
+    "until_ms",
+    "paused_until_ms",
+    "limited_until_ms",
+    "next_lane_ms",
 )
 
 

@@ -242,12 +242,13 @@ local function text(number) return string.format('%.0f', number) end
 for _, key in ipairs(redis.call('KEYS', '*')) do
   local kind = redis.call('TYPE', key).ok
   if kind == 'zset' and (key:sub(-8) == '}:active' or key:sub(-10) == '}:schedule' or key:sub(-11) == '}:schedules'
-    or key:sub(-8) == '}:repeat' or key == '{emq}:nodes') then
+    or key:sub(-8) == '}:repeat' or key:sub(-11) == '}:throttled' or key:sub(-9) == '}:gpauses'
+    or key == '{emq}:nodes') then
     local flat = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
     for i = 1, #flat, 2 do redis.call('ZADD', key, 'XX', text(tonumber(flat[i + 1]) - span), flat[i]) end
   elseif kind == 'hash' then
     for _, field in ipairs({'died_at', 'ready_at', 'completed_at', 'phase_ms', 'last_tick', 'last_at',
-        'declared_at', 'tick'}) do
+        'declared_at', 'tick', 'paused_until'}) do
       local at = redis.call('HGET', key, field)
       if at and tonumber(at) then redis.call('HSET', key, field, text(tonumber(at) - span)) end
     end
@@ -255,7 +256,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     if left >= 0 and left <= span then redis.call('HDEL', key, 'lock')
     elseif left > math.max(span, -1) then redis.call('HPEXPIRE', key, text(left - span), 'FIELDS', 1, 'lock') end
   end
-  if kind == 'string' and key:sub(-7) == '}:watch' then
+  if kind == 'string' and (key:sub(-7) == '}:watch' or key:find('}:bucket', 1, true)) then
     local name, untilms = redis.call('GET', key):match('^(.+) (%-?%d+)$')
     if name then redis.call('SET', key, name .. ' ' .. text(tonumber(untilms) - span), 'KEEPTTL') end
   end

@@ -12,6 +12,7 @@ from typing import Self
 
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records.limits import RateLimit
 
 __all__ = [
     "HOUR",
@@ -35,7 +36,17 @@ NEVER = 10**12
 """Represents an infinite score, such as the next run of a paused schedule."""
 
 TIME_FIELDS = frozenset(
-    {b"died_at", b"ready_at", b"completed_at", b"phase_ms", b"last_tick", b"last_at", b"declared_at", b"tick"}
+    {
+        b"died_at",
+        b"ready_at",
+        b"completed_at",
+        b"phase_ms",
+        b"last_tick",
+        b"last_at",
+        b"declared_at",
+        b"tick",
+        b"paused_until",
+    }
 )
 """Hash fields that hold a timestamp."""
 
@@ -57,9 +68,9 @@ State = dict[bytes, Entry]
 
 def is_time_scored(key: bytes) -> bool:
     """Return whether the scores of this sorted set are timestamps."""
-    return key.endswith((b"}:active", b"}:schedule", b"}:schedules", b"}:repeat")) or key.startswith(
-        (b"{emq}:nodes", b"{emq}:queues", b"{emq}:workers")
-    )
+    return key.endswith(
+        (b"}:active", b"}:schedule", b"}:schedules", b"}:repeat", b"}:throttled", b"}:gpauses")
+    ) or key.startswith((b"{emq}:nodes", b"{emq}:queues", b"{emq}:workers"))
 
 
 def is_timestamp(field: bytes, text: bytes) -> bool:
@@ -68,8 +79,8 @@ def is_timestamp(field: bytes, text: bytes) -> bool:
 
 
 def is_watch(key: bytes) -> bool:
-    """Return whether this is a queue's `watch` key, which holds a worker name and a deadline."""
-    return key.endswith(b"}:watch")
+    """Return whether this string ends with a space and a deadline, as `watch` and the token buckets do."""
+    return key.endswith((b"}:watch", b"}:bucket")) or b"}:bucket:" in key
 
 
 def map_watch_deadline(text: bytes, change: Callable[[int], int]) -> bytes:
@@ -139,7 +150,8 @@ class Seed:
 
     def _serviceable(self) -> tuple[bytes, ...]:
         paused = self.sets.get(self.keys.paused, set())
-        return tuple(group for group in self._waiting() if group not in paused and self._is_below_limit(group))
+        held = {*paused, *self.zsets.get(self.keys.throttled, ())}
+        return tuple(group for group in self._waiting() if group not in held and self._is_below_limit(group))
 
     def _is_below_limit(self, group: bytes) -> bool:
         limit = self.hashes.get(self.keys.group_limit, {}).get(group, b"")
@@ -315,6 +327,15 @@ class Seed:
 
     def weight(self, group: str, weight: int) -> Self:
         return self.fields(self.keys.group_weight, **{group: weight})
+
+    def throttled(self, group: str, *, until: int) -> Self:
+        """Hold a lane off the ring until hour `until`, or with `NEVER` until one of its jobs ends."""
+        return self.member(self.keys.throttled, group.encode(), until)
+
+    def bucket(self, rate: RateLimit, *, full_at: int, group: str | None = None) -> Self:
+        """Set the token bucket of the queue or a lane, as written in hour 0."""
+        key = self.keys.bucket if group is None else self.keys.lane_bucket(group)
+        return self.string(key, b"%b 0 %d" % (rate.encode(), full_at), ttl=full_at)
 
     def paused_lanes(self, *groups: str) -> Self:
         self.sets[self.keys.paused] = {group.encode() for group in groups}

@@ -15,6 +15,7 @@
 #include "policy/rotation.h"
 #include "queue/heads.h"
 #include "queue/lane_state.h"
+#include "queue/limits.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
 #include "storage/rows.h"
@@ -96,6 +97,9 @@ int emq_claim(struct emq_cmd *cmd) {
     scan.payload = NULL;
     long long lease_ms;
     if (!emq_int_arg(cmd, LEASE, "lease_ms", 1, EMQ_MAX_INT, &lease_ms)) return REDISMODULE_OK;
+    struct emq_queue_throttle throttle;
+    emq_load_queue_throttle(cmd, emq_queue_key(cmd, EMQ_KEY_META), &throttle);
+    if (emq_throttle_allows(&throttle.state, 1) == 0) return reply_claim(cmd, &scan);
     struct emq_key *pending = emq_open_arg(cmd, PENDING, EMQ_ZSET, true);
     if (pending->wrong_type) return emq_reply_error(cmd, emq_type_error(pending));
     struct emq_error error = find_first_job(cmd, &scan, pending);
@@ -116,6 +120,7 @@ int emq_claim(struct emq_cmd *cmd) {
     if (scan.misplaced_count > 0) emq_flush_lanes(cmd);
     if (scan.row != NULL)
         emq_lease(cmd, scan.row, active, scan.ids[scan.scanned - 1], scan.attempt_count + 1, lease_ms);
+    emq_start_jobs(cmd, &throttle, scan.row != NULL);
     return reply_claim(cmd, &scan);
 }
 
@@ -172,6 +177,9 @@ int emq_claim_many(struct emq_cmd *cmd) {
     if (pending->wrong_type) return emq_reply_error(cmd, emq_type_error(pending));
     long long queue_limit = emq_queue_limit(cmd, meta);
     long long capacity = queue_limit > 0 ? emq_min(size, queue_limit - emq_length(active)) : size;
+    struct emq_queue_throttle throttle;
+    emq_load_queue_throttle(cmd, meta, &throttle);
+    capacity = emq_throttle_allows(&throttle.state, capacity);
     /* Read extra ids so that ghosts do not make the set look empty. */
     plan_claim_many(cmd, &claim, pending, capacity, size + EMQ_EXTRA_READS);
     struct emq_error error = emq_plan_skipped(cmd, &claim.skipped);
@@ -182,6 +190,7 @@ int emq_claim_many(struct emq_cmd *cmd) {
     emq_zrem_all(cmd, pending, claim.ids, first);
     emq_zrem_all(cmd, pending, claim.ids + first, claim.scanned - first);
     emq_lease_all(cmd, active, claim.jobs, claim.served, lease_ms);
+    emq_start_jobs(cmd, &throttle, claim.served);
     if (claim.skipped.count > 0) {
         emq_move_skipped(cmd, &claim.skipped);
         emq_flush_lanes(cmd);
@@ -207,6 +216,8 @@ struct turn {
     enum { QUOTA_ONE, QUOTA_WEIGHT, QUOTA_SIZE } quota;
     long long size;
     struct emq_key *ring, *weights;
+    struct emq_queue_throttle throttle;
+    RedisModuleString *released[EMQ_MAX_RELEASED];
 };
 
 static long long lane_quota(struct emq_cmd *cmd, struct turn *turn, struct emq_lane_ref *lane) {
@@ -241,7 +252,7 @@ static long long serve_lane(struct emq_cmd *cmd, struct turn *turn, struct emq_l
 static void plan_turn(struct emq_cmd *cmd, struct turn *turn) {
     long long window = emq_min(turn->length, MAX_RING_READS);
     while (turn->served == 0 && turn->reads_left > 0 && turn->popped < window) {
-        RedisModuleString *group = emq_own(cmd, RedisModule_ListGet(turn->ring->handle, (long)turn->popped));
+        RedisModuleString *group = emq_ring_entry(cmd, turn->ring, turn->popped);
         if (group == NULL) break;
         turn->popped++;
         struct emq_lane_ref *lane = emq_load_ring_lane(cmd, group);
@@ -250,8 +261,8 @@ static void plan_turn(struct emq_cmd *cmd, struct turn *turn) {
         if (lane->state.corrupt) {
             turn->tail[turn->tail_count++] = lane;
         } else if (emq_is_serviceable(&lane->state)) {
-            long long free_slots = lane->state.limited ? lane->state.limit - lane->state.in_flight : EMQ_MAX_CLAIM;
-            long long quota = emq_min(emq_min(lane_quota(cmd, turn, lane), free_slots), EMQ_MAX_CLAIM);
+            long long quota = emq_min(lane_quota(cmd, turn, lane), emq_servable_count(&lane->state));
+            quota = emq_throttle_allows(&turn->throttle.state, emq_min(quota, EMQ_MAX_CLAIM));
             long long served = serve_lane(cmd, turn, lane, quota);
             if (served > 0) emq_adjust_in_flight(&lane->state, served);
             lane->state.on_ring = emq_is_serviceable(&lane->state);
@@ -265,6 +276,7 @@ static void plan_turn(struct emq_cmd *cmd, struct turn *turn) {
 }
 
 static void rotate_ring(struct emq_cmd *cmd, struct turn *turn) {
+    emq_release_lanes(cmd, turn->ring);
     if (turn->popped == 0 || (turn->length == 1 && turn->tail_count == 1)) return;
     emq_lpop(cmd, turn->ring, turn->popped);
     for (uint32_t i = 0; i < turn->tail_count; i++) emq_rpush(cmd, turn->ring, turn->tail[i]->group);
@@ -275,11 +287,13 @@ static int take_turn(struct emq_cmd *cmd, struct turn *turn, long long lease_ms)
     struct emq_key *meta = emq_open_arg(cmd, META, EMQ_HASH, false);
     if (meta->wrong_type) return emq_reply_error(cmd, emq_type_error(meta));
     if (emq_hget(cmd, meta, emq_interned[EMQ_PAUSED_FIELD]) != NULL) return emq_reply_status(cmd, "paused");
+    emq_load_queue_throttle(cmd, meta, &turn->throttle);
+    if (emq_throttle_allows(&turn->throttle.state, 1) == 0) return RedisModule_ReplyWithArray(cmd->ctx, 0);
     struct emq_key *active = emq_open_arg(cmd, ACTIVE, EMQ_ZSET, true);
     turn->ring = emq_open_arg(cmd, RING, EMQ_LIST, true);
     if (turn->ring->wrong_type) return emq_reply_error(cmd, emq_type_error(turn->ring));
     if (active->wrong_type) return emq_reply_error(cmd, emq_type_error(active));
-    turn->length = emq_length(turn->ring);
+    turn->length = emq_length(turn->ring) + emq_plan_release(cmd, turn->released);
     if (turn->quota == QUOTA_WEIGHT) {
         turn->weights = emq_open_in_queue(cmd, "gweight", EMQ_HASH, false);
     }
@@ -291,6 +305,7 @@ static int take_turn(struct emq_cmd *cmd, struct turn *turn, long long lease_ms)
     for (uint32_t i = 0; i < turn->removal_count; i++) emq_zrem(cmd, turn->removals[i].lane->set, turn->removals[i].id);
     rotate_ring(cmd, turn);
     emq_lease_all(cmd, active, turn->jobs, turn->served, lease_ms);
+    emq_start_jobs(cmd, &turn->throttle, turn->served);
     emq_move_skipped(cmd, &turn->skipped);
     emq_flush_lanes(cmd);
     if (turn->quota == QUOTA_ONE) {

@@ -239,9 +239,8 @@ void take_or_block(struct take *take) {
     if (status == TAKE_PAUSED && can_block) block_until_resumed(take, user);
     if (status == TAKE_PAUSED && !can_block) take_reply_paused(take);
     if (status != TAKE_PLANNED || !take_plan_parking(take)) return;
-    bool reply_now = has_results(take) || take->parking.due;
     take_write(take);
-    reply_now = reply_now || take_has_more(take); /* relocated jobs count too */
+    bool reply_now = has_results(take) || take->parking.due || take_has_more(take); /* relocated jobs count too */
     if (reply_now) take->waited_ms = 0;
     long long timeout_ms = take->parking.wait_ms < take->block_ms ? take->parking.wait_ms : take->block_ms;
     if (!can_block || reply_now || take->parking.is_new_watch || !block_client(take, user, timeout_ms)) {

@@ -1,6 +1,7 @@
 /* The read phase of EMQ.TAKE, which connects the policy layer to the keyspace. See take_plan.h. */
 #include "commands/take_plan.h"
 
+#include <limits.h>
 #include <string.h>
 
 #include "core/context.h"
@@ -138,7 +139,7 @@ static void cursor_init(struct take *take, struct take_cursor *cursor, struct em
 static struct emq_lane_cursor *open_lane(void *context, long long pos) {
     struct take *take = context;
     struct emq_cmd *cmd = take->cmd;
-    RedisModuleString *group = emq_own(cmd, RedisModule_ListGet(take->ring->handle, (long)pos));
+    RedisModuleString *group = emq_ring_entry(cmd, take->ring, pos);
     if (group == NULL) return NULL;
     struct emq_lane_ref *lane = emq_load_ring_lane(cmd, group);
     if (lane->visited) return NULL;
@@ -190,7 +191,8 @@ static struct emq_error plan_jobs(struct take *take) {
     if (take->ring->wrong_type) return emq_type_error(take->ring);
     if (take->pending->wrong_type) return emq_type_error(take->pending);
     struct emq_rotation *rotation = &take->rotation;
-    emq_rotation_init(rotation, open_lane, take, &take->flat.base, emq_length(take->ring), capacity);
+    long long length = emq_length(take->ring) + emq_plan_release(cmd, take->released);
+    emq_rotation_init(rotation, open_lane, take, &take->flat.base, length, capacity);
     struct emq_error error = load_rotation(take, rotation);
     if (error.code != EMQ_OK) return error;
     take->flat_lane = (struct emq_lane){.depth = emq_length(take->pending)};
@@ -205,8 +207,7 @@ static struct emq_error plan_jobs(struct take *take) {
 }
 
 bool take_has_more(const struct take *take) {
-    return take->flat_left + take->ring_left > take->corrupt_lanes &&
-           !(take->queue_limit > 0 && take->served >= take->free_slots);
+    return take->flat_left + take->ring_left > take->corrupt_lanes && take->served < take->free_slots;
 }
 
 /* Return the lowest score of at least `from`, or infinity if there is none or the key has the wrong type. */
@@ -231,9 +232,39 @@ static double next_schedule_time(struct emq_cmd *cmd) {
     return schedules < repeats ? schedules : repeats;
 }
 
+static void plan_parking(struct take *take, double due_ms) {
+    struct emq_span watch = EMQ_EMPTY_SPAN;
+    if (take->watch != NULL && !emq_is_absent(take->watch)) {
+        watch.ptr = RedisModule_StringDMA(take->watch->handle, &watch.len, REDISMODULE_READ);
+        if (watch.ptr == NULL) watch = EMQ_EMPTY_SPAN;
+    }
+    take->may_park = true;
+    take->next_due_ms = due_ms;
+    take->parking = emq_plan_parking(due_ms, emq_now(take->cmd), take->max_wait_ms, take->watcher, watch);
+}
+
+/* Lanes are no reason to wake while the whole queue has no capacity. */
+static double next_release(struct take *take) {
+    struct emq_cmd *cmd = take->cmd;
+    if (emq_throttle_allows(&take->throttle.state, 1) == 0) {
+        bool has_jobs = RedisModule_KeyExists(cmd->ctx, cmd->argv[TAKE_PENDING]) ||
+                        RedisModule_KeyExists(cmd->ctx, cmd->argv[TAKE_RING]) ||
+                        emq_queue_key_exists(cmd, EMQ_KEY_THROTTLED);
+        if (has_jobs) return (double)emq_throttle_opens_at(&take->throttle.state);
+    } else if (cmd->lane_limits == EMQ_LIMITS_FOUND && take->served < take->free_slots) {
+        return first_score(emq_queue_key(cmd, EMQ_KEY_THROTTLED), REDISMODULE_NEGATIVE_INFINITE);
+    }
+    return REDISMODULE_POSITIVE_INFINITE;
+}
+
+bool take_plan_release_wait(struct take *take) {
+    double release_ms = next_release(take);
+    if (take->may_park && release_ms < take->next_due_ms) plan_parking(take, release_ms);
+    return take->served == take->size && release_ms <= (double)(emq_now(take->cmd) + take->max_wait_ms);
+}
+
 static struct emq_error load_parking(struct take *take) {
     struct emq_cmd *cmd = take->cmd;
-    struct emq_span watch = EMQ_EMPTY_SPAN;
     struct emq_key *schedule = emq_open_in_queue(cmd, "schedule", EMQ_ZSET, false);
     if (schedule->wrong_type) return emq_type_error(schedule);
     double due = first_score(schedule, REDISMODULE_NEGATIVE_INFINITE), repeats = next_schedule_time(cmd);
@@ -245,12 +276,8 @@ static struct emq_error load_parking(struct take *take) {
     if (take->watcher.len > 0) {
         take->watch = emq_open_in_queue(cmd, "watch", EMQ_STRING, true);
         if (take->watch->wrong_type) return emq_type_error(take->watch);
-        if (!emq_is_absent(take->watch)) {
-            watch.ptr = RedisModule_StringDMA(take->watch->handle, &watch.len, REDISMODULE_READ);
-            if (watch.ptr == NULL) watch = EMQ_EMPTY_SPAN;
-        }
     }
-    take->parking = emq_plan_parking(due, emq_now(cmd), take->max_wait_ms, take->watcher, watch);
+    plan_parking(take, due);
     return EMQ_NO_ERROR;
 }
 
@@ -297,9 +324,11 @@ static struct emq_error load_and_plan(struct take *take, bool *paused) {
     if (error.code == EMQ_OK) error = emq_type_error(take->active);
     if (error.code == EMQ_OK) error = emq_type_error(take->wake);
     if (error.code == EMQ_OK) {
-        take->queue_limit = emq_queue_limit(cmd, meta);
-        take->free_slots = take->queue_limit - emq_length(take->active);
-        take->capacity = take->queue_limit > 0 ? emq_min(take->size, take->free_slots) : take->size;
+        long long queue_limit = emq_queue_limit(cmd, meta);
+        emq_load_queue_throttle(cmd, meta, &take->throttle);
+        take->free_slots = emq_throttle_allows(&take->throttle.state,
+                                               queue_limit > 0 ? queue_limit - emq_length(take->active) : LLONG_MAX);
+        take->capacity = emq_min(take->size, take->free_slots);
     }
     if (error.code == EMQ_OK && take->capacity > 0) {
         take->ring = emq_open_arg(cmd, TAKE_RING, EMQ_LIST, true);
@@ -346,7 +375,7 @@ void take_init(struct take *take, struct emq_cmd *cmd) {
     take->size = 1;
     take->max_wait_ms = 1000;
     take->block_ms = take->waited_ms = 0;
-    take->has_waited = false;
+    take->has_waited = take->may_park = false;
     take->wakeups = take->watcher = EMQ_EMPTY_SPAN;
     take->capacity = take->ring_left = take->flat_left = take->corrupt_lanes = 0;
     take->parking = (struct emq_parking){false, 0, false, false, 0};

@@ -10,6 +10,7 @@
 #include "policy/parking.h"
 #include "policy/rotation.h"
 #include "queue/heads.h"
+#include "queue/limits.h"
 
 #define END_OF_LIST UINT32_MAX
 
@@ -70,10 +71,14 @@ struct take {
     struct emq_span wakeups, watcher;
     struct emq_key *ring, *pending, *active, *wake; /* ring and pending are open only if capacity > 0 */
     struct emq_key *rotation_key, *fresh_next_key, *weights, *watch;
-    long long queue_limit, free_slots, capacity;                       /* queue_limit is 0 if unlimited */
+    long long free_slots, capacity;                                    /* free_slots is LLONG_MAX if unlimited */
     long long ring_left, flat_left, corrupt_lanes;                     /* what remains after this take */
     RedisModuleString *stored[FIELD_COUNT], *field_names[FIELD_COUNT]; /* of the `rota` hash */
     struct emq_parking parking;
+    bool may_park;          /* `parking` was planned */
+    double next_due_ms;     /* what `parking` is based on */
+    struct emq_queue_throttle throttle;
+    RedisModuleString *released[EMQ_MAX_RELEASED];
     struct take_cursor *cursors[MAX_CURSOR_CHUNKS]; /* in visiting order; see take_cursor_at */
     uint32_t visited, served, removal_count;
     struct emq_lane flat_lane;
@@ -97,6 +102,10 @@ enum take_status take_plan(struct take *take);
 
 /* Decide how long the caller may park, then call take_begin_writes. */
 bool take_plan_parking(struct take *take);
+
+/* After the jobs are written, shorten the parking to when a limit next releases jobs. Returns true if the caller will
+ * not park, so that another worker must be woken to watch for that time. */
+bool take_plan_release_wait(struct take *take);
 
 bool take_begin_writes(struct take *take);
 RedisModuleString *take_field_name(struct take *take, int field);

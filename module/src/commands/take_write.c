@@ -12,6 +12,7 @@
 #include "policy/rotation.h"
 #include "queue/heads.h"
 #include "queue/lane_state.h"
+#include "queue/limits.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
 #include "storage/write.h"
@@ -35,6 +36,7 @@ static struct take_cursor *take_cursor_of(struct emq_lane_cursor *cursor) { retu
 static void rotate_ring(struct take *take) {
     struct emq_rotation *rotation = &take->rotation;
     RedisModuleString *groups[EMQ_MAX_WINDOW + 1];
+    emq_release_lanes(take->cmd, take->ring);
     if (rotation->popped == 0 || (rotation->length == 1 && rotation->tail_count == 1)) return;
     emq_lpop(take->cmd, take->ring, rotation->popped);
     for (uint32_t i = 0; i < rotation->tail_count; i++) groups[i] = take_cursor_of(rotation->tail[i])->group;
@@ -102,6 +104,7 @@ static void write_jobs(struct take *take) {
     rotate_ring(take);
     save_rotation(take);
     emq_lease_all(cmd, take->active, take->jobs, take->served, take->lease_ms);
+    emq_start_jobs(cmd, &take->throttle, take->served);
     emq_move_skipped(cmd, &take->skipped);
     emq_flush_lanes(cmd);
     /* Relocated jobs are servable but were not part of the plan. */
@@ -136,13 +139,7 @@ static void write_watch(struct take *take) {
     enum { GRACE_MS = 1000 };
     struct emq_cmd *cmd = take->cmd;
     struct emq_span until = emq_span_of(emq_int_string(cmd, take->parking.until_ms)), parts[] = {take->watcher, until};
-    RedisModuleString *text = emq_join(cmd, parts, 2, " ", 1);
-    RedisModule_StringSet(take->watch->handle, text);
-    RedisModule_SetAbsExpire(take->watch->handle, take->parking.until_ms + GRACE_MS);
-    RedisModule_Replicate(cmd->ctx, "SET", "sscl", take->watch->name, text, "PXAT", take->parking.until_ms + GRACE_MS);
-    RedisModule_SignalModifiedKey(cmd->ctx, take->watch->name);
-    RedisModule_NotifyKeyspaceEvent(cmd->ctx, REDISMODULE_NOTIFY_STRING, "set", take->watch->name);
-    RedisModule_NotifyKeyspaceEvent(cmd->ctx, REDISMODULE_NOTIFY_GENERIC, "expire", take->watch->name);
+    emq_set_until(cmd, take->watch, emq_span_of(emq_join(cmd, parts, 2, " ", 1)), take->parking.until_ms + GRACE_MS);
 }
 
 int take_reply(struct take *take) {
@@ -174,6 +171,7 @@ void take_write(struct take *take) {
         forward_wakeups(take);
     } else {
         emq_delete(take->cmd, take->wake);
+        if (take_plan_release_wait(take)) emq_lpush(take->cmd, take->wake, emq_interned[EMQ_ONE]);
         if (take->parking.watches) write_watch(take);
     }
 }

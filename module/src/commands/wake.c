@@ -44,7 +44,8 @@ int emq_wake(struct emq_cmd *cmd) {
         if (active->wrong_type) return emq_reply_error(cmd, emq_type_error(active));
         struct emq_key *schedules = emq_open_in_queue(cmd, "schedules", EMQ_ZSET, false);
         struct emq_key *repeat = emq_open_in_queue(cmd, "repeat", EMQ_ZSET, false);
-        is_servable = emq_length(schedule) + emq_length(active) + emq_length(schedules) + emq_length(repeat) > 0;
+        is_servable = emq_length(schedule) + emq_length(active) + emq_length(schedules) + emq_length(repeat) > 0 ||
+                      emq_length(emq_queue_key(cmd, EMQ_KEY_THROTTLED)) > 0;
         wakeups = 1;
     }
     if (!emq_begin_writes(cmd, 1)) return REDISMODULE_OK;

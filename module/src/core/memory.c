@@ -77,7 +77,7 @@ RedisModuleString *emq_own(struct emq_cmd *cmd, RedisModuleString *string) {
 }
 
 /* The number of queue keys that may first be opened while writing. */
-enum { LATE_KEYS = 5 };
+enum { LATE_KEYS = 6 };
 
 void emq_reserve_for_writes(struct emq_cmd *cmd, size_t strings) {
     if (!emq_table_reserve(&cmd->keys, LATE_KEYS, emq_try_alloc, RedisModule_Free) ||

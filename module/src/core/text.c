@@ -33,6 +33,8 @@ void emq_intern_strings(void) {
         [EMQ_COUNT] = "count",
         [EMQ_CONCURRENCY] = "concurrency",
         [EMQ_PAUSED_FIELD] = "paused",
+        [EMQ_PAUSED_UNTIL] = "paused_until",
+        [EMQ_RATE] = "rate",
         [EMQ_PENDING] = "pending",
         [EMQ_ACTIVE] = "active",
         [EMQ_SCHEDULED] = "scheduled",

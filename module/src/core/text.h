@@ -32,6 +32,8 @@ enum emq_interned_id {
     EMQ_COUNT,
     EMQ_CONCURRENCY,
     EMQ_PAUSED_FIELD,
+    EMQ_PAUSED_UNTIL,
+    EMQ_RATE,
     EMQ_PENDING,
     EMQ_ACTIVE,
     EMQ_SCHEDULED,

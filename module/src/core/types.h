@@ -55,6 +55,10 @@ enum emq_key_id {
     EMQ_KEY_OUTBOX,
     EMQ_KEY_COMPLETED,
     EMQ_KEY_FAILED,
+    EMQ_KEY_GDEFAULTS,
+    EMQ_KEY_GRATE,
+    EMQ_KEY_GPAUSES,
+    EMQ_KEY_THROTTLED,
     EMQ_KEY_ID_COUNT
 };
 
@@ -64,6 +68,7 @@ struct emq_lane_ref {
     struct emq_lane state;
     RedisModuleString *group;
     struct emq_key *set;
+    struct emq_key *bucket; /* NULL without a rate limit */
     struct emq_error error;
     bool needs_flush;
     bool leaves_ring;     /* removal from the ring is pending */
@@ -120,6 +125,9 @@ struct emq_cmd {
     bool has_queue_limit; /* free_slots is valid */
     bool out_of_memory;   /* an allocation failed: write nothing and reply with OOM */
     bool writing;         /* emq_begin_writes has succeeded */
+    enum { EMQ_LIMITS_UNKNOWN, EMQ_LIMITS_NONE, EMQ_LIMITS_FOUND } lane_limits;
+    RedisModuleString **released; /* see emq_plan_release */
+    uint32_t released_count;
     struct emq_table keys, lanes;
     RedisModuleString **owned;
     uint32_t owned_count, owned_capacity;

@@ -1,23 +1,31 @@
 /* Pure decisions about lanes and wake-ups. See lanes.h. */
 #include "policy/lanes.h"
 
+#include <limits.h>
+
 #include "util/min.h"
 
-/* The number of waiting jobs that the lane's concurrency limit allows to start. */
-long long emq_servable_count(const struct emq_lane *lane) {
-    if (lane->paused) return 0;
-    if (!lane->limited) return lane->depth;
-    long long free_slots = emq_min(lane->depth, lane->limit - lane->in_flight);
-    return free_slots > 0 ? free_slots : 0;
+long long emq_free_lane_slots(const struct emq_lane *lane) {
+    if (lane->limited) return lane->limit - lane->in_flight;
+    return lane->default_limit > 0 ? lane->default_limit - lane->in_flight : LLONG_MAX;
 }
 
-bool emq_is_serviceable(const struct emq_lane *lane) {
+bool emq_is_unblocked(const struct emq_lane *lane) {
     return lane->depth > 0 && !lane->paused && !(lane->limited && lane->in_flight >= lane->limit);
 }
 
+/* The number of waiting jobs that the lane's limits allow to start. */
+long long emq_servable_count(const struct emq_lane *lane) {
+    long long count = emq_throttle_allows(&lane->throttle, emq_min(lane->depth, emq_free_lane_slots(lane)));
+    return count > 0 && !lane->paused ? count : 0;
+}
+
+bool emq_is_serviceable(const struct emq_lane *lane) { return emq_servable_count(lane) > 0; }
+
 /* A decrement stops at 0, but an increment builds on a negative count left by another client. A malformed count is
- * left unchanged. */
+ * left unchanged. Only claims increment, so an increment also takes tokens from the lane's rate limit. */
 void emq_adjust_in_flight(struct emq_lane *lane, long long delta) {
+    if (delta > 0) emq_throttle_start(&lane->throttle, delta);
     if (!lane->in_flight_valid) return;
     lane->in_flight += delta;
     if (delta < 0 && lane->in_flight < 0) lane->in_flight = 0;

@@ -4,6 +4,8 @@
 
 #include <stdbool.h>
 
+#include "policy/throttle.h"
+
 #define EMQ_MAX_WAKE_TOKENS 64
 #define EMQ_MAX_WAKEUPS 1000
 
@@ -13,6 +15,10 @@ struct emq_lane {
     long long in_flight;        /* 0 unless in_flight_valid */
     long long limit;            /* concurrency limit, if `limited` */
     long long initial_servable; /* emq_servable_count when the lane was loaded */
+    long long default_limit;    /* applies if it is positive and the lane is not `limited` */
+    struct emq_throttle throttle;
+    double throttled_until;     /* the lane's score in `throttled`, if it is there */
+    bool throttled;
     bool in_flight_valid;       /* the stored counter is an integer */
     bool limited;               /* false if the limit is missing or malformed */
     bool paused;
@@ -39,6 +45,12 @@ struct emq_wake_plan {
     long long ones, rest;
     bool trim;
 };
+
+/* Return the free slots under the lane's own or default concurrency limit; LLONG_MAX if it has neither. */
+long long emq_free_lane_slots(const struct emq_lane *lane);
+
+/* Return whether the lane would be serviceable without its throttle and the default concurrency limit. */
+bool emq_is_unblocked(const struct emq_lane *lane);
 
 long long emq_servable_count(const struct emq_lane *lane);
 bool emq_is_serviceable(const struct emq_lane *lane);

@@ -59,14 +59,14 @@ static bool next_entry(struct emq_rotation *rotation, struct emq_lane_cursor **c
     return true;
 }
 
-/* Serve as many jobs as weight, lane limit and capacity allow. The only remaining lane takes all its turns at once. */
+/* Serve as many jobs as weight, lane limits and capacity allow. The only remaining lane takes all its turns at once. */
 static long long take_turn(struct emq_rotation *rotation, struct emq_lane_cursor *cursor, long long *reads_left,
                            long long *left) {
     long long quota = cursor->quota_left > 0 ? cursor->quota_left : cursor->weight,
               max = emq_min(quota, rotation->capacity);
     if (rotation->popped == rotation->length && !has_requeued(rotation) && rotation->flat_pos < 0)
         max = rotation->capacity;
-    if (cursor->lane->limited) max = emq_min(max, cursor->lane->limit - cursor->lane->in_flight);
+    max = emq_throttle_allows(&cursor->lane->throttle, emq_min(max, emq_free_lane_slots(cursor->lane)));
     long long served = emq_interleaver_serve(&cursor->interleaver, max, reads_left);
     rotation->capacity -= served;
     cursor->served += served;

@@ -5,6 +5,7 @@
 #include "core/memory.h"
 #include "core/text.h"
 #include "policy/lanes.h"
+#include "queue/limits.h"
 #include "storage/batch.h"
 #include "storage/keys.h"
 #include "storage/rows.h"
@@ -21,6 +22,7 @@ static struct emq_lane_ref *new_lane(struct emq_cmd *cmd, RedisModuleString *gro
     if (lane == NULL) return NULL;
     lane->state = (struct emq_lane){0};
     lane->group = group;
+    lane->bucket = NULL;
     lane->needs_flush = true;
     lane->visited = lane->leaves_ring = false;
     lane->sort_offset = lane->admitted = 0;
@@ -61,8 +63,10 @@ struct emq_lane_ref *emq_load_lane(struct emq_cmd *cmd, RedisModuleString *group
     lane->error = first_error(lane->error, emq_type_error(emq_queue_key(cmd, EMQ_KEY_LANES)));
     state->corrupt = lane->error.code != EMQ_OK;
     state->registered = state->depth > 0 || state->in_flight > 0;
-    state->initial_servable = emq_servable_count(state);
-    state->on_ring = state->initial_servable > 0;
+    emq_load_lane_limits(cmd, lane);
+    /* Time does not move a lane, so its place follows from `throttled` and not from the state of its limits. */
+    state->on_ring = emq_is_unblocked(state) && !state->throttled;
+    state->initial_servable = state->on_ring ? emq_servable_count(state) : 0;
     return lane;
 }
 
@@ -80,6 +84,7 @@ struct emq_lane_ref *emq_load_ring_lane(struct emq_cmd *cmd, RedisModuleString *
     lane->error = first_error(lane->error, emq_type_error(emq_queue_key(cmd, EMQ_KEY_LANES)));
     state->corrupt = lane->error.code != EMQ_OK;
     state->registered = emq_zscore(emq_queue_key(cmd, EMQ_KEY_LANES), group, &score);
+    emq_load_lane_limits(cmd, lane);
     state->initial_servable = emq_servable_count(state);
     lane->needs_flush = !state->corrupt;
     return lane;
@@ -274,6 +279,17 @@ static long long count_lane_wakeups(struct emq_cmd *cmd) {
     return wakeups;
 }
 
+/* Returns the wake-ups owed so that a parked worker learns when lanes return. EMQ.TAKE arranges that itself for the
+ * lanes that it visits. */
+static long long write_limits(struct emq_cmd *cmd) {
+    long long wakeups = 0;
+    for (uint32_t i = 0; cmd->lane_limits == EMQ_LIMITS_FOUND && i < cmd->lanes.count; i++) {
+        struct emq_lane_ref *lane = lane_to_flush(cmd, i);
+        if (lane != NULL && emq_flush_lane_limits(cmd, lane) && !lane->visited) wakeups++;
+    }
+    return wakeups;
+}
+
 static void push_wake_tokens(struct emq_cmd *cmd, long long entered, long long wakeups) {
     struct emq_key *wake = emq_queue_key(cmd, EMQ_KEY_WAKE);
     RedisModuleString *tokens[EMQ_MAX_WAKE_TOKENS + 1];
@@ -292,11 +308,13 @@ void emq_flush_lanes(struct emq_cmd *cmd) {
     write_in_flight(cmd);
     long long entered = write_ring(cmd);
     write_registry(cmd);
+    wakeups += write_limits(cmd);
     /* Slots freed below the queue concurrency limit also wake workers, provided that jobs are waiting. */
     long long free_slots = cmd->has_queue_limit ? cmd->free_slots + cmd->leases_ended : 0;
     if (free_slots > cmd->leases_ended) free_slots = cmd->leases_ended;
     if (free_slots > wakeups &&
-        (emq_length(emq_queue_key(cmd, EMQ_KEY_PENDING)) > 0 || emq_length(emq_queue_key(cmd, EMQ_KEY_RING)) > 0)) {
+        (emq_length(emq_queue_key(cmd, EMQ_KEY_PENDING)) > 0 || emq_length(emq_queue_key(cmd, EMQ_KEY_RING)) > 0 ||
+         emq_length(emq_queue_key(cmd, EMQ_KEY_THROTTLED)) > 0)) {
         wakeups = free_slots;
     }
     if (entered > 0 || wakeups > 0) push_wake_tokens(cmd, entered, wakeups);

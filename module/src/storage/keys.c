@@ -27,6 +27,10 @@ static const struct {
     [EMQ_KEY_OUTBOX] = {"flow:outbox", EMQ_LIST, true},
     [EMQ_KEY_COMPLETED] = {"metrics:completed", EMQ_HASH, true},
     [EMQ_KEY_FAILED] = {"metrics:failed", EMQ_HASH, true},
+    [EMQ_KEY_GDEFAULTS] = {"gdefaults", EMQ_HASH, false},
+    [EMQ_KEY_GRATE] = {"grate", EMQ_HASH, false},
+    [EMQ_KEY_GPAUSES] = {"gpauses", EMQ_ZSET, false},
+    [EMQ_KEY_THROTTLED] = {"throttled", EMQ_ZSET, true},
 };
 
 static void open_handle(struct emq_cmd *cmd, struct emq_key *key, bool for_write) {
@@ -112,6 +116,10 @@ struct emq_key *emq_queue_key(struct emq_cmd *cmd, enum emq_key_id key_id) {
         cmd->queue_keys[key_id] = emq_open(cmd, name, QUEUE_KEYS[key_id].type, QUEUE_KEYS[key_id].for_write);
     }
     return cmd->queue_keys[key_id];
+}
+
+bool emq_queue_key_exists(struct emq_cmd *cmd, enum emq_key_id key_id) {
+    return RedisModule_KeyExists(cmd->ctx, emq_queue_key_name(cmd, key_id, QUEUE_KEYS[key_id].suffix)) != 0;
 }
 
 struct emq_error emq_type_error(const struct emq_key *key) {

@@ -1,6 +1,7 @@
 /* Write primitives. See write.h. */
 #include "storage/write.h"
 
+#include <stdio.h>
 #include <string.h>
 
 #include "core/context.h"
@@ -36,6 +37,26 @@ bool emq_zadd(struct emq_cmd *cmd, struct emq_key *key, long long score, RedisMo
                           is_interned ? emq_priority_string((int)score) : emq_timestamp_string(cmd, score), member);
     notify(cmd, key, REDISMODULE_NOTIFY_ZSET, "zadd");
     return (flags & REDISMODULE_ZADD_ADDED) != 0;
+}
+
+void emq_zadd_time(struct emq_cmd *cmd, struct emq_key *key, double score, RedisModuleString *member) {
+    char text[32];
+    int flags = 0;
+    if (is_unwritable(key) || RedisModule_ZsetAdd(key->handle, score, member, &flags) != REDISMODULE_OK) return;
+    snprintf(text, sizeof text, "%.17g", score);
+    RedisModule_Replicate(cmd->ctx, "ZADD", "scs", key->name, text, member);
+    notify(cmd, key, REDISMODULE_NOTIFY_ZSET, "zadd");
+}
+
+void emq_set_until(struct emq_cmd *cmd, struct emq_key *key, struct emq_span value, long long until_ms) {
+    if (key->handle == NULL) return;
+    RedisModuleString *text = RedisModule_CreateString(NULL, value.ptr, value.len);
+    RedisModule_StringSet(key->handle, text);
+    RedisModule_SetAbsExpire(key->handle, until_ms);
+    RedisModule_Replicate(cmd->ctx, "SET", "sscl", key->name, text, "PXAT", until_ms);
+    RedisModule_FreeString(NULL, text);
+    notify(cmd, key, REDISMODULE_NOTIFY_STRING, "set");
+    RedisModule_NotifyKeyspaceEvent(cmd->ctx, REDISMODULE_NOTIFY_GENERIC, "expire", key->name);
 }
 
 bool emq_zrem(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *member) {

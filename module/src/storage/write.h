@@ -11,6 +11,12 @@
 bool emq_zadd(struct emq_cmd *cmd, struct emq_key *key, long long score, RedisModuleString *member);
 bool emq_zrem(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *member);
 
+/* Set a member's score to a whole number of milliseconds or to infinity. */
+void emq_zadd_time(struct emq_cmd *cmd, struct emq_key *key, double score, RedisModuleString *member);
+
+/* Replace a value of any type with a string that expires at `until_ms`. */
+void emq_set_until(struct emq_cmd *cmd, struct emq_key *key, struct emq_span value, long long until_ms);
+
 /* `pairs` alternates fields and values; `count` includes both. */
 void emq_hset(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString **pairs, size_t count);
 

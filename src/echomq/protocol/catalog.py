@@ -31,6 +31,7 @@ from echomq.protocol.transitions.jobs import (
     UPDATE_DATA,
 )
 from echomq.protocol.transitions.lanes import DEPTH, GDRAIN, GLIMIT, GPAUSE, GREASSIGN, GRESUME, GWEIGHT, LANES, WAITING
+from echomq.protocol.transitions.limits import GET_LIMITS, PAUSE_FOR, RECHECK_LANES, SET_LANE_LIMITS, SET_LIMITS
 from echomq.protocol.transitions.maintenance import GREAP_GROUP, PROMOTE, PURGE, REAP, REPAIR
 from echomq.protocol.transitions.monitoring import (
     LIST_QUEUES,
@@ -105,6 +106,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     GET_CHILDREN,
     GET_JOB,
     GET_MAX_BACKLOG,
+    GET_LIMITS,
     GET_POSITION,
     GET_RESULT,
     GET_STATE,
@@ -127,6 +129,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     OBLITERATE,
     OVERVIEW,
     PAUSE,
+    PAUSE_FOR,
     PAUSE_SCHEDULE,
     PROMOTE,
     PROMOTE_NOW,
@@ -137,6 +140,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     READ_REPORTS,
     READ_SERIES,
     REAP,
+    RECHECK_LANES,
     RECORD_SERIES,
     REGISTER_QUEUES,
     REGISTER_SCHEDULE,
@@ -160,6 +164,8 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     SCHEDULE,
     SET_CONCURRENCY,
     SET_MAX_BACKLOG,
+    SET_LANE_LIMITS,
+    SET_LIMITS,
     SHARD_COUNTS,
     TAKE,
     UNREGISTER_QUEUE,

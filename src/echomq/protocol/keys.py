@@ -197,6 +197,7 @@ class QueueKeys:
         "backlog",
         "barrier",
         "base",
+        "bucket",
         "bulk",
         "bulk_lock",
         "cancels",
@@ -205,7 +206,10 @@ class QueueKeys:
         "flow_outbox",
         "fresh_next",
         "group_active",
+        "group_defaults",
         "group_limit",
+        "group_pauses",
+        "group_rate",
         "group_weight",
         "history",
         "lanes",
@@ -225,6 +229,7 @@ class QueueKeys:
         "schedule",
         "schedules",
         "shard",
+        "throttled",
         "wake",
         "watch",
         "wire_name",
@@ -263,6 +268,11 @@ class QueueKeys:
         self.group_limit: bytes = base + b"glimit"
         self.group_active: bytes = base + b"gactive"
         self.group_weight: bytes = base + b"gweight"
+        self.group_rate: bytes = base + b"grate"
+        self.group_defaults: bytes = base + b"gdefaults"
+        self.group_pauses: bytes = base + b"gpauses"
+        self.throttled: bytes = base + b"throttled"
+        self.bucket: bytes = base + b"bucket"
         self.wake: bytes = base + b"wake"
         self.lanes: bytes = base + b"lanes"
         self.rota: bytes = base + b"rota"
@@ -321,6 +331,10 @@ class QueueKeys:
     def lane(self, name: LaneName | BrandedId) -> bytes:
         """Return the key of a lane's ready jobs."""
         return b"%bg:%b:pending" % (self.base, check_lane(name))
+
+    def lane_bucket(self, name: LaneName | BrandedId) -> bytes:
+        """Return the key of the state of a lane's rate limit."""
+        return b"%b:%b" % (self.bucket, check_lane(name))
 
     def schedule_record(self, name: str) -> bytes:
         """Return the key of a schedule's record."""

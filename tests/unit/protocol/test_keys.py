@@ -58,6 +58,11 @@ FIXED_KEYS = {
     "rota": b"rota",
     "fresh_next": b"fresh_next",
     "watch": b"watch",
+    "group_rate": b"grate",
+    "group_defaults": b"gdefaults",
+    "group_pauses": b"gpauses",
+    "throttled": b"throttled",
+    "bucket": b"bucket",
 }
 
 

@@ -255,6 +255,7 @@ def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
         "job:<id>:result": keys.job_result(job_id),
         "de:<dedup id>": keys.dedup("x"),
         "g:<lane>:pending": keys.lane("x"),
+        "bucket:<lane>": keys.lane_bucket("x"),
         "schedules:<name>": keys.schedule_record("x"),
         "series:<period>": keys.series(b"x"),
         "repeat:<name>": keys.repeatable(b"x"),

@@ -1,6 +1,6 @@
 """Sample calls of every handle, with each possible reply and its expected verdict."""
 
-from tests.unit.protocol.cases import attempts, audit, history, jobs, lanes, monitoring, schedules
+from tests.unit.protocol.cases import attempts, audit, history, jobs, lanes, limits, monitoring, schedules
 from tests.unit.protocol.cases import enqueue as admission
 from tests.unit.protocol.cases import maintenance as moving
 from tests.unit.protocol.cases import queues as queue
@@ -17,6 +17,7 @@ CASES: tuple[CallCase, ...] = (
     *history.CASES,
     *queue.CASES,
     *lanes.CASES,
+    *limits.CASES,
     *monitoring.CASES,
     *schedules.CASES,
 )

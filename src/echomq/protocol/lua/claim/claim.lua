@@ -11,8 +11,8 @@
 --   `[]`: no job is ready
 --   `WRONGTYPE`: the row is not a hash
 --
--- Does not check whether the queue is paused. Examines up to 1000 ids, dropping ghosts and moving jobs that belong to a
--- lane there. Both are rare, so it reads one id first and then widens the window.
+-- Honors the queue's rate limit and timed pause, but not `pause`. Examines up to 1000 ids, dropping ghosts and moving
+-- jobs that belong to a lane there. Both are rare, so it reads one id first and then widens the window.
 --@use is_wrong_type
 --@use parse_int
 --@use now_ms
@@ -20,8 +20,15 @@
 --@use parse_counter
 --@use bad_counter_message
 --@use call_in_chunks
+--@use try_read
+--@use load_queue_throttle
 
 local lease = parse_int('lease_ms', lease_ms, 1)
+local settings = try_read('HMGET', base_key .. 'meta', 'rate', 'paused_until') or {}
+local throttle = load_queue_throttle(base_key, settings[1], settings[2])
+if throttle and throttle.left == 0 then
+  return {}
+end
 local row_prefix = base_key .. 'job:'
 local consumed, misplaced, served = {}, {}, nil
 local from, width = 0, 1
@@ -62,6 +69,10 @@ local function lease_served()
   end
   redis.call('HSET', row_prefix .. served[1], 'attempts', served[3], 'state', 'active')
   redis.call('ZADD', active_key, now_ms() + lease, served[1])
+  if throttle then
+    throttle.started = 1
+    throttle.save()
+  end
   return served
 end
 

@@ -14,8 +14,8 @@
 --   `["empty", remaining, [corrupt ids], []]`: no job was claimed
 --   `["paused"]`: the queue is paused
 --
--- Honors the queue's concurrency limit. Examines up to size + 100 ids, dropping ghosts, moving jobs that belong to a
--- lane there, and dead-lettering corrupt jobs.
+-- Honors the queue's limits and timed pause. Examines up to size + 100 ids, dropping ghosts, moving jobs that belong to
+-- a lane there, and dead-lettering corrupt jobs.
 --@use parse_int
 --@use now_ms
 --@use parse_limit
@@ -23,11 +23,12 @@
 --@use call_in_chunks
 --@use load_candidate
 --@use lease_jobs
+--@use load_queue_throttle
 
 local lease = parse_int('lease_ms', lease_ms, 1)
 local max_count = parse_limit('size', size, 1)
 local call, base = redis.call, base_key
-local settings = call('HMGET', meta_key, 'paused', 'concurrency')
+local settings = call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until')
 if settings[1] then
   return { 'paused' }
 end
@@ -35,6 +36,10 @@ local running = call('ZCARD', active_key)
 local concurrency, capacity = settings[2] and parse_counter(settings[2]), max_count
 if concurrency and concurrency >= 1 then
   capacity = math.min(max_count, concurrency - running)
+end
+local throttle = load_queue_throttle(base, settings[3], settings[4])
+if throttle then
+  capacity = math.min(capacity, throttle.left)
 end
 
 local served, consumed, invalid = {}, {}, {}
@@ -61,6 +66,10 @@ local function write_served()
   call_in_chunks('ZREM', pending_key, consumed)
   if #served > 0 then
     lease_jobs(base, active_key, served, now_ms() + lease)
+  end
+  if throttle then
+    throttle.started = #served
+    throttle.save()
   end
 end
 

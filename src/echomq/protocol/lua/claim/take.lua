@@ -19,8 +19,8 @@
 --   `["paused"]`: the queue is paused
 --   `WRONGTYPE`: a key has the wrong type
 --
--- The status is "taken", "empty" or "full" (the concurrency limit is reached). If `more` is 1, more jobs can be
--- claimed. If `due` is 1, run maintenance. Otherwise the caller may park for `wait_ms`.
+-- The status is "taken", "empty" or "full" (a limit or timed pause of the whole queue allows no job). If `more` is 1,
+-- more jobs can be claimed. If `due` is 1, run maintenance. Otherwise the caller may park for `wait_ms`.
 --@use parse_int
 --@use parse_limit
 --@use parse_counter
@@ -30,6 +30,7 @@
 --@use lease_jobs
 --@use plan_parking
 --@use forward_wakeups
+--@use load_queue_throttle
 
 local call, base = redis.call, base_key
 local lease = parse_int('lease_ms', lease_ms, 1)
@@ -41,7 +42,7 @@ if watcher_name and (#watcher_name > 64 or string.find(watcher_name, '[^\33-\126
 end
 
 -- Work out how many jobs may be claimed. docs/protocol/claiming.md describes the full algorithm.
-local settings = call('HMGET', meta_key, 'paused', 'concurrency')
+local settings = call('HMGET', meta_key, 'paused', 'concurrency', 'rate', 'paused_until')
 if settings[1] then
   return { 'paused' }
 end
@@ -55,18 +56,43 @@ if concurrency and concurrency >= 1 then
   free_slots = concurrency - running
   capacity = math.min(max_count, free_slots)
 end
+local throttle = load_queue_throttle(base, settings[3], settings[4], now)
+if throttle then
+  free_slots, capacity = math.min(free_slots or throttle.left, throttle.left), math.min(capacity, throttle.left)
+end
 local is_full = capacity <= 0
 
--- finish updates the wake-up tokens and the watcher, and builds the reply. `left` is the known backlog.
+-- finish updates the bucket, the wake-up tokens and the watcher, and builds the reply. `left` is the known backlog.
 local due, wait_ms, watch_until, watch = 0, 0, nil, nil
-local function finish(jobs, more, left, corrupt)
+local function finish(jobs, more, left, corrupt, has_lane_limits)
+  if throttle then
+    throttle.started = #jobs
+    throttle.save()
+  end
+  local hands_over = false
+  if not more and (throttle or has_lane_limits) then
+    -- Find when a limit next releases jobs. Lanes are no reason to wake while the whole queue has no capacity.
+    local release_ms = math.huge
+    if throttle and #jobs == throttle.left then
+      release_ms = call('EXISTS', pending_key, ring_key, base .. 'throttled') > 0 and throttle.opens_at() or math.huge
+    elseif has_lane_limits and not (free_slots and #jobs >= free_slots) then
+      release_ms = tonumber(call('ZRANGE', base .. 'throttled', 0, 0, 'WITHSCORES')[2] or 'inf')
+    end
+    if #jobs == max_count then
+      hands_over = release_ms <= now + max_park_ms -- The caller will not park, so another worker must watch.
+    elseif release_ms < math.huge then
+      due, wait_ms, watch_until, watch = plan_parking(base, active_key, release_ms, watcher_name, now, max_park_ms)
+    end
+  end
   if not more and (wake_length > 0 or watch) then
     -- If nothing was claimed this is the first write. DEL is allowed at maxmemory, which lets the SET succeed too.
     call('DEL', wake_key)
   elseif more and worth and worth ~= '' then
     forward_wakeups(wake_key, wake_length, worth, #jobs, left)
   end
-  if watch then
+  if hands_over then
+    call('LPUSH', wake_key, '1')
+  elseif watch then
     call('SET', base .. 'watch', watch, 'PXAT', watch_until + 1000)
   end
   return { is_full and 'full' or #jobs > 0 and 'taken' or 'empty', more and 1 or 0, due, wait_ms, corrupt, jobs }
@@ -75,7 +101,7 @@ end
 -- Fast path: no lanes and no retries to interleave. It returns before the fragments below are created, because creating
 -- a Lua function costs as much as a small command.
 local rota_key, fresh_next_key = base .. 'rota', base .. 'fresh_next'
-local is_flat = not is_full and call('EXISTS', ring_key, rota_key, fresh_next_key) == 0
+local is_flat = not is_full and call('EXISTS', ring_key, rota_key, fresh_next_key, base .. 'throttled') == 0
 local length = not is_full and not is_flat and call('LLEN', ring_key) or 0
 local depth = not is_full and call('ZCARD', pending_key) or 0
 local jobs, invalid = {}, {}
@@ -112,6 +138,10 @@ end
 --@use rotate_ring
 --@use save_rotation
 --@use flush_lanes
+--@use claimable_count
+--@use plan_release
+local released, stored_length = is_flat and {} or plan_release(base, now), length
+length = length + #released
 local stored = {}
 if call('EXISTS', rota_key, fresh_next_key) > 0 then
   stored = or_raise(try_read('HMGET', rota_key, 'flat', 'turn', 'left'))
@@ -122,7 +152,7 @@ local flat_at, left_of_turn = stored[1] and parse_counter(stored[1]), stored[3] 
 local resumes_turn = stored[2] and left_of_turn and left_of_turn >= 1
 local rotation = {
   base = base,
-  walk = walk_ring(base, ring_key, math.min(length, capacity + 100), math.min(capacity, 16)),
+  walk = walk_ring(base, ring_key, math.min(length, capacity + 100), math.min(capacity, 16), stored_length, released),
   length = length,
   flat = flat,
   flat_at = flat_at and flat_at >= 0 and math.min(flat_at, length) or length,
@@ -151,7 +181,7 @@ visited[#visited + 1] = flat
 for i = 1, #visited do
   remove_consumed(visited[i])
 end
-rotate_ring(ring_key, length, passed, tail)
+rotate_ring(rotation.walk, tail)
 save_rotation(base, rotation, stored)
 if #jobs > 0 then
   lease_jobs(base, active_key, jobs, now + lease)
@@ -172,7 +202,7 @@ local left = flat.depth + ring_left
 for i = 1, #visited - 1 do
   local lane = visited[i]
   if lane.served > 0 and is_serviceable(lane) then
-    left = left - 1 + math.min(lane.depth, lane.limit and lane.limit - math.max(lane.in_flight, 0) or lane.depth)
+    left = left - 1 + claimable_count(lane)
   end
 end
-return finish(jobs, has_more(), left, corrupt)
+return finish(jobs, has_more(), left, corrupt, lane_limits)

@@ -29,7 +29,7 @@ local is_watcher = watching and string.match(watching, '^(%S+) ') == watcher
 if is_watcher and idle and not has_work then
   local timers = or_raise(try_read('ZCARD', base_key .. 'schedule')) + or_raise(try_read('ZCARD', base_key .. 'active'))
   local repeats = (try_read('ZCARD', base_key .. 'schedules') or 0) + (try_read('ZCARD', base_key .. 'repeat') or 0)
-  has_work = timers + repeats > 0
+  has_work = timers + repeats + (try_read('ZCARD', base_key .. 'throttled') or 0) > 0
   wakeups = 1
 end
 

@@ -166,11 +166,11 @@ class ReadySetCursor:
 
     @property
     def servable(self) -> int:
-        """The number of further jobs that the lane's depth and limit allow."""
+        """The number of further jobs that the lane's depth and limits allow."""
         slots = self.interleaver.waiting
-        if self.lane is not None and self.lane.limit is not None:
-            slots = min(slots, self.lane.limit - self.lane.before.in_flight - len(self.served))
-        return 0 if self.lane is not None and self.lane.paused else max(slots, 0)
+        if self.lane is not None:
+            slots = min(slots, self.lane.before.servable - len(self.served))
+        return max(slots, 0)
 
     def serve(self, maximum: int, budget: ReadBudget) -> int:
         """Select up to `maximum` more jobs and return how many."""
@@ -269,11 +269,12 @@ def owned_watch(space: Keyspace, names: KeyNames, watcher: bytes) -> String | No
 
 
 def has_deadlines(space: Keyspace, names: KeyNames) -> bool:
-    """Return whether the queue has any scheduled job, lease or schedule. Raises `KeyTypeError`."""
+    """Return whether the queue has any scheduled job, lease, schedule or throttled lane. Raises `KeyTypeError`."""
     return (
         bool(space.zset(names.key(b"schedule")))
         | bool(space.zset(names.key(b"active")))
         | bool(_next_runs(space, names))
+        | bool(ScriptRun(space, names).throttled)
     )
 
 

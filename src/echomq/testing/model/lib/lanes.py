@@ -2,13 +2,16 @@
 
 A lane is *serviceable* if it has waiting jobs, is not paused and is below its limit. The ring contains each serviceable
 lane exactly once. Transitions therefore never search the ring: comparing the status of a lane before and after a call
-shows whether it must enter or leave.
+shows whether it must enter or leave. A lane that only a rate limit, a timed pause or the default concurrency limit
+holds back is in the `throttled` set instead.
 """
 
 from dataclasses import dataclass
 from enum import Enum
+from math import inf
 from typing import TypeAlias
 
+from echomq.testing.model.lib.throttle import Throttle
 from echomq.testing.model.store.base import CorruptDataError
 from echomq.testing.model.store.types import Hash, ZSet
 
@@ -23,13 +26,16 @@ class LaneStatus:
     in_flight: int
     limit: int | None = None
     paused: bool = False
+    allowance: int | None = None
+    """The number of jobs that the lane's rate limit and timed pause allow now."""
 
     @property
     def servable(self) -> int:
-        """The number of waiting jobs that the lane's limit allows to start now."""
+        """The number of waiting jobs that the lane's limits allow to start now."""
         if self.paused:
             return 0
-        return self.depth if self.limit is None else max(min(self.depth, self.limit - self.in_flight), 0)
+        count = self.depth if self.allowance is None else min(self.depth, self.allowance)
+        return count if self.limit is None else max(min(count, self.limit - self.in_flight), 0)
 
     @property
     def serviceable(self) -> bool:
@@ -90,6 +96,10 @@ class Lane:
         on_ring: Whether the lane is on the ring; initially inferred from `before`.
         listed: Whether the lane is in the `lanes` index.
         taken_from: Whether this transition removed a job from the lane.
+        default_limit: The concurrency limit that applies if `limit` is None.
+        throttle: The rate limit and timed pause, if any.
+        throttled: The lane's score in the `throttled` set, if any.
+        visited: Whether a claim found the lane on the ring.
     """
 
     group: bytes
@@ -103,16 +113,37 @@ class Lane:
     on_ring: bool = False
     listed: bool = False
     taken_from: bool = False
+    default_limit: int | None = None
+    throttle: Throttle | None = None
+    throttled: float | None = None
+    visited: bool = False
 
     def __post_init__(self) -> None:
         self.before = self.status
-        self.on_ring, self.listed = self.before.serviceable, self.before.live
+        self.on_ring, self.listed = self._is_unblocked and self.throttled is None, self.before.live
+
+    @property
+    def _is_unblocked(self) -> bool:
+        """Whether the lane would be serviceable without its throttle and the default concurrency limit."""
+        return LaneStatus(self.status.depth, self.in_flight or 0, self.limit, self.paused).serviceable
+
+    @property
+    def throttled_until(self) -> float | None:
+        """The score that the lane should have in the `throttled` set, or None if it does not belong there."""
+        status = self.status
+        if status.serviceable or not self._is_unblocked:
+            return None
+        if self.throttle is None or (status.limit is not None and status.in_flight >= status.limit):
+            return inf
+        return self.throttle.opens_at
 
     @property
     def status(self) -> LaneStatus:
         """The lane's current status."""
         depth = 0 if self.ready is None else len(self.ready)
-        return LaneStatus(depth, self.in_flight or 0, self.limit, self.paused)
+        limit = self.default_limit if self.limit is None else self.limit
+        allowance = None if self.throttle is None else self.throttle.left
+        return LaneStatus(depth, self.in_flight or 0, limit, self.paused, allowance)
 
     def put(self, job: bytes, priority: int = 0) -> None:
         """Add a job, ordered by descending priority and then by id."""
@@ -127,7 +158,9 @@ class Lane:
         return True
 
     def adjust_in_flight(self, jobs: int) -> None:
-        """Add `jobs` to the in-flight counter. The counter never goes negative and is deleted at 0."""
+        """Add `jobs` to the in-flight counter, which never goes negative and is deleted at 0. New jobs take tokens."""
+        if self.throttle is not None and jobs > 0:
+            self.throttle.start(jobs)
         if self.counts is None or self.in_flight is None:
             return
         self.in_flight = max(self.in_flight + jobs, 0)

@@ -6,11 +6,13 @@ the number of workers to wake.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import floor, inf
 from typing import Final, Self, TypeAlias, TypeVar
 
 from echomq.protocol.call import Arg, Reply, Transition
 from echomq.testing.model.lib.lanes import FlatSet, KeyNames, Lane, ReadySet, RingMove, ring_move
+from echomq.testing.model.lib.throttle import MAX_TIME_MS, Throttle
 from echomq.testing.model.store.base import CorruptDataError, parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import ZSet
@@ -38,6 +40,12 @@ MAX_WAKEUPS_PER_TOKEN: Final = 1000
 
 MAX_PARSED_WAKEUPS: Final = 1_000_000
 """Tokens with a larger count are treated as invalid."""
+
+MAX_RELEASED_LANES: Final = 100
+"""Maximum number of throttled lanes that one claim returns to the ring."""
+
+RING_SAMPLE_SIZE: Final = 64
+"""Number of ring entries sampled to estimate how many jobs can be served."""
 
 T = TypeVar("T")
 
@@ -75,6 +83,7 @@ class ScriptRun:
         self.names = names
         self._lanes: dict[bytes, Lane] = {}
         self._flat: FlatSet | None = None
+        self._released: tuple[bytes, ...] = ()
         self._slots_before: tuple[ZSet, int, int] | None = None
 
     # --- loading ------------------------------------------------------------------------------------------------------
@@ -89,6 +98,7 @@ class ScriptRun:
     def visit_lane(self, group: bytes) -> Lane:
         """Load a lane found on the ring, and check the `lanes` index, which other clients do not maintain."""
         lane = self.lane(group)
+        lane.visited = True
         if lane.error is None:
             lane.listed = group in self.zset(b"lanes")
         return lane
@@ -136,7 +146,7 @@ class ScriptRun:
         _, ring_error = try_read(lambda: space.list(names.key(b"ring")))
         _, wake_error = try_read(lambda: space.list(names.key(b"wake")))
         _, index_error = try_read(lambda: space.zset(names.key(b"lanes")))
-        return Lane(
+        lane = Lane(
             group=group,
             ready=ready,
             counts=counts,
@@ -151,6 +161,72 @@ class ScriptRun:
             or wake_error
             or index_error,
         )
+        if lane.error is not None or self.throttled is None:
+            return lane
+        return replace(
+            lane,
+            default_limit=self.default_lane_limit,
+            throttle=self.lane_throttle(group),
+            throttled=None if group in self._released else self.throttled.score(group),
+        )
+
+    # --- limits -------------------------------------------------------------------------------------------------------
+
+    def setting(self, suffix: bytes, field: bytes) -> bytes | None:
+        """Return a field of a queue-level hash. A key of the wrong type counts as missing."""
+        settings, _ = try_read(lambda: self.space.hash(self.names.key(suffix)))
+        return None if settings is None else settings.get(field)
+
+    @property
+    def throttled(self) -> ZSet | None:
+        """The `throttled` set, or None if it has the wrong type, in which case no lane is limited."""
+        return try_read(lambda: self.zset(b"throttled"))[0]
+
+    @property
+    def default_lane_limit(self) -> int | None:
+        """The concurrency limit of lanes that have none of their own."""
+        maximum = parse_int(self.setting(b"gdefaults", b"concurrency") or b"")
+        return maximum if maximum is not None and maximum >= 1 else None
+
+    def queue_throttle(self) -> Throttle | None:
+        """Load the queue's rate limit and timed pause."""
+        rate, paused_until = self.setting(b"meta", b"rate"), parse_int(self.setting(b"meta", b"paused_until") or b"")
+        return Throttle.load(self.space, self.names.key(b"bucket"), rate, paused_until)
+
+    def lane_throttle(self, group: bytes) -> Throttle | None:
+        """Load a lane's rate limit and timed pause."""
+        own = self.setting(b"grate", group)
+        rate = self.setting(b"gdefaults", b"rate") if own is None else own
+        score, _ = try_read(lambda: self.zset(b"gpauses").score(group))
+        paused_until = floor(score) if score is not None and 0 < score < MAX_TIME_MS else None
+        return Throttle.load(self.space, self.names.key(b"bucket:" + group), rate, paused_until)
+
+    def plan_release(self) -> tuple[bytes, ...]:
+        """Return the throttled lanes whose time has come, which a claim treats as the end of the ring."""
+        if self.throttled is not None:
+            self._released = self.throttled.up_to(self.space.now_ms, MAX_RELEASED_LANES)
+        return self._released
+
+    def release_lanes(self) -> None:
+        """Move the lanes that `plan_release` returned to the ring."""
+        for group in self._released:
+            self.zset(b"throttled").remove(group)
+            self.space.list(self.names.key(b"ring")).push(group)
+
+    def estimate_servable(self, maximum: int | None = None) -> int:
+        """Estimate how many jobs can be served, from the flat set and the first lanes of the ring.
+
+        Throttled lanes count as one job together. Raises `KeyTypeError` if `wake` is not a list.
+        """
+        space, names = self.space, self.names
+        space.list(names.key(b"wake"))  # Validate before writing.
+        pending, _ = try_read(lambda: self.zset(b"pending"))
+        active, _ = try_read(lambda: self.zset(b"active"))
+        ring, _ = try_read(lambda: space.list(names.key(b"ring")))
+        found = [self.lane(group) for group in dict.fromkeys(() if ring is None else ring.slice(0, RING_SAMPLE_SIZE))]
+        jobs = sum(lane.status.servable for lane in found if lane.error is None) + len(pending or ())
+        jobs += bool(self.throttled)
+        return jobs if maximum is None else max(min(jobs, maximum - len(active or ())), 0)
 
     # --- flushing -----------------------------------------------------------------------------------------------------
 
@@ -167,7 +243,10 @@ class ScriptRun:
         for lane in self._lanes.values():
             entered += self._move_on_ring(lane) is RingMove.ENTER
             if lane.error is None:
-                wakeups += max(lane.status.servable - lane.before.servable, 0)
+                was_servable = lane.before.servable if lane.throttled is None or lane.visited else 0
+                wakeups += max(lane.status.servable - was_servable, 0)
+                # A parked worker must learn when the lane returns. `take` arranges that for the lanes that it visits.
+                wakeups += self._update_throttled(lane) and not lane.visited
             if not base_protocol:
                 self._update_index(lane)
         self.push_wakeups(entered=entered, wakeups=entered if base_protocol else max(wakeups, self._freed_slots()))
@@ -185,6 +264,15 @@ class ScriptRun:
         elif move is RingMove.LEAVE:
             self.space.list(ring_key).remove_last(lane.group)
         return move
+
+    def _update_throttled(self, lane: Lane) -> bool:
+        """Update the lane's entry in `throttled`, and return whether it now waits for an earlier time."""
+        until = lane.throttled_until
+        if until is not None:
+            self.zset(b"throttled").add(lane.group, until)
+        elif lane.throttled is not None:
+            self.zset(b"throttled").remove(lane.group)
+        return until is not None and until < (inf if lane.throttled is None else lane.throttled)
 
     def _update_index(self, lane: Lane) -> None:
         listed, _ = try_read(lambda: self.zset(b"lanes"))
@@ -206,10 +294,10 @@ class ScriptRun:
         return max(min(before - len(active), maximum - len(active)), 0)
 
     def has_work(self) -> bool:
-        """Return whether the flat set or the ring has entries. Corrupt keys count as empty."""
+        """Return whether the flat set, the ring or `throttled` has entries. Corrupt keys count as empty."""
         pending, _ = try_read(lambda: self.zset(b"pending"))
         ring, _ = try_read(lambda: self.space.list(self.names.key(b"ring")))
-        return bool(pending) or bool(ring)
+        return bool(pending) or bool(ring) or bool(self.throttled)
 
     def push_wakeups(self, *, entered: int = 0, wakeups: int) -> None:
         """Push wake-up tokens, unless `wake` has the wrong type."""

@@ -45,6 +45,7 @@ from echomq.testing.model.lib.script import (
     split_wakeups,
     wakeup_count,
 )
+from echomq.testing.model.lib.throttle import Throttle
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import ZSet
@@ -73,6 +74,9 @@ DEFAULT_PARK_MS: Final = 1000
 def claim(space: Keyspace, call: CallArgs) -> Reply:
     """Lease the oldest job of the flat set. Replies [id, payload, token], or [] if none is ready."""
     script = ScriptRun(space, call.names)
+    throttle = script.queue_throttle()
+    if not _allowed(throttle, 1):
+        return []
     pending, active = space.zset(call.keys["pending"]), space.zset(call.keys["active"])
     skipped, consumed = SkippedJobs(), list[bytes]()
     served: Job | None = None
@@ -89,9 +93,19 @@ def claim(space: Keyspace, call: CallArgs) -> Reply:
                 skipped.misplaced.append(job.validate_requeue())
     _remove_all(pending, consumed)
     reply: Reply = [] if served is None else lease(active, served, space.now_ms + call.integer("lease_ms"))
+    _start(throttle, int(served is not None))
     skipped.relocate(script)
     script.flush()
     return reply
+
+
+def _allowed(throttle: Throttle | None, count: int) -> int:
+    return count if throttle is None else min(count, throttle.left)
+
+
+def _start(throttle: Throttle | None, count: int) -> None:
+    if throttle is not None and count:
+        throttle.start(count)
 
 
 def _remove_all(pending: ZSet, consumed: list[bytes]) -> None:
@@ -109,7 +123,8 @@ def claim_many(space: Keyspace, call: CallArgs) -> Reply:
         return [b"paused"]
     pending, active = space.zset(call.keys["pending"]), space.zset(call.keys["active"])
     maximum = concurrency_limit(space, call.names)
-    capacity = size if maximum is None else min(size, maximum - len(active))
+    throttle = script.queue_throttle()
+    capacity = _allowed(throttle, size if maximum is None else min(size, maximum - len(active)))
     skipped, consumed = SkippedJobs(), list[bytes]()
     jobs: list[Job] = []
     for job_id in pending.first_members(size + EXTRA_CANDIDATES):
@@ -122,6 +137,7 @@ def claim_many(space: Keyspace, call: CallArgs) -> Reply:
     _remove_all(pending, consumed)
     until_ms = space.now_ms + call.integer("lease_ms")
     served: list[Reply] = [lease(active, job, until_ms) for job in jobs]
+    _start(throttle, len(served))
     skipped.relocate(script)
     script.flush()
     return [b"claimed" if served else b"empty", len(pending), [*skipped.corrupt_ids], served]
@@ -140,12 +156,18 @@ def _pause_applies(space: Keyspace, call: CallArgs) -> bool:
 
 
 def _serve_turn(space: Keyspace, call: CallArgs, share: Callable[[ReadySetCursor], int]) -> list[Reply]:
-    script, ring, active = ScriptRun(space, call.names), space.list(call.keys["ring"]), space.zset(call.keys["active"])
-    search = _RingSearch(script, share)
-    for group in ring.slice(0, MAX_RING_ENTRIES):
+    script = ScriptRun(space, call.names)
+    throttle = script.queue_throttle()
+    if not _allowed(throttle, 1):
+        return []
+    ring, active = space.list(call.keys["ring"]), space.zset(call.keys["active"])
+    search = _RingSearch(script, lambda cursor: _allowed(throttle, share(cursor)))
+    for group in (*ring.slice(0, MAX_RING_ENTRIES), *script.plan_release())[:MAX_RING_ENTRIES]:
         if search.log or not search.budget.left:
             break
         search.try_entry(group)
+    script.release_lanes()
+    _start(throttle, len(search.log))
     ring.drop_first(search.tried)
     for group in search.requeued:
         ring.push(group)
@@ -223,9 +245,12 @@ def take(space: Keyspace, call: CallArgs) -> Reply:
         operation.forward_wakeups(call.args["worth"])
     else:
         space.delete(call.keys["wake"])
+        release_ms, park_ms = operation.next_release(), call.integer("park_ms", DEFAULT_PARK_MS)
         if len(jobs) < size:
-            next_deadline = min(next_deadline, deadline) if jobs else next_deadline
-            due, wait_ms = park(space, call.names, watcher, next_deadline, call.integer("park_ms", DEFAULT_PARK_MS))
+            next_deadline = min(next_deadline, release_ms, deadline if jobs else inf)
+            due, wait_ms = park(space, call.names, watcher, next_deadline, park_ms)
+        elif release_ms <= space.now_ms + park_ms:
+            script.push_wakeups(wakeups=1)  # The caller will not park, so another worker must watch.
     status = b"full" if operation.capacity <= 0 else b"taken" if jobs else b"empty"
     return [status, int(more), due, wait_ms, [*operation.skipped.corrupt_ids], jobs]
 
@@ -251,12 +276,17 @@ class _Take:
         maximum = concurrency_limit(space, names)
         if maximum is not None:
             self._free_slots = maximum - len(self._active)
+        self._throttle = self.script.queue_throttle()
+        if self._throttle is not None:
+            self._free_slots = _allowed(
+                self._throttle, self._throttle.left if maximum is None else maximum - len(self._active)
+            )
         self.capacity = self.size if self._free_slots is None else min(self.size, self._free_slots)
 
     # --- planning -----------------------------------------------------------------------------------------------------
 
     def plan(self) -> None:
-        """Select the jobs to serve, without writing. Reads no sets if the queue is at its concurrency limit."""
+        """Select the jobs to serve, without writing. Reads no sets if the queue is at one of its limits."""
         if self.capacity > 0:
             space, names = self.script.space, self.script.names
             self._ring, self._pending = space.list(names.key(b"ring")), space.zset(names.key(b"pending"))
@@ -264,16 +294,17 @@ class _Take:
                 space.hash(names.key(b"rota")),
                 space.set(names.key(b"fresh_next")),
             )
-            self._had_lanes = len(self._ring) > 0
+            ring = (*self._ring, *self.script.plan_release())
+            self._had_lanes = bool(ring)
             self.result = rotate(
-                self._load_rotation(),
+                self._load_rotation(ring),
                 self._cursor,
                 capacity=self.capacity,
                 budget=ReadBudget(self.capacity + SCAN_MARGIN),
             )
 
-    def _load_rotation(self) -> Rotation:
-        stored, ring = self._stored_rotation, tuple(self._ring)
+    def _load_rotation(self, ring: tuple[bytes, ...]) -> Rotation:
+        stored = self._stored_rotation
         flat = flat_position(parse_int(stored.get(b"flat") or b""), len(ring)) if len(self._pending) else None
         turn, left = stored.get(b"turn"), parse_int(stored.get(b"left") or b"")
         if turn is None or left is None or left < 1:
@@ -303,6 +334,8 @@ class _Take:
         cursors = [cursor for cursor in self._cursors.values() if isinstance(cursor, ReadySetCursor)]
         for cursor in cursors:
             cursor.commit()
+        _start(self._throttle, len(self.served))
+        script.release_lanes()
         self._ring.replace(rotation.ring)
         for group in self.result.visited:
             lane = script.lane(group)
@@ -339,9 +372,25 @@ class _Take:
 
     # --- remaining work -----------------------------------------------------------------------------------------------
 
+    @property
+    def _is_at_limit(self) -> bool:
+        return self._free_slots is not None and len(self.served) >= self._free_slots
+
+    def next_release(self) -> float:
+        """Return when a limit next releases jobs. Lanes do not count while the whole queue has no capacity."""
+        script = self.script
+        if self._throttle is not None and not self._throttle.left:
+            has_jobs = any(script.space.exists(script.names.key(key)) for key in (b"pending", b"ring", b"throttled"))
+            return self._throttle.opens_at if has_jobs else inf
+        throttled = script.throttled
+        if not throttled or self._is_at_limit:
+            return inf
+        score = throttled.score(throttled.first_members(1)[0])
+        return inf if score is None else score
+
     def more(self) -> bool:
         """Return whether another `take` would find a job right now."""
-        if self.result is None or (self._free_slots is not None and len(self.served) >= self._free_slots):
+        if self.result is None or self._is_at_limit:
             return False
         return self._flat_left() > 0 or self._ring_left() > len(self.result.corrupt)
 

@@ -66,7 +66,7 @@ def _configured_lanes(script: ScriptRun) -> set[bytes]:
     """Return the lanes that have an in-flight count, a limit or a weight, or are paused."""
     space, names = script.space, script.names
     found: set[bytes] = set()
-    for key in (names.key(b"gactive"), names.key(b"glimit"), names.key(b"gweight")):
+    for key in (names.key(b"gactive"), names.key(b"glimit"), names.key(b"gweight"), names.key(b"grate")):
         fields, _ = try_read(partial(space.hash, key))
         found.update(group for group, _ in (() if fields is None else fields.pairs()))
     paused, _ = try_read(lambda: space.set(names.key(b"paused")))
@@ -123,6 +123,9 @@ def gpause(space: Keyspace, call: CallArgs) -> Reply:
     paused, ring = space.set(call.keys["paused"]), space.list(call.keys["ring"])
     ring.remove_all(call.args["group"])
     paused.add(call.args["group"])
+    throttled, _ = try_read(lambda: space.zset(call.keys["ring"].removesuffix(b"ring") + b"throttled"))
+    if throttled is not None:
+        throttled.remove(call.args["group"])
     return 1
 
 

@@ -5,14 +5,11 @@ from typing import Final
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.model.lib.jobs import child_lost, delete_job
 from echomq.testing.model.lib.lanes import KeyNames
-from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, concurrency_limit, try_read
+from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, concurrency_limit
 from echomq.testing.model.store.base import KeyTypeError
 from echomq.testing.model.store.keyspace import Keyspace
 
 __all__ = ["BODIES"]
-
-RING_SAMPLE_SIZE: Final = 64
-"""Number of ring entries sampled to estimate how many jobs can be served."""
 
 _SETS: Final = (b"active", b"pending", b"schedule", b"dead")
 _SIGNS_OF_USE: Final = (
@@ -23,6 +20,8 @@ _SIGNS_OF_USE: Final = (
     b"paused",
     b"glimit",
     b"gweight",
+    b"gdefaults",
+    b"grate",
     b"schedules",
     b"metrics:completed",
 )
@@ -41,26 +40,10 @@ def resume(space: Keyspace, call: CallArgs) -> Reply:
         meta.remove(b"paused")
     elif b"paused" in meta:
         script = ScriptRun(space, call.names)
-        servable = _estimate_servable(script, concurrency_limit(space, call.names))
+        servable = script.estimate_servable(concurrency_limit(space, call.names))
         meta.remove(b"paused")
         script.push_wakeups(wakeups=servable)
     return 1
-
-
-def _estimate_servable(script: ScriptRun, maximum: int | None) -> int:
-    """Estimate how many jobs can be served, from the flat set and the first lanes of the ring.
-
-    Raises `KeyTypeError` if `wake` is not a list.
-    """
-    space, names = script.space, script.names
-    space.list(names.key(b"wake"))  # Validate before writing.
-    pending, _ = try_read(lambda: script.zset(b"pending"))
-    active, _ = try_read(lambda: script.zset(b"active"))
-    ring, _ = try_read(lambda: space.list(names.key(b"ring")))
-    groups = dict.fromkeys(() if ring is None else ring.slice(0, RING_SAMPLE_SIZE))
-    found = [script.lane(group) for group in groups]
-    jobs = sum(lane.status.servable for lane in found if lane.error is None) + (0 if pending is None else len(pending))
-    return jobs if maximum is None else max(min(jobs, maximum - (0 if active is None else len(active))), 0)
 
 
 def is_paused(space: Keyspace, call: CallArgs) -> Reply:
@@ -72,7 +55,7 @@ def set_concurrency(space: Keyspace, call: CallArgs) -> Reply:
     """Set or clear the queue's concurrency limit, and wake workers for the jobs that can now run. Replies 1."""
     script, meta = ScriptRun(space, call.names), space.hash(call.keys["meta"])
     maximum = call.integer("most") or None
-    servable = 0 if b"paused" in meta else _estimate_servable(script, maximum)
+    servable = 0 if b"paused" in meta else script.estimate_servable(maximum)
     if maximum is None:
         meta.remove(b"concurrency")
     else:

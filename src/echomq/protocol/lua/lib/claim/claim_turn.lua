@@ -12,6 +12,10 @@
 --@use rotate_ring
 --@use lease_jobs
 --@use flush_lanes
+--@use claimable_count
+--@use try_read
+--@use load_queue_throttle
+--@use plan_release
 local function plan_turn(base, walk, plan, share_of)
   local tail, visited = {}, {}
   while #plan.jobs == 0 and plan.reads > 0 do
@@ -24,8 +28,7 @@ local function plan_turn(base, walk, plan, share_of)
       if lane.corruption then
         tail[#tail + 1] = lane.group
       elseif is_serviceable(lane) then
-        local free_slots = lane.limit and lane.limit - lane.in_flight or 1000
-        local share = math.min(share_of(lane), free_slots, 1000)
+        local share = math.min(share_of(lane), claimable_count(lane), plan.capacity)
         lane.width = share
         local served = serve_oldest(base, lane, share, plan)
         if served > 0 then
@@ -45,10 +48,17 @@ local function plan_turn(base, walk, plan, share_of)
 end
 
 local function claim_turn(base, ring_key, active_key, lease, share_of)
+  local settings = try_read('HMGET', base .. 'meta', 'rate', 'paused_until') or {}
+  local throttle = load_queue_throttle(base, settings[1], settings[2])
+  local capacity = throttle and math.min(throttle.left, 1000) or 1000
+  if capacity == 0 then
+    return {}
+  end
   local length = redis.call('LLEN', ring_key)
   redis.call('ZCARD', active_key) -- type check
-  local plan = { jobs = {}, invalid = {}, reads = 1000, interleave = false }
-  local walk = walk_ring(base, ring_key, math.min(length, 100), 1)
+  local plan = { jobs = {}, invalid = {}, reads = 1000, interleave = false, capacity = capacity }
+  local released = plan_release(base)
+  local walk = walk_ring(base, ring_key, math.min(length + #released, 100), 1, length, released)
   local tail, visited = plan_turn(base, walk, plan, share_of)
   local apply_cleanup
   if #plan.invalid > 0 then
@@ -59,9 +69,13 @@ local function claim_turn(base, ring_key, active_key, lease, share_of)
   for i = 1, #visited do
     remove_consumed(visited[i])
   end
-  rotate_ring(ring_key, length, walk.passed, tail)
+  rotate_ring(walk, tail)
   if #plan.jobs > 0 then
     lease_jobs(base, active_key, plan.jobs, now_ms() + lease)
+  end
+  if throttle then
+    throttle.started = #plan.jobs
+    throttle.save()
   end
   if apply_cleanup then
     apply_cleanup()

@@ -14,6 +14,7 @@
 --   tail                 groups to push back onto the ring, in order
 --   ahead                the new value of flat_at
 --   unfinished, share    group and remaining share of the turn this call leaves unfinished
+--@use claimable_count
 --@use is_serviceable
 --@use walk_ring
 --@use adjust_in_flight
@@ -44,15 +45,15 @@ local function visit(rotation, lane)
   end
 end
 
--- Serve as many jobs as the weight, lane limit and capacity allow. A sole entry takes all its turns at once.
+-- Serve as many jobs as the weight, lane limits and capacity allow. A sole entry takes all its turns at once.
 local function take_turn(rotation, entry, plan)
   local share = entry.left or entry.weight
   local max_count = math.min(share, rotation.capacity)
   if rotation.walk.passed == rotation.length and not rotation.back[rotation.back_from] and not rotation.flat_at then
     max_count = rotation.capacity
   end
-  if entry.limit then
-    max_count = math.min(max_count, entry.limit - entry.in_flight)
+  if entry.limit or entry.default_limit or entry.throttle then
+    max_count = math.min(max_count, claimable_count(entry))
   end
   if entry.served == 0 then
     entry.width = math.min(max_count, 500)

@@ -1,10 +1,13 @@
 -- A read-only iterator over the first `window` entries of the ring: walk_ring creates it and next_lane advances it.
 --
 -- Lanes are loaded in batches that start at `width` and double. `walk.passed` counts the consumed entries; decrement it
--- to leave an entry on the ring.
+-- to leave an entry on the ring. The `released` lanes (see plan_release) follow the `stored` entries of the ring.
 --@use load_lanes
-local function walk_ring(base, ring_key, window, width)
-  return { base = base, key = ring_key, window = window, width = width, passed = 0, from = 1, stop = 0 }
+local function walk_ring(base, ring_key, window, width, stored, released)
+  return {
+    base = base, key = ring_key, window = window, width = width, passed = 0, from = 1, stop = 0, stored = stored,
+    released = released,
+  }
 end
 
 local function next_lane(walk)
@@ -13,7 +16,11 @@ local function next_lane(walk)
     return nil
   elseif passed == walk.stop then
     walk.from, walk.stop = passed + 1, math.min(passed + walk.width, walk.window)
-    walk.view = load_lanes(walk.base, redis.call('LRANGE', walk.key, passed, walk.stop - 1))
+    local groups = redis.call('LRANGE', walk.key, passed, walk.stop - 1)
+    for i = #groups + 1, walk.stop - passed do
+      groups[i] = walk.released[passed + i - walk.stored]
+    end
+    walk.view = load_lanes(walk.base, groups)
     walk.width = walk.width * 2
   end
   walk.passed = passed + 1

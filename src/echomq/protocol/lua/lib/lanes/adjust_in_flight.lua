@@ -1,10 +1,13 @@
 -- Add n to a lane's buffered in-flight count. flush_lanes writes it.
 --
 -- Decrements stop at 0. Increments start from the stored value even if it is negative, as with HINCRBY. A corrupt count
--- is left unchanged.
+-- is left unchanged. Only claims increment, so an increment also takes tokens from the lane's rate limit.
 local function adjust_in_flight(lane, n)
   if lane.in_flight then
     lane.in_flight = n > 0 and lane.in_flight + n or math.max(lane.in_flight + n, 0)
     lane.dirty = true
+  end
+  if lane.throttle and n > 0 then
+    lane.throttle.left, lane.throttle.started = lane.throttle.left - n, lane.throttle.started + n
   end
 end

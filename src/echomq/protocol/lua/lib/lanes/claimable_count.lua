@@ -2,8 +2,10 @@
 local function claimable_count(lane)
   if lane.paused then
     return 0
-  elseif lane.limit then
-    return math.max(math.min(lane.depth, lane.limit - (lane.in_flight or 0)), 0)
   end
-  return lane.depth
+  local count, limit = lane.depth, lane.limit or lane.default_limit
+  if limit then
+    count = math.max(math.min(count, limit - (lane.in_flight or 0)), 0)
+  end
+  return lane.throttle and math.min(count, lane.throttle.left) or count
 end

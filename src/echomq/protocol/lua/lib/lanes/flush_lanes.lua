@@ -1,7 +1,8 @@
 -- Write the buffered lane changes. Call this once, after the script's other writes.
 --
--- For each loaded lane, in load order, this updates the in-flight count, the ring and the `lanes` registry. It then
--- pushes wake-up tokens. With `base_only`, it follows the base protocol: no registry, and only tokens of value 1.
+-- For each loaded lane, in load order, this updates the in-flight count, the ring, `throttled` and the `lanes`
+-- registry. It then pushes wake-up tokens. With `base_only`, it follows the base protocol: no registry, and only tokens
+-- of value 1.
 --
 -- LREM searches from the tail, where the most recently served lane is. Corrupt keys are left untouched.
 --@use load_lane
@@ -46,6 +47,10 @@ local function flush_lanes(base, base_only)
       elseif claimable == 0 and lane.on_ring then
         redis.call('LREM', ring_key, -1, group)
       end
+      -- A parked worker must learn when the lane returns. `take` arranges that itself for the lanes that it visits.
+      if lane_limits and lane_limits.flush(lane, claimable) and not lane.visited then
+        wakeups = wakeups + 1
+      end
     end
     local has_jobs = depth > 0 or (in_flight or 0) > 0
     if has_jobs ~= lane.registered and in_flight and not lane.set_corrupt and not registry_err then
@@ -83,8 +88,8 @@ local function flush_lanes(base, base_only)
   end
   -- Wake workers for slots freed under the queue's concurrency limit, if any jobs are waiting.
   local free_slots = changes.capacity and math.min(changes.ended, changes.capacity + changes.ended) or 0
-  if free_slots > wakeups
-    and ((try_read('ZCARD', base .. 'pending') or 0) > 0 or (try_read('LLEN', ring_key) or 0) > 0) then
+  if free_slots > wakeups and ((try_read('ZCARD', base .. 'pending') or 0) > 0 or (try_read('LLEN', ring_key) or 0) > 0
+    or (try_read('ZCARD', base .. 'throttled') or 0) > 0) then
     wakeups = free_slots
   end
   if entered > 0 or wakeups > 0 then

@@ -5,10 +5,11 @@
 --   depth            waiting jobs (see add_to_lane and remove_from_lane)
 --   limit            concurrency limit; nil if unset or corrupt
 --   paused           whether the lane is paused
---   on_ring          whether it is on the ring, inferred from whether it was serviceable when loaded
+--   on_ring          whether it is on the ring, inferred from the fields above and `throttled` when loaded
 --   registered       whether it is in `lanes`, inferred from whether it had jobs when loaded
 --   was_claimable    claimable jobs when loaded
 --   corruption       error message if any of its keys is corrupt; also the second return value
+--   default_limit, throttle, throttled   see load_lane_limits; nil for a corrupt lane
 --   set_corrupt, ring_corrupt   which keys remove and reap must skip for a corrupt lane
 --
 -- Every ack of a job in a lane runs this, so all keys are read under one pcall and only checked one by one on failure.
@@ -18,19 +19,27 @@
 --@use load_counter
 --@use load_wake_length
 --@use claimable_count
+--@use load_lane_limits
 local loaded_lanes, lanes_by_group = {}, {}
 local ring_err, registry_err
-local prefetched
+local prefetched, has_limits
 
 local function read_lane(base, group, key)
   local call = redis.call
   if #loaded_lanes == 0 then
     call('LLEN', base .. 'ring') -- type check
     call('ZCARD', base .. 'lanes') -- type check
+    has_limits = call('EXISTS', base .. 'glimit', base .. 'paused', base .. 'gdefaults', base .. 'grate',
+      base .. 'gpauses', base .. 'throttled') > 0
+    if not has_limits then
+      lane_limits = false
+    end
   end
   local i = prefetched and prefetched.index_of[group]
   if i then
     return prefetched.in_flights[i], prefetched.limits[i], prefetched.paused[i], call('ZCARD', key)
+  elseif has_limits == false then
+    return call('HGET', base .. 'gactive', group), false, 0, call('ZCARD', key)
   end
   return call('HGET', base .. 'gactive', group), call('HGET', base .. 'glimit', group),
     call('SISMEMBER', base .. 'paused', group), call('ZCARD', key)
@@ -92,6 +101,12 @@ local function load_lane(base, group)
   }
   lane.was_claimable = claimable_count(lane)
   lane.on_ring = lane.was_claimable > 0
+  if not corruption and load_lane_limits(base) then
+    -- Time does not move a lane, so its place follows from `throttled` and not from the state of its limits.
+    lane_limits.apply(lane)
+    lane.on_ring = lane.on_ring and not lane.throttled
+    lane.was_claimable = lane.on_ring and claimable_count(lane) or 0
+  end
   lanes_by_group[group], loaded_lanes[#loaded_lanes + 1] = lane, lane
   return lane, corruption
 end

@@ -14,18 +14,27 @@
 --@use load_lane
 --@use load_wake_length
 --@use claimable_count
+--@use load_lane_limits
 local has_settings
 
-local function load_lanes(base, groups)
+local function has_lane_settings(base)
   if has_settings == nil then
-    has_settings = redis.call('EXISTS', base .. 'glimit', base .. 'gweight', base .. 'paused', base .. 'fresh_next') > 0
+    has_settings = redis.call('EXISTS', base .. 'glimit', base .. 'gweight', base .. 'paused', base .. 'fresh_next',
+      base .. 'gdefaults', base .. 'grate', base .. 'gpauses', base .. 'throttled') > 0
+    if not has_settings then
+      lane_limits = false
+    end
   end
+  return has_settings
+end
+
+local function load_lanes(base, groups)
   local view = { groups = groups, weights = {}, fresh_next = {} }
   local in_flights, counts_err = try_read('HMGET', base .. 'gactive', unpack(groups))
   local registered, lanes_err = try_read('ZMSCORE', base .. 'lanes', unpack(groups))
   local _, wake_err = load_wake_length(base)
   local limits, limits_err, paused, paused_err
-  if has_settings then
+  if has_lane_settings(base) then
     limits, limits_err = try_read('HMGET', base .. 'glimit', unpack(groups))
     paused, paused_err = try_read('SMISMEMBER', base .. 'paused', unpack(groups))
     view.weights = try_read('HMGET', base .. 'gweight', unpack(groups)) or {}
@@ -82,6 +91,9 @@ local function lane_at(base, view, i)
   local lane = lanes_by_group[group]
   if not lane then
     lane = build_lane(base, view, i)
+    if not lane.corruption and load_lane_limits(base) then
+      lane_limits.apply(lane)
+    end
     lane.was_claimable = claimable_count(lane)
     lanes_by_group[group] = lane
     if not lane.corruption then

@@ -1,7 +1,7 @@
 -- Estimate how many jobs could be claimed now, to decide how many workers to wake.
 --
 -- Counts the flat set and the first 64 lanes on the ring, up to the free slots under the concurrency limit (nil for
--- none). Corrupt keys count as empty.
+-- none). Throttled lanes count as one job together, so that a worker watches for them. Corrupt keys count as empty.
 --@use or_raise
 --@use try_read
 --@use load_lane
@@ -17,5 +17,6 @@ local function estimate_claimable(base, max_active)
     end
     visited[group] = true
   end
+  jobs = jobs + math.min(try_read('ZCARD', base .. 'throttled') or 0, 1)
   return max_active and math.min(jobs, max_active - (try_read('ZCARD', base .. 'active') or 0)) or jobs
 end

@@ -1,0 +1,124 @@
+/* Reads and writes rate limits, timed pauses and the `throttled` set. See limits.h. */
+#include "queue/limits.h"
+
+#include "core/context.h"
+#include "core/memory.h"
+#include "core/text.h"
+#include "policy/lanes.h"
+#include "policy/throttle.h"
+#include "storage/batch.h"
+#include "storage/keys.h"
+#include "storage/write.h"
+
+#define BUCKET_GRACE_MS 1000
+#define MAX_TIME_MS 1e15
+
+static struct emq_throttle load_throttle(struct emq_cmd *cmd, RedisModuleString *rate, struct emq_key *bucket,
+                                         long long paused_until_ms) {
+    struct emq_span stored = EMQ_EMPTY_SPAN;
+    if (bucket != NULL && !bucket->wrong_type && !emq_is_absent(bucket)) {
+        stored.ptr = RedisModule_StringDMA(bucket->handle, &stored.len, REDISMODULE_READ);
+        if (stored.ptr == NULL) stored = EMQ_EMPTY_SPAN;
+    }
+    return emq_parse_throttle(rate != NULL ? emq_span_of(rate) : EMQ_EMPTY_SPAN, stored, paused_until_ms, emq_now(cmd));
+}
+
+static void save_bucket(struct emq_cmd *cmd, const struct emq_throttle *throttle, struct emq_key *bucket) {
+    char text[EMQ_BUCKET_TEXT_SIZE];
+    if (!throttle->changed || bucket == NULL) return;
+    long long full_at_ms = emq_format_bucket(throttle, text);
+    emq_set_until(cmd, bucket, emq_literal(text), full_at_ms + BUCKET_GRACE_MS);
+}
+
+/* ---- The queue --------------------------------------------------------------------------------------------------- */
+
+void emq_load_queue_throttle(struct emq_cmd *cmd, struct emq_key *meta, struct emq_queue_throttle *throttle) {
+    RedisModuleString *rate = emq_hget(cmd, meta, emq_interned[EMQ_RATE]);
+    RedisModuleString *pause = emq_hget(cmd, meta, emq_interned[EMQ_PAUSED_UNTIL]);
+    long long paused_until_ms;
+    *throttle = (struct emq_queue_throttle){.bucket = NULL};
+    if (rate == NULL && pause == NULL) return;
+    if (!emq_to_counter(pause, 0, &paused_until_ms)) paused_until_ms = 0;
+    if (rate != NULL) throttle->bucket = emq_open_in_queue(cmd, "bucket", EMQ_STRING, true);
+    throttle->state = load_throttle(cmd, rate, throttle->bucket, paused_until_ms);
+}
+
+void emq_start_jobs(struct emq_cmd *cmd, struct emq_queue_throttle *throttle, long long jobs) {
+    emq_throttle_start(&throttle->state, jobs);
+    save_bucket(cmd, &throttle->state, throttle->bucket);
+}
+
+/* ---- Lanes ------------------------------------------------------------------------------------------------------- */
+
+static bool has_lane_limits(struct emq_cmd *cmd) {
+    if (cmd->lane_limits == EMQ_LIMITS_UNKNOWN) {
+        bool found = (emq_queue_key_exists(cmd, EMQ_KEY_GDEFAULTS) || emq_queue_key_exists(cmd, EMQ_KEY_GRATE) ||
+                      emq_queue_key_exists(cmd, EMQ_KEY_GPAUSES) || emq_queue_key_exists(cmd, EMQ_KEY_THROTTLED)) &&
+                     !emq_queue_key(cmd, EMQ_KEY_THROTTLED)->wrong_type;
+        cmd->lane_limits = found ? EMQ_LIMITS_FOUND : EMQ_LIMITS_NONE;
+    }
+    return cmd->lane_limits == EMQ_LIMITS_FOUND;
+}
+
+static bool is_released(const struct emq_cmd *cmd, RedisModuleString *group) {
+    for (uint32_t i = 0; i < cmd->released_count; i++) {
+        if (emq_equal(cmd->released[i], group)) return true;
+    }
+    return false;
+}
+
+void emq_load_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
+    struct emq_lane *state = &lane->state;
+    if (state->corrupt || !has_lane_limits(cmd)) return;
+    struct emq_key *defaults = emq_queue_key(cmd, EMQ_KEY_GDEFAULTS);
+    if (!emq_to_counter(emq_hget(cmd, defaults, emq_interned[EMQ_CONCURRENCY]), 0, &state->default_limit))
+        state->default_limit = 0;
+    RedisModuleString *rate = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_GRATE), lane->group);
+    if (rate == NULL) rate = emq_hget(cmd, defaults, emq_interned[EMQ_RATE]);
+    if (rate != NULL) lane->bucket = emq_open_derived(cmd, "bucket:", lane->entry.name, "", EMQ_STRING, true);
+    double until;
+    bool has_pause =
+        emq_zscore(emq_queue_key(cmd, EMQ_KEY_GPAUSES), lane->group, &until) && until > 0 && until < MAX_TIME_MS;
+    state->throttle = load_throttle(cmd, rate, lane->bucket, has_pause ? (long long)until : 0);
+    state->throttled = emq_zscore(emq_queue_key(cmd, EMQ_KEY_THROTTLED), lane->group, &state->throttled_until) &&
+                       !is_released(cmd, lane->group);
+}
+
+bool emq_flush_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
+    const struct emq_lane *state = &lane->state;
+    if (cmd->lane_limits != EMQ_LIMITS_FOUND || state->corrupt) return false;
+    struct emq_key *throttled = emq_queue_key(cmd, EMQ_KEY_THROTTLED);
+    save_bucket(cmd, &state->throttle, lane->bucket);
+    if (emq_is_serviceable(state) || !emq_is_unblocked(state)) {
+        if (state->throttled) emq_zrem(cmd, throttled, lane->group);
+        return false;
+    }
+    bool is_timed = emq_free_lane_slots(state) > 0;
+    double until = is_timed ? (double)emq_throttle_opens_at(&state->throttle) : REDISMODULE_POSITIVE_INFINITE;
+    if (!state->throttled || until != state->throttled_until) emq_zadd_time(cmd, throttled, until, lane->group);
+    return is_timed && (!state->throttled || until < state->throttled_until);
+}
+
+/* ---- Returning lanes to the ring --------------------------------------------------------------------------------- */
+
+long long emq_plan_release(struct emq_cmd *cmd, RedisModuleString *groups[EMQ_MAX_RELEASED]) {
+    cmd->released = groups;
+    cmd->released_count = 0;
+    if (emq_queue_key_exists(cmd, EMQ_KEY_THROTTLED) && has_lane_limits(cmd)) {
+        struct emq_key *throttled = emq_queue_key(cmd, EMQ_KEY_THROTTLED);
+        cmd->released_count = emq_due_ids(cmd, throttled, emq_now(cmd), EMQ_MAX_RELEASED, groups);
+    }
+    return cmd->released_count;
+}
+
+RedisModuleString *emq_ring_entry(struct emq_cmd *cmd, struct emq_key *ring, long long pos) {
+    long long stored = emq_length(ring);
+    if (pos < stored) return emq_own(cmd, RedisModule_ListGet(ring->handle, (long)pos));
+    return pos - stored < cmd->released_count ? cmd->released[pos - stored] : NULL;
+}
+
+void emq_release_lanes(struct emq_cmd *cmd, struct emq_key *ring) {
+    if (cmd->released_count == 0) return;
+    emq_zrem_all(cmd, emq_queue_key(cmd, EMQ_KEY_THROTTLED), cmd->released, cmd->released_count);
+    emq_rpush_all(cmd, ring, cmd->released, cmd->released_count);
+}

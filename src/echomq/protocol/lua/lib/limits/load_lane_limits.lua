@@ -1,0 +1,70 @@
+-- load_lane_limits returns the limits that can throttle lanes, or false if the queue has none. The result is cached in
+-- `lane_limits`; a caller that knows that the keys are missing sets it to false to save the check.
+--
+--   now          the server time
+--   rate, concurrency   the defaults for lanes
+--   released     the set of lanes that this script moves from `throttled` to the ring (see plan_release)
+--   apply(lane)  sets `default_limit`, `throttle` (see load_throttle) and `throttled`, the lane's score in that key
+--   flush(lane, claimable)   writes the lane's bucket and score, and returns whether it now waits for an earlier time
+--
+-- Keys of the wrong type count as missing. Without a usable `throttled` key, no lane is limited.
+--@use try_read
+--@use parse_counter
+--@use now_ms
+--@use load_throttle
+local lane_limits
+
+local function load_lane_limits(base, now)
+  if lane_limits ~= nil then
+    return lane_limits
+  end
+  local throttled_key = base .. 'throttled'
+  lane_limits = redis.call('EXISTS', base .. 'gdefaults', base .. 'grate', base .. 'gpauses', throttled_key) > 0
+    and try_read('ZCARD', throttled_key) ~= nil
+  if not lane_limits then
+    return false
+  end
+  local defaults = try_read('HMGET', base .. 'gdefaults', 'rate', 'concurrency') or {}
+  local concurrency = defaults[2] and parse_counter(defaults[2])
+  local limits = {
+    now = now or now_ms(),
+    rate = defaults[1],
+    concurrency = concurrency and concurrency >= 1 and concurrency or nil,
+    released = {},
+  }
+
+  local function score_in(key, group)
+    local score = try_read('ZSCORE', key, group)
+    return score and tonumber(score) or nil
+  end
+
+  function limits.apply(lane)
+    local group = lane.group
+    local rate, paused_until = try_read('HGET', base .. 'grate', group) or limits.rate, score_in(base .. 'gpauses', group)
+    paused_until = paused_until and paused_until < 1e15 and math.floor(paused_until) or nil
+    lane.default_limit = limits.concurrency
+    lane.throttle = load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)
+    lane.throttled = not limits.released[group] and score_in(throttled_key, group) or nil
+  end
+
+  function limits.flush(lane, claimable)
+    local score
+    if claimable == 0 and lane.depth > 0 and not lane.paused and not (lane.limit and lane.in_flight >= lane.limit) then
+      local is_at_default = not lane.limit and lane.default_limit and lane.in_flight >= lane.default_limit
+      score = is_at_default and math.huge or lane.throttle.opens_at()
+    end
+    if lane.throttled and score ~= lane.throttled then
+      redis.call('ZREM', throttled_key, lane.group) -- Also before a ZADD, which then works at maxmemory.
+    end
+    if score and score ~= lane.throttled then
+      redis.call('ZADD', throttled_key, score == math.huge and 'inf' or string.format('%.0f', score), lane.group)
+    end
+    if lane.throttle then
+      lane.throttle.save()
+    end
+    return score and score < (lane.throttled or math.huge)
+  end
+
+  lane_limits = limits
+  return limits
+end

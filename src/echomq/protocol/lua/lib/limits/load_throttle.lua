@@ -1,0 +1,55 @@
+-- Load the rate limit and timed pause of a queue or lane as a throttle, or return nil if it has neither.
+--
+--   left, started   jobs that may start at `now`, and jobs that this script started; the caller updates both
+--   rate            the stored rate, or nil if it is missing or invalid
+--   paused_until    the end of the timed pause, or nil if there is none at `now`
+--   refill_at()     when the bucket next has a token, or nil if it has one
+--   opens_at()      when the next job may start, given that `left` is 0
+--   save()          writes the bucket if jobs were started
+--
+-- The bucket is measured in units of 1/period tokens, so that all arithmetic is exact: a job adds `period` to the debt
+-- and each millisecond removes `count`. See docs/protocol/limits.md.
+--@use try_read
+--@use parse_counter
+local function load_throttle(bucket_key, rate, paused_until, now)
+  local count, period, burst = string.match(rate or '', '^([1-9]%d*) ([1-9]%d*) ([1-9]%d*)$')
+  count, period, burst = tonumber(count), tonumber(period), tonumber(burst)
+  local throttle = {
+    left = 0,
+    started = 0,
+    rate = count and count <= 1e12 and burst * period <= 5e14 and rate or nil,
+    paused_until = paused_until and paused_until > now and paused_until or nil,
+  }
+  if not throttle.rate and not throttle.paused_until then
+    return nil
+  end
+
+  local debt = 0
+  if throttle.rate then
+    local stored_rate, rest, full_at = string.match(try_read('GET', bucket_key) or '', '^(.*) (%d+) (%d+)$')
+    if stored_rate == rate and parse_counter(rest) and parse_counter(full_at) then
+      debt = math.max((full_at - now) * count + rest, 0)
+      debt = debt <= 1e15 and debt or 0
+    end
+    throttle.left = throttle.paused_until and 0 or math.max(burst - math.ceil(debt / period), 0)
+  end
+
+  function throttle.refill_at()
+    local excess = throttle.rate and debt + (throttle.started + 1 - burst) * period or 0
+    return excess > 0 and now + math.ceil(excess / count) or nil
+  end
+
+  function throttle.opens_at()
+    return math.max(throttle.refill_at() or now, throttle.paused_until or now)
+  end
+
+  function throttle.save()
+    if throttle.started > 0 then
+      local total = debt + throttle.started * period
+      local full_at = now + math.floor(total / count)
+      local text = string.format('%s %.0f %.0f', rate, total % count, full_at)
+      redis.call('SET', bucket_key, text, 'PXAT', string.format('%.0f', full_at + 1000))
+    end
+  end
+  return throttle
+end

@@ -1,0 +1,16 @@
+-- Return up to 100 throttled lanes whose time has come. Call this before loading any lane.
+--
+-- A claim treats them as the end of the ring, and rotate_ring moves them there.
+--@use load_lanes
+--@use load_lane_limits
+local function plan_release(base, now)
+  local limits = has_lane_settings(base) and load_lane_limits(base, now)
+  if not limits then
+    return {}
+  end
+  local groups = redis.call('ZRANGE', base .. 'throttled', '-inf', limits.now, 'BYSCORE', 'LIMIT', 0, 100)
+  for i = 1, #groups do
+    limits.released[groups[i]] = true
+  end
+  return groups
+end

@@ -1,0 +1,62 @@
+-- pause_for: Pause a lane or the queue for a time, or end such a pause.
+--
+-- Keys:
+--   meta         queue settings (hash)
+--   base         the queue's key prefix
+-- Args:
+--   duration_ms  length of the pause, at most 31536000000, or 0 to end it
+--   [group]      lane name, or empty for the queue
+-- Reply:
+--   `until`: the end of the pause in Unix ms, or 0
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- A pause is never shortened, except by a duration of 0. Pausing a lane also deletes up to 100 ended pauses.
+--@use parse_int
+--@use parse_counter
+--@use format_int
+--@use now_ms
+--@use or_raise
+--@use call_in_chunks
+--@use store_limit
+--@use load_lane
+--@use reload_lane_limits
+--@use flush_lanes
+--@use estimate_claimable
+--@use push_wakeups
+
+local call, base, now = redis.call, base_key, now_ms()
+local duration = parse_int('duration_ms', duration_ms, 0, 31536000000)
+
+local function extend_pause(stored)
+  return duration > 0 and math.max(now + duration, stored and stored < 1e15 and math.floor(stored) or 0) or 0
+end
+
+if not group or group == '' then
+  local settings = call('HMGET', meta_key, 'paused_until', 'paused')
+  local until_ms = extend_pause(settings[1] and parse_counter(settings[1]))
+  local waiting = duration == 0 and settings[1] and not settings[2] and estimate_claimable(base) or 0
+  store_limit(meta_key, 'paused_until', duration > 0 and format_int(until_ms) or '')
+  push_wakeups(base, 0, waiting)
+  return until_ms
+end
+
+local pauses_key = base .. 'gpauses'
+local lane = or_raise(load_lane(base, group))
+local stored = call('ZSCORE', pauses_key, group)
+local until_ms = extend_pause(stored and tonumber(stored))
+local to_remove = call('ZRANGE', pauses_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
+call('ZCARD', base .. 'throttled') -- type check
+
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+to_remove[#to_remove + 1] = group
+call_in_chunks('ZREM', pauses_key, to_remove)
+if duration > 0 then
+  call('ZADD', pauses_key, format_int(until_ms), group)
+end
+local last = call('ZRANGE', pauses_key, -1, -1, 'WITHSCORES')[2]
+if last then
+  call('PEXPIRE', pauses_key, format_int(math.min(math.max(tonumber(last) - now, 0), 31536000000) + 1000))
+end
+reload_lane_limits(base, lane)
+flush_lanes(base)
+return until_ms

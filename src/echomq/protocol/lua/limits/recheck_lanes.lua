@@ -1,0 +1,37 @@
+-- recheck_lanes: Apply changed default limits to one batch of throttled lanes.
+--
+-- Keys:
+--   base   the queue's key prefix
+-- Args:
+--   limit  maximum lanes to examine, 1 to 1000
+-- Reply:
+--   `0`: done
+--   `1`: call again
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- The pass follows the `lanes` registry, whose order does not change. The field `recheck` of `gdefaults` holds the last
+-- name examined. Corrupt lanes are skipped.
+--@use parse_limit
+--@use range_after
+--@use load_lane
+--@use flush_lanes
+
+local call, base, defaults_key = redis.call, base_key, base_key .. 'gdefaults'
+local max_count = parse_limit('limit', limit, 1000)
+local after = call('HGET', defaults_key, 'recheck')
+if not after then
+  return 0
+end
+local groups = call('ZRANGE', base .. 'lanes', range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
+for i, score in ipairs(#groups > 0 and call('ZMSCORE', base .. 'throttled', unpack(groups)) or {}) do
+  if score then
+    load_lane(base, groups[i])
+  end
+end
+
+call('HDEL', defaults_key, 'recheck')
+if #groups == max_count then
+  call('HSET', defaults_key, 'recheck', groups[max_count])
+end
+flush_lanes(base)
+return #groups == max_count and 1 or 0

@@ -1,0 +1,39 @@
+-- set_lane_limits: Set a lane's own rate and concurrency limits.
+--
+-- Keys:
+--   base         the queue's key prefix
+-- Args:
+--   group        lane name
+--   rate         `<count> <period_ms> <burst>`, `unlimited`, empty for the default, or `keep`
+--   concurrency  maximum active jobs, 999999999999999 for no limit, empty for the default, or `keep`
+-- Reply:
+--   `1`: updated
+--   `WRONGTYPE`: a key has the wrong type
+--@use parse_int
+--@use format_int
+--@use parse_rate
+--@use store_limit
+--@use or_raise
+--@use load_lane
+--@use reload_lane_limits
+--@use flush_lanes
+
+local base = base_key
+if rate ~= 'unlimited' then
+  parse_rate('rate', rate)
+end
+if concurrency ~= 'keep' and concurrency ~= '' then
+  concurrency = format_int(parse_int('concurrency', concurrency, 1, 999999999999999))
+end
+local lane = or_raise(load_lane(base, group))
+redis.call('HLEN', base .. 'grate') -- type check
+redis.call('ZCARD', base .. 'throttled') -- type check
+
+store_limit(base .. 'grate', group, rate)
+store_limit(base .. 'glimit', group, concurrency)
+if concurrency ~= 'keep' then
+  lane.limit = tonumber(concurrency)
+end
+reload_lane_limits(base, lane)
+flush_lanes(base)
+return 1

@@ -1,0 +1,46 @@
+-- set_limits: Set the queue's rate limit and the default limits of its lanes.
+--
+-- Keys:
+--   meta              queue settings (hash)
+--   base              the queue's key prefix
+-- Args:
+--   rate              `<count> <period_ms> <burst>` for all jobs together, empty for no limit, or `keep`
+--   lane_rate         the same for each lane that has no rate of its own
+--   lane_concurrency  maximum active jobs of each lane that has no limit of its own, empty for no limit, or `keep`
+-- Reply:
+--   `0`: updated
+--   `1`: updated; call `recheck_lanes`
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- Parked workers are woken if the queue's rate changes.
+--@use parse_int
+--@use format_int
+--@use parse_rate
+--@use store_limit
+--@use estimate_claimable
+--@use push_wakeups
+
+local base, defaults_key = base_key, base_key .. 'gdefaults'
+parse_rate('rate', rate)
+parse_rate('lane_rate', lane_rate)
+if lane_concurrency ~= 'keep' and lane_concurrency ~= '' then
+  lane_concurrency = format_int(parse_int('lane_concurrency', lane_concurrency, 1, 999999999999999))
+end
+local settings = redis.call('HMGET', meta_key, 'rate', 'paused')
+local defaults = redis.call('HMGET', defaults_key, 'rate', 'concurrency', 'recheck')
+local has_throttled = redis.call('ZCARD', base .. 'throttled') > 0
+
+local function differs(value, stored)
+  return value ~= 'keep' and value ~= (stored or '')
+end
+local waiting = differs(rate, settings[1]) and not settings[2] and estimate_claimable(base) or 0
+local restarts = has_throttled and (differs(lane_rate, defaults[1]) or differs(lane_concurrency, defaults[2]))
+
+store_limit(meta_key, 'rate', rate)
+store_limit(defaults_key, 'rate', lane_rate)
+store_limit(defaults_key, 'concurrency', lane_concurrency)
+if restarts then
+  redis.call('HSET', defaults_key, 'recheck', '')
+end
+push_wakeups(base, 0, waiting)
+return (restarts or defaults[3]) and 1 or 0

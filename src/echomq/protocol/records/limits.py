@@ -1,0 +1,124 @@
+"""Records for rate limits, default lane limits and timed pauses."""
+
+from dataclasses import dataclass
+from typing import Final, Literal, TypeAlias
+
+from echomq._utils.validation import check_number
+
+__all__ = [
+    "KEEP",
+    "UNLIMITED",
+    "Keep",
+    "LaneLimits",
+    "LimitsUpdated",
+    "PausedUntil",
+    "QueueLimits",
+    "RateLimit",
+    "Unlimited",
+]
+
+Keep: TypeAlias = Literal["keep"]
+Unlimited: TypeAlias = Literal["unlimited"]
+
+KEEP: Final = "keep"
+"""Leaves a stored limit unchanged."""
+
+UNLIMITED: Final = "unlimited"
+"""Exempts a lane from the queue's default for lanes."""
+
+# These bounds keep the server's arithmetic exact in double precision.
+_MAX_COUNT: Final = 10**12
+_MAX_BUCKET_SIZE: Final = 5 * 10**14
+
+
+@dataclass(frozen=True, slots=True)
+class RateLimit:
+    """A token bucket that holds `burst` tokens and gains `count` tokens per `period_ms`. Each claimed job takes one.
+
+    At most `burst + t * count / period_ms` jobs start in any `t` milliseconds. A full bucket gains nothing, so with a
+    burst of 1 any delay in claiming a job is lost. To reach the rate, the burst must cover that delay.
+
+    Raises:
+        InvalidOptionError: A value is not a positive integer, or is too large.
+    """
+
+    count: int
+    period_ms: int
+    burst: int = 1
+
+    def __post_init__(self) -> None:
+        check_number("count", self.count, minimum=1, maximum=_MAX_COUNT)
+        check_number("period_ms", self.period_ms, minimum=1, maximum=_MAX_BUCKET_SIZE)
+        check_number("burst", self.burst, minimum=1, maximum=_MAX_BUCKET_SIZE // self.period_ms)
+
+    def encode(self) -> bytes:
+        """Return the stored form."""
+        return b"%d %d %d" % (self.count, self.period_ms, self.burst)
+
+
+@dataclass(frozen=True, slots=True)
+class LimitsUpdated:
+    """The limits were stored. While `needs_recheck` is true, call `recheck_lanes`."""
+
+    needs_recheck: bool
+
+
+@dataclass(frozen=True, slots=True)
+class PausedUntil:
+    """The queue or lane is paused until the server time `until_ms`, or has no timed pause if that is None."""
+
+    until_ms: int | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LaneLimits:
+    """A lane's own limits and their state. Times are Unix ms on the server clock.
+
+    Attributes:
+        concurrency: The lane's own concurrency limit. None means the queue's `lane_concurrency`.
+        rate: The lane's own rate limit. None means the queue's `lane_rate`.
+        paused_until_ms: When its timed pause ends, if it has one.
+        limited_until_ms: When its rate limit allows the next job, if it allows none now.
+    """
+
+    lane: str
+    concurrency: int | Unlimited | None = None
+    rate: RateLimit | Unlimited | None = None
+    paused_until_ms: int | None = None
+    limited_until_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueLimits:
+    """The limits of a queue or shard and their state at the server time `now_ms`.
+
+    Attributes:
+        concurrency: The maximum number of active jobs.
+        rate: The rate limit of all jobs together.
+        lane_concurrency: The concurrency limit of each lane that has none of its own.
+        lane_rate: The rate limit of each lane that has none of its own.
+        paused_until_ms: When the queue's timed pause ends, if it has one.
+        limited_until_ms: When `rate` allows the next job, if it allows none now.
+        throttled_lanes: The number of lanes whose jobs wait for a rate limit, a timed pause or `lane_concurrency`.
+        next_lane_ms: The earliest time at which a rate limit or timed pause releases one of them. It may have passed.
+        lanes: The requested lanes, in order.
+    """
+
+    now_ms: int
+    concurrency: int | None = None
+    rate: RateLimit | None = None
+    lane_concurrency: int | None = None
+    lane_rate: RateLimit | None = None
+    paused_until_ms: int | None = None
+    limited_until_ms: int | None = None
+    throttled_lanes: int = 0
+    next_lane_ms: int | None = None
+    lanes: tuple[LaneLimits, ...] = ()
+
+    def concurrency_of(self, lane: LaneLimits) -> int | None:
+        """Return the concurrency limit that applies to a lane, if any."""
+        return None if lane.concurrency == UNLIMITED else lane.concurrency or self.lane_concurrency
+
+    def rate_of(self, lane: LaneLimits) -> RateLimit | None:
+        """Return the rate limit that applies to a lane, if any."""
+        return None if lane.rate == UNLIMITED else lane.rate or self.lane_rate
