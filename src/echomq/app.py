@@ -17,12 +17,14 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
 from echomq.client._async.resharding import AsyncResharder
 from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._async.workflows import AsyncWorkflows
 from echomq.client._sync.history import SyncHistory
 from echomq.client._sync.inspector import SyncInspector
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client._sync.resharding import SyncResharder
 from echomq.client._sync.schedules import SyncSchedules
+from echomq.client._sync.workflows import SyncWorkflows
 from echomq.client.backend import ClientBackend
 from echomq.client.connections import (
     ServerAddress,
@@ -634,6 +636,14 @@ class EchoMQ:
     def lanes_sync(self, queue: str) -> SyncLanes:
         """Synchronous version of `lanes`. The client is thread-safe."""
         return self._backend.lanes_sync(queue)
+
+    def workflows(self, queue: str) -> AsyncWorkflows:
+        """Return the low-level asyncio client for the workflows stored on `queue`. Does not contact the server."""
+        return self._backend.workflows(queue)
+
+    def workflows_sync(self, queue: str) -> SyncWorkflows:
+        """Synchronous version of `workflows`. The client is thread-safe."""
+        return self._backend.workflows_sync(queue)
 
     def inspector(self) -> AsyncInspector:
         """Return the asyncio client for inspecting queues, workers and jobs. Does not contact the server."""

@@ -11,8 +11,10 @@ from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Completion, FlowNode, NewJob, NewSchedule, Retention, Token
 from echomq.protocol.records.limits import RateLimit
+from echomq.protocol.records.workflows import MessageBatch, WorkflowState
 from echomq.protocol.states import CountName, SetName
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
+from echomq.protocol.transitions import workflows
 from echomq.protocol.transitions.ack import bury, complete, complete_many, complete_recorded, delay, release, retry
 from echomq.protocol.transitions.attempt import (
     add_log,
@@ -99,6 +101,7 @@ from tests.support.body import Body
 from tests.support.case import Case
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, NEVER, Seed
+from tests.support.workflows import WORKFLOW, seed_of, stage, step
 
 __all__ = ["ISOLATES_FAILURES", "SAMPLES", "TOLERATES_CORRUPT_ROWS", "UNCHECKED_KEYS", "Sample"]
 
@@ -154,6 +157,8 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "greap_group",
         "fire_schedule",
         "fire_repeats",
+        "pump",
+        "deliver",
     }
 )
 """Transitions that handle a corrupt row instead of replying WRONGTYPE. Each has its own test for this."""
@@ -178,6 +183,8 @@ ISOLATES_FAILURES: Final = frozenset(
         "list_schedules",
         "fire_repeats",
         "watch_many",
+        "pump",
+        "sweep_workflows",
     }
 )
 """Transitions in which a corrupt lane, parent or counter affects only the jobs that depend on it."""
@@ -232,6 +239,29 @@ def _with_subkeys(seed: Seed) -> Seed:
     row = seed.keys.job(J1)
     return seed.list_items(row + b":logs", b"a").fields(row + b":processed", x=b"1")
 
+
+_CHAIN: Final = (step(1, lane=RED), step(2, 0), step(3, 0, delay_ms=HOUR))
+
+
+def _workflow(case: Case, *calls: Call[object]) -> Seed:
+    """A workflow whose first step has been released, after these further calls."""
+    start = [*stage(case.keys, _CHAIN), workflows.commit_workflow(case.keys, WORKFLOW, b"t"), workflows.pump(case.keys)]
+    return seed_of(case.keys, [*start, *calls])
+
+
+def _failed_workflow(case: Case) -> Seed:
+    return _workflow(case, cancel(case.keys, J1), workflows.pump(case.keys))
+
+
+def _reporting_workflow(case: Case) -> Seed:
+    return _workflow(case, gclaim(case.keys, lease_ms=HOUR), complete(case.keys, J1, Token(1), result=b"r"))
+
+
+def _overdue_workflow(case: Case) -> Seed:
+    return _failed_workflow(case).member(case.keys.workflows + b":due", WORKFLOW, -1)
+
+
+_RELEASE: Final = MessageBatch("", 7, (b"release\0%b\0%b\0\0\0000\0000\0x" % (WORKFLOW, J1),))
 
 _THREE = Token(3)
 _ONE = Token(1)
@@ -561,6 +591,20 @@ SAMPLES: Final = (
         "read_series",
         lambda c: (c.seed().fields(c.keys.series(b"h0"), t=b"2 1"), read_series(c.keys, [b"h0"], task=None)),
     ),
+    Sample("stage_workflow", lambda c: (c.seed(), stage(c.keys, _CHAIN)[0])),
+    Sample(
+        "commit_workflow",
+        lambda c: (seed_of(c.keys, stage(c.keys, _CHAIN)), workflows.commit_workflow(c.keys, WORKFLOW, b"t")),
+    ),
+    Sample("cancel_workflow", lambda c: (_workflow(c), workflows.cancel_workflow(c.keys, WORKFLOW, "why"))),
+    Sample("retry_workflow", lambda c: (_failed_workflow(c), workflows.retry_workflow(c.keys, WORKFLOW))),
+    Sample("delete_workflow", lambda c: (_failed_workflow(c), workflows.delete_workflow(c.keys, WORKFLOW))),
+    Sample("sweep_workflows", lambda c: (_overdue_workflow(c), workflows.sweep_workflows(c.keys))),
+    Sample("pump", lambda c: (_reporting_workflow(c), workflows.pump(c.keys))),
+    Sample("deliver", lambda c: (c.seed(), workflows.deliver(c.keys, QueueKeys("other"), _RELEASE))),
+    Sample("get_workflow", lambda c: (_workflow(c), workflows.get_workflow(c.keys, WORKFLOW))),
+    Sample("get_steps", lambda c: (_workflow(c), workflows.get_steps(c.keys, WORKFLOW, [0, 2]))),
+    Sample("list_workflows", lambda c: (_workflow(c), workflows.list_workflows(c.keys, WorkflowState.RUNNING))),
     Sample("lease_node", lambda c: (c.seed(), lease_node(b"me", node=None, mark_ms=5, lease_ms=HOUR))),
     Sample("lease_node again", lambda c: (c.seed(), lease_node(b"me", node=0, mark_ms=5, lease_ms=HOUR))),
     Sample("return_node", lambda c: (c.seed(), return_node(b"me", 3, last_ms=5))),

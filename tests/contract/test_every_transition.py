@@ -146,6 +146,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
     if call.transition.name not in (
         *creates_keys,
         *limits,
+        *("stage_workflow", "deliver"),
         "append_audit",
         "register_queues",
         "report_worker",
@@ -253,6 +254,10 @@ NUMBERS = frozenset(
         "lane_rate",
         "lane_concurrency",
         "concurrency",
+        "first",
+        "jobs",
+        "retention_ms",
+        "sequence",
     ]
 )
 """Names of numeric arguments."""
@@ -337,6 +342,7 @@ NEEDS_MEMORY = frozenset(
         "run_schedule",
         "fire_schedule",
         "fire_repeats",
+        "stage_workflow",
     ]
 )
 """Transitions that add data. All others must work when out of memory, or a full server could not be drained."""

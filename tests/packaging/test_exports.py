@@ -92,5 +92,6 @@ def test_sync_clients_mirror_async_clients() -> None:
         }
 
     assert methods(client.SyncJobs) == methods(client.AsyncJobs)
+    assert methods(client.SyncWorkflows) == methods(client.AsyncWorkflows)
     assert methods(client.SyncLanes) == methods(client.AsyncLanes)
     assert methods(client.SyncSchedules) == methods(client.AsyncSchedules)

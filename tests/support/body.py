@@ -95,6 +95,8 @@ _TIMESTAMP_FIELDS = (
     "paused_until_ms",
     "limited_until_ms",
     "next_lane_ms",
+    "created_at_ms",
+    "finished_at_ms",
 )
 
 

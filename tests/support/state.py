@@ -46,6 +46,8 @@ TIME_FIELDS = frozenset(
         b"declared_at",
         b"tick",
         b"paused_until",
+        b"created_at",
+        b"finished_at",
     }
 )
 """Hash fields that hold a timestamp."""
@@ -69,7 +71,7 @@ State = dict[bytes, Entry]
 def is_time_scored(key: bytes) -> bool:
     """Return whether the scores of this sorted set are timestamps."""
     return key.endswith(
-        (b"}:active", b"}:schedule", b"}:schedules", b"}:repeat", b"}:throttled", b"}:gpauses")
+        (b"}:active", b"}:schedule", b"}:schedules", b"}:repeat", b"}:throttled", b"}:gpauses", b"}:workflows:due")
     ) or key.startswith((b"{emq}:nodes", b"{emq}:queues", b"{emq}:workers"))
 
 

@@ -18,11 +18,6 @@ static struct emq_span queue_name(const struct emq_cmd *cmd) {
     return (struct emq_span){cmd->base.ptr + 5, cmd->base.len - 7};
 }
 
-static bool is_same_queue(const struct emq_cmd *cmd, const RedisModuleString *queue) {
-    struct emq_span own = queue_name(cmd), other = emq_span_of(queue);
-    return own.len == other.len && memcmp(own.ptr, other.ptr, own.len) == 0;
-}
-
 /* Read the number of unfinished children (0 if missing). Returns false if it is malformed. */
 static bool read_dependencies(struct emq_key *key, long long *number) {
     *number = 0;
@@ -51,7 +46,7 @@ static struct emq_error validate_parent(struct emq_cmd *cmd, struct emq_parent *
 struct emq_error emq_load_parent(struct emq_cmd *cmd, RedisModuleString *parent, RedisModuleString *queue,
                                  struct emq_parent *loaded) {
     memset(loaded, 0, sizeof *loaded);
-    if (queue != NULL && !is_same_queue(cmd, queue)) {
+    if (queue != NULL) {
         *loaded = (struct emq_parent){.exists = true, .id = parent, .queue = queue};
         return emq_type_error(emq_queue_key(cmd, EMQ_KEY_OUTBOX));
     }

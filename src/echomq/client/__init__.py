@@ -8,11 +8,13 @@ from echomq.client._async.inspector import AsyncInspector
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
 from echomq.client._async.schedules import AsyncSchedules
+from echomq.client._async.workflows import AsyncWorkflows
 from echomq.client._sync.history import SyncHistory
 from echomq.client._sync.inspector import SyncInspector
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client._sync.schedules import SyncSchedules
+from echomq.client._sync.workflows import SyncWorkflows
 from echomq.client.activity import MinuteStats, RunningJob, TaskStats, Timing, WorkerInfo
 from echomq.client.events import AsyncSubscription, EventGap, SyncSubscription
 from echomq.client.inspection import (
@@ -37,6 +39,7 @@ __all__ = [
     "AsyncLanes",
     "AsyncSchedules",
     "AsyncSubscription",
+    "AsyncWorkflows",
     "Backlog",
     "BulkProgress",
     "DeadGroup",
@@ -58,6 +61,7 @@ __all__ = [
     "SyncLanes",
     "SyncSchedules",
     "SyncSubscription",
+    "SyncWorkflows",
     "TaskStats",
     "Timing",
     "WaitReason",

@@ -15,12 +15,14 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
 from echomq.client._async.producer import AsyncProducer
 from echomq.client._async.status import AsyncStatusReader
+from echomq.client._async.workflows import AsyncWorkflows
 from echomq.client._sync.history import find_completed as find_completed_sync
 from echomq.client._sync.hooks import SyncHookedProducer
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client._sync.producer import SyncProducer
 from echomq.client._sync.status import SyncStatusReader
+from echomq.client._sync.workflows import SyncWorkflows
 from echomq.client.results import diagnostics
 from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState, is_transient
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
@@ -74,6 +76,8 @@ class ClientBackend:
         )
         self.lanes = partial(AsyncLanes, executor=aio, namespace=namespace, directory=shards)
         self.lanes_sync = partial(SyncLanes, executor=sync, namespace=namespace, directory=shards_sync)
+        self.workflows = cache(partial(AsyncWorkflows, executor=aio, namespace=namespace, directory=shards))
+        self.workflows_sync = cache(partial(SyncWorkflows, executor=sync, namespace=namespace, directory=shards_sync))
         # Cached, because building a queue's keys costs more than a call.
         self._jobs = jobs = cache(self.jobs)
         self._jobs_sync = jobs_sync = cache(self.jobs_sync)

@@ -51,6 +51,7 @@ from echomq.protocol.shards import ShardLayout
 from echomq.protocol.transitions.enqueue import ENQUEUE_TRANSITIONS
 from echomq.protocol.transitions.monitoring import LIST_QUEUES, UNREGISTER_QUEUE
 from echomq.protocol.transitions.nodes import LEASE_NODE
+from echomq.protocol.transitions.workflows import WORKFLOW_WRITES
 from echomq.tasks.status import TEST_SERVER
 
 __all__ = ["EnqueuePolicy", "Session", "SessionManager", "keep_sessions_open"]
@@ -503,6 +504,8 @@ class _AsyncSessionExecutor:
             return session.enqueue_executor.run_all(calls)
         if calls and calls[0].transition.name in SETTING_TRANSITIONS:
             return session.enqueue_executor.run_settings(calls)
+        if calls and calls[0].transition.name in WORKFLOW_WRITES:
+            return session.enqueue_executor.run_workflow_writes(calls)
         return session.aio.run_all(calls)
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Coroutine[Any, Any, Reply]:
@@ -544,6 +547,8 @@ class _SyncSessionExecutor:
             return session.enqueue_executor_sync.run_all(calls)
         if calls and calls[0].transition.name in SETTING_TRANSITIONS:
             return session.enqueue_executor_sync.run_settings(calls)
+        if calls and calls[0].transition.name in WORKFLOW_WRITES:
+            return session.enqueue_executor_sync.run_workflow_writes(calls)
         return session.sync.run_all(calls)
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:

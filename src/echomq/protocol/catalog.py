@@ -73,6 +73,19 @@ from echomq.protocol.transitions.schedules import (
     REMOVE_SCHEDULE,
     RESUME_SCHEDULE,
 )
+from echomq.protocol.transitions.workflows import (
+    CANCEL_WORKFLOW,
+    COMMIT_WORKFLOW,
+    DELETE_WORKFLOW,
+    DELIVER,
+    GET_STEPS,
+    GET_WORKFLOW,
+    LIST_WORKFLOWS,
+    PUMP,
+    RETRY_WORKFLOW,
+    STAGE_WORKFLOW,
+    SWEEP_WORKFLOWS,
+)
 
 __all__ = ["TRANSITIONS"]
 
@@ -174,4 +187,15 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     WAITING,
     WAKE,
     WATCH_MANY,
+    CANCEL_WORKFLOW,
+    COMMIT_WORKFLOW,
+    DELETE_WORKFLOW,
+    DELIVER,
+    GET_STEPS,
+    GET_WORKFLOW,
+    LIST_WORKFLOWS,
+    PUMP,
+    RETRY_WORKFLOW,
+    STAGE_WORKFLOW,
+    SWEEP_WORKFLOWS,
 )

@@ -233,6 +233,7 @@ class QueueKeys:
         "wake",
         "watch",
         "wire_name",
+        "workflows",
     )
 
     def __init__(self, queue: str, namespace: str | None = None, shard: int = 0) -> None:
@@ -283,6 +284,7 @@ class QueueKeys:
         self.barrier: bytes = base + b"barrier"
         self.bulk: bytes = base + b"bulk"
         self.bulk_lock: bytes = base + b"bulk:lock"
+        self.workflows: bytes = base + b"workflows"
 
     def __repr__(self) -> str:
         namespace = "" if self.namespace is None else f", {self.namespace!r}"
@@ -339,6 +341,10 @@ class QueueKeys:
     def schedule_record(self, name: str) -> bytes:
         """Return the key of a schedule's record."""
         return b"%b:%b" % (self.schedules, check_schedule(name))
+
+    def workflow(self, workflow_id: JobId) -> bytes:
+        """Return the key that stores a workflow and its steps."""
+        return b"%bworkflow:%b" % (self.base, workflow_id)
 
     def series(self, period: bytes) -> bytes:
         """Return the key of the statistics of one minute or hour."""

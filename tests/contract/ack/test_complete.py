@@ -223,13 +223,12 @@ def test_remote_parent_gets_outbox_entry(case: Case, *, late: bool) -> None:
     case.assert_step(complete(case.keys, J1, Token(1), result=b"a\0b"), Completed(J1), after)
 
 
-def test_parent_queue_with_own_name_is_local(case: Case) -> None:
-    row = case.keys.job(PARENT)
+def test_parent_queue_with_own_name_uses_the_outbox(case: Case) -> None:
     seed = case.seed().awaiting_children(PARENT, 2)
     seed.active(J1, 1, expires=1, parent=PARENT, parent_queue=case.keys.queue.encode())
     case.given(seed)
-    after = seed.copy().delete_job(J1).remaining_children(PARENT, 1).completed(1)
-    after.fields(row + b":processed", **{J1.decode(): bytes(J1)})
+    entry = b"\0".join((case.keys.queue.encode(), PARENT, J1, J1))
+    after = seed.copy().delete_job(J1).list_items(case.keys.flow_outbox, entry).completed(1)
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 
 

@@ -35,6 +35,7 @@ from echomq.protocol.transitions.enqueue import jobs_in, select_jobs, verdict_fo
 from echomq.protocol.transitions.monitoring import register_queues
 from echomq.protocol.transitions.queries import get_job
 from echomq.protocol.transitions.results import get_result
+from echomq.protocol.transitions.workflows import DELIVER
 
 __all__ = ["AsyncEnqueueExecutor"]
 
@@ -151,6 +152,21 @@ class AsyncEnqueueExecutor:
     async def run_setting(self, call: Call[T]) -> T:
         """Like `run_settings`, for one call."""
         return _unwrap(await self.run_settings([call]))
+
+    async def run_workflow_writes(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls that store workflows or their jobs at the durability level, and register their queues.
+
+        A submission is simply sent again after a transient error. A delivery is left to the next pump.
+        """
+        results = await self._send(self._writer, calls)
+        for delay_s in () if calls[0].transition is DELIVER else self._delays(time.monotonic()):
+            if not self._should_retry(error := select_batch_error(results)):
+                break
+            self._log_retry(error)
+            await self._sleep(delay_s)
+            self._registrar.reset()
+            results = await self._send(self._writer, calls)
+        return results
 
     async def lease_node_id(self, call: Call[T]) -> T:
         """Run a request for a node id.

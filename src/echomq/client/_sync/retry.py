@@ -36,6 +36,7 @@ from echomq.protocol.transitions.enqueue import jobs_in, select_jobs, verdict_fo
 from echomq.protocol.transitions.monitoring import register_queues
 from echomq.protocol.transitions.queries import get_job
 from echomq.protocol.transitions.results import get_result
+from echomq.protocol.transitions.workflows import DELIVER
 
 __all__ = ["SyncEnqueueExecutor"]
 
@@ -152,6 +153,21 @@ class SyncEnqueueExecutor:
     def run_setting(self, call: Call[T]) -> T:
         """Like `run_settings`, for one call."""
         return _unwrap(self.run_settings([call]))
+
+    def run_workflow_writes(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls that store workflows or their jobs at the durability level, and register their queues.
+
+        A submission is simply sent again after a transient error. A delivery is left to the next pump.
+        """
+        results = self._send(self._writer, calls)
+        for delay_s in () if calls[0].transition is DELIVER else self._delays(time.monotonic()):
+            if not self._should_retry(error := select_batch_error(results)):
+                break
+            self._log_retry(error)
+            self._sleep(delay_s)
+            self._registrar.reset()
+            results = self._send(self._writer, calls)
+        return results
 
     def lease_node_id(self, call: Call[T]) -> T:
         """Run a request for a node id.

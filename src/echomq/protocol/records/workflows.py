@@ -1,13 +1,25 @@
 """Records for workflows. See docs/protocol/workflows.md."""
 
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 
 from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["NewStep", "StepInfo", "StepJob", "StepState", "Trigger", "WorkflowInfo", "WorkflowState"]
+__all__ = [
+    "MessageBatch",
+    "NewStep",
+    "Pumped",
+    "StepInfo",
+    "StepJob",
+    "StepState",
+    "Submission",
+    "Trigger",
+    "WorkflowInfo",
+    "WorkflowPage",
+    "WorkflowState",
+]
 
 
 class Trigger(StrEnum):
@@ -106,8 +118,10 @@ class WorkflowInfo:
     Attributes:
         size: The number of steps, including joins.
         counts: The number of steps in each state, without joins.
-        failed_step: The index of a step that failed, if any did.
+        failed_step: The index of a step that failed, if any did. For a failed workflow, the one that caused that.
         output: The bytes that were passed to `submit`.
+        shard: The shard of `queue` that stores the workflow.
+        cancel_reason: Set from the moment that the workflow is cancelled.
     """
 
     workflow_id: JobId
@@ -120,3 +134,49 @@ class WorkflowInfo:
     output: bytes
     created_at_ms: int
     finished_at_ms: int | None
+    shard: int = 0
+    cancel_reason: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowPage:
+    """Workflows, newest first. `cursor` continues the listing, and is None on the last page."""
+
+    workflows: tuple[WorkflowInfo, ...]
+    cursor: JobId | None
+
+
+class Submission(Enum):
+    """The verdict of staging or committing a workflow.
+
+    Attributes:
+        ACCEPTED: The call succeeded, now or when it was first sent.
+        DUPLICATE: Another workflow or a job has the id.
+        INTERRUPTED: The staged steps expired or were replaced by another client's. Start again.
+    """
+
+    ACCEPTED = auto()
+    DUPLICATE = auto()
+    INTERRUPTED = auto()
+
+
+class MessageBatch(Struct, frozen=True, gc=False):
+    """Consecutive messages for the shard with the wire name `target`. `sequence` is the number of the first."""
+
+    target: str
+    sequence: int
+    messages: tuple[bytes, ...]
+
+
+class Pumped(Struct, frozen=True, gc=False):
+    """The verdict of `pump`.
+
+    Attributes:
+        count: The number of outbox entries and units of work that were processed.
+        more: Whether the shard has more of those.
+        batches: The messages to deliver to other shards.
+    """
+
+    count: int
+    more: bool
+    batches: tuple[MessageBatch, ...] = ()

@@ -32,6 +32,7 @@ from echomq.testing.model.transitions import (
     queues,
     results,
     schedules,
+    workflows,
 )
 
 __all__ = ["BODIES", "Model"]
@@ -59,6 +60,7 @@ BODIES: Final[Bodies] = {
     **firing.BODIES,
     **monitoring.BODIES,
     **nodes.BODIES,
+    **workflows.BODIES,
 }
 """The implementation of every transition, by name."""
 

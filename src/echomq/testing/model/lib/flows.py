@@ -1,18 +1,19 @@
 """Notifies a flow's parent when a child completes or dies.
 
 A parent in the same queue is updated in the same transition. The outcome is recorded under the child's id in the
-parent's `:processed`, `:failed` or `:unsuccessful` hash, and only a new record counts, so no child counts twice. A
-parent in another queue is notified through the outbox. A deleted parent is never recreated.
+parent's `:processed`, `:failed` or `:unsuccessful` hash, and only a new record counts, so no child counts twice. If
+the child has a `parent_queue`, its parent is notified through the outbox. A deleted parent is never recreated.
 """
 
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from echomq.testing.model.lib.jobs import Job, NoJob, inspect_job, make_ready
+from echomq.testing.model.lib.script import ScriptRun
 from echomq.testing.model.lib.watchers import Watchers
 from echomq.testing.model.store.types import Hash, List, String, ZSet
 
-__all__ = ["LocalParent", "Parent", "RemoteParent", "load_parent"]
+__all__ = ["LocalParent", "Parent", "RemoteParent", "deliver_to_parent", "failure_entry", "load_parent"]
 
 IGNORED: Final = b"id"
 """The "ignore dependency" policy. Under any other policy a dead child fails its parent."""
@@ -22,7 +23,7 @@ AWAITING: Final = b"awaiting_children"
 
 @dataclass(frozen=True, slots=True)
 class RemoteParent:
-    """A parent in another queue, notified through this queue's outbox."""
+    """The parent of a child that has a `parent_queue`, notified through this queue's outbox."""
 
     outbox: List
     queue: bytes
@@ -51,21 +52,29 @@ class LocalParent:
     outbox: List
 
     def completed(self, child: Job, result: bytes) -> None:
-        """Record the child's result, and make the parent ready if this was its last child.
+        """Record the child's result."""
+        self.record_result(child.id, result)
+
+    def died(self, child: Job, error: bytes, *, now_ms: int) -> None:
+        """Record the child's failure."""
+        self.record_failure(child.id, child.row.get(b"parent_policy"), error, now_ms)
+
+    def record_result(self, child: bytes, result: bytes) -> None:
+        """Record a child's result, and make the parent ready if this was its last child.
 
         A child whose failure was ignored has already been counted, so rerunning it does not count again.
         """
-        if self._exists() and self.processed.set_if_absent(child.id, result) and child.id not in self.unsuccessful:
+        if self._exists() and self.processed.set_if_absent(child, result) and child not in self.unsuccessful:
             self._child_finished()
 
-    def died(self, child: Job, error: bytes, *, now_ms: int) -> None:
-        """Record the child's failure. Depending on its policy, count it as finished or fail the parent."""
+    def record_failure(self, child: bytes, policy: bytes | None, error: bytes, now_ms: int) -> None:
+        """Record a child's failure. Depending on its policy, count it as finished or fail the parent."""
         if not self._exists():
             return
-        if child.row.get(b"parent_policy") == IGNORED:
-            if self.unsuccessful.set_if_absent(child.id, error):
+        if policy == IGNORED:
+            if self.unsuccessful.set_if_absent(child, error):
                 self._child_finished()
-        elif self.failed.set_if_absent(child.id, error):
+        elif self.failed.set_if_absent(child, error):
             self._fail(error, now_ms)
 
     def _exists(self) -> bool:
@@ -102,10 +111,20 @@ def load_parent(child: Job) -> Parent | None:
     if not parent:
         return None
     queue = child.row.get(b"parent_queue")
-    if queue is not None and queue != names.queue:
+    if queue is not None:
         return RemoteParent(child.space.list(names.key(b"flow:outbox")), queue, parent)
     found = inspect_job(child.script, parent)
     return None if isinstance(found, NoJob) else _load_local_parent(found)
+
+
+def deliver_to_parent(script: ScriptRun, parent: bytes, child: bytes, value: bytes, policy: bytes | None) -> None:
+    """Apply an outbox entry: a result, or a failure if it has a `policy`. Raises `CorruptDataError` before writing."""
+    if isinstance(found := inspect_job(script, parent), NoJob):
+        return
+    if policy is None:
+        _load_local_parent(found).record_result(child, value)
+    else:
+        _load_local_parent(found).record_failure(child, policy, value, script.space.now_ms)
 
 
 def _load_local_parent(parent: Job) -> LocalParent:
@@ -126,4 +145,9 @@ def _load_local_parent(parent: Job) -> LocalParent:
 
 def _failure_entry(queue: bytes, parent: bytes, child: Job, error: bytes) -> bytes:
     policy = IGNORED if child.row.get(b"parent_policy") == IGNORED else b"fp"
-    return b"\0".join((b"", b"fail", queue, parent, child.id, policy, error))
+    return failure_entry(queue, parent, child.id, policy, error)
+
+
+def failure_entry(queue: bytes, parent: bytes, child: bytes, policy: bytes, error: bytes) -> bytes:
+    """Return the outbox entry that reports a child's failure."""
+    return b"\0".join((b"", b"fail", queue, parent, child, policy, error))

@@ -6,6 +6,7 @@ Loading a job reads only its row. Each transition validates the other keys it ne
 calls that do not use it.
 """
 
+import json
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -51,6 +52,8 @@ __all__ = [
     "make_ready",
     "next_cursor",
     "ready_since",
+    "request_cancellation",
+    "requeue_dead",
     "stored_priority",
 ]
 
@@ -236,6 +239,25 @@ def make_ready(job: Job) -> None:
     """Put a job in its lane or in the flat set, at the priority in its row."""
     job.ready_set.put(job.id, stored_priority(job.row))
     job.row.set(b"state", b"pending")
+
+
+def requeue_dead(dead: ZSet, job: Job, now_ms: int, *, reset_attempts: bool) -> None:
+    """Make a dead job ready, and clear its error and any cancellation request."""
+    dead.remove(job.id)
+    job.row.remove(b"last_error", b"died_at", b"cancel", b"crashes")
+    if reset_attempts:
+        job.row.set(b"unspent", job.token)
+        job.row.remove(b"stalled")
+    job.row.set(b"ready_at", now_ms)
+    make_ready(job)
+
+
+def request_cancellation(job: Job, reason: bytes) -> None:
+    """Ask the worker of an active job to stop it."""
+    job.row.set(b"cancel", reason)
+    event = {"event": "cancel", "job": as_text(job.id), "reason": as_text(reason)}
+    message = json.dumps(event, ensure_ascii=False, separators=(",", ":"))
+    job.space.publish(job.names.key(b"cancels"), message.encode())
 
 
 def ready_since(space: Keyspace, names: KeyNames, ids: Iterable[bytes]) -> int | None:

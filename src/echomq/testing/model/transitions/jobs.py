@@ -1,6 +1,5 @@
 """Administrative transitions on jobs: cancel, remove, reprocess, reschedule and update."""
 
-import json
 from collections.abc import Sequence
 from typing import Final
 
@@ -11,7 +10,6 @@ from echomq.testing.model.lib.jobs import (
     DEFAULT_BATCH_SIZE,
     Job,
     NoJob,
-    as_text,
     check_write_access,
     child_lost,
     delete_job,
@@ -23,6 +21,8 @@ from echomq.testing.model.lib.jobs import (
     load_job,
     make_ready,
     next_cursor,
+    request_cancellation,
+    requeue_dead,
 )
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.lib.watchers import Watchers
@@ -47,7 +47,7 @@ def cancel(space: Keyspace, call: CallArgs) -> Reply:
         return [b"gone"]
     active = space.zset(call.keys["active"])
     if job.id in active:
-        _request_cancellation(job, reason)
+        request_cancellation(job, reason)
         return [b"asked"]
     if job.id in space.zset(call.keys["dead"]):
         return [b"dead"]
@@ -65,13 +65,6 @@ def cancel(space: Keyspace, call: CallArgs) -> Reply:
     watchers.notify_removed()
     script.flush()
     return [b"cancelled"]
-
-
-def _request_cancellation(job: Job, reason: bytes) -> None:
-    job.row.set(b"cancel", reason)
-    event = {"event": "cancel", "job": as_text(job.id), "reason": as_text(reason)}
-    message = json.dumps(event, ensure_ascii=False, separators=(",", ":"))
-    job.space.publish(job.names.key(b"cancels"), message.encode())
 
 
 def _is_locked(script: ScriptRun, job_id: bytes, active: ZSet) -> bool:
@@ -144,19 +137,9 @@ def reprocess(space: Keyspace, call: CallArgs) -> Reply:
         return ErrorReply("EMQSTATE the job is not dead")
     job.validate_requeue()
     job.row.require_int(b"attempts")
-    _requeue_dead(dead, job, space.now_ms, reset_attempts=call.args["fresh"] == b"1")
+    requeue_dead(dead, job, space.now_ms, reset_attempts=call.args["fresh"] == b"1")
     script.flush()
     return 1
-
-
-def _requeue_dead(dead: ZSet, job: Job, now_ms: int, *, reset_attempts: bool) -> None:
-    dead.remove(job.id)
-    job.row.remove(b"last_error", b"died_at", b"cancel", b"crashes")
-    if reset_attempts:
-        job.row.set(b"unspent", job.token)
-        job.row.remove(b"stalled")
-    job.row.set(b"ready_at", now_ms)
-    make_ready(job)
 
 
 def reprocess_many(space: Keyspace, call: CallArgs) -> Reply:
@@ -173,7 +156,7 @@ def reprocess_many(space: Keyspace, call: CallArgs) -> Reply:
     for job_id in ids_with_status(NoJob.GHOST, scanned, found):
         dead.remove(job_id)
     for job in valid:
-        _requeue_dead(dead, job, space.now_ms, reset_attempts=call.args["fresh"] == b"1")
+        requeue_dead(dead, job, space.now_ms, reset_attempts=call.args["fresh"] == b"1")
     script.flush()
     return [b"reprocessed", len(valid), next_cursor(scanned, limit)]
 

@@ -1,13 +1,12 @@
 -- load_parent reads and validates a flow parent before the first write. The result is cached for the script.
 --
--- Returns nil if the parent's row is missing, partial or corrupt; such a row must not be written to. A parent in
--- another queue has only `id` and `queue`. The second return value is an error message if a key to be written is
--- corrupt.
+-- Returns nil if the parent's row is missing, partial or corrupt; such a row must not be written to. If the child
+-- has a `parent_queue`, even this one, the parent is told through the outbox and has only `id` and `queue`. The second
+-- return value is an error message if a key to be written is corrupt.
 --@use is_wrong_type
 --@use parse_counter
 --@use try_read
 --@use load_lane
---@use queue_name
 local parents = {}
 
 local function check_parent_keys(base, parent)
@@ -29,7 +28,7 @@ local function check_parent_keys(base, parent)
 end
 
 local function load_parent(base, parent, queue)
-  if queue and queue ~= queue_name(base) then
+  if queue then
     local _, corruption = try_read('LLEN', base .. 'flow:outbox')
     return { id = parent, queue = queue }, corruption
   end

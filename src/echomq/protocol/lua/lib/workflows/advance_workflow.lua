@@ -1,0 +1,223 @@
+-- record_outcome stores the outcome of a step's job. advance_workflow does the work that follows from it.
+--@use load_workflow
+--@use workflow_states
+--@use close_workflow_row
+--@use split_fields
+--@use try_read
+--@use send_message
+
+-- A step has `left` unfinished dependencies. `cause` is the step that it owes a failure to, or -1.
+local function load_step(workflow, index)
+  workflow.steps = workflow.steps or {}
+  if not workflow.steps[index] then
+    local stored = redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index)
+    local spec = split_fields(stored[1] or '', 5) or { 'success', '0', '', '' }
+    local state, left, cause = string.match(stored[2] or '', '^(%l+) (%d+) (%-?%d+)$')
+    local needs = tonumber(string.match(spec[2], '^%d+$') or 0)
+    workflow.steps[index] = {
+      index = index,
+      trigger = spec[1],
+      needs = needs,
+      job = spec[3] ~= '' and spec[3],
+      target = spec[4],
+      state = state or 'waiting',
+      left = tonumber(left or needs),
+      cause = tonumber(cause or -1),
+    }
+  end
+  return workflow.steps[index]
+end
+
+local function set_step(workflow, step, state)
+  if step.job and state ~= step.state then
+    set_field(workflow, step.state, get_number(workflow, step.state) - 1)
+    set_field(workflow, state, get_number(workflow, state) + 1)
+  end
+  step.state = state
+  set_field(workflow, 's' .. step.index, state .. ' ' .. step.left .. ' ' .. step.cause)
+end
+
+local function send_for_step(workflow, step, kind, rest, now)
+  send_message(workflow.base, step.target, table.concat({ kind, workflow.id, step.job, rest }, '\0'), now)
+end
+
+local function finish_step(workflow, step, state)
+  if state == 'completed' then
+    step.cause = -1
+  elseif state == 'failed' or step.cause < 0 then
+    step.cause = step.index
+  end
+  if state == 'failed' and not get_field(workflow, 'failed_step') then
+    set_field(workflow, 'failed_step', step.index)
+  end
+  set_step(workflow, step, state)
+  if not get_field(workflow, 'reason') then
+    push_work(workflow, 'notify', step.index)
+  end
+end
+
+-- Remove and return what another client's pump has stored for a job under the workflow's row.
+local function take_foreign_outcome(workflow, suffix, id)
+  local key = workflow.base .. 'job:' .. workflow.id .. suffix
+  local value = try_read('HGET', key, id)
+  if value then
+    redis.call('HDEL', key, id)
+  end
+  return value
+end
+
+local function record_outcome(workflow, id, is_success, value)
+  local index = string.match(redis.call('HGET', workflow.key, 'j' .. id) or '', '^%d+$')
+  local step = index and load_step(workflow, tonumber(index))
+  if not step or step.job ~= id then
+    return
+  end
+  local result = not is_success and take_foreign_outcome(workflow, ':processed', id)
+  if result then
+    is_success, value = true, result
+  end
+  if step.state == 'released' then
+    set_field(workflow, 'r' .. index, value)
+    finish_step(workflow, step, is_success and 'completed' or 'failed')
+  elseif is_success and (step.state == 'failed' or step.state == 'cancelled') then
+    -- The dead job was retried, or it ignored the cancellation. Its dependents have already counted a failure.
+    set_field(workflow, 'r' .. index, value)
+    step.cause = -1
+    set_step(workflow, step, 'completed')
+    if get_number(workflow, 'failed_step') == step.index then
+      set_field(workflow, 'failed_step', false)
+    end
+    if workflow.fields.state == 'failed' then
+      open_workflow(workflow)
+    end
+    if workflow.fields.state == 'running' then
+      set_field(workflow, 'stale', '1')
+    end
+  end
+end
+
+-- Release, complete or skip a step whose dependencies have finished. Returns the size of a released job in bytes.
+local function trigger_step(workflow, step, now)
+  if step.trigger ~= 'done' and (step.trigger == 'failure') ~= (step.cause >= 0) then
+    finish_step(workflow, step, 'skipped')
+  elseif not step.job then
+    finish_step(workflow, step, 'completed')
+  else
+    local spec = redis.call('HGET', workflow.key, 'p' .. step.index) or ''
+    set_step(workflow, step, 'released')
+    send_for_step(workflow, step, 'release', spec, now)
+    return #spec
+  end
+  return 0
+end
+
+-- Tell one dependent that the step `index` has finished. The roots are the dependents of -1.
+local function notify_dependent(workflow, index, offset, now)
+  local dependents = get_field(workflow, 'e' .. index) or ''
+  if 6 * (offset + 1) < #dependents then
+    push_work(workflow, 'notify', index, offset + 1)
+  end
+  local dependent = string.match(string.sub(dependents, 6 * offset + 1, 6 * offset + 6), '^%d+$')
+  local step = dependent and load_step(workflow, tonumber(dependent))
+  if not step then
+    return 0
+  end
+  -- After a replay, a step that keeps its outcome is notified again.
+  if step.state ~= 'waiting' then
+    return 0
+  end
+  if index >= 0 and step.cause < 0 then
+    step.cause = load_step(workflow, index).cause
+  end
+  step.left = math.max(step.left - 1, 0)
+  if step.left == 0 then
+    return trigger_step(workflow, step, now)
+  end
+  set_step(workflow, step, 'waiting')
+  return 0
+end
+
+-- A replay goes backwards, so the dependents of a step have been reset by the time that it notifies them.
+local function replay_step(workflow, step, is_retry, now)
+  if step.job and (step.state == 'completed' or (step.state == 'failed' and not is_retry)) then
+    finish_step(workflow, step, step.state)
+    return 0
+  end
+  step.left, step.cause = step.needs, -1
+  set_field(workflow, 'r' .. step.index, false)
+  set_step(workflow, step, 'waiting')
+  return step.needs == 0 and trigger_step(workflow, step, now) or 0
+end
+
+local function check_step(workflow, step, now)
+  local reason = take_foreign_outcome(workflow, ':unsuccessful', step.job)
+  local result = take_foreign_outcome(workflow, ':processed', step.job)
+  if result or reason then
+    record_outcome(workflow, step.job, result and true or false, result or reason)
+  elseif step.state == 'released' then
+    send_for_step(workflow, step, 'check', '', now)
+  end
+end
+
+local function visit_step(workflow, kind, step, now)
+  if kind == 'retry' or kind == 'resume' then
+    return replay_step(workflow, step, kind == 'retry', now)
+  elseif kind == 'check' and (step.state == 'released' or step.state == 'failed') then
+    check_step(workflow, step, now)
+  elseif kind == 'cancel' and (step.state == 'waiting' or step.state == 'released') then
+    if step.state == 'released' then
+      send_for_step(workflow, step, 'cancel', get_field(workflow, 'reason') or '', now)
+    end
+    set_step(workflow, step, 'cancelled')
+  elseif kind == 'free' then
+    local i = step.index
+    redis.call('HDEL', workflow.key, 'd' .. i, 'p' .. i, 'a' .. i, 'e' .. i, 's' .. i, 'r' .. i,
+      'j' .. (step.job or ''))
+    workflow.is_freed = i == 0
+  end
+  return 0
+end
+
+local function finish_workflow(workflow, now)
+  local last = load_step(workflow, get_number(workflow, 'size') - 1)
+  local state = get_field(workflow, 'reason') and 'cancelled' or last.state == 'completed' and 'completed' or 'failed'
+  if last.cause >= 0 and load_step(workflow, last.cause).state == 'failed' then
+    set_field(workflow, 'failed_step', last.cause)
+  end
+  set_workflow_state(workflow, state)
+  set_field(workflow, 'finished_at', now)
+  local base, id = workflow.base, workflow.id
+  redis.call('ZADD', base .. 'workflows:due', now + get_number(workflow, 'retention_ms'), id)
+  close_workflow_row(base, id, state, now)
+  local result_key = base .. 'job:' .. id .. ':result'
+  redis.call('DEL', result_key)
+  redis.call('HSET', result_key, 'result', state, 'attempts', '0', 'completed_at', now)
+end
+
+-- Do up to `budget` units of work, and finish the workflow if nothing is left to wait for. Returns the units used.
+local function advance_workflow(workflow, budget, now)
+  local used = 0
+  while used < budget and has_work(workflow) do
+    local kind, index, offset = pop_work(workflow)
+    local bytes = 0
+    if kind == 'notify' then
+      bytes = notify_dependent(workflow, index, offset, now)
+    elseif kind then
+      if index > 0 then
+        push_work(workflow, kind, index - 1)
+      end
+      bytes = visit_step(workflow, kind, load_step(workflow, index), now)
+    end
+    used = used + 1 + math.floor(bytes / 4096)
+  end
+  if workflow.fields.state == 'running' and not has_work(workflow) and get_number(workflow, 'released') <= 0 then
+    if get_field(workflow, 'stale') and not get_field(workflow, 'reason') then
+      set_field(workflow, 'stale', false)
+      set_field(workflow, 'failed_step', false)
+      start_pass(workflow, 'resume')
+    else
+      finish_workflow(workflow, now)
+    end
+  end
+  return used
+end

@@ -1,0 +1,105 @@
+-- load_workflow reads the header of a workflow and caches it for the script. save_workflows writes the changes.
+--
+-- Returns nil if there is no such workflow, and an error message as well if its key has the wrong type. Other fields
+-- are read on demand through get_field, and written through set_field. See docs/protocol/workflows.md.
+--@use try_read
+--@use parse_counter
+--@use call_in_chunks
+local loaded_workflows, workflows_by_id = {}, {}
+local workflow_header = { 'state', 'token', 'size', 'depth', 'waiting', 'released', 'completed', 'failed', 'cancelled' }
+
+local function load_workflow(base, id)
+  if not workflows_by_id[id] then
+    local key = base .. 'workflow:' .. id
+    local values, corruption = try_read('HMGET', key, unpack(workflow_header))
+    if corruption or not values[1] then
+      return nil, corruption
+    end
+    local workflow = { base = base, id = id, key = key, fields = {}, changed = {}, stack = {} }
+    for i, name in ipairs(workflow_header) do
+      workflow.fields[name] = values[i]
+    end
+    workflows_by_id[id], loaded_workflows[#loaded_workflows + 1] = workflow, workflow
+  end
+  return workflows_by_id[id]
+end
+
+-- Return a field, or false if it is missing.
+local function get_field(workflow, name)
+  if workflow.fields[name] == nil then
+    workflow.fields[name] = redis.call('HGET', workflow.key, name)
+  end
+  return workflow.fields[name]
+end
+
+local function get_number(workflow, name)
+  local value = get_field(workflow, name)
+  return type(value) == 'number' and value or value and parse_counter(value) or 0
+end
+
+-- Set a field, or delete it if `value` is false.
+local function set_field(workflow, name, value)
+  workflow.fields[name], workflow.changed[name] = value, true
+end
+
+-- Work is a stack of (kind, index, offset). The top is in memory, and the rest in the fields w1 to w<depth>.
+local function push_work(workflow, kind, index, offset)
+  workflow.stack[#workflow.stack + 1] = { kind, index, offset or 0 }
+end
+
+local function has_work(workflow)
+  return #workflow.stack > 0 or get_number(workflow, 'depth') > 0
+end
+
+local function pop_work(workflow)
+  if #workflow.stack > 0 then
+    return unpack(table.remove(workflow.stack))
+  end
+  local depth = get_number(workflow, 'depth')
+  local kind, index, offset = string.match(get_field(workflow, 'w' .. depth) or '', '^(%l+) (%-?%d+) (%d+)$')
+  set_field(workflow, 'w' .. depth, false)
+  set_field(workflow, 'depth', depth - 1)
+  return kind, tonumber(index), tonumber(offset)
+end
+
+-- Replace all work by a pass over the steps, from the last to the first.
+local function start_pass(workflow, kind)
+  workflow.stack = {}
+  set_field(workflow, 'depth', 0)
+  push_work(workflow, kind, get_number(workflow, 'size') - 1)
+end
+
+local function save_workflow(workflow)
+  local busy_key, depth = workflow.base .. 'workflows:busy', get_number(workflow, 'depth')
+  if workflow.is_freed then
+    redis.call('ZREM', busy_key, workflow.id)
+    redis.call('DEL', workflow.key)
+    return
+  end
+  for _, item in ipairs(workflow.stack) do
+    depth = depth + 1
+    set_field(workflow, 'w' .. depth, table.concat(item, ' '))
+    set_field(workflow, 'depth', depth)
+  end
+  local written, deleted = {}, {}
+  for name in pairs(workflow.changed) do
+    if workflow.fields[name] then
+      written[#written + 1], written[#written + 2] = name, workflow.fields[name]
+    else
+      deleted[#deleted + 1] = name
+    end
+  end
+  call_in_chunks('HDEL', workflow.key, deleted)
+  call_in_chunks('HSET', workflow.key, written)
+  if depth > 0 then
+    redis.call('ZADD', busy_key, 0, workflow.id)
+  else
+    redis.call('ZREM', busy_key, workflow.id)
+  end
+end
+
+local function save_workflows()
+  for _, workflow in ipairs(loaded_workflows) do
+    save_workflow(workflow)
+  end
+end

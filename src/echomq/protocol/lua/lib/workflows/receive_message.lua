@@ -1,0 +1,136 @@
+-- receive_message applies a message from the shard `source`, which may be this one. See docs/protocol/workflows.md.
+--
+-- Call check_message_keys before the first write and flush_messages at the end. A problem with one job is reported as
+-- the failure of that job, so that it cannot hold up other messages.
+--@use split_fields
+--@use try_read
+--@use or_raise
+--@use parse_counter
+--@use now_ms
+--@use to_utf8
+--@use load_lane
+--@use load_wake_length
+--@use create_job
+--@use make_ready
+--@use revive
+--@use remove_from_ready
+--@use delete_job
+--@use child_died
+--@use notify_watchers
+--@use flush_lanes
+local has_scheduled = false
+
+local function check_message_keys(base)
+  for _, name in ipairs({ 'pending', 'active', 'schedule', 'dead' }) do
+    redis.call('ZCARD', base .. name) -- type check
+  end
+  redis.call('LLEN', base .. 'flow:outbox') -- type check
+  or_raise(load_wake_length(base))
+end
+
+-- Return the row of a step's job, or nil if there is none, and an error message if the id cannot be used.
+local function read_step_row(job_key, workflow_id)
+  local row, corruption = try_read('HMGET', job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'watchers')
+  if corruption or not row[1] then
+    return nil, corruption
+  end
+  if row[4] ~= workflow_id then
+    return nil, 'another job has the id of this step'
+  end
+  return row
+end
+
+local function release_job(base, source, workflow_id, id, spec, now)
+  local job_key = base .. 'job:' .. id
+  local row, problem = read_step_row(job_key, workflow_id)
+  if problem or (row and row[2] ~= 'dead') then
+    return problem
+  end
+  local group, lane = spec[1] ~= '' and spec[1] or nil, nil
+  if row then
+    group = row[3] or nil
+  end
+  if group then
+    lane, problem = load_lane(base, group)
+  end
+  if problem then
+    return problem
+  end
+  if row then
+    redis.call('ZREM', base .. 'dead', id)
+    revive(base, id, job_key, row[1], group, lane, '1')
+    return nil
+  end
+  local priority, delay = parse_counter(spec[3]), parse_counter(spec[4]) or 0
+  create_job(job_key, 1, 'scheduled', spec[5], spec[2] ~= '' and spec[2] or nil, group, priority)
+  redis.call('HSET', job_key, 'parent', workflow_id, 'parent_queue', source, 'parent_policy', 'id')
+  if delay > 0 then
+    redis.call('ZADD', base .. 'schedule', now + delay, id)
+    has_scheduled = true
+  else
+    -- The id was minted at submission, so it does not show since when the job has been ready.
+    redis.call('HSET', job_key, 'ready_at', now)
+    make_ready(base, id, job_key, group, lane)
+  end
+  return nil
+end
+
+-- Like `cancel`, but without a report, which could arrive after a retry of the workflow.
+local function cancel_job(base, workflow_id, id, reason)
+  local job_key = base .. 'job:' .. id
+  local row = read_step_row(job_key, workflow_id)
+  if not row or row[2] == 'dead' then
+    return
+  end
+  if redis.call('ZSCORE', base .. 'active', id) then
+    redis.call('HSET', job_key, 'cancel', reason)
+    local event = cjson.encode({ event = 'cancel', job = to_utf8(id), reason = to_utf8(reason) })
+    redis.pcall('PUBLISH', base .. 'cancels', event)
+    return
+  end
+  redis.call('ZREM', base .. 'schedule', id)
+  redis.call('ZREM', base .. 'pending', id)
+  if row[3] then
+    remove_from_ready(base, id, row[3], (load_lane(base, row[3])))
+  end
+  delete_job(job_key)
+  if row[6] then
+    notify_watchers(base, row[6], 'removed', id)
+  end
+end
+
+-- If the job has reported its outcome, that entry is ahead of this failure, which is then ignored.
+local function check_job(base, workflow_id, id)
+  local row, problem = read_step_row(base .. 'job:' .. id, workflow_id)
+  if not row then
+    return problem or 'the job was removed'
+  end
+  return row[2] == 'dead' and (row[5] or '') or nil
+end
+
+local function receive_message(base, source, message, now)
+  if string.sub(message, 1, 7) == 'report\0' then
+    redis.call('RPUSH', base .. 'flow:outbox', string.sub(message, 8))
+    return
+  end
+  local kind, workflow_id, id, rest = unpack(split_fields(message, 4) or {})
+  local spec, problem = kind == 'release' and split_fields(rest, 5), nil
+  if spec then
+    problem = release_job(base, source, workflow_id, id, spec, now)
+  elseif kind == 'cancel' then
+    cancel_job(base, workflow_id, id, rest)
+  elseif kind == 'check' then
+    problem = check_job(base, workflow_id, id)
+  end
+  if problem then
+    redis.call('RPUSH', base .. 'flow:outbox', failure_entry(source, workflow_id, id, 'id', problem))
+  end
+end
+
+local function flush_messages(base)
+  flush_lanes(base)
+  -- A parked worker may have to shorten its wait.
+  if has_scheduled and redis.call('LLEN', base .. 'wake') == 0 then
+    redis.call('LPUSH', base .. 'wake', '1')
+  end
+end

@@ -1,0 +1,24 @@
+-- cancel_workflow: Stop releasing the steps of a running workflow, and have the pump cancel its jobs.
+--
+-- Keys:
+--   base    the queue's key prefix
+-- Args:
+--   id      workflow id
+--   reason  at most 4096 bytes
+-- Reply:
+--   `1`: the workflow is being cancelled
+--   `0`: the workflow does not exist or is not running
+--@use or_raise
+--@use workflow_states
+
+if #reason > 4096 then
+  return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 4096')
+end
+local workflow = or_raise(load_workflow(base_key, id))
+check_workflow_keys(base_key)
+if not workflow or workflow.fields.state ~= 'running' then
+  return 0
+end
+stop_workflow(workflow, reason)
+save_workflows()
+return 1

@@ -1,0 +1,30 @@
+-- get_steps: Read up to 1000 steps of a workflow.
+--
+-- Keys:
+--   base     the queue's key prefix
+-- Args:
+--   id       workflow id
+--   {index}  index of a step
+-- Reply:
+--   `[[definition, dependencies, status, value], ...]`: the stored fields of each step; missing ones are nil
+--   `[]`: the workflow does not exist
+--
+-- The reply stops after 4 MiB, with at least one entry; request the rest again.
+
+if #ARGV - more_args_at >= 1000 then
+  return redis.error_reply('ERR get_steps takes at most 1000 steps')
+end
+local key, replies, bytes = base_key .. 'workflow:' .. id, {}, 0
+local state = redis.call('HGET', key, 'state')
+if not state or state == 'staged' or state == 'deleted' then
+  return {}
+end
+for pos = more_args_at, #ARGV do
+  local index = ARGV[pos]
+  local values = redis.call('HMGET', key, 'd' .. index, 'a' .. index, 's' .. index, 'r' .. index)
+  replies[#replies + 1], bytes = values, bytes + #(values[2] or '') + #(values[4] or '')
+  if bytes > 4194304 then
+    break
+  end
+end
+return replies

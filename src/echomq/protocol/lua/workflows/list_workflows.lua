@@ -1,0 +1,19 @@
+-- list_workflows: List the ids of the workflows in one state, newest first.
+--
+-- Keys:
+--   workflows  `<state>:<id>` of every workflow (zset)
+-- Args:
+--   state      `running`, `completed`, `failed` or `cancelled`
+--   cursor     only list smaller ids than this one, or empty
+--   limit      maximum number of ids, 1 to 1000
+-- Reply:
+--   `[id, ...]`: the ids
+--@use parse_limit
+
+local upper = cursor == '' and '(' .. state .. ';' or '(' .. state .. ':' .. cursor
+local ids = redis.call('ZRANGE', workflows_key, upper, '(' .. state .. ':', 'BYLEX', 'REV', 'LIMIT', 0,
+  parse_limit('limit', limit, 100))
+for i = 1, #ids do
+  ids[i] = string.sub(ids[i], #state + 2)
+end
+return ids

@@ -1,0 +1,131 @@
+-- pump: Deliver one batch of the outbox, advance workflows, and read the messages for other shards.
+--
+-- Keys:
+--   base        the queue's key prefix
+-- Args:
+--   limit       maximum number of entries and of messages, 1 to 1000; it also scales the work on workflows
+--   {target}    a queue whose messages have been delivered
+--   {sequence}  the sequence number after the last delivered message
+-- Reply:
+--   `[count, more, [[target, sequence, [message, ...]], ...]]`: the work done, 1 if more remains, and what to `deliver`
+--
+-- Any number of clients can pump a queue at once. Entries that cannot be delivered move to `flow:rejected`.
+--@use parse_limit
+
+local base, max_count = base_key, parse_limit('limit', limit, 500)
+local outbox_key, busy_key = base .. 'flow:outbox', base .. 'workflows:busy'
+local targets_key = base .. 'workflows:targets'
+if redis.call('EXISTS', outbox_key, busy_key, targets_key) == 0 then
+  return { 0, 0, {} }
+end
+
+--@use parse_int
+--@use load_parent
+--@use child_completed
+--@use child_died
+--@use advance_workflow
+
+-- Read the head of a list, in chunks because its items can be large.
+local function read_head(key, max_items, max_bytes)
+  local items, bytes = {}, 0
+  while #items < max_items and bytes < max_bytes do
+    local chunk = try_read('LRANGE', key, #items, math.min(#items + 16, max_items) - 1) or {}
+    for _, item in ipairs(chunk) do
+      items[#items + 1], bytes = item, bytes + #item
+    end
+    if #chunk < 16 then
+      break
+    end
+  end
+  return items
+end
+
+local function acknowledge(target, sequence)
+  local list_key, first = base .. 'workflows:dispatch:' .. target, first_sequence(base, target)
+  local count = math.min(sequence - first, try_read('LLEN', list_key) or 0)
+  if count > 0 then
+    redis.call('LTRIM', list_key, count, -1)
+    redis.call('HSET', base .. 'workflows:sent', target, format_int(first + count))
+  end
+end
+
+-- Returns false if the entry is malformed or its parent is corrupt.
+local function deliver_entry(entry, now)
+  local is_success = string.sub(entry, 1, 1) ~= '\0'
+  local fields = split_fields(entry, is_success and 4 or 7)
+  if not fields or (not is_success and fields[2] ~= 'fail') then
+    return false
+  end
+  local queue, parent_id, id = unpack(fields, is_success and 1 or 3)
+  if queue ~= queue_name(base) then
+    send_message(base, queue, 'report\0' .. entry, now)
+    return true
+  end
+  local workflow, corruption = load_workflow(base, parent_id)
+  local state, parent = workflow and workflow.fields.state, nil
+  if state and state ~= 'staged' then
+    if state ~= 'deleted' then
+      record_outcome(workflow, id, is_success, fields[#fields])
+    end
+    return true
+  end
+  if not corruption then
+    parent, corruption = load_parent(base, parent_id)
+  end
+  if corruption then
+    return false
+  elseif parent and is_success then
+    child_completed(base, parent, id, fields[4])
+  elseif parent then
+    child_died(base, parent, id, fields[6] == 'id' and 'id' or 'fp', fields[7], now)
+  end
+  return true
+end
+
+if #ARGV - more_args_at >= 2000 then
+  return redis.error_reply('ERR pump takes at most 1000 targets')
+end
+for pos = more_args_at + 1, #ARGV, 2 do
+  parse_int('sequence', ARGV[pos], 0)
+end
+check_workflow_keys(base)
+check_message_keys(base)
+redis.call('ZCARD', targets_key) -- type check
+redis.call('HLEN', base .. 'workflows:sent') -- type check
+redis.call('LLEN', base .. 'flow:rejected') -- type check
+local now, entries = now_ms(), read_head(outbox_key, max_count, 4194304)
+
+-- LTRIM first: it is allowed at maxmemory, and so is every write after the first.
+redis.call('LTRIM', outbox_key, #entries, -1)
+for pos = more_args_at, #ARGV, 2 do
+  acknowledge(ARGV[pos], tonumber(ARGV[pos + 1]))
+end
+for _, entry in ipairs(entries) do
+  if not deliver_entry(entry, now) then
+    reject_entry(base, entry)
+  end
+end
+for _, id in ipairs(redis.call('ZRANGE', busy_key, 0, math.ceil(max_count / 10) - 1)) do
+  if not load_workflow(base, id) then
+    redis.call('ZREM', busy_key, id)
+  end
+end
+-- Each workflow gets a share, so that a large one does not hold up the others.
+local count, share = #entries, math.max(math.floor(2 * max_count / math.max(#loaded_workflows, 1)), 4)
+for _, workflow in ipairs(loaded_workflows) do
+  count = count + advance_workflow(workflow, share, now)
+end
+save_workflows()
+flush_messages(base)
+
+local batches, targets = {}, redis.call('ZRANGE', targets_key, 0, 999)
+for _, target in ipairs(targets) do
+  local messages = read_head(base .. 'workflows:dispatch:' .. target, math.ceil(max_count / #targets),
+    math.floor(4194304 / #targets))
+  if #messages == 0 then
+    redis.call('ZREM', targets_key, target)
+  else
+    batches[#batches + 1] = { target, format_int(first_sequence(base, target)), messages }
+  end
+end
+return { count, math.min(redis.call('EXISTS', outbox_key, busy_key), 1), batches }

@@ -1,0 +1,25 @@
+-- retry_workflow: Have the pump run the steps of a failed or cancelled workflow that have not completed.
+--
+-- Keys:
+--   base  the queue's key prefix
+-- Args:
+--   id    workflow id
+-- Reply:
+--   `1`: the workflow is running again
+--   `0`: the workflow does not exist, is running or has completed
+--@use or_raise
+--@use workflow_states
+
+local workflow = or_raise(load_workflow(base_key, id))
+check_workflow_keys(base_key)
+local state = workflow and workflow.fields.state
+if (state ~= 'failed' and state ~= 'cancelled') or is_row_taken(workflow) then
+  return 0
+end
+open_workflow(workflow)
+for _, name in ipairs({ 'reason', 'stale', 'failed_step' }) do
+  set_field(workflow, name, false)
+end
+start_pass(workflow, 'retry')
+save_workflows()
+return 1

@@ -1,0 +1,83 @@
+-- stage_workflow: Store up to 1000 steps of a workflow that has not been committed.
+--
+-- Keys:
+--   base            the queue's key prefix
+-- Args:
+--   id              workflow id
+--   token           identifies this submission
+--   first           index of the first step in this call
+--   size            number of steps in the workflow, 1 to 999999
+--   jobs            number of steps that have a job
+--   retention_ms    how long to keep the workflow after it has finished
+--   name            display name
+--   output          opaque bytes
+--   roots           indexes of the steps without dependencies
+--   {definition}    trigger, number of dependencies, job id, target queue and name, joined by NUL
+--   {job}           lane, attempt limit, priority, delay and payload, joined by NUL; empty for a join
+--   {dependencies}  indexes of the steps that this one depends on
+--   {dependents}    indexes of the steps that depend on this one
+-- Reply:
+--   `1`: stored, or already committed with this token
+--   `0`: a workflow with this id has been committed
+--   `-1`: another submission has taken over the id, or the earlier steps are missing; start again
+--   `EMQKIND`: the id does not start with JOB
+--
+-- Indexes have six digits each. The arguments from `jobs` to `roots` are only stored if `first` is 0. The sweep frees a
+-- workflow that is not committed within an hour.
+--@use parse_int
+--@use or_raise
+--@use now_ms
+--@use split_fields
+--@use workflow_states
+
+if string.sub(id, 1, 3) ~= 'JOB' then
+  return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
+end
+local total = parse_int('size', size, 1, 999999)
+local from = parse_int('first', first, 0, total - 1)
+parse_int('jobs', jobs, 0, total)
+parse_int('retention_ms', retention_ms, 0, 999999999999999)
+local count = (#ARGV - more_args_at + 1) / more_args_width
+if count > 1000 or from + count > total then
+  return redis.error_reply('ERR stage_workflow takes at most 1000 steps, and no more than the size')
+end
+local workflow = or_raise(load_workflow(base_key, id))
+check_workflow_keys(base_key)
+local state, is_own = workflow and workflow.fields.state, workflow and workflow.fields.token == token
+if state == 'deleted' then
+  return -1
+elseif state and state ~= 'staged' then
+  return is_own and 1 or 0
+end
+local staged = is_own and get_number(workflow, 'staged') or 0
+if from ~= staged then
+  return from < staged and 1 or -1
+end
+
+local fields = {}
+local function add(name, value)
+  fields[#fields + 1], fields[#fields + 2] = name, value
+end
+for index = from, from + count - 1 do
+  local pos = more_args_at + (index - from) * 4
+  local spec = split_fields(ARGV[pos], 5)
+  if not spec then
+    return redis.error_reply('ERR the definition of step ' .. index .. ' is malformed')
+  end
+  add('d' .. index, ARGV[pos])
+  add('p' .. index, ARGV[pos + 1])
+  add('a' .. index, ARGV[pos + 2])
+  add('e' .. index, ARGV[pos + 3])
+  if spec[3] ~= '' then
+    add('j' .. spec[3], index)
+  end
+end
+add('staged', from + count)
+local key = base_key .. 'workflow:' .. id
+redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
+if from == 0 then
+  redis.call('HSET', key, 'state', 'staged', 'token', token, 'size', total, 'waiting', jobs, 'retention_ms',
+    retention_ms, 'name', name, 'output', output, 'e-1', roots)
+end
+call_in_chunks('HSET', key, fields)
+return 1

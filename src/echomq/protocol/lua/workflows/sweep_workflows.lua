@@ -1,0 +1,53 @@
+-- sweep_workflows: Delete expired workflows, and have the pump check the jobs of running ones.
+--
+-- Keys:
+--   base   the queue's key prefix
+-- Args:
+--   limit  maximum number of workflows, 1 to 1000
+-- Reply:
+--   `count`: the number of workflows that were due
+--
+-- A running workflow is cancelled if its row, or the job that waits for it, has been removed.
+--@use parse_limit
+--@use try_read
+--@use now_ms
+--@use workflow_states
+--@use close_workflow_row
+
+local max_count, now, due_key = parse_limit('limit', limit, 100), now_ms(), base_key .. 'workflows:due'
+local ids = redis.call('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
+if #ids == 0 then
+  return 0
+end
+check_workflow_keys(base_key)
+redis.call('LLEN', base_key .. 'flow:outbox') -- type check
+
+local function read_row(id)
+  return try_read('HMGET', base_key .. 'job:' .. id, 'attempts', 'parent') or {}
+end
+
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+call_in_chunks('ZREM', due_key, ids)
+for _, id in ipairs(ids) do
+  local workflow = load_workflow(base_key, id)
+  if not workflow then
+    -- The key was evicted or overwritten.
+    redis.call('ZREM', base_key .. 'workflows', 'completed:' .. id, 'failed:' .. id, 'cancelled:' .. id)
+    redis.call('DEL', base_key .. 'job:' .. id .. ':result')
+    if redis.call('ZREM', base_key .. 'workflows', 'running:' .. id) == 1 then
+      close_workflow_row(base_key, id, 'failed', now)
+    end
+  elseif workflow.fields.state ~= 'running' then
+    discard_workflow(workflow)
+  else
+    local row = read_row(id)
+    schedule_check(workflow)
+    if not row[1] or (row[2] and not read_row(row[2])[1]) then
+      stop_workflow(workflow, row[1] and 'the parent job was removed' or 'the workflow was removed')
+    elseif not has_work(workflow) then
+      start_pass(workflow, 'check')
+    end
+  end
+end
+save_workflows()
+return #ids

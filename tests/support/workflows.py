@@ -1,0 +1,59 @@
+"""Builders for workflows at the protocol level."""
+
+from collections.abc import Sequence
+from typing import Any, Final, cast
+
+from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records.workflows import NewStep, StepJob, Submission, Trigger
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.transitions.workflows import stage_workflow
+from tests.support.model_body import ModelBody
+from tests.support.state import HOUR, Seed, make_job_id
+
+__all__ = ["HOME", "WORKFLOW", "join", "seed_of", "stage", "step"]
+
+WORKFLOW: Final = make_job_id(9_000_000)
+HOME: Final = "home"
+"""Stands for the queue of the workflow, whatever its name is."""
+
+
+def step(number: int, *after: int, trigger: Trigger = Trigger.SUCCESS, queue: str = HOME, **options: Any) -> NewStep:
+    """Return a step whose job has the id `make_job_id(number)`."""
+    return NewStep(f"task{number}", StepJob(make_job_id(number), queue, b"p%d" % number, **options), after, trigger)
+
+
+def join(*after: int, trigger: Trigger = Trigger.SUCCESS) -> NewStep:
+    return NewStep("", None, after, trigger)
+
+
+def stage(
+    keys: QueueKeys, steps: Sequence[NewStep], workflow_id: JobId = WORKFLOW, *, token: bytes = b"t"
+) -> list[Call[Submission]]:
+    """Return the calls that stage a workflow with a retention of two hours."""
+    queues = {step.job.queue for step in steps if step.job is not None}
+    layouts = {queue: ShardLayout([keys if queue == HOME else QueueKeys(queue)]) for queue in queues}
+    return stage_workflow(
+        keys, workflow_id, steps, token=token, layouts=layouts, name="flow", retention_ms=2 * HOUR, output=b"out"
+    )
+
+
+def seed_of(keys: QueueKeys, calls: Sequence[Call[object]]) -> Seed:
+    """Return the state that these calls produce in the model."""
+    body, seed = ModelBody(audit=False), Seed(keys)
+    for call in calls:
+        body.run(call)
+    seed.explicit_keys = {keys.ring, keys.lanes}
+    for key, entry in body.dump().items():
+        value = cast("Any", entry.value)
+        match entry.kind:
+            case "zset":
+                seed.zsets[key] = dict(value)
+            case "hash":
+                seed.hashes[key] = dict(value)
+            case "list":
+                seed.lists[key] = list(value)
+            case _:
+                seed.strings[key] = value
+    return seed
