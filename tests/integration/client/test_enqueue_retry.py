@@ -18,6 +18,7 @@ from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
 from tests.integration.client.helpers import define_double, define_no_result, run_ready_jobs
 from tests.support.servers import RealServer, free_port
+from tests.support.workflows import WORKFLOW, step
 
 PATIENT = 120
 Forward = Callable[[], bytes]
@@ -233,3 +234,14 @@ async def test_server_that_was_never_reached_is_not_retried(url: str, is_sync: b
     async with EchoMQ(url.format(free_port()), connection=options, enqueue_retry_timeout=3600) as app:
         with pytest.raises(DisconnectedError):
             await call(define_double(app, "q"), "enqueue", 1, is_sync=is_sync)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_workflow_is_submitted_once(server: RealServer, app: EchoMQ, queue: str, fault: str) -> None:
+    def is_commit(command: list[bytes]) -> bool:
+        return len(command) == 6 and command[4] == WORKFLOW
+
+    with app_behind(proxy(server, FAULTS[fault], is_commit), proxy(server)) as producer:
+        assert producer.workflows_sync(queue).submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=1000)
+    assert stored(app, queue) == 1
+    assert queue in app.inspector_sync().queues()

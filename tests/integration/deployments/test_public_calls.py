@@ -20,7 +20,7 @@ NOT_CALLED = {
     *("add_middleware", "cron", "discover", "every", "lifespan", "register_type", "task_by_name"),
     *("history", "inspector", "jobs", "lanes", "schedules", "open", "close", "aclose"),
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
-    "with_stored_shards",
+    *("with_stored_shards", "workflows"),
 }
 
 
@@ -54,7 +54,7 @@ def test_tour_makes_every_public_call(expected: list[Outcome]) -> None:
         if not name.startswith("_")
     }
     assert EchoMQ in owners
-    assert len(owners) == 8
+    assert len(owners) == 9
     assert {(owner.__name__, name) for owner, name in public - called if name not in NOT_CALLED} == set()
 
 

@@ -10,6 +10,7 @@ import msgspec
 
 from echomq import Context, EchoMQ, Worker
 from echomq.protocol.records import Completion, Counts, FlowJob, NewSchedule, Retention
+from echomq.protocol.records.workflows import NewStep, StepJob
 from echomq.protocol.timing import Every
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 
@@ -76,6 +77,7 @@ class Tour:
         self.jobs, self.lanes, self.schedules = (
             _Recorded(self, getattr(app, name + suffix)(queue)) for name in ("jobs", "lanes", "schedules")
         )
+        self.workflows = _Recorded(self, getattr(app, "workflows" + suffix)(queue))
         self.history, self.inspector = (
             _Recorded(self, getattr(app, name + suffix)()) for name in ("history", "inspector")
         )
@@ -88,6 +90,7 @@ class Tour:
                 await part()
                 await self.jobs.counts()
                 await self._obliterate()
+            await self._workflows()
             await self._shards()
             await self._events()
         return self.outcomes
@@ -259,8 +262,26 @@ class Tour:
         assert {event and event.job_id for event in received} == {verdict.job_id for verdict in verdicts}
         self.outcomes.append((EchoMQ, "events", len(received)))
 
+    async def _workflows(self) -> None:
+        workflows = self.workflows
+        workflow_id, staged_id, *ids = await self.jobs.mint_many(4)
+        steps = [
+            NewStep("a", StepJob(ids[0], self._queue, b"x")),
+            NewStep("b", StepJob(ids[1], self._queue, b"x"), (0,)),
+        ]
+        await workflows.stage(staged_id, steps, name="staged", retention_ms=HOUR_MS)
+        await workflows.submit(workflow_id, steps, name="chain", retention_ms=HOUR_MS)
+        claimed = await self.jobs.claim(lease_ms=LEASE_MS)
+        await self.jobs.complete(claimed.job_id, claimed.token, result=b"r")
+        for call in (workflows.pump, workflows.sweep, workflows.list):
+            await call()
+        await workflows.steps(workflow_id, [0, 1])
+        for call in (workflows.get, workflows.cancel, workflows.retry, workflows.delete):
+            assert await call(workflow_id)
+        await self._obliterate()
+
     async def _shards(self) -> None:
-        for client in (self.jobs, self.lanes, self.schedules):
+        for client in (self.jobs, self.lanes, self.schedules, self.workflows):
             await client.check_shards()
             await client.shards()
         job_id = (await self.jobs.enqueue(b"x")).job_id

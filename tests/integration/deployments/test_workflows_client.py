@@ -1,0 +1,98 @@
+"""The low-level workflow client moves steps between queues and shards on different cluster nodes."""
+
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from echomq import EchoMQ
+from echomq.errors import InvalidOptionError, WrongTypeError
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Claimed, Taken
+from echomq.protocol.records.workflows import NewStep, StepState, WorkflowState
+from tests.support.state import HOUR, make_job_id
+from tests.support.topologies import ClusterDeployment
+from tests.support.workflows import HOME, WORKFLOW, join, step
+
+WIDE = "wide"
+
+
+@pytest.fixture
+def app(cluster: ClusterDeployment) -> Iterator[EchoMQ]:
+    with EchoMQ(cluster.url, namespace="ns", shards={HOME: 3, WIDE: 3}) as opened:
+        yield opened
+
+
+def submit(app: EchoMQ, steps: Sequence[NewStep], workflow_id: JobId = WORKFLOW, shard: int | None = None) -> bool:
+    return app.workflows_sync(HOME).submit(workflow_id, steps, name="flow", retention_ms=HOUR, shard=shard)
+
+
+def run_ready_jobs(app: EchoMQ, queue: str) -> list[Claimed]:
+    """Complete the ready jobs with their payloads as results, and pump their shards."""
+    ran: list[Claimed] = []
+    for index, jobs in enumerate(app.jobs_sync(queue).shards()):
+        while isinstance(taken := jobs.take(lease_ms=HOUR, size=500), Taken) and taken.jobs:
+            for job in taken.jobs:
+                jobs.complete(job.job_id, job.token, result=job.payload or b"")
+            ran += taken.jobs
+        app.workflows_sync(queue).pump(index)
+    return ran
+
+
+def test_chord_across_nodes_runs_each_job_once_with_competing_pumps(app: EchoMQ) -> None:
+    size = 1200
+    members = [step(n, queue=WIDE, lane=f"t{n % 5}" if n % 2 else None) for n in range(size)]
+    assert submit(app, [*members, join(*range(size)), step(size, size, queue="reduce")])
+    assert not submit(app, [step(5000)])
+    with ThreadPoolExecutor(3) as pool:
+        runs = [pool.submit(run_ready_jobs, app, WIDE) for _ in range(3)]
+    assert sorted(job.job_id for run in runs for job in run.result()) == [make_job_id(n) for n in range(size)]
+    assert [job.job_id for job in run_ready_jobs(app, "reduce")] == [make_job_id(size)]
+    workflows = app.workflows_sync(HOME)
+    info = workflows.get(WORKFLOW)
+    assert info is not None
+    assert (info.state, info.counts[StepState.COMPLETED]) == (WorkflowState.COMPLETED, size + 1)
+    steps = workflows.steps(WORKFLOW, [*range(size), size + 9])
+    assert [(found.result, found.queue) for found in steps] == [(b"p%d" % n, WIDE) for n in range(size)]
+
+
+def test_workflows_are_found_and_listed_on_any_shard(app: EchoMQ) -> None:
+    ids = [make_job_id(100 + n) for n in range(5)]
+    for n, workflow_id in enumerate(ids):
+        submit(app, [step(n) if n % 2 else join()], workflow_id, shard=n % 3)
+    workflows = app.workflows_sync(HOME)
+    assert [info and info.shard for info in map(workflows.get, ids)] == [0, 1, 2, 0, 1]
+    first = workflows.list(limit=3)
+    second = workflows.list(cursor=first.cursor, limit=3)
+    assert ([info.workflow_id for info in first.workflows + second.workflows], second.cursor) == (ids[::-1], None)
+    assert workflows.delete(ids[3])
+    assert [info.workflow_id for info in workflows.list(state=WorkflowState.RUNNING).workflows] == [ids[1]]
+    assert [job.job_id for job in run_ready_jobs(app, HOME)] == [make_job_id(1)]
+    assert (workflows.get(ids[3]), workflows.steps(ids[3], [0]), workflows.cancel(ids[3])) == (None, [], False)
+
+
+def test_unavailable_queue_delays_only_its_own_jobs(app: EchoMQ, cluster: ClusterDeployment) -> None:
+    broken = QueueKeys("broken", "ns").pending
+    cluster.owner(broken).call("SET", broken, "x")
+    assert submit(app, [step(1, queue="broken"), step(2, queue="healthy")])
+    with pytest.raises(WrongTypeError):
+        app.workflows_sync(HOME).pump()
+    assert app.jobs_sync("healthy").counts()["pending"] == 1
+    cluster.owner(broken).call("DEL", broken)
+    assert app.workflows_sync(HOME).pump() > 0
+    assert app.jobs_sync("broken").counts()["pending"] == 1
+    assert app.workflows_sync(HOME).pump() == 0
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [[], [step(1, 0)], [step(1, 1), step(2)], [step(1), step(2, 0, 0)], [step(1), step(1)], [step(1, priority=101)]],
+    ids=["empty", "loop", "forward", "repeated", "same id", "option"],
+)
+def test_invalid_graph_is_rejected_before_writing(
+    app: EchoMQ, cluster: ClusterDeployment, steps: list[NewStep]
+) -> None:
+    with pytest.raises(InvalidOptionError):
+        submit(app, steps)
+    assert not any(node.call("KEYS", "*workflow*") for node in cluster.primaries)
