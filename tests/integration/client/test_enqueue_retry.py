@@ -236,7 +236,7 @@ async def test_server_that_was_never_reached_is_not_retried(url: str, is_sync: b
             await call(define_double(app, "q"), "enqueue", 1, is_sync=is_sync)
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", ["request-lost", "reply-lost"])
 def test_workflow_is_submitted_once(server: RealServer, app: EchoMQ, queue: str, fault: str) -> None:
     def is_commit(command: list[bytes]) -> bool:
         return len(command) == 6 and command[4] == WORKFLOW

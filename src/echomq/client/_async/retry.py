@@ -166,6 +166,7 @@ class AsyncEnqueueExecutor:
             await self._sleep(delay_s)
             self._registrar.reset()
             results = await self._send(self._writer, calls)
+        self._address.was_reached |= select_batch_error(results) is None
         return results
 
     async def lease_node_id(self, call: Call[T]) -> T:

@@ -167,6 +167,7 @@ class SyncEnqueueExecutor:
             self._sleep(delay_s)
             self._registrar.reset()
             results = self._send(self._writer, calls)
+        self._address.was_reached |= select_batch_error(results) is None
         return results
 
     def lease_node_id(self, call: Call[T]) -> T:
