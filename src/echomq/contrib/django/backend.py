@@ -62,7 +62,7 @@ class EchoMQBackend(BaseTaskBackend):
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
-    supports_priority = False
+    supports_priority = True
 
     def validate_task(self, task: "base.Task[..., Any]") -> None:
         """Validate a task and register it. Django calls this when a task is declared."""
@@ -78,11 +78,13 @@ class EchoMQBackend(BaseTaskBackend):
         """
         self.validate_task(task)
         call = {"args": normalize_json(args), "kwargs": normalize_json(kwargs), "backend": self.alias}
+        priority = call["priority"] = int(task.priority)
         at = None
         if task.run_after is not None:
             call["run_after"] = task.run_after.isoformat()
             at = task.run_after if timezone.is_aware(task.run_after) else timezone.make_aware(task.run_after)
-        handle = _REGISTRATIONS[task.module_path].task.options(queue=task.queue_name, at=at).enqueue_sync(**call)
+        configured = _REGISTRATIONS[task.module_path].task.options(queue=task.queue_name, priority=priority, at=at)
+        handle = configured.enqueue_sync(**call)
         enqueued_at = datetime.fromtimestamp(handle.job_id.minted_at_ms / 1000, UTC)
         result = _build_result(task, call, str(handle.job_id), _Status.READY, enqueued_at=enqueued_at)
         notify = partial(signals.task_enqueued.send, EchoMQBackend, task_result=result)
@@ -146,17 +148,29 @@ def _register(declared: "base.Task[..., Any]", options: Mapping[str, Any]) -> No
 def _wrap(declared: "base.Task[..., Any]") -> Callable[..., Any]:
     """Return an echomq task function that calls a Django task and sends its signals."""
 
-    def run(ctx: Context, args: list[Any], kwargs: dict[str, Any], backend: str, run_after: str | None = None) -> Any:
-        result = _result_from_context(declared, ctx, args, kwargs, backend, run_after)
+    def run(
+        ctx: Context,
+        args: list[Any],
+        kwargs: dict[str, Any],
+        backend: str,
+        run_after: str | None = None,
+        priority: int | None = None,
+    ) -> Any:
+        result = _result_from_context(declared, ctx, args, kwargs, backend, run_after, priority)
         signals.task_started.send(EchoMQBackend, task_result=result)
         value = _mark_successful(result, _call(result))
         signals.task_finished.send_robust(EchoMQBackend, task_result=result)  # A receiver must not cause a rerun.
         return value
 
     async def run_async(
-        ctx: Context, args: list[Any], kwargs: dict[str, Any], backend: str, run_after: str | None = None
+        ctx: Context,
+        args: list[Any],
+        kwargs: dict[str, Any],
+        backend: str,
+        run_after: str | None = None,
+        priority: int | None = None,
     ) -> Any:
-        result = _result_from_context(declared, ctx, args, kwargs, backend, run_after)
+        result = _result_from_context(declared, ctx, args, kwargs, backend, run_after, priority)
         await signals.task_started.asend(EchoMQBackend, task_result=result)
         value = _mark_successful(result, await _call(result))
         await signals.task_finished.asend_robust(EchoMQBackend, task_result=result)
@@ -210,8 +224,9 @@ def _result_from_context(
     kwargs: Mapping[str, Any],
     backend: str,
     run_after: str | None = None,
+    priority: int | None = None,
 ) -> "base.TaskResult[Any]":
-    call = {"args": args, "kwargs": kwargs, "backend": backend, "run_after": run_after}
+    call = {"args": args, "kwargs": kwargs, "backend": backend, "run_after": run_after, "priority": priority}
     now = timezone.now()
     return _build_result(
         _as_enqueued(declared, ctx.queue, call),
@@ -250,7 +265,7 @@ def _result_from_record(registration: _Registration, record: JobRecord, alias: s
 
 def _as_enqueued(declared: "base.Task[..., Any]", queue: str, call: Mapping[str, Any]) -> "base.Task[..., Any]":
     run_after = datetime.fromisoformat(call["run_after"]) if call.get("run_after") else None
-    return declared.using(queue_name=queue, backend=call["backend"], run_after=run_after)
+    return declared.using(queue_name=queue, backend=call["backend"], run_after=run_after, priority=call.get("priority"))
 
 
 def _build_result(

@@ -122,8 +122,24 @@ class BackendTests(TestCase):
         with self.assertRaises(exceptions.TaskResultDoesNotExist):
             large.refresh()
 
-    def test_priorities_and_unlisted_queues_are_rejected(self):
-        for options in ({"priority": 1}, {"queue_name": "other"}):
+    def test_higher_priorities_run_first(self):
+        tasks = [
+            add.using(priority=-100),
+            add,
+            standard.urgent,
+            add.using(priority=100),
+            standard.urgent.using(priority=0),
+        ]
+        results = [task.enqueue(1) for task in tasks]
+        self.jobs.drain_sync()
+        notes = Note.objects.using("other").filter(text__contains="RUNNING").order_by("pk")
+        assert [note.text.split()[0] for note in notes] == [results[index].id for index in (3, 2, 1, 4, 0)]
+        stored = [default_task_backend.get_result(result.id) for result in results]
+        assert [result.task.priority for result in stored] == [-100, 0, 10, 100, 0]
+        assert [stored[2].return_value, stored[4].return_value] == [10, 0]
+
+    def test_invalid_priorities_and_unlisted_queues_are_rejected(self):
+        for options in ({"priority": 101}, {"queue_name": "other"}):
             with self.assertRaises(exceptions.TaskException):
                 add.using(**options)
 

@@ -33,6 +33,11 @@ def flaky(context):
     return [context.attempt, context.task_result.id]
 
 
+@task(priority=10, takes_context=True)
+def urgent(context, number):
+    return context.task_result.task.priority
+
+
 @task
 def divide(a, b):
     return a / b
