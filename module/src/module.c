@@ -35,16 +35,16 @@
       "job lane ring paused glimit gactive wake [lanes]", "id payload group [max_attempts] [priority]",                \
       "Enqueues a job in a lane.")                                                                                     \
     X("EMQ.CLAIM", claim, "write fast", 1, 1, 0, KEYS({"pending", RW}, {"active", RW}, {"base", NOT_KEY}),             \
-      "pending active base", "lease_ms", "Leases the oldest ready job of the flat set.")                               \
+      "pending active base", "lease_ms", "Leases the first ready job of the flat set.")                                \
     X("EMQ.GCLAIM", gclaim, "write fast", 2, 2, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                   \
-      "ring active [meta]", "base lease_ms", "Leases the oldest job of the next lane.")                                \
+      "ring active [meta]", "base lease_ms", "Leases the first job of the next lane.")                                 \
     X("EMQ.GWCLAIM", gwclaim, "write", 2, 2, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                      \
       "ring active [meta]", "base lease_ms", "Leases jobs from the next lane, up to its weight.")                      \
     X("EMQ.GBCLAIM", gbclaim, "write", 2, 3, 0, KEYS({"ring", RW}, {"active", RW}, {"meta", RO}),                      \
       "ring active [meta]", "base lease_ms [cap]", "Leases a batch of jobs from the next lane.")                       \
     X("EMQ.CLAIM_MANY", claim_many, "write", 2, 2, 0,                                                                  \
       KEYS({"pending", RW}, {"active", RW}, {"meta", RO}, {"dead", RW}, {"base", NOT_KEY}),                            \
-      "pending active meta dead base", "lease_ms size", "Leases the oldest ready jobs of the flat set.")               \
+      "pending active meta dead base", "lease_ms size", "Leases the first ready jobs of the flat set.")                \
     X("EMQ.TAKE", take, "write blocking", 2, 5, 0,                                                                     \
       KEYS({"ring", RW}, {"pending", RW}, {"active", RW}, {"meta", RO}, {"wake", RW}, {"dead", RW},                    \
            {"base", NOT_KEY}),                                                                                         \
@@ -203,7 +203,7 @@ static bool has_command(RedisModuleCtx *ctx, const char *name) {
 static const char *missing_command(RedisModuleCtx *ctx) {
     static const char *const required[] = {"COMMAND", "ZADD", "ZREM",      "HSET",   "HDEL",   "LPUSH", "RPUSH",
                                            "LPOP",    "LREM", "LTRIM",     "DECR",   "DEL",    "SET",   "PEXPIREAT",
-                                           "SADD",    "SREM", "SISMEMBER", "ZRANGE", "APPEND", "LINDEX"};
+                                           "SADD",    "SREM", "SISMEMBER", "ZRANGE", "APPEND", "LINDEX", "ZCOUNT"};
     for (size_t i = 0; i < sizeof required / sizeof *required; i++) {
         if (!has_command(ctx, required[i])) return required[i];
     }

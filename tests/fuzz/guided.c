@@ -36,7 +36,7 @@ static const char *const FIELDS[] = {
     "attempts",    "state",  "payload",      "group",         "max_attempts", "unspent",
     "lapsed",      "parent", "parent_queue", "parent_policy", "watchers",     "count",
     "concurrency", "paused", "flat",         "turn",          "left",         "a",
-    "b",           "c"};
+    "b",           "c",      "priority"};
 static const char *const COMMON_VALUES[] = {"1", "", "2", "0", "3", "100", "1000", "ids"};
 static const char *const EDGE_VALUES[] = {"-1",
                                           "01",

@@ -114,7 +114,14 @@ static void remove_job(void *context, int slot, bool is_served) {
     served += is_served;
 }
 
-static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job};
+/* Lanes of odd size have a new priority every seven jobs. */
+static long long priority_end(void *context, int slot) {
+    struct fake_lane *lane = context;
+    long long size = lane->cursor.interleaver.size, end = (lane->slot[slot] / 7 + 1) * 7;
+    return size % 2 == 1 && end < size ? end : size;
+}
+
+static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job, priority_end};
 
 static void init_lane(struct fake_lane *lane, bool is_flat) {
     memset(lane, 0, sizeof *lane);

@@ -115,7 +115,7 @@ def gclaim(keys: QueueKeys, state: State, now: int, lease: int) -> State:
     ring.append(ring.pop(0))
     group = ring[-1]
     lane = edit.zset(keys.lane(group.decode()))
-    job = min(lane, default=None)
+    job = min(lane, key=lambda member: (lane[member], member), default=None)
     row = edit.row(job) if job is not None else None
     if job is not None:
         del lane[job]

@@ -45,6 +45,7 @@ from tests.property import foreign
 from tests.property.backlog_rules import BacklogRules
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, PARENTS, POOL, holders, leases, limits, picks, run_or_reject
+from tests.property.priority_rules import PriorityRules, priorities
 from tests.property.schedule_rules import ScheduleRules
 from tests.support.features import has_feature
 from tests.support.state import HOUR, State
@@ -59,7 +60,7 @@ optional_lanes = st.sampled_from([None, *GROUPS])
 locks = st.sampled_from(["string", *(["field"] if has_feature("field_ttl") else []), "field without a TTL"])
 
 
-class LockStep(BacklogRules, ScheduleRules):
+class LockStep(BacklogRules, PriorityRules, ScheduleRules):
     """A random sequence of operations, applied to several implementations in lockstep."""
 
     @initialize(
@@ -68,21 +69,31 @@ class LockStep(BacklogRules, ScheduleRules):
         nested=st.booleans(),
         settings=st.lists(st.sampled_from([None, 2, 3]), min_size=6, max_size=6),
         allow_corruption=st.sampled_from([False, False, False, True]),
+        ranks=st.just([0]) | st.lists(priorities, min_size=2, max_size=4),
     )
     def populate(
-        self, kind: str, policy: bytes, nested: bool, settings: list[int | None], allow_corruption: bool
+        self,
+        kind: str,
+        policy: bytes,
+        nested: bool,
+        settings: list[int | None],
+        allow_corruption: bool,
+        ranks: list[int],
     ) -> None:
         self.allow_corruption = allow_corruption
         if kind == "flow":
             self.add_flow(POOL[:2], policy, nested)
         elif kind != "flat":
             lanes = GROUPS[:1] if kind == "lane" else GROUPS
-            waiting = [NewJob(job, b"b", lane=lanes[n % len(lanes)]) for n, job in enumerate(POOL[:9])]
+            waiting = [
+                NewJob(job, b"b", None, lanes[n % len(lanes)], ranks[n % len(ranks)]) for n, job in enumerate(POOL[:9])
+            ]
             self.step(enqueue_many(self.keys, waiting))
             for lane, weight, limit in zip(GROUPS, settings[:3], settings[3:], strict=True):
                 self.gweight(lane, weight)
                 self.glimit(lane, limit)
-        self.step(enqueue_many(self.keys, [NewJob(job, b"b") for job in POOL[8:12]]))
+        flat = [NewJob(job, b"b", priority=ranks[n % len(ranks)]) for n, job in enumerate(POOL[8:12])]
+        self.step(enqueue_many(self.keys, flat))
 
     # --- enqueueing ---------------------------------------------------------------------------------------------------
 

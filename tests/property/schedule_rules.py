@@ -75,6 +75,7 @@ class ScheduleRules(LaneRules):
                 trigger=trigger,
                 payload=b"t",
                 lane=lane,
+                priority=period - 1,
                 misfire=misfire,
                 overlaps=overlaps,
                 source=None if phase is None else f"code{phase}",

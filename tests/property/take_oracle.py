@@ -86,12 +86,18 @@ def check_take(before: QueueView, after: QueueView, size: int, taken: Taken) -> 
 
 
 def _check_interleaving(before: QueueView, after: QueueView, lane: bytes, actual: list[bytes]) -> None:
-    """Assert that a fresh job follows each retry, and that otherwise the oldest job is served."""
-    waiting = sorted(before.lanes[lane] if lane else before.members(before.keys.pending))
+    """Assert that a fresh job of the same priority follows each retry, and that otherwise the first job is served."""
+    scores = before.members(before.keys.lane(lane.decode()) if lane else before.keys.pending)
+    waiting = sorted(scores, key=lambda job: (scores[job], job))
     if len(waiting) > LINEAR_SEARCH_WINDOW:
         return
     fresh = [_is_fresh(before, job) for job in waiting]
-    positions, fresh_next = predict_positions(fresh, len(actual), fresh_next=lane in before.fresh_next())
+    positions, fresh_next = list[int](), lane in before.fresh_next()
+    for _, level in itertools.groupby(range(len(waiting)), lambda position: scores[waiting[position]]):
+        members = list(level)
+        count = min(len(members), len(actual) - len(positions))
+        served, fresh_next = predict_positions([fresh[at] for at in members], count, fresh_next=fresh_next)
+        positions += [members[at] for at in served]
     expected = [waiting[position] for position in positions]
     assert actual == expected, f"{actual} of the lane {lane!r} were served, expected {expected}"
     fresh_next = fresh_next and len(actual) < len(waiting)

@@ -170,9 +170,9 @@ class Seed:
     # --- jobs -------------------------------------------------------------------------------------------------------
 
     def pending(self, job: JobId, attempts: bytes | int | None = None, **fields: bytes | int) -> Self:
-        """Put the job in its lane, or in `pending` if it has no group."""
+        """Put the job in its lane, or in `pending` if it has no group, at the priority in its row."""
         self.remove_from_sets(job).row(job, state=b"pending", attempts=attempts, **fields)
-        return self.member(self.ready_key(job), job, 0)
+        return self.member(self.ready_key(job), job, -int(self.hashes[self.keys.job(job)].get(b"priority", b"0")))
 
     def ready(self, job: JobId, attempts: bytes | int | None = None, **fields: bytes | int) -> Self:
         """Like `pending`, for a job that was promoted or reprocessed in hour 0."""

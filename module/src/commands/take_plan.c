@@ -2,6 +2,7 @@
 #include "commands/take_plan.h"
 
 #include <limits.h>
+#include <stdio.h>
 #include <string.h>
 
 #include "core/context.h"
@@ -72,8 +73,7 @@ static RedisModuleString *id_from_page(struct take_cursor *cursor, long long pos
 static enum emq_head classify_job(void *context, long long pos, int slot) {
     struct take_cursor *cursor = context;
     struct take *take = cursor->take;
-    if (cursor->base.interleaver.run_start >= 0 && pos >= cursor->base.interleaver.run_start)
-        cursor->paged_from = cursor->base.interleaver.run_start;
+    if (cursor->paged_from < 0) cursor->paged_from = cursor->base.interleaver.run_start;
     bool paged = cursor->paged_from >= 0 && pos >= cursor->paged_from;
     RedisModuleString *id = paged ? id_from_page(cursor, pos) : next_id(cursor);
     struct emq_ready_job *job = &cursor->slot[slot];
@@ -117,7 +117,22 @@ static void remove_job(void *context, int slot, bool served) {
     cursor->last = take->removal_count++;
 }
 
-static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job};
+static long long priority_end(void *context, int slot) {
+    struct take_cursor *cursor = context;
+    long long end = cursor->base.interleaver.size;
+    double score;
+    char max[32];
+    if (!emq_zscore(cursor->set, cursor->slot[slot].id, &score)) return end;
+    snprintf(max, sizeof max, "%.17g", score);
+    RedisModuleCallReply *reply =
+        RedisModule_Call(cursor->take->cmd->ctx, "ZCOUNT", "!scc", cursor->set->name, "-inf", max);
+    if (reply == NULL) return end;
+    if (RedisModule_CallReplyType(reply) == REDISMODULE_REPLY_INTEGER) end = RedisModule_CallReplyInteger(reply);
+    RedisModule_FreeCallReply(reply);
+    return end;
+}
+
+static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job, priority_end};
 
 /* ---- Opening lanes for policy/rotation.h ------------------------------------------------------------------------- */
 

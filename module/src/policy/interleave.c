@@ -7,7 +7,7 @@ void emq_interleaver_init(struct emq_interleaver *self, const struct emq_lane_re
         .reader = reader, .context = context, .size = size, .waiting = size, .run_start = -1, .fresh_next = fresh_next};
 }
 
-/* Serve in id order, stopping before a second consecutive retry. */
+/* Serve in set order, stopping before a second consecutive retry. */
 static long long serve_in_order(struct emq_interleaver *self, long long max, long long *reads_left) {
     long long served = 0, end = self->run_start < 0 ? self->size : self->run_start;
     while (served < max && *reads_left > 0 && self->oldest < end) {
@@ -32,11 +32,11 @@ static void start_run(struct emq_interleaver *self, long long pos) {
     self->in_run = true;
 }
 
-/* Find the first fresh job after the oldest. Nearby jobs are scanned, because fresh jobs and retries can be mixed.
- * Beyond that, a binary search assumes that all retries come first. */
+/* Find the first fresh job with the priority of the oldest. Nearby jobs are scanned, because fresh jobs and retries can
+ * be mixed. Beyond that, a binary search assumes that all retries come first. */
 static void find_run(struct emq_interleaver *self) {
-    long long low = self->oldest, high = self->size - 1;
-    self->searched = true;
+    self->search_end = self->reader->priority_end(self->context, self->slot);
+    long long low = self->oldest, high = self->search_end - 1;
     for (long long pos = low + 1; pos <= low + EMQ_LINEAR_SEARCH && pos <= high; pos++) {
         if (self->reader->is_fresh(self->context, pos)) {
             start_run(self, pos);
@@ -57,9 +57,9 @@ static void find_run(struct emq_interleaver *self) {
 
 /* Return whether a fresh job was served. If not, and in_run is still set, the read budget is exhausted. */
 static bool serve_from_run(struct emq_interleaver *self, long long *reads_left) {
-    if (!self->searched) find_run(self);
+    if (self->oldest >= self->search_end) find_run(self);
     while (self->in_run && *reads_left > 0) {
-        if (self->run_next >= self->size) {
+        if (self->run_next >= self->search_end) {
             self->in_run = false;
             return false;
         }

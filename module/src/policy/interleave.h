@@ -1,8 +1,8 @@
 /* Retry interleaving: chooses the next job within a lane.
  *
- * Jobs are served in id order, except that a retry is followed by a fresh job (a first attempt), so retries cannot
- * starve new work. The interleaver tracks two positions: the oldest waiting job, and the end of the "run" of fresh
- * jobs served out of order. */
+ * Jobs are served by priority and then by id, except that a retry is followed by a fresh job (a first attempt) of the
+ * same priority, so retries cannot starve new work. The interleaver tracks two positions: the oldest waiting job of the
+ * highest priority, and the end of the "run" of fresh jobs served out of order. */
 #ifndef EMQ_POLICY_INTERLEAVE_H
 #define EMQ_POLICY_INTERLEAVE_H
 
@@ -22,6 +22,8 @@ struct emq_lane_reader {
     enum emq_head (*classify)(void *context, long long pos, int slot);
     bool (*is_fresh)(void *context, long long pos); /* invalid jobs count as fresh */
     void (*remove)(void *context, int slot, bool served);
+    /* Return the position after the last job with the same priority as the one in `slot`. */
+    long long (*priority_end)(void *context, int slot);
 };
 
 struct emq_interleaver {
@@ -30,8 +32,9 @@ struct emq_interleaver {
     long long size, waiting;
     long long oldest;              /* position of the oldest waiting job */
     long long run_start, run_next; /* the run of fresh jobs; run_start is -1 if there is none */
+    long long search_end;          /* the end of the priority that was last searched for a run */
     bool fresh_next;               /* a fresh job must be served next */
-    bool searched, in_run;
+    bool in_run;
     bool oldest_deferred; /* the oldest job was classified as a retry and is still waiting */
     bool run_hit_retry;   /* the same for the job at run_next */
     int slot;             /* slot of the oldest job; the run uses the other one */

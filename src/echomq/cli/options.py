@@ -22,6 +22,7 @@ __all__ = [
     "MaxAttemptsOption",
     "NamespaceOption",
     "OptionalIntArgument",
+    "PriorityOption",
     "QueueArgument",
     "UrlOption",
     "YesOption",
@@ -60,6 +61,7 @@ JobIdOption = Annotated[
     typer.Option("--id", help="Use this job id, so that a rerun does not add a duplicate."),
 ]
 LaneOption = Annotated[str | None, typer.Option(help="Lane to enqueue into.")]
+PriorityOption = Annotated[int, typer.Option(min=-100, max=100, help="Higher runs first within a lane.")]
 MaxAttemptsOption = Annotated[int | None, typer.Option(min=1, help="Override the maximum number of attempts.")]
 
 _MAX_DIGITS: Final = 15

@@ -6,7 +6,7 @@ themselves.
 """
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from echomq.errors import ValidationError
 from echomq.protocol.call import ErrorReply, Reply, Transition, reply_error
@@ -26,6 +26,7 @@ from echomq.protocol.records import (
 )
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger
+from echomq.protocol.validation import MAX_PRIORITY
 
 __all__ = [
     "MalformedReplyError",
@@ -43,6 +44,7 @@ __all__ = [
     "decode_next_run",
     "decode_optional_int",
     "decode_per_job",
+    "decode_priority",
     "decode_result",
     "decode_schedule",
     "decode_state",
@@ -52,6 +54,8 @@ __all__ = [
 
 
 T = TypeVar("T")
+
+_PRIORITIES: Final = {b"%d" % priority: priority for priority in range(-MAX_PRIORITY, MAX_PRIORITY + 1)}
 
 
 class MalformedReplyError(Exception):
@@ -157,6 +161,11 @@ def decode_state(reply: Reply) -> JobState:
     return JobState.UNKNOWN if state is JobState.COMPLETED else state
 
 
+def decode_priority(field: bytes | None) -> int:
+    """Decode a stored priority. Like the server, treat a missing or invalid one as 0."""
+    return 0 if field is None else _PRIORITIES.get(field, 0)
+
+
 def decode_per_job(job_ids: Sequence[JobId], reply: Reply, decode_entry: Callable[[JobId, Reply], T]) -> tuple[T, ...]:
     """Decode one entry per job. The server may truncate a large reply, but returns at least one entry."""
     if not isinstance(reply, list) or not 1 <= len(reply) <= len(job_ids):
@@ -219,6 +228,7 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
         payload=fields.get(b"template"),
         lane=None if group is None else group.decode("utf-8", "replace"),
         max_attempts=_read_int(fields, b"max_attempts"),
+        priority=decode_priority(fields.get(b"priority")),
         misfire=misfire,
         overlaps=fields.get(b"overlap") != b"skip",
         paused=b"paused" in fields,

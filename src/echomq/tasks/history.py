@@ -128,6 +128,7 @@ class JobRecord:
         state: Where the job is in its life cycle.
         task: The task name.
         lane: The job's lane.
+        priority: The job's priority. It is not recorded for completed jobs.
         payload: The encoded payload. See `arguments` and `headers`.
         result: The encoded return value. Decode it with `task.handle(job_id).decode(result)`.
         error: The error of the last failed attempt of a job that has not completed.
@@ -143,6 +144,7 @@ class JobRecord:
     state: JobState
     task: str | None = None
     lane: str | None = None
+    priority: int | None = None
     payload: bytes | None = None
     result: bytes | None = None
     error: str | None = None
@@ -320,6 +322,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         state=row.state,
         task=peek_task_name(row.payload),
         lane=row.lane,
+        priority=row.priority,
         payload=row.payload,
         error=row.last_error,
         enqueued_at=enqueued_at,

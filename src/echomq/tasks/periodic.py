@@ -246,6 +246,7 @@ def build_schedule(
         payload=message.payload(),
         lane=message.options.lane,
         max_attempts=message.options.max_attempts,
+        priority=message.options.priority,
         misfire=misfire,
         overlaps=overlaps,
         source=source,

@@ -59,11 +59,13 @@ class JobStatus:
         task: The task name. Unknown once the job has completed.
         attempts: The number of attempts started.
         lane: The job's lane.
+        priority: The job's priority, or 0 once it has completed.
         due_at_ms: When a scheduled job is due.
         lease_expires_at_ms: When an active job is taken from its worker, unless that renews the lease.
         overdue_ms: How long a scheduled job has been due, or a lease has been expired, without a worker acting on it.
         started_at_ms: When the current attempt started.
         ahead: The number of jobs ahead of a pending job in its lane, or among the jobs without a lane.
+        higher_priority: How many of those have a higher priority.
         queue_paused: Whether the queue of a waiting job is paused.
         lane_paused: Whether the lane of a waiting job is paused.
         queue_limit: The concurrency limit of the queue, or of the job's shard, if it keeps the job from running.
@@ -86,11 +88,13 @@ class JobStatus:
     task: str | None = None
     attempts: int = 0
     lane: str | None = None
+    priority: int = 0
     due_at_ms: int | None = None
     lease_expires_at_ms: int | None = None
     overdue_ms: int | None = None
     started_at_ms: int | None = None
     ahead: int | None = None
+    higher_priority: int = 0
     queue_paused: bool = False
     lane_paused: bool = False
     queue_limit: int | None = None
@@ -228,7 +232,11 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
     if status.state is JobState.PENDING:
         lane = "" if status.lane is None else f" in lane {status.lane}"
         ahead = "" if status.ahead is None else f" with {pluralize(status.ahead, 'job')} ahead"
-        return WaitReason("jobs_ahead" if status.ahead else "ready", f"pending{lane}{ahead}")
+        message = f"pending{lane}{f' at priority {status.priority}' if status.priority else ''}{ahead}"
+        if status.higher_priority:
+            hint = "new jobs with a higher priority also run first; add workers if they keep arriving"
+            return WaitReason("lower_priority", f"{message}, {status.higher_priority} with a higher priority", hint)
+        return WaitReason("jobs_ahead" if status.ahead else "ready", message)
     if status.state is JobState.SCHEDULED:
         message = f"scheduled for {_format_time(status.due_at_ms)}"
         if overdue_s is not None:

@@ -32,6 +32,7 @@ class EnqueuedJob:
         task: The task name, or None if the payload cannot be decoded.
         arguments: The decoded arguments by parameter name. Omitted arguments are absent.
         lane: The job's lane, if any.
+        priority: The job's priority.
         at_ms: When a scheduled job is due, in Unix milliseconds. None for a pending job.
         max_attempts: The job's attempt limit, or None if it uses the worker's.
         attempts: The number of attempts made so far.
@@ -44,6 +45,7 @@ class EnqueuedJob:
     task: str | None
     arguments: Mapping[str, Any]
     lane: str | None
+    priority: int
     at_ms: int | None
     max_attempts: int | None
     attempts: int
@@ -54,6 +56,8 @@ class EnqueuedJob:
         text = f"<{self.decode_error}>" if self.task is None else f"{self.task}({_format_keywords(self.arguments)})"
         if self.lane is not None:
             text += f" in lane {self.lane}"
+        if self.priority:
+            text += f" at priority {self.priority}"
         if self.at_ms is not None:
             text += f", delayed by {(self.at_ms - self.job_id.minted_at_ms) / 1000:g}s"
         return text
@@ -119,7 +123,7 @@ class JobMatcher:
                 return True
             case "headers":
                 return request.headers == self._options.headers
-            case _:  # lane, job_id, max_attempts
+            case _:  # lane, priority, job_id, max_attempts
                 return bool(getattr(job, name) == getattr(self._options, name))
 
     def _matches_due_time(self, job: EnqueuedJob) -> bool:
@@ -182,6 +186,7 @@ def _decode_job(registry: TaskRegistry, queue: str, row: StoredJob, at_ms: int |
         task=None if request is None else request.definition.name,
         arguments={} if request is None else _to_dict(request.arguments),
         lane=row.lane,
+        priority=row.priority,
         at_ms=at_ms,
         max_attempts=row.max_attempts,
         attempts=row.attempts,

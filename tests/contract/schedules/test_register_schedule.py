@@ -277,7 +277,16 @@ def test_rejects_invalid_arguments(case: Case) -> None:
 @pytest.mark.parametrize("body", ["lua", "module"], indirect=True)  # Other clients can send any arguments.
 @pytest.mark.parametrize(
     ("index", "value"),
-    [(1, b""), (3, b"0 * * * *"), (4, b"UTC"), (10, b"often"), (13, b"never"), (12, b"1001"), (2, b"9" * 15)],
+    [
+        (1, b""),
+        (3, b"0 * * * *"),
+        (4, b"UTC"),
+        (10, b"101"),
+        (11, b"often"),
+        (14, b"never"),
+        (13, b"1001"),
+        (2, b"9" * 15),
+    ],
 )
 def test_server_rejects_invalid_definition(case: Case, index: int, value: bytes) -> None:
     call = register_schedule(case.keys, hourly)

@@ -43,6 +43,19 @@ def test_jobs_are_spread_over_the_primaries_and_found_again(cluster: ClusterDepl
         assert [task.handle(job_id).result_sync(30) for job_id in ids] == [2 * number for number in range(12)]
 
 
+def test_lane_of_a_sharded_queue_runs_in_priority_order(cluster: ClusterDeployment) -> None:
+    app, started = EchoMQ(queue="ranked", shards={"ranked": SHARDS}), list[int]()
+
+    @app.task(lane="acme")
+    async def record(priority: int) -> None:
+        started.append(priority)
+
+    with server_app(cluster.url, app) as test:
+        record.enqueue_many_sync([record.options(priority=priority).message(priority) for priority in (0, -1, 9, 3)])
+        test.drain_sync()
+    assert started == [9, 3, 0, -1]
+
+
 async def test_waiters_are_notified_by_every_shard(cluster: ClusterDeployment) -> None:
     async with EchoMQ(cluster.url, queue="waited", shards={"waited": SHARDS}) as app:
         task = app.task(double)

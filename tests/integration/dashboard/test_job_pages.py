@@ -508,3 +508,14 @@ async def test_failed_cluster_node_hides_only_its_own_queues(has_registry: bool)
             assert all(f"Cannot read queue {lost}" in page.text for page in pages[1:])
             assert {"lists queues and workers" in page.text for page in pages} == {has_registry}
             assert ("No workers" in pages[1].text) != has_registry
+
+
+async def test_priorities_are_shown_only_where_a_job_has_one(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    (ordinary,) = await add(app)
+    await app.jobs("other").enqueue(payload())
+    urgent = await app.jobs("mail").enqueue(payload(), priority=42)
+
+    assert "Priority" not in (await visit(client, "/queues/other")).text
+    assert 'data-label="Priority">42<' in (await visit(client, "/queues/mail")).response.text
+    assert "Priority 42" in (await visit(client, f"/jobs/{urgent.job_id}", queue="mail")).text
+    assert "1 with a higher priority" in (await visit(client, f"/jobs/{ordinary}", queue="mail")).text

@@ -37,7 +37,12 @@ static void remove_job(void *context, int slot, bool served) {
     queue->served_jobs[2 * queue->count++ + 1] = lane->slot[slot];
 }
 
-static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job};
+static long long priority_end(void *context, int slot) {
+    (void)slot;
+    return ((struct fake_lane *)context)->cursor.interleaver.size;
+}
+
+static const struct emq_lane_reader READER = {classify_job, is_fresh, remove_job, priority_end};
 
 static struct emq_lane_cursor *open_lane(void *context, long long pos) {
     struct fake_queue *queue = context;

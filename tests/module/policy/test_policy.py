@@ -59,6 +59,7 @@ class FakeLane:
             len(jobs),
             lambda position: ENTRY_KINDS[jobs[position]],
             lambda position: jobs[position] != "r",
+            lambda position: len(jobs),
             fresh_next=self.fresh_next,
         )
 

@@ -31,6 +31,17 @@ def test_oldest_first(jobs: SyncJobs) -> None:
     assert [line[0] for line in cli("job list mail waiting --limit 2 --oldest-first").words] == ["JOB", *ids[:2]]
 
 
+def test_shows_priorities_only_if_a_job_has_one(jobs: SyncJobs) -> None:
+    (ordinary,) = enqueue(jobs, 1)
+    assert "PRIORITY" not in cli("job list mail").stdout
+    urgent, idle = [cli(f"job add mail x --priority {priority} --json").data["job_id"] for priority in (5, -5)]
+
+    assert "PRIORITY" in cli("job list mail").stdout
+    rows = cli("job list mail --oldest-first --json").data["jobs"]
+    assert (column(rows, "job_id"), column(rows, "priority")) == ([urgent, ordinary, idle], [5, 0, -5])
+    assert cli(f"job show mail {idle} --json").data["priority"] == -5
+
+
 @pytest.mark.parametrize(
     ("state", "extra_columns"),
     [
@@ -49,7 +60,7 @@ def test_columns_depend_on_state(jobs: SyncJobs, state: str, extra_columns: list
     rows = cli(f"job list mail {state} --json").data["jobs"]
 
     assert set(column(rows, "lane")) == {"acme", None}
-    assert [list(row) for row in rows] == [["job_id", "task", "lane", "created_at", *extra_columns]] * 2
+    assert [list(row) for row in rows] == [["job_id", "task", "lane", "priority", "created_at", *extra_columns]] * 2
     assert all(timestamp.endswith("Z") for timestamp in column(rows, extra_columns[0]))
 
 

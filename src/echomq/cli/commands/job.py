@@ -21,6 +21,7 @@ from echomq.cli.options import (
     LimitOption,
     MaxAttemptsOption,
     NamespaceOption,
+    PriorityOption,
     QueueArgument,
     UrlOption,
     YesOption,
@@ -112,6 +113,7 @@ def add(
     raw_id: JobIdOption = None,
     delay: Annotated[str | None, typer.Option(help="Delay the job, for example by 30s, 5m or 1h30m.")] = None,
     lane: LaneOption = None,
+    priority: PriorityOption = 0,
     max_attempts: MaxAttemptsOption = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
@@ -128,9 +130,11 @@ def add(
         verdict: Enqueued | Scheduled | Duplicate
         with suggest_idempotent_retry(job_id):
             if delay_ms is None:
-                verdict = jobs.enqueue(data, job_id=job_id, lane=lane, max_attempts=max_attempts)
+                verdict = jobs.enqueue(data, job_id=job_id, lane=lane, max_attempts=max_attempts, priority=priority)
             else:
-                verdict = jobs.enqueue_in(data, job_id=job_id, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts)
+                verdict = jobs.enqueue_in(
+                    data, job_id=job_id, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts, priority=priority
+                )
         status = {Enqueued: "enqueued", Scheduled: "scheduled", Duplicate: "duplicate"}[type(verdict)]
         print_record({"queue": queue, "job_id": str(job_id), "status": status}, json=json)
 
@@ -164,6 +168,7 @@ def show(
                 "max_attempts": job.max_attempts,
                 "uncounted_attempts": job.uncounted or None,
                 "lane": job.lane,
+                "priority": job.priority if json else job.priority or None,
                 "last_error": job.last_error,
                 "died_at": format_timestamp(job.died_at_ms),
                 **bytes_fields("progress", job.progress),
@@ -305,7 +310,8 @@ def list_jobs(
 ) -> None:
     """List the jobs in a given state.
 
-    Pending jobs without a lane come first, followed by those of each lane.
+    Pending jobs without a lane come first, followed by those of each lane. Within each, --oldest-first is the
+    order in which they run, by priority and then by age, and the default is its reverse.
     """
     listed_state = _parse_state(job_state)
     filters = _parse_filters(task, lane, error, group_key, min_age, max_age)
@@ -320,6 +326,8 @@ def list_jobs(
             rows += (_job_row(job, json=json) for job in page.jobs)
             if (cursor := page.cursor) is None:
                 break
+        if not json and not any(row.get("priority") for row in rows):
+            rows = [{name: value for name, value in row.items() if name != "priority"} for row in rows]
         metadata: Record = {"queue": queue, "state": job_state, "lane": lane, "is_complete": cursor is None}
         print_table("jobs", rows, metadata, json=json, fit_last_column=listed_state is JobState.DEAD)
 
@@ -369,6 +377,7 @@ def _job_row(listed: ListedJob, *, json: bool) -> Record:
     if job.state is JobState.COMPLETED:
         row |= {"completed_at": format_datetime(job.finished_at), "seconds": _duration_s(job.attempts[-1])}
         return row | {"attempts": job.attempt_count, "worker": job.attempts[-1].worker}
+    row["priority"] = job.priority
     row["created_at"] = format_created_at(job.job_id)
     if job.state is JobState.SCHEDULED:
         row["due_at"] = format_datetime(listed.due_at)

@@ -18,6 +18,7 @@ from echomq.cli.options import (
     LimitOption,
     MaxAttemptsOption,
     NamespaceOption,
+    PriorityOption,
     QueueArgument,
     UrlOption,
     YesOption,
@@ -106,6 +107,7 @@ def show(
         **_schedule_row(schedule, now_ms, is_orphaned=False, json=json),
         **describe_policies(schedule),
         "max_attempts": schedule.max_attempts,
+        "priority": schedule.priority if json else schedule.priority or None,
         **bytes_fields("payload", schedule.payload),
         "error": schedule.error,
     }
@@ -187,6 +189,7 @@ def add(
     args: Annotated[str | None, typer.Option(help="Task arguments as a JSON object.")] = None,
     payload: Annotated[str | None, typer.Option(help="Raw payload to use instead of --task, or - for stdin.")] = None,
     lane: LaneOption = None,
+    priority: PriorityOption = 0,
     max_attempts: MaxAttemptsOption = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
@@ -209,6 +212,7 @@ def add(
         payload=_build_payload(task, args, payload),
         lane=lane,
         max_attempts=max_attempts,
+        priority=priority,
         misfire=MisfirePolicy(misfire, parse_duration_ms("--misfire-grace", misfire_grace), max_catch_up),
         overlaps=not no_overlap,
     )

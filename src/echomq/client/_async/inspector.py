@@ -141,7 +141,8 @@ class AsyncInspector(AsyncActivityReader):
             cursor: The `cursor` of the previous page.
             limit: The page size.
             newest_first: The sort order. By default, active and scheduled jobs are listed soonest first, and the others
-                newest first. Completed jobs have only that order.
+                newest first. Completed jobs have only that order. For pending jobs, False is the order in which they
+                run, by priority and then by age, and True is its reverse.
             **filters: See `JobFilter`.
 
         Raises:

@@ -103,7 +103,7 @@ class AsyncLanes(AsyncQueueBase):
         return await self._executor.run(greassign(keys, JobId.parse(job_id), lane))
 
     async def drain(self, lane: LaneName, *, limit: int = MAX_BATCH_SIZE) -> Drained:
-        """Delete up to `limit` pending jobs, oldest first. Repeat while the verdict has `more` set."""
+        """Delete up to `limit` pending jobs, in run order. Repeat while the verdict has `more` set."""
         parts = await self._run_for_lane(lane, lambda keys: gdrain(keys, lane, limit=limit))
         return Drained(sum(part.count for part in parts), any(part.more for part in parts))
 
@@ -125,7 +125,7 @@ class AsyncLanes(AsyncQueueBase):
     # Claiming
 
     async def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
-        """Claim the oldest job of the next lane for `lease_ms`. Jobs without a lane are ignored.
+        """Claim the first job of the next lane for `lease_ms`. Jobs without a lane are ignored.
 
         Acknowledge the job through the jobs client. Not idempotent: if the reply is lost, the job becomes available
         again when its lease expires.

@@ -103,6 +103,7 @@ class AsyncResharder:
                     payload=stored.payload,
                     lane=stored.lane,
                     max_attempts=stored.max_attempts,
+                    priority=stored.priority,
                     misfire=stored.misfire,
                     overlaps=stored.overlaps,
                     source=stored.source,

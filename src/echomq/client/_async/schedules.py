@@ -98,6 +98,7 @@ class AsyncSchedules(AsyncQueueBase):
         *,
         lane: LaneName | None = None,
         max_attempts: int | None = None,
+        priority: int = 0,
         misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
     ) -> ScheduleRegistered:
@@ -112,6 +113,7 @@ class AsyncSchedules(AsyncQueueBase):
             payload: The payload of each job.
             lane: The lane of each job.
             max_attempts: The maximum number of attempts for each job.
+            priority: The priority of each job, from -100 to 100.
             misfire: What to do with ticks that were missed.
             overlaps: If False, skip a tick while the previous job is unfinished.
         """
@@ -121,6 +123,7 @@ class AsyncSchedules(AsyncQueueBase):
             payload=payload,
             lane=None if lane is None else lane_name(lane),
             max_attempts=max_attempts,
+            priority=priority,
             misfire=misfire,
             overlaps=overlaps,
         )

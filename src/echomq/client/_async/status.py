@@ -108,8 +108,10 @@ class AsyncStatusReader:
 
 
 def _add_position(status: JobStatus, position: Position, now_ms: int) -> JobStatus:
-    if status.state is JobState.PENDING or position.at_ms is None:
-        return replace(status, ahead=position.ahead) if status.state is JobState.PENDING else status
+    if status.state is JobState.PENDING:
+        return replace(status, ahead=position.ahead, higher_priority=position.higher_priority)
+    if position.at_ms is None:
+        return status
     late_ms = now_ms - position.at_ms
     if status.state is JobState.ACTIVE:
         return replace(status, lease_expires_at_ms=position.at_ms, overdue_ms=late_ms if late_ms >= 0 else None)
@@ -125,6 +127,7 @@ def _status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
         task=peek_task_name(row.payload),
         attempts=row.attempts,
         lane=row.lane,
+        priority=row.priority,
         started_at_ms=int(claimed_at) if state is JobState.ACTIVE and claimed_at.isdigit() else None,
         progress=row.progress,
         error=row.last_error,

@@ -138,7 +138,7 @@ class SyncJobs(SyncFlowEnqueuer):
     # Claiming
 
     def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
-        """Claim the oldest pending job that has no lane.
+        """Claim the first pending job that has no lane.
 
         Not idempotent. If the reply is lost, the job becomes available again when its lease expires.
 

@@ -102,6 +102,7 @@ class SyncResharder:
                     payload=stored.payload,
                     lane=stored.lane,
                     max_attempts=stored.max_attempts,
+                    priority=stored.priority,
                     misfire=stored.misfire,
                     overlaps=stored.overlaps,
                     source=stored.source,

@@ -99,6 +99,7 @@ class SyncSchedules(SyncQueueBase):
         *,
         lane: LaneName | None = None,
         max_attempts: int | None = None,
+        priority: int = 0,
         misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
         overlaps: bool = True,
     ) -> ScheduleRegistered:
@@ -113,6 +114,7 @@ class SyncSchedules(SyncQueueBase):
             payload: The payload of each job.
             lane: The lane of each job.
             max_attempts: The maximum number of attempts for each job.
+            priority: The priority of each job, from -100 to 100.
             misfire: What to do with ticks that were missed.
             overlaps: If False, skip a tick while the previous job is unfinished.
         """
@@ -122,6 +124,7 @@ class SyncSchedules(SyncQueueBase):
             payload=payload,
             lane=None if lane is None else lane_name(lane),
             max_attempts=max_attempts,
+            priority=priority,
             misfire=misfire,
             overlaps=overlaps,
         )

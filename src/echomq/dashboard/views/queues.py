@@ -45,6 +45,7 @@ class _Row(NamedTuple):
     job_id: JobId
     task: str | None
     lane: str | None
+    priority: int | None
     arguments: str
     error: str
     attempts: int
@@ -143,6 +144,7 @@ def _row(listed: ListedJob, redact: Redactor) -> _Row:
         job_id=job.job_id,
         task=job.task,
         lane=job.lane and clip(job.lane, 128),
+        priority=job.priority,
         arguments=summarize_arguments(job, redact),
         error=clip((job.error or "").strip().partition("\n")[0], 160),
         attempts=job.attempt_count,

@@ -141,6 +141,7 @@ class StoredJob:
     Attributes:
         attempts: The number of claims so far, including uncounted ones.
         max_attempts: The job's own attempt limit, if it has one.
+        priority: From -100 to 100. Higher runs first within the job's lane.
         uncounted: Attempts that do not count against the limit.
         died_at_ms: When the job was dead-lettered.
         ready_at_ms: When the job was last promoted or reprocessed.
@@ -159,6 +160,7 @@ class StoredJob:
     last_error: str | None = None
     progress: bytes | None = None
     max_attempts: int | None = None
+    priority: int = 0
     uncounted: int = 0
     died_at_ms: int | None = None
     ready_at_ms: int | None = None
@@ -208,10 +210,17 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Where a job is in a set: behind `ahead` other jobs. `at_ms` is as in `BrowsedJob`."""
+    """Where a job is in a set.
+
+    Attributes:
+        ahead: The number of jobs before it.
+        at_ms: As in `BrowsedJob`.
+        higher_priority: For a pending job, how many of those ahead have a higher priority.
+    """
 
     ahead: int
     at_ms: int | None
+    higher_priority: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -103,7 +103,7 @@ class LaneInfo:
         in_flight: The number of active jobs.
         limit: The maximum number of active jobs, or None for no limit.
         weight: Jobs served per turn.
-        oldest: The waiting job with the lowest id.
+        oldest: The waiting job with the lowest id, among the lane's highest and four lowest priorities.
     """
 
     lane: str

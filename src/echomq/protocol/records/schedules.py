@@ -40,7 +40,7 @@ _OVERDUE_AFTER_MS: Final = 60_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewSchedule:
-    """A schedule to register. `payload`, `lane` and `max_attempts` apply to each occurrence.
+    """A schedule to register. `payload`, `lane`, `max_attempts` and `priority` apply to each occurrence.
 
     Attributes:
         overlaps: If False, ticks are dropped while the previous occurrence is waiting or running.
@@ -53,6 +53,7 @@ class NewSchedule:
     payload: bytes
     lane: str | None = None
     max_attempts: int | None = None
+    priority: int = 0
     misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY
     overlaps: bool = True
     source: str | None = None
@@ -257,6 +258,7 @@ class StoredSchedule:
     payload: bytes | None
     lane: str | None = None
     max_attempts: int | None = None
+    priority: int = 0
     misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY
     overlaps: bool = True
     paused: bool = False

@@ -57,9 +57,9 @@ CLAIM = Transition(
 
 
 def claim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty]:
-    """Lease the oldest job in the flat set.
+    """Lease the first job in the flat set.
 
-    This ignores a queue pause, so call `is_paused` first. If the oldest row is corrupt, the call raises
+    This ignores a queue pause, so call `is_paused` first. If the first row is corrupt, the call raises
     `WrongTypeError` and claims nothing. Not safe to retry.
     """
     return Call(
@@ -90,7 +90,7 @@ CLAIM_MANY = Transition(
 
 
 def claim_many(keys: QueueKeys, *, lease_ms: int, size: int) -> Call[ClaimedMany | Paused]:
-    """Lease up to `size` of the oldest jobs in the flat set. Not safe to retry."""
+    """Lease up to `size` of the first jobs in the flat set. Not safe to retry."""
     return Call(
         CLAIM_MANY,
         (keys.pending, keys.active, keys.meta, keys.dead, keys.base),
@@ -130,7 +130,7 @@ GCLAIM = Transition(
 
 
 def gclaim(keys: QueueKeys, *, lease_ms: int) -> Call[Claimed | Empty | Paused]:
-    """Lease the oldest job of the next lane, ignoring the flat set. Not safe to retry."""
+    """Lease the first job of the next lane, ignoring the flat set. Not safe to retry."""
     return Call(
         GCLAIM,
         (keys.ring, keys.active, keys.meta),

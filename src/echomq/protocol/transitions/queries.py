@@ -16,6 +16,7 @@ from echomq.protocol.decoding import (
     decode_lane,
     decode_optional_int,
     decode_per_job,
+    decode_priority,
     decode_state,
 )
 from echomq.protocol.ids import JobId
@@ -68,7 +69,7 @@ BROWSE = Transition(
     idempotent=True,
 )
 
-_SETS_ORDERED_BY_ID: Final = (SetName.PENDING, SetName.DEAD)
+_UNTIMED_SETS: Final = (SetName.PENDING, SetName.DEAD)
 
 
 def browse(
@@ -90,10 +91,11 @@ def browse(
         lane: List this lane instead of the flat set. Only valid with `pending`.
         limit: Maximum page size.
         newest_first: Use descending order. Defaults to True for `pending` and `dead`, and to False otherwise.
+            Pending jobs ascend in the order in which they run: by descending priority, then by id.
         after: The previous page's `after`. Use the same order for every page.
     """
     key, name = _set_key(keys, name, lane), SetName(name)
-    backwards = name in _SETS_ORDERED_BY_ID if newest_first is None else newest_first
+    backwards = name in _UNTIMED_SETS if newest_first is None else newest_first
     cursor = _encode_browse_cursor(after)
     return Call(
         BROWSE,
@@ -141,7 +143,7 @@ def _decode_member(name: SetName, member: Reply) -> BrowsedJob:
         case [job_id, score]:
             return BrowsedJob(
                 decode_job_id(job_id),
-                None if name in _SETS_ORDERED_BY_ID else _decode_score(score),
+                None if name in _UNTIMED_SETS else _decode_score(score),
                 decode_bytes(score),
             )
         case _:
@@ -172,8 +174,8 @@ def get_position(
 def _decode_get_position(name: SetName, job_id: JobId, reply: Reply) -> Position | Gone:
     with suppress(MalformedReplyError):
         match reply:
-            case [b"position", int(ahead), score]:
-                return Position(ahead, None if name in _SETS_ORDERED_BY_ID else _decode_score(score))
+            case [b"position", int(ahead), score, int(lower)]:
+                return Position(ahead, None, lower) if name in _UNTIMED_SETS else Position(ahead, _decode_score(score))
             case [b"gone"]:
                 return Gone(job_id)
     raise reply_error(GET_POSITION, job_id, reply)
@@ -261,6 +263,7 @@ _KNOWN_FIELDS: Final = frozenset(
         b"last_error",
         b"progress",
         b"max_attempts",
+        b"priority",
         b"unspent",
         b"died_at",
         b"ready_at",
@@ -304,6 +307,7 @@ def _build_stored_job(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
         last_error=_optional_str(fields.get(b"last_error")),
         progress=fields.get(b"progress"),
         max_attempts=_optional_int(fields.get(b"max_attempts")),
+        priority=decode_priority(fields.get(b"priority")),
         uncounted=_optional_int(fields.get(b"unspent")) or 0,
         died_at_ms=_optional_int(fields.get(b"died_at")),
         ready_at_ms=_optional_int(fields.get(b"ready_at")),

@@ -28,7 +28,7 @@ from echomq.protocol.records import (
     StoredSchedule,
 )
 from echomq.protocol.timing import Cron, Every, Trigger
-from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_bytes, check_limit, check_max_attempts
+from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_bytes, check_limit, check_max_attempts, check_priority
 
 __all__ = [
     "LIST_SCHEDULES",
@@ -63,6 +63,7 @@ REGISTER_SCHEDULE = Transition(
         "template",
         "group",
         "max_attempts",
+        "priority",
         "missed",
         "grace_ms",
         "most",
@@ -93,6 +94,7 @@ def register_schedule(
             check_bytes("payload", schedule.payload),
             b"" if schedule.lane is None else check_lane(schedule.lane),
             b"" if schedule.max_attempts is None else check_max_attempts(schedule.max_attempts),
+            check_priority(schedule.priority) or b"",
             schedule.misfire.mode.encode(),
             schedule.misfire.grace_ms,
             schedule.misfire.max_catch_up,

@@ -169,7 +169,7 @@ CASES: tuple[CallCase, ...] = (
         get_position(KEYS, SetName.SCHEDULE, JOB),
         "schedule",
         (JOB,),
-        ([b"position", 2, b"11"], Position(2, 11)),
+        ([b"position", 2, b"11", 1], Position(2, 11)),
         ([b"gone"], Gone(JOB)),
     ),
     call_case(

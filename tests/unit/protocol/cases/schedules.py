@@ -41,7 +41,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         register_schedule(KEYS, NewSchedule(name="n", trigger=Every.from_ms(9), payload=b"p")),
         "schedules:n schedules wake",
-        (b"n", 9, b"", b"", b"", b"", b"", b"p", b"", b"", b"once", 60_000, 100, b"allow", b"", b"", b""),
+        (b"n", 9, b"", b"", b"", b"", b"", b"p", b"", b"", b"", b"once", 60_000, 100, b"allow", b"", b"", b""),
         ([b"created", b"12"], ScheduleRegistered("n", ScheduleChange.CREATED, 12)),
         ([b"kept", b""], ScheduleRegistered("n", ScheduleChange.KEPT, None)),
         ([b"updated", b"12"], ScheduleRegistered("n", ScheduleChange.UPDATED, 12)),
@@ -57,6 +57,7 @@ CASES: tuple[CallCase, ...] = (
                 payload=b"p",
                 lane="red",
                 max_attempts=4,
+                priority=-7,
                 misfire=MisfirePolicy.all(max_catch_up=7),
                 overlaps=False,
                 source="myapp.tasks",
@@ -66,7 +67,7 @@ CASES: tuple[CallCase, ...] = (
         "schedules:n schedules wake",
         (
             *(b"n", b"", b"", b"0 0 * * *", b"Europe/Berlin", b"skip", b"both"),
-            *(b"p", b"red", 4, b"all", 60_000, 7, b"skip", b"myapp.tasks", 0, 23 * 3_600_000),
+            *(b"p", b"red", 4, -7, b"all", 60_000, 7, b"skip", b"myapp.tasks", 0, 23 * 3_600_000),
         ),
     ),
     call_case(
@@ -75,7 +76,7 @@ CASES: tuple[CallCase, ...] = (
             NewSchedule(name="n", trigger=Every.from_ms(9, 2), payload=b"p", misfire=MisfirePolicy.skip(grace=0.005)),
         ),
         "schedules:n schedules wake",
-        (b"n", 9, 2, b"", b"", b"", b"", b"p", b"", b"", b"skip", 5, 100, b"allow", b"", b"", b""),
+        (b"n", 9, 2, b"", b"", b"", b"", b"p", b"", b"", b"", b"skip", 5, 100, b"allow", b"", b"", b""),
     ),
     call_case(
         remove_schedule(KEYS, "n"),

@@ -48,7 +48,8 @@ class RawModelClient:
 
     def enqueue(self, job: JobId, payload: bytes = b"p", *, max_attempts: Arg = b"") -> Reply:
         keys = {"job": self.keys.job(job), "pending": self.keys.pending}
-        return self.send("enqueue", keys, {"id": job, "payload": payload, "max_attempts": max_attempts})
+        args = {"id": job, "payload": payload, "max_attempts": max_attempts, "priority": b""}
+        return self.send("enqueue", keys, args)
 
     def enqueue_grouped(self, job: JobId, group: str = "g") -> None:
         """Add a job to a lane like a foreign `genqueue`, without updating the ring."""

@@ -17,6 +17,7 @@ def make_interleaver(pattern: str, *, fresh_next: bool = False, enabled: bool = 
         len(pattern),
         lambda position: KINDS[pattern[position]],
         lambda position: pattern[position] != "r",
+        lambda position: len(pattern),
         fresh_next=fresh_next,
         enabled=enabled,
     )
@@ -104,7 +105,7 @@ def test_read_budget_is_respected() -> None:
         classified.append(position)
         return EntryKind.INVALID
 
-    long = RetryInterleaver(100, classify, lambda position: True)
+    long = RetryInterleaver(100, classify, lambda position: True, lambda position: 100)
     assert long.serve(5, ReadBudget(7)) == []
     assert classified == list(range(7))
     assert long.waiting == 93

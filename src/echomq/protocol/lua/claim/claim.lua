@@ -1,4 +1,4 @@
--- claim: Lease the oldest job in the flat set.
+-- claim: Lease the first job in the flat set.
 --
 -- Keys:
 --   pending   ready jobs without a lane (zset)

@@ -1,4 +1,4 @@
--- claim_many: Lease the oldest jobs in the flat set with a shared deadline.
+-- claim_many: Lease the first jobs in the flat set with a shared deadline.
 --
 -- Keys:
 --   pending   ready jobs without a lane (zset)

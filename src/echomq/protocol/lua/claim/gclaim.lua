@@ -1,4 +1,4 @@
--- gclaim: Lease the oldest job of the next lane.
+-- gclaim: Lease the first job of the next lane.
 --
 -- Keys:
 --   ring      serviceable lanes in turn order (list)

@@ -1,4 +1,4 @@
--- gdrain: Delete one batch of a lane's waiting jobs, oldest first.
+-- gdrain: Delete one batch of a lane's waiting jobs, in set order.
 --
 -- Keys:
 --   base     the queue's key prefix

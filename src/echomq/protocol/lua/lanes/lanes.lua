@@ -16,6 +16,7 @@
 --@use parse_limit
 --@use parse_counter
 --@use try_read
+--@use priority_heads
 
 local call = redis.call
 local base = base_key
@@ -118,15 +119,16 @@ end
 
 local function describe_lane(group, columns, index)
   local lane_key = base .. 'g:' .. group .. ':pending'
-  local oldest = try_read('ZRANGE', lane_key, 0, 0)
+  local depth = try_read('ZCARD', lane_key) or 0
+  local _, _, oldest = priority_heads(lane_key, math.min(depth, 5) - 1)
   return {
     group,
-    try_read('ZCARD', lane_key) or 0,
+    depth,
     parse_counter(columns.gactive[index] or '0') or 0,
     parse_setting(columns.glimit[index]),
     parse_setting(columns.gweight[index]),
     columns.paused[index] or 0,
-    oldest and oldest[1] or '',
+    oldest or '',
   }
 end
 

@@ -10,7 +10,9 @@
 --   `["waiting", count, next, lanes, paused, since, [lane, ...]]`: pass `next` as `after` until it is empty
 --
 -- `lanes` is the number examined, and `paused` the part of `count` that is in paused lanes. `since` is when the
--- longest-waiting job of the other lanes became ready, judging by the first 5 jobs of each. It is empty without `top`.
+-- longest-waiting job of the other lanes became ready, judging by the first 5 jobs of up to 5 priorities in each. It is
+-- empty without `top`.
+--
 -- A lane is `[group, depth, in_flight, limit, weight, paused, oldest id, since]`, in byte order. Unset values are empty
 -- strings and corrupt keys count as empty.
 --@use parse_limit

@@ -5,7 +5,7 @@
 -- Args:
 --   id   job id
 -- Reply:
---   `["position", ahead, score]`: the number of members before the job, and its score as a string
+--   `["position", ahead, score, lower]`: members before the job, its score as a string, and members with a lower score
 --   `["gone"]`: the job is not in the set
 --@use count_before
 
@@ -13,4 +13,4 @@ local score = redis.call('ZSCORE', set_key, id)
 if not score then
   return { 'gone' }
 end
-return { 'position', count_before(set_key, score, id, false), score }
+return { 'position', count_before(set_key, score, id, false), score, redis.call('ZCOUNT', set_key, '-inf', '(' .. score) }

@@ -7,8 +7,8 @@
 --
 -- The counts are: pending jobs without a lane, active jobs, expired leases, scheduled jobs, due jobs, dead jobs, the
 -- completed and failed totals, registered lanes, and due schedules and repeatable jobs. `since` is the earliest of the
--- times at which a job without a lane became ready (judging by the first 100), a job became due or a lease expired.
--- Corrupt keys count as empty.
+-- times at which a job without a lane became ready (judging by the first jobs of each priority), a job became due
+-- or a lease expired. Corrupt keys count as empty.
 --@use now_ms
 --@use parse_counter
 --@use try_read

@@ -1,4 +1,4 @@
--- drain: Delete one batch of waiting jobs, oldest first.
+-- drain: Delete one batch of waiting jobs, in set order.
 --
 -- Keys:
 --   base        the queue's key prefix

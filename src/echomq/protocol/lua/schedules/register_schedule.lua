@@ -15,6 +15,7 @@
 --   template      payload of each occurrence
 --   group         lane name, or empty for the flat set
 --   max_attempts  the job's own attempt limit, or empty
+--   priority      the priority of each occurrence, -100 to 100, or empty for 0
 --   missed        misfire mode, one of `skip`, `once` and `all`
 --   grace_ms      maximum lateness in mode `skip`
 --   most          maximum ticks to catch up in mode `all`
@@ -37,7 +38,7 @@
 --@use wake_if_earliest
 
 local DECLARED = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'template', 'group', 'max_attempts',
-  'missed', 'grace_ms', 'most', 'overlap', 'source' }
+  'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source' }
 local every = every_ms ~= '' and parse_int('every_ms', every_ms, 1, 1e12) or nil
 local phase = phase_ms ~= '' and parse_int('phase_ms', phase_ms, 0, 99999999999999) or nil
 if (every == nil) == (cron == '') then
@@ -47,6 +48,7 @@ elseif (every and zone .. skipped .. repeated ~= '') or (not every and (phase or
 elseif (missed ~= 'skip' and missed ~= 'once' and missed ~= 'all') or (overlap ~= 'allow' and overlap ~= 'skip') then
   return redis.error_reply('ERR missed must be skip, once or all, and overlap allow or skip')
 end
+local job_priority = priority ~= '' and parse_int('priority', priority, -100, 100) or 0
 local given = {
   every_ms = every and format_int(every) or '',
   phase_ms = phase and format_int(phase) or '',
@@ -57,6 +59,7 @@ local given = {
   template = template,
   group = group,
   max_attempts = max_attempts ~= '' and format_int(parse_int('max_attempts', max_attempts, 1, 999999999999999)) or '',
+  priority = job_priority ~= 0 and format_int(job_priority) or '',
   missed = missed,
   grace_ms = format_int(parse_int('grace_ms', grace_ms, 0, 1e12)),
   most = format_int(parse_int('most', most, 1, 1000)),

@@ -156,7 +156,10 @@ class ReadySetCursor:
     def __post_init__(self) -> None:
         self._ids = self.ready.first_members(len(self.ready))
         self.interleaver = RetryInterleaver(
-            len(self._ids), self._classify, lambda position: peek_is_fresh(self.script, self._ids[position])
+            len(self._ids),
+            self._classify,
+            lambda position: peek_is_fresh(self.script, self._ids[position]),
+            self._priority_end,
         )
 
     @property
@@ -185,6 +188,11 @@ class ReadySetCursor:
             self.ready.remove(job_id)
         if self.lane is not None and self.served:
             self.lane.adjust_in_flight(len(self.served))
+
+    def _priority_end(self, position: int) -> int:
+        score = self.ready.score(self._ids[position])
+        assert score is not None
+        return len(self.ready.up_to(score, len(self._ids)))
 
     def _classify(self, position: int) -> EntryKind:
         job = check_candidate(self.script, self._ids[position], self.group, self.skipped)

@@ -13,12 +13,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from typing import Final, Self
 
 from echomq.errors import InvalidIdError
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.decoding import decode_priority
 from echomq.protocol.ids import JobId
-from echomq.protocol.validation import MAX_PRIORITY
 from echomq.testing.model.lib.lanes import KeyNames, ReadySet
 from echomq.testing.model.lib.script import CallArgs, ScriptRun, try_read
 from echomq.testing.model.store.base import CorruptDataError, KeyTypeError, parse_int
@@ -54,6 +56,7 @@ __all__ = [
     "ready_since",
     "request_cancellation",
     "requeue_dead",
+    "sample_priorities",
     "stored_priority",
 ]
 
@@ -231,8 +234,7 @@ def leave_active(active: ZSet, job: Job) -> None:
 
 def stored_priority(row: Hash) -> int:
     """Return the `priority` field of a job or a schedule, or 0 if it is missing or invalid."""
-    priority = parse_int(row.get(b"priority") or b"0") or 0
-    return priority if abs(priority) <= MAX_PRIORITY else 0
+    return decode_priority(row.get(b"priority"))
 
 
 def make_ready(job: Job) -> None:
@@ -260,8 +262,19 @@ def request_cancellation(job: Job, reason: bytes) -> None:
     job.space.publish(job.names.key(b"cancels"), message.encode())
 
 
-def ready_since(space: Keyspace, names: KeyNames, ids: Iterable[bytes]) -> int | None:
-    """Return the earliest time at which one of the first jobs of a ready set became ready, if any is known."""
+def sample_priorities(pairs: Iterable[tuple[bytes, float]], depth: int) -> list[list[bytes]]:
+    """Return the first `depth` ids of a ready set's highest priority, and the first 5 of its `depth - 1` lowest."""
+    levels = [[job_id for job_id, _ in level] for _, level in groupby(pairs, itemgetter(1))]
+    return [ids[:depth] for ids in levels[:1]] + [ids[:5] for ids in levels[:0:-1][: depth - 1]]
+
+
+def ready_since(space: Keyspace, names: KeyNames, pairs: Iterable[tuple[bytes, float]], depth: int) -> int | None:
+    """Return the earliest time at which one of the first jobs of a ready set's priorities became ready, if known."""
+    times = [_first_ready(space, names, ids) for ids in sample_priorities(pairs, depth)]
+    return min(filter(None, times), default=None)
+
+
+def _first_ready(space: Keyspace, names: KeyNames, ids: Iterable[bytes]) -> int | None:
     times = []
     for job_id in ids:
         row, _ = try_read(partial(space.hash, names.row(job_id)))

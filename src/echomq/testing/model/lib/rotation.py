@@ -2,8 +2,9 @@
 
 `rotate` chooses the lane: weighted round-robin over the ring, with the flat set as one more lane.
 
-`RetryInterleaver` chooses the job within a lane. Jobs are served in id order, except that a retry is followed by a
-fresh job (one with no counted attempts), so that old failures cannot starve new work.
+`RetryInterleaver` chooses the job within a lane. Jobs are served by priority and then by id, except that a retry is
+followed by a fresh job (one with no counted attempts) of the same priority, so that old failures cannot starve new
+work.
 """
 
 from collections import deque
@@ -81,14 +82,16 @@ class RetryInterleaver:
         size: The number of entries at the start of the call.
         classify: Classifies the entry at a position. Called at most once per position.
         peek: Returns whether the entry at a position is fresh, without side effects.
+        priority_end: Returns the position after the last entry with the same priority as the one at a position.
         fresh_next: Whether the next job served should be a fresh one.
-        enabled: If false, jobs are served strictly in id order.
+        enabled: If false, jobs are served strictly in set order.
         waiting: The number of entries left.
     """
 
     size: int
     classify: Callable[[int], EntryKind]
     peek: Callable[[int], bool]
+    priority_end: Callable[[int], int]
     fresh_next: bool = False
     enabled: bool = True
     waiting: int = field(init=False)
@@ -96,7 +99,8 @@ class RetryInterleaver:
     _run_start: int | None = field(init=False, default=None)
     _run_next: int = field(init=False, default=0)
     _in_run: bool = field(init=False, default=False)
-    _searched: bool = field(init=False, default=False)
+    _search_end: int = field(init=False, default=0)
+    """Where the priority ends that was last searched for a run."""
     _seen_retries: set[int] = field(init=False, default_factory=set)
     """Positions that were classified as retries but not served yet."""
 
@@ -145,13 +149,13 @@ class RetryInterleaver:
 
     def _next_fresh(self, budget: ReadBudget) -> int | None:
         """Return the position of the next fresh job, or None if there is none or the read budget is exhausted."""
-        if not self._searched:
-            self._searched = True
-            self._run_start = first_fresh(self._oldest, self.size - 1, self.peek)
+        if self._oldest >= self._search_end:
+            self._search_end = self.priority_end(self._oldest)
+            self._run_start = first_fresh(self._oldest, self._search_end - 1, self.peek)
             self._run_next, self._in_run = self._run_start or 0, self._run_start is not None
         while self._in_run and budget.left:
             position = self._run_next
-            entry = None if position == self.size else self._classify_once(position, budget)
+            entry = None if position == self._search_end else self._classify_once(position, budget)
             if entry is None or entry is EntryKind.RETRY:
                 self._in_run = False
                 return None

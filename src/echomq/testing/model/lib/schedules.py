@@ -8,6 +8,7 @@ from typing import Final
 from echomq.protocol.timing import MAX_CATCH_UP, MAX_PERIOD_MS, Every, MisfireMode, MisfirePolicy
 from echomq.protocol.timing.misfire import MAX_GRACE_MS
 from echomq.protocol.timing.triggers import MAX_PHASE_MS
+from echomq.testing.model.lib.jobs import stored_priority
 from echomq.testing.model.lib.lanes import ReadySet
 from echomq.testing.model.lib.script import ScriptRun
 from echomq.testing.model.store.base import CorruptDataError, NotAnIntegerError, parse_int
@@ -34,6 +35,7 @@ DECLARED_FIELDS: Final = (
     b"template",
     b"group",
     b"max_attempts",
+    b"priority",
     b"missed",
     b"grace_ms",
     b"most",
@@ -140,12 +142,13 @@ class OccurrenceTarget:
         payload: bytes,
         group: bytes | None = None,
         max_attempts: bytes | None = None,
+        priority: int = 0,
     ) -> None:
         """Insert a job that is ready to run, or dead."""
         row = script.space.hash(script.names.row(job))
         row.delete()  # Discard any partial row left by another client.
         if self.error is None:
-            (self.ready_set or script.ready_set(None)).put(job)
+            (self.ready_set or script.ready_set(None)).put(job, priority)
         else:
             script.zset(b"dead").add(job, 0)
         row.set(b"state", b"pending")
@@ -155,6 +158,8 @@ class OccurrenceTarget:
             row.set(b"group", group)
         if max_attempts is not None:
             row.set(b"max_attempts", max_attempts)
+        if priority:
+            row.set(b"priority", priority)
         if self.error is not None:
             row.set(b"last_error", self.error.text)
             row.set(b"state", b"dead")
@@ -168,7 +173,7 @@ def insert_occurrences(
     for job, tick in jobs:
         payload = record.row.get(b"template")
         assert payload is not None
-        target.insert(script, job, payload, record.group, record.row.get(b"max_attempts"))
+        target.insert(script, job, payload, record.group, record.row.get(b"max_attempts"), stored_priority(record.row))
         row = script.space.hash(script.names.row(job))
         row.set(b"schedule", name)
         row.set(b"tick", tick)

@@ -217,7 +217,7 @@ class String(KeyView):
 
 
 class ZSet(KeyView):
-    """A sorted set. Scores are integer timestamps or 0, unless another client wrote them."""
+    """A sorted set. Scores are integer timestamps or negated priorities, unless another client wrote them."""
 
     __slots__ = ()
 

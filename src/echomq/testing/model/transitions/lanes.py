@@ -12,6 +12,7 @@ from echomq.testing.model.lib.jobs import (
     delete_job,
     has_corrupt_row,
     ready_since,
+    sample_priorities,
     stored_priority,
 )
 from echomq.testing.model.lib.lanes import Lane
@@ -78,7 +79,7 @@ def _describe_lane(script: ScriptRun, group: bytes) -> list[Reply]:
     lane = script.lane(group)
     weights, _ = try_read(lambda: script.space.hash(script.names.key(b"gweight")))
     weight = None if weights is None else weights.get_int_or_none(group)
-    oldest = () if lane.ready is None else lane.ready.first_members(1)
+    heads = [ids[0] for ids in sample_priorities(() if lane.ready is None else lane.ready.pairs(), 5)]
     return [
         group,
         lane.status.depth,
@@ -86,7 +87,7 @@ def _describe_lane(script: ScriptRun, group: bytes) -> list[Reply]:
         b"" if lane.limit is None else lane.limit,
         b"" if weight is None else weight,
         int(lane.paused),
-        oldest[0] if oldest else b"",
+        min(heads, default=b""),
     ]
 
 
@@ -103,7 +104,7 @@ def waiting(space: Keyspace, call: CallArgs) -> Reply:
     times: dict[bytes, int] = {}
     for group in groups if top else ():
         ready = script.lane(group).ready
-        if ready is not None and (since := ready_since(space, call.names, ready.first_members(5))) is not None:
+        if ready is not None and (since := ready_since(space, call.names, ready.pairs(), 5)) is not None:
             times[group] = since
     largest = sorted(groups, key=lambda group: -depths[group])[:top]
     slowest = sorted(groups, key=lambda group: times.get(group, inf))[:top]
@@ -195,7 +196,7 @@ def greassign(space: Keyspace, call: CallArgs) -> Reply:
 
 
 def gdrain(space: Keyspace, call: CallArgs) -> Reply:
-    """Delete up to `limit` waiting jobs of a lane, oldest first, and return how many."""
+    """Delete up to `limit` waiting jobs of a lane, in set order, and return how many."""
     script, names = ScriptRun(space, call.names), call.names
     lane = _require_lane(script, call.args["group"])
     candidates = () if lane.ready is None else lane.ready.first_members(call.limit("limit"))

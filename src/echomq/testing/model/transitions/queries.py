@@ -33,10 +33,11 @@ def _score_text(score: float) -> bytes:
 
 
 def get_position(space: Keyspace, call: CallArgs) -> Reply:
-    """Return a job's rank and score in a set. Replies [position, ahead, score] or [gone]."""
-    for ahead, (member, score) in enumerate(space.zset(call.keys["set"]).pairs()):
+    """Return a job's rank and score in a set. Replies [position, ahead, score, lower scores] or [gone]."""
+    pairs = space.zset(call.keys["set"]).pairs()
+    for ahead, (member, score) in enumerate(pairs):
         if member == call.args["id"]:
-            return [b"position", ahead, _score_text(score)]
+            return [b"position", ahead, _score_text(score), sum(other < score for _, other in pairs)]
     return [b"gone"]
 
 
@@ -54,7 +55,7 @@ def overview(space: Keyspace, call: CallArgs) -> Reply:
         return try_read(lambda: space.hash(names.key(b"metrics:" + name)).get_int(b"count"))[0] or 0
 
     times = [int(score) for score in due(b"active") + due(b"schedule") if score >= 1]
-    if (since := ready_since(space, names, [job_id for job_id, _ in members(b"pending")[:100]])) is not None:
+    if (since := ready_since(space, names, members(b"pending"), 100)) is not None:
         times.append(since)
     paused, _ = try_read(lambda: b"paused" in space.hash(names.key(b"meta")))
     sizes = [

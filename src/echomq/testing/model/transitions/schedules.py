@@ -87,6 +87,7 @@ def _schedule_time(space: Keyspace, call: CallArgs) -> int:
 def _new_fields(call: CallArgs, old: dict[bytes, bytes]) -> dict[bytes, bytes]:
     """Return the new field values. An unchanged interval keeps its phase unless one is given."""
     new = {field: call.args[field.decode()] for field in DECLARED_FIELDS}
+    new[b"priority"] = new[b"priority"] if call.integer("priority") else b""
     if new[b"every_ms"] and not new[b"phase_ms"] and new[b"every_ms"] == old[b"every_ms"]:
         new[b"phase_ms"] = old[b"phase_ms"] if parse_int(old[b"phase_ms"]) is not None else b""
     return new

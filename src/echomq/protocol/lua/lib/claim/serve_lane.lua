@@ -1,8 +1,9 @@
--- serve_lane extends serve_oldest with retry interleaving: after a retry, a fresh job is served next.
+-- serve_lane extends serve_oldest with retry interleaving: after a retry, a fresh job of the same priority is next.
 --
--- It keeps two cursors into the sorted set. `oldest` advances in id order. `run` advances over a run of consecutive
+-- It keeps two cursors into the sorted set. `oldest` advances in set order. `run` advances over a run of consecutive
 -- fresh jobs further back. The run is found by checking the next 50 ids, since fresh jobs and retries can be mixed, and
 -- then by binary search, since retries tend to be older. When `oldest` reaches `run_start`, it skips the run.
+-- The search and the run stop at `last`, the index of the last job with the priority of `oldest`.
 --
 -- Two jobs can be read without being served, and are cached: `deferred`, the oldest retry, and `ended_by`, the retry
 -- that ended the run.
@@ -29,9 +30,10 @@ local function start_run_at(lane, i)
 end
 
 local function find_run(base, lane)
-  local low, high = lane.oldest, lane.size
-  lane.searched = true
-  local near = redis.call('ZRANGE', lane.key, low, low + 49)
+  local score = redis.call('ZSCORE', lane.key, lane.deferred[1])
+  local low, high = lane.oldest, redis.call('ZCOUNT', lane.key, '-inf', score)
+  lane.last, lane.ended_by = high, nil
+  local near = redis.call('ZRANGE', lane.key, low, math.min(low + 49, high - 1))
   for pos = 1, #near do
     if is_fresh_id(base, near[pos]) then
       return start_run_at(lane, low + pos)
@@ -52,11 +54,11 @@ local function find_run(base, lane)
 end
 
 local function next_in_run(base, lane, plan)
-  if not lane.searched then
+  if lane.oldest > (lane.last or 0) then
     find_run(base, lane)
   end
   while lane.in_run and plan.reads > 0 do
-    if lane.run > lane.size then
+    if lane.run > lane.last then
       lane.in_run = false
       return nil
     end

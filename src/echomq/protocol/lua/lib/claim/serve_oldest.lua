@@ -1,4 +1,5 @@
 -- serve_oldest adds the oldest jobs of a lane or the flat set to the plan and returns how many. It writes nothing.
+-- Here "oldest" means first in the set, which is ordered by priority and then by id.
 --
 -- Cursor fields of `lane`:
 --   size, depth   waiting jobs at the start of the script, and now

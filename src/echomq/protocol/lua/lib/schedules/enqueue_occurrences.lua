@@ -2,6 +2,7 @@
 --
 -- `jobs` are validated and in tick order; each has id, key, tick and fields (from check_new_job). `lane` is nil for the
 -- flat set. If the lane is corrupt, the jobs are dead-lettered with `corruption` as their error.
+--@use parse_priority
 --@use create_job
 --@use add_many_to_lane
 --@use call_in_chunks
@@ -12,15 +13,15 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
   if #jobs == 0 then
     return
   end
-  local ids, scored = {}, {}
+  local priority, ids, scored, priorities = parse_priority(record.priority), {}, {}, {}
   for i = 1, #jobs do
-    ids[i] = jobs[i].id
-    scored[2 * i - 1], scored[2 * i] = 0, jobs[i].id
+    ids[i], priorities[jobs[i].id] = jobs[i].id, priority
+    scored[2 * i - 1], scored[2 * i] = corruption and 0 or 0 - priority, jobs[i].id
   end
   if corruption then
     call_in_chunks('ZADD', base .. 'dead', scored)
   elseif lane then
-    add_many_to_lane(lane, ids)
+    add_many_to_lane(lane, ids, priorities)
   else
     call_in_chunks('ZADD', base .. 'pending', scored)
     changes.flat = changes.flat + #jobs
@@ -28,7 +29,7 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
   local group = record.group
   for i = 1, #jobs do
     local job = jobs[i]
-    create_job(job.key, job.fields, 'pending', record.template, record.max_attempts, group)
+    create_job(job.key, job.fields, 'pending', record.template, record.max_attempts, group, priority)
     redis.call('HSET', job.key, 'schedule', name, 'tick', format_int(job.tick))
     if corruption then
       mark_corrupt(job.key, corruption, now)

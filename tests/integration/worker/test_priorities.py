@@ -1,0 +1,74 @@
+"""Job priorities, from the task API to a real worker."""
+
+import asyncio
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from echomq import Context, EchoMQ, Retry, Worker
+from echomq.errors import InvalidOptionError
+from echomq.protocol.states import JobState
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
+
+
+@pytest.mark.parametrize("lane", [None, "acme"])
+async def test_worker_starts_jobs_by_priority_however_they_were_enqueued(
+    app: EchoMQ, queue: str, lane: str | None
+) -> None:
+    started: list[str] = []
+
+    @app.task(queue=queue, lane=lane, priority=5)
+    def record(name: str) -> None:
+        started.append(name)
+
+    past = datetime(2025, 1, 1, tzinfo=UTC)
+    last = await record.options(priority=-100).enqueue("last")
+    await record.options(priority=0).enqueue("zero")
+    await record.enqueue("default")
+    await record.options(priority=6).enqueue_many([("uniform 1",), ("uniform 2",)])
+    await record.enqueue_many([record.options(priority=7).message("mixed"), ("default 2",)])
+    await record.options(priority=8, at=past).enqueue("at")
+    await record.options(priority=9, at=past).enqueue_many([("at in a batch",)])
+    await asyncio.to_thread(record.options(priority=10).enqueue_sync, "sync")
+    await app.schedule("hourly", record.options(priority=11).message("schedule"), every=3600)
+    await app.schedules(queue).run_now("hourly")
+    await app.jobs(queue).promote()
+
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))):
+        await last.result(WAIT_TIMEOUT_S)
+    urgent = ["schedule", "sync", "at in a batch", "at", "mixed", "uniform 1", "uniform 2"]
+    assert started == [*urgent, "default", "default 2", "zero", "last"]
+
+
+async def test_retried_job_overtakes_older_jobs_again(app: EchoMQ, queue: str) -> None:
+    @app.task(queue=queue, priority=1)
+    async def flaky(ctx: Context) -> None:
+        await app.jobs(queue).pause()
+        raise Retry(3600)
+
+    older = await flaky.options(priority=0).enqueue()
+    urgent = await flaky.enqueue()
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))), asyncio.timeout(WAIT_TIMEOUT_S):
+        async for _ in urgent.events():
+            if (await urgent.status()).state is JobState.SCHEDULED:
+                break
+    await app.jobs(queue).promote_now(urgent.job_id)
+
+    first, second = await urgent.status(), await older.status()
+    assert (first.attempts, first.priority, first.ahead) == (1, 1, 0)
+    assert (second.attempts, second.ahead, second.higher_priority) == (0, 1, 1)
+    assert "lower_priority" in [reason.code for reason in second.reasons]
+
+
+@pytest.mark.parametrize("priority", [101, -101, 1.0, True, None, "high"])
+async def test_invalid_priority_is_rejected_before_enqueueing(app: EchoMQ, queue: str, priority: Any) -> None:
+    def noop() -> None: ...
+
+    with pytest.raises(InvalidOptionError, match="priority"):
+        app.task(priority=priority)(noop)
+    with pytest.raises(InvalidOptionError, match="priority"):
+        app.task(noop).options(priority=priority)
+    if priority is not None:
+        with pytest.raises(InvalidOptionError, match="priority"):
+            await app.jobs(queue).enqueue(b"", priority=priority)
