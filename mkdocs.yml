@@ -58,6 +58,7 @@ nav:
           - how-to/schedules.md
           - how-to/batch-tasks.md
           - how-to/lanes.md
+          - how-to/priorities.md
           - how-to/testing.md
       - Integrate:
           - how-to/celery.md
