@@ -51,6 +51,7 @@ nav:
           - how-to/routing.md
           - how-to/serialization.md
           - how-to/results.md
+          - how-to/workflows.md
           - how-to/retries.md
           - how-to/timeouts.md
           - how-to/dependencies.md
@@ -101,6 +102,7 @@ nav:
           - reference/api/application.md
           - reference/api/tasks.md
           - reference/api/jobs.md
+          - reference/api/workflows.md
           - reference/api/schedules.md
           - reference/api/events.md
           - reference/api/worker.md

@@ -35,6 +35,7 @@ from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.durability import Durability, DurabilityLevel
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import InvalidOptionError
+from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
 from echomq.protocol.limits import MAX_PAYLOAD_BYTES
 from echomq.protocol.records import ScheduleRegistered
@@ -57,6 +58,7 @@ from echomq.tasks.discovery import check_import_path
 from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import build_schedule, build_trigger
+from echomq.tasks.workflows.handle import WorkflowHandle
 
 __all__ = ["EchoMQ", "Lifespan"]
 
@@ -191,6 +193,7 @@ class EchoMQ:
         backend = ClientBackend(
             self._sessions,
             self._middleware,
+            self._registry,
             max_payload_bytes=max_payload_bytes,
             publishes_events=self._publishes_events,
         )
@@ -446,6 +449,7 @@ class EchoMQ:
         backend = ClientBackend(
             sessions,
             self._middleware,
+            self._registry,
             max_payload_bytes=self._max_payload_bytes,
             publishes_events=self._publishes_events,
         )
@@ -636,6 +640,20 @@ class EchoMQ:
     def lanes_sync(self, queue: str) -> SyncLanes:
         """Synchronous version of `lanes`. The client is thread-safe."""
         return self._backend.lanes_sync(queue)
+
+    def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
+        """Return a handle for an existing workflow. Does not contact the server.
+
+        Args:
+            workflow_id: The id of the workflow, for example a stored `str(handle.workflow_id)`.
+            queue: The `queue` of its original handle. Defaults to the application's queue.
+
+        Raises:
+            InvalidIdError: The value is not a workflow id.
+            InvalidNameError: The queue name is invalid.
+        """
+        home = self._default_queue if queue is None else check_queue(queue)
+        return WorkflowHandle(JobId.parse(workflow_id), home, self._backend.workflow_backend)
 
     def workflows(self, queue: str) -> AsyncWorkflows:
         """Return the low-level asyncio client for the workflows stored on `queue`. Does not contact the server."""

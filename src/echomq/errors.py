@@ -46,6 +46,7 @@ __all__ = [
     "InvalidTaskError",
     "InvalidTokenError",
     "InvalidUrlError",
+    "InvalidWorkflowError",
     "JobFailedError",
     "JobTimeoutError",
     "LifespanError",
@@ -81,6 +82,8 @@ __all__ = [
     "UnknownOptionError",
     "UnknownTaskError",
     "ValidationError",
+    "WorkflowFailedError",
+    "WorkflowNotFoundError",
     "WrongTypeError",
     "parse_dead_reason",
 ]
@@ -579,6 +582,14 @@ class InvalidArgumentsError(ValidationError):
         self.index = index
 
 
+class InvalidWorkflowError(ValidationError):
+    """A workflow has a cycle, too many steps, or a result that does not fit its parameter. Nothing was submitted."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"Invalid workflow: {reason}")
+        self.reason = reason
+
+
 class InvalidResultError(EchoMQError):
     """A task returned or yielded a value that cannot be serialized or does not match its annotation.
 
@@ -678,6 +689,38 @@ class JobFailedError(EchoMQError):
         self.task = task
         self.error = error
         self.attempts = attempts
+
+
+class WorkflowFailedError(EchoMQError):
+    """A step of the workflow failed, or the workflow was cancelled.
+
+    Attributes:
+        job_id: The job of a step that failed, or None if the workflow was cancelled.
+        task: The task of that step, or None.
+        error: The last error of that step, including the traceback, or None.
+    """
+
+    def __init__(
+        self, workflow_id: str, job_id: str | None = None, task: str | None = None, error: str | None = None
+    ) -> None:
+        summary = "was cancelled" if job_id is None else f"failed at job {job_id} ({task}): {error:.2000}"
+        super().__init__(f"Workflow {workflow_id} {summary}")
+        self.workflow_id = workflow_id
+        self.job_id = job_id
+        self.task = task
+        self.error = error
+
+
+class WorkflowNotFoundError(EchoMQError):
+    """The workflow was deleted, its retention has passed, or it never existed."""
+
+    def __init__(self, workflow_id: str, queue: str) -> None:
+        super().__init__(
+            f"Queue {queue} has no workflow {workflow_id}: it was deleted, its `retention` has passed, or it is stored"
+            " on another queue."
+        )
+        self.workflow_id = workflow_id
+        self.queue = queue
 
 
 class TaskMismatchError(ValidationError):

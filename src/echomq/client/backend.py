@@ -28,11 +28,21 @@ from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState, is_
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
 from echomq.client.results.stream import stream_events
 from echomq.client.session import SessionManager
+from echomq.client.workflow_backend import ClientWorkflowBackend
 from echomq.errors import EchoMQError, ResultTimeoutError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Absent, Finished, Gone, StoredJob, Waiting
-from echomq.tasks import CancelResult, JobEvent, JobHandle, JobStatus, Message, ResolvedOptions, TaskDefinition
+from echomq.tasks import (
+    CancelResult,
+    JobEvent,
+    JobHandle,
+    JobStatus,
+    Message,
+    ResolvedOptions,
+    TaskDefinition,
+    TaskRegistry,
+)
 from echomq.tasks.handle import unwrap_result
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.serialization.envelope import check_task
@@ -46,7 +56,13 @@ class ClientBackend:
     """Implements `TaskBackend` and `HandleBackend`."""
 
     def __init__(
-        self, sessions: SessionManager, middleware: MiddlewareStack, *, max_payload_bytes: int, publishes_events: bool
+        self,
+        sessions: SessionManager,
+        middleware: MiddlewareStack,
+        registry: TaskRegistry,
+        *,
+        max_payload_bytes: int,
+        publishes_events: bool,
     ) -> None:
         self.middleware = middleware
         self._sessions = sessions
@@ -117,6 +133,7 @@ class ClientBackend:
             lambda channel: sessions.current.sync.command("PUBSUB", "NUMSUB", channel, key=channel),
             sessions.describe_server,
         )
+        self.workflow_backend = ClientWorkflowBackend(self, registry, max_payload_bytes=max_payload_bytes)
 
     # TaskBackend. The async methods return the producer's coroutine to avoid wrapping it for every job.
 
@@ -159,6 +176,15 @@ class ClientBackend:
 
     async def result(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
         """Wait for the job to finish and return its result."""
+        return _unwrap(handle, timeout_ms, await self.wait(handle, timeout_ms))
+
+    def result_sync(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
+        """Synchronous version of `result`."""
+        self._guard.check("result_sync", "result")
+        return _unwrap(handle, timeout_ms, self.wait_sync(handle, timeout_ms))
+
+    async def wait(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
+        """Return the job's terminal state, or the reason why it has none at the timeout."""
         timeout_s = None if timeout_ms is None else timeout_ms / 1000
         timer = None
         if timeout_s is None or timeout_s > diagnostics.SLOW_WAIT_S:
@@ -180,14 +206,13 @@ class ClientBackend:
         if _needs_history(handle, outcome):
             record = await find_completed(self._client(handle), handle.job_id)
             outcome = outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
-        return _unwrap(handle, timeout_ms, outcome)
+        return outcome
 
-    def result_sync(self, handle: JobHandle[R], timeout_ms: int | None) -> R:
-        """Synchronous version of `result`.
+    def wait_sync(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
+        """Synchronous version of `wait`.
 
         A blocking call cannot be interrupted, so once a call fails after the deadline, no further calls are made.
         """
-        self._guard.check("result_sync", "result")
         now = time.monotonic()
         deadline = math.inf if timeout_ms is None else now + timeout_ms / 1000
         try:
@@ -195,7 +220,7 @@ class ClientBackend:
                 self._check_task_sync(handle)
         except LOOKUP_ERRORS as error:
             if is_transient(error) and time.monotonic() >= deadline:
-                return _unwrap(handle, timeout_ms, describe_lookup_error(error))
+                return describe_lookup_error(error)
         outcome = self._wait_sync(handle, min(now + diagnostics.SLOW_WAIT_S, deadline))
         if not isinstance(outcome, TerminalState) and time.monotonic() < deadline:
             self._diagnostics.report_slow_wait_sync(handle, outcome)
@@ -205,7 +230,7 @@ class ClientBackend:
         if _needs_history(handle, outcome):
             record = find_completed_sync(self._client_sync(handle), handle.job_id)
             outcome = outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
-        return _unwrap(handle, timeout_ms, outcome)
+        return outcome
 
     async def status(self, handle: JobHandle[Any]) -> JobStatus:
         """Return the job's current status."""

@@ -14,9 +14,11 @@ from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit
 from echomq.tasks.handle import JobHandle
+from echomq.tasks.serialization.envelope import StepLink
 
 if TYPE_CHECKING:
     from echomq.tasks.middleware import MiddlewareStack
+    from echomq.tasks.workflows.handle import WorkflowBackend
 
 __all__ = ["EnqueueOptions", "Message", "ResolvedOptions", "TaskBackend", "resolve_options", "unexpected_keyword_error"]
 
@@ -98,13 +100,13 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         due_ms = now_ms + (options.delay_ms or 0) if options.at_ms is None else max(options.at_ms, now_ms)
         return min(due_ms + options.expires_in_ms, MAX_SAFE_INTEGER)
 
-    def payload(self, *, expires_at: int | None = None) -> bytes:
+    def payload(self, *, expires_at: int | None = None, workflow: StepLink | None = None) -> bytes:
         """Return the job's payload, with an optional expiry time computed by `expires_at()`."""
         options = self.options
         writer = self.definition.writer
         max_attempts = None if options.max_attempts == self.definition.policy.max_attempts else options.max_attempts
         has_limits = expires_at is not None or options.timeout_ms is not None or max_attempts is not None
-        if not (has_limits or options.delay_ms or options.at_ms or options.headers):
+        if not (has_limits or options.delay_ms or options.at_ms or options.headers or workflow):
             return writer.write(self.arguments)
         return writer.write_with_options(
             self.arguments,
@@ -114,6 +116,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             delay_ms=options.delay_ms or None,
             due_at=options.at_ms or None,
             headers=options.headers,
+            workflow=workflow,
         )
 
 
@@ -121,6 +124,11 @@ class TaskBackend(Protocol):
     """Performs the I/O for a `Task`."""
 
     middleware: "MiddlewareStack"
+
+    @property
+    def workflow_backend(self) -> "WorkflowBackend":
+        """Performs the I/O for the workflows that the task is a step of."""
+        ...
 
     async def send(self, message: Message[R], /) -> JobHandle[R]:
         """Enqueue one job."""

@@ -19,6 +19,7 @@ from echomq.tasks.message import (
 )
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.arguments import ArgumentCodec
+from echomq.tasks.workflows.builder import Workflow, create_step
 
 __all__ = ["Task", "TaskFunction"]
 
@@ -29,6 +30,9 @@ CallR = TypeVar("CallR")
 UpgradeT = TypeVar("UpgradeT", bound=Upgrade)
 
 _NO_OVERRIDES: Final[Mapping[str, object]] = {}  # Distinguishes a task from the copies that `options()` returns.
+_STEP_OPTIONS: Final = frozenset(
+    {"queue", "lane", "priority", "delay", "max_attempts", "timeout", "headers", "on_commit"}
+)
 
 
 class Task(Generic[P, R]):
@@ -48,8 +52,8 @@ class Task(Generic[P, R]):
         apply_async = AttributeHint("`task.options(...).enqueue_sync(...)` or `await task.options(...).enqueue(...)`")
         delay_on_commit = AttributeHint("`task.options(on_commit=True).enqueue_sync(...)`")
         apply = AttributeHint("`task(...)` to call the function, or `echomq.testing` to run jobs in a test")
-        s = AttributeHint("`task.message(...)` with `enqueue_many` or `app.schedule`. To chain, enqueue from the task")
-        si = AttributeHint("`task.message(...)` with `enqueue_many` or `app.schedule`. To chain, enqueue from the task")
+        s = AttributeHint("`task.step(...)` in a workflow, or `task.message(...)` for `enqueue_many` or `app.schedule`")
+        si = AttributeHint("`task.step(...)` with all of its arguments, which then receives no result")
         signature = AttributeHint("`task.options(...).message(...)`")
         retry = AttributeHint("`raise echomq.Retry(delay)` in the task. Other exceptions are retried by default")
         request = AttributeHint("a first parameter `ctx: Context`")
@@ -140,6 +144,25 @@ class Task(Generic[P, R]):
             InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
         """
         return self._build_message(args, kwargs)
+
+    def step(self, /, *args: Any, **kwargs: Any) -> Workflow[R]:
+        """Describe a call as a step of a workflow, without sending it. See `echomq.workflows`.
+
+        An argument can be another step, chain or group, or a list of them. This step then waits for it and receives
+        its result. In a chain, leave out the first argument to receive the previous result.
+
+        Raises:
+            InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
+            InvalidWorkflowError: The result of another step does not match the type of its parameter.
+            InvalidOptionError: An option that was set with `options()` does not apply to steps.
+        """
+        for name in self.overrides.keys() - _STEP_OPTIONS:
+            hint = f"Steps accept these options: {', '.join(sorted(_STEP_OPTIONS))}."
+            raise InvalidOptionError(name, self.overrides[name], "unset for a workflow step", hint=hint)
+        codec = self._codec or self._load_codec()
+        if kwargs and (unknown := codec.unknown_names(kwargs)):
+            raise unexpected_keyword_error(self.name, min(unknown), codec.names)
+        return create_step(self.definition, self.resolved_options, self._backend.workflow_backend, args, kwargs)
 
     def options(self, **options: Unpack[EnqueueOptions]) -> "Task[P, R]":
         """Return a copy of the task that enqueues jobs with these options.

@@ -20,7 +20,7 @@ NOT_CALLED = {
     *("add_middleware", "cron", "discover", "every", "lifespan", "register_type", "task_by_name"),
     *("history", "inspector", "jobs", "lanes", "schedules", "open", "close", "aclose"),
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
-    *("with_stored_shards", "workflows"),
+    *("with_stored_shards", "workflows", "workflow_handle", "step"),
 }
 
 

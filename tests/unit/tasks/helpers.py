@@ -20,6 +20,7 @@ class FakeBackend:
 
     sent: list[Message[Any]] = field(default_factory=list)
     middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
+    workflow_backend: Any = field(default_factory=object)
 
     async def send(self, message: Message[R]) -> JobHandle[R]:
         return self.send_sync(message)

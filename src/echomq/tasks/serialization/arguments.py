@@ -10,9 +10,9 @@ call in one step each. Any other call, and any call that fails, is processed one
 
 import inspect
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import Parameter
-from typing import Any, Final, Union
+from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
@@ -33,7 +33,7 @@ from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, find_tag
 from echomq.tasks.serialization.values import ValueCodec, decode_hook
 from echomq.tasks.signature import SUPPLIED_HINT, InjectedParameter, PayloadParameter, TaskSignature
 
-__all__ = ["ArgumentCodec", "Arguments"]
+__all__ = ["ArgumentCodec", "Arguments", "OpenArgument", "fill_arguments"]
 
 Arguments = msgspec.Struct
 """Bound arguments: one field per parameter, `UNSET` where the argument was omitted."""
@@ -43,6 +43,15 @@ _POSITIONAL_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_K
 _COMPLEX_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _CONTEXT_NAMES: Final = ("ctx", "context", "self")
 _PARAMETER_IN_TEXT: Final = re.compile(r"argument:? '(\w+)'$")
+
+
+class OpenArgument(NamedTuple):
+    """An argument whose value is supplied later. `key` is its stored name, or `*N` for positional item N."""
+
+    key: str
+    name: str
+    hint: Any
+    value: Any
 
 
 class ArgumentCodec:
@@ -146,6 +155,50 @@ class ArgumentCodec:
             reraise_if_from_signal_handler(error)
             return None
 
+    def fill_missing(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], value: object
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """If a call lacks a required argument, pass `value` for the first required parameter without a keyword."""
+        required = [p for p in self._signature.parameters if not p.is_optional and p.name not in kwargs]
+        positional = [param for param in required if param.kind in _POSITIONAL_KINDS]
+        if len(args) < len(positional) and (args or positional[0].name not in self._keywords):
+            return (value, *args), kwargs
+        missing = required[min(len(args), len(positional)) :]
+        return args, {missing[0].name: value, **kwargs} if missing else kwargs
+
+    def encode_partial(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], is_open: Callable[[object], bool]
+    ) -> tuple[bytes, list[OpenArgument]]:
+        """Like `encode`, but store null for each open argument. `fill_arguments` replaces it."""
+        hints = {param.name: param.hint for param in self._signature.parameters}
+
+        def store(name: str, label: str, value: Any, item: Any) -> Any:
+            """Encode `value`, which is `item` or a container with only that item."""
+            if not is_open(item):
+                raw = self._encode_value(name, value)
+                is_list = name == self._var_positional
+                return raw if value is item else self._split_array(raw)[0] if is_list else self._split_map(raw)[label]
+            hint = hints[name]
+            if value is not item:
+                hint = get_args(hint)[-1] if get_origin(hint) in (list, dict) else Any
+            return OpenArgument("", label, hint, item)
+
+        arguments = self._bind(args, kwargs)
+        variadic, keywords = self._var_positional or "", self._var_keyword or ""
+        rest = [store(variadic, f"*{variadic}", [item], item) for item in arguments.pop(variadic, ())]
+        extra = {key: store(keywords, key, {key: item}, item) for key, item in arguments.pop(keywords, {}).items()}
+        stored = self._arrange(
+            {name: store(name, name, value, value) for name, value in arguments.items()}, rest, extra
+        )
+        positional = stored.get(_POSITIONAL_KEY, [])
+        found = []
+        for container, entries in ((stored, list(stored.items())), (positional, list(enumerate(positional)))):
+            for key, value in entries:
+                if type(value) is OpenArgument:
+                    found.append(value._replace(key=key if container is stored else f"{_POSITIONAL_KEY}{key}"))
+                    container[key] = None
+        return self._encode(stored), found
+
     def decode(self, encoded: bytes | Raw) -> Arguments:
         """Deserialize and validate stored arguments.
 
@@ -221,9 +274,13 @@ class ArgumentCodec:
             return self._encode(stored)
         rest = self._split_array(stored.pop(self._var_positional)) if self._var_positional in stored else []
         extra = self._split_map(stored.pop(self._var_keyword)) if self._var_keyword in stored else {}
+        return self._encode(self._arrange(stored, rest, extra))
+
+    def _arrange(self, stored: dict[str, Any], rest: list[Any], extra: dict[str, Any]) -> dict[str, Any]:
+        """Combine the named arguments with `*args` and `**kwargs` in their stored form."""
         unnamed = [p.name for p in self._positional if p.name in stored and (rest or p.name not in self._keywords)]
         positional = [*map(stored.pop, unnamed), *rest]
-        return self._encode({_POSITIONAL_KEY: positional, **stored, **extra} if positional else stored | extra)
+        return {_POSITIONAL_KEY: positional, **stored, **extra} if positional else stored | extra
 
     def _encode_value(self, name: str, value: Any) -> Raw:
         try:
@@ -305,6 +362,21 @@ class ArgumentCodec:
             else:
                 kwargs[param.name] = value
         return tuple(args), kwargs
+
+
+def fill_arguments(task: str, encoded: bytes | Raw, values: Mapping[str, object], encoding: Encoding) -> Raw:
+    """Replace open arguments, which `values` names by `OpenArgument.key`. Raises `DecodeError`."""
+    try:
+        stored = make_decoder(encoding, dict[str, Raw])(encoded)
+        positional = make_decoder(encoding, list[Raw])(stored[_POSITIONAL_KEY]) if _POSITIONAL_KEY in stored else []
+        for key, value in values.items():
+            if key.startswith(_POSITIONAL_KEY):
+                positional[int(key[1:])] = value
+            else:
+                stored[key] = value
+    except (msgspec.DecodeError, ValueError, IndexError, RecursionError) as error:
+        raise DecodeError(task, describe_codec_error(error)) from error
+    return Raw(get_encoder(encoding)({**stored, _POSITIONAL_KEY: positional} if positional else stored))
 
 
 def _build_struct(

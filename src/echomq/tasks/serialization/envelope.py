@@ -15,14 +15,59 @@ from msgspec import Meta, Raw
 from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.errors import DecodeError, TaskMismatchError
 from echomq.protocol.ids import JobId
+from echomq.protocol.transitions.workflows import MAX_STEPS
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode
 
-__all__ = ["MAX_VERSION", "Envelope", "EnvelopeWriter", "check_task", "decode_envelope", "peek_task_name"]
+__all__ = [
+    "MAX_VERSION",
+    "Envelope",
+    "EnvelopeWriter",
+    "StepInput",
+    "StepLink",
+    "check_task",
+    "decode_envelope",
+    "peek_task_name",
+]
 
 MAX_VERSION: Final = 2**31 - 1
 
+_StepIndex = Annotated[int, Meta(ge=0, le=MAX_STEPS)]
 _MISSING: Final = Raw()
 _EMPTY_MAP: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
+
+
+class StepInput(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A value that is made of the outcomes of other steps. One field is set.
+
+    Attributes:
+        step: The result of this step.
+        range: A list of the results of the steps in `range(start, stop, stride)`.
+        items: A list of other inputs.
+        failure: A description of the failure that triggered this step.
+    """
+
+    step: _StepIndex | None = None
+    range: tuple[_StepIndex, _StepIndex, Annotated[int, Meta(ge=1)]] | None = None
+    items: "list[StepInput] | None" = None
+    failure: _StepIndex | None = None
+
+
+class StepLink(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The workflow that a job belongs to.
+
+    Attributes:
+        id: The id of the workflow.
+        queue: The queue that stores the workflow.
+        step: The index of the job's step.
+        shard: The shard of that queue.
+        inputs: The arguments that other steps supply, by stored name.
+    """
+
+    id: Annotated[str, Meta(pattern="^JOB[0-9A-Za-z]{11}$")]
+    queue: str
+    step: _StepIndex
+    shard: Annotated[int, Meta(ge=0)] = 0
+    inputs: dict[str, StepInput] | None = None
 
 
 class Envelope(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,6 +83,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
         delay_ms: A copy of the delay that the job was enqueued with, which does not count as wait time.
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
         headers: User-defined metadata.
+        workflow: Set if the job is a step of a workflow.
     """
 
     task: Annotated[str, Meta(min_length=1, max_length=128)]
@@ -49,6 +95,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
+    workflow: StepLink | None = None
 
     def arguments(self, encoding: Encoding) -> bytes | Raw:
         """Return the encoded arguments, or an empty map if `args` is absent."""
@@ -121,6 +168,7 @@ class EnvelopeWriter:
         delay_ms: int | None = None,
         due_at: int | None = None,
         headers: Mapping[str, str] | None = None,
+        workflow: StepLink | None = None,
     ) -> bytes:
         """Return an envelope that includes the optional fields that are set."""
         optional = {
@@ -130,6 +178,7 @@ class EnvelopeWriter:
             "delay_ms": delay_ms,
             "due_at": due_at,
             "headers": dict(headers) if headers else None,
+            "workflow": workflow,
         }
         present = {key: value for key, value in optional.items() if value is not None}
         return encode(self._encoding, {**self._fields, "args": Raw(arguments), **present})

@@ -41,6 +41,7 @@ __all__ = [
     "adapt_hint",
     "check_hint",
     "format_hint",
+    "is_undefined",
     "name_actual_class",
     "name_expected_class",
     "resolve_hints",
@@ -212,6 +213,11 @@ def walk_types(root: Type) -> Iterator[Type]:
             if isinstance(node, Type):
                 yield node
             stack.extend(getattr(node, name) for name in node.__struct_fields__)
+
+
+def is_undefined(hint: object) -> bool:
+    """Return whether a resolved annotation stands for a name that is not defined at runtime."""
+    return isinstance(hint, _Undefined)
 
 
 def format_hint(hint: object) -> str:

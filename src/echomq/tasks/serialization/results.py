@@ -20,7 +20,7 @@ from echomq.tasks.serialization.hints import adapt_hint, format_hint
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, tagged
 from echomq.tasks.serialization.values import ValueCodec, decode_stored_value
 
-__all__ = ["ResultCodec", "decode_stored_result"]
+__all__ = ["ResultCodec", "decode_stored_result", "result_as_argument"]
 
 _MSGPACK_PREFIX: Final = b"\xc1"
 _ERROR_PREFIX: Final = b'{"%b":"error",' % TAG_KEY.encode()
@@ -126,6 +126,20 @@ def decode_stored_result(encoded: bytes) -> Any:
         return decode_stored_value(encoded, "json")
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise DecodeError(None, "it is neither JSON nor msgpack", kind="result") from error
+
+
+def result_as_argument(task: str, encoded: bytes, encoding: Encoding) -> msgspec.Raw:
+    """Return a stored result of `task` in the encoding of another task's arguments, or raise `DecodeError`."""
+    if encoded.startswith(_ERROR_PREFIX):
+        raise DecodeError(task, f"the job completed, but it {_read_error(encoded)}", kind="result")
+    is_msgpack = encoded[:1] == _MSGPACK_PREFIX
+    body = encoded[1:] if is_msgpack else encoded
+    if is_msgpack == (encoding == "msgpack"):
+        return msgspec.Raw(body)
+    try:
+        return msgspec.Raw(encode(encoding, (msgspec.msgpack.decode if is_msgpack else msgspec.json.decode)(body)))
+    except (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
+        raise DecodeError(task, f"it cannot be converted to {encoding}", kind="result") from error
 
 
 def _read_error(encoded: bytes) -> str:

@@ -1,0 +1,229 @@
+"""Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
+
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import copy_context
+from typing import Any, Final
+
+from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.workflows import AsyncWorkflows
+from echomq.errors import (
+    DecodeError,
+    OutcomeUnknownError,
+    ResultTimeoutError,
+    UnknownTaskError,
+    WorkflowFailedError,
+    WorkflowNotFoundError,
+)
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.limits import MAX_BATCH_SIZE, check_sizes
+from echomq.protocol.records.workflows import NewStep, StepInfo, StepState, WorkflowInfo, WorkflowState
+from echomq.tasks import Message, TaskRegistry
+from echomq.tasks.middleware import Deferral, MiddlewareStack
+from echomq.tasks.serialization.envelope import StepLink
+from echomq.tasks.serialization.results import decode_stored_result
+from echomq.tasks.workflows.handle import WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.inputs import (
+    StepFailure,
+    assemble,
+    bind_inputs,
+    decode_output,
+    failure_steps,
+    result_steps,
+)
+
+__all__ = ["AsyncGraphClient", "find_failure", "load_inputs", "load_result"]
+
+_MIN_WAIT_INTERVAL_S: Final = 0.1
+
+
+class AsyncGraphClient:
+    """Submits workflows through the application's middleware, and waits for them.
+
+    Args:
+        get_jobs: Returns the jobs client of a queue.
+        get_workflows: Returns the workflows client of a queue.
+        middleware: The application's middleware.
+        registry: The application's tasks, whose return types decode the results.
+        wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
+        sleep: Sleeps for a number of seconds.
+        send_deferred: The synchronous client's `send`.
+        apply_deferral: Hands a deferred submission to the hook that requested it.
+        max_payload_bytes: The size limit of each step's payload.
+    """
+
+    def __init__(
+        self,
+        get_jobs: Callable[[str], AsyncJobs],
+        get_workflows: Callable[[str], AsyncWorkflows],
+        middleware: MiddlewareStack,
+        registry: TaskRegistry,
+        *,
+        wait: Callable[[str, JobId, int | None], Awaitable[object]],
+        sleep: Callable[[float], Awaitable[None]],
+        send_deferred: Callable[[WorkflowRequest, Sequence[Message[Any]], Sequence[JobId]], None],
+        apply_deferral: Callable[[Deferral, Callable[[], None]], Awaitable[None]],
+        max_payload_bytes: int,
+    ) -> None:
+        self._get_jobs = get_jobs
+        self._get_workflows = get_workflows
+        self._middleware = middleware
+        self._registry = registry
+        self._wait = wait
+        self._sleep = sleep
+        self._send_deferred = send_deferred
+        self._apply_deferral = apply_deferral
+        self._max_payload_bytes = max_payload_bytes
+
+    async def submit(self, request: WorkflowRequest) -> JobId:
+        """Submit a workflow, or defer that if a hook asks for it, and return its id."""
+        messages, deferral = self._middleware.run_enqueue_hooks(request.graph.messages)
+        ids = await self._get_jobs(request.queue).mint_many(len(messages) + 1)
+        ids[0] = request.workflow_id or ids[0]
+        if deferral is None:
+            await self.send(request, messages, ids)
+        else:
+            check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
+            context = copy_context()  # By the time of the send, the caller may have left its span or request.
+            await self._apply_deferral(
+                deferral, lambda: context.copy().run(self._send_deferred, request, messages, ids)
+            )
+        return ids[0]
+
+    async def send(self, request: WorkflowRequest, messages: Sequence[Message[Any]], ids: Sequence[JobId]) -> None:
+        """Send a workflow whose messages have been through `on_enqueue`. `ids` starts with the workflow's own."""
+        keys = await self._get_jobs(request.queue).keys_for(ids[0], None)
+        with self._middleware.run_send_hooks(messages) as (final, job_ids):
+            try:
+                await self._get_workflows(keys.queue).submit(
+                    ids[0],
+                    self._build_steps(request, final, ids, keys),
+                    name=request.name,
+                    retention_ms=request.retention_ms,
+                    output=request.graph.output,
+                )
+            except OutcomeUnknownError as error:
+                error.job_id = str(ids[0])
+                raise
+            job_ids.extend(ids[1:])
+
+    async def get(self, queue: str, workflow_id: JobId) -> WorkflowInfo:
+        """Return the summary of a workflow, or raise `WorkflowNotFoundError`."""
+        info = await self._get_workflows(queue).get(workflow_id)
+        if info is None:
+            raise WorkflowNotFoundError(str(workflow_id), queue)
+        return info
+
+    async def result(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> Any:
+        """Implement `WorkflowHandle.result`."""
+        start, remaining_ms = time.monotonic(), timeout_ms
+        while True:
+            await self._wait(queue, workflow_id, remaining_ms)
+            info = await self.get(queue, workflow_id)
+            if info.state is not WorkflowState.RUNNING:
+                return await load_result(self._get_workflows(queue), info, self._registry)
+            if timeout_ms is not None:
+                remaining_ms = timeout_ms - int((time.monotonic() - start + _MIN_WAIT_INTERVAL_S) * 1000)
+                if remaining_ms <= 0:
+                    reason = f"the workflow is {WorkflowStatus.from_info(info)}"
+                    raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
+            await self._sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
+
+    async def retry(self, queue: str, workflow_id: JobId) -> bool:
+        """Implement `WorkflowHandle.retry`."""
+        await self.get(queue, workflow_id)
+        return await self._get_workflows(queue).retry(workflow_id)
+
+    def _build_steps(
+        self, request: WorkflowRequest, messages: Sequence[Message[Any]], ids: Sequence[JobId], keys: QueueKeys
+    ) -> list[NewStep]:
+        steps = request.graph.build_steps(messages, ids[1:], workflow_id=ids[0], queue=keys.queue, shard=keys.shard)
+        check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
+        return steps
+
+
+async def load_inputs(workflows: AsyncWorkflows, payload: bytes, link: StepLink) -> bytes:
+    """Return the payload of a step with the results of its dependencies among the arguments.
+
+    Args:
+        workflows: The client for the queue or shard that `link` names.
+        payload: The job's payload.
+        link: The `workflow` field of its envelope.
+
+    Raises:
+        DecodeError: The workflow no longer exists, or a dependency has no usable result.
+    """
+    inputs = (link.inputs or {}).values()
+    steps = {step.index: step for step in await workflows.steps(link.id, result_steps(inputs))}
+    failures = {}
+    for index in failure_steps(inputs):
+        if (failure := await find_failure(workflows, link.id, index)) is None:
+            raise DecodeError(None, f"workflow {link.id} no longer has a failed step to report")
+        failures[index] = failure
+    return bind_inputs(payload, steps, failures)
+
+
+async def load_result(workflows: AsyncWorkflows, info: WorkflowInfo, registry: TaskRegistry) -> Any:
+    """Return the result of a workflow that has finished.
+
+    Raises:
+        WorkflowFailedError: It failed or was cancelled.
+        WorkflowNotFoundError: It was deleted meanwhile.
+        DecodeError: A result does not match its task's return type.
+    """
+    workflow_id = str(info.workflow_id)
+    if info.state is not WorkflowState.COMPLETED:
+        is_failed = info.state is WorkflowState.FAILED
+        failure = await find_failure(workflows, workflow_id, info.size - 1) if is_failed else None
+        if failure is None:
+            raise WorkflowFailedError(workflow_id)
+        raise WorkflowFailedError(workflow_id, failure.job_id, failure.task, failure.error)
+    output = decode_output(info.output)
+    indexes = result_steps([output])
+    steps = {step.index: step for step in await workflows.steps(workflow_id, indexes)}
+    if len(steps) < len(indexes):
+        raise WorkflowNotFoundError(workflow_id, info.queue)
+    decoders = {name: _find_decoder(registry, name) for name in {step.name for step in steps.values()}}
+
+    def value_of(index: int) -> Any:
+        step = steps[index]
+        return decoders[step.name](step.result) if step.state is StepState.COMPLETED and step.result else None
+
+    return assemble(output, value_of)
+
+
+async def find_failure(workflows: AsyncWorkflows, workflow_id: str, index: int) -> StepFailure | None:
+    """Follow the dependencies of a step that did not complete, back to a job that failed.
+
+    The workflow's `failed_step` will not do, because it can be an optional step or an error callback.
+    """
+    known: dict[int, StepInfo] = {}
+    candidates: Sequence[int] = [index]
+    while candidates:
+        if candidates[0] not in known:
+            # A chain continues with the steps just before, and a group with its other members.
+            nearby = range(max(candidates[0] - 100, 0), candidates[0])
+            wanted = {*nearby, *candidates[:MAX_BATCH_SIZE]}
+            known = {step.index: step for step in await workflows.steps(workflow_id, wanted)}
+            if candidates[0] not in known:
+                return None
+        position = next((i for i, other in enumerate(candidates) if not _is_completed(known.get(other))), None)
+        if position is None:
+            return None
+        step = known.get(candidates[position])
+        if step is not None and step.state is StepState.FAILED:
+            return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
+        candidates = candidates[position:] if step is None else step.dependencies
+    return None
+
+
+def _is_completed(step: StepInfo | None) -> bool:
+    return step is not None and step.state is StepState.COMPLETED
+
+
+def _find_decoder(registry: TaskRegistry, task: str) -> Callable[[bytes], Any]:
+    try:
+        return registry.get(task).definition.schema.results.decode
+    except UnknownTaskError:
+        return decode_stored_result

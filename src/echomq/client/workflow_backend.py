@@ -1,0 +1,129 @@
+"""Connect workflows and their handles, which do no I/O themselves, to the current session."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import cache
+from typing import Any, Protocol
+
+from echomq._utils.aio import BlockingCallGuard
+from echomq._utils.validation import Duration, to_ms
+from echomq.client._async.graphs import AsyncGraphClient
+from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.workflows import AsyncWorkflows
+from echomq.client._sync.graphs import SyncGraphClient
+from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.workflows import SyncWorkflows
+from echomq.protocol.ids import JobId
+from echomq.tasks import JobHandle, TaskDefinition, TaskRegistry
+from echomq.tasks.definition import define_reference
+from echomq.tasks.middleware import Deferral, MiddlewareStack
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
+
+__all__ = ["ClientWorkflowBackend"]
+
+
+class _JobBackend(Protocol):
+    """The parts of `ClientBackend` that workflows use."""
+
+    middleware: MiddlewareStack
+
+    @property
+    def jobs(self) -> Callable[[str], AsyncJobs]: ...
+    @property
+    def jobs_sync(self) -> Callable[[str], SyncJobs]: ...
+    @property
+    def workflows(self) -> Callable[[str], AsyncWorkflows]: ...
+    @property
+    def workflows_sync(self) -> Callable[[str], SyncWorkflows]: ...
+    def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]: ...
+    async def wait(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
+    def wait_sync(self, handle: JobHandle[Any], timeout_ms: int | None) -> object: ...
+
+
+class ClientWorkflowBackend:
+    """Implements `WorkflowBackend`.
+
+    Attributes:
+        aio: The asyncio client behind it.
+        sync: The synchronous client behind it.
+    """
+
+    def __init__(self, backend: _JobBackend, registry: TaskRegistry, *, max_payload_bytes: int) -> None:
+        self._guard = BlockingCallGuard()
+        self._workflows, self._workflows_sync = backend.workflows, backend.workflows_sync
+
+        # A running workflow has the row of a job, so the result waiters can wait for it.
+        definition = cache(lambda queue: define_reference("workflow", queue=queue, version=1, types=registry.types))
+
+        def row(queue: str, workflow_id: JobId) -> JobHandle[Any]:
+            return backend.handle(definition(queue), workflow_id)
+
+        self.sync: SyncGraphClient = SyncGraphClient(
+            cache(backend.jobs_sync),
+            self._workflows_sync,
+            backend.middleware,
+            registry,
+            wait=lambda queue, workflow_id, timeout_ms: backend.wait_sync(row(queue, workflow_id), timeout_ms),
+            sleep=time.sleep,
+            send_deferred=lambda *arguments: self.sync.send(*arguments),  # noqa: PLW0108 - not assigned yet
+            apply_deferral=Deferral.apply_sync,
+            max_payload_bytes=max_payload_bytes,
+        )
+        self.aio = AsyncGraphClient(
+            cache(backend.jobs),
+            self._workflows,
+            backend.middleware,
+            registry,
+            wait=lambda queue, workflow_id, timeout_ms: backend.wait(row(queue, workflow_id), timeout_ms),
+            sleep=asyncio.sleep,
+            send_deferred=self.sync.send,
+            apply_deferral=Deferral.apply,
+            max_payload_bytes=max_payload_bytes,
+        )
+
+    async def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
+        """Submit a workflow."""
+        return WorkflowHandle(await self.aio.submit(request), request.queue, self)
+
+    def submit_sync(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
+        """Synchronous version of `submit`."""
+        self._guard.check("enqueue_sync", "enqueue")
+        return WorkflowHandle(self.sync.submit(request), request.queue, self)
+
+    async def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
+        """Wait for the workflow's result."""
+        return await self.aio.result(handle.queue, handle.workflow_id, _timeout_ms(timeout))
+
+    def result_sync(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
+        """Synchronous version of `result`."""
+        self._guard.check("result_sync", "result")
+        return self.sync.result(handle.queue, handle.workflow_id, _timeout_ms(timeout))
+
+    async def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Return the workflow's status."""
+        return WorkflowStatus.from_info(await self.aio.get(handle.queue, handle.workflow_id))
+
+    def status_sync(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Synchronous version of `status`."""
+        return WorkflowStatus.from_info(self.sync.get(handle.queue, handle.workflow_id))
+
+    async def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+        """Cancel the workflow."""
+        return await self._workflows(handle.queue).cancel(handle.workflow_id, reason)
+
+    def cancel_sync(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+        """Synchronous version of `cancel`."""
+        return self._workflows_sync(handle.queue).cancel(handle.workflow_id, reason)
+
+    async def retry(self, handle: WorkflowHandle[Any]) -> bool:
+        """Retry the workflow."""
+        return await self.aio.retry(handle.queue, handle.workflow_id)
+
+    def retry_sync(self, handle: WorkflowHandle[Any]) -> bool:
+        """Synchronous version of `retry`."""
+        return self.sync.retry(handle.queue, handle.workflow_id)
+
+
+def _timeout_ms(timeout: Duration | None) -> int | None:
+    return None if timeout is None else to_ms("timeout", timeout)

@@ -1,0 +1,425 @@
+"""`Workflow`, and the functions that combine workflows.
+
+A workflow is an immutable description. It has entry nodes, which wait for whatever precedes it in a chain, and one exit
+node, which completes if it succeeds. A step that is used in several places is one node, which is how graphs are formed.
+"""
+
+# ruff: noqa: SLF001 - the members are hidden from users, not from this module
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final, Generic, Optional, TypeVar, Union, overload
+
+from echomq._utils.text import AttributeHint
+from echomq._utils.validation import Duration
+from echomq.errors import InvalidArgumentsError, InvalidWorkflowError
+from echomq.protocol.ids import JobId
+from echomq.protocol.records.workflows import Trigger
+from echomq.tasks.definition import TaskDefinition, TaskKind
+from echomq.tasks.message import Message, ResolvedOptions
+from echomq.tasks.serialization.arguments import OpenArgument
+from echomq.tasks.workflows.compatibility import describe_mismatch
+from echomq.tasks.workflows.graph import Graph, Node, Source
+from echomq.tasks.workflows.handle import DEFAULT_RETENTION, WorkflowBackend, WorkflowHandle, WorkflowRequest
+from echomq.tasks.workflows.inputs import StepFailure
+
+__all__ = ["Workflow", "build_graph", "chain", "create_step", "group"]
+
+R_co = TypeVar("R_co", covariant=True)
+T = TypeVar("T")
+
+_PREVIOUS: Final = object()
+"""Stands for the result of the previous step in a chain."""
+
+_MAX_TUPLE_LENGTH: Final = 16
+"""The result of a group up to this size is checked position by position."""
+
+
+class Workflow(Generic[R_co]):
+    """One or more task calls and their dependencies. Nothing is sent until `enqueue` is called.
+
+    Create one with `Task.step`, `chain` or `group`. The type parameter is its result. A workflow can be enqueued more
+    than once.
+    """
+
+    __slots__ = ("_entries", "_exit", "_parts", "_result")
+
+    _parts: Sequence["Workflow[Any]"]
+    _entries: Sequence["Workflow[Any]"]
+    _exit: Node
+    _result: "_Result"
+
+    if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
+        delay = AttributeHint("`workflow.enqueue_sync()` or `await workflow.enqueue()`")
+        apply_async = AttributeHint("`workflow.enqueue_sync()` or `await workflow.enqueue()`")
+        link_error = AttributeHint("`workflow.on_error(task.step())`, which returns a new workflow")
+        set = AttributeHint("`task.options(...).step(...)`")
+
+    def __or__(self, following: "Workflow[T]") -> "Workflow[T]":
+        """Return `chain(self, following)`."""
+        return chain(self, following)
+
+    def optional(self) -> "Workflow[Any]":
+        """Return the same work as a dependency that may fail.
+
+        Its dependents run once it has finished in any way, and receive None in place of each missing result.
+        """
+        return _Optional(self)
+
+    def on_error(self, callback: "Workflow[Any]") -> "Workflow[R_co]":
+        """Return the same work with an error callback.
+
+        The callback runs if this work fails, or is skipped because something that it depends on failed. It does not run
+        on cancellation and does not change the outcome.
+
+        Args:
+            callback: Usually one step. If its call lacks an argument, it receives a `StepFailure`.
+
+        Raises:
+            InvalidWorkflowError: The callback's parameter does not accept a `StepFailure`.
+        """
+        return _Guarded(self, *_check_members("on_error", (callback,), allow_iterable=False))
+
+    async def enqueue(
+        self,
+        *,
+        name: str | None = None,
+        retention: Duration = DEFAULT_RETENTION,
+        workflow_id: JobId | str | None = None,
+    ) -> WorkflowHandle[R_co]:
+        """Submit the workflow. Either all of it runs or none of it does, even if this process dies meanwhile.
+
+        Args:
+            name: A label for the CLI and the dashboard. Defaults to the name of the first task.
+            retention: How long to keep the workflow and its results after it has finished. Defaults to one day.
+            workflow_id: An id from `app.jobs(queue).mint()`. Submitting an id that is still stored has no effect.
+
+        Returns:
+            A handle to wait for, inspect, cancel or retry the workflow.
+
+        Raises:
+            InvalidWorkflowError: The workflow is empty or too large, has a cycle, or a step lacks an argument.
+            ConnectionFailedError: The server is unreachable. The workflow was not submitted.
+            OutcomeUnknownError: It may have been submitted. To retry, pass the error's `job_id` as `workflow_id`.
+        """
+        backend, request = self._prepare(name, retention, workflow_id)
+        return await backend.submit(request)
+
+    def enqueue_sync(
+        self,
+        *,
+        name: str | None = None,
+        retention: Duration = DEFAULT_RETENTION,
+        workflow_id: JobId | str | None = None,
+    ) -> WorkflowHandle[R_co]:
+        """Synchronous version of `enqueue`."""
+        backend, request = self._prepare(name, retention, workflow_id)
+        return backend.submit_sync(request)
+
+    def _prepare(
+        self, name: str | None, retention: Duration, workflow_id: JobId | str | None
+    ) -> tuple[WorkflowBackend, WorkflowRequest]:
+        builder = _GraphBuilder(self)
+        if builder.backend is None:
+            raise InvalidWorkflowError("it has no steps. Check for an empty group before enqueueing it.")
+        return builder.backend, WorkflowRequest.create(builder.build(), name, retention, workflow_id)
+
+    def _connect(self, builder: "_GraphBuilder") -> None:
+        """Add the nodes and edges that this workflow contributes to those of its parts."""
+
+    def _receive(self, builder: "_GraphBuilder", previous: Node, result: "_Result") -> None:
+        """As an entry, wait for the node that precedes it."""
+        builder.add(self._exit, previous)
+
+    def _check_previous(self, result: "_Result") -> None:
+        """As an entry, check the result that precedes it."""
+
+
+class _Result:
+    """The value that a workflow produces: that of one node, or a list.
+
+    Attributes:
+        source: The nodes that supply the value.
+        hint: The type of the value.
+        optional_hint: Its type if any of those nodes may fail.
+        definitions: The tasks that supply the value, by name.
+    """
+
+    __slots__ = ("definitions", "hint", "optional_hint", "source")
+
+    def __init__(self, source: Source, hint: Any, optional_hint: Any, definitions: Mapping[str, TaskDefinition]):
+        self.source = source
+        self.hint = hint
+        self.optional_hint = optional_hint
+        self.definitions = definitions
+
+
+class _Step(Workflow[Any]):
+    """One call of a task."""
+
+    __slots__ = ("_open_arguments", "backend", "message")
+
+    def __init__(self, message: Message[Any], open_arguments: Sequence[OpenArgument], backend: WorkflowBackend):
+        definition = message.definition
+        hint = NoneType if definition.kind is TaskKind.GENERATOR else definition.schema.signature.returns
+        self.message = message
+        self.backend = backend
+        self._open_arguments = open_arguments
+        self._parts = [argument.value for argument in open_arguments if argument.value is not _PREVIOUS]
+        self._entries = (self,)
+        self._exit = Node(message)
+        self._result = _Result(self._exit, hint, Optional[hint], {definition.name: definition})  # noqa: UP045
+        for argument in open_arguments:
+            if argument.value is not _PREVIOUS:
+                self._check_argument(argument, argument.value._result)
+
+    def __repr__(self) -> str:
+        return f"{self.message.definition.name}.step(...)"
+
+    def _connect(self, builder: "_GraphBuilder") -> None:
+        builder.add_step(self)
+        for argument in self._open_arguments:
+            if argument.value is _PREVIOUS:
+                builder.unfilled[self] = argument
+            else:
+                builder.add(self._exit, argument.value._exit)
+                builder.inputs.setdefault(self._exit, {})[argument.key] = argument.value._result.source
+
+    def _receive(self, builder: "_GraphBuilder", previous: Node, result: _Result) -> None:
+        builder.add(self._exit, previous)
+        for argument in self._open_arguments:
+            if argument.value is _PREVIOUS:
+                builder.unfilled.pop(self, None)
+                inputs = builder.inputs.setdefault(self._exit, {})
+                if inputs.setdefault(argument.key, result.source) is not result.source:
+                    raise InvalidWorkflowError(f"{self!r} follows two different steps. Call `step()` for each use.")
+
+    def _check_previous(self, result: _Result) -> None:
+        for argument in self._open_arguments:
+            if argument.value is _PREVIOUS:
+                self._check_argument(argument, result)
+
+    def _check_argument(self, argument: OpenArgument, result: _Result) -> None:
+        definition = self.message.definition
+        problem = None if definition.is_reference else describe_mismatch(result.hint, argument.hint)
+        if any(other.encoding != definition.encoding for other in result.definitions.values()):
+            problem = "the tasks have different encodings. Give them the same `encoding`."
+        if problem is not None:
+            names = list(result.definitions)[:3]
+            origin = f"the result of {', '.join(names)}" if names else "the value"
+            raise InvalidWorkflowError(f"cannot pass {origin} to `{argument.name}` of {definition.name}: {problem}")
+
+
+class _Group(Workflow[Any]):
+    __slots__ = ()
+
+    def __init__(self, members: Sequence[Workflow[Any]]) -> None:
+        if len({*map(id, members)}) < len(members):
+            raise InvalidWorkflowError("a group contains the same step twice. Call `step()` for each job.")
+        results = [member._result for member in members]
+        self._parts = members
+        self._entries = [entry for member in members for entry in member._entries] if members else (self,)
+        self._exit = Node()
+        self._result = _Result(
+            [result.source for result in results],
+            _list_hint([result.hint for result in results]),
+            _list_hint([result.optional_hint for result in results]),
+            {name: definition for result in results for name, definition in result.definitions.items()},
+        )
+
+    def __repr__(self) -> str:
+        return f"group({_format_parts(self._parts)})"
+
+    def _connect(self, builder: "_GraphBuilder") -> None:
+        builder.add(self._exit, *[member._exit for member in self._parts])
+
+
+class _Chain(Workflow[Any]):
+    __slots__ = ()
+
+    def __init__(self, members: Sequence[Workflow[Any]]) -> None:
+        self._parts = members
+        self._entries, self._exit, self._result = members[0]._entries, members[-1]._exit, members[-1]._result
+        for previous, following in pairwise(members):
+            for entry in following._entries:
+                entry._check_previous(previous._result)
+
+    def __repr__(self) -> str:
+        return f"chain({_format_parts(self._parts)})"
+
+    def _connect(self, builder: "_GraphBuilder") -> None:
+        for previous, following in pairwise(self._parts):
+            for entry in following._entries:
+                entry._receive(builder, previous._exit, previous._result)
+
+
+class _Optional(Workflow[Any]):
+    """Its exit is also an entry, so that a failure earlier in a chain is not excused along with its own."""
+
+    __slots__ = ("_finished",)
+
+    def __init__(self, inner: Workflow[Any]) -> None:
+        result = inner._result
+        self._parts = (inner,)
+        self._entries = [*inner._entries, self]
+        self._finished, self._exit = Node(trigger=Trigger.DONE), Node()
+        self._result = _Result(result.source, result.optional_hint, result.optional_hint, result.definitions)
+
+    def __repr__(self) -> str:
+        return f"{self._parts[0]!r}.optional()"
+
+    def _connect(self, builder: "_GraphBuilder") -> None:
+        builder.add(self._finished, self._parts[0]._exit)
+        builder.add(self._exit, self._finished)
+
+
+class _Guarded(Workflow[Any]):
+    __slots__ = ("_failed", "_failure")
+
+    def __init__(self, inner: Workflow[Any], callback: Workflow[Any]) -> None:
+        self._parts = (inner, callback)
+        self._entries, self._exit, self._result = inner._entries, inner._exit, inner._result
+        self._failed = Node(trigger=Trigger.FAILURE)
+        self._failure = _Result(self._failed, StepFailure, StepFailure, {})
+        for entry in callback._entries:
+            entry._check_previous(self._failure)
+
+    def __repr__(self) -> str:
+        return f"{self._parts[0]!r}.on_error({self._parts[1]!r})"
+
+    def _connect(self, builder: "_GraphBuilder") -> None:
+        builder.add(self._failed, self._exit)
+        for entry in self._parts[1]._entries:
+            entry._receive(builder, self._failed, self._failure)
+
+
+class _GraphBuilder:
+    """Collects the nodes and edges of a workflow. It does not recurse, because workflows can be deeply nested."""
+
+    def __init__(self, root: Workflow[Any]) -> None:
+        self.backend: WorkflowBackend | None = None
+        self.inputs: dict[Node, dict[str, Source]] = {}
+        self.unfilled: dict[_Step, OpenArgument] = {}
+        self._root = root
+        self._dependencies: dict[Node, list[Node]] = {}
+        visited, stack = {root}, [(root, iter(root._parts))]
+        while stack:
+            workflow, parts = stack[-1]
+            if (part := next(parts, None)) is None:
+                stack.pop()
+                workflow._connect(self)
+            elif part not in visited:
+                visited.add(part)
+                stack.append((part, iter(part._parts)))
+
+    def add(self, node: Node, *dependencies: Node) -> None:
+        self._dependencies.setdefault(node, []).extend(dependencies)
+
+    def add_step(self, step: _Step) -> None:
+        self.backend = self.backend or step.backend
+        if step.backend is not self.backend:
+            raise InvalidWorkflowError(f"{step!r} belongs to another application. Use `app.task_by_name` for it.")
+        self.add(step._exit)
+
+    def build(self) -> Graph:
+        for step, argument in self.unfilled.items():
+            raise InvalidWorkflowError(
+                f"{step!r} has no value for `{argument.name}`. Pass one, or put the step after another in a chain."
+            )
+        return Graph(self._dependencies, self.inputs, self._root._exit, self._root._result.source)
+
+
+@overload
+def chain(*steps: *tuple[*tuple[Workflow[Any], ...], Workflow[T]]) -> Workflow[T]: ...
+@overload
+def chain(steps: Iterable[Workflow[Any]], /) -> Workflow[Any]: ...
+def chain(*steps: Any) -> Workflow[Any]:
+    """Run workflows one after another. The result is that of the last one. `a | b` is short for `chain(a, b)`.
+
+    A step whose call lacks an argument receives the previous result as its first argument. A step whose call is
+    complete only waits. If a step fails, the rest are skipped.
+
+    Args:
+        *steps: Steps, chains or groups, or one iterable of them.
+
+    Raises:
+        InvalidWorkflowError: The chain is empty, or a result does not match the type of the parameter that receives it.
+    """
+    if not (members := _check_members("chain", steps)):
+        raise InvalidWorkflowError("a chain needs at least one step.")
+    return _Chain(members)
+
+
+@overload
+def group(*steps: Workflow[T]) -> Workflow[list[T]]: ...
+@overload
+def group(steps: Iterable[Workflow[T]], /) -> Workflow[list[T]]: ...
+def group(*steps: Any) -> Workflow[list[Any]]:
+    """Run workflows in parallel. The result is the list of their results, in order.
+
+    If one fails, the others still run, and the group fails once they have finished.
+
+    Args:
+        *steps: Steps, chains or groups, or one iterable of them.
+
+    Raises:
+        InvalidWorkflowError: An item is not a workflow, or is repeated.
+    """
+    return _Group(_check_members("group", steps))
+
+
+def create_step(
+    definition: TaskDefinition,
+    options: ResolvedOptions,
+    backend: WorkflowBackend,
+    args: tuple[object, ...],
+    kwargs: Mapping[str, object],
+) -> Workflow[Any]:
+    """Implement `Task.step`."""
+    codec = definition.schema.arguments(definition.encoding)
+    args = tuple(map(_as_argument, args))
+    kwargs = {name: _as_argument(value) for name, value in kwargs.items()}
+    if not any(isinstance(value, Workflow) for value in (*args, *kwargs.values())):
+        try:
+            return _Step(Message(definition, codec.encode(args, kwargs), options), (), backend)
+        except InvalidArgumentsError:
+            pass  # The call may only lack the previous result. Any other problem is raised again below.
+    args, kwargs = codec.fill_missing(args, kwargs, _PREVIOUS)
+    encoded, open_arguments = codec.encode_partial(args, kwargs, lambda v: v is _PREVIOUS or isinstance(v, Workflow))
+    return _Step(Message(definition, encoded, options), open_arguments, backend)
+
+
+def build_graph(workflow: Workflow[Any]) -> Graph:
+    """Return the steps of a workflow, or raise `InvalidWorkflowError`."""
+    return _GraphBuilder(*_check_members("wait_for", (workflow,), allow_iterable=False)).build()
+
+
+def _as_argument(value: object) -> object:
+    """Treat a list or tuple of workflows as a group."""
+    if type(value) in (list, tuple) and value and isinstance(value[0], Workflow):  # type: ignore[index]
+        return group(value)  # type: ignore[call-overload]
+    return value
+
+
+def _check_members(function: str, items: Sequence[object], *, allow_iterable: bool = True) -> list[Workflow[Any]]:
+    is_iterable = allow_iterable and len(items) == 1 and isinstance(items[0], Iterable)
+    members: list[Any] = list(items[0] if is_iterable else items)  # type: ignore[arg-type]
+    for member in members:
+        if not isinstance(member, Workflow):
+            raise InvalidWorkflowError(
+                f"`{function}` expects steps, got {type(member).__name__}. Create a step with `task.step(...)`."
+            )
+    return members
+
+
+def _list_hint(hints: Sequence[Any]) -> Any:
+    if 0 < len(hints) <= _MAX_TUPLE_LENGTH:
+        return tuple[*hints]  # type: ignore[misc]
+    distinct = tuple({id(hint): hint for hint in hints}.values())
+    return list[Union[distinct]] if distinct else list  # type: ignore[valid-type]  # noqa: UP007 - built at runtime
+
+
+def _format_parts(parts: Sequence[Workflow[Any]]) -> str:
+    names = [repr(part) if isinstance(part, _Step) else "..." for part in parts[:3]]
+    return ", ".join([*names, f"and {len(parts) - 3} more"] if len(parts) > len(names) else names)

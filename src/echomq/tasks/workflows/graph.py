@@ -1,0 +1,151 @@
+"""The dependency graph of a workflow, and its conversion to the steps that the server stores."""
+
+from collections.abc import Sequence
+from graphlib import CycleError, TopologicalSorter
+from typing import Any, Final
+
+import msgspec
+
+from echomq.errors import InvalidWorkflowError
+from echomq.protocol.ids import JobId
+from echomq.protocol.records.workflows import NewStep, StepJob, Trigger
+from echomq.protocol.transitions.workflows import MAX_STEPS
+from echomq.tasks.message import Message
+from echomq.tasks.serialization.envelope import StepInput, StepLink
+
+__all__ = ["Graph", "Node", "Source"]
+
+_MIN_RANGE: Final = 4
+
+
+class Node:
+    """A step of a workflow: a job, or a join if it has no message. Nodes are compared by identity."""
+
+    __slots__ = ("message", "trigger")
+
+    def __init__(self, message: Message[Any] | None = None, trigger: Trigger = Trigger.SUCCESS) -> None:
+        self.message = message
+        self.trigger = trigger
+
+
+Source = Node | list["Source"]
+"""Where a value comes from: a job's result, the failure that triggered a join, or a list of sources."""
+
+
+class Graph:
+    """The steps of a workflow in topological order. The last one decides its outcome.
+
+    Args:
+        dependencies: The nodes that each node waits for. Every node is a key.
+        inputs: The sources of each job's arguments.
+        last: The node that completes if the workflow succeeds.
+        output: The source of the workflow's result.
+
+    Attributes:
+        messages: The message of each step that has a job, in order.
+        output: The encoded `StepInput` that describes the workflow's result.
+
+    Raises:
+        InvalidWorkflowError: The graph has a cycle or too many steps.
+    """
+
+    def __init__(
+        self, dependencies: dict[Node, list[Node]], inputs: dict[Node, dict[str, Source]], last: Node, output: Source
+    ) -> None:
+        self._inputs = inputs
+        self._indexes: dict[Node, int] = {}
+        self._steps: list[tuple[Node, tuple[int, ...]]] = []
+        self._described: dict[int, StepInput] = {}
+        for node in _sort(dependencies):
+            self._add(node, dependencies[node])
+        if self._indexes[last] != len(self._steps) - 1:
+            self._steps.append((Node(), (self._indexes[last],)))
+        if len(self._steps) > MAX_STEPS:
+            raise InvalidWorkflowError(
+                f"it has {len(self._steps):,} steps and the limit is {MAX_STEPS:,}."
+                " Give each step more items, or split the work with `ctx.wait_for`."
+            )
+        self.messages = [node.message for node, _ in self._steps if node.message is not None]
+        self.output = msgspec.json.encode(self._describe(output))
+
+    @property
+    def default_name(self) -> str:
+        """The name of the first task."""
+        return self.messages[0].definition.name if self.messages else "empty"
+
+    def build_steps(
+        self, messages: Sequence[Message[Any]], job_ids: Sequence[JobId], *, workflow_id: JobId, queue: str, shard: int
+    ) -> list[NewStep]:
+        """Return the steps to submit.
+
+        Args:
+            messages: `self.messages`, or copies that middleware has changed.
+            job_ids: One id per message.
+            workflow_id: The id of the workflow.
+            queue: The queue that stores the workflow.
+            shard: The shard of that queue.
+        """
+        jobs = zip(messages, job_ids, strict=True)
+        name = str(workflow_id)
+        steps = []
+        for index, (node, dependencies) in enumerate(self._steps):
+            if node.message is None:
+                steps.append(NewStep("", None, dependencies, node.trigger))
+                continue
+            message, job_id = next(jobs)
+            sources = self._inputs.get(node)
+            inputs = sources and {key: self._describe(source) for key, source in sources.items()}
+            options, definition = message.options, message.definition
+            job = StepJob(
+                job_id,
+                definition.queue,
+                message.payload(workflow=StepLink(name, queue, index, shard, inputs or None)),
+                lane=options.lane,
+                max_attempts=options.max_attempts,
+                priority=options.priority,
+                delay_ms=options.delay_ms or 0,
+            )
+            steps.append(NewStep(definition.name, job, dependencies))
+        return steps
+
+    def _add(self, node: Node, dependencies: list[Node]) -> None:
+        indexes = tuple({self._indexes[dependency]: None for dependency in dependencies}) if dependencies else ()
+        if node.message is None and node.trigger is Trigger.SUCCESS and len(indexes) == 1:
+            self._indexes[node] = indexes[0]  # Such a join adds nothing to its dependency.
+        else:
+            self._indexes[node] = len(self._steps)
+            self._steps.append((node, indexes))
+
+    def _describe(self, source: Source) -> StepInput:
+        if isinstance(source, Node):
+            index = self._indexes[source]
+            return StepInput(failure=index) if source.message is None else StepInput(step=index)
+        if id(source) not in self._described:  # Every step of a group may receive the same long list.
+            self._described[id(source)] = self._describe_list(source)
+        return self._described[id(source)]
+
+    def _describe_list(self, sources: list[Source]) -> StepInput:
+        indexes = [self._indexes[item] for item in sources if isinstance(item, Node) and item.message is not None]
+        if len(indexes) == len(sources) >= _MIN_RANGE and (stride := indexes[1] - indexes[0]) > 0:
+            span = (indexes[0], indexes[-1] + 1, stride)
+            if indexes == list(range(*span)):
+                return StepInput(range=span)
+        return StepInput(items=[self._describe(item) for item in sources])
+
+
+def _sort(dependencies: dict[Node, list[Node]]) -> list[Node]:
+    """Return the nodes in topological order. Keeps the order in which they were written if that is one."""
+    seen: set[Node] = set()
+    for node, required in dependencies.items():
+        if not seen.issuperset(required):
+            break
+        seen.add(node)
+    else:
+        return list(dependencies)
+    try:
+        return list(TopologicalSorter(dependencies).static_order())
+    except CycleError as error:
+        names = [node.message.definition.name for node in error.args[1] if node.message is not None]
+        raise InvalidWorkflowError(
+            f"its steps form a cycle: {' -> '.join(names[:10])}. To run a task twice, call `step()` twice."
+        ) from None

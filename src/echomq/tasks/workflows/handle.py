@@ -1,0 +1,205 @@
+"""`WorkflowHandle`: wait for, inspect, cancel or retry a submitted workflow."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Generic, Protocol, Self, TypeVar
+
+from echomq._utils.text import pluralize
+from echomq._utils.validation import Duration, to_ms
+from echomq.errors import InvalidOptionError
+from echomq.protocol.ids import JobId
+from echomq.protocol.records.workflows import StepState, WorkflowInfo, WorkflowState
+from echomq.tasks.workflows.graph import Graph
+
+__all__ = ["DEFAULT_RETENTION", "WorkflowBackend", "WorkflowHandle", "WorkflowRequest", "WorkflowStatus"]
+
+R_co = TypeVar("R_co", covariant=True)
+
+DEFAULT_RETENTION: Final = timedelta(days=1)
+_MAX_NAME_LENGTH: Final = 128
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowRequest:
+    """A workflow and the validated options of `Workflow.enqueue`."""
+
+    graph: Graph
+    name: str
+    retention_ms: int
+    workflow_id: JobId | None
+
+    @property
+    def queue(self) -> str:
+        """The queue that stores the workflow."""
+        return self.graph.messages[0].definition.queue
+
+    @classmethod
+    def create(cls, graph: Graph, name: str | None, retention: Duration, workflow_id: JobId | str | None) -> Self:
+        """Validate the options, or raise `ValidationError`."""
+        if name is not None and not (
+            isinstance(name, str) and name.isprintable() and 0 < len(name) <= _MAX_NAME_LENGTH
+        ):
+            raise InvalidOptionError("name", name, f"1 to {_MAX_NAME_LENGTH} printable characters")
+        parsed_id = None if workflow_id is None else JobId.parse(workflow_id)
+        return cls(graph, name or graph.default_name, to_ms("retention", retention, minimum=1000), parsed_id)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkflowStatus:
+    """The state and progress of a workflow. `str()` gives a one-line summary.
+
+    Attributes:
+        counts: The number of steps in each state.
+        finished_at: None while it is running.
+    """
+
+    workflow_id: JobId
+    name: str
+    queue: str
+    state: WorkflowState
+    counts: Mapping[StepState, int]
+    created_at: datetime
+    finished_at: datetime | None
+
+    @classmethod
+    def from_info(cls, info: WorkflowInfo) -> Self:
+        """Convert the protocol's record."""
+        finished_ms = info.finished_at_ms
+        return cls(
+            workflow_id=info.workflow_id,
+            name=info.name,
+            queue=info.queue,
+            state=info.state,
+            counts={state: info.counts.get(state, 0) for state in StepState},
+            created_at=datetime.fromtimestamp(info.created_at_ms / 1000, UTC),
+            finished_at=None if finished_ms is None else datetime.fromtimestamp(finished_ms / 1000, UTC),
+        )
+
+    @property
+    def total(self) -> int:
+        """The number of steps, including error callbacks."""
+        return sum(self.counts.values())
+
+    @property
+    def finished(self) -> int:
+        """The number of steps that completed, failed, or were skipped or cancelled."""
+        return self.total - self.counts[StepState.WAITING] - self.counts[StepState.RELEASED]
+
+    @property
+    def progress(self) -> float:
+        """The fraction of the steps that have finished, from 0 to 1."""
+        return self.finished / self.total if self.total else 1.0
+
+    def __str__(self) -> str:
+        failed = self.counts[StepState.FAILED]
+        summary = f"{self.state}: {self.counts[StepState.COMPLETED]} of {pluralize(self.total, 'step')} completed"
+        return f"{summary}, {failed} failed" if failed else summary
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowHandle(Generic[R_co]):
+    """A reference to a submitted workflow, returned by `Workflow.enqueue` and `EchoMQ.workflow_handle`.
+
+    Every method can raise `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. All except `cancel` raise
+    `WorkflowNotFoundError` if the workflow was deleted, its retention has passed, or it never existed.
+
+    Attributes:
+        workflow_id: The id of the workflow.
+        queue: The queue that stores it, which is that of its first step.
+    """
+
+    workflow_id: JobId
+    queue: str
+    backend: "WorkflowBackend" = field(compare=False, repr=False)
+
+    async def result(self, timeout: Duration | None = None) -> R_co:  # noqa: ASYNC109 - the error reports the progress
+        """Wait until every step has finished, and return the workflow's result.
+
+        Args:
+            timeout: Maximum wait, in seconds or as a timedelta. None waits indefinitely. A timeout cancels nothing.
+
+        Raises:
+            WorkflowFailedError: The workflow failed or was cancelled.
+            ResultTimeoutError: It did not finish in time.
+            DecodeError: A stored result does not match its task's return type.
+        """
+        result: R_co = await self.backend.result(self, timeout)
+        return result
+
+    def result_sync(self, timeout: Duration | None = None) -> R_co:
+        """Synchronous version of `result`."""
+        result: R_co = self.backend.result_sync(self, timeout)
+        return result
+
+    async def status(self) -> WorkflowStatus:
+        """Return the workflow's state and progress. The cost does not depend on its size."""
+        return await self.backend.status(self)
+
+    def status_sync(self) -> WorkflowStatus:
+        """Synchronous version of `status`."""
+        return self.backend.status_sync(self)
+
+    async def cancel(self, reason: str = "") -> bool:
+        """Cancel every unfinished step, like `JobHandle.cancel`. Returns False if the workflow was not running."""
+        return await self.backend.cancel(self, reason)
+
+    def cancel_sync(self, reason: str = "") -> bool:
+        """Synchronous version of `cancel`."""
+        return self.backend.cancel_sync(self, reason)
+
+    async def retry(self) -> bool:
+        """Continue a failed or cancelled workflow. Completed steps keep their results and do not run again.
+
+        Returns:
+            False if the workflow is running or has completed.
+        """
+        return await self.backend.retry(self)
+
+    def retry_sync(self) -> bool:
+        """Synchronous version of `retry`."""
+        return self.backend.retry_sync(self)
+
+
+class WorkflowBackend(Protocol):
+    """Performs the I/O for `Workflow` and `WorkflowHandle`, which document the methods."""
+
+    async def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
+        """Submit a workflow."""
+        ...
+
+    def submit_sync(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
+        """Synchronous version of `submit`."""
+        ...
+
+    async def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
+        """Wait for the workflow's result."""
+        ...
+
+    def result_sync(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
+        """Synchronous version of `result`."""
+        ...
+
+    async def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Return the workflow's status."""
+        ...
+
+    def status_sync(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
+        """Synchronous version of `status`."""
+        ...
+
+    async def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+        """Cancel the workflow."""
+        ...
+
+    def cancel_sync(self, handle: WorkflowHandle[Any], reason: str) -> bool:
+        """Synchronous version of `cancel`."""
+        ...
+
+    async def retry(self, handle: WorkflowHandle[Any]) -> bool:
+        """Retry the workflow."""
+        ...
+
+    def retry_sync(self, handle: WorkflowHandle[Any]) -> bool:
+        """Synchronous version of `retry`."""
+        ...

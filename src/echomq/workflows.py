@@ -1,0 +1,20 @@
+"""Build chains, groups and graphs of tasks. See docs/how-to/workflows.md."""
+
+from echomq.errors import InvalidWorkflowError, WorkflowFailedError
+from echomq.protocol.records.workflows import StepState, WorkflowState
+from echomq.tasks.workflows.builder import Workflow, chain, group
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
+from echomq.tasks.workflows.inputs import StepFailure
+
+__all__ = [
+    "InvalidWorkflowError",
+    "StepFailure",
+    "StepState",
+    "Workflow",
+    "WorkflowFailedError",
+    "WorkflowHandle",
+    "WorkflowState",
+    "WorkflowStatus",
+    "chain",
+    "group",
+]

@@ -1,0 +1,286 @@
+"""Building workflows: the steps that are stored, the arguments that they receive, and what is rejected."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Any, Literal, NewType, TypedDict
+from uuid import UUID
+
+import pytest
+
+from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError
+from echomq.protocol.ids import JobId
+from echomq.protocol.records.workflows import NewStep, StepInfo, StepState, Trigger
+from echomq.tasks.serialization.envelope import decode_envelope
+from echomq.tasks.workflows import graph
+from echomq.tasks.workflows.builder import build_graph
+from echomq.tasks.workflows.compatibility import describe_mismatch
+from echomq.tasks.workflows.inputs import bind_inputs
+from echomq.workflows import InvalidWorkflowError, StepFailure, Workflow, chain, group
+from tests.unit.tasks.helpers import JOB_ID, make_app
+
+app = make_app()
+UserId = NewType("UserId", int)
+
+
+@dataclass
+class Report:
+    key: UUID
+    created_at: datetime
+    content: bytes
+
+
+class Row(TypedDict):
+    name: str
+
+
+REPORT = Report(UUID(int=7), datetime(2030, 1, 31, tzinfo=UTC), b"\x00\xff")
+
+
+@app.task
+def subtract(x: int, y: int) -> int:
+    return x - y
+
+
+@app.task
+def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+@app.task
+def echo(*args: Any, **kwargs: Any) -> Any:
+    return [list(args), kwargs]
+
+
+@app.task
+def scale(value: int, /, factor: int = 2, *, offset: int) -> int:
+    return value * factor + offset
+
+
+@app.task
+def alert(failure: StepFailure) -> None: ...
+
+
+def identity(value: int) -> int:
+    return value
+
+
+def one() -> Workflow[int]:
+    return subtract.step(3, 2)
+
+
+def compile_steps(workflow: Workflow[Any]) -> list[NewStep]:
+    built = build_graph(workflow)
+    ids = [JobId.from_snowflake(index) for index in range(len(built.messages))]
+    return built.build_steps(built.messages, ids, workflow_id=JOB_ID, queue="default", shard=0)
+
+
+def shape(workflow: Workflow[Any]) -> list[tuple[str, tuple[int, ...]]]:
+    """Return the function name or join trigger, and the dependencies, of each step."""
+    return [(step.name.rpartition(".")[2] or step.trigger, step.dependencies) for step in compile_steps(workflow)]
+
+
+def evaluate(workflow: Workflow[Any]) -> Any:
+    """Run the steps in order as a worker would, and return the last job's result."""
+    finished: dict[int, StepInfo] = {}
+    value = None
+    for index, step in enumerate(compile_steps(workflow)):
+        if step.job is not None:
+            request = app.registry.decode(bind_inputs(step.job.payload, finished, {}))
+            args, kwargs = request.to_call_args({})
+            value = request.definition.function(*args, **kwargs)
+            result = request.definition.schema.results.encode(value)
+            finished[index] = StepInfo(index, step.name, StepState.COMPLETED, step.trigger, (), result=result)
+    return value
+
+
+@pytest.mark.parametrize(
+    ("build", "expected"),
+    [
+        (lambda: subtract.step(10), -9),
+        (lambda: subtract.step(y=10), -9),
+        (lambda: subtract.step(x=10), 9),
+        (lambda: subtract.step(10, 5), 5),
+        (lambda: scale.step(offset=5), 7),
+        (lambda: scale.step(10, 3), 31),
+    ],
+)
+def test_previous_result_fills_the_missing_argument(build: Callable[[], Workflow[int]], expected: int) -> None:
+    assert evaluate(one() | build()) == expected
+
+
+def test_steps_can_be_variadic_arguments() -> None:
+    assert evaluate(echo.step("a", one(), (1, 2), b=one(), c=[one(), one()])) == [
+        ["a", 1, (1, 2)],
+        {"b": 1, "c": [1, 1]},
+    ]
+
+
+def test_nested_groups_keep_their_structure() -> None:
+    pairs = group(subtract.step(n, 0) | subtract.step(1) for n in range(5))
+    assert evaluate(echo.step(group(pairs, group(), one()))) == [[[[-1, 0, 1, 2, 3], [], 1]], {}]
+
+
+@pytest.mark.parametrize("encoding", ["json", "msgpack"])
+def test_result_arrives_as_the_annotated_type(encoding: Literal["json", "msgpack"]) -> None:
+    @app.task(name=f"create.{encoding}", encoding=encoding)
+    def create() -> Report:
+        return REPORT
+
+    @app.task(name=f"compare.{encoding}", encoding=encoding)
+    def compare(reports: Sequence[Report]) -> bool:
+        return list(reports) == [REPORT]
+
+    assert evaluate(group(create.step()) | compare.step()) is True
+
+
+def test_shared_step_is_stored_once() -> None:
+    base = one()
+    assert shape(subtract.step(subtract.step(base, 1), subtract.step(base, 2))) == [
+        ("subtract", ()),
+        ("subtract", (0,)),
+        ("subtract", (0,)),
+        ("subtract", (1, 2)),
+    ]
+
+
+def test_consecutive_groups_need_a_linear_number_of_edges() -> None:
+    steps = compile_steps(group(one() for _ in range(50)) | group(total.step() for _ in range(50)))
+    assert sum(len(step.dependencies) for step in steps) == 150
+
+
+def test_callback_payload_does_not_grow_with_the_group() -> None:
+    callback = compile_steps(group(one() for _ in range(1000)) | total.step())[-1]
+    assert callback.job is not None
+    assert len(callback.job.payload) < 250
+
+
+def test_optional_step_does_not_excuse_an_earlier_failure() -> None:
+    steps = compile_steps(chain(one(), chain(one().optional(), echo.step())))
+    join = steps[steps[-1].dependencies[0]]
+    assert join.trigger is Trigger.SUCCESS
+    assert {steps[index].trigger for index in join.dependencies} == {Trigger.SUCCESS, Trigger.DONE}
+    assert 0 in join.dependencies
+
+
+def test_error_callback_does_not_decide_the_outcome() -> None:
+    assert shape(one().on_error(alert.step())) == [
+        ("subtract", ()),
+        ("failure", (0,)),
+        ("alert", (1,)),
+        ("success", (0,)),
+    ]
+
+
+def test_deep_nesting_does_not_recurse() -> None:
+    by_argument = by_chain = one()
+    for _ in range(3000):
+        by_argument, by_chain = subtract.step(by_argument, 1), by_chain | subtract.step(1)
+    assert len(compile_steps(by_argument)) == len(compile_steps(by_chain)) == 3001
+
+
+def test_step_keeps_its_options() -> None:
+    (step,) = compile_steps(subtract.options(queue="other", lane=7, delay=2, max_attempts=3, timeout=5).step(1, 2))
+    assert step.job is not None
+    assert (step.job.queue, step.job.lane, step.job.delay_ms, step.job.max_attempts) == ("other", "7", 2000, 3)
+    assert decode_envelope(step.job.payload)[0].timeout_ms == 5000
+
+
+def reversed_dependency() -> Workflow[Any]:
+    first = one()
+    return chain(subtract.step(first, 1), first)
+
+
+def reused_open_step() -> Workflow[Any]:
+    shared = subtract.step(1)
+    return group(one() | shared, one() | shared)
+
+
+def other_application() -> Workflow[Any]:
+    return one() | make_app().task(name="other")(identity).step(1)
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        reversed_dependency,
+        reused_open_step,
+        other_application,
+        lambda: chain([one()] * 2),
+        lambda: group([one()] * 2),
+        lambda: chain([]),
+        lambda: subtract.step(1),
+        lambda: group(one(), subtract.step(1)),
+        lambda: one() | total.step(),
+        lambda: group(one()) | subtract.step(1),
+        lambda: one().optional() | subtract.step(1),
+        lambda: total.step(group(one()).optional()),
+        lambda: one().on_error(total.step()),
+        lambda: one() | app.task(name="packed", encoding="msgpack")(identity).step(),
+        lambda: group([subtract]),  # type: ignore[list-item]
+    ],
+)
+def test_invalid_workflow_is_rejected(build: Callable[[], Workflow[Any]]) -> None:
+    with pytest.raises(InvalidWorkflowError):
+        build_graph(build())
+
+
+def test_oversized_workflow_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(graph, "MAX_STEPS", 3)
+    build_graph(chain(one(), one(), one()))
+    with pytest.raises(InvalidWorkflowError):
+        build_graph(chain(one(), one(), one(), one()))
+
+
+def test_empty_workflow_cannot_be_enqueued() -> None:
+    with pytest.raises(InvalidWorkflowError):
+        group().enqueue_sync()
+
+
+@pytest.mark.parametrize("args", [(), ("a",), (1, "a"), (1, 2, 3)])
+def test_invalid_arguments_are_rejected_at_once(args: tuple[Any, ...]) -> None:
+    with pytest.raises(InvalidArgumentsError):
+        subtract.step(*args)
+
+
+@pytest.mark.parametrize("options", [{"job_id": JOB_ID}, {"at": REPORT.created_at}, {"expires_in": 1}])
+def test_options_that_do_not_apply_are_rejected(options: Any) -> None:
+    with pytest.raises(InvalidOptionError):
+        subtract.options(**options).step(1, 2)
+
+
+@pytest.mark.parametrize(
+    ("result", "parameter", "fits"),
+    [
+        (int, float, True),
+        (UserId, Annotated[int, "x"] | None, True),
+        (Literal["a"], str, True),
+        (Any, Report, True),
+        (list[int], Iterable[float], True),
+        (tuple[int, str], list[int | str], True),
+        (tuple[int, str], tuple[int, str], True),
+        (dict[str, int], Mapping[str, float], True),
+        (dict[str, Any], Report, True),
+        (Row, dict[str, str], True),
+        (list[Row], Any, True),
+        (bool, int, False),
+        (float, int, False),
+        (int | None, int, False),
+        (str, Sequence[str], False),
+        (tuple[int, str], tuple[str, int], False),
+        (tuple[int, str], list[int], False),
+        (dict[str, int], dict[str, str], False),
+        (Report, StepFailure, False),
+        (list[UUID], Any, False),
+    ],
+)
+def test_result_type_is_compared_with_the_parameter(result: Any, parameter: Any, fits: bool) -> None:
+    assert (describe_mismatch(result, parameter) is None) is fits
+
+
+def test_result_that_could_not_be_stored_fails_the_dependent() -> None:
+    _, second = compile_steps(one() | subtract.step(1))
+    assert second.job is not None
+    first = StepInfo(0, "first", StepState.COMPLETED, Trigger.SUCCESS, (), result=b'{"$echomq":"error","value":"x"}')
+    with pytest.raises(DecodeError):
+        bind_inputs(second.job.payload, {0: first}, {})
