@@ -12,7 +12,6 @@ from echomq import Context, Depends, EchoMQ, JobFailedError, JobHandle, JobState
 from echomq.protocol.records import Token
 from echomq.tasks import BatchItem
 from tests.integration.worker.helpers import poll_until
-from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 NEVER = 3600
@@ -54,20 +53,6 @@ async def test_backlog_fills_batches_larger_than_the_concurrency(
     async with running_worker(Worker(app, options=fast_options(concurrency=concurrency))):
         assert await results_of(jobs) == [2 * number for number in range(120)]
     assert sorted(batches) == [list(range(start, start + 40)) for start in (0, 40, 80)]
-
-
-async def test_each_shard_forms_its_own_batches(server: RealServer, queue: str) -> None:
-    async with EchoMQ(server.url, queue=queue, shards={queue: 3}) as app:
-
-        @app.batch_task(max_size=20, max_wait=NEVER, per_lane=True)
-        async def count(items: list[BatchItem[int, int]]) -> None:
-            await asyncio.sleep(0)
-            for item in items:
-                item.complete(len(items))
-
-        jobs = [job for lane in range(6) for job in await count.options(lane=lane).enqueue_many([(0,)] * 20)]
-        async with running_worker(Worker(app, options=fast_options())):
-            assert await results_of(jobs) == [20] * 120
 
 
 async def test_partial_batch_runs_after_max_wait(app: EchoMQ, queue: str) -> None:

@@ -30,6 +30,13 @@ class WorkerTests(unittest.TestCase):
             pids.append(pid)
         assert pids[0] == pids[1] != pids[2]
 
+    def test_batch_task_can_use_models(self):
+        with transaction.atomic():
+            handles = [tasks.write_many.enqueue_sync("batch") for _ in range(3)]
+        for handle in handles:
+            handle.result_sync(100)
+        assert Note.objects.filter(text="batch").count() == 3
+
     def test_only_committed_jobs_run(self):
         for text in ("rolled back", "committed"):
             with transaction.atomic():

@@ -7,7 +7,8 @@ from django.db import connection, transaction
 
 from demo.models import Note
 from echomq import Context
-from echomq.contrib.django import task
+from echomq.contrib.django import app, task
+from echomq.tasks import BatchItem
 
 
 def _write(ctx: Context, text: str) -> tuple[int, int]:
@@ -29,6 +30,11 @@ def write_in_process(ctx: Context, text: str) -> tuple[int, int]:
 async def write_async(ctx: Context, text: str) -> tuple[int, int]:
     await Note.objects.acreate(text=text)
     return ctx.attempt, os.getpid()
+
+
+@app.batch_task(max_size=3, max_wait=3600)
+def write_many(items: list[BatchItem[str]]) -> None:
+    Note.objects.bulk_create(Note(text=item.value) for item in items)
 
 
 @task(on_commit=False)
