@@ -2,8 +2,8 @@
 
     python bench/batches.py [--json] [--rounds N] [--jobs N]
 
-Each call sleeps for 20 ms, like a request to a bulk API, in a worker with the default settings. The batch task runs once
-on its own queue and once beside an ordinary task. Each ratio is the median of the ratios within a round.
+Each call sleeps for 20 ms, like a request to a bulk API, in a worker with the default settings. The batch task runs
+on its own queue and beside an ordinary task. Each ratio is the median of the ratios within a round.
 """
 
 import argparse
