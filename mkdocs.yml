@@ -58,6 +58,7 @@ nav:
           - how-to/hooks.md
           - how-to/schedules.md
           - how-to/batch-tasks.md
+          - how-to/unique-jobs.md
           - how-to/lanes.md
           - how-to/priorities.md
           - how-to/testing.md
@@ -126,6 +127,7 @@ nav:
       - protocol/claiming.md
       - protocol/limits.md
       - protocol/schedules.md
+      - protocol/unique.md
       - protocol/events.md
       - protocol/history.md
       - protocol/monitoring.md

@@ -35,6 +35,7 @@ QUEUE_KEYS = [
     ("job:<id>", "hash", "The [job row](jobs.md#the-row)"),
     ("job:<id>:logs", "list", "Log lines, oldest first"),
     ("g:<group>:pending", "zset", "Ready jobs of a lane; score is the negated priority"),
+    ("de:<did>", "string", "The job that last acquired a [unique key](unique.md)"),
     ("ring", "list", "[Serviceable lanes](claiming.md#the-ring) in turn order"),
     ("paused", "set", "Paused lanes"),
     ("glimit", "hash", "Concurrency limit per lane"),
@@ -55,6 +56,8 @@ EXTENSION_KEYS = [
     ("bucket", "string", "The queue's [token bucket](limits.md#token-buckets); has a TTL"),
     ("bucket:<group>", "string", "A lane's token bucket; has a TTL"),
     ("watch", "string", "`<watcher> <time>`: the idle worker that waits for the next due time; has a TTL"),
+    ("unique", "zset", "[Unique keys](unique.md); score is the time of the next check"),
+    ("de:<did>:period", "string", "The job whose period holds a unique key; has a TTL"),
     ("schedules", "zset", "Schedule names; score is the next run, or `inf`"),
     ("schedules:<name>", "hash", "A [schedule record](schedules.md#the-record)"),
     ("history", "list", "Index of the [history](history.md) of completed jobs; has a TTL"),
@@ -86,7 +89,6 @@ INTEROP_KEYS = [
     ("flow:outbox", "list", "Undelivered notifications for flow parents"),
     ("repeat", "zset", "Names of repeatable jobs; score is the next run"),
     ("repeat:<name>", "hash", "`every_ms` and `template` of a repeatable job"),
-    ("de:<id>", "string", "The job id for a deduplication id"),
     ("limiter", "string", "Rate limit counter; has a TTL"),
     ("metrics:completed:data", "list", "Reserved"),
     ("metrics:failed:data", "list", "Reserved"),
@@ -106,6 +108,7 @@ GLOBAL_KEYS = [
 
 FAMILY_TITLES = {
     "enqueue": "Enqueuing",
+    "unique": "Unique jobs",
     "claim": "Claiming",
     "attempt": "During an attempt",
     "ack": "Acknowledging",

@@ -37,6 +37,7 @@ from echomq.tasks import (
     Retry,
     Snooze,
     Task,
+    Unique,
 )
 from echomq.tasks.history import HistoryOptions, JobRecord
 from echomq.tasks.limits import Rate
@@ -76,6 +77,7 @@ __all__ = [
     "ShutdownReport",
     "Snooze",
     "Task",
+    "Unique",
     "Worker",
     "WorkerOptions",
     "current_job",

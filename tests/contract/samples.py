@@ -9,7 +9,7 @@ from typing import Final
 
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, FlowNode, NewJob, NewSchedule, Retention, Token
+from echomq.protocol.records import Completion, FlowNode, NewJob, NewSchedule, Retention, Token, UniqueKey, UniqueRule
 from echomq.protocol.records.limits import RateLimit
 from echomq.protocol.records.workflows import MessageBatch, WorkflowState
 from echomq.protocol.states import CountName, SetName
@@ -97,6 +97,7 @@ from echomq.protocol.transitions.schedules import (
     remove_schedule,
     resume_schedule,
 )
+from echomq.protocol.transitions.unique import enqueue_unique, sweep_unique
 from tests.support.body import Body
 from tests.support.case import Case
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED
@@ -288,6 +289,15 @@ SAMPLES: Final = (
     Sample("get_children", lambda c: (c.seed().awaiting_children(J2, 1), get_children(c.keys, J2))),
     Sample("enqueue_in", lambda c: (c.seed(), enqueue_in(c.keys, J1, b"x", delay_ms=HOUR))),
     Sample("enqueue_at", lambda c: (c.seed(), enqueue_at(c.keys, J1, b"x", at_ms=c.body.at_ms(3)))),
+    Sample("enqueue_unique", lambda c: (c.seed(), enqueue_unique(c.keys, J1, b"x", UniqueKey("k"), lane=RED))),
+    Sample(
+        "enqueue_unique debounced",
+        lambda c: (c.seed(), enqueue_unique(c.keys, J1, b"x", UniqueKey("k", UniqueRule.DEBOUNCE), delay_ms=HOUR)),
+    ),
+    Sample(
+        "sweep_unique",
+        lambda c: (c.seed().member(c.keys.unique, b"k", -1), sweep_unique(c.keys, recheck_ms=HOUR)),
+    ),
     Sample("claim", lambda c: (c.seed().pending(J1).pending(J2), claim(c.keys, lease_ms=HOUR))),
     Sample("is_paused", lambda c: (c.seed().paused(), is_paused(c.keys))),
     Sample(

@@ -67,7 +67,11 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
     for key in call.keys:
         if key == case.keys.base:
             continue
-        foreign = Entry("hash", {b"x": b"1"}) if key.startswith((b"{emq}:worker:", b"{emq}:tasks:")) else STRING
+        foreign = (
+            Entry("hash", {b"x": b"1"})
+            if key.startswith((b"{emq}:worker:", b"{emq}:tasks:", case.keys.dedup("k")))
+            else STRING
+        )
         corrupted = {**{k: entry for k, entry in before.items() if k != key}, key: foreign}
         case.body.flush()
         case.body.load(corrupted)
@@ -147,6 +151,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         *creates_keys,
         *limits,
         *("stage_workflow", "deliver"),
+        "enqueue_unique",
         "append_audit",
         "register_queues",
         "report_worker",
@@ -258,6 +263,9 @@ NUMBERS = frozenset(
         "jobs",
         "retention_ms",
         "sequence",
+        "period_ms",
+        "max_delay_ms",
+        "recheck_ms",
     ]
 )
 """Names of numeric arguments."""
@@ -327,6 +335,7 @@ NEEDS_MEMORY = frozenset(
         "genqueue",
         "enqueue_flow",
         "enqueue_many",
+        "enqueue_unique",
         "schedule",
         "update_data",
         "update_progress",

@@ -47,6 +47,7 @@ from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, PARENTS, POOL, holders, leases, limits, picks, run_or_reject
 from tests.property.priority_rules import PriorityRules, priorities
 from tests.property.schedule_rules import ScheduleRules
+from tests.property.unique_rules import UniqueRules
 from tests.support.features import has_feature
 from tests.support.state import HOUR, State
 
@@ -60,7 +61,7 @@ optional_lanes = st.sampled_from([None, *GROUPS])
 locks = st.sampled_from(["string", *(["field"] if has_feature("field_ttl") else []), "field without a TTL"])
 
 
-class LockStep(BacklogRules, PriorityRules, ScheduleRules):
+class LockStep(UniqueRules, BacklogRules, PriorityRules, ScheduleRules):
     """A random sequence of operations, applied to several implementations in lockstep."""
 
     @initialize(

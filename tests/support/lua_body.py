@@ -243,12 +243,12 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
   local kind = redis.call('TYPE', key).ok
   if kind == 'zset' and (key:sub(-8) == '}:active' or key:sub(-10) == '}:schedule' or key:sub(-11) == '}:schedules'
     or key:sub(-8) == '}:repeat' or key:sub(-11) == '}:throttled' or key:sub(-9) == '}:gpauses'
-    or key == '{emq}:nodes' or key:sub(-15) == '}:workflows:due') then
+    or key:sub(-8) == '}:unique' or key == '{emq}:nodes' or key:sub(-15) == '}:workflows:due') then
     local flat = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
     for i = 1, #flat, 2 do redis.call('ZADD', key, 'XX', text(tonumber(flat[i + 1]) - span), flat[i]) end
   elseif kind == 'hash' then
     for _, field in ipairs({'died_at', 'ready_at', 'completed_at', 'phase_ms', 'last_tick', 'last_at',
-        'declared_at', 'tick', 'paused_until', 'created_at', 'finished_at'}) do
+        'declared_at', 'tick', 'paused_until', 'debounce_until', 'created_at', 'finished_at'}) do
       local at = redis.call('HGET', key, field)
       if at and tonumber(at) then redis.call('HSET', key, field, text(tonumber(at) - span)) end
     end

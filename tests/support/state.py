@@ -48,6 +48,7 @@ TIME_FIELDS = frozenset(
         b"paused_until",
         b"created_at",
         b"finished_at",
+        b"debounce_until",
     }
 )
 """Hash fields that hold a timestamp."""
@@ -71,7 +72,16 @@ State = dict[bytes, Entry]
 def is_time_scored(key: bytes) -> bool:
     """Return whether the scores of this sorted set are timestamps."""
     return key.endswith(
-        (b"}:active", b"}:schedule", b"}:schedules", b"}:repeat", b"}:throttled", b"}:gpauses", b"}:workflows:due")
+        (
+            b"}:active",
+            b"}:schedule",
+            b"}:schedules",
+            b"}:repeat",
+            b"}:throttled",
+            b"}:gpauses",
+            b"}:unique",
+            b"}:workflows:due",
+        )
     ) or key.startswith((b"{emq}:nodes", b"{emq}:queues", b"{emq}:workers"))
 
 

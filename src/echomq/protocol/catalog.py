@@ -16,7 +16,7 @@ from echomq.protocol.transitions.attempt import (
 from echomq.protocol.transitions.audit import APPEND_AUDIT, READ_AUDIT
 from echomq.protocol.transitions.backlog import GET_MAX_BACKLOG, SET_MAX_BACKLOG
 from echomq.protocol.transitions.claim import CLAIM, CLAIM_MANY, GBCLAIM, GCLAIM, GWCLAIM, TAKE, WAKE
-from echomq.protocol.transitions.enqueue import ENQUEUE, ENQUEUE_FLOW, ENQUEUE_MANY, GENQUEUE, SCHEDULE
+from echomq.protocol.transitions.enqueue import ENQUEUE, ENQUEUE_FLOW, ENQUEUE_MANY, ENQUEUE_UNIQUE, GENQUEUE, SCHEDULE
 from echomq.protocol.transitions.events import PUBLISH_EVENTS
 from echomq.protocol.transitions.firing import DUE_SCHEDULES, FIRE_REPEATS, FIRE_SCHEDULE, RUN_SCHEDULE
 from echomq.protocol.transitions.flows import GET_CHILDREN
@@ -73,6 +73,7 @@ from echomq.protocol.transitions.schedules import (
     REMOVE_SCHEDULE,
     RESUME_SCHEDULE,
 )
+from echomq.protocol.transitions.unique import SWEEP_UNIQUE
 from echomq.protocol.transitions.workflows import (
     CANCEL_WORKFLOW,
     COMMIT_WORKFLOW,
@@ -108,6 +109,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     ENQUEUE,
     ENQUEUE_FLOW,
     ENQUEUE_MANY,
+    ENQUEUE_UNIQUE,
     EXTEND,
     EXTEND_MANY,
     FIRE_REPEATS,
@@ -180,6 +182,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     SET_LANE_LIMITS,
     SET_LIMITS,
     SHARD_COUNTS,
+    SWEEP_UNIQUE,
     TAKE,
     UNREGISTER_QUEUE,
     UPDATE_DATA,

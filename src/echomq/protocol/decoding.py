@@ -5,6 +5,7 @@ that the user sees the whole reply. The `decode_*_reply` functions decode a whol
 themselves.
 """
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
@@ -21,6 +22,8 @@ from echomq.protocol.records import (
     Stale,
     StoredSchedule,
     Token,
+    UniqueKey,
+    UniqueRule,
     Updated,
     Waiting,
 )
@@ -50,6 +53,7 @@ __all__ = [
     "decode_state",
     "decode_trigger",
     "decode_update_reply",
+    "parse_unique_key",
 ]
 
 
@@ -221,6 +225,8 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
     group = fields.get(b"group")
     last_id = fields.get(b"last_id")
     source = fields.get(b"source")
+    unique = parse_unique_key(fields.get(b"unique", b""))
+    unique_error = "the record has an invalid unique key" if unique is None and b"unique" in fields else None
     return StoredSchedule(
         name=name,
         next_at_ms=next_at_ms,
@@ -239,8 +245,18 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
         last_at_ms=_read_int(fields, b"last_at"),
         source=None if source is None else source.decode("utf-8", "replace"),
         declared_at_ms=_read_int(fields, b"declared_at"),
-        error=(template_error if fields else "the record is missing or not a hash") or trigger_error or misfire_error,
+        unique=unique,
+        error=(template_error if fields else "the record is missing or not a hash")
+        or trigger_error
+        or misfire_error
+        or unique_error,
     )
+
+
+def parse_unique_key(text: bytes) -> UniqueKey | None:
+    """Parse the `unique` field of a schedule record, or return None if it is invalid."""
+    match = re.fullmatch(rb"([\w.-]{1,255}) (finished|started|debounce) (\d{1,13})", text)
+    return None if match is None else UniqueKey(match[1].decode(), UniqueRule(match[2].decode()), int(match[3]))
 
 
 def _read_trigger(fields: dict[bytes, bytes]) -> tuple[Trigger | None, str | None]:

@@ -230,6 +230,7 @@ class QueueKeys:
         "schedules",
         "shard",
         "throttled",
+        "unique",
         "wake",
         "watch",
         "wire_name",
@@ -279,6 +280,7 @@ class QueueKeys:
         self.rota: bytes = base + b"rota"
         self.fresh_next: bytes = base + b"fresh_next"
         self.watch: bytes = base + b"watch"
+        self.unique: bytes = base + b"unique"
         self.history: bytes = base + b"history"
         self.backlog: bytes = base + b"backlog"
         self.barrier: bytes = base + b"barrier"

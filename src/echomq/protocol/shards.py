@@ -13,9 +13,11 @@ from echomq.protocol.states import SetName
 __all__ = ["ShardLayout", "job_shard", "merge_jobs", "merge_lane_info", "merge_pages", "merge_schedule_pages"]
 
 
-def job_shard(job_id: JobId, lane: LaneName | None, count: int) -> int:
-    """Return the index of the shard that a job is enqueued on."""
-    return crc32(job_id if lane is None else check_lane(lane)) % count
+def job_shard(job_id: JobId, lane: LaneName | None, count: int, dedup_id: str | None = None) -> int:
+    """Return the index of the shard that a job is enqueued on. `dedup_id` is the key of a unique job."""
+    if lane is not None:
+        return crc32(check_lane(lane)) % count
+    return crc32(job_id if dedup_id is None else dedup_id.encode()) % count
 
 
 class ShardLayout:
@@ -34,9 +36,9 @@ class ShardLayout:
         self.counts = tuple(counts) or (len(self.shards),)
         self.only = self.shards[0] if len(self.shards) == 1 else None
 
-    def for_job(self, job_id: JobId, lane: LaneName | None) -> QueueKeys:
+    def for_job(self, job_id: JobId, lane: LaneName | None, dedup_id: str | None = None) -> QueueKeys:
         """Return the shard that a job is enqueued on."""
-        return self.shards[job_shard(job_id, lane, len(self.shards))]
+        return self.shards[job_shard(job_id, lane, len(self.shards), dedup_id)]
 
     def group_jobs(
         self, ids: Sequence[JobId], lanes: Sequence[LaneName | None] | None

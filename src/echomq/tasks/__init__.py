@@ -18,6 +18,7 @@ from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.retry import Backoff, ControlFlow, Fail, Retry, RetryPolicy, Snooze, decide_retry
 from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStatus
 from echomq.tasks.task import Task, TaskFunction
+from echomq.tasks.unique import Unique
 
 __all__ = [
     "Attempt",
@@ -65,6 +66,7 @@ __all__ = [
     "TaskRegistry",
     "TaskRequest",
     "TriggerOptions",
+    "Unique",
     "decide_retry",
     "unwrap_result",
 ]

@@ -53,6 +53,7 @@ class TaskDecorator:
         executor: Where a sync function runs: "thread" or "process". Defaults to the application's executor.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
+        unique: True or a `Unique` to drop a job while an equivalent one exists. Defaults to False.
     """
 
     __slots__ = ("_backend", "_default_executor", "_options", "_registry")

@@ -30,6 +30,7 @@ from echomq.tasks.serialization.hints import (
 from echomq.tasks.serialization.results import ResultCodec
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.signature import TaskSignature, batch_returns_none, inspect_signature
+from echomq.tasks.unique import Unique, check_unique
 
 __all__ = [
     "DEFAULT_RESULT_TTL_MS",
@@ -49,7 +50,7 @@ __all__ = [
 
 DEFAULT_RESULT_TTL_MS: Final = 600_000
 
-_ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers")
+_ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers", "unique_key")
 _CELERY_OPTION_HINTS: Final = {
     "acks_late": "Jobs are always acknowledged after they run.",
     "bind": "Remove it and replace `self` with `ctx: Context`.",
@@ -96,6 +97,7 @@ class TaskOptions(TypedDict, total=False):
     history: HistoryMode
     executor: ExecutorName
     on_commit: bool | None
+    unique: Unique | bool | None
 
 
 class TaskSchema:
@@ -244,6 +246,7 @@ class TaskDefinition:
     upgrades: Upgrades
     on_commit: bool | None = None
     batch: BatchPolicy | None = None
+    unique: Unique | None = None
     is_reference: bool = False
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
@@ -336,7 +339,10 @@ def define_task(
         writer=EnvelopeWriter(name, version, encoding),
         upgrades=Upgrades(name, version),
         on_commit=check_on_commit(options.get("on_commit")),
+        unique=check_unique(options.get("unique")),
     )
+    if definition.unique is not None and batch is None:  # `Message.unique_key` does the exact check.
+        definition.unique.check_parameters(name, tuple(get_signature(function).parameters))
     definition.schema.check()
     return definition
 

@@ -30,7 +30,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
     Attributes:
         job_id: The id of the job.
-        is_new: True if the call that returned this handle created the job, or found it after losing a reply.
+        is_new: True if the call that returned this handle created the job, or found it after losing a reply. False
+            for the duplicate of a unique job.
         shard: The job's shard, if its queue is sharded and the job was just enqueued. Otherwise it is looked up.
     """
 

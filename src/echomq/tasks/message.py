@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypedDict, TypeVar
+from uuid import UUID
 
 import msgspec
 
@@ -11,10 +12,12 @@ from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_
 from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionError, UnknownOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
+from echomq.protocol.records import UniqueKey
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, check_on_commit
 from echomq.tasks.handle import JobHandle
 from echomq.tasks.serialization.envelope import StepLink
+from echomq.tasks.unique import Unique, check_unique, check_unique_key
 
 if TYPE_CHECKING:
     from echomq.tasks.middleware import MiddlewareStack
@@ -40,6 +43,8 @@ class EnqueueOptions(TypedDict, total=False):
     headers: Mapping[str, str]
     on_commit: bool | None
     wait_for_capacity: Duration | None
+    unique: Unique | bool | None
+    unique_key: str | int | UUID | None
 
 
 _OPTION_NAMES: Final = tuple(EnqueueOptions.__annotations__)
@@ -64,6 +69,8 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     headers: Mapping[str, str] | None = None
     on_commit: bool | None = None
     wait_for_capacity_ms: int = 0
+    unique: Unique | None = None
+    unique_key: str | None = None
 
     @property
     def is_simple(self) -> bool:
@@ -76,7 +83,15 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
             and self.timeout_ms is None
             and not self.headers
             and not self.wait_for_capacity_ms
+            and self.unique is None
         )
+
+    @property
+    def effective_delay_ms(self) -> int | None:
+        """The job's delay, which defaults to the debounce interval."""
+        if self.unique is None or self.delay_ms is not None or self.at_ms is not None:
+            return self.delay_ms
+        return self.unique.debounce_ms
 
 
 class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
@@ -97,8 +112,19 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         options = self.options
         if options.expires_in_ms is None:
             return None
-        due_ms = now_ms + (options.delay_ms or 0) if options.at_ms is None else max(options.at_ms, now_ms)
+        due_ms = now_ms + (options.effective_delay_ms or 0) if options.at_ms is None else max(options.at_ms, now_ms)
         return min(due_ms + options.expires_in_ms, MAX_SAFE_INTEGER)
+
+    def unique_key(self) -> UniqueKey | None:
+        """Return the key that equivalent jobs share, or None if the job is not unique."""
+        options, definition = self.options, self.definition
+        if (unique := options.unique) is None:
+            return None
+        if options.unique_key is not None:
+            return unique.build_key(definition.name, options.lane, options.unique_key)
+        codec = definition.schema.arguments(definition.encoding)
+        unique.check_parameters(definition.name, codec.names)
+        return unique.build_key(definition.name, options.lane, codec.canonicalize(self.arguments, unique.by))
 
     def payload(self, *, expires_at: int | None = None, workflow: StepLink | None = None) -> bytes:
         """Return the job's payload, with an optional expiry time computed by `expires_at()`."""
@@ -106,14 +132,16 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         writer = self.definition.writer
         max_attempts = None if options.max_attempts == self.definition.policy.max_attempts else options.max_attempts
         has_limits = expires_at is not None or options.timeout_ms is not None or max_attempts is not None
-        if not (has_limits or options.delay_ms or options.at_ms or options.headers or workflow):
+        # The steps of a workflow are never unique, and so not debounced.
+        delay_ms = options.delay_ms if options.unique is None or workflow else options.effective_delay_ms
+        if not (has_limits or delay_ms or options.at_ms or options.headers or workflow):
             return writer.write(self.arguments)
         return writer.write_with_options(
             self.arguments,
             expires_at=expires_at,
             timeout_ms=options.timeout_ms,
             max_attempts=max_attempts,
-            delay_ms=options.delay_ms or None,
+            delay_ms=delay_ms or None,
             due_at=options.at_ms or None,
             headers=options.headers,
             workflow=workflow,
@@ -174,10 +202,23 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
         if name in _RESOLVERS:
             field, resolve = _RESOLVERS[name]
             changes[field] = resolve(value)
+        elif name in ("unique", "unique_key"):
+            changes |= _resolve_unique(base, options)
         elif name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
             hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
             raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=hint)
     return msgspec.structs.replace(base, **changes)
+
+
+def _resolve_unique(base: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply `unique` and `unique_key`. A key turns uniqueness on, and turning that off clears the key."""
+    unique = check_unique(options.get("unique", base.unique))
+    key = check_unique_key(options.get("unique_key", base.unique_key if unique else None))
+    if key is not None and unique is None:
+        if options.get("unique") is False:
+            raise InvalidOptionError("unique_key", key, "omitted when `unique` is False")
+        unique = Unique()
+    return {"unique": unique, "unique_key": key}
 
 
 def unexpected_keyword_error(task: str, name: str, parameters: tuple[str, ...]) -> InvalidArgumentsError:

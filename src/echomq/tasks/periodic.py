@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
 
+from msgspec.structs import replace
+
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, UnknownOptionError
@@ -243,13 +245,14 @@ def build_schedule(
     return NewSchedule(
         name=name,
         trigger=trigger,
-        payload=message.payload(),
+        payload=replace(message, options=replace(message.options, unique=None)).payload(),  # Ticks are not debounced.
         lane=message.options.lane,
         max_attempts=message.options.max_attempts,
         priority=message.options.priority,
         misfire=misfire,
         overlaps=overlaps,
         source=source,
+        unique=message.unique_key(),
     )
 
 

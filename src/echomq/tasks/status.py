@@ -80,6 +80,8 @@ class JobStatus:
         progress: The last progress report, undecoded. See `fraction` and `message`.
         error: The error of the last failed attempt.
         unknown_task_count: How many times in a row a worker deferred the job for an unknown task or argument.
+        unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
+        duplicates: How many enqueues have returned this job instead of creating one.
     """
 
     job_id: JobId
@@ -109,6 +111,8 @@ class JobStatus:
     progress: bytes | None = None
     error: str | None = None
     unknown_task_count: int = 0
+    unique_rule: str | None = None
+    duplicates: int = 0
 
     @property
     def fraction(self) -> float | None:
@@ -133,7 +137,13 @@ class JobStatus:
     @property
     def reasons(self) -> tuple[WaitReason, ...]:
         """Why the job is or is not running, most important first. Never empty."""
-        return (*_obstacles(self), *_worker_problems(self), _describe_state(self), *_last_attempt(self))
+        return (
+            *_obstacles(self),
+            *_worker_problems(self),
+            _describe_state(self),
+            *_last_attempt(self),
+            *_uniqueness(self),
+        )
 
     def __str__(self) -> str:
         clauses = [reason.message for reason in (_describe_state(self), *_obstacles(self), *_last_attempt(self))]
@@ -303,6 +313,17 @@ def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
         yield WaitReason("deferred", message, "deploy the code that enqueued the job to the workers")
     elif status.attempts and status.error is not None:
         yield WaitReason("attempt_failed", f"attempt {status.attempts} failed ({_first_line(status.error)})")
+
+
+def _uniqueness(status: JobStatus) -> Iterator[WaitReason]:
+    if status.unique_rule is None or status.state is JobState.DEAD:
+        return
+    duplicates = pluralize(status.duplicates, "duplicate")
+    if status.unique_rule != "debounce":
+        yield WaitReason("unique", f"unique until it has {status.unique_rule}; {duplicates} dropped")
+    elif status.attempts == 0:
+        effect = " and restarts its delay" if status.state is JobState.SCHEDULED else ""
+        yield WaitReason("debounced", f"debounced: a duplicate replaces its arguments{effect}; {duplicates} so far")
 
 
 def _format_time(unix_ms: int | None) -> str:

@@ -69,6 +69,7 @@ class Task(Generic[P, R]):
             max_attempts=definition.policy.max_attempts,
             expires_in_ms=definition.expires_in_ms,
             on_commit=definition.on_commit,
+            unique=definition.unique,
         )
         self._backend = backend
         self._codec: ArgumentCodec | None = None
@@ -92,7 +93,8 @@ class Task(Generic[P, R]):
         To set a lane, a delay or other job options, use `task.options(...).enqueue(...)`.
 
         Returns:
-            A handle to wait for, inspect or cancel the job.
+            A handle to wait for, inspect or cancel the job. The duplicate of a unique job gets the existing one,
+            and `is_new` is False.
 
         Raises:
             InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
@@ -184,6 +186,8 @@ class Task(Generic[P, R]):
             on_commit: Whether middleware, such as the Django integration, waits for the current database transaction.
             wait_for_capacity: How long to wait while the queue or lane is at its `max_backlog`. By default, enqueueing
                 raises `QueueFullError` immediately.
+            unique: True or a `Unique` to drop the job if an equivalent one exists, or False to enqueue it regardless.
+            unique_key: Identifies equivalent jobs in place of their arguments. Implies `unique=True`.
 
         Raises:
             ValidationError: An option is unknown or has an invalid value.
@@ -267,6 +271,9 @@ class Task(Generic[P, R]):
         if not isinstance(item, tuple):
             reason = f"expected a tuple of arguments or a message, got {type(item).__name__}"
             raise InvalidArgumentsError(self.name, reason, index=index)
+        if (key := self.resolved_options.unique_key) is not None:  # Every job after the first would be dropped.
+            hint = "Give each item its own key with `task.options(unique_key=...).message(...)`."
+            raise InvalidOptionError("unique_key", key, "unset for `enqueue_many`", hint=hint)
         try:
             return self._build_message(item, {})
         except InvalidArgumentsError as error:

@@ -36,6 +36,7 @@ class EnqueuedJob:
         at_ms: When a scheduled job is due, in Unix milliseconds. None for a pending job.
         max_attempts: The job's attempt limit, or None if it uses the worker's.
         attempts: The number of attempts made so far.
+        dedup_id: The digest that identifies the duplicates of a unique job, or None if it is not unique.
         request: The decoded payload, including headers and timeout.
         decode_error: Why the payload could not be decoded.
     """
@@ -51,6 +52,7 @@ class EnqueuedJob:
     attempts: int
     request: TaskRequest | None
     decode_error: str | None = None
+    dedup_id: str | None = None
 
     def __str__(self) -> str:
         text = f"<{self.decode_error}>" if self.task is None else f"{self.task}({_format_keywords(self.arguments)})"
@@ -123,8 +125,16 @@ class JobMatcher:
                 return True
             case "headers":
                 return request.headers == self._options.headers
+            case "unique" | "unique_key":
+                return self._matches_unique(job)
             case _:  # lane, priority, job_id, max_attempts
                 return bool(getattr(job, name) == getattr(self._options, name))
+
+    def _matches_unique(self, job: EnqueuedJob) -> bool:
+        unique, key = self._options.unique, self._options.unique_key
+        if unique is None or key is None:
+            return (unique is None) == (job.dedup_id is None)
+        return job.dedup_id == unique.build_key(self._task.name, job.lane, key).dedup_id
 
     def _matches_due_time(self, job: EnqueuedJob) -> bool:
         at_ms, delay_ms = self._options.at_ms, self._options.delay_ms or 0
@@ -192,6 +202,7 @@ def _decode_job(registry: TaskRegistry, queue: str, row: StoredJob, at_ms: int |
         attempts=row.attempts,
         request=request,
         decode_error=decode_error,
+        dedup_id=row.dedup_id,
     )
 
 

@@ -1,4 +1,4 @@
-"""Queue maintenance: recover expired leases, promote due jobs, fire schedules and purge dead jobs.
+"""Queue maintenance: recover expired leases, promote due jobs, fire schedules, and purge dead jobs and unique keys.
 
 Each operation has its own loop, independent of fetching, so a queue that is never empty cannot starve it. Every worker
 runs maintenance. No coordination is needed, because each step is atomic on the server.
@@ -22,6 +22,7 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
+from echomq.protocol.transitions.unique import MAX_HOLD_MS
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.options import WorkerOptions
 from echomq.worker.scheduler import ScheduleRegistrar
@@ -32,6 +33,9 @@ __all__ = ["Maintenance", "RecoveryWindow", "warn_about_eviction"]
 
 # Fetch replies do not report schedules that are long overdue, so an idle worker checks for them at this interval.
 _SCHEDULE_SWEEP_MS: Final = 15_000
+
+# Unique keys that are still held are checked less often, which keeps the cost of a large backlog low.
+_KEY_RECHECK_INTERVALS: Final = 10
 
 _MIN_WINDOW_MS: Final = 1_000
 _MAX_WINDOW_MS: Final = 2_000
@@ -150,6 +154,9 @@ class Maintenance:
             )
             registration.trigger()
             self.services.append(registration)
+        key_sweeper = periodic("unique key sweep", self._sweep_unique, interval_ms=options.purge_interval_ms)
+        key_sweeper.trigger()  # A burst worker may exit before the first periodic run.
+        self.services.append(key_sweeper)
         if options.purge_dead_after_ms is not None:
             purge = partial(self._purge, options.purge_dead_after_ms)
             self.services.append(periodic("purge", purge, interval_ms=options.purge_interval_ms))
@@ -216,6 +223,11 @@ class Maintenance:
             self._stats.promoted += promoted.count
             LOG.debug("Queue %s: promoted %s", self._jobs.queue, pluralize(promoted.count, "due job"))
         return BatchResult(moved=promoted.count > 0, more=promoted.more)
+
+    async def _sweep_unique(self) -> BatchResult:
+        recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.purge_interval_ms, MAX_HOLD_MS)
+        checked = await self._jobs.sweep_unique(recheck_ms=recheck_ms, limit=self._batch_size)
+        return BatchResult(moved=False, more=checked == self._batch_size)
 
     async def _purge(self, age_ms: int) -> BatchResult:
         purged = await self._jobs.purge(age_ms=age_ms, limit=self._batch_size, after=self._purge_cursor)

@@ -65,7 +65,7 @@ class WorkerOptions:
         promote_interval: How often a busy worker makes due jobs pending.
         schedule_interval: How often a busy worker checks for new or changed schedules.
         purge_dead_after: Delete jobs that have been dead for this long, by default 90 days. None keeps them.
-        purge_interval: How often to check for dead jobs to delete.
+        purge_interval: How often to check for dead jobs and unused unique keys to delete.
         maintenance_batch_size: Maximum number of jobs or schedules per maintenance call, from 1 to 1,000.
         batch_window: How long acknowledgements and fetches may be delayed to form a larger batch. 0 disables the delay.
         loop_lag_threshold: Log a warning if the event loop is blocked for this long. None uses a third of the lease,

@@ -142,3 +142,17 @@ async def test_poison_job_does_not_dead_letter_jobs_running_alongside_it(
         assert not count_events(last, "start")[str(poison)]
     assert isinstance(await jobs.get_result(poison), Failed)
     assert all(isinstance(outcome, Finished) for outcome in await jobs.get_results(healthy + others))
+
+
+async def test_unique_job_of_killed_worker_is_recovered_and_then_frees_its_key(
+    server: RealServer, app: EchoMQ, queue: str
+) -> None:
+    task = app.task_by_name("async_task", queue=queue).options(unique=True)
+    job = await task.enqueue("first-waits")
+    async with task_worker_process(server.url, queue, **OPTIONS) as victim:
+        await victim.wait_for_line("start")
+        victim.kill()
+    assert await task.enqueue("first-waits") == job
+    async with task_worker_process(server.url, queue, **OPTIONS):
+        await wait_for_counts(app.jobs(queue), completed=1, pending=0, active=0)
+        assert (await task.enqueue("first-waits")).is_new

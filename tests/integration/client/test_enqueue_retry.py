@@ -10,7 +10,7 @@ from typing import Any
 import hiredis
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ, JobHandle, JobId, OutcomeUnknownError, PartialEnqueueError
+from echomq import ConnectionOptions, EchoMQ, JobHandle, JobId, OutcomeUnknownError, PartialEnqueueError, Unique
 from echomq.connector.resp import pack
 from echomq.errors import DisconnectedError, OutOfMemoryError, ReadOnlyError
 from echomq.protocol.records import Duplicate, Enqueued, NewJob
@@ -245,3 +245,31 @@ def test_workflow_is_submitted_once(server: RealServer, app: EchoMQ, queue: str,
         assert producer.workflows_sync(queue).submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=1000)
     assert stored(app, queue) == 1
     assert queue in app.inspector_sync().queues()
+
+
+@both
+@pytest.mark.parametrize("fault", ["request-lost", "reply-lost"])
+@pytest.mark.parametrize("exists", [False, True], ids=["new", "duplicate"])
+async def test_resent_unique_job_reports_the_holder(
+    server: RealServer, app: EchoMQ, queue: str, exists: bool, fault: str, is_sync: bool
+) -> None:
+    direct = define_double(app, queue).options(unique=True)
+    if exists:
+        await direct.enqueue(1)
+    with app_behind(proxy(server, FAULTS[fault]), proxy(server)) as producer:
+        handle = await call(define_double(producer, queue).options(unique=True), "enqueue", 1, is_sync=is_sync)
+        await producer.aclose()
+    assert (handle.is_new, handle, stored(app, queue)) == (not exists, await direct.enqueue(1), 1)
+
+
+@pytest.mark.parametrize("meanwhile", ["completed", "debounced"])
+def test_resent_unique_job_is_not_enqueued_again(server: RealServer, app: EchoMQ, queue: str, meanwhile: str) -> None:
+    unique = Unique() if meanwhile == "completed" else Unique(by=[], debounce=600)
+    direct = define_double(app, queue).options(unique=unique)
+    then = partial(run_ready_jobs, app, queue) if meanwhile == "completed" else partial(direct.enqueue_sync, 2)
+    with app_behind(proxy(server, partial(lose_reply, then=then)), proxy(server)) as producer:
+        handle = define_double(producer, queue).options(unique=unique).enqueue_sync(1)
+    assert handle.is_new
+    app.jobs_sync(queue).promote_now(handle.job_id)
+    assert run_ready_jobs(app, queue) == (meanwhile == "debounced")
+    assert direct.handle(handle.job_id).result_sync() == (2 if meanwhile == "completed" else 4)

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from echomq import Context, EchoMQ, Worker
-from echomq.protocol.records import Completion, Counts, FlowJob, NewSchedule, Retention
+from echomq.protocol.records import Completion, Counts, FlowJob, NewSchedule, Retention, UniqueKey
 from echomq.protocol.records.workflows import NewStep, StepJob
 from echomq.protocol.timing import Every
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
@@ -172,6 +172,8 @@ class Tour:
         await self.history.delete_dead(queue)
         await jobs.purge_each([soon])
         await jobs.purge(age_ms=HOUR_MS)
+        await jobs.enqueue_unique(b"x", UniqueKey("k"), delay_ms=HOUR_MS)
+        await jobs.sweep_unique()
         await self._repeat(jobs.repair)
         await jobs.set_concurrency(5)
         assert (await inspector.queue_info(queue)).concurrency == 5

@@ -48,6 +48,7 @@ FIXED_KEYS = {
     "group_limit": b"glimit",
     "group_active": b"gactive",
     "group_weight": b"gweight",
+    "unique": b"unique",
     "wake": b"wake",
     "history": b"history",
     "backlog": b"backlog",

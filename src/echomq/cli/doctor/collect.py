@@ -254,6 +254,7 @@ def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
         "job:<id>:lock": keys.job_lock(job_id),
         "job:<id>:result": keys.job_result(job_id),
         "de:<dedup id>": keys.dedup("x"),
+        "de:<dedup id>:period": keys.dedup("x") + b":period",
         "g:<lane>:pending": keys.lane("x"),
         "bucket:<lane>": keys.lane_bucket("x"),
         "schedules:<name>": keys.schedule_record("x"),

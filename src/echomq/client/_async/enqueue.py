@@ -1,6 +1,7 @@
 """Minting job ids and enqueueing jobs."""
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from operator import methodcaller
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
@@ -30,9 +31,10 @@ from echomq.protocol.limits import (
     select_batch_error,
     split_batches,
 )
-from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled
+from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, enqueue_uniform, genqueue
+from echomq.protocol.transitions.unique import enqueue_unique
 
 __all__ = ["MAX_COLLISION_RETRIES", "AsyncEnqueuer"]
 
@@ -75,11 +77,13 @@ class AsyncEnqueuer(AsyncQueueBase):
         self.publishes_events = publishes_events
         """Whether this client publishes an event for each job that it enqueues or cancels."""
 
-    async def keys_for(self, job_id: JobId | str, lane: LaneName | None = None) -> QueueKeys:
-        """Return the keys of the shard that a job is enqueued on."""
+    async def keys_for(
+        self, job_id: JobId | str, lane: LaneName | None = None, dedup_id: str | None = None
+    ) -> QueueKeys:
+        """Return the keys of the shard that a job is enqueued on. `dedup_id` is the key of a unique job."""
         parsed = JobId.parse(job_id)
         layout = await self._layout_for(parsed, lane)
-        return layout.only or layout.for_job(parsed, lane)
+        return layout.only or layout.for_job(parsed, lane, dedup_id)
 
     async def mint(self) -> JobId:
         """Return a new job id, leasing a node id from the server first if necessary.
@@ -182,6 +186,35 @@ class AsyncEnqueuer(AsyncQueueBase):
                 keys, new_id, payload, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts, priority=priority
             ),
         )
+
+    async def enqueue_unique(
+        self,
+        payload: bytes,
+        key: UniqueKey,
+        *,
+        delay_ms: int | None = None,
+        at_ms: int | None = None,
+        lane: LaneName | None = None,
+        job_id: JobId | str | None = None,
+        max_attempts: int | None = None,
+        priority: int = 0,
+    ) -> Enqueued | Scheduled | Duplicate:
+        """Like `enqueue`, `enqueue_in` or `enqueue_at`, unless another job holds `key`. `Duplicate` then names it."""
+        check_size("payload", payload, self._max_payload_bytes)
+        new_id = await self.mint() if job_id is None else JobId.parse(job_id)
+        keys = await self.keys_for(new_id, lane, key.dedup_id)
+        build_call = partial(
+            enqueue_unique, lane=lane, delay_ms=delay_ms, at_ms=at_ms, max_attempts=max_attempts, priority=priority
+        )
+        verdict = await self._executor.run(build_call(keys, new_id, payload, key))
+        for _ in range(MAX_COLLISION_RETRIES):
+            if job_id is not None or verdict != Duplicate(new_id):
+                break
+            new_id = await self._mint_after_collision(new_id)
+            verdict = await self._executor.run(build_call(keys, new_id, payload, key))
+        if self.publishes_events:
+            await publish_enqueued(self._executor, [(keys, verdict, payload, lane)])
+        return verdict
 
     async def enqueue_many(
         self,

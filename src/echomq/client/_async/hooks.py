@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.producer import AsyncProducer
@@ -93,7 +93,9 @@ class AsyncHookedProducer:
         handles: list[JobHandle[R]] = []
         for message, job_id in zip(messages, ids, strict=True):
             client = self._get_jobs(message.definition.queue)
-            keys = await client.keys_for(job_id, message.options.lane)  # Checks the shard count.
+            key = message.unique_key()
+            # This also checks the shard count.
+            keys = await client.keys_for(job_id, message.options.lane, None if key is None else key.dedup_id)
             shard = None if client.declared_shards == 1 else keys.shard
             handles.append(JobHandle(job_id, message.definition, backend=self._backend, shard=shard))
         with_ids = [
@@ -110,11 +112,13 @@ class AsyncHookedProducer:
             may_collide, is_first_try = is_first_try, False
             sent = self._send_deferred(with_ids)
             is_sent = True
-            collisions = [
-                message
-                for message, handle in zip(messages, sent, strict=True)
-                if not handle.is_new and message.options.job_id is None
-            ]
+            collisions = []
+            for message, handle, actual in zip(messages, handles, sent, strict=True):
+                if actual.job_id != handle.job_id:  # A duplicate of a unique job, which is only known now.
+                    force_setattr(handle, "job_id", actual.job_id)
+                    force_setattr(handle, "is_new", actual.is_new)
+                elif not actual.is_new and message.options.job_id is None:
+                    collisions.append(message)
             if collisions and may_collide:  # Another process minted the same id. A stale handle beats a lost job.
                 self._send_deferred(collisions)
 

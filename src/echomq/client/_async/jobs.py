@@ -106,6 +106,7 @@ from echomq.protocol.transitions.monitoring import register_queues, unregister_q
 from echomq.protocol.transitions.queries import browse, counts, get_job, get_state, get_summaries, logs, metrics
 from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume, set_concurrency
 from echomq.protocol.transitions.results import get_result, watch_job, watch_many
+from echomq.protocol.transitions.unique import sweep_unique
 from echomq.protocol.validation import check_concurrency_limit
 
 __all__ = ["AsyncJobs"]
@@ -556,6 +557,18 @@ class AsyncJobs(AsyncFlowEnqueuer):
             after: The `after` value of the previous batch.
         """
         return await self._run_on_only_shard(lambda keys: purge(keys, age_ms=age_ms, limit=limit, after=after))
+
+    async def sweep_unique(self, *, recheck_ms: int = 600_000, limit: int = 100) -> int:
+        """Free the unique keys of finished jobs, as workers do. Idempotent.
+
+        Args:
+            recheck_ms: When to check a key again that is still held.
+            limit: The number of keys to check, from 1 to 1000.
+
+        Returns:
+            The number of keys checked. Call again if it equals `limit`.
+        """
+        return await self._run_on_only_shard(lambda keys: sweep_unique(keys, recheck_ms=recheck_ms, limit=limit))
 
     async def purge_each(self, job_ids: Sequence[JobId | str]) -> int:
         """Delete those of these jobs that are dead, and return how many were. Idempotent."""

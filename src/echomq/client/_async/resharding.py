@@ -107,6 +107,7 @@ class AsyncResharder:
                     misfire=stored.misfire,
                     overlaps=stored.overlaps,
                     source=stored.source,
+                    unique=stored.unique,
                 )
                 async for stored in self._schedules.with_layout(ShardLayout([keys])).list_all()
                 if stored.trigger is not None

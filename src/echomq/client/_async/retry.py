@@ -30,8 +30,8 @@ from echomq.errors import (
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE, select_batch_error
-from echomq.protocol.records import Finished, Gone, StoredJob
-from echomq.protocol.transitions.enqueue import jobs_in, select_jobs, verdict_for
+from echomq.protocol.records import Duplicate, Finished, Gone, StoredJob
+from echomq.protocol.transitions.enqueue import ENQUEUE_UNIQUE, jobs_in, select_jobs, verdict_for
 from echomq.protocol.transitions.monitoring import register_queues
 from echomq.protocol.transitions.queries import get_job
 from echomq.protocol.transitions.results import get_result
@@ -256,7 +256,7 @@ class AsyncEnqueueExecutor:
                 resent.append(enqueue)
                 calls.append(select_jobs(enqueue.call, [found is _Presence.MISSING for found in presences]))
         for enqueue, result in zip(resent, await self._send(self._writer, calls), strict=True):
-            if isinstance(result, EchoMQError):
+            if isinstance(result, EchoMQError) or _is_held_by_other_job(enqueue.call, result):
                 enqueue.result = result
 
     async def _look_up(self, calls: Sequence[Call[Any]]) -> list[list[_Presence]]:
@@ -275,7 +275,8 @@ class AsyncEnqueueExecutor:
                     presences.append(_Presence.MISSING)
                 else:
                     row = None if isinstance(state, Finished) else next(rows)
-                    is_other = isinstance(row, StoredJob) and row.payload != payload
+                    # A duplicate may have replaced the payload of a debounced job.
+                    is_other = isinstance(row, StoredJob) and row.payload != payload and not row.duplicates
                     presences.append(_Presence.OTHER_JOB if is_other else _Presence.SAME_JOB)
         remaining = iter(presences)
         return [[next(remaining) for _ in sent] for _, sent in jobs_by_call]
@@ -310,6 +311,10 @@ def _unwrap(results: Sequence[T | EchoMQError]) -> T:
     if isinstance(result, EchoMQError):
         raise result
     return result
+
+
+def _is_held_by_other_job(call: Call[Any], verdict: object) -> bool:
+    return call.transition is ENQUEUE_UNIQUE and isinstance(verdict, Duplicate) and verdict.job_id != call.subject
 
 
 def _is_transient(error: EchoMQError) -> bool:

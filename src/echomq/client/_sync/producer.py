@@ -16,9 +16,10 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.limits import check_sizes, is_outcome_unknown, select_batch_error, split_batches
-from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled
+from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.shards import job_shard
 from echomq.protocol.transitions.enqueue import enqueue_at, enqueue_in
+from echomq.protocol.transitions.unique import enqueue_unique
 from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
 
 __all__ = ["SyncProducer"]
@@ -27,9 +28,9 @@ R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate
 
 
-class _DelayedJob(NamedTuple):
+class _SingleJob(NamedTuple):
     position: int
-    call: Call[Scheduled | Duplicate]
+    call: Call[_Verdict]
     keys: QueueKeys
     payload: bytes
     lane: LaneName | None
@@ -66,7 +67,19 @@ class SyncProducer:
         payload = message.payload(expires_at=expires_at)
         jobs = self._get_jobs(message.definition.queue)
         verdict: _Verdict
-        if options.delay_ms is not None:
+        key = None if options.unique is None else message.unique_key()
+        if key is not None:
+            verdict = jobs.enqueue_unique(
+                payload,
+                key,
+                delay_ms=options.effective_delay_ms,
+                at_ms=options.at_ms,
+                lane=options.lane,
+                job_id=options.job_id,
+                max_attempts=options.max_attempts,
+                priority=options.priority,
+            )
+        elif options.delay_ms is not None:
             verdict = jobs.enqueue_in(
                 payload,
                 delay_ms=options.delay_ms,
@@ -92,11 +105,11 @@ class SyncProducer:
                 max_attempts=options.max_attempts,
                 priority=options.priority,
             )
-        shard = None if jobs.declared_shards == 1 else _shard_of(jobs, verdict.job_id, options.lane)
+        shard = None if jobs.declared_shards == 1 else _shard_of(jobs, verdict.job_id, message)
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, shard)
 
     def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        """Enqueue jobs after validating all of them. Delayed jobs are pipelined as individual calls.
+        """Enqueue jobs after validating all of them. Delayed and unique jobs are pipelined as individual calls.
 
         Raises:
             PartialEnqueueError: Some jobs were or may have been enqueued. Its `results` are handles and its `remaining`
@@ -132,7 +145,7 @@ class SyncProducer:
             raise self._partial_error(messages, ids, verdicts, failure) from failure
         handles = [self._handle(message, verdicts[index]) for index, message in enumerate(messages)]
         for index, message in enumerate(messages):
-            if not handles[index].is_new and message.options.job_id is None:
+            if not handles[index].is_new and handles[index].job_id == ids[index] and message.options.job_id is None:
                 handles[index] = self.enqueue(message)  # The minted id collided, so retry with a new one.
         return handles
 
@@ -169,24 +182,25 @@ class SyncProducer:
 
     def _partition(
         self, messages: Sequence[Message[R]], ids: Sequence[JobId], payloads: Sequence[bytes]
-    ) -> tuple[dict[SyncJobs, dict[int, NewJob]], list[_DelayedJob]]:
-        """Return the immediate jobs by queue and position, and the delayed jobs."""
+    ) -> tuple[dict[SyncJobs, dict[int, NewJob]], list[_SingleJob]]:
+        """Return the immediate jobs by queue and position, and the jobs that need a call of their own."""
         ready_by_queue: defaultdict[SyncJobs, dict[int, NewJob]] = defaultdict(dict)
-        delayed: list[_DelayedJob] = []
+        delayed: list[_SingleJob] = []
         for index, (message, payload) in enumerate(zip(messages, payloads, strict=True)):
             options, jobs = message.options, self._get_jobs(message.definition.queue)
-            if options.delay_ms is None and options.at_ms is None:
+            if options.delay_ms is None and options.at_ms is None and options.unique is None:
                 ready_by_queue[jobs][index] = NewJob(
                     ids[index], payload, options.max_attempts, options.lane, options.priority
                 )
             else:
-                keys = jobs.keys_for(ids[index], options.lane)
-                call = _schedule_call(keys, message, ids[index], payload)
-                delayed.append(_DelayedJob(index, call, keys, payload, options.lane))
+                key = message.unique_key()
+                keys = jobs.keys_for(ids[index], options.lane, None if key is None else key.dedup_id)
+                call = _single_call(keys, message, ids[index], payload, key)
+                delayed.append(_SingleJob(index, call, keys, payload, options.lane))
         return ready_by_queue, delayed
 
-    def _schedule(self, batch: Sequence[_DelayedJob], verdicts: dict[int, _Verdict]) -> None:
-        """Enqueue delayed jobs. All successes are recorded in `verdicts` before an error is raised."""
+    def _schedule(self, batch: Sequence[_SingleJob], verdicts: dict[int, _Verdict]) -> None:
+        """Enqueue delayed or unique jobs. All successes are recorded in `verdicts` before an error is raised."""
         results = self._executor.run_all([job.call for job in batch])
         for job, verdict in zip(batch, results, strict=True):
             if not isinstance(verdict, EchoMQError):
@@ -214,17 +228,34 @@ class SyncProducer:
         return PartialEnqueueError(handles, remaining, failure)
 
     def _handle(self, message: Message[R], verdict: _Verdict) -> JobHandle[R]:
-        shard = _shard_of(self._get_jobs(message.definition.queue), verdict.job_id, message.options.lane)
+        shard = _shard_of(self._get_jobs(message.definition.queue), verdict.job_id, message)
         return JobHandle(verdict.job_id, message.definition, not isinstance(verdict, Duplicate), self._backend, shard)
 
 
-def _shard_of(jobs: SyncJobs, job_id: JobId, lane: LaneName | None) -> int | None:
+def _shard_of(jobs: SyncJobs, job_id: JobId, message: Message[Any]) -> int | None:
     count = jobs.declared_shards
-    return None if count is None or count == 1 else job_shard(job_id, lane, count)
+    if count is None or count == 1:
+        return None
+    key = message.unique_key()
+    return job_shard(job_id, message.options.lane, count, None if key is None else key.dedup_id)
 
 
-def _schedule_call(keys: QueueKeys, message: Message[R], job_id: JobId, payload: bytes) -> Call[Scheduled | Duplicate]:
+def _single_call(
+    keys: QueueKeys, message: Message[R], job_id: JobId, payload: bytes, key: UniqueKey | None
+) -> Call[_Verdict]:
     options = message.options
+    if key is not None:
+        return enqueue_unique(
+            keys,
+            job_id,
+            payload,
+            key,
+            lane=options.lane,
+            delay_ms=options.effective_delay_ms,
+            at_ms=options.at_ms,
+            max_attempts=options.max_attempts,
+            priority=options.priority,
+        )
     if options.at_ms is not None:
         return enqueue_at(
             keys,

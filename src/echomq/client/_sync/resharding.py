@@ -106,6 +106,7 @@ class SyncResharder:
                     misfire=stored.misfire,
                     overlaps=stored.overlaps,
                     source=stored.source,
+                    unique=stored.unique,
                 )
                 for stored in self._schedules.with_layout(ShardLayout([keys])).list_all()
                 if stored.trigger is not None

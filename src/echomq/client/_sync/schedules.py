@@ -219,7 +219,8 @@ class SyncSchedules(SyncQueueBase):
             tick_ms: The scheduled time to record, in Unix milliseconds. Defaults to the server time.
 
         Returns:
-            The `Occurrence`, `Duplicate` if `job_id` already exists, or `ScheduleGone`.
+            The `Occurrence`, `Duplicate` if `job_id` already exists or a job holds the schedule's unique key, or
+            `ScheduleGone`.
         """
         keys = self._locate_schedule(name)
         verdict = self._run_now(keys, name, job_id, tick_ms)
@@ -295,7 +296,7 @@ class SyncSchedules(SyncQueueBase):
         new_id = self._jobs.mint()
         verdict = self._executor.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
         for _ in range(MAX_COLLISION_RETRIES):
-            if not isinstance(verdict, Duplicate):
+            if verdict != Duplicate(new_id):
                 break
             self._node_lease().report_collision(new_id)
             new_id = self._jobs.mint()

@@ -133,6 +133,8 @@ def _status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
         progress=row.progress,
         error=row.last_error,
         unknown_task_count=_unknown_task_count(row),
+        unique_rule=row.unique_rule,
+        duplicates=row.duplicates,
     )
 
 

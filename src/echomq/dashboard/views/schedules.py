@@ -11,7 +11,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq.client import AsyncSchedules
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
-from echomq.protocol.records import ScheduleCursor, ScheduleGone, SchedulePage
+from echomq.protocol.records import Duplicate, ScheduleCursor, ScheduleGone, SchedulePage
 from echomq.tasks.serialization.envelope import peek_task_name
 
 __all__ = ["routes"]
@@ -66,6 +66,8 @@ async def _run_now(request: Request, form: FormData) -> ActionResult:
     client, name = _target(request, form)
     verdict = await client.run_now(name)
     message = "" if isinstance(verdict, ScheduleGone) else f"Enqueued job {verdict.job_id} for schedule {name}."
+    if isinstance(verdict, Duplicate):
+        message = f"Nothing was enqueued, because the task is unique and job {verdict.job_id} is equivalent."
     return _result(request, verdict, message)
 
 

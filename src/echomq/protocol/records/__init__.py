@@ -61,6 +61,8 @@ from echomq.protocol.records.jobs import (
     Rescheduled,
     Scheduled,
     StoredJob,
+    UniqueKey,
+    UniqueRule,
     Updated,
     Waiting,
 )
@@ -205,6 +207,8 @@ __all__ = [
     "StoredSchedule",
     "Taken",
     "Token",
+    "UniqueKey",
+    "UniqueRule",
     "Updated",
     "Waiting",
     "WaitingJobs",

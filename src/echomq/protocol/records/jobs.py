@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 
 from msgspec import Struct
 
@@ -42,6 +43,8 @@ __all__ = [
     "Rescheduled",
     "Scheduled",
     "StoredJob",
+    "UniqueKey",
+    "UniqueRule",
     "Updated",
     "Waiting",
 ]
@@ -57,6 +60,31 @@ class NewJob(Struct, frozen=True, gc=False):
     priority: int = 0
 
 
+class UniqueRule(StrEnum):
+    """How long a job holds its unique key."""
+
+    FINISHED = "finished"
+    STARTED = "started"
+    DEBOUNCE = "debounce"
+    """Like `STARTED`, but a duplicate replaces the payload and the due time of the holder."""
+
+
+class UniqueKey(Struct, frozen=True, gc=False):
+    """The key of a unique job.
+
+    Attributes:
+        dedup_id: The name of the key, which is local to one shard of a queue.
+        rule: How long a job holds the key.
+        period_ms: The key is also held for this long after the enqueue, unless its job is dead or was deleted.
+        max_delay_ms: How long debouncing may postpone the job in total.
+    """
+
+    dedup_id: str
+    rule: UniqueRule = UniqueRule.FINISHED
+    period_ms: int = 0
+    max_delay_ms: int | None = None
+
+
 class Enqueued(Struct, frozen=True, gc=False):
     """The job was created and is ready to run."""
 
@@ -70,7 +98,10 @@ class Scheduled(Struct, frozen=True, gc=False):
 
 
 class Duplicate(Struct, frozen=True, gc=False):
-    """A job with this id already exists and was left unchanged. After a retried enqueue, this means success."""
+    """A job with this id already exists and was left unchanged. After a retried enqueue, this means success.
+
+    For a unique job, `job_id` can also be the job that holds the key.
+    """
 
     job_id: JobId
 
@@ -149,6 +180,9 @@ class StoredJob:
         tick_ms: The scheduled time that the job represents.
         cancel_reason: The reason of a pending cancellation request.
         watchers: The listeners to notify when the job finishes.
+        dedup_id: The key that a unique job was enqueued with.
+        unique_rule: How long it holds that key, as a `UniqueRule` value.
+        duplicates: How many enqueues have returned this job instead of creating one.
         extra: All other fields of the row, undecoded.
     """
 
@@ -169,6 +203,9 @@ class StoredJob:
     checkpoint: bytes | None = None
     cancel_reason: str | None = None
     watchers: tuple[str, ...] = ()
+    dedup_id: str | None = None
+    unique_rule: str | None = None
+    duplicates: int = 0
     extra: Mapping[bytes, bytes] = field(default_factory=dict)
 
 

@@ -10,6 +10,7 @@ from typing import Final, Literal
 
 from echomq.errors import ServerError
 from echomq.protocol.ids import JobId
+from echomq.protocol.records.jobs import UniqueKey
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, MisfirePolicy, Trigger
 
 __all__ = [
@@ -46,6 +47,7 @@ class NewSchedule:
         overlaps: If False, ticks are dropped while the previous occurrence is waiting or running.
         source: The application that declares the schedule in code, if any: 1 to 128 printable ASCII characters without
             spaces.
+        unique: The key of each occurrence. Ticks are dropped while a job holds it.
     """
 
     name: str
@@ -57,6 +59,7 @@ class NewSchedule:
     misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY
     overlaps: bool = True
     source: str | None = None
+    unique: UniqueKey | None = None
 
 
 class ScheduleChange(StrEnum):
@@ -127,7 +130,7 @@ class OccurrenceOutcome(StrEnum):
     DUPLICATE = "duplicate"
     """The job id was already in use."""
     OVERLAP = "overlap"
-    """No job was enqueued, because the previous occurrence has not finished."""
+    """No job was enqueued, because the previous occurrence has not finished, or a job holds the unique key."""
     DEAD = "dead"
     """The job was dead-lettered because its lane is corrupt. Reprocess it after repairing the lane."""
 
@@ -269,6 +272,7 @@ class StoredSchedule:
     last_at_ms: int | None = None
     source: str | None = None
     declared_at_ms: int | None = None
+    unique: UniqueKey | None = None
     error: str | None = None
 
     def state(self, now_ms: int) -> Literal["corrupt", "paused", "disabled", "due", "waiting"]:

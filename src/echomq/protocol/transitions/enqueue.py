@@ -25,6 +25,7 @@ __all__ = [
     "ENQUEUE_FLOW",
     "ENQUEUE_MANY",
     "ENQUEUE_TRANSITIONS",
+    "ENQUEUE_UNIQUE",
     "GENQUEUE",
     "SCHEDULE",
     "decode_enqueue_many",
@@ -310,8 +311,28 @@ ENQUEUE_FLOW = Transition(
     idempotent=True,
 )
 
+# Its handle is in unique.py.
+ENQUEUE_UNIQUE = Transition(
+    name="enqueue_unique",
+    keys=("job", "dedup", "unique", "schedule", "base"),
+    args=(
+        "id",
+        "payload",
+        "max_attempts",
+        "group",
+        "mode",
+        "value",
+        "did",
+        "rule",
+        "period_ms",
+        "max_delay_ms",
+        "priority",
+    ),
+    idempotent=True,
+)
+
 ENQUEUE_TRANSITIONS: Final = frozenset(
-    {ENQUEUE.name, ENQUEUE_FLOW.name, ENQUEUE_MANY.name, GENQUEUE.name, SCHEDULE.name}
+    {ENQUEUE.name, ENQUEUE_FLOW.name, ENQUEUE_MANY.name, ENQUEUE_UNIQUE.name, GENQUEUE.name, SCHEDULE.name}
 )
 """The names of the transitions whose calls the functions below accept."""
 

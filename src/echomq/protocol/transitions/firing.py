@@ -226,6 +226,8 @@ def _decode_run_schedule(name: str, job_id: JobId, subject: str, reply: Reply) -
         match reply:
             case [b"enqueued", tick]:
                 return Occurrence(job_id, decode_int(tick))
+            case [b"duplicate", holder]:
+                return Duplicate(decode_job_id(holder))
             case [b"duplicate"]:
                 return Duplicate(job_id)
             case [b"gone"]:

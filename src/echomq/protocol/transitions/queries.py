@@ -272,6 +272,9 @@ _KNOWN_FIELDS: Final = frozenset(
         b"checkpoint",
         b"cancel",
         b"watchers",
+        b"unique",
+        b"unique_rule",
+        b"duplicates",
     )
 )
 
@@ -316,6 +319,9 @@ def _build_stored_job(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
         checkpoint=fields.get(b"checkpoint"),
         cancel_reason=_optional_str(fields.get(b"cancel")),
         watchers=tuple((_optional_str(fields.get(b"watchers")) or "").split()),
+        dedup_id=_optional_str(fields.get(b"unique")),
+        unique_rule=_optional_str(fields.get(b"unique_rule")),
+        duplicates=_optional_int(fields.get(b"duplicates")) or 0,
         extra={name: value for name, value in fields.items() if name not in _KNOWN_FIELDS},
     )
 

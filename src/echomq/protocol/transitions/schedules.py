@@ -13,7 +13,7 @@ from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_int, decode_next_run, decode_schedule
-from echomq.protocol.keys import QueueKeys, check_lane, check_schedule
+from echomq.protocol.keys import QueueKeys, check_dedup_id, check_lane, check_schedule
 from echomq.protocol.records import (
     NewSchedule,
     ScheduleChange,
@@ -26,8 +26,10 @@ from echomq.protocol.records import (
     ScheduleResumed,
     StaleReferenceTime,
     StoredSchedule,
+    UniqueKey,
 )
 from echomq.protocol.timing import Cron, Every, Trigger
+from echomq.protocol.transitions.unique import MAX_HOLD_MS
 from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_bytes, check_limit, check_max_attempts, check_priority
 
 __all__ = [
@@ -69,6 +71,7 @@ REGISTER_SCHEDULE = Transition(
         "most",
         "overlap",
         "source",
+        "unique",
         "after_ms",
         "next_ms",
     ),
@@ -100,6 +103,7 @@ def register_schedule(
             schedule.misfire.max_catch_up,
             b"allow" if schedule.overlaps else b"skip",
             _encode_source(schedule.source),
+            _encode_unique(schedule.unique),
             *_encode_next_tick(schedule.trigger, after_ms),
         ),
         partial(_decode_register_schedule, schedule.name, subject),
@@ -113,6 +117,13 @@ def _encode_source(source: str | None) -> bytes:
     if not isinstance(source, str) or SOURCE_PATTERN.fullmatch(source) is None:
         raise InvalidOptionError("source", source, "1 to 128 printable ASCII characters without spaces")
     return source.encode()
+
+
+def _encode_unique(key: UniqueKey | None) -> bytes:
+    if key is None:
+        return b""
+    period_ms = check_number("period_ms", key.period_ms, maximum=MAX_HOLD_MS)
+    return f"{check_dedup_id(key.dedup_id)} {key.rule} {period_ms}".encode()
 
 
 def _encode_trigger(trigger: Trigger) -> tuple[Arg, ...]:

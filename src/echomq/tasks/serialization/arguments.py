@@ -231,6 +231,28 @@ class ArgumentCodec:
         except InvalidValueError as error:
             raise DecodeError(self._task, error.describe()) from error.__cause__
 
+    def canonicalize(self, encoded: bytes, names: Sequence[str] | None = None) -> bytes:
+        """Return bytes that are the same for equal calls, considering all arguments or only the named ones.
+
+        Arguments that equal their default are left out, so adding an optional parameter does not change the result.
+        """
+        arguments, parts = self.decode(encoded), {}
+        for param in self._signature.parameters:
+            value = getattr(arguments, param.name)
+            if value is UNSET or (names is not None and param.name not in names):
+                continue
+            if not (param.has_default and self._is_default(param, value)):
+                parts[param.name] = self._untyped.canonicalize(value)
+        return msgspec.msgpack.encode(sorted(parts.items()))
+
+    def _is_default(self, param: PayloadParameter, value: object) -> bool:
+        codec = self._codecs[param.name]
+        try:
+            default = codec.decode(codec.encode(param.default))  # As a stored argument would be, such as 1.0 for 1.
+        except InvalidValueError:
+            return False
+        return self._untyped.canonicalize(default) == self._untyped.canonicalize(value)
+
     def to_call_args(
         self, arguments: Arguments, injected: Mapping[str, object]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:

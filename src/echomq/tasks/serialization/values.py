@@ -16,6 +16,7 @@ from types import UnionType
 from typing import Annotated, Any, Final
 
 import msgspec
+from msgspec import UNSET
 from msgspec import inspect as info
 
 from echomq.protocol.ids import JobId
@@ -31,7 +32,7 @@ from echomq.tasks.serialization.codecs import (
 )
 from echomq.tasks.serialization.hints import OneOf, adapt_hint, format_hint, name_expected_class, walk_types
 from echomq.tasks.serialization.models import ModelFields, is_pydantic_model, load_model
-from echomq.tasks.serialization.roundtrip import check_equivalent, has_partial_equality
+from echomq.tasks.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 from echomq.tasks.serialization.tags import Packer, TypeRegistry, find_tag
 
 __all__ = ["ValueCodec", "decode_hook", "decode_stored_arguments", "decode_stored_value"]
@@ -140,6 +141,25 @@ class ValueCodec:
             return self._decode(encoded)
         except Exception as error:
             raise self._translate(error) from _root_cause(error)
+
+    def canonicalize(self, value: Any) -> bytes:
+        """Return bytes that identify a decoded value, whatever the order of its dicts and sets."""
+        custom = self._types.find(type(value))
+        if custom is not None and custom.encode is not None:
+            kind, parts = custom.name, [self.canonicalize(custom.encode(value))]
+        elif isinstance(value, dict):
+            kind, parts = "dict", sorted(map(self.canonicalize, value.items()))
+        elif isinstance(value, set | frozenset):
+            kind, parts = "set", sorted(map(self.canonicalize, value))
+        elif isinstance(value, list | tuple):
+            kind, parts = "list", list(map(self.canonicalize, value))
+        elif (names := field_names(value)) is not None:
+            fields = dict(value) if is_pydantic_model(type(value)) else {n: getattr(value, n, UNSET) for n in names}
+            kind = type(value).__name__
+            parts = sorted(self.canonicalize(field) for field in fields.items() if field[1] is not UNSET)
+        else:
+            kind, parts = "", [self.encode_unchecked(value)]
+        return msgspec.msgpack.encode([kind, parts])
 
     def _decode(self, encoded: bytes | msgspec.Raw) -> Any:
         if find_tag(encoded) is None:

@@ -32,6 +32,7 @@ from echomq.testing.model.transitions import (
     queues,
     results,
     schedules,
+    unique,
     workflows,
 )
 
@@ -42,6 +43,7 @@ T = TypeVar("T")
 BODIES: Final[Bodies] = {
     **enqueue.BODIES,
     **flows.BODIES,
+    **unique.BODIES,
     **claim.BODIES,
     **ack.BODIES,
     **attempt.BODIES,

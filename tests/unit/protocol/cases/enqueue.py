@@ -1,7 +1,8 @@
 """Cases for enqueuing jobs."""
 
-from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled
+from echomq.protocol.records import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey, UniqueRule
 from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
+from echomq.protocol.transitions.unique import enqueue_unique, sweep_unique
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -41,4 +42,19 @@ CASES: tuple[CallCase, ...] = (
         "$ schedule wake",
         (JOB, b"p", b"in", 8, 4, b"red"),
     ),
+    call_case(
+        enqueue_unique(KEYS, JOB, b"p", UniqueKey("k", period_ms=9)),
+        "$ de:k unique schedule .",
+        (JOB, b"p", b"", b"", b"", b"", b"k", b"finished", 9, b"", 0),
+        (1, Enqueued(JOB)),
+        (0, Duplicate(JOB)),
+        (bytes(OTHER_JOB), Duplicate(OTHER_JOB)),
+    ),
+    call_case(
+        enqueue_unique(KEYS, JOB, b"p", UniqueKey("k", UniqueRule.DEBOUNCE, 0, 9), lane="red", delay_ms=8, priority=2),
+        "$ de:k unique schedule .",
+        (JOB, b"p", b"", b"red", b"in", 8, b"k", b"debounce", 0, 9, 2),
+        (1, Scheduled(JOB)),
+    ),
+    call_case(sweep_unique(KEYS, recheck_ms=8), "unique .", (8, 100), (3, 3)),
 )

@@ -22,6 +22,8 @@ from echomq.protocol.records import (
     ScheduleResumed,
     StaleReferenceTime,
     StoredSchedule,
+    UniqueKey,
+    UniqueRule,
 )
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, FiringPlan, MisfirePolicy
 from echomq.protocol.transitions.firing import due_schedules, fire_repeats, fire_schedule, run_schedule
@@ -41,7 +43,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         register_schedule(KEYS, NewSchedule(name="n", trigger=Every.from_ms(9), payload=b"p")),
         "schedules:n schedules wake",
-        (b"n", 9, b"", b"", b"", b"", b"", b"p", b"", b"", b"", b"once", 60_000, 100, b"allow", b"", b"", b""),
+        (b"n", 9, b"", b"", b"", b"", b"", b"p", b"", b"", b"", b"once", 60_000, 100, b"allow", b"", b"", b"", b""),
         ([b"created", b"12"], ScheduleRegistered("n", ScheduleChange.CREATED, 12)),
         ([b"kept", b""], ScheduleRegistered("n", ScheduleChange.KEPT, None)),
         ([b"updated", b"12"], ScheduleRegistered("n", ScheduleChange.UPDATED, 12)),
@@ -61,13 +63,14 @@ CASES: tuple[CallCase, ...] = (
                 misfire=MisfirePolicy.all(max_catch_up=7),
                 overlaps=False,
                 source="myapp.tasks",
+                unique=UniqueKey("k", UniqueRule.STARTED, 5),
             ),
             after_ms=0,
         ),
         "schedules:n schedules wake",
         (
             *(b"n", b"", b"", b"0 0 * * *", b"Europe/Berlin", b"skip", b"both"),
-            *(b"p", b"red", 4, -7, b"all", 60_000, 7, b"skip", b"myapp.tasks", 0, 23 * 3_600_000),
+            *(b"p", b"red", 4, -7, b"all", 60_000, 7, b"skip", b"myapp.tasks", b"k started 5", 0, 23 * 3_600_000),
         ),
     ),
     call_case(
@@ -76,7 +79,7 @@ CASES: tuple[CallCase, ...] = (
             NewSchedule(name="n", trigger=Every.from_ms(9, 2), payload=b"p", misfire=MisfirePolicy.skip(grace=0.005)),
         ),
         "schedules:n schedules wake",
-        (b"n", 9, 2, b"", b"", b"", b"", b"p", b"", b"", b"", b"skip", 5, 100, b"allow", b"", b"", b""),
+        (b"n", 9, 2, b"", b"", b"", b"", b"p", b"", b"", b"", b"skip", 5, 100, b"allow", b"", b"", b"", b""),
     ),
     call_case(
         remove_schedule(KEYS, "n"),

@@ -29,6 +29,7 @@
 --@use load_lane
 --@use load_destination
 --@use create_job
+--@use find_holder
 --@use enqueue_occurrences
 --@use flush_lanes
 
@@ -102,6 +103,10 @@ if group then
 end
 local entries, jobs, taken = {}, {}, {}
 local overlaps = record.overlap == 'skip' and record.last_id and is_unfinished(record.last_id)
+if record.did then
+  call('ZCARD', base_key .. 'unique') -- type check
+  overlaps = overlaps or find_holder(base_key, record.did, record.rule)
+end
 for i = 1, #ticks do
   local id = ARGV[more_args_at + (i - 1) * 2]
   local job_key, outcome = base_key .. 'job:' .. id, corruption and 'dead' or 'enqueued'
@@ -115,7 +120,7 @@ for i = 1, #ticks do
   else
     taken[id] = true
     jobs[#jobs + 1] = { id = id, key = job_key, fields = fields, tick = ticks[i] }
-    overlaps = record.overlap == 'skip' and not corruption
+    overlaps = (record.overlap == 'skip' or record.did) and not corruption
   end
   entries[i] = { id, format_int(ticks[i]), outcome }
 end

@@ -12,6 +12,7 @@
 -- Reply:
 --   `["enqueued", tick]`: the tick is a string
 --   `["duplicate"]`: a job with this id exists
+--   `["duplicate", id]`: this job holds the schedule's unique key
 --   `["gone"]`: the schedule does not exist
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
@@ -24,6 +25,7 @@
 --@use load_schedule
 --@use load_destination
 --@use create_job
+--@use find_holder
 --@use enqueue_occurrences
 --@use flush_lanes
 
@@ -37,6 +39,13 @@ elseif not record then
   return { 'gone' }
 elseif reply then
   return { 'duplicate' }
+end
+if record.did then
+  redis.call('ZCARD', base_key .. 'unique') -- type check
+  local holder = find_holder(base_key, record.did, record.rule)
+  if holder then
+    return { 'duplicate', holder }
+  end
 end
 local lane = load_destination(base_key, record.group)
 

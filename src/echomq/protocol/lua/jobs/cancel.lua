@@ -30,6 +30,7 @@
 --@use remove_from_ready
 --@use child_died
 --@use notify_watchers
+--@use release_key
 --@use delete_job
 --@use flush_lanes
 
@@ -71,6 +72,7 @@ call('ZREM', pending_key, id)
 if group then
   remove_from_ready(base, id, group, lane)
 end
+release_key(base, id)
 delete_job(job_key)
 if parent and parent.key ~= job_key then
   child_died(base, parent, id, row[6] == 'id' and 'id' or 'fp', 'cancelled: ' .. reason, now_ms())

@@ -25,6 +25,7 @@
 --@use is_locked
 --@use now_ms
 --@use child_lost
+--@use release_key
 --@use delete_job
 --@use notify_watchers
 --@use load_concurrency
@@ -81,6 +82,7 @@ if owns_dedup then
   call('DEL', dedup_key)
 end
 child_lost(base, job_key, id, 'removed')
+release_key(base, id)
 delete_job(job_key)
 call('DEL', result_key)
 if not corrupt and row[4] and row[3] then

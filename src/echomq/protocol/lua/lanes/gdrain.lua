@@ -17,6 +17,7 @@
 --@use load_lane
 --@use call_in_chunks
 --@use child_lost
+--@use release_key
 --@use delete_job
 --@use flush_lanes
 
@@ -28,6 +29,7 @@ call_in_chunks('ZREM', lane_key, ids)
 lane.depth = lane.depth - #ids
 for i = 1, #ids do
   child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
+  release_key(base_key, ids[i])
   delete_job(row_prefix .. ids[i])
 end
 flush_lanes(base_key)

@@ -20,6 +20,7 @@
 --@use minted_at
 --@use range_after
 --@use call_in_chunks
+--@use release_key
 --@use delete_job
 
 local max_count = parse_limit('limit', limit, 100)
@@ -58,6 +59,7 @@ for i = 1, #ids do
 end
 call_in_chunks('ZREM', dead_key, old)
 for i = 1, #old do
+  release_key(base_key, old[i])
   delete_job(row_prefix .. old[i])
 end
 return { 'purged', #old, next_after }

@@ -13,6 +13,7 @@
 --@use parse_limit
 --@use call_in_chunks
 --@use child_lost
+--@use release_key
 --@use delete_job
 
 local max_count = parse_limit('limit', limit, 1000)
@@ -32,6 +33,7 @@ end
 for _, ids in ipairs({ waiting, scheduled }) do
   for i = 1, #ids do
     child_lost(base_key, row_prefix .. ids[i], ids[i], 'removed')
+    release_key(base_key, ids[i])
     delete_job(row_prefix .. ids[i])
   end
 end

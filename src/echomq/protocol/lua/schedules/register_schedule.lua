@@ -21,6 +21,7 @@
 --   most          maximum ticks to catch up in mode `all`
 --   overlap       `allow` or `skip`
 --   source        the application that declares the schedule, or empty
+--   unique        `<did> <rule> <period_ms>` for unique jobs, or empty
 --   after_ms      the caller's estimate of the server time (cron only, otherwise empty)
 --   next_ms       first tick after after_ms (cron only, otherwise empty)
 -- Reply:
@@ -36,9 +37,10 @@
 --@use verify_next_tick
 --@use format_int
 --@use wake_if_earliest
+--@use parse_unique
 
 local DECLARED = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'template', 'group', 'max_attempts',
-  'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source' }
+  'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source', 'unique' }
 local every = every_ms ~= '' and parse_int('every_ms', every_ms, 1, 1e12) or nil
 local phase = phase_ms ~= '' and parse_int('phase_ms', phase_ms, 0, 99999999999999) or nil
 if (every == nil) == (cron == '') then
@@ -47,6 +49,8 @@ elseif (every and zone .. skipped .. repeated ~= '') or (not every and (phase or
   return redis.error_reply('ERR a cron text has a zone and no phase, a period has no zone')
 elseif (missed ~= 'skip' and missed ~= 'once' and missed ~= 'all') or (overlap ~= 'allow' and overlap ~= 'skip') then
   return redis.error_reply('ERR missed must be skip, once or all, and overlap allow or skip')
+elseif unique ~= '' and not parse_unique(unique) then
+  return redis.error_reply('ERR unique must be a did, a rule and a period')
 end
 local job_priority = priority ~= '' and parse_int('priority', priority, -100, 100) or 0
 local given = {
@@ -65,6 +69,7 @@ local given = {
   most = format_int(parse_int('most', most, 1, 1000)),
   overlap = overlap,
   source = source,
+  unique = unique,
 }
 local clock = now_ms()
 local now = schedule_time(record_key, clock)

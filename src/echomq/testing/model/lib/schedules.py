@@ -2,15 +2,19 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Final
 
+from echomq.protocol.decoding import parse_unique_key
+from echomq.protocol.records import UniqueKey
 from echomq.protocol.timing import MAX_CATCH_UP, MAX_PERIOD_MS, Every, MisfireMode, MisfirePolicy
 from echomq.protocol.timing.misfire import MAX_GRACE_MS
 from echomq.protocol.timing.triggers import MAX_PHASE_MS
 from echomq.testing.model.lib.jobs import stored_priority
 from echomq.testing.model.lib.lanes import ReadySet
-from echomq.testing.model.lib.script import ScriptRun
+from echomq.testing.model.lib.script import ScriptRun, try_read
+from echomq.testing.model.lib.unique import DedupKey
 from echomq.testing.model.store.base import CorruptDataError, NotAnIntegerError, parse_int
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import Hash
@@ -41,6 +45,7 @@ DECLARED_FIELDS: Final = (
     b"most",
     b"overlap",
     b"source",
+    b"unique",
 )
 """The fields set by `register_schedule`."""
 
@@ -66,6 +71,7 @@ class ScheduleRecord:
     row: Hash
     trigger: Every | None
     misfire: MisfirePolicy
+    unique: UniqueKey | None
 
     @property
     def group(self) -> bytes | None:
@@ -76,6 +82,14 @@ class ScheduleRecord:
     def overlaps(self) -> bool:
         """Whether to enqueue an occurrence while the previous one is unfinished."""
         return self.row.get(b"overlap") != b"skip"
+
+    def find_holder(self, script: ScriptRun) -> bytes | None:
+        """Return the job that holds the schedule's unique key, if any. Raises `KeyTypeError` for a corrupt index."""
+        if self.unique is None:
+            return None
+        script.zset(b"unique")  # Validate before writing.
+        key = DedupKey(script.space, script.names, self.unique.dedup_id.encode())
+        return try_read(partial(key.holder, self.unique.rule.encode()))[0]
 
     def count(self, field: bytes, by: int) -> None:
         """Increment a counter field, treating an invalid value as 0."""
@@ -97,12 +111,16 @@ def load_schedule(space: Keyspace, key: bytes) -> ScheduleRecord | None:
         raise CorruptDataError(b"ERR a field of %b is none of its words" % key)
     if b"template" not in row or (period is None and (b"cron" not in row or b"zone" not in row)):
         raise CorruptDataError(b"ERR the record %b has no template, or no timing" % key)
+    unique = parse_unique_key(row.get(b"unique") or b"")
+    if unique is None and b"unique" in row:
+        raise CorruptDataError(b"ERR the record %b has an invalid unique key" % key)
     assert grace is not None
     assert maximum is not None
     return ScheduleRecord(
         row=row,
         trigger=None if period is None else Every.from_ms(period, phase),
         misfire=MisfirePolicy(MisfireMode(mode.decode()), grace, maximum),
+        unique=unique,
     )
 
 
@@ -177,6 +195,9 @@ def insert_occurrences(
         row = script.space.hash(script.names.row(job))
         row.set(b"schedule", name)
         row.set(b"tick", tick)
+        if (unique := record.unique) is not None and target.error is None:
+            key = DedupKey(script.space, script.names, unique.dedup_id.encode())
+            key.acquire(job, unique.rule.encode(), unique.period_ms, check_at_ms=script.space.now_ms)
     if jobs:
         record.count(b"fires", len(jobs))
         record.row.set(b"last_id", jobs[-1][0])

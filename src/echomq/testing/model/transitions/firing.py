@@ -139,6 +139,7 @@ def _outcomes(
     """Return the outcome of each occurrence, applying the overlap policy."""
     last = record.row.get(b"last_id")
     is_blocked = not record.overlaps and last is not None and _is_unfinished(script, last)
+    is_blocked |= record.find_holder(script) is not None
     outcomes: list[bytes] = []
     taken: set[bytes] = set()
     for job, _ in pairs:
@@ -149,7 +150,7 @@ def _outcomes(
         else:
             outcomes.append(b"enqueued" if target.error is None else b"dead")
             taken.add(job)
-            is_blocked = not record.overlaps and target.error is None
+            is_blocked = (not record.overlaps or record.unique is not None) and target.error is None
     return outcomes
 
 
@@ -162,7 +163,7 @@ def _is_unfinished(script: ScriptRun, job: bytes) -> bool:
 
 
 def run_schedule(space: Keyspace, call: CallArgs) -> Reply:
-    """Enqueue an occurrence immediately. Replies [enqueued, tick], [duplicate], [gone] or EMQKIND."""
+    """Enqueue an occurrence immediately. Replies [enqueued, tick], [duplicate, holder?], [gone] or EMQKIND."""
     script, name, job = ScriptRun(space, call.names), call.args["name"], call.args["id"]
     record = load_schedule(space, call.keys["record"])
     if not is_job_id(job):
@@ -173,6 +174,8 @@ def run_schedule(space: Keyspace, call: CallArgs) -> Reply:
         return [b"gone"]
     if b"attempts" in space.hash(call.keys["job"]):
         return [b"duplicate"]
+    if (holder := record.find_holder(script)) is not None:
+        return [b"duplicate", holder]
     cursor = script.ready_set_for_insert(record.group)
     tick = call.integer("tick", space.now_ms)
     insert_occurrences(script, name, record, OccurrenceTarget(cursor), [(job, tick)])

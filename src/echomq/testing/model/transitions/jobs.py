@@ -25,6 +25,7 @@ from echomq.testing.model.lib.jobs import (
     requeue_dead,
 )
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
+from echomq.testing.model.lib.unique import release_key
 from echomq.testing.model.lib.watchers import Watchers
 from echomq.testing.model.store.base import parse_int
 from echomq.testing.model.store.keyspace import Keyspace
@@ -61,6 +62,7 @@ def cancel(space: Keyspace, call: CallArgs) -> Reply:
     if parent is not None and not (isinstance(parent, LocalParent) and parent.parent.id == job.id):
         parent.died(job, b"cancelled: " + reason, now_ms=space.now_ms)
     watchers = Watchers(job)
+    release_key(space, call.names, job.id)
     delete_job(space, call.names, job.id)
     watchers.notify_removed()
     script.flush()
@@ -119,6 +121,7 @@ def remove(space: Keyspace, call: CallArgs) -> Reply:
     job = inspect_job(script, job_id)
     watchers = Watchers(job) if isinstance(job, Job) else None
     child_lost(space, names, job_id, b"removed")
+    release_key(space, names, job_id)
     delete_job(space, names, job_id)
     space.delete(names.subkey(job_id, b"result"))
     if watchers is not None:

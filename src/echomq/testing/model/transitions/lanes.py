@@ -17,6 +17,7 @@ from echomq.testing.model.lib.jobs import (
 )
 from echomq.testing.model.lib.lanes import Lane
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
+from echomq.testing.model.lib.unique import release_key
 from echomq.testing.model.store.keyspace import Keyspace
 
 __all__ = ["BODIES"]
@@ -203,6 +204,7 @@ def gdrain(space: Keyspace, call: CallArgs) -> Reply:
     for job_id in candidates:
         lane.discard(job_id)
         child_lost(space, names, job_id, b"removed")
+        release_key(space, names, job_id)
         delete_job(space, names, job_id)
     script.flush()
     return len(candidates)

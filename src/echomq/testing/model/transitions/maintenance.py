@@ -24,6 +24,7 @@ from echomq.testing.model.lib.jobs import (
 )
 from echomq.testing.model.lib.lanes import Lane
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun
+from echomq.testing.model.lib.unique import release_key
 from echomq.testing.model.store.base import CorruptDataError
 from echomq.testing.model.store.keyspace import Keyspace
 from echomq.testing.model.store.types import ZSet
@@ -174,6 +175,7 @@ def purge(space: Keyspace, call: CallArgs) -> Reply:
     eligible = [job_id for job_id in scanned if _died_by(script, job_id, cutoff_ms)]
     for job_id in eligible:
         dead.remove(job_id)
+        release_key(space, script.names, job_id)
         delete_job(space, script.names, job_id)
     return [b"purged", len(eligible), b"" if call.more_args else next_cursor(scanned, limit)]
 

@@ -6,6 +6,7 @@ from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.model.lib.jobs import child_lost, delete_job
 from echomq.testing.model.lib.lanes import KeyNames
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, concurrency_limit
+from echomq.testing.model.lib.unique import release_key
 from echomq.testing.model.store.base import KeyTypeError
 from echomq.testing.model.store.keyspace import Keyspace
 
@@ -82,6 +83,7 @@ def drain(space: Keyspace, call: CallArgs) -> Reply:
         for job_id in zset.first_members(limit - drained):
             zset.remove(job_id)
             child_lost(space, names, job_id, b"removed")
+            release_key(space, names, job_id)
             delete_job(space, names, job_id)
             drained += 1
     return drained

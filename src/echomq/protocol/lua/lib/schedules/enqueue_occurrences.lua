@@ -9,6 +9,7 @@
 --@use format_int
 --@use mark_corrupt
 --@use changes
+--@use acquire_key
 local function enqueue_occurrences(base, name, record, lane, corruption, jobs, now)
   if #jobs == 0 then
     return
@@ -33,6 +34,8 @@ local function enqueue_occurrences(base, name, record, lane, corruption, jobs, n
     redis.call('HSET', job.key, 'schedule', name, 'tick', format_int(job.tick))
     if corruption then
       mark_corrupt(job.key, corruption, now)
+    elseif record.did then
+      acquire_key(base, record.did, record.rule, record.period, job.id, now, now)
     end
   end
   local last = jobs[#jobs]

@@ -1,11 +1,13 @@
 -- load_schedule reads and validates a schedule record. Returns nil if missing, or nil and an error message if corrupt.
 --
 -- The result has the stored fields, the `key`, and the parsed numbers every, phase, cap, grace, max, fires and dropped.
+-- For unique jobs, it also has did, rule and period.
 -- It runs in loops, so it avoids creating closures.
 --@use parse_counter
 --@use bad_counter_message
 --@use try_read
 --@use schedule_fields
+--@use parse_unique
 local function parse_field(record, field, minimum, maximum, required)
   local text = record[field]
   if not text then
@@ -44,6 +46,12 @@ local function load_schedule(record_key)
     record.corruption = record.corruption or 'ERR a field of ' .. record_key .. ' is none of its words'
   elseif not record.template or not (record.every_ms or (record.cron and record.zone)) then
     record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has no template, or no timing'
+  end
+  if record.unique then
+    record.did, record.rule, record.period = parse_unique(record.unique)
+    if not record.did then
+      record.corruption = record.corruption or 'ERR the record ' .. record_key .. ' has an invalid unique key'
+    end
   end
   if record.corruption then
     return nil, record.corruption

@@ -1,0 +1,112 @@
+-- enqueue_unique: Add a job unless another job holds its unique key.
+--
+-- Keys:
+--   job           job row (hash)
+--   dedup         id of the job that last acquired the key (string)
+--   unique        deduplication ids by the time of their next check (zset)
+--   schedule      scheduled jobs by due time (zset)
+--   base          the queue's key prefix
+-- Args:
+--   id            job id
+--   payload       opaque bytes
+--   max_attempts  the job's own attempt limit, or empty
+--   group         lane name, or empty for the flat set
+--   mode          `in` for a delay, `at` for a timestamp, or empty for a job that is ready
+--   value         delay in ms, Unix time in ms, or empty
+--   did           deduplication id
+--   rule          `finished`, `started` or `debounce`
+--   period_ms     minimum time for which the key is held, or 0
+--   max_delay_ms  how long `debounce` may postpone the job in total, or empty
+--   priority      -100 to 100, or empty for 0
+-- Reply:
+--   `1`: enqueued
+--   `0`: a job with this id exists
+--   `id`: the job that holds the key
+--   `["full", group, backlog, limit]`: the key is free, but a backlog is at its limit
+--   `EMQKIND`: an id does not start with JOB
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- With `debounce`, the holder gets the new payload and attempt limit, and the new due time if it is still scheduled.
+--@use now_ms
+--@use due_time
+--@use format_int
+--@use parse_counter
+--@use or_raise
+--@use load_wake_length
+--@use wake_if_earliest
+--@use create_job
+--@use find_holder
+
+local call, base, now = redis.call, base_key, now_ms()
+if rule ~= 'finished' and rule ~= 'started' and rule ~= 'debounce' then
+  return redis.error_reply('ERR rule must be finished, started or debounce')
+end
+local due = mode .. value ~= '' and due_time(mode, value)
+local period = parse_int('period_ms', period_ms, 0, 1e12)
+local deadline = max_delay_ms ~= '' and now + parse_int('max_delay_ms', max_delay_ms, 0, 1e12)
+local reply, fields, attempt_limit, job_priority, may_be_limited =
+  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
+if reply then
+  return reply
+end
+call('GET', dedup_key) -- type check
+call('ZCARD', unique_key) -- type check
+call('ZCARD', schedule_key) -- type check
+local wake_length = or_raise(load_wake_length(base))
+
+local holder, is_fresh = find_holder(base, did, rule)
+if holder then
+  local holder_key = base .. 'job:' .. holder
+  local row = call('HMGET', holder_key, 'attempts', 'duplicates', 'debounce_until')
+  if row[1] then
+    call('HSET', holder_key, 'duplicates', format_int((parse_counter(row[2] or '') or 0) + 1))
+  end
+  if rule == 'debounce' and is_fresh then
+    call('HSET', holder_key, 'payload', payload)
+    if attempt_limit then
+      call('HSET', holder_key, 'max_attempts', attempt_limit)
+    else
+      call('HDEL', holder_key, 'max_attempts')
+    end
+    local old_due = call('ZSCORE', schedule_key, holder)
+    if old_due then
+      local new_due = math.min(due or now, parse_counter(row[3] or '') or math.huge)
+      call('ZADD', schedule_key, format_int(new_due), holder)
+      if new_due < tonumber(old_due) then
+        wake_if_earliest(schedule_key, base .. 'wake', wake_length, holder)
+      end
+    end
+  end
+  return holder
+end
+
+--@use acquire_key
+--@use load_destination
+--@use make_ready
+--@use flush_lanes
+
+local lane_name = group ~= '' and group or nil
+local lane = not due and load_destination(base, lane_name)
+if may_be_limited then
+--@use check_backlog
+  local rejection = check_backlog(base, group)
+  if rejection then
+    return rejection
+  end
+end
+
+if due then
+  due = math.min(due, deadline or due)
+  call('ZADD', schedule_key, format_int(due), id)
+  create_job(job_key, fields, 'scheduled', payload, attempt_limit, lane_name, job_priority)
+  wake_if_earliest(schedule_key, base .. 'wake', wake_length, id)
+else
+  create_job(job_key, fields, 'pending', payload, attempt_limit, lane_name, job_priority)
+  make_ready(base, id, job_key, lane_name, lane)
+  flush_lanes(base)
+end
+if deadline then
+  call('HSET', job_key, 'debounce_until', format_int(deadline))
+end
+acquire_key(base, did, rule, period, id, now, due or now)
+return 1

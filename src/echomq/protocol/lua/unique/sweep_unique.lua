@@ -1,0 +1,39 @@
+-- sweep_unique: Delete one batch of unique keys that no job holds.
+--
+-- Keys:
+--   unique      deduplication ids by the time of their next check (zset)
+--   base        the queue's key prefix
+-- Args:
+--   recheck_ms  when to check a key again that is still held
+--   limit       maximum keys to check, 1 to 1000
+-- Reply:
+--   `count`: keys checked; call again if it equals the limit
+--
+-- This only frees memory. A key that no job holds never blocks an enqueue.
+--@use parse_int
+--@use parse_limit
+--@use now_ms
+--@use format_int
+--@use call_in_chunks
+--@use find_holder
+
+local call, now = redis.call, now_ms()
+local next_check = format_int(now + parse_int('recheck_ms', recheck_ms, 1, 1e12))
+local due = call('ZRANGE', unique_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, parse_limit('limit', limit, 100))
+local held, free = {}, {}
+for _, did in ipairs(due) do
+  -- A key of the wrong type is deleted like a free one.
+  if find_holder(base_key, did, 'finished') then
+    held[#held + 1], held[#held + 2] = next_check, did
+  else
+    free[#free + 1] = did
+  end
+end
+
+-- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+call_in_chunks('ZREM', unique_key, due)
+for _, did in ipairs(free) do
+  call('DEL', base_key .. 'de:' .. did, base_key .. 'de:' .. did .. ':period')
+end
+call_in_chunks('ZADD', unique_key, held)
+return #due

@@ -1,0 +1,191 @@
+"""`enqueue_unique`, `sweep_unique`, and the transitions that release a unique key."""
+
+from collections.abc import Callable
+
+import pytest
+
+from echomq.errors import QueueFullError
+from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import (
+    Duplicate,
+    Enqueued,
+    OccurrenceOutcome,
+    Scheduled,
+    ScheduleFired,
+    Token,
+    UniqueKey,
+    UniqueRule,
+)
+from echomq.protocol.transitions.ack import complete
+from echomq.protocol.transitions.firing import fire_schedule, run_schedule
+from echomq.protocol.transitions.jobs import cancel, remove
+from echomq.protocol.transitions.lanes import gdrain
+from echomq.protocol.transitions.maintenance import purge
+from echomq.protocol.transitions.queues import drain
+from echomq.protocol.transitions.unique import enqueue_unique, sweep_unique
+from tests.support.case import Case
+from tests.support.jobs import J1, J2, J3, RED
+from tests.support.state import HOUR, Seed
+
+FINISHED = UniqueKey("k")
+STARTED = UniqueKey("k", UniqueRule.STARTED)
+DEBOUNCED = UniqueKey("k", UniqueRule.DEBOUNCE)
+THROTTLED = UniqueKey("k", period_ms=2 * HOUR)
+LANE = RED.encode()
+
+
+def with_key(seed: Seed, job: JobId, *, check_at: int = 0, period: int | None = None) -> Seed:
+    seed.string(seed.keys.dedup("k"), bytes(job)).member(seed.keys.unique, b"k", check_at)
+    return seed if period is None else seed.string(seed.keys.dedup("k") + b":period", bytes(job), ttl=period)
+
+
+def test_new_job_acquires_the_key(case: Case) -> None:
+    after = case.seed().pending(J1, payload=b"x", max_attempts=3, unique=b"k", unique_rule=b"finished").wake_tokens(1)
+    case.assert_step(enqueue_unique(case.keys, J1, b"x", FINISHED, max_attempts=3), Enqueued(J1), with_key(after, J1))
+
+
+def test_new_job_joins_its_lane_at_its_priority(case: Case) -> None:
+    after = case.seed().pending(J1, group=LANE, priority=5, unique=b"k", unique_rule=b"finished").wake_tokens(1)
+    with_key(after.member(case.keys.lane(RED), J1, -5), J1, check_at=2, period=2)
+    case.assert_step(enqueue_unique(case.keys, J1, b"p", THROTTLED, lane=RED, priority=5), Enqueued(J1), after)
+
+
+HOLDERS: dict[str, tuple[Callable[[Seed], Seed], bool, bool]] = {  # The state, and whether each rule holds the key.
+    "pending": (lambda seed: seed.pending(J1), True, True),
+    "in a lane": (lambda seed: seed.pending(J1, group=LANE), True, True),
+    "delayed": (lambda seed: seed.scheduled(J1, due=5), True, True),
+    "active": (lambda seed: seed.active(J1, 1, expires=1), True, False),
+    "lease expired": (lambda seed: seed.active(J1, 1, expires=-1), True, False),
+    "waiting for a retry": (lambda seed: seed.scheduled(J1, 1, due=5), True, False),
+    "awaiting children": (lambda seed: seed.awaiting_children(J1, 1, attempts=1), True, False),
+    "dead": (lambda seed: seed.dead(J1), False, False),
+    "gone": (lambda seed: seed, False, False),
+    "ghost": (lambda seed: seed.member(seed.keys.pending, J1, 0), False, False),
+    "orphan": (lambda seed: seed.row(J1, state=b"pending"), False, False),
+    "corrupt": (lambda seed: seed.pending(J1).corrupt_row(J1), False, False),
+}
+
+
+@pytest.mark.parametrize("state", HOLDERS)
+def test_state_of_the_named_job_decides_whether_the_key_is_held(case: Case, state: str) -> None:
+    build, *holds = HOLDERS[state]
+    for key, is_held in zip((FINISHED, STARTED), holds, strict=True):
+        seed = with_key(build(case.seed()), J1)
+        case.given(seed)
+        call = enqueue_unique(case.keys, J2, b"x", key)
+        if is_held:
+            case.assert_step(call, Duplicate(J1), seed.row(J1, duplicates=1))
+        else:
+            assert case.body.run(call) == Enqueued(J2)
+            assert case.body.dump()[case.keys.dedup("k")].value == J2
+
+
+@pytest.mark.parametrize("delay_ms", [None, HOUR])
+def test_full_lane_rejects_a_new_job_but_not_a_duplicate(case: Case, delay_ms: int | None) -> None:
+    case.given(with_key(case.seed().pending(J1, group=LANE).fields(case.keys.backlog, lane_max=1), J1))
+    assert case.body.run(enqueue_unique(case.keys, J2, b"x", FINISHED, lane=RED, delay_ms=delay_ms)) == Duplicate(J1)
+    other = enqueue_unique(case.keys, J2, b"x", UniqueKey("other"), lane=RED, delay_ms=delay_ms)
+    case.assert_raises(other, QueueFullError)
+
+
+def test_existing_id_changes_nothing(case: Case) -> None:
+    case.given(with_key(case.seed().scheduled(J1, due=1), J1))
+    case.assert_no_change(enqueue_unique(case.keys, J1, b"x", DEBOUNCED, delay_ms=2 * HOUR), Duplicate(J1))
+
+
+def test_period_outlasts_completion_and_sweeps(case: Case) -> None:
+    case.given(with_key(case.seed().active(J1, 1, expires=1, unique=b"k"), J1, period=2))
+    case.body.run(complete(case.keys, J1, Token(1)))
+    assert case.body.run(sweep_unique(case.keys, recheck_ms=HOUR)) == 1
+    case.assert_no_change(enqueue_unique(case.keys, J2, b"x", THROTTLED), Duplicate(J1))
+    case.body.advance(3)
+    assert case.body.run(enqueue_unique(case.keys, J2, b"x", THROTTLED)) == Enqueued(J2)
+
+
+def test_dead_job_does_not_hold_its_period(case: Case) -> None:
+    case.given(with_key(case.seed().dead(J1, 1), J1, period=2))
+    assert case.body.run(enqueue_unique(case.keys, J2, b"x", THROTTLED)) == Enqueued(J2)
+
+
+DELETIONS: dict[str, tuple[Callable[[Seed], Seed], Callable[[QueueKeys], Call[object]]]] = {
+    "cancel": (lambda seed: seed.pending(J1), lambda keys: cancel(keys, J1, reason="")),
+    "remove": (lambda seed: seed.active(J1, 1, expires=1), lambda keys: remove(keys, J1)),
+    "drain": (lambda seed: seed.pending(J1), drain),
+    "drain scheduled": (lambda seed: seed.scheduled(J1, due=1), lambda keys: drain(keys, schedule=True)),
+    "gdrain": (lambda seed: seed.pending(J1, group=LANE), lambda keys: gdrain(keys, RED)),
+    "purge": (lambda seed: seed.dead(J1), lambda keys: purge(keys, age_ms=0)),
+}
+
+
+@pytest.mark.parametrize("deletion", DELETIONS)
+def test_deleting_a_job_releases_only_its_own_key(case: Case, deletion: str) -> None:
+    build, delete = DELETIONS[deletion]
+    for holder, after in ((J1, case.seed()), (J2, with_key(case.seed(), J2, period=2))):
+        case.given(with_key(build(case.seed()).row(J1, unique=b"k"), holder, period=2))
+        case.body.run(delete(case.keys))
+        case.assert_state(after)
+
+
+def test_debounce_replaces_the_payload_and_postpones_up_to_the_limit(case: Case) -> None:
+    key = UniqueKey("k", UniqueRule.DEBOUNCE, max_delay_ms=4 * HOUR)
+    after = case.seed().scheduled(J1, due=2, max_attempts=2, unique=b"k", unique_rule=b"debounce", debounce_until=4)
+    with_key(after, J1, check_at=2).wake_tokens(1)
+    case.assert_step(enqueue_unique(case.keys, J1, b"p", key, delay_ms=2 * HOUR, max_attempts=2), Scheduled(J1), after)
+    after.without(case.keys.job(J1), b"max_attempts")
+    for count, (advance, due) in enumerate([(1, 3), (2, 4)], start=1):
+        case.body.advance(advance)
+        after.scheduled(J1, due=due, payload=b"%d" % count, duplicates=count)
+        case.assert_step(enqueue_unique(case.keys, J2, b"%d" % count, key, delay_ms=2 * HOUR), Duplicate(J1), after)
+
+
+def test_debounce_to_an_earlier_time_wakes_a_worker(case: Case) -> None:
+    seed = with_key(case.seed().scheduled(J1, due=5), J1)
+    case.given(seed)
+    seed.scheduled(J1, due=1, duplicates=1).wake_tokens(1)
+    case.assert_step(enqueue_unique(case.keys, J2, b"p", DEBOUNCED, delay_ms=HOUR), Duplicate(J1), seed)
+
+
+def test_debounce_leaves_a_ready_job_in_place(case: Case) -> None:
+    seed = with_key(case.seed().pending(J1), J1)
+    case.given(seed)
+    seed.row(J1, payload=b"x", max_attempts=4, duplicates=1)
+    case.assert_step(enqueue_unique(case.keys, J2, b"x", DEBOUNCED, delay_ms=HOUR, max_attempts=4), Duplicate(J1), seed)
+
+
+def test_debounce_after_the_start_creates_another_job(case: Case) -> None:
+    seed = with_key(case.seed().active(J1, 1, expires=1), J1)
+    case.given(seed)
+    with_key(seed.scheduled(J2, due=1, payload=b"x", unique=b"k", unique_rule=b"debounce"), J2, check_at=1)
+    case.assert_step(enqueue_unique(case.keys, J2, b"x", DEBOUNCED, delay_ms=HOUR), Scheduled(J2), seed.wake_tokens(1))
+
+
+def test_sweep_deletes_free_keys_and_postpones_held_ones(case: Case) -> None:
+    keys = case.keys
+    after = with_key(case.seed().active(J1, 1, expires=1), J1, check_at=3)
+    after.string(keys.dedup("later"), bytes(J3)).member(keys.unique, b"later", 1)
+    seed = (
+        with_key(after.copy(), J1, check_at=-1).string(keys.dedup("free"), bytes(J2)).member(keys.unique, b"free", -3)
+    )
+    case.given(seed.fields(keys.dedup("corrupt"), x=1).member(keys.unique, b"corrupt", -2))
+    assert case.body.run(sweep_unique(keys, recheck_ms=3 * HOUR, limit=2)) == 2
+    case.assert_step(sweep_unique(keys, recheck_ms=3 * HOUR, limit=2), 1, after)
+
+
+def test_schedule_drops_ticks_while_its_key_is_held_and_then_continues(case: Case) -> None:
+    keys = case.keys
+
+    def fire(due: int, *ids: JobId) -> list[OccurrenceOutcome]:
+        fired = case.body.run(fire_schedule(keys, "s", due_ms=case.body.at_ms(due), jobs=ids))
+        assert isinstance(fired, ScheduleFired)
+        return [occurrence.outcome for occurrence in fired.occurrences]
+
+    seed = case.seed().schedule("s", due=0, missed=b"all", unique=b"k finished 0")
+    case.given(with_key(seed.active(J1, 1, expires=9), J1))
+    case.assert_no_change(run_schedule(keys, "s", J2), Duplicate(J1))
+    assert fire(0, J2) == [OccurrenceOutcome.OVERLAP]
+    case.body.run(complete(keys, J1, Token(1)))
+    case.body.advance(2)
+    assert fire(1, J2, J3) == [OccurrenceOutcome.ENQUEUED, OccurrenceOutcome.OVERLAP]
+    assert case.body.run(enqueue_unique(keys, J3, b"x", FINISHED)) == Duplicate(J2)

@@ -1,0 +1,217 @@
+"""Unique jobs as applications use them, on the in-memory server."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pydantic
+import pytest
+
+from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, Unique
+from echomq.errors import InvalidOptionError
+from echomq.protocol.records import Duplicate
+from echomq.testing import MemoryApp, memory_app
+
+
+@pytest.fixture
+def app() -> EchoMQ:
+    return EchoMQ()
+
+
+@pytest.fixture
+def test(app: EchoMQ) -> Iterator[MemoryApp]:
+    with memory_app(app) as started:
+        yield started
+
+
+@dataclass(frozen=True)
+class Point:
+    x: int
+
+
+class Filter(pydantic.BaseModel):
+    ids: set[int]
+    limit: int = 10
+
+
+def test_arguments_are_compared_by_value(app: EchoMQ) -> None:
+    @app.task(unique=True)
+    def work(
+        number: float = 1, anything: Any = None, points: frozenset[Point] = frozenset(), query: Filter | None = None
+    ) -> None: ...
+
+    points = [Point(x) for x in range(50)]
+    groups = [  # 0 and 8 collide in a small set, which therefore keeps their order.
+        [work.message(), work.message(1), work.message(number=1.0, anything=None)],
+        [work.message(2), work.message(number=2.0)],
+        [work.message(anything={"a": 1, "b": {0, 8}}), work.message(anything={"b": {8, 0}, "a": 1})],
+        [work.message(points=frozenset(points)), work.message(points=frozenset(points[::-1]))],
+        [work.message(query=Filter(ids={0, 8})), work.message(query=Filter(ids={8, 0}, limit=10))],
+        [work.message(query=Filter(ids={0, 8}, limit=11))],
+        *([work.message(anything=value)] for value in (0, False, "0", [0, 8], [8, 0], {0: 8}, {8: 0}, b"0")),
+    ]
+    keys = [{message.unique_key() for message in group} for group in groups]
+    assert [len(group) for group in keys] == [1] * len(groups)
+    assert len(set().union(*keys)) == len(groups)
+
+
+def test_keys_are_scoped_by_task_lane_and_queue(app: EchoMQ, test: MemoryApp) -> None:
+    @app.task
+    def one(number: int) -> None: ...
+
+    @app.task
+    def other(number: int) -> None: ...
+
+    tasks = [one, other, one.options(lane="a"), one.options(lane="b"), one.options(queue="q")]
+    first = [task.options(unique_key=7).enqueue_sync(1) for task in tasks]
+    second = [task.options(unique_key="7").enqueue_sync(2) for task in tasks]
+    assert [job.is_new for job in first + second] == [True] * 5 + [False] * 5
+    assert first == second
+    assert one.options(unique_key=7).options(unique=False).enqueue_sync(1).is_new
+    test.assert_enqueued_once(other.options(unique_key=7))
+    test.assert_not_enqueued(other.options(unique_key=8))
+    test.assert_not_enqueued(other.options(unique=False))
+
+
+@pytest.mark.parametrize(("until", "runs"), [("finished", 2), ("started", 3)])
+def test_duplicate_during_an_attempt_that_fails(app: EchoMQ, test: MemoryApp, until: Any, runs: int) -> None:
+    attempts = []
+
+    @app.task(unique=Unique(until=until), backoff=10)
+    def work(ctx: Context) -> None:
+        attempts.append(ctx.job_id)
+        if len(attempts) == 1:
+            work.enqueue_sync()
+            raise OSError
+
+    job = work.enqueue_sync()
+    test.run_for_sync(60, raise_errors=False)
+    assert (len(attempts), attempts.count(job.job_id)) == (runs, 2)
+    assert work.enqueue_sync().is_new
+
+
+def test_period_throttles_completed_jobs_but_not_dead_or_cancelled_ones(app: EchoMQ, test: MemoryApp) -> None:
+    @app.task(unique=Unique(by=["host"], period=60))
+    def alert(host: str, text: str) -> str:
+        if not text:
+            raise Fail("empty")
+        return text
+
+    alert.enqueue_sync("a", "cancelled").cancel_sync()
+    alert.enqueue_sync("a", "")
+    test.drain_sync(raise_errors=False)
+    alert.enqueue_sync("a", "first")
+    test.run_for_sync(59)
+    assert alert.enqueue_sync("a", "second").result_sync() == "first"
+    test.run_for_sync(2)
+    assert alert.enqueue_sync("a", "third").is_new
+
+
+def test_debounce_runs_the_latest_arguments_by_max_delay(app: EchoMQ, test: MemoryApp) -> None:
+    saved = []
+
+    @app.task(unique=Unique(by=[], debounce=5, max_delay=10), expires_in=1)
+    def save(version: int) -> None:
+        saved.append(version)
+
+    for version in range(6):
+        job = save.enqueue_sync(version)
+        test.run_for_sync(3)
+    assert saved == [3]
+    status = job.status_sync()
+    assert (status.duplicates, [reason.code for reason in status.reasons]) == (1, ["delayed", "debounced"])
+    test.run_for_sync(2)
+    assert saved == [3, 5]
+
+
+async def test_enqueue_many_drops_duplicates_among_its_items(app: EchoMQ, test: MemoryApp) -> None:
+    @app.task(unique=True)
+    def work(number: int) -> None: ...
+
+    existing = await work.enqueue(1)
+    jobs = await work.enqueue_many([(1,), (2,), (2,)])
+    jobs += await work.enqueue_many([work.options(delay=5).message(2), work.options(unique=False).message(2)])
+    assert [job.is_new for job in jobs] == [False, True, False, False, True]
+    assert jobs[:4] == [existing, jobs[1], jobs[1], jobs[1]]
+    assert len(test.enqueued(work)) == 3
+    status = await jobs[1].status()
+    assert (status.duplicates, status.reasons[-1].code) == (2, "unique")
+
+
+def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: MemoryApp) -> None:
+    pending: list[Callable[[], None]] = []
+
+    class Transaction(Middleware):
+        def on_enqueue(self, request: EnqueueRequest) -> None:
+            request.defer(pending.append)
+
+    app.add_middleware(Transaction())
+
+    @app.task(unique=True)
+    def work() -> int:
+        return 1
+
+    first, second = work.enqueue_sync(), work.enqueue_sync()
+    for send in pending:
+        send()
+    assert (first.is_new, second.is_new, second) == (True, False, first)
+    assert first.status_sync().duplicates == 1
+    test.drain_sync()
+    assert second.result_sync() == 1
+
+
+def test_schedule_skips_ticks_while_the_key_is_held_and_continues(app: EchoMQ) -> None:
+    runs = []
+
+    @app.every(1)
+    @app.task(name="refresh", unique=True)
+    def refresh() -> None:
+        runs.append(1)
+
+    with memory_app(app) as test:
+        manual = refresh.options(delay=5.5).enqueue_sync()
+        assert app.schedules_sync("default").run_now("refresh") == Duplicate(manual.job_id)
+        test.run_for_sync(5)
+        assert runs == []
+        test.run_for_sync(3)
+        assert len(runs) == 4
+        app.schedules_sync("default").run_now("refresh")
+        assert not refresh.enqueue_sync().is_new
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("by", {"by": "user_id"}),
+        ("until", {"until": "completed"}),
+        ("period", {"period": 0}),
+        ("period", {"period": 10**10}),
+        ("max_delay", {"max_delay": 5}),
+        ("max_delay", {"debounce": 5, "max_delay": 4}),
+        ("until", {"debounce": 5, "until": "finished"}),
+        ("period", {"debounce": 5, "period": 5}),
+    ],
+)
+def test_invalid_policy_is_rejected(name: str, options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidOptionError) as raised:
+        Unique(**options)
+    assert raised.value.name == name
+
+
+def test_invalid_options_are_rejected_before_anything_is_enqueued(app: EchoMQ, test: MemoryApp) -> None:
+    def work(ctx: Context, number: int) -> None: ...
+
+    task: Any = app.task(work)
+    mistakes: list[Callable[[], object]] = [
+        lambda: app.task(name="typo", unique=Unique(by=["numbr"]))(work),
+        lambda: task.options(unique="key"),
+        lambda: task.options(unique_key=""),
+        lambda: task.options(unique_key=1.5),
+        lambda: task.options(unique_key="key", unique=False),
+        lambda: task.options(unique_key="key").enqueue_many_sync([(1,), (2,)]),
+        lambda: task.enqueue_many_sync([(1,), task.options(unique=Unique(by=["ctx"])).message(2)]),
+    ]
+    for mistake in mistakes:
+        with pytest.raises(InvalidOptionError):
+            mistake()
+    assert test.enqueued() == []
