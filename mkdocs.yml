@@ -128,6 +128,7 @@ nav:
       - protocol/limits.md
       - protocol/schedules.md
       - protocol/unique.md
+      - protocol/workflows.md
       - protocol/events.md
       - protocol/history.md
       - protocol/monitoring.md

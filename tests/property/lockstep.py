@@ -48,6 +48,7 @@ from tests.property.machine import GROUPS, PARENTS, POOL, holders, leases, limit
 from tests.property.priority_rules import PriorityRules, priorities
 from tests.property.schedule_rules import ScheduleRules
 from tests.property.unique_rules import UniqueRules
+from tests.property.workflow_rules import WorkflowRules
 from tests.support.features import has_feature
 from tests.support.state import HOUR, State
 
@@ -61,7 +62,7 @@ optional_lanes = st.sampled_from([None, *GROUPS])
 locks = st.sampled_from(["string", *(["field"] if has_feature("field_ttl") else []), "field without a TTL"])
 
 
-class LockStep(UniqueRules, BacklogRules, PriorityRules, ScheduleRules):
+class LockStep(WorkflowRules, UniqueRules, BacklogRules, PriorityRules, ScheduleRules):
     """A random sequence of operations, applied to several implementations in lockstep."""
 
     @initialize(

@@ -96,7 +96,7 @@ class Machine(RuleBasedStateMachine):
 
     def compare(self, description: str, verdicts: list[object]) -> None:
         """Assert that all implementations agree, and record their state."""
-        states = [body.dump() for body in self.bodies]
+        states = [_without_sequences(body.dump()) for body in self.bodies]
         published = [_events(body) for body in self.bodies]
         for body, verdict, state, events in zip(self.bodies[1:], verdicts[1:], states[1:], published[1:], strict=True):
             names = f"{self.bodies[0].name} and {body.name}"
@@ -236,6 +236,13 @@ class Rejected:
 
     def __repr__(self) -> str:
         return f"rejected with {self.kind.__name__}"
+
+
+def _without_sequences(state: State) -> State:
+    """Leave out the sequence numbers of workflow messages, which depend on the clock."""
+    return {
+        key: entry for key, entry in state.items() if not key.endswith((b":workflows:sent", b":workflows:received"))
+    }
 
 
 def _events(body: Body) -> list[tuple[bytes, object, bytes]]:

@@ -1,0 +1,175 @@
+"""Rules and invariants for workflows. Their jobs are ordinary jobs, so all other rules act on them too."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+import hypothesis.strategies as st
+from hypothesis.stateful import initialize, rule
+
+from echomq.errors import ServerError
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Claimed, Token
+from echomq.protocol.records.workflows import NewStep, Pumped, Submission, Trigger, WorkflowState
+from echomq.protocol.transitions import workflows
+from echomq.protocol.transitions.ack import bury, complete
+from echomq.protocol.transitions.claim import claim, take
+from echomq.protocol.transitions.jobs import remove
+from tests.property.invariants import QueueView
+from tests.property.machine import GROUPS, Machine, Rejected, picks
+from tests.support.body import Body
+from tests.support.state import HOUR, make_job_id
+from tests.support.workflows import join, stage, step
+
+__all__ = ["WorkflowRules"]
+
+REMOTE = QueueKeys("elsewhere")
+WORKFLOWS = [make_job_id(number) for number in (100, 200)]
+UNFINISHED = (b"waiting", b"released")
+
+_step_options = st.sampled_from(
+    [None, {}, {}, {"queue": REMOTE.queue}, {"lane": GROUPS[0], "max_attempts": 1}, {"priority": 3}, {"delay_ms": HOUR}]
+)
+_triggers = st.sampled_from([Trigger.SUCCESS, Trigger.SUCCESS, *Trigger])
+graphs = st.lists(st.tuples(_step_options, _triggers, st.sets(st.integers(0, 4), max_size=3)), min_size=1, max_size=6)
+batch_sizes = st.sampled_from([1, 2, 100, 100])
+Graph = Sequence[tuple[dict[str, object] | None, Trigger, set[int]]]
+
+
+class WorkflowRules(Machine):
+    """Submits, pumps and manages workflows, some of whose steps run on a second queue."""
+
+    @initialize(graph=st.none() | graphs)
+    def populate_workflow(self, graph: Graph | None) -> None:
+        if graph is not None:
+            self.submit_workflow(0, graph, b"t", commits=True)
+            self.pump(100)
+
+    @rule(pick=picks, graph=graphs, token=st.sampled_from([b"t", b"u"]), commits=st.sampled_from([True, True, False]))
+    def submit_workflow(self, pick: int, graph: Graph, token: bytes, commits: bool) -> None:
+        number = pick % len(WORKFLOWS)
+        steps: list[NewStep] = []
+        for index, (options, trigger, after) in enumerate(graph):
+            earlier = sorted({other % index for other in after}) if index else []
+            job = 100 * (number + 1) + index + 1
+            steps.append(
+                join(*earlier, trigger=trigger) if options is None else step(job, *earlier, trigger=trigger, **options)  # type: ignore[arg-type]
+            )
+        (call,) = stage(self.keys, steps, WORKFLOWS[number], token=token)
+        if self.step(call) is Submission.ACCEPTED and commits:
+            self.step(workflows.commit_workflow(self.keys, WORKFLOWS[number], token))
+
+    @rule(limit=batch_sizes)
+    def pump(self, limit: int) -> None:
+        """Pump both queues once. Only the jobs of cancelled steps and the rows of finished workflows may vanish."""
+        before = QueueView(self.keys, self.state)
+        self.compare("pump", [_pump_once(body, self.keys, limit) for body in self.bodies])
+        after = QueueView(self.keys, self.state)
+        cancelled = [id_ for id_ in WORKFLOWS if b"reason" in after.fields(self.keys.workflow(id_))]
+        jobs = [job for job, row in before.jobs.items() if row.get(b"parent") in cancelled]
+        self.check("pump", before, {*WORKFLOWS, *jobs})
+
+    @rule(pick=picks, fails=st.sampled_from([False, False, True]), limit=batch_sizes)
+    def run_step(self, pick: int, fails: bool, limit: int) -> None:
+        """Finish a job of a step on each queue. The general rules rarely get far into a workflow."""
+        self.step(take(self.keys, lease_ms=HOUR, size=20))
+        jobs, active = QueueView(self.keys, self.state).jobs, self.members(self.keys.active)
+        if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") in WORKFLOWS):
+            job = JobId(running[pick % len(running)])
+            token = Token(max(int(jobs[job][b"attempts"]), 1))
+            call = bury(self.keys, job, token, error="fatal") if fails else complete(self.keys, job, token)
+            self.step(call, may_delete=[job])
+        for body in self.bodies:
+            if isinstance(remote := body.run(claim(REMOTE, lease_ms=HOUR)), Claimed):
+                lease = remote.job_id, remote.token
+                body.run(bury(REMOTE, *lease, error="fatal") if fails else complete(REMOTE, *lease, result=b"r"))
+        self.pump(limit)
+
+    @rule(pick=picks, operation=st.sampled_from(["cancel", "retry", "retry", "delete", "sweep"]), limit=batch_sizes)
+    def manage_workflow(self, pick: int, operation: str, limit: int) -> None:
+        workflow_id = WORKFLOWS[pick % 3 // 2]
+        if operation == "sweep":
+            self.sweep()
+        else:
+            self.step(getattr(workflows, f"{operation}_workflow")(self.keys, workflow_id))
+        self.pump(limit)
+        self.step(workflows.get_workflow(self.keys, workflow_id))
+        self.step(workflows.get_steps(self.keys, workflow_id, range(7)))
+        self.step(workflows.list_workflows(self.keys, list(WorkflowState)[pick % 4]))
+
+    @rule()
+    def abandon_workflows(self) -> None:
+        """Whatever has happened so far, workflows end once their jobs are gone, and then expire without a trace."""
+        for _ in range(12):
+            if self.corrupted or not any(key.startswith(self.keys.base + b"workflow:") for key in self.state):
+                return
+            for job, row in QueueView(self.keys, self.state).jobs.items():
+                if row.get(b"parent") in WORKFLOWS:
+                    self.step(remove(self.keys, JobId(job)), may_delete=[job])
+                    if self.keys.job(JobId(job)) in self.state:
+                        return  # It is locked.
+            rows = [key for key in self.state if key.startswith(REMOTE.base + b"job:")]
+            self.apply_external_change({key: entry for key, entry in self.state.items() if key not in rows})
+            self.sweep()
+            self.pump(100)
+        raise AssertionError("a workflow neither ends nor expires")
+
+    def sweep(self) -> None:
+        self.advance_time(1)  # Otherwise it would depend on real time whether a check is due.
+        self.step(workflows.sweep_workflows(self.keys))
+
+    def check(self, description: str, before: QueueView, may_delete: set[bytes]) -> None:
+        super().check(description, before, may_delete)
+        after, indexed = QueueView(self.keys, self.state), set()
+        for workflow_id in WORKFLOWS:
+            key = self.keys.workflow(workflow_id)
+            if (fields := after.fields(key)) and fields[b"state"] != b"staged":
+                indexed.add(b"%b:%b" % (fields[b"state"], workflow_id))
+                _check_steps(fields, before.fields(key))
+            assert (workflow_id in after.members(self.keys.workflows + b":due")) == bool(fields)
+            assert (workflow_id in after.members(self.keys.workflows + b":busy")) == _has_work(fields)
+        assert after.members(self.keys.workflows).keys() == indexed
+
+
+def _pump_once(body: Body, home: QueueKeys, limit: int) -> object:
+    """Return the verdicts without their sequence numbers, which depend on the clock."""
+    verdicts: list[object] = []
+    try:
+        for source, target in ((REMOTE, home), (home, REMOTE)):
+            pumped: Pumped = body.run(workflows.pump(source, limit=limit))
+            verdicts += [pumped.count, pumped.more, [batch.messages for batch in pumped.batches]]
+            for batch in pumped.batches:
+                verdicts += [body.run(workflows.deliver(target, source, batch)) for _ in range(2)]
+                verdicts.append(body.run(workflows.pump(source, delivered=[batch], limit=limit)).count)
+    except ServerError as error:
+        verdicts.append(Rejected(error))
+    return verdicts
+
+
+def _has_work(fields: dict[bytes, bytes]) -> bool:
+    return fields.get(b"depth", b"0") != b"0"
+
+
+def _state(fields: dict[bytes, bytes], index: int) -> bytes:
+    return fields.get(b"s%d" % index, b"waiting").split()[0]
+
+
+def _check_steps(fields: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
+    states = [_state(fields, index) for index in range(int(fields[b"size"]))]
+    with_jobs = [index for index in range(len(states)) if fields[b"p%d" % index]]
+    counts = Counter(states[index] for index in with_jobs)
+    for state in (*UNFINISHED, b"completed", b"failed", b"skipped", b"cancelled"):
+        assert int(fields.get(state, b"0")) == counts[state], f"{state!r} steps are miscounted"
+    for index, state in enumerate(states):
+        edges = fields[b"a%d" % index]
+        is_blocked = any(states[int(edges[at : at + 6])] in UNFINISHED for at in range(0, len(edges), 6))
+        if state == b"released" and b"reason" not in fields:
+            assert not is_blocked, f"step {index} was released early"
+        if state == b"waiting" and not _has_work(fields):
+            assert is_blocked, f"step {index} is stranded"
+        if index in with_jobs and _state(old, index) == b"completed":
+            assert (state, fields[b"r%d" % index]) == (b"completed", old[b"r%d" % index]), f"step {index} ran again"
+    if fields[b"state"] == b"running":
+        assert _has_work(fields) or counts[b"released"], "a running workflow waits for nothing"
+    else:
+        assert not set(states) & set(UNFINISHED), "a finished workflow has unfinished steps"
