@@ -217,7 +217,7 @@ def test_submitting_again_never_reruns_or_waits_for_finished_steps(driver: Drive
     for job_id in (J1, J2, J3):
         driver.finish(job_id)
         for token, verdict in ((b"t", Submission.ACCEPTED), (b"second", Submission.DUPLICATE)):
-            case.assert_no_change(*stage(case.keys, CHORD, token=token), verdict)
+            case.assert_no_change(stage(case.keys, CHORD, token=token)[0], verdict)
             case.assert_no_change(commit_workflow(case.keys, WORKFLOW, token), verdict)
     assert driver.info().state is WorkflowState.COMPLETED
 
@@ -270,7 +270,10 @@ def test_outcomes_delivered_by_another_implementation_are_found(driver: Driver) 
     row = driver.keys.job(WORKFLOW)
     driver.body.delete([driver.keys.flow_outbox])
     driver.body.load(
-        {row + b":processed": Entry("hash", {J1: b"r"}), row + b":unsuccessful": Entry("hash", {J2: b"e"})}
+        {
+            row + b":processed": Entry("hash", {bytes(J1): b"r"}),
+            row + b":unsuccessful": Entry("hash", {bytes(J2): b"e"}),
+        }
     )
     driver.sweep()
     steps = driver.run(get_steps(driver.keys, WORKFLOW, [0, 1]))

@@ -148,8 +148,8 @@ class SyncWorkflows(SyncQueueBase):
             for verdict in verdicts:
                 if isinstance(verdict, EchoMQError):
                     raise verdict
-            if verdicts[-1] is not Submission.INTERRUPTED:
-                return verdicts[-1], pumped if isinstance(pumped, Pumped) else None
+            if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
+                return last, pumped if isinstance(pumped, Pumped) else None
             self._pump([keys])  # An earlier workflow with this id may still have to be freed.
         hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
         raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)

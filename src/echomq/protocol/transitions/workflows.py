@@ -272,7 +272,7 @@ DELIVER = Transition(
 
 def deliver(keys: QueueKeys, source: QueueKeys, batch: MessageBatch) -> Call[int]:
     """Apply the messages of `source` to their target. The verdict is the length of its outbox. Safe to retry."""
-    args = (source.wire_name.encode(), batch.sequence, *batch.messages)
+    args: tuple[Arg, ...] = (source.wire_name.encode(), batch.sequence, *batch.messages)
     return Call(DELIVER, (keys.base,), args, partial(decode_count_reply, DELIVER, keys.queue), keys.queue)
 
 

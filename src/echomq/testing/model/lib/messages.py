@@ -41,7 +41,7 @@ class Receiver:
 
     def receive(self, source: bytes, message: bytes) -> None:
         """Apply a message. A problem with a job is reported as the failure of that job."""
-        problem = None
+        problem, workflow_id, job_id = None, b"", b""
         match message.split(b"\0", 3):
             case _ if message.startswith(REPORT):
                 self.outbox.push(message.removeprefix(REPORT))

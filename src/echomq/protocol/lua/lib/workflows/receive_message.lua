@@ -10,8 +10,9 @@
 --@use to_utf8
 --@use load_lane
 --@use load_wake_length
---@use create_job
---@use make_ready
+--@use parse_priority
+--@use add_to_lane
+--@use changes
 --@use revive
 --@use remove_from_ready
 --@use delete_job
@@ -40,13 +41,48 @@ local function read_step_row(job_key, workflow_id)
   return row
 end
 
+-- This runs once per step, so it writes the row with one command instead of using create_job and make_ready.
+local function create_step_job(base, source, workflow_id, id, spec, lane, now)
+  local priority, delay = parse_priority(spec[3]), parse_counter(spec[4]) or 0
+  local row = { 'state', delay > 0 and 'scheduled' or 'pending', 'attempts', '0', 'payload', spec[5],
+    'parent', workflow_id, 'parent_queue', source, 'parent_policy', 'id' }
+  local function add(name, value)
+    row[#row + 1], row[#row + 2] = name, value
+  end
+  if lane then
+    add('group', spec[1])
+  end
+  if spec[2] ~= '' then
+    add('max_attempts', spec[2])
+  end
+  if priority ~= 0 then
+    add('priority', spec[3])
+  end
+  if delay > 0 then
+    redis.call('ZADD', base .. 'schedule', now + delay, id)
+    has_scheduled = true
+  else
+    -- The id was minted at submission, so it does not show since when the job has been ready.
+    add('ready_at', now)
+    if lane then
+      add_to_lane(lane, id, priority)
+    else
+      redis.call('ZADD', base .. 'pending', 0 - priority, id)
+      changes.flat = changes.flat + 1
+    end
+  end
+  redis.call('HSET', base .. 'job:' .. id, unpack(row))
+end
+
 local function release_job(base, source, workflow_id, id, spec, now)
-  local job_key = base .. 'job:' .. id
-  local row, problem = read_step_row(job_key, workflow_id)
+  local job_key, group = base .. 'job:' .. id, spec[1] ~= '' and spec[1] or nil
+  local exists, row, lane, problem = redis.call('EXISTS', job_key) == 1, nil, nil, nil
+  if exists then
+    row, problem = read_step_row(job_key, workflow_id)
+  end
   if problem or (row and row[2] ~= 'dead') then
     return problem
   end
-  local group, lane = spec[1] ~= '' and spec[1] or nil, nil
   if row then
     group = row[3] or nil
   end
@@ -61,17 +97,10 @@ local function release_job(base, source, workflow_id, id, spec, now)
     revive(base, id, job_key, row[1], group, lane, '1')
     return nil
   end
-  local priority, delay = parse_counter(spec[3]), parse_counter(spec[4]) or 0
-  create_job(job_key, 1, 'scheduled', spec[5], spec[2] ~= '' and spec[2] or nil, group, priority)
-  redis.call('HSET', job_key, 'parent', workflow_id, 'parent_queue', source, 'parent_policy', 'id')
-  if delay > 0 then
-    redis.call('ZADD', base .. 'schedule', now + delay, id)
-    has_scheduled = true
-  else
-    -- The id was minted at submission, so it does not show since when the job has been ready.
-    redis.call('HSET', job_key, 'ready_at', now)
-    make_ready(base, id, job_key, group, lane)
+  if exists then
+    redis.call('DEL', job_key)
   end
+  create_step_job(base, source, workflow_id, id, spec, lane, now)
   return nil
 end
 
