@@ -31,10 +31,9 @@ class UniqueRules(Machine):
     @rule(key=unique_keys, delay=st.sampled_from([None, None, 1, 2]), lane=lanes, priority=st.sampled_from([0, 0, 3]))
     def enqueue_unique_twice(self, key: UniqueKey, delay: int | None, lane: str | None, priority: int) -> None:
         delay_ms = None if delay is None else delay * HOUR
-        view = QueueView(self.keys, self.state)
         verdicts = [
             self.step(enqueue_unique(self.keys, job, b"u" + job, key, lane=lane, delay_ms=delay_ms, priority=priority))
-            for job in [job for job in POOL if job not in view.jobs][:2]
+            for job in [job for job in POOL if self.keys.job(job) not in self.state][:2]
         ]
         match verdicts:
             case [Enqueued(job_id=holder) | Scheduled(job_id=holder) | Duplicate(job_id=holder), second]:
