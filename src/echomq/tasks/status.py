@@ -10,6 +10,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.text import ellipsize, pluralize
 from echomq.errors import parse_dead_reason
 from echomq.protocol.ids import JobId
+from echomq.protocol.records.workflows import StepState, WorkflowInfo, WorkflowState
 from echomq.protocol.states import JobState
 
 __all__ = [
@@ -76,6 +77,7 @@ class JobStatus:
         free_slots: How many more jobs those workers can start. Only the inspector sets this.
         batch_size: The number of jobs in the batch of an active job. Only the inspector sets this.
         awaits_batch: Whether that batch has yet to start. Only the inspector sets this.
+        workflow: The summary of the workflow, if the id is that of a workflow rather than a job.
         server: The server address, for display.
         progress: The last progress report, undecoded. See `fraction` and `message`.
         error: The error of the last failed attempt.
@@ -107,6 +109,7 @@ class JobStatus:
     free_slots: int | None = None
     batch_size: int | None = None
     awaits_batch: bool = False
+    workflow: WorkflowInfo | None = None
     server: str | None = None
     progress: bytes | None = None
     error: str | None = None
@@ -218,7 +221,17 @@ def parse_progress(report: str | bytes | None) -> Progress:
     )
 
 
+def _describe_workflow(info: WorkflowInfo) -> WaitReason:
+    counts = [f"{count} {state}" for state in StepState if (count := info.counts[state])]
+    hint = None
+    if info.state is WorkflowState.FAILED:
+        hint = "Retry the workflow or its dead jobs. Completed steps do not run again."
+    return WaitReason("workflow", f"a {info.state} workflow; steps: {', '.join(counts) or 'none'}", hint)
+
+
 def _describe_state(status: JobStatus) -> WaitReason:
+    if status.workflow is not None:
+        return _describe_workflow(status.workflow)
     match status.state:
         case JobState.SCHEDULED | JobState.PENDING | JobState.ACTIVE:
             return _describe_unfinished(status)

@@ -21,6 +21,7 @@ from tests.support.connection import RawConnection, execute
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
 from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
+from tests.support.workflows import WORKFLOW, step
 
 REPLICATED = Durability("replicated", timeout=PATIENT)
 IMPATIENT = Durability("replicated", timeout=0.1)
@@ -112,6 +113,18 @@ async def test_enqueue_waits_for_the_replica_without_delaying_other_calls(
             assert not enqueue.done()
         handle = await enqueue
         assert execute(pair.replica, "EXISTS", app.jobs(queue).keys.job(handle.job_id).decode()) == 1
+
+
+async def test_workflow_submission_waits_for_the_replica(pair: Pair, queue: str) -> None:
+    async with EchoMQ(pair.primary.url, durability=REPLICATED) as app:
+        await warm_up(app, queue, is_sync=False)
+        workflows = app.workflows(queue)
+        with pair.lagging():
+            submit = asyncio.ensure_future(workflows.submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=0))
+            await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
+            assert not submit.done()
+        assert await submit
+        assert execute(pair.replica, "HGET", workflows.keys.workflow(WORKFLOW).decode(), "state") == b"running"
 
 
 @both

@@ -72,6 +72,19 @@ def test_workflows_are_found_and_listed_on_any_shard(app: EchoMQ) -> None:
     assert (workflows.get(ids[3]), workflows.steps(ids[3], [0]), workflows.cancel(ids[3])) == (None, [], False)
 
 
+def test_why_describes_a_workflow_rather_than_its_row(app: EchoMQ) -> None:
+    submit(app, [step(1), step(2, 0)])
+    inspector = app.inspector_sync()
+    for state in (WorkflowState.RUNNING, WorkflowState.FAILED):
+        details = inspector.job(WORKFLOW, queue=HOME)
+        assert details is not None
+        assert details.status.workflow is not None
+        assert details.status.workflow.state is state
+        assert [reason.code for reason in inspector.why(WORKFLOW, queue=HOME)] == ["workflow"]
+        app.jobs_sync(HOME).cancel(make_job_id(1))
+        app.workflows_sync(HOME).pump()
+
+
 def test_unavailable_queue_delays_only_its_own_jobs(app: EchoMQ, cluster: ClusterDeployment) -> None:
     broken = QueueKeys("broken", "ns").pending
     cluster.owner(broken).call("SET", broken, "x")

@@ -16,6 +16,7 @@ from echomq.protocol.records import Absent, Failed, Finished, Position, StoredJo
 from echomq.protocol.states import JobState, SetName
 from echomq.protocol.transitions.lanes import get_lane
 from echomq.protocol.transitions.queries import get_position, overview
+from echomq.protocol.transitions.workflows import get_workflow
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task, peek_task_name
 
@@ -48,13 +49,19 @@ class AsyncStatusReader:
         state = await jobs.get_state(job_id)
         row = Absent(job_id) if state is JobState.ABSENT else await jobs.get_job(job_id)
         if isinstance(row, Absent):
-            return await self._terminal_status(searched, job_id)
+            return await self._add_workflow(jobs.keys, await self._terminal_status(searched, job_id))
         if names:
             check_task(row.payload, job_id, names)
         status = _status_from_row(jobs.queue, row, state)
         if state in (JobState.PENDING, JobState.SCHEDULED, JobState.ACTIVE):
             return await self._add_queue_state(jobs.keys, status)
-        return status
+        return await self._add_workflow(jobs.keys, status)
+
+    async def _add_workflow(self, keys: QueueKeys, status: JobStatus) -> JobStatus:
+        """A workflow has a row or a result like a job, but no attempts."""
+        if status.attempts or status.state not in (JobState.AWAITING_CHILDREN, JobState.COMPLETED):
+            return status
+        return replace(status, workflow=await self._executor.run(get_workflow(keys, status.job_id)))
 
     async def _terminal_status(self, jobs: AsyncJobs, job_id: JobId) -> JobStatus:
         match await jobs.get_result(job_id):

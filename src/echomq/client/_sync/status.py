@@ -17,6 +17,7 @@ from echomq.protocol.records import Absent, Failed, Finished, Position, StoredJo
 from echomq.protocol.states import JobState, SetName
 from echomq.protocol.transitions.lanes import get_lane
 from echomq.protocol.transitions.queries import get_position, overview
+from echomq.protocol.transitions.workflows import get_workflow
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task, peek_task_name
 
@@ -49,13 +50,19 @@ class SyncStatusReader:
         state = jobs.get_state(job_id)
         row = Absent(job_id) if state is JobState.ABSENT else jobs.get_job(job_id)
         if isinstance(row, Absent):
-            return self._terminal_status(searched, job_id)
+            return self._add_workflow(jobs.keys, self._terminal_status(searched, job_id))
         if names:
             check_task(row.payload, job_id, names)
         status = _status_from_row(jobs.queue, row, state)
         if state in (JobState.PENDING, JobState.SCHEDULED, JobState.ACTIVE):
             return self._add_queue_state(jobs.keys, status)
-        return status
+        return self._add_workflow(jobs.keys, status)
+
+    def _add_workflow(self, keys: QueueKeys, status: JobStatus) -> JobStatus:
+        """A workflow has a row or a result like a job, but no attempts."""
+        if status.attempts or status.state not in (JobState.AWAITING_CHILDREN, JobState.COMPLETED):
+            return status
+        return replace(status, workflow=self._executor.run(get_workflow(keys, status.job_id)))
 
     def _terminal_status(self, jobs: SyncJobs, job_id: JobId) -> JobStatus:
         match jobs.get_result(job_id):
