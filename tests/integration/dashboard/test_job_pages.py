@@ -295,6 +295,11 @@ async def test_pages_through_logs_from_the_end(app: EchoMQ, client: httpx.AsyncC
     assert lines == [list(range(start, start + 100)) for start in (150, 50, 0, 100, 150)]
 
 
+async def test_counts_the_duplicates_of_a_unique_job(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    jobs = await app.task_by_name("send", queue="mail").options(unique=True).enqueue_many([(1,)] * 3)
+    assert "2 duplicates" in (await visit(client, f"/jobs/{jobs[0].job_id}")).text
+
+
 async def test_explains_why_a_job_is_waiting(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add(app, lane="acme")
     await app.lanes("mail").pause("acme")

@@ -115,10 +115,10 @@ def test_debounce_runs_the_latest_arguments_by_max_delay(app: EchoMQ, test: Memo
         saved.append(version)
 
     for version in range(6):
-        job = save.enqueue_sync(version)
+        save.enqueue_sync(version)
         test.run_for_sync(3)
     assert saved == [3]
-    status = job.status_sync()
+    status = save.handle(test.assert_enqueued_once(save).job_id).status_sync()
     assert (status.duplicates, [reason.code for reason in status.reasons]) == (1, ["delayed", "debounced"])
     test.run_for_sync(2)
     assert saved == [3, 5]
