@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import EchoMQ, Unique
 from echomq.errors import JobFailedError, NoPermissionError
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
@@ -86,6 +86,10 @@ async def produce(app: EchoMQ) -> str:
 
     later = await notify.options(delay=3600).enqueue()
     await later.status()
+    throttled = notify.options(unique=Unique(period=3600), delay=3600)
+    holder = await throttled.enqueue()
+    assert await throttled.enqueue() == holder
+    await holder.cancel()
     await later.cancel()
     running = await hang.enqueue()
     async with aclosing(running.events()) as events:

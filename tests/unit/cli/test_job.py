@@ -9,7 +9,7 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client.node_lease import NodeIdLease
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import AttemptInfo, Token
+from echomq.protocol.records import AttemptInfo, Token, UniqueKey
 from echomq.protocol.states import JobState
 from tests.support.cli import cli
 from tests.unit.cli.helpers import (
@@ -63,6 +63,12 @@ def test_add_sends_nothing_if_node_id_lease_fails(app: FakeApp, jobs: SyncJobs) 
     app.node_lease, app.lose_replies_to = NodeIdLease(), {"lease_node"}
     assert "may or may not" not in cli("job add mail x", code=ExitCode.FAILED).stderr
     assert jobs.counts()["pending"] == 0
+
+
+def test_show_reports_the_duplicates_of_a_unique_job(jobs: SyncJobs) -> None:
+    (job_id,) = {jobs.enqueue_unique(b"x", UniqueKey("k")).job_id for _ in range(3)}
+    data = cli(f"job show mail {job_id} --json").data
+    assert (data["unique"], data["dedup_id"], data["duplicates"]) == ("finished", "k", 2)
 
 
 def test_show_truncates_payload_on_terminal_but_not_in_json(jobs: SyncJobs) -> None:

@@ -34,6 +34,7 @@ class FakeQueue:
         self.reap_error: BaseException | None = None
         self.promotes: list[PromotedMany] = []
         self.purges: list[Purged] = []
+        self.sweeps: list[int] = []
         self.fires: list[BatchResult] = []
         self.calls: list[tuple[object, ...]] = []
 
@@ -57,6 +58,9 @@ class FakeQueue:
     async def fire(self) -> BatchResult:
         self.calls.append(("fire",))
         return self.fires.pop(0) if self.fires else BatchResult(moved=False, more=False)
+
+    async def sweep_unique(self, *, recheck_ms: int, limit: int) -> int:
+        return self.sweeps.pop(0) if self.sweeps else 0
 
     async def purge(self, *, age_ms: int, limit: int, after: JobId | None) -> Purged:
         self.calls.append(("purge", age_ms, limit, after))
@@ -241,9 +245,18 @@ async def test_catch_up_reports_progress_and_counts_errors() -> None:
         await harness.maintenance.catch_up()
 
 
+async def test_unique_keys_are_swept_until_a_batch_is_short() -> None:
+    harness = MaintenanceHarness(maintenance_batch_size=5)
+    harness.queue.sweeps = [5, 5, 5, 4]
+    harness.start()
+    await wait_until(lambda: not harness.queue.sweeps)
+    await harness.stop()
+
+
 async def test_purge_can_be_disabled_and_resumes_from_cursor() -> None:
     harness = MaintenanceHarness(purge_dead_after=None)
-    assert [service.name for service in harness.maintenance.services] == ["reap", "promote", "scheduler"]
+    names = [service.name for service in harness.maintenance.services]
+    assert names == ["reap", "promote", "scheduler", "unique key sweep"]
     harness = MaintenanceHarness(purge_dead_after=60, maintenance_batch_size=5)
     harness.queue.purges = [Purged(5, make_job_id(8)), Purged(1, None)]
     harness.start()
