@@ -58,7 +58,7 @@ from echomq.tasks.discovery import check_import_path
 from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import build_schedule, build_trigger
-from echomq.tasks.workflows.handle import WorkflowHandle
+from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle
 
 __all__ = ["EchoMQ", "Lifespan"]
 
@@ -439,6 +439,11 @@ class EchoMQ:
     def session_manager(self) -> SessionManager:
         """The owner of the current session. Internal: used by workers and `echomq.testing`."""
         return self._sessions
+
+    @property
+    def workflow_backend(self) -> WorkflowBackend:
+        """Performs the I/O for workflows. Internal: used by workers."""
+        return self._backend.workflow_backend
 
     def with_stored_shards(self) -> Self:
         """Return a view that can manage any queue, by following the server's shard counts. Internal: for the dashboard.

@@ -606,6 +606,13 @@ SAMPLES: Final = (
         "commit_workflow",
         lambda c: (seed_of(c.keys, stage(c.keys, _CHAIN)), workflows.commit_workflow(c.keys, WORKFLOW, b"t")),
     ),
+    Sample(
+        "await_workflow",
+        lambda c: (
+            seed_of(c.keys, stage(c.keys, _CHAIN)).active(J6, 3, expires=1, unspent=1),
+            workflows.await_workflow(c.keys, J6, _THREE, WORKFLOW, b"t"),
+        ),
+    ),
     Sample("cancel_workflow", lambda c: (_workflow(c), workflows.cancel_workflow(c.keys, WORKFLOW, "why"))),
     Sample("retry_workflow", lambda c: (_failed_workflow(c), workflows.retry_workflow(c.keys, WORKFLOW))),
     Sample("delete_workflow", lambda c: (_failed_workflow(c), workflows.delete_workflow(c.keys, WORKFLOW))),

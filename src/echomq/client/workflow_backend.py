@@ -18,6 +18,8 @@ from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle, TaskDefinition, TaskRegistry
 from echomq.tasks.definition import define_reference
 from echomq.tasks.middleware import Deferral, MiddlewareStack
+from echomq.tasks.workflows.builder import Workflow
+from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
 
 __all__ = ["ClientWorkflowBackend"]
@@ -123,6 +125,15 @@ class ClientWorkflowBackend:
     def retry_sync(self, handle: WorkflowHandle[Any]) -> bool:
         """Synchronous version of `retry`."""
         return self.sync.retry(handle.queue, handle.workflow_id)
+
+    async def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
+        """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""
+        return await self.aio.wait_for(children, workflow, queue, shard)
+
+    def wait_for_sync(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
+        """Synchronous version of `wait_for`."""
+        self._guard.check("wait_for_sync", "wait_for")
+        return self.sync.wait_for(children, workflow, queue, shard)
 
 
 def _timeout_ms(timeout: Duration | None) -> int | None:

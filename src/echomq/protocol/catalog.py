@@ -75,6 +75,7 @@ from echomq.protocol.transitions.schedules import (
 )
 from echomq.protocol.transitions.unique import SWEEP_UNIQUE
 from echomq.protocol.transitions.workflows import (
+    AWAIT_WORKFLOW,
     CANCEL_WORKFLOW,
     COMMIT_WORKFLOW,
     DELETE_WORKFLOW,
@@ -93,6 +94,7 @@ __all__ = ["TRANSITIONS"]
 TRANSITIONS: Final[tuple[Transition, ...]] = (
     ADD_LOG,
     APPEND_AUDIT,
+    AWAIT_WORKFLOW,
     MARK_STARTED,
     BROWSE,
     CANCEL,

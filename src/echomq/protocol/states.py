@@ -97,6 +97,8 @@ STATE_CHANGES: Final[tuple[tuple[JobState | None, str, JobState | None], ...]] =
     (JobState.ACTIVE, "retry", JobState.DEAD),
     (JobState.ACTIVE, "release", JobState.PENDING),
     (JobState.ACTIVE, "delay", JobState.SCHEDULED),
+    (JobState.ACTIVE, "await_workflow", JobState.AWAITING_CHILDREN),
+    (JobState.ACTIVE, "await_workflow", JobState.PENDING),  # the workflow has already ended
     (JobState.ACTIVE, "extend", JobState.ACTIVE),
     (JobState.ACTIVE, "extend_many", JobState.ACTIVE),
     (JobState.ACTIVE, "reap", JobState.PENDING),

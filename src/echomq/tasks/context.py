@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from time import monotonic
-from typing import Any, Literal, NoReturn, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -12,6 +12,9 @@ from echomq._utils.validation import Duration
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.retry import Fail, Retry, Snooze
+
+if TYPE_CHECKING:
+    from echomq.tasks.workflows.builder import Workflow
 
 __all__ = ["Context", "ContextBackend", "ContextJob", "Depends", "UpdateKind", "encode_progress", "find_resource"]
 
@@ -89,6 +92,14 @@ class ContextBackend(Protocol):
 
     def update_sync(self, job: Any, kind: UpdateKind, data: bytes) -> None:
         """Synchronous version of `update`."""
+        ...
+
+    async def wait_for(self, job: Any, workflow: "Workflow[Any]") -> Any:
+        """Return the result of a child workflow, or end the attempt to wait for it."""
+        ...
+
+    def wait_for_sync(self, job: Any, workflow: "Workflow[Any]") -> Any:
+        """Synchronous version of `wait_for`."""
         ...
 
 
@@ -270,6 +281,27 @@ class Context:
     def checkpoint_sync(self, value: object) -> None:
         """Synchronous version of `checkpoint`."""
         self._backend.update_sync(self._job, "checkpoint", _encode_checkpoint(value))
+
+    async def wait_for(self, workflow: "Workflow[T]") -> T:
+        """Run a workflow and return its result, without occupying a slot in the meantime.
+
+        The first call starts the workflow and ends this attempt, which is not counted. When the workflow has ended,
+        **the task runs again from the top**, and the same call returns. Calls are matched by their order, so a task
+        must make the same calls on every run, one at a time. The `workflow` of a repeated call is ignored.
+
+        Cancelling the job cancels the workflow. If the job is retried after its last workflow failed, that workflow
+        continues from its failed steps.
+
+        Raises:
+            WorkflowFailedError: The workflow failed or was cancelled.
+            WorkflowNotFoundError: The workflow was deleted.
+            InvalidWorkflowError: The workflow is invalid, calls overlap, or the job has made 1,000 calls.
+        """
+        return cast("T", await self._backend.wait_for(self._job, workflow))
+
+    def wait_for_sync(self, workflow: "Workflow[T]") -> T:
+        """Synchronous version of `wait_for`."""
+        return cast("T", self._backend.wait_for_sync(self._job, workflow))
 
     def snooze(self, delay: Duration) -> NoReturn:
         """Raise `Snooze` to run the job again later, without counting this attempt.

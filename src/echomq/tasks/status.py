@@ -84,6 +84,7 @@ class JobStatus:
         unknown_task_count: How many times in a row a worker deferred the job for an unknown task or argument.
         unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
         duplicates: How many enqueues have returned this job instead of creating one.
+        awaited_workflow: The id of the workflow that the job is waiting for in `Context.wait_for`.
     """
 
     job_id: JobId
@@ -116,6 +117,7 @@ class JobStatus:
     unknown_task_count: int = 0
     unique_rule: str | None = None
     duplicates: int = 0
+    awaited_workflow: str | None = None
 
     @property
     def fraction(self) -> float | None:
@@ -236,7 +238,8 @@ def _describe_state(status: JobStatus) -> WaitReason:
         case JobState.SCHEDULED | JobState.PENDING | JobState.ACTIVE:
             return _describe_unfinished(status)
         case JobState.AWAITING_CHILDREN:
-            return WaitReason("awaiting_children", "waiting for its child jobs")
+            awaited = f"workflow {status.awaited_workflow}" if status.awaited_workflow else "its child jobs"
+            return WaitReason("awaiting_children", f"waiting for {awaited}")
         case JobState.COMPLETED:
             return WaitReason("completed", f"completed on attempt {status.attempts}")
         case JobState.DEAD:

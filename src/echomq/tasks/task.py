@@ -20,6 +20,7 @@ from echomq.tasks.message import (
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.arguments import ArgumentCodec
 from echomq.tasks.workflows.builder import Workflow, create_step
+from echomq.tasks.workflows.handle import WorkflowBackend
 
 __all__ = ["Task", "TaskFunction"]
 
@@ -86,6 +87,11 @@ class Task(Generic[P, R]):
     def middleware(self) -> MiddlewareStack:
         """The middleware of the task's application."""
         return self._backend.middleware
+
+    @property
+    def workflow_backend(self) -> WorkflowBackend:
+        """Performs the I/O for the workflows of the task's application. Internal."""
+        return self._backend.workflow_backend
 
     async def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
         """Enqueue a job that calls the function with these arguments.

@@ -8,8 +8,10 @@ from typing import Any, Final
 
 import msgspec
 
+from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks.context import Context, UpdateKind
+from echomq.tasks.workflows.builder import Workflow, build_graph
 
 __all__ = ["FakeJob"]
 
@@ -47,6 +49,8 @@ class FakeJob:
         resources: The objects that `Context.get` can return.
         progress_updates: The `(fraction, message)` pairs that the task reported.
         logs: The lines that the task logged.
+        workflow_results: What successive calls of `Context.wait_for` return. An exception is raised instead.
+        workflows: The workflows that the task passed to `wait_for`.
     """
 
     job_id: JobId = _DEFAULT_JOB_ID
@@ -66,6 +70,8 @@ class FakeJob:
     resources: tuple[object, ...] = ()
     progress_updates: list[tuple[float | None, str | None]] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
+    workflow_results: list[object] = field(default_factory=list)
+    workflows: list[Workflow[Any]] = field(default_factory=list)
     started_at: float | None = field(default_factory=monotonic, init=False, repr=False, compare=False)
 
     @property
@@ -91,6 +97,20 @@ class _RecordingBackend:
     @property
     def lifespan_resources(self) -> Mapping[type, object]:
         return {type(resource): resource for resource in self._job.resources}
+
+    async def wait_for(self, job: FakeJob, workflow: Workflow[Any]) -> object:
+        return self.wait_for_sync(job, workflow)
+
+    def wait_for_sync(self, job: FakeJob, workflow: Workflow[Any]) -> object:
+        build_graph(workflow)
+        job.workflows.append(workflow)
+        if len(job.workflows) > len(job.workflow_results):
+            expected = "a list with one result per call of `wait_for`"
+            raise InvalidOptionError("workflow_results", job.workflow_results, expected)
+        result = job.workflow_results[len(job.workflows) - 1]
+        if isinstance(result, BaseException):
+            raise result
+        return result
 
     async def update(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
         self.update_sync(job, kind, data)

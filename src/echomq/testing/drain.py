@@ -325,6 +325,7 @@ class Drain:
             verdict = await send_ack(queue.jobs, PendingAck(job, action), self._history)
             if queue.events is not None:
                 queue.events.record_ack(job, action, verdict)
+            await queue.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.
         if isinstance(verdict, Scheduled | Dead) and not isinstance(action, DropAction):
             queue.executor.failure_hooks.dispatch(job, action, is_dead=isinstance(verdict, Dead))
             await queue.executor.failure_hooks.wait_idle()
@@ -341,6 +342,8 @@ class Drain:
         """Reproduce the error of a job that never started because its payload is invalid."""
         if job.is_started:
             return None
+        if job.step is not None:  # Its payload lacks the inputs unless they could be loaded.
+            return job.error if isinstance(job.error, EchoMQError) else None
         try:
             self._app.registry.decode(job.payload)
         except EchoMQError as error:
@@ -376,10 +379,12 @@ class _DrainedQueue:
         self.jobs = jobs
         self.errors: dict[ActiveJob, BaseException] = {}
         self.events = EventPublisher.for_app(app, jobs.keys)
-        on_started = None if self.events is None else self.events.record_started
+        queue = QueueResources.for_shard(app, name, jobs.keys.shard)
+        queue.on_started = None if self.events is None else self.events.record_started
+        self.workflows = queue.workflows(name, jobs.keys.shard)
         self.executor = Executor(
             resources,
-            QueueResources(self.jobs, lambda: app.jobs_sync(name).shard(jobs.keys.shard), on_started=on_started),
+            queue,
             on_error=self.errors.__setitem__,
             on_finished=partial(on_finished, self),
         )
@@ -406,7 +411,7 @@ class _DrainedQueue:
                 return None
 
     async def _run_maintenance(self) -> None:
-        """Reap expired leases, promote due jobs and fire due schedules."""
+        """Reap expired leases, promote due jobs, fire due schedules and advance workflows."""
         options, has_more = self._options, True
         while has_more:
             reaped = await self.jobs.reap(
@@ -419,6 +424,8 @@ class _DrainedQueue:
             promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
             fired = await self._scheduler.step()
             has_more = reaped.more or promoted.more or (fired.more and fired.moved)
+        await self.workflows.sweep()
+        await self.workflows.pump()
 
 
 def _describe_attempt(

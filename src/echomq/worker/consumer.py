@@ -5,7 +5,8 @@
        +-------freed slots-------+                     |
        +-------due times of retries--------------------+
 
-`Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` runs alongside.
+`Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` and the
+`WorkflowPump` run alongside.
 """
 
 import asyncio
@@ -13,7 +14,6 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from contextvars import copy_context
-from functools import cache
 from typing import Final
 
 from echomq._utils.aio import wait_for_any
@@ -43,6 +43,7 @@ from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from echomq.worker.shutdown import ShutdownReport, ShutdownReportBuilder
 from echomq.worker.slots import JobLimit, SlotAllocation
 from echomq.worker.stats import ConsumerHealth, WorkerStats
+from echomq.worker.workflows import WorkflowPump
 
 __all__ = ["ExecutorFactory", "QueueConsumer"]
 
@@ -133,10 +134,10 @@ class QueueConsumer:
         self._report = ShutdownReportBuilder()
         self.final_report = ShutdownReport()
 
-        jobs = app.jobs(queue).shard(shard)
+        self._resources = QueueResources.for_shard(app, queue, shard)
+        jobs = self._resources.jobs
         self._active = active
         heartbeat.add_queue(jobs.keys, self._active, self._on_lease_lost)
-        self._resources = QueueResources(jobs, cache(lambda: app.jobs_sync(queue).shard(shard)))
         events = self._events = EventPublisher.for_app(app, jobs.keys)
         self._resources.on_started = None if events is None else events.record_started
         self._executor = new_executor(self._resources, self._on_finished)
@@ -161,7 +162,15 @@ class QueueConsumer:
             clock=clock,
             rng=rng,
             is_last=lambda: not self._executor.running,
-            on_flushed=self.wake_fetcher,
+            on_flushed=self._on_flushed,
+        )
+        self._pump = WorkflowPump(
+            self._resources.workflows(queue, shard),
+            options,
+            stats,
+            rng=rng,
+            outage=outage,
+            is_idle=lambda: self._fetcher.tracks_due_times and not self._executor.running,
         )
         scheduler = Scheduler(
             app.schedules(queue).shard(shard),
@@ -239,7 +248,7 @@ class QueueConsumer:
             last_fetch_ms=self._fetcher.last_fetch_ms,
             last_successful_fetch_ms=self._fetcher.last_successful_fetch_ms,
             has_capacity=self._limit_capacity(self._slots.free_for_queue()) > 0,
-            is_idle=self._fetcher.is_queue_empty and not is_busy,
+            is_idle=self._fetcher.is_queue_empty and not (is_busy or self._pump.is_busy),
             crash="" if self._crash is None else repr(self._crash),
             stuck=stuck,
             slots=self._options.concurrency,
@@ -255,7 +264,7 @@ class QueueConsumer:
 
         If a service crashes or this coroutine is cancelled, the consumer shuts down immediately and re-raises.
         """
-        services = [self._acker, self._fetcher, *self._maintenance.services]
+        services = [self._acker, self._fetcher, *self._maintenance.services, *self._pump.services]
         for service in services:
             service.start()
         if self._shard == 0:
@@ -425,6 +434,10 @@ class QueueConsumer:
                 self.start_waiting_job()
         self.wake_fetcher()
 
+    def _on_flushed(self, acks: Sequence[PendingAck]) -> None:
+        self._pump.record_acks(has_steps=any(ack.involves_workflow for ack in acks))
+        self.wake_fetcher()
+
     def _on_scheduled(self, job_id: JobId, delay_ms: int) -> None:
         self._resources.recently_scheduled.append(job_id)
         self._fetcher.job_scheduled(delay_ms)
@@ -442,6 +455,7 @@ class QueueConsumer:
             if isinstance(row := await self._resources.jobs.get_job(job_id), StoredJob):
                 job = ActiveJob(job_id, Token(row.attempts), row.payload, row.lane, 0, self._queue)
                 reason = row.last_error or reason
+        self._pump.record_acks(has_steps=True)
         job.task_name, job.max_attempts = peek_task_name(job.payload) or "", 0
         job.error = JobFailedError(str(job_id), job.task_name, reason, job.attempt)
         action = BuryAction(reason)
@@ -527,6 +541,7 @@ class QueueConsumer:
         self._acker.stop()
         services = (self._acker, *self._maintenance.services)
         await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
+        await self._pump.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
         for job in self._acker.unacknowledged:
             self._report.record("abandoned", job.job_id)
             self._active.discard([job])  # stop renewing its lease while other queues are still shutting down

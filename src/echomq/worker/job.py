@@ -8,19 +8,26 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cache, lru_cache
 from time import monotonic
 from typing import Any, Final, Self
 
 import msgspec
 
+from echomq.app import EchoMQ
 from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.workflows import AsyncWorkflows
 from echomq.client._sync.jobs import SyncJobs
 from echomq.errors import DecodeError
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Claimed, Token
+from echomq.protocol.shards import ShardLayout
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.registry import TaskRequest
-from echomq.tasks.serialization.envelope import decode_envelope
+from echomq.tasks.serialization.envelope import StepLink, decode_envelope
+from echomq.tasks.workflows.children import ChildWorkflows
+from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField
 
 __all__ = ["CURRENT_JOB", "ActiveBatch", "ActiveJob", "ActiveJobSet", "QueueResources", "current_job"]
@@ -66,6 +73,10 @@ class ActiveJob(msgspec.Struct, eq=False):  # A Struct is much cheaper to create
     """The encoded earlier failures, for the history. None on the first attempt and until they have been loaded."""
     start_deadline: float | None = None
     """The event loop time at which the job expires unless it has started."""
+    step: StepLink | None = None
+    """Set if the job is a step of a workflow."""
+    children: ChildWorkflows | None = None
+    """Set if the job has called `Context.wait_for`, in this or an earlier attempt."""
     is_suspect: bool = False
     """Whether the job may have crashed a worker, and one more crash would dead-letter it."""
     is_batched: bool = False
@@ -329,11 +340,27 @@ class QueueResources:
 
     jobs: AsyncJobs
     jobs_sync: Callable[[], SyncJobs]
+    workflows: Callable[[str, int], AsyncWorkflows]
+    """Returns the client for a queue and a shard."""
+    workflow_backend: WorkflowBackend
     is_stopping: bool = False
     recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
     on_started: Callable[[ActiveJob], None] | None = None
     """If set, called when a job has been prepared and is about to run."""
+
+    @classmethod
+    def for_shard(cls, app: EchoMQ, queue: str, shard: int) -> Self:
+        """Create the clients of one shard."""
+
+        @lru_cache(maxsize=1024)
+        def workflows(name: str, index: int) -> AsyncWorkflows:
+            # A workflow's home may be a queue whose shards this application does not declare.
+            client = app.workflows(name)
+            return client.with_layout(ShardLayout([QueueKeys(name, client.keys.namespace, index)]))
+
+        jobs_sync = cache(lambda: app.jobs_sync(queue).shard(shard))
+        return cls(app.jobs(queue).shard(shard), jobs_sync, workflows, app.workflow_backend)
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

@@ -272,6 +272,10 @@ class Tour:
             NewStep("b", StepJob(ids[1], self._queue, b"x"), (0,)),
         ]
         await workflows.stage(staged_id, steps, name="staged", retention_ms=HOUR_MS)
+        await self.jobs.enqueue(b"parent")
+        parent = await self.jobs.claim(lease_ms=LEASE_MS)
+        await self.jobs.await_workflow(parent.job_id, parent.token, staged_id, b"another submission")
+        await self.jobs.remove(parent.job_id)
         await workflows.submit(workflow_id, steps, name="chain", retention_ms=HOUR_MS)
         claimed = await self.jobs.claim(lease_ms=LEASE_MS)
         await self.jobs.complete(claimed.job_id, claimed.token, result=b"r")

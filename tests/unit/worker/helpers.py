@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import cast
+from typing import Any, cast
 
 import pytest
 
@@ -154,7 +154,7 @@ def make_active_job(number: int = 1, *, token: int = 1, deadline_ms: int = 10**1
 
 def make_resources(jobs: object = None) -> QueueResources:
     jobs = SimpleNamespace(queue="q") if jobs is None else jobs
-    return QueueResources(cast("AsyncJobs", jobs), lambda: cast("SyncJobs", jobs))
+    return QueueResources(cast("AsyncJobs", jobs), lambda: cast("SyncJobs", jobs), cast("Any", None), cast("Any", None))
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:

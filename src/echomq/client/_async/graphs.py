@@ -23,7 +23,9 @@ from echomq.tasks import Message, TaskRegistry
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.results import decode_stored_result
-from echomq.tasks.workflows.handle import WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.builder import Workflow, build_graph
+from echomq.tasks.workflows.children import AwaitWorkflow, ChildWorkflows
+from echomq.tasks.workflows.handle import DEFAULT_RETENTION, WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import (
     StepFailure,
     assemble,
@@ -135,6 +137,38 @@ class AsyncGraphClient:
         await self.get(queue, workflow_id)
         return await self._get_workflows(queue).retry(workflow_id)
 
+    async def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
+        """Implement `Context.wait_for` for a job on this queue and shard, which also stores the workflow."""
+        workflows = self._get_workflows(queue).shard(shard)
+        with children.next_call() as workflow_id:
+            if workflow_id is None:
+                raise await self._stage(workflows, workflow)
+            if (info := await workflows.get(workflow_id)) is None:
+                raise WorkflowNotFoundError(str(workflow_id), queue)
+            is_retried = info.state is WorkflowState.FAILED and children.retries_failure
+            if is_retried:
+                await workflows.retry(workflow_id)
+            if is_retried or info.state is WorkflowState.RUNNING:
+                raise AwaitWorkflow(workflow_id)
+            return await load_result(workflows, info, self._registry)
+
+    async def _stage(self, workflows: AsyncWorkflows, workflow: Workflow[Any]) -> AwaitWorkflow:
+        """Store a workflow for the job's acknowledgement to start."""
+        request, keys = WorkflowRequest.create(build_graph(workflow), None, DEFAULT_RETENTION, None), workflows.keys
+        # Nothing starts before the task has exited, so there is no need to defer.
+        messages, _ = self._middleware.run_enqueue_hooks(request.graph.messages)
+        ids = await self._get_jobs(keys.queue).mint_many(len(messages) + 1)
+        with self._middleware.run_send_hooks(messages) as (final, job_ids):
+            submission = await workflows.stage(
+                ids[0],
+                self._build_steps(request, final, ids, keys),
+                name=request.name,
+                retention_ms=request.retention_ms,
+                output=request.graph.output,
+            )
+            job_ids.extend(ids[1:])
+        return AwaitWorkflow(ids[0], submission or b"")
+
     def _build_steps(
         self, request: WorkflowRequest, messages: Sequence[Message[Any]], ids: Sequence[JobId], keys: QueueKeys
     ) -> list[NewStep]:
@@ -208,6 +242,9 @@ async def find_failure(workflows: AsyncWorkflows, workflow_id: str, index: int) 
             known = {step.index: step for step in await workflows.steps(workflow_id, wanted)}
             if candidates[0] not in known:
                 return None
+        if candidates == [index] and known[index].job_id is None:  # The join before an error callback has completed.
+            candidates = known[index].dependencies
+            continue
         position = next((i for i, other in enumerate(candidates) if not _is_completed(known.get(other))), None)
         if position is None:
             return None

@@ -108,6 +108,7 @@ from echomq.protocol.transitions.queries import browse, counts, get_job, get_sta
 from echomq.protocol.transitions.queues import drain, is_paused, obliterate, pause, resume, set_concurrency
 from echomq.protocol.transitions.results import get_result, watch_job, watch_many
 from echomq.protocol.transitions.unique import sweep_unique
+from echomq.protocol.transitions.workflows import await_workflow
 from echomq.protocol.validation import check_concurrency_limit
 
 __all__ = ["SyncJobs"]
@@ -285,6 +286,21 @@ class SyncJobs(SyncFlowEnqueuer):
         """
         return self._run_for_job(
             job_id, lambda keys: release(keys, JobId.parse(job_id), token, not_started=not_started)
+        )
+
+    def await_workflow(
+        self, job_id: JobId | str, token: Token, workflow_id: JobId | str, submission: bytes = b""
+    ) -> Delayed | Gone | Stale:
+        """End an attempt without counting it, and run the job again once a workflow has ended.
+
+        Args:
+            job_id: The job that waits.
+            token: The fencing token from the claim.
+            workflow_id: A workflow that was staged on the job's shard, or one that the job has started before.
+            submission: The token returned by `stage`, to start the workflow with.
+        """
+        return self._run_for_job(
+            job_id, lambda keys: await_workflow(keys, JobId.parse(job_id), token, JobId.parse(workflow_id), submission)
         )
 
     def delay(

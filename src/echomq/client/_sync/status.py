@@ -128,6 +128,7 @@ def _add_position(status: JobStatus, position: Position, now_ms: int) -> JobStat
 
 def _status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
     claimed_at = row.extra.get(b"claimed_at", b"")  # Only the native module writes this field.
+    _, *awaited = row.extra.get(b"awaited", b"").decode(errors="replace").split(" ")
     return JobStatus(
         job_id=row.job_id,
         state=state,
@@ -142,6 +143,7 @@ def _status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
         unknown_task_count=_unknown_task_count(row),
         unique_rule=row.unique_rule,
         duplicates=row.duplicates,
+        awaited_workflow=awaited[-1] if awaited and state is JobState.AWAITING_CHILDREN else None,
     )
 
 

@@ -128,6 +128,8 @@ class AttemptInfo:
         failures: The encoded record of failed attempts.
         crashes: Attempts that ended with an expired lease or a crashed process.
         max_attempts: The job's own attempt limit, if it has one.
+        workflows: The workflows that the job has started with `await_workflow`, in order.
+        awaiting_attempt: The last attempt that ended with `await_workflow`, or 0.
     """
 
     job_id: JobId
@@ -140,6 +142,8 @@ class AttemptInfo:
     crashes: int = 0
     failures: bytes | None = None
     max_attempts: int | None = None
+    workflows: tuple[JobId, ...] = ()
+    awaiting_attempt: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -161,7 +161,9 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
             return Gone(job_id)
         case b"broken":
             return Corrupt(job_id)
-        case [uncounted, checkpoint, cancel, unknown, lease_expired, not_started, crashes, failures, *limit]:
+        case [uncounted, checkpoint, cancel, unknown, lease_expired, not_started, crashes, failures, *optional]:
+            limit, awaited, *_ = *optional, None, None
+            awaited_token, *workflows = decode_bytes(awaited or b"0").split(b" ")
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
@@ -174,7 +176,9 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 decode_int(not_started),
                 decode_int(crashes),
                 None if failures is None else decode_bytes(failures),
-                decode_int(limit[0]) if limit else None,
+                None if limit is None else decode_int(limit),
+                tuple(map(JobId.from_server, workflows)),
+                decode_int(awaited_token),
             )
         case _:
             raise MalformedReplyError

@@ -7,11 +7,12 @@ from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
+from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.decoding import MalformedReplyError, decode_bytes, decode_count_reply, decode_int, decode_job_ids
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.limits import split_batches
+from echomq.protocol.records import Delayed, Gone, Stale, Token
 from echomq.protocol.records.workflows import (
     MessageBatch,
     NewStep,
@@ -32,10 +33,12 @@ from echomq.protocol.validation import (
     check_limit,
     check_max_attempts,
     check_priority,
+    check_token,
     truncate_utf8,
 )
 
 __all__ = [
+    "AWAIT_WORKFLOW",
     "CANCEL_WORKFLOW",
     "COMMIT_WORKFLOW",
     "DELETE_WORKFLOW",
@@ -43,6 +46,7 @@ __all__ = [
     "GET_STEPS",
     "GET_WORKFLOW",
     "LIST_WORKFLOWS",
+    "MAX_AWAITED_WORKFLOWS",
     "MAX_STEPS",
     "PUMP",
     "PUMP_BATCH_SIZE",
@@ -50,6 +54,7 @@ __all__ = [
     "STAGE_WORKFLOW",
     "SWEEP_WORKFLOWS",
     "WORKFLOW_WRITES",
+    "await_workflow",
     "cancel_workflow",
     "commit_workflow",
     "delete_workflow",
@@ -190,6 +195,48 @@ def commit_workflow(keys: QueueKeys, workflow_id: JobId, token: bytes) -> Call[S
     """Start a workflow that was staged with `token`. The next `pump` releases its roots. Safe to retry."""
     decode = partial(_decode_submission, COMMIT_WORKFLOW, workflow_id)
     return Call(COMMIT_WORKFLOW, (keys.base,), (workflow_id, token), decode, workflow_id)
+
+
+AWAIT_WORKFLOW = Transition(
+    name="await_workflow",
+    keys=("job", "active", "base"),
+    args=("id", "token", "workflow", "submission"),
+    idempotent=True,
+)
+
+MAX_AWAITED_WORKFLOWS: Final = 1000
+"""How many workflows one job can start with `await_workflow`."""
+
+
+def await_workflow(
+    keys: QueueKeys, job_id: JobId, token: Token, workflow_id: JobId, submission: bytes = b""
+) -> Call[Delayed | Gone | Stale]:
+    """End an attempt without counting it, and run the job again once a workflow on its shard has ended.
+
+    Safe to retry: the second call returns `Stale`.
+
+    Args:
+        keys: The queue's keys.
+        job_id: The job that waits.
+        token: The fencing token from the claim.
+        workflow_id: A staged workflow, or one that the job has started before.
+        submission: The token that commits a staged workflow.
+    """
+    args = (job_id, check_token(token), JobId.parse(workflow_id), check_bytes("submission", submission))
+    decode = partial(_decode_await_workflow, job_id)
+    return Call(AWAIT_WORKFLOW, (keys.job(job_id), keys.active, keys.base), args, decode, job_id)
+
+
+def _decode_await_workflow(job_id: JobId, reply: Reply) -> Delayed | Gone | Stale:
+    match reply:
+        case int(1):
+            return Delayed(job_id)
+        case ErrorReply(text="EMQSTALE job gone"):
+            return Gone(job_id)
+        case ErrorReply(code="EMQSTALE"):
+            return Stale(job_id)
+        case _:
+            raise reply_error(AWAIT_WORKFLOW, job_id, reply)
 
 
 CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)

@@ -26,6 +26,7 @@ __all__ = [
     "StepLink",
     "check_task",
     "decode_envelope",
+    "peek_step",
     "peek_task_name",
 ]
 
@@ -120,6 +121,16 @@ def decode_envelope(payload: bytes | None) -> tuple[Envelope, Encoding]:
     except Exception as error:
         raise DecodeError(None, f"invalid envelope: {describe_codec_error(error)}") from error
     raise DecodeError(None, f"expected a JSON object or a msgpack map, but it starts with {payload[:1]!r}")
+
+
+def peek_step(payload: bytes | None) -> StepLink | None:
+    """Return the workflow that a job belongs to, if any. Most other payloads are not even decoded."""
+    if payload is None or b"workflow" not in payload:
+        return None
+    try:
+        return decode_envelope(payload)[0].workflow
+    except DecodeError:
+        return None
 
 
 def peek_task_name(payload: bytes | None) -> str | None:

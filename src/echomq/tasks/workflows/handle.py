@@ -3,14 +3,18 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
 from echomq._utils.text import pluralize
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records.workflows import StepState, WorkflowInfo, WorkflowState
+from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
+
+if TYPE_CHECKING:
+    from echomq.tasks.workflows.builder import Workflow
 
 __all__ = ["DEFAULT_RETENTION", "WorkflowBackend", "WorkflowHandle", "WorkflowRequest", "WorkflowStatus"]
 
@@ -202,4 +206,12 @@ class WorkflowBackend(Protocol):
 
     def retry_sync(self, handle: WorkflowHandle[Any]) -> bool:
         """Synchronous version of `retry`."""
+        ...
+
+    async def wait_for(self, children: ChildWorkflows, workflow: "Workflow[Any]", queue: str, shard: int) -> Any:
+        """Return the result of a job's next child workflow, or raise `AwaitWorkflow`."""
+        ...
+
+    def wait_for_sync(self, children: ChildWorkflows, workflow: "Workflow[Any]", queue: str, shard: int) -> Any:
+        """Synchronous version of `wait_for`."""
         ...

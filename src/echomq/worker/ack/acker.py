@@ -84,6 +84,12 @@ class PendingAck(Struct, eq=False):
     rejections: int = 0
     log_throttle: LogThrottle | None = None
 
+    @property
+    def involves_workflow(self) -> bool:
+        """Whether the ack reports to a workflow or starts one."""
+        action = self.action
+        return self.job.step is not None or (type(action) is DeferAction and action.workflow_id is not None)
+
 
 class Acker(Service):
     """Batches, sends and retries the acknowledgements of one queue.
@@ -96,7 +102,7 @@ class Acker(Service):
         clock: Source of monotonic time.
         rng: Source of jitter.
         is_last: Returns true if no job is running, in which case waiting would not make the batch larger.
-        on_flushed: Called after each batch, since `pending_count` may have dropped.
+        on_flushed: Called with each batch after it was sent, since `pending_count` may have dropped.
     """
 
     def __init__(
@@ -109,7 +115,7 @@ class Acker(Service):
         clock: Clock,
         rng: RandomSource,
         is_last: Callable[[], bool],
-        on_flushed: Callable[[], None],
+        on_flushed: Callable[[Sequence[PendingAck]], None],
     ) -> None:
         super().__init__("acker")
         self._jobs = jobs
@@ -183,7 +189,7 @@ class Acker(Service):
         finally:
             self._in_flight = 0
         self._queued.extendleft(reversed(failed))
-        self._on_flushed()
+        self._on_flushed(batch)
         if failed:
             await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
         elif self._backoff.failures:
@@ -321,6 +327,8 @@ async def _send_action(jobs: AsyncJobs, ack: PendingAck, history: HistoryWriter)
             )
         case ReleaseAction():
             return await jobs.release(job_id, token, not_started=ack.job.never_ran)
+        case DeferAction(workflow_id=str(workflow_id)):
+            return await jobs.await_workflow(job_id, token, workflow_id, action.submission)
         case DeferAction(delay_ms, deferrals):
             return await jobs.delay(job_id, token, delay_ms=delay_ms, uncounted=True, unknown_deferrals=deferrals)
         case BuryAction(error):

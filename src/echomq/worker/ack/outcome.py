@@ -8,6 +8,7 @@ from echomq._utils.clock import RandomSource
 from echomq.errors import CANCELLED, DecodeError, InvalidResultError, SignatureMismatchError, UnknownTaskError
 from echomq.protocol.records import Completion
 from echomq.tasks.retry import Backoff, ControlFlow, Fail, RetryPolicy, Snooze, decide_retry, find_control_flow
+from echomq.tasks.workflows.children import AwaitWorkflow
 from echomq.worker.execution.tracebacks import format_error, truncate
 from echomq.worker.job import ActiveJob
 
@@ -57,6 +58,10 @@ class DeferAction(Struct, frozen=True, tag=True):
     delay_ms: int
     unknown_task_count: int | None = None
     """How many consecutive claims did not recognize the task, if that is the reason for deferring."""
+    workflow_id: str | None = None
+    """If set, the job runs again when this workflow has ended instead."""
+    submission: bytes = b""
+    """The token that starts that workflow, if it is new."""
 
 
 class BuryAction(Struct, frozen=True, tag=True):
@@ -123,6 +128,8 @@ def action_for_error(
     max_attempts = policy.max_attempts or defaults.max_attempts
     try:
         decision = decide_retry(policy, error, attempt)
+        if isinstance(decision, AwaitWorkflow):
+            return DeferAction(0, workflow_id=str(decision.workflow_id), submission=decision.submission)
         if isinstance(decision, Snooze):
             return DeferAction(decision.delay_ms)
         # The traceback of an invalid result would only show echomq's own frames.

@@ -6,12 +6,15 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from time import monotonic
-from typing import Final
+from typing import Any, Final
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
+from echomq.errors import ConnectionFailedError, EchoMQError, InvalidWorkflowError, OutcomeUnknownError, ServerError
 from echomq.protocol.records import Gone, Stale
 from echomq.tasks.context import UpdateKind
+from echomq.tasks.workflows.builder import Workflow
+from echomq.tasks.workflows.children import ChildWorkflows
+from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
 from echomq.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.worker.log import log_job_event
@@ -67,6 +70,16 @@ class LocalContextBackend:
             with self._drop_on_outage(job):
                 _check_lease(job, send(job.job_id, data, token=job.token))
 
+    async def wait_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
+        """Return the result of a child workflow, or end the attempt to wait for it."""
+        queue = self._queue
+        return await queue.workflow_backend.wait_for(_children(job), workflow, job.queue, queue.jobs.keys.shard)
+
+    def wait_for_sync(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
+        """Synchronous version of `wait_for`."""
+        queue = self._queue
+        return queue.workflow_backend.wait_for_sync(_children(job), workflow, job.queue, queue.jobs.keys.shard)
+
     async def forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
         """Send an update on behalf of a task process."""
         try:
@@ -105,12 +118,24 @@ class LocalContextBackend:
 class IpcContextBackend:
     """The backend for one job in a task process. It sends updates through the worker."""
 
-    def __init__(self, run_id: int, send: Callable[[UpdateRequest], UpdateReply]) -> None:
+    def __init__(
+        self, run_id: int, send: Callable[[UpdateRequest], UpdateReply], workflow_backend: WorkflowBackend, shard: int
+    ) -> None:
         # Lifespan resources and the shutdown state exist only in the worker process.
         self.lifespan_resources: Mapping[type, object] = {}
         self.stopping = False
         self._run_id = run_id
         self._send = send
+        self._workflow_backend = workflow_backend
+        self._shard = shard
+
+    async def wait_for(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
+        """Like `wait_for_sync`, for a task that runs its own event loop."""
+        return await self._workflow_backend.wait_for(_children(job), workflow, job.queue, self._shard)
+
+    def wait_for_sync(self, job: ActiveJob, workflow: Workflow[Any]) -> Any:
+        """Return the result of a child workflow, or end the attempt. Uses this process's own connection."""
+        return self._workflow_backend.wait_for_sync(_children(job), workflow, job.queue, self._shard)
 
     async def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Send an update from a task that runs its own event loop. Blocks that loop until the worker replies."""
@@ -124,6 +149,13 @@ class IpcContextBackend:
         job.abort_reason = reply.abort_reason or job.abort_reason
         if kind == "checkpoint":
             job.checkpoint_data = data
+
+
+def _children(job: ActiveJob) -> ChildWorkflows:
+    if job.is_batched or isinstance(job, ActiveBatch) or job.is_resolved:
+        raise InvalidWorkflowError("`wait_for` cannot be used in a batch task or a hook. Enqueue the workflow instead.")
+    job.children = job.children or ChildWorkflows([])
+    return job.children
 
 
 def _check_lease(job: ActiveJob, verdict: object) -> None:

@@ -119,6 +119,7 @@ class Executor:
         self.waiting: dict[ActiveJob, None] = {}
         self._resources = resources
         self._on_finished = on_finished
+        self._queue = queue
         self._on_started = queue.on_started
         self._on_stuck = on_stuck
         self._on_interrupt = on_interrupt
@@ -135,7 +136,7 @@ class Executor:
         self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.backoff)
         self._cancel_timeout_ms = resources.options.cancel_timeout_ms
         self._preparer = JobPreparer(
-            resources.resolver, queue.jobs, resources.server_clock, resources.poison_gate, resources.rng
+            resources.resolver, queue, resources.server_clock, resources.poison_gate, resources.rng
         )
         self.batcher = Batcher(
             frozenset(resources.resolver.batch_invokers),
@@ -389,7 +390,7 @@ class Executor:
 
         assert self._resources.processes is not None
         return await self._resources.processes.run(
-            RunRequest.for_job(job, self._retry_defaults, self._resources.middleware),
+            RunRequest.for_job(job, self._queue.jobs.keys.shard, self._retry_defaults, self._resources.middleware),
             on_started=on_started,
             on_update=partial(self._backend.forward_update, job),
             start_deadline=job.start_deadline,
@@ -479,7 +480,7 @@ class Executor:
             return Completion(job.job_id, job.token, None, None)
         if value is None and job.abort_observed:  # `if ctx.cancelled: return` does not complete the job.
             return self._action_for_interruption(job)
-        return Completion(job.job_id, job.token, invoker.encode_result(value), invoker.result_ttl_ms)
+        return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
 
     def _action_for_interruption(self, job: ActiveJob) -> AckAction:
         if job.abort_reason is None:

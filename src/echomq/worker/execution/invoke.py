@@ -52,7 +52,7 @@ class Invoker(Protocol):
         """Call a sync handler in the current thread."""
         ...
 
-    def encode_result(self, value: object) -> bytes | None:
+    def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
         """Encode the handler's return value, or raise `InvalidResultError`."""
         ...
 
@@ -93,7 +93,7 @@ class TaskResolver:
     def resolve(self, job: ActiveJob) -> Invoker:
         """Decode the payload into `job.request` and return the task's invoker."""
         job.request = request = self._registry.decode(job.payload)
-        job.task_name = request.definition.name
+        job.task_name, job.step = request.definition.name, request.envelope.workflow
         job.timeout_ms = request.timeout_ms
         job.max_attempts = job.max_attempts or request.envelope.max_attempts or request.definition.policy.max_attempts
         return self._invokers[job.task_name]
@@ -125,9 +125,9 @@ class TaskInvoker:
             return _reject_awaitable(job.task_name, self._call(job, self._injector.resolve_sync(context, stack)))
         return None  # type: ignore[unreachable]  # A provider suppressed the task's exception.
 
-    def encode_result(self, value: object) -> bytes | None:
-        """Validate and encode the return value. Returns None if the task does not store results."""
-        if self.result_ttl_ms is None:
+    def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
+        """Validate and encode the return value. Returns None if nothing stores it, not even a workflow."""
+        if self.result_ttl_ms is None and (job.step is None or self._has_no_result):
             if value is not None:
                 self._discard_result(value)
             return None
@@ -140,6 +140,10 @@ class TaskInvoker:
             # The work is done, and a task that declares no return type often returns something that nobody reads.
             self._warn_once(f"{error.reason}. The job completed without it. To discard results, set `result_ttl=None`")
             return codec.encode_error(error)
+
+    @property
+    def _has_no_result(self) -> bool:
+        return self.kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none
 
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert job.request is not None
@@ -224,7 +228,7 @@ class RawInvoker:
         """Call a sync handler."""
         return _reject_awaitable(self._name, self._handler(context))
 
-    def encode_result(self, value: object) -> bytes | None:
+    def encode_result(self, _job: ActiveJob, value: object) -> bytes | None:
         """Return the value unchanged if it is bytes or None."""
         if value is None or type(value) is bytes:
             return value

@@ -21,6 +21,7 @@ import msgspec
 
 from echomq.tasks.context import UpdateKind
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.worker.ack.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.execution.remote_errors import ExceptionInfo
 from echomq.worker.job import ActiveJob
@@ -60,13 +61,15 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     checkpoint: bytes | None
     retry_defaults: RetryDefaults
     max_attempts: int | None = None
+    shard: int = 0
+    children: ChildWorkflows | None = None
     middleware: dict[str, str] = {}
     """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
     run_id: int = 0
     """Assigned when the request is sent, counting from 1 for each process."""
 
     @classmethod
-    def for_job(cls, job: ActiveJob, retry_defaults: RetryDefaults, middleware: MiddlewareStack) -> Self:
+    def for_job(cls, job: ActiveJob, shard: int, retry_defaults: RetryDefaults, middleware: MiddlewareStack) -> Self:
         """Build the request for a prepared job."""
         assert job.request is not None
         function = job.request.definition.function
@@ -83,6 +86,8 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             checkpoint=job.checkpoint_data,
             retry_defaults=retry_defaults,
             max_attempts=job.max_attempts,
+            shard=shard,
+            children=job.children,
             middleware=middleware.origins(*TASK_PROCESS_HOOKS),
         )
 

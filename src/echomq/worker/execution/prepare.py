@@ -8,14 +8,16 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from echomq._utils.clock import RandomSource
+from echomq.client._async.graphs import load_inputs
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client.server_clock import ServerClock
-from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchError, UnknownTaskError
+from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchError, UnknownTaskError, ValidationError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import AttemptInfo, StoredJob, Updated
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.retry import Backoff
-from echomq.tasks.serialization.envelope import peek_task_name
+from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
+from echomq.tasks.workflows.children import ChildWorkflows
 from echomq.worker.ack.outcome import (
     BuryAction,
     DeferAction,
@@ -25,7 +27,7 @@ from echomq.worker.ack.outcome import (
     action_for_unknown_task,
 )
 from echomq.worker.execution.invoke import Invoker, Resolver
-from echomq.worker.job import ActiveJob
+from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import LOG, log_job_event
 
 __all__ = ["JobPreparer", "PoisonJobGate"]
@@ -88,14 +90,20 @@ class JobPreparer:
     """Performs the steps between claiming a job and calling its handler, for one queue."""
 
     def __init__(
-        self, resolver: Resolver, jobs: AsyncJobs, server_clock: ServerClock, gate: PoisonJobGate, rng: RandomSource
+        self,
+        resolver: Resolver,
+        queue: QueueResources,
+        server_clock: ServerClock,
+        gate: PoisonJobGate,
+        rng: RandomSource,
     ) -> None:
         self._resolver = resolver
-        self._jobs = jobs
+        self._jobs = queue.jobs
+        self._workflows = queue.workflows
         self._server_clock = server_clock
         self._gate = gate
         self._rng = rng
-        self._info_loader = _AttemptInfoLoader(jobs)
+        self._info_loader = _AttemptInfoLoader(queue.jobs)
 
     async def prepare(self, job: ActiveJob) -> Invoker:
         """Fill in the job's fields and return its invoker. A first attempt normally needs no I/O.
@@ -105,8 +113,11 @@ class JobPreparer:
         Raises:
             EndAttempt: The handler must not run.
         """
+        job.step = peek_step(job.payload)
         info = None if job.token == 1 else await self._load_attempt_info(job)
         try:
+            if job.step is not None:
+                await self._bind_inputs(job, job.step)
             invoker = self._resolver.resolve(job)
         except (UnknownTaskError, SignatureMismatchError) as error:
             job.task_name = peek_task_name(job.payload) or ""
@@ -134,6 +145,9 @@ class JobPreparer:
             job.payload, job.lane = row.payload, row.lane
         await self._load_attempt_info(job)
         with contextlib.suppress(DecodeError, UnknownTaskError):  # The code has changed since it was claimed.
+            if (step := peek_step(job.payload)) is not None:
+                job.step = step
+                await self._bind_inputs(job, step)
             self._resolver.resolve(job)
 
     def close(self) -> None:
@@ -150,7 +164,20 @@ class JobPreparer:
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
             job.failures = info.failures or b""
+            if info.workflows:
+                is_resumed = job.token == info.awaiting_attempt + 1
+                job.children = ChildWorkflows([*map(str, info.workflows)], is_resumed=is_resumed)
         return info
+
+    async def _bind_inputs(self, job: ActiveJob, step: StepLink) -> None:
+        """Put the results of earlier steps into the payload, so that it decodes like any other."""
+        if not step.inputs or (payload := job.payload) is None:
+            return
+        try:
+            workflows = self._workflows(step.queue, step.shard)
+        except ValidationError as error:
+            raise DecodeError(None, f"its workflow has an invalid queue: {error}") from None
+        job.payload = await _retry(job, "load the inputs", lambda: load_inputs(workflows, payload, step))
 
     async def _check_expiry(self, job: ActiveJob, expires_at_ms: int) -> None:
         now_ms = self._server_clock.cached_ms()
@@ -217,6 +244,8 @@ async def _retry(job: ActiveJob, description: str, request: Callable[[], Awaitab
     while True:
         try:
             return await request()
+        except DecodeError:
+            raise
         except EchoMQError as error:
             LOG.debug("Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
         await asyncio.sleep(_RETRY_DELAY_S)

@@ -187,13 +187,14 @@ def _call_task(task: Task[..., object], request: RunRequest, channel: "_WorkerCh
         uncounted_attempts=request.token - request.counted_attempts,
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
+        children=request.children,
         started_at=monotonic(),
     )
     CURRENT_JOB.set(job)
     registry = TaskRegistry()
     registry.add(task)
     invoker = TaskResolver(registry, {}).resolve(job)
-    context = Context(job, IpcContextBackend(request.run_id, channel.send_update))
+    context = Context(job, IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard))
 
     def on_timeout(_signum: int, _frame: object) -> None:
         job.abort_reason = describe_timeout(job.timeout_ms)
@@ -202,7 +203,7 @@ def _call_task(task: Task[..., object], request: RunRequest, channel: "_WorkerCh
     def encode_result(value: object) -> bytes | None:
         if value is None and job.abort_observed:  # As in the worker, giving up does not complete the job.
             raise JobTimeoutError(job.abort_reason)
-        return invoker.encode_result(value)
+        return invoker.encode_result(job, value)
 
     with _SignalStateGuard():
         if job.timeout_ms is not None:

@@ -105,7 +105,7 @@ class AckerHarness:
             clock=self.clock,
             rng=FixedRandom(0.0),
             is_last=lambda: self.is_last,
-            on_flushed=lambda: None,
+            on_flushed=lambda _: None,
         )
 
     def add(

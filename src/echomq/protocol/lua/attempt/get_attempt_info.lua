@@ -11,7 +11,8 @@
 -- `unknown` is also "0" unless the previous attempt was deferred for an unknown task. If `lapsed` is not "0", call
 -- `mark_started` before running the job.
 --
--- If the job has its own attempt limit, the entry ends with one more element, `max_attempts`.
+-- If the job has its own attempt limit, the entry ends with one more element, `max_attempts`. If it has called
+-- `await_workflow`, that element may be null and is followed by the `awaited` field.
 --
 -- The reply stops after 4 MiB of checkpoints and failures, with at least one entry; request the rest again.
 --@use parse_counter
@@ -29,11 +30,15 @@ end
 
 local fields = {
   'attempts', 'unspent', 'checkpoint', 'cancel', 'unknown', 'lapsed', 'unbegun', 'crashes', 'failures', 'max_attempts',
+  'awaited',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(row)
   local deferrals = unknown_deferrals(row[1], row[5])
   local entry = { count(row[2]), row[3], row[4], deferrals, count(row[6]), count(row[7]), count(row[8]), row[9] }
   entry[9] = row[10] and count(row[10]) or nil
+  if row[11] then
+    entry[9], entry[10] = entry[9] or false, row[11]
+  end
   return entry, #(row[3] or '') + #(row[9] or '')
 end)

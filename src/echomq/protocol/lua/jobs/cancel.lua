@@ -31,6 +31,7 @@
 --@use child_died
 --@use notify_watchers
 --@use release_key
+--@use abandon_workflow
 --@use delete_job
 --@use flush_lanes
 
@@ -73,6 +74,7 @@ if group then
   remove_from_ready(base, id, group, lane)
 end
 release_key(base, id)
+abandon_workflow(base, job_key)
 delete_job(job_key)
 if parent and parent.key ~= job_key then
   child_died(base, parent, id, row[6] == 'id' and 'id' or 'fp', 'cancelled: ' .. reason, now_ms())

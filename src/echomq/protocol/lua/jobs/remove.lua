@@ -26,6 +26,7 @@
 --@use now_ms
 --@use child_lost
 --@use release_key
+--@use abandon_workflow
 --@use delete_job
 --@use notify_watchers
 --@use load_concurrency
@@ -83,6 +84,7 @@ if owns_dedup then
 end
 child_lost(base, job_key, id, 'removed')
 release_key(base, id)
+abandon_workflow(base, job_key)
 delete_job(job_key)
 call('DEL', result_key)
 if not corrupt and row[4] and row[3] then

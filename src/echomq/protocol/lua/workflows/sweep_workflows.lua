@@ -7,7 +7,8 @@
 -- Reply:
 --   `count`: the number of workflows that were due
 --
--- A running workflow is cancelled if its row, or the job that waits for it, has been removed.
+-- A running workflow is cancelled if its row, or the job that waits for it, has been removed. A finished one is kept
+-- for as long as the job that started it exists.
 --@use parse_limit
 --@use try_read
 --@use now_ms
@@ -38,7 +39,12 @@ for _, id in ipairs(ids) do
       close_workflow_row(base_key, id, 'failed', now)
     end
   elseif workflow.fields.state ~= 'running' then
-    discard_workflow(workflow)
+    local parent = get_field(workflow, 'parent')
+    if parent and read_row(parent)[1] then
+      redis.call('ZADD', due_key, now + 3600000, id)
+    else
+      discard_workflow(workflow)
+    end
   else
     local row = read_row(id)
     schedule_check(workflow)

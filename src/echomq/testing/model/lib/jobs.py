@@ -34,6 +34,7 @@ __all__ = [
     "STALE",
     "Job",
     "NoJob",
+    "abandon_workflow",
     "as_text",
     "bury_as_corrupt",
     "bury_corrupt_rows",
@@ -221,6 +222,15 @@ def child_lost(space: Keyspace, names: KeyNames, job: bytes, error: bytes) -> No
             policy = b"id" if row.get(b"parent_policy") == b"id" else b"fp"
             fields = (b"", b"fail", names.queue if queue is None else queue, parent, job, policy, error)
             space.list(names.key(b"flow:outbox")).push(b"\0".join(fields))
+
+
+def abandon_workflow(space: Keyspace, names: KeyNames, job: bytes) -> None:
+    """Have the next sweep cancel the workflow that a job is awaiting. Call it before deleting the job."""
+    with suppress(CorruptDataError):
+        row, due = space.hash(names.row(job)), space.zset(names.key(b"workflows:due"))
+        _, separator, workflow = (row.get(b"awaited") or b"").rpartition(b" ")
+        if row.get(b"state") == b"awaiting_children" and separator and workflow in due:
+            due.add(workflow, 0)
 
 
 def leave_active(active: ZSet, job: Job) -> None:

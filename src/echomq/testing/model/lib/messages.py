@@ -4,7 +4,15 @@ import re
 from typing import Final
 
 from echomq.testing.model.lib.flows import failure_entry
-from echomq.testing.model.lib.jobs import Job, delete_job, lane_error, make_ready, request_cancellation, requeue_dead
+from echomq.testing.model.lib.jobs import (
+    Job,
+    abandon_workflow,
+    delete_job,
+    lane_error,
+    make_ready,
+    request_cancellation,
+    requeue_dead,
+)
 from echomq.testing.model.lib.script import ScriptRun, try_read
 from echomq.testing.model.lib.watchers import Watchers
 from echomq.testing.model.store.base import parse_int
@@ -116,6 +124,7 @@ class Receiver:
         if job.group is not None:
             self.script.lane(job.group).discard(job_id)
         watchers = Watchers(job)
+        abandon_workflow(job.space, job.names, job_id)
         delete_job(job.space, job.names, job_id)
         watchers.notify_removed()
 

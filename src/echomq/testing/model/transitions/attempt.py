@@ -76,6 +76,8 @@ def _attempt_info(job: Job) -> Reply:
     uncounted, expired_attempt, not_started, crashes = (
         b"%d" % job.row.get_int(field) for field in (b"unspent", b"lapsed", b"unbegun", b"crashes")
     )
+    limit = b"%d" % job.row.get_int(b"max_attempts") if b"max_attempts" in job.row else None
+    awaited = job.row.get(b"awaited")
     return [
         uncounted,
         job.row.get(b"checkpoint"),
@@ -85,7 +87,7 @@ def _attempt_info(job: Job) -> Reply:
         not_started,
         crashes,
         job.row.get(b"failures"),
-        *([] if job.row.get(b"max_attempts") is None else [b"%d" % job.row.get_int(b"max_attempts")]),
+        *([limit, awaited] if awaited is not None else [] if limit is None else [limit]),
     ]
 
 

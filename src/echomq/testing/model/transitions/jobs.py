@@ -10,6 +10,7 @@ from echomq.testing.model.lib.jobs import (
     DEFAULT_BATCH_SIZE,
     Job,
     NoJob,
+    abandon_workflow,
     check_write_access,
     child_lost,
     delete_job,
@@ -63,6 +64,7 @@ def cancel(space: Keyspace, call: CallArgs) -> Reply:
         parent.died(job, b"cancelled: " + reason, now_ms=space.now_ms)
     watchers = Watchers(job)
     release_key(space, call.names, job.id)
+    abandon_workflow(space, call.names, job.id)
     delete_job(space, call.names, job.id)
     watchers.notify_removed()
     script.flush()
@@ -122,6 +124,7 @@ def remove(space: Keyspace, call: CallArgs) -> Reply:
     watchers = Watchers(job) if isinstance(job, Job) else None
     child_lost(space, names, job_id, b"removed")
     release_key(space, names, job_id)
+    abandon_workflow(space, names, job_id)
     delete_job(space, names, job_id)
     space.delete(names.subkey(job_id, b"result"))
     if watchers is not None:

@@ -4,8 +4,17 @@ from math import ceil
 from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.testing.model.lib.flows import deliver_to_parent
-from echomq.testing.model.lib.jobs import MAX_REPLY_BYTES, Job, inspect_job, is_job_id
+from echomq.testing.model.lib.flows import AWAITING, IGNORED, deliver_to_parent
+from echomq.testing.model.lib.jobs import (
+    MAX_REPLY_BYTES,
+    STALE,
+    Job,
+    inspect_job,
+    is_job_id,
+    leave_active,
+    load_job,
+    make_ready,
+)
 from echomq.testing.model.lib.messages import REPORT, Dispatcher, Receiver, read_sequence
 from echomq.testing.model.lib.script import Bodies, CallArgs, ScriptRun, try_read
 from echomq.testing.model.lib.workflows import Workflow, WorkflowRunner, WorkflowStore
@@ -16,6 +25,8 @@ from echomq.testing.model.store.types import Hash, List
 __all__ = ["BODIES"]
 
 STAGING_TTL_MS: Final = 3_600_000
+PARENT_CHECK_INTERVAL_MS: Final = 3_600_000
+MAX_AWAITED_BYTES: Final = 15_000
 MAX_REASON_BYTES: Final = 4096
 
 _FINISHED: Final = (b"completed", b"failed", b"cancelled")
@@ -74,6 +85,53 @@ def commit_workflow(space: Keyspace, call: CallArgs) -> Reply:
     return 1
 
 
+def await_workflow(space: Keyspace, call: CallArgs) -> Reply:
+    """End an attempt and hold the job until a workflow has ended. Replies 1 or EMQSTALE."""
+    script, names, token = ScriptRun(space, call.names), call.names, call.args["token"]
+    if (job := load_job(script, call.args["id"])) is None:
+        return ErrorReply("EMQSTALE job gone")
+    last_token, *awaited = (job.row.get(b"awaited") or b"").split(b" ")
+    if not job.has_token(token) or last_token == token:
+        return ErrorReply(STALE)
+    job.row.require_int(b"unspent")  # Validate before writing.
+    job.validate_requeue()
+    active, store, child_id = space.zset(call.keys["active"]), WorkflowStore(script), call.args["workflow"]
+    script.track_freed_slots(active)
+    child = store.load(child_id)
+    reports = [space.hash(names.subkey(job.id, name)) for name in (b"processed", b"unsuccessful")]
+    counter, _ = (space.string(names.subkey(owner, b"dependencies")) for owner in (job.id, child_id))
+    child_row = space.hash(names.row(child_id))
+    if job.id not in active and not job.is_ready:
+        return ErrorReply(STALE)
+    leave_active(active, job)
+    may_wait = b"cancel" not in job.row and (child_id in awaited) == (b"attempts" in child_row)
+    has_room = sum(len(item) + 1 for item in awaited) < MAX_AWAITED_BYTES
+    if (
+        child is not None
+        and may_wait
+        and has_room
+        and child_id not in awaited
+        and child.is_fully_staged(call.args["submission"])
+    ):
+        child.start()
+        child.fields.set(b"parent", job.id)
+        store.save()
+        awaited.append(child_id)
+    if child is not None and may_wait and child_id in awaited and child.state == b"running":
+        child_row.set(b"parent", job.id)
+        child_row.set(b"parent_policy", IGNORED)
+        for outcomes in reports:
+            outcomes.remove(child_id)
+        counter.set(1)
+        job.row.set(b"state", AWAITING)
+    else:
+        make_ready(job)
+    job.row.increment(b"unspent", 1)
+    job.row.set(b"awaited", b" ".join([token, *awaited]))
+    script.flush()
+    return 1
+
+
 def cancel_workflow(space: Keyspace, call: CallArgs) -> Reply:
     """Request the cancellation of a workflow. Replies whether it is running."""
     if len(reason := call.args["reason"]) > MAX_REASON_BYTES:
@@ -121,7 +179,7 @@ def sweep_workflows(space: Keyspace, call: CallArgs) -> Reply:
         if (workflow := _try_load(store, workflow_id)) is None:
             _forget(store, workflow_id)
         elif workflow.state != b"running":
-            workflow.discard()
+            _expire(workflow)
         else:
             _start_check(workflow)
     store.save()
@@ -139,6 +197,14 @@ def _forget(store: WorkflowStore, workflow_id: bytes) -> None:
     store.script.space.delete(store.script.names.subkey(workflow_id, b"result"))
     if store.index.remove(b"running:" + workflow_id):
         store.close_row(workflow_id, b"failed")
+
+
+def _expire(workflow: Workflow) -> None:
+    parent = workflow.fields.get(b"parent")
+    if parent is not None and isinstance(inspect_job(workflow.store.script, parent), Job):
+        workflow.store.due.add(workflow.id, workflow.space.now_ms + PARENT_CHECK_INTERVAL_MS)
+    else:
+        workflow.discard()
 
 
 def _start_check(workflow: Workflow) -> None:
@@ -269,6 +335,7 @@ def list_workflows(space: Keyspace, call: CallArgs) -> Reply:
 
 BODIES: Final[Bodies] = {
     "stage_workflow": stage_workflow,
+    "await_workflow": await_workflow,
     "commit_workflow": commit_workflow,
     "cancel_workflow": cancel_workflow,
     "retry_workflow": retry_workflow,

@@ -15,6 +15,7 @@
 --@use changes
 --@use revive
 --@use remove_from_ready
+--@use abandon_workflow
 --@use delete_job
 --@use child_died
 --@use notify_watchers
@@ -122,6 +123,7 @@ local function cancel_job(base, workflow_id, id, reason)
   if row[3] then
     remove_from_ready(base, id, row[3], (load_lane(base, row[3])))
   end
+  abandon_workflow(base, job_key)
   delete_job(job_key)
   if row[6] then
     notify_watchers(base, row[6], 'removed', id)

@@ -1,0 +1,82 @@
+-- await_workflow: End an attempt without counting it, and hold the job until a workflow on this shard has ended.
+--
+-- Keys:
+--   job         job row (hash)
+--   active      active jobs by lease deadline (zset)
+--   base        the queue's key prefix
+-- Args:
+--   id          job id
+--   token       fencing token from the claim
+--   workflow    workflow id
+--   submission  the token that the workflow was staged with, or empty if the job has awaited it before
+-- Reply:
+--   `1`: the job is awaiting children, or is ready because there is nothing to wait for
+--   `EMQSTALE job gone`: the job does not exist
+--   `EMQSTALE`: the caller does not hold the job
+--   `WRONGTYPE`: a key has the wrong type
+--
+-- A staged workflow is committed, unless the job has been asked to cancel or has already started 1000. The row's
+-- `awaited` field holds the token of this attempt, followed by the ids of all workflows that the job has started.
+--@use stale_error
+--@use read_row
+--@use or_raise
+--@use parse_counter
+--@use bad_counter_message
+--@use load_destination
+--@use load_concurrency
+--@use end_lease
+--@use make_ready
+--@use workflow_states
+--@use flush_lanes
+
+local call, base = redis.call, base_key
+local row, rejection = read_row(job_key, 'attempts', 'group', 'unspent', 'cancel', 'awaited')
+if not row then
+  return rejection
+elseif not row[1] then
+  return redis.error_reply('EMQSTALE job gone')
+end
+local last_token, awaited = string.match(row[5] or '', '^([^ ]*)(.*)$')
+if row[1] ~= token or token == '0' or last_token == token then
+  return stale_error()
+end
+local group, uncounted = row[2] or nil, parse_counter(row[3] or '0')
+if not uncounted then
+  return redis.error_reply(bad_counter_message(job_key, 'unspent'))
+end
+local lane = load_destination(base, group)
+or_raise(nil, load_concurrency(base, active_key))
+check_workflow_keys(base)
+local child, child_key = or_raise(load_workflow(base, workflow)), base .. 'job:' .. workflow
+call('HLEN', job_key .. ':processed') -- type check
+call('HLEN', job_key .. ':unsuccessful') -- type check
+call('GET', job_key .. ':dependencies') -- type check
+call('GET', child_key .. ':dependencies') -- type check
+local has_row = call('HEXISTS', child_key, 'attempts') == 1
+local is_new = child and not has_row and #awaited < 15000 and is_fully_staged(child, submission)
+local is_running = child and has_row and child.fields.state == 'running'
+  and string.find(awaited .. ' ', ' ' .. workflow .. ' ', 1, true)
+
+-- end_lease only writes if it finds the job, so it is both the last check and the first write.
+if not end_lease(active_key, base, id, group, lane) then
+  return stale_error()
+end
+if row[4] or not (is_new or is_running) then
+  make_ready(base, id, job_key, group, lane)
+else
+  if is_new then
+    start_workflow(child)
+    set_field(child, 'parent', id)
+    save_workflows()
+    awaited = awaited .. ' ' .. workflow
+  end
+  -- A retry gives the workflow a new row, and makes it report again.
+  call('HSET', child_key, 'parent', id, 'parent_policy', 'id')
+  call('HDEL', job_key .. ':processed', workflow)
+  call('HDEL', job_key .. ':unsuccessful', workflow)
+  call('SET', job_key .. ':dependencies', 1)
+  call('HSET', job_key, 'state', 'awaiting_children')
+end
+call('HSET', job_key, 'unspent', uncounted + 1, 'awaited', token .. awaited)
+flush_lanes(base)
+return 1

@@ -1,0 +1,98 @@
+"""Keeps the workflows and flows of one queue or shard moving.
+
+A finished step only leaves an entry in its queue's outbox. The steps that follow are released when a client pumps that
+outbox, so a worker pumps as soon as it has acknowledged a step. It also pumps periodically, which covers the children
+of flows, jobs that were deleted, and workers that died between the two calls.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from echomq._utils.clock import RandomSource
+from echomq.client._async.workflows import AsyncWorkflows
+from echomq.errors import EchoMQError
+from echomq.worker.log import describe_shard
+from echomq.worker.options import WorkerOptions
+from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.worker.stats import WorkerStats
+
+__all__ = ["WorkflowPump"]
+
+_BUSY_INTERVAL_MS: Final = 1_000
+_IDLE_POLL_INTERVALS: Final = 2
+_MIN_IDLE_INTERVAL_MS: Final = 5_000
+
+
+class WorkflowPump:
+    """The services that pump and sweep one shard. The caller starts the `services` and calls `close`.
+
+    Args:
+        workflows: The client for the shard.
+        options: The worker's options.
+        stats: The worker's counters.
+        rng: Source of jitter.
+        outage: Logs connection failures.
+        is_idle: Returns whether the queue is empty and none of its jobs is running in this worker.
+    """
+
+    def __init__(
+        self,
+        workflows: AsyncWorkflows,
+        options: WorkerOptions,
+        stats: WorkerStats,
+        *,
+        rng: RandomSource,
+        outage: OutageLogger,
+        is_idle: Callable[[], bool],
+    ) -> None:
+        self._workflows = workflows
+        self._is_due = True  # Whether a job may have reported since the last pump began.
+        self._is_urgent = False
+        self._is_pumping = False
+        periodic = partial(
+            PeriodicService,
+            queue=describe_shard(workflows.keys),
+            stats=stats,
+            rng=rng,
+            outage=outage,
+            interval_ms=min(_BUSY_INTERVAL_MS, options.poll_interval_ms),
+            sweep_ms=max(_MIN_IDLE_INTERVAL_MS, _IDLE_POLL_INTERVALS * options.poll_interval_ms),
+        )
+        self._pump_service = periodic("pump", self._pump, is_suspended=lambda: is_idle() and not self._is_due)
+        self._pump_service.trigger()
+        self.services = [self._pump_service, periodic("workflow sweep", self._sweep, is_suspended=is_idle)]
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a pump that may enqueue jobs is due or in progress."""
+        return self._is_due or self._is_pumping
+
+    def record_acks(self, *, has_steps: bool) -> None:
+        """Record that jobs have ended. Pumps at once if one is known to be part of a workflow."""
+        self._is_due = True
+        if has_steps:
+            self._is_urgent = True
+            self._pump_service.trigger()
+
+    async def close(self, *, timeout_ms: int) -> None:
+        """Stop the services, and release the steps that follow the last ones that this worker ran."""
+        for service in self.services:
+            service.stop()
+        await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in self.services))
+        if self._is_urgent:
+            with contextlib.suppress(EchoMQError, TimeoutError):  # Another worker pumps later.
+                await asyncio.wait_for(self._workflows.pump(), timeout_ms / 1000)
+
+    async def _pump(self) -> BatchResult:
+        self._is_due, self._is_urgent, self._is_pumping = False, False, True
+        try:
+            work = await self._workflows.pump()
+        finally:
+            self._is_pumping = False
+        return BatchResult(moved=work > 0, more=False)
+
+    async def _sweep(self) -> BatchResult:
+        return BatchResult(moved=await self._workflows.sweep() > 0, more=False)

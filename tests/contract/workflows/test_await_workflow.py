@@ -1,0 +1,119 @@
+"""`await_workflow`: a job starts a workflow and waits for it."""
+
+from collections.abc import Callable
+
+import pytest
+
+from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import AttemptInfo, Claimed, Delayed, Gone, Stale, Token
+from echomq.protocol.records.workflows import WorkflowState
+from echomq.protocol.states import JobState
+from echomq.protocol.transitions.ack import bury, complete
+from echomq.protocol.transitions.attempt import get_attempt_info
+from echomq.protocol.transitions.claim import claim, gclaim
+from echomq.protocol.transitions.enqueue import genqueue
+from echomq.protocol.transitions.jobs import cancel, remove
+from echomq.protocol.transitions.queries import get_state
+from echomq.protocol.transitions.workflows import await_workflow, get_workflow, pump, retry_workflow, sweep_workflows
+from tests.support.case import Case
+from tests.support.jobs import J1, PARENT, RED
+from tests.support.state import HOUR
+from tests.support.workflows import WORKFLOW, stage, step
+
+ONE, TWO = Token(1), Token(2)
+
+
+@pytest.fixture(autouse=True)
+def _running_parent(case: Case) -> None:
+    """A running job in a lane, which has staged a workflow of one step."""
+    for call in (genqueue(case.keys, PARENT, b"x", lane=RED), gclaim(case.keys, lease_ms=HOUR)):
+        case.body.run(call)
+    case.body.run(stage(case.keys, [step(1)])[0])
+
+
+def settle(case: Case) -> tuple[JobState, WorkflowState | None]:
+    """Sweep and pump, and return the states of the parent and the workflow."""
+    run, keys = case.body.run, case.keys
+    run(sweep_workflows(keys))
+    while run(pump(keys)).more:
+        pass
+    info = run(get_workflow(keys, WORKFLOW))
+    return run(get_state(keys, PARENT)), None if info is None else info.state
+
+
+def start(case: Case) -> None:
+    assert case.body.run(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"t")) == Delayed(PARENT)
+    assert settle(case) == (JobState.AWAITING_CHILDREN, WorkflowState.RUNNING)
+
+
+def run_step(case: Case, *, fails: bool = False) -> None:
+    job = case.body.run(claim(case.keys, lease_ms=HOUR))
+    assert isinstance(job, Claimed)
+    case.body.run(bury(case.keys, J1, job.token, error="e") if fails else complete(case.keys, J1, job.token))
+
+
+@pytest.mark.parametrize("state", [WorkflowState.COMPLETED, WorkflowState.FAILED])
+def test_job_returns_to_its_lane_when_the_workflow_ends(case: Case, state: WorkflowState) -> None:
+    start(case)
+    assert case.keys.group_active not in case.body.dump()
+    run_step(case, fails=state is WorkflowState.FAILED)
+    assert settle(case) == (JobState.PENDING, state)
+    case.assert_no_change(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"t"), Stale(PARENT))
+    assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(PARENT, b"x", TWO, RED)
+    info = AttemptInfo(PARENT, uncounted=1, workflows=(WORKFLOW,), awaiting_attempt=1)
+    assert case.body.run(get_attempt_info(case.keys, [PARENT])) == (info,)
+
+
+def test_stale_worker_starts_nothing(case: Case) -> None:
+    case.assert_no_change(await_workflow(case.keys, PARENT, TWO, WORKFLOW, b"t"), Stale(PARENT))
+    case.assert_no_change(await_workflow(case.keys, J1, ONE, WORKFLOW, b"t"), Gone(J1))
+
+
+def test_job_runs_again_if_the_staged_workflow_is_not_its_own(case: Case) -> None:
+    case.body.run(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"other"))
+    assert settle(case) == (JobState.PENDING, None)
+
+
+def test_job_that_was_asked_to_cancel_starts_nothing(case: Case) -> None:
+    case.body.run(cancel(case.keys, PARENT))
+    case.body.run(await_workflow(case.keys, PARENT, ONE, WORKFLOW, b"t"))
+    assert settle(case) == (JobState.PENDING, None)
+
+
+@pytest.mark.parametrize("ends_first", [False, True])
+def test_job_can_wait_again_for_a_retried_workflow(case: Case, ends_first: bool) -> None:
+    start(case)
+    run_step(case, fails=True)
+    settle(case)
+    case.body.run(gclaim(case.keys, lease_ms=HOUR))
+    case.body.run(retry_workflow(case.keys, WORKFLOW))
+    settle(case)
+    if not ends_first:
+        case.body.run(await_workflow(case.keys, PARENT, TWO, WORKFLOW))
+        assert settle(case) == (JobState.AWAITING_CHILDREN, WorkflowState.RUNNING)
+    run_step(case)
+    settle(case)
+    if ends_first:
+        case.body.run(await_workflow(case.keys, PARENT, TWO, WORKFLOW))
+    assert settle(case) == (JobState.PENDING, WorkflowState.COMPLETED)
+
+
+@pytest.mark.parametrize("delete", [cancel, remove])
+def test_deleting_the_job_cancels_the_workflow(case: Case, delete: Callable[[QueueKeys, JobId], Call[object]]) -> None:
+    start(case)
+    case.body.run(delete(case.keys, PARENT))
+    assert settle(case) == (JobState.ABSENT, WorkflowState.CANCELLED)
+    assert case.body.run(get_state(case.keys, J1)) is JobState.ABSENT
+
+
+def test_finished_workflow_outlives_its_retention_while_the_job_exists(case: Case) -> None:
+    start(case)
+    run_step(case)
+    settle(case)
+    case.body.advance(3)
+    assert settle(case) == (JobState.PENDING, WorkflowState.COMPLETED)
+    case.body.run(remove(case.keys, PARENT))
+    case.body.advance(2)
+    assert settle(case) == (JobState.ABSENT, None)

@@ -1,0 +1,22 @@
+"""`echomq worker --burst` with workflows."""
+
+import importlib
+
+import pytest
+
+from echomq.workflows import chain
+from tests.faults.runtime.helpers import start_worker
+from tests.support.servers import RealServer
+
+MODULE = "tests.faults.runtime.workflow_tasks"
+
+
+async def test_burst_finishes_a_workflow_of_process_tasks(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    server.execute("FLUSHALL")
+    monkeypatch.setenv("ECHOMQ_URL", server.url)
+    tasks = importlib.reload(importlib.import_module(MODULE))
+    async with tasks.app:
+        handle = await chain(tasks.square.step(2), tasks.sum_squares.step(), tasks.square.step()).enqueue()
+        async with start_worker(server.url, "--burst", "--process-pool-size", "1", app=f"{MODULE}:app") as worker:
+            assert await worker.exit_code() == 0
+        assert await handle.result(0) == (0 + 1 + 4 + 9) ** 2

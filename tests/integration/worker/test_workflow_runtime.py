@@ -1,0 +1,152 @@
+"""What workers do for workflows: pumping, passing results and running jobs that wait for children."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from echomq import Context, EchoMQ, Fail, JobFailedError, Task, Worker
+from echomq.errors import WorkflowFailedError
+from echomq.protocol import Children, FlowJob
+from echomq.protocol.records.workflows import WorkflowState
+from echomq.protocol.states import JobState
+from echomq.workflows import StepFailure, chain, group
+from tests.integration.worker.helpers import wait_for_result
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker
+
+
+def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]:
+    @app.task(name="add", queue=queue, **options)
+    def add(x: int, y: int) -> int:
+        return x + y
+
+    return add  # type: ignore[no-any-return]
+
+
+async def test_steps_follow_each_other_without_the_periodic_pump(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.worker.workflows._BUSY_INTERVAL_MS", 10**7)
+    add, other = define_add(app, queue, result_ttl=None), f"{queue}-other"
+    steps = [add.options(queue=[queue, other][number % 2], lane="a").step(1) for number in range(10)]
+    async with running_worker(Worker(app, [queue, other], options=fast_options(poll_interval=600))):
+        handle = await chain(add.step(0, 0), *steps).enqueue()
+        assert await handle.result(WAIT_TIMEOUT_S) == 10
+
+
+async def test_stopping_worker_releases_the_next_step(app: EchoMQ, queue: str) -> None:
+    add = define_add(app, queue)
+    await chain(add.step(1, 1), add.options(queue=f"{queue}-next").step(1)).enqueue()
+    await Worker(app, queue, options=fast_options(), max_jobs=1).run()
+    assert (await app.jobs(f"{queue}-next").counts())["pending"] == 1
+
+
+async def test_error_callback_learns_of_the_step_that_failed(app: EchoMQ, queue: str) -> None:
+    add, failures = define_add(app, queue), []
+
+    @app.task(name="broken", queue=queue)
+    async def broken() -> int:
+        raise Fail("no paper")
+
+    @app.task(name="alert", queue=queue)
+    async def alert(failure: StepFailure) -> None:
+        failures.append(failure)
+
+    handle = await chain(broken.step(), add.step(1), add.step(2)).on_error(alert.step()).enqueue()
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        with pytest.raises(WorkflowFailedError):
+            await handle.result(WAIT_TIMEOUT_S)
+    assert [(failure.task, "no paper" in failure.error) for failure in failures] == [("broken", True)]
+
+
+async def test_flow_parent_runs_after_children_on_another_queue(app: EchoMQ, queue: str) -> None:
+    async def handle(ctx: Context) -> bytes:
+        children = await app.jobs(ctx.queue).get_children(ctx.job_id)
+        assert isinstance(children, Children)
+        return b"%b %d %d" % (ctx.payload, len(children.results), len(children.errors))
+
+    other = f"{queue}-other"
+    children = [FlowJob(b"child", queue=other), FlowJob(b"removed", queue=other, ignore_failure=True)]
+    parent, _, removed = await app.jobs(queue).enqueue_flow(FlowJob(b"parent", children))
+    await app.jobs(other).remove(removed.job_id)
+    async with running_worker(Worker.raw(app, [queue, other], handle, options=fast_options(result_ttl=60))):
+        assert getattr(await wait_for_result(app, queue, parent.job_id), "result", None) == b"parent 1 1"
+
+
+async def test_waiting_jobs_need_no_slot_and_no_attempts(app: EchoMQ, queue: str) -> None:
+    add = define_add(app, queue)
+
+    @app.task(name="count_leaves", queue=queue, max_attempts=1)
+    def count_leaves(ctx: Context, depth: int) -> int:
+        below = ctx.wait_for_sync(group(count_leaves.step(depth - 1) for _ in range(2 if depth else 0)))
+        return ctx.wait_for_sync(add.step(sum(below), 0 if depth else 1))
+
+    job = await count_leaves.options(lane="acme").enqueue(3)
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))):
+        assert await job.result(WAIT_TIMEOUT_S) == 8
+
+
+async def test_retry_of_the_job_continues_its_failed_workflow(app: EchoMQ, queue: str) -> None:
+    calls: list[str] = []
+
+    @app.task(name="child", queue=queue)
+    async def child(name: str) -> str:
+        calls.append(name)
+        if name == "flaky" and calls.count(name) == 1:
+            raise Fail("not yet")
+        return name
+
+    @app.task(name="parent", queue=queue, max_attempts=2, backoff=0)
+    async def parent(ctx: Context) -> list[str]:
+        try:
+            return await ctx.wait_for(group(child.step("solid"), child.step("flaky")))
+        except WorkflowFailedError:
+            calls.append("raised")
+            raise
+
+    job = await parent.enqueue()
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        assert await job.result(WAIT_TIMEOUT_S) == ["solid", "flaky"]
+    assert sorted(calls) == ["flaky", "flaky", "raised", "solid"]
+
+
+async def test_cancelling_a_waiting_job_interrupts_its_children(app: EchoMQ, queue: str) -> None:
+    started = asyncio.Event()
+
+    @app.task(name="child", queue=queue)
+    async def child() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    @app.task(name="parent", queue=queue)
+    async def parent(ctx: Context) -> None:
+        await ctx.wait_for(child.step())
+
+    job = await parent.enqueue()
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        await asyncio.wait_for(started.wait(), WAIT_TIMEOUT_S)
+        status = await job.status()
+        assert status.state is JobState.AWAITING_CHILDREN
+        assert status.awaited_workflow is not None
+        workflow = app.workflow_handle(status.awaited_workflow, queue=queue)
+        assert str(workflow.workflow_id) in str(status)
+        await job.cancel()
+
+        async def is_child_dead() -> bool:
+            return (await app.jobs(queue).counts())["dead"] == 1
+
+        await eventually(is_child_dead)
+        assert (await workflow.status()).state is WorkflowState.CANCELLED
+
+
+async def test_overlapping_calls_are_rejected(app: EchoMQ, queue: str) -> None:
+    add = define_add(app, queue)
+
+    @app.task(name="parent", queue=queue, max_attempts=1)
+    async def parent(ctx: Context) -> None:
+        await asyncio.gather(ctx.wait_for(add.step(1, 1)), ctx.wait_for(add.step(2, 2)))
+
+    job = await parent.enqueue()
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        with pytest.raises(JobFailedError, match="InvalidWorkflowError"):
+            await job.result(WAIT_TIMEOUT_S)

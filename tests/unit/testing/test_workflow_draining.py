@@ -1,0 +1,46 @@
+"""Workflows and `wait_for` in `echomq.testing`."""
+
+import pytest
+
+from echomq import Context, EchoMQ
+from echomq.errors import InvalidOptionError, WorkflowFailedError
+from echomq.testing import FakeJob, memory_app
+from echomq.workflows import chain, group
+
+app = EchoMQ(shards={"wide": 4})
+
+
+@app.task(result_ttl=None)
+def add(x: int, y: int) -> int:
+    return x + y
+
+
+@app.task(queue="wide")
+def total(ctx: Context, count: int) -> int:
+    try:
+        return sum(ctx.wait_for_sync(group(add.options(queue="wide").step(n, 1) for n in range(count))))
+    except WorkflowFailedError:
+        return -1
+
+
+def test_drain_runs_a_workflow_across_queues_and_shards() -> None:
+    with memory_app(app) as jobs:
+        handle = chain(add.step(2, 3), total.step(), add.options(queue="elsewhere").step(100)).enqueue_sync()
+        jobs.drain_sync()
+        assert handle.result_sync(0) == 115
+
+
+def test_delayed_step_follows_the_fake_clock() -> None:
+    with memory_app(app) as jobs:
+        handle = chain(add.step(1, 1), add.options(delay=3600).step(1)).enqueue_sync()
+        assert len(jobs.run_for_sync(3599)) == 1
+        assert len(jobs.run_for_sync(1)) == 1
+        assert handle.result_sync(0) == 3
+
+
+def test_fake_job_supplies_the_outcomes_of_workflows() -> None:
+    job = FakeJob(workflow_results=[[1, 2], WorkflowFailedError("id")])
+    assert [total(job.context, 2), total(job.context, 2)] == [3, -1]
+    assert len(job.workflows) == 2
+    with pytest.raises(InvalidOptionError):
+        total(job.context, 2)
