@@ -54,10 +54,16 @@ class QueueView:
     def groups(self) -> set[bytes]:
         """Return every lane name that appears in any key."""
         paused = self.state.get(self.keys.paused)
-        named = (self.keys.group_active, self.keys.group_limit, self.keys.group_weight, self.keys.lanes)
+        named = (
+            self.keys.group_active,
+            self.keys.group_limit,
+            self.keys.group_weight,
+            self.keys.group_rate,
+            self.keys.lanes,
+        )
         return {
             *self.lanes,
-            *(group for key in named for group in (*self.fields(key), *self.members(key))),
+            *(group for key in named for group in (*self.fields(key), *self.members(key)) if group),
             *(cast("frozenset[bytes]", paused.value) if paused else ()),
             *self.ring(),
         }
@@ -77,8 +83,8 @@ class QueueView:
         return None if entry is None else cast("bytes", entry.value).rpartition(b" ")[0]
 
     def has_settings(self, group: bytes) -> bool:
-        """Return whether the lane is paused or has a counter, limit or weight."""
-        named = (self.keys.group_active, self.keys.group_limit, self.keys.group_weight)
+        """Return whether the lane is paused or has a counter, limit, weight or rate."""
+        named = (self.keys.group_active, self.keys.group_limit, self.keys.group_weight, self.keys.group_rate)
         return self.is_paused(group) or any(group in self.fields(key) for key in named)
 
     def fresh_next(self) -> frozenset[bytes]:

@@ -13,8 +13,8 @@ _WATCH = re.compile(rb"\S{1,64} -?[0-9]+")  # The deadline is in test hours and 
 
 
 def check_ring(view: QueueView) -> None:
-    """Assert that the ring contains each serviceable lane exactly once, and no others."""
-    ring = view.ring()
+    """Assert that the ring and `throttled` together contain each serviceable lane exactly once, and no others."""
+    ring = (*view.ring(), *view.members(view.keys.throttled))
     assert len(set(ring)) == len(ring), f"duplicate entry on the ring {ring}"
     for group in {*view.groups(), *ring}:
         if view.serviceable(group):

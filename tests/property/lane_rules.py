@@ -162,7 +162,7 @@ class LaneRules(Machine):
             self.step(wake(self.keys, wakeups=wakeups, watcher=watcher))
             return
         servable = bool(view.ring() or view.members(self.keys.pending))
-        ahead = (self.keys.schedule, self.keys.active, self.keys.schedules, self.keys.repeat)
+        ahead = (self.keys.schedule, self.keys.active, self.keys.schedules, self.keys.repeat, self.keys.throttled)
         watched = any(view.members(key) for key in ahead)
         releases_watch = watcher is not None and view.watcher() == watcher.encode()
         wanted = self.keys.wake not in self.state and (servable or (releases_watch and watched))
@@ -243,6 +243,8 @@ class LaneRules(Machine):
     @rule(part=st.sampled_from([*foreign.CORRUPTION_TARGETS, *["restore"] * 5]), lane=groups)
     def corrupt_lane(self, part: str, lane: str) -> None:
         """Corrupt a lane key if this run allows it, or remove the corruption and run `repair`."""
+        if b"" in QueueView(self.keys, self.state).fields(self.keys.group_limit) and part == "glimit":
+            return  # Replacing `glimit` would delete the marker, which turns the lane limits off.
         if part != "restore" and self.allow_corruption:
             self.corrupted = True
             self.apply_external_change(foreign.corrupt_lane(self.keys, self.state, lane, part))
@@ -266,7 +268,7 @@ class LaneRules(Machine):
     )
     def foreign_operation(self, operation: str, pick: int, lane: str, number: int) -> None:
         keys, state = self.keys, self.state
-        if self.corrupted:
+        if self.corrupted or keys.throttled in state:  # A base client would put a throttled lane on the ring.
             return
         match operation:
             case "genqueue":

@@ -44,6 +44,7 @@ from echomq.protocol.transitions.results import get_result, watch_many
 from tests.property import foreign
 from tests.property.backlog_rules import BacklogRules
 from tests.property.invariants import QueueView
+from tests.property.limit_rules import LimitRules
 from tests.property.machine import GROUPS, PARENTS, POOL, holders, leases, limits, picks, run_or_reject
 from tests.property.priority_rules import PriorityRules, priorities
 from tests.property.schedule_rules import ScheduleRules
@@ -62,7 +63,7 @@ optional_lanes = st.sampled_from([None, *GROUPS])
 locks = st.sampled_from(["string", *(["field"] if has_feature("field_ttl") else []), "field without a TTL"])
 
 
-class LockStep(WorkflowRules, UniqueRules, BacklogRules, PriorityRules, ScheduleRules):
+class LockStep(WorkflowRules, UniqueRules, BacklogRules, LimitRules, PriorityRules, ScheduleRules):
     """A random sequence of operations, applied to several implementations in lockstep."""
 
     @initialize(

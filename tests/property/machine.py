@@ -20,7 +20,7 @@ from echomq.protocol.transitions.maintenance import repair
 from tests.property.invariants import QueueView, check_placement
 from tests.property.lane_invariants import check_counts, check_lanes, check_ring, check_wakes, misindexed_lanes
 from tests.support.body import Body
-from tests.support.state import State, make_job_id
+from tests.support.state import State, is_watch, make_job_id
 
 __all__ = ["GROUPS", "PARENTS", "POOL", "Machine", "Rejected", "holders", "leases", "limits", "picks", "run_or_reject"]
 
@@ -183,12 +183,12 @@ class Machine(RuleBasedStateMachine):
         for body in self.bodies:
             body.advance(span)
         self.now += span
-        # A watch expires one second after its deadline. Delete it so that the result does not depend on timing.
-        if self.keys.watch in self.state:
-            watches = [body.dump().get(self.keys.watch) for body in self.bodies]
-            if any(watch is None or not watch.ttl for watch in watches):
-                for body in self.bodies:
-                    body.delete([self.keys.watch])
+        # These keys expire one second after a deadline. Delete them so that the result does not depend on timing.
+        if expiring := [key for key in self.state if is_watch(key) or key == self.keys.group_pauses]:
+            states = [body.dump() for body in self.bodies]
+            expired = [key for key in expiring if any(key not in state or not state[key].ttl for state in states)]
+            for body in self.bodies:
+                body.delete(expired)
         self.compare("time passing", [None] * len(self.bodies))
 
     # --- choosing jobs ------------------------------------------------------------------------------------------------

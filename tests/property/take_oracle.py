@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from echomq.protocol.records import Taken
 from tests.property.invariants import QueueView
 
-__all__ = ["Prediction", "check_take", "is_predictable", "predict"]
+__all__ = ["Prediction", "check_take", "is_intact", "is_predictable", "predict"]
 
 LINEAR_SEARCH_WINDOW = 50
 """Number of jobs that retry interleaving searches one by one."""
@@ -31,13 +31,21 @@ class Prediction:
 
 
 def is_predictable(view: QueueView) -> bool:
+    """Return whether the oracle covers this state. `limit_rules` has its own for rate limits and timed pauses."""
+    keys = view.keys
+    has_limits = {keys.group_defaults, keys.group_rate, keys.group_pauses, keys.throttled} & view.state.keys()
+    return not has_limits and not {b"rate", b"paused_until"} & view.fields(keys.meta).keys() and is_intact(view)
+
+
+def is_intact(view: QueueView) -> bool:
     """Return whether every ready id is a job in its own set and the rotation state is valid."""
     rotation = view.fields(view.keys.rota)
     if view.is_corrupt() or not all(rotation.get(field, b"1").isdigit() for field in (b"flat", b"left")):
         return False
     flat = all(job in view.jobs and b"group" not in view.jobs[job] for job in view.members(view.keys.pending))
+    groups = (*view.ring(), *view.members(view.keys.throttled))
     return flat and all(
-        view.jobs.get(job, {}).get(b"group") == group for group in view.ring() for job in view.lanes[group]
+        view.jobs.get(job, {}).get(b"group") == group for group in groups for job in view.lanes.get(group, ())
     )
 
 
