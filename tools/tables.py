@@ -38,7 +38,7 @@ QUEUE_KEYS = [
     ("de:<did>", "string", "The job that last acquired a [unique key](unique.md)"),
     ("ring", "list", "[Serviceable lanes](claiming.md#the-ring) in turn order"),
     ("paused", "set", "Paused lanes"),
-    ("glimit", "hash", "Concurrency limit per lane"),
+    ("glimit", "hash", "Concurrency limit per lane, and the [marker](limits.md#stored-limits) for lane limits"),
     ("gactive", "hash", "Number of active jobs per lane"),
     ("gweight", "hash", "Weight per lane"),
     ("wake", "list", "Up to 64 [wake-up tokens](claiming.md#waking-workers)"),

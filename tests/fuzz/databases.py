@@ -37,6 +37,8 @@ _QUEUE_KEYS: list[tuple[bytes, bytes]] = [
     *[(b"ring", b"list"), (b"wake", b"list"), (b"flow:outbox", b"list"), (b"paused", b"set"), (b"fresh_next", b"set")],
     *[(b"gactive", b"hash"), (b"glimit", b"hash"), (b"gweight", b"hash"), (b"meta", b"hash"), (b"rota", b"hash")],
     *[(b"metrics:completed", b"hash"), (b"metrics:failed", b"hash"), (b"watch", b"string")],
+    *[(b"gdefaults", b"hash"), (b"grate", b"hash"), (b"gpauses", b"zset"), (b"throttled", b"zset")],
+    (b"bucket", b"string"),
 ]
 JOB_KEY_SUFFIXES = [b":logs", b":lock", b":dependencies", b":processed", b":failed", b":unsuccessful", b":result"]
 
@@ -163,12 +165,37 @@ def _queue_keys(rng: Random, now_ms: int) -> list[Command]:
     )
     for name in (b"completed", b"failed"):
         commands += maybe(0.3, b"HSET", BASE + b"metrics:" + name, b"count", rng.choice([b"5", *NUMBERS]))
+    if rng.random() < 0.4:
+        commands += _limits(rng, now_ms)
     expiring_fields = [(b"metrics:completed", b"count"), (b"metrics:failed", b"count"), (b"meta", b"concurrency")]
     expiring_fields += [(b"rota", b"flat"), (b"rota", b"turn"), (b"rota", b"left")]
     expiring_fields += [(name, rng.choice(GROUPS)) for name in (b"gactive", b"glimit", b"gweight")]
     for key, field in expiring_fields:
         commands += maybe(0.02, b"HPEXPIRE", BASE + key, rng.choice([b"1", b"900000"]), b"FIELDS", b"1", field)
     return commands
+
+
+def _limits(rng: Random, now_ms: int) -> list[Command]:
+    """Return rate limits, buckets, timed pauses and throttled lanes, valid or not."""
+
+    def numbers(*valid: int) -> bytes:
+        return b" ".join(rng.choice(NUMBERS) if rng.random() < 0.05 else b"%d" % number for number in valid)
+
+    rate = numbers(rng.choice([1, 7]), 10**7, rng.choice([1, 3]))
+    candidates: list[Command] = [
+        [b"HSET", BASE + b"gdefaults", b"rate", rate],
+        [b"HSET", BASE + b"gdefaults", b"concurrency", numbers(2)],
+    ]
+    if rng.random() < 0.4:
+        candidates += [[b"HSET", BASE + b"meta", b"rate", rate]]
+        candidates += [[b"HSET", BASE + b"meta", b"paused_until", numbers(now_ms + rng.choice([-5, 10**6]))]]
+    for suffix in (b"", *(b":" + group for group in GROUPS)):
+        bucket = numbers(0, now_ms + rng.choice([-5, 10**6, 10**8, 10**14]))
+        candidates.append([b"SET", BASE + b"bucket" + suffix, b"%b %b" % (rate, bucket)])
+    for group in GROUPS:
+        candidates.append([b"HSET", BASE + b"grate", group, rng.choice([rate, b"unlimited", numbers(1, 10**8, 2)])])
+        candidates += [[b"ZADD", BASE + name, _score(rng, now_ms), group] for name in (b"gpauses", b"throttled")]
+    return [[b"HSET", BASE + b"glimit", b"", b"1"], *(command for command in candidates if rng.random() < 0.4)]
 
 
 def _corruption(rng: Random) -> list[Command]:

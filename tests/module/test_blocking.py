@@ -10,11 +10,13 @@ from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Token
+from echomq.protocol.records import NewJob, Token
+from echomq.protocol.records.limits import RateLimit
 from echomq.protocol.transitions.ack import complete, release, retry
-from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, genqueue
+from echomq.protocol.transitions.enqueue import enqueue, enqueue_at, enqueue_many, genqueue
 from echomq.protocol.transitions.jobs import reprocess
 from echomq.protocol.transitions.lanes import glimit, gpause, gresume
+from echomq.protocol.transitions.limits import pause_for, set_limits
 from echomq.protocol.transitions.maintenance import promote, reap
 from echomq.protocol.transitions.queues import pause, resume, set_concurrency
 from tests.support.blocking_take import BlockingTaker, TakeRequest, blocked_takers, take_command, wait_for_blocked
@@ -246,6 +248,35 @@ def test_raising_lane_limit_wakes_client(server: RealServer, keys: QueueKeys, pe
     with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
         peer.client.run(glimit(keys, RED, 2))
         assert waiter.receive().ids == [J2]
+
+
+def test_completion_at_default_lane_limit_wakes_client(server: RealServer, keys: QueueKeys, peer: Peer) -> None:
+    peer.client.run(set_limits(keys, lane_concurrency=1))
+    for job in (J1, J2):
+        peer.client.run(genqueue(keys, job, b"x", lane=RED))
+    peer.take()
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(complete(keys, J1, Token(1)))
+        assert waiter.receive().ids == [J2]
+
+
+@pytest.mark.parametrize("lane", [None, RED])
+def test_ending_timed_pause_wakes_client(server: RealServer, keys: QueueKeys, peer: Peer, lane: str | None) -> None:
+    peer.client.run(pause_for(keys, duration_ms=3_600_000, lane=lane))
+    peer.client.run(genqueue(keys, J1, b"x", lane=RED))
+    with blocked_takers(server, keys, TAKE_ONE) as (waiter,):
+        peer.client.run(pause_for(keys, duration_ms=0, lane=lane))
+        assert waiter.receive().ids == [J1]
+
+
+def test_blocked_client_takes_over_the_wait_for_the_next_token(server: RealServer, keys: QueueKeys, peer: Peer) -> None:
+    peer.client.run(set_limits(keys, lane_rate=RateLimit(1, 50_000)))
+    with blocked_takers(server, keys, TAKE_ONE, TakeRequest(watcher="second")) as (first, second):
+        peer.client.run(enqueue_many(keys, [NewJob(job, b"x", lane=RED) for job in (J1, J2)]))
+        assert first.receive().ids == [J1]
+        reply = second.receive()
+    assert not reply.jobs
+    assert 0 < reply.wait_ms <= 50_000
 
 
 def test_completion_at_lane_limit_wakes_client(server: RealServer, keys: QueueKeys, peer: Peer) -> None:

@@ -143,6 +143,9 @@ class Seed:
         found.update((key, self._entry("list", key, tuple(lines))) for key, lines in self.lists.items() if lines)
         found.update((key, self._entry("set", key, frozenset(names))) for key, names in self.sets.items() if names)
         found.update((key, self._entry("string", key, value)) for key, value in self.strings.items())
+        keys = self.keys
+        if {keys.group_defaults, keys.group_rate, keys.group_pauses, keys.throttled} & found.keys():
+            found[keys.group_limit] = Entry("hash", {**self.hashes.get(keys.group_limit, {}), b"": b"1"})
         live, ring = self._live(), self._serviceable()
         if live and self.keys.lanes not in self.explicit_keys:
             found[self.keys.lanes] = Entry("zset", dict.fromkeys(live, 0))

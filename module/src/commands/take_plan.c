@@ -264,7 +264,7 @@ static double next_release(struct take *take) {
     if (emq_throttle_allows(&take->throttle.state, 1) == 0) {
         bool has_jobs = RedisModule_KeyExists(cmd->ctx, cmd->argv[TAKE_PENDING]) ||
                         RedisModule_KeyExists(cmd->ctx, cmd->argv[TAKE_RING]) ||
-                        emq_queue_key_exists(cmd, EMQ_KEY_THROTTLED);
+                        !emq_is_absent(emq_queue_key(cmd, EMQ_KEY_THROTTLED));
         if (has_jobs) return (double)emq_throttle_opens_at(&take->throttle.state);
     } else if (cmd->lane_limits == EMQ_LIMITS_FOUND && take->served < take->free_slots) {
         return first_score(emq_queue_key(cmd, EMQ_KEY_THROTTLED), REDISMODULE_NEGATIVE_INFINITE);

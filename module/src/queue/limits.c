@@ -52,8 +52,8 @@ void emq_start_jobs(struct emq_cmd *cmd, struct emq_queue_throttle *throttle, lo
 
 static bool has_lane_limits(struct emq_cmd *cmd) {
     if (cmd->lane_limits == EMQ_LIMITS_UNKNOWN) {
-        bool found = (emq_queue_key_exists(cmd, EMQ_KEY_GDEFAULTS) || emq_queue_key_exists(cmd, EMQ_KEY_GRATE) ||
-                      emq_queue_key_exists(cmd, EMQ_KEY_GPAUSES) || emq_queue_key_exists(cmd, EMQ_KEY_THROTTLED)) &&
+        /* The marker is in a key that loading a lane opens anyway. */
+        bool found = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_GLIMIT), emq_interned[EMQ_EMPTY]) != NULL &&
                      !emq_queue_key(cmd, EMQ_KEY_THROTTLED)->wrong_type;
         cmd->lane_limits = found ? EMQ_LIMITS_FOUND : EMQ_LIMITS_NONE;
     }
@@ -104,7 +104,7 @@ bool emq_flush_lane_limits(struct emq_cmd *cmd, struct emq_lane_ref *lane) {
 long long emq_plan_release(struct emq_cmd *cmd, RedisModuleString *groups[EMQ_MAX_RELEASED]) {
     cmd->released = groups;
     cmd->released_count = 0;
-    if (emq_queue_key_exists(cmd, EMQ_KEY_THROTTLED) && has_lane_limits(cmd)) {
+    if (has_lane_limits(cmd)) {
         struct emq_key *throttled = emq_queue_key(cmd, EMQ_KEY_THROTTLED);
         cmd->released_count = emq_due_ids(cmd, throttled, emq_now(cmd), EMQ_MAX_RELEASED, groups);
     }

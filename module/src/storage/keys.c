@@ -118,10 +118,6 @@ struct emq_key *emq_queue_key(struct emq_cmd *cmd, enum emq_key_id key_id) {
     return cmd->queue_keys[key_id];
 }
 
-bool emq_queue_key_exists(struct emq_cmd *cmd, enum emq_key_id key_id) {
-    return RedisModule_KeyExists(cmd->ctx, emq_queue_key_name(cmd, key_id, QUEUE_KEYS[key_id].suffix)) != 0;
-}
-
 struct emq_error emq_type_error(const struct emq_key *key) {
     struct emq_error error = {EMQ_OK, key->entry.name, EMQ_EMPTY_SPAN};
     if (key->wrong_type) error.code = EMQ_WRONG_TYPE;

@@ -205,7 +205,7 @@ def test_idle_lanes_leave_no_state(case: Case) -> None:
     case.body.run(complete(case.keys, claimed.job_id, claimed.token))
     case.body.run(gdrain(case.keys, RED))
     case.body.advance(2)
-    assert case.body.dump().keys() == {case.keys.group_defaults, case.keys.metrics_completed}
+    assert case.body.dump().keys() == {case.keys.group_defaults, case.keys.group_limit, case.keys.metrics_completed}
 
 
 def test_pausing_and_resuming_a_lane_keeps_its_limit(case: Case) -> None:

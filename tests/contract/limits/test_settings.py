@@ -86,7 +86,7 @@ def test_looser_default_releases_lanes_in_resumable_batches(case: Case, limit: s
     case.assert_no_change(removal, PENDING)
     assert case.body.run(recheck_lanes(case.keys, limit=2)) == DONE
     assert take_jobs(case, 9) == [J5, J6]
-    assert not {case.keys.group_defaults, case.keys.throttled} & case.body.dump().keys()
+    assert not {case.keys.group_defaults, case.keys.group_limit, case.keys.throttled} & case.body.dump().keys()
 
 
 def test_removing_the_queue_rate_wakes_workers(case: Case) -> None:

@@ -30,7 +30,7 @@
 --@use lease_jobs
 --@use plan_parking
 --@use forward_wakeups
---@use load_queue_throttle
+--@use load_throttle
 
 local call, base = redis.call, base_key
 local lease = parse_int('lease_ms', lease_ms, 1)
@@ -56,7 +56,8 @@ if concurrency and concurrency >= 1 then
   free_slots = concurrency - running
   capacity = math.min(max_count, free_slots)
 end
-local throttle = load_queue_throttle(base, settings[3], settings[4], now)
+local throttle = (settings[3] or settings[4])
+  and load_throttle(base .. 'bucket', settings[3], parse_counter(settings[4] or ''), now)
 if throttle then
   free_slots, capacity = math.min(free_slots or throttle.left, throttle.left), math.min(capacity, throttle.left)
 end
@@ -101,7 +102,8 @@ end
 -- Fast path: no lanes and no retries to interleave. It returns before the fragments below are created, because creating
 -- a Lua function costs as much as a small command.
 local rota_key, fresh_next_key = base .. 'rota', base .. 'fresh_next'
-local is_flat = not is_full and call('EXISTS', ring_key, rota_key, fresh_next_key, base .. 'throttled') == 0
+local throttled_key = base .. 'throttled'
+local is_flat = not is_full and call('EXISTS', ring_key, rota_key, fresh_next_key, throttled_key) == 0
 local length = not is_full and not is_flat and call('LLEN', ring_key) or 0
 local depth = not is_full and call('ZCARD', pending_key) or 0
 local jobs, invalid = {}, {}
@@ -139,11 +141,11 @@ end
 --@use save_rotation
 --@use flush_lanes
 --@use claimable_count
+local stored, released, stored_length = {}, {}, length
+if call('EXISTS', rota_key, fresh_next_key, throttled_key) > 0 then
 --@use plan_release
-local released, stored_length = is_flat and {} or plan_release(base, now), length
-length = length + #released
-local stored = {}
-if call('EXISTS', rota_key, fresh_next_key) > 0 then
+  released = plan_release(base, now)
+  length = length + #released
   stored = or_raise(try_read('HMGET', rota_key, 'flat', 'turn', 'left'))
   flat.was_fresh_next = or_raise(try_read('SISMEMBER', fresh_next_key, '')) == 1
   flat.fresh_next = flat.was_fresh_next

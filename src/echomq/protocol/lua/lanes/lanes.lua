@@ -143,7 +143,7 @@ local page, known = {}, {}
 local function add_to_page(groups)
   local columns = #groups > 0 and read_columns(groups)
   for index, name in ipairs(groups) do
-    if not known[name] and not appears_in(source - 1, columns, index) then
+    if name ~= '' and not known[name] and not appears_in(source - 1, columns, index) then
       known[name] = true
       page[#page + 1] = describe_lane(name, columns, index)
     end

@@ -21,6 +21,7 @@
 --@use load_lane
 --@use reload_lane_limits
 --@use flush_lanes
+--@use mark_lane_limits
 --@use estimate_claimable
 --@use push_wakeups
 
@@ -59,4 +60,5 @@ if last then
 end
 reload_lane_limits(base, lane)
 flush_lanes(base)
+mark_lane_limits(base)
 return until_ms

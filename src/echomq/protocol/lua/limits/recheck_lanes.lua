@@ -15,6 +15,7 @@
 --@use range_after
 --@use load_lane
 --@use flush_lanes
+--@use mark_lane_limits
 
 local call, base, defaults_key = redis.call, base_key, base_key .. 'gdefaults'
 local max_count = parse_limit('limit', limit, 1000)
@@ -22,6 +23,7 @@ local after = call('HGET', defaults_key, 'recheck')
 if not after then
   return 0
 end
+call('HLEN', base .. 'glimit') -- type check
 local groups = call('ZRANGE', base .. 'lanes', range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
 for i, score in ipairs(#groups > 0 and call('ZMSCORE', base .. 'throttled', unpack(groups)) or {}) do
   if score then
@@ -34,4 +36,5 @@ if #groups == max_count then
   call('HSET', defaults_key, 'recheck', groups[max_count])
 end
 flush_lanes(base)
+mark_lane_limits(base)
 return #groups == max_count and 1 or 0

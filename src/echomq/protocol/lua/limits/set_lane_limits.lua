@@ -17,6 +17,7 @@
 --@use load_lane
 --@use reload_lane_limits
 --@use flush_lanes
+--@use mark_lane_limits
 
 local base = base_key
 if rate ~= 'unlimited' then
@@ -29,6 +30,7 @@ local lane = or_raise(load_lane(base, group))
 redis.call('HLEN', base .. 'grate') -- type check
 redis.call('ZCARD', base .. 'throttled') -- type check
 
+redis.call('HDEL', base .. 'glimit', '') -- A deletion first, so that this works at maxmemory.
 store_limit(base .. 'grate', group, rate)
 store_limit(base .. 'glimit', group, concurrency)
 if concurrency ~= 'keep' then
@@ -36,4 +38,5 @@ if concurrency ~= 'keep' then
 end
 reload_lane_limits(base, lane)
 flush_lanes(base)
+mark_lane_limits(base)
 return 1

@@ -17,6 +17,7 @@
 --@use format_int
 --@use parse_rate
 --@use store_limit
+--@use mark_lane_limits
 --@use estimate_claimable
 --@use push_wakeups
 
@@ -29,6 +30,7 @@ end
 local settings = redis.call('HMGET', meta_key, 'rate', 'paused')
 local defaults = redis.call('HMGET', defaults_key, 'rate', 'concurrency', 'recheck')
 local has_throttled = redis.call('ZCARD', base .. 'throttled') > 0
+redis.call('HLEN', base .. 'glimit') -- type check
 
 local function differs(value, stored)
   return value ~= 'keep' and value ~= (stored or '')
@@ -36,11 +38,13 @@ end
 local waiting = differs(rate, settings[1]) and not settings[2] and estimate_claimable(base) or 0
 local restarts = has_throttled and (differs(lane_rate, defaults[1]) or differs(lane_concurrency, defaults[2]))
 
+redis.call('HDEL', base .. 'glimit', '') -- A deletion first, so that this works at maxmemory.
 store_limit(meta_key, 'rate', rate)
 store_limit(defaults_key, 'rate', lane_rate)
 store_limit(defaults_key, 'concurrency', lane_concurrency)
 if restarts then
   redis.call('HSET', defaults_key, 'recheck', '')
 end
+mark_lane_limits(base)
 push_wakeups(base, 0, waiting)
 return (restarts or defaults[3]) and 1 or 0

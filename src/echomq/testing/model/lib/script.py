@@ -179,8 +179,16 @@ class ScriptRun:
 
     @property
     def throttled(self) -> ZSet | None:
-        """The `throttled` set, or None if it has the wrong type, in which case no lane is limited."""
-        return try_read(lambda: self.zset(b"throttled"))[0]
+        """The `throttled` set, or None if no lane is limited because the marker is missing or the key is corrupt."""
+        return None if self.setting(b"glimit", b"") is None else try_read(lambda: self.zset(b"throttled"))[0]
+
+    def mark_lane_limits(self) -> None:
+        """Set or delete the field of `glimit` that tells transitions to look for lane limits."""
+        limits, names = self.space.hash(self.names.key(b"glimit")), (b"gdefaults", b"grate", b"gpauses", b"throttled")
+        if any(self.space.exists(self.names.key(name)) for name in names):
+            limits.set(b"", 1)
+        else:
+            limits.remove(b"")
 
     @property
     def default_lane_limit(self) -> int | None:

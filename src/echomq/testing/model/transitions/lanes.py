@@ -73,7 +73,7 @@ def _configured_lanes(script: ScriptRun) -> set[bytes]:
         found.update(group for group, _ in (() if fields is None else fields.pairs()))
     paused, _ = try_read(lambda: space.set(names.key(b"paused")))
     found.update(() if paused is None else paused)
-    return found
+    return found - {b""}  # In `glimit`, the empty name marks a queue with lane limits.
 
 
 def _describe_lane(script: ScriptRun, group: bytes) -> list[Reply]:

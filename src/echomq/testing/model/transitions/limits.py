@@ -23,12 +23,14 @@ def set_limits(space: Keyspace, call: CallArgs) -> Reply:
     script, meta = ScriptRun(space, call.names), space.hash(call.keys["meta"])
     defaults, throttled = space.hash(call.names.key(b"gdefaults")), script.zset(b"throttled")
     rate, values = call.args["rate"], {b"rate": call.args["lane_rate"], b"concurrency": call.args["lane_concurrency"]}
+    space.hash(call.names.key(b"glimit"))  # Validate before writing.
     wakeups = script.estimate_servable() if _differs(meta, b"rate", rate) and b"paused" not in meta else 0
     if throttled and any(_differs(defaults, field, value) for field, value in values.items()):
         defaults.set(b"recheck", b"")
     _store(meta, b"rate", rate)
     for field, value in values.items():
         _store(defaults, field, value)
+    script.mark_lane_limits()
     script.push_wakeups(wakeups=wakeups)
     return int(b"recheck" in defaults)
 
@@ -54,12 +56,14 @@ def recheck_lanes(space: Keyspace, call: CallArgs) -> Reply:
     after = defaults.get(b"recheck")
     if after is None:
         return 0
+    space.hash(call.names.key(b"glimit"))  # Validate before writing.
     groups = script.zset(b"lanes").after(after, limit)
     for group in groups:
         if group in script.zset(b"throttled"):
             script.lane(group)
     _store(defaults, b"recheck", groups[-1] if len(groups) == limit else b"")
     script.flush()
+    script.mark_lane_limits()
     return int(len(groups) == limit)
 
 
@@ -73,6 +77,7 @@ def set_lane_limits(space: Keyspace, call: CallArgs) -> Reply:
         lane.limit = parse_int(concurrency)
     lane.throttle = script.lane_throttle(lane.group)
     script.flush()
+    script.mark_lane_limits()
     return 1
 
 
@@ -110,6 +115,7 @@ def pause_for(space: Keyspace, call: CallArgs) -> Reply:
         pauses.expire_in(int(min(max(pauses.pairs()[-1][1] - space.now_ms, 0), MAX_PAUSE_MS)) + EXPIRY_GRACE_MS)
     lane.throttle = script.lane_throttle(group)
     script.flush()
+    script.mark_lane_limits()
     return until_ms
 
 

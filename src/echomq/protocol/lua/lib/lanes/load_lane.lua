@@ -22,27 +22,24 @@
 --@use load_lane_limits
 local loaded_lanes, lanes_by_group = {}, {}
 local ring_err, registry_err
-local prefetched, has_limits
+local prefetched
 
 local function read_lane(base, group, key)
   local call = redis.call
   if #loaded_lanes == 0 then
     call('LLEN', base .. 'ring') -- type check
     call('ZCARD', base .. 'lanes') -- type check
-    has_limits = call('EXISTS', base .. 'glimit', base .. 'paused', base .. 'gdefaults', base .. 'grate',
-      base .. 'gpauses', base .. 'throttled') > 0
-    if not has_limits then
-      lane_limits = false
-    end
   end
   local i = prefetched and prefetched.index_of[group]
   if i then
     return prefetched.in_flights[i], prefetched.limits[i], prefetched.paused[i], call('ZCARD', key)
-  elseif has_limits == false then
-    return call('HGET', base .. 'gactive', group), false, 0, call('ZCARD', key)
   end
-  return call('HGET', base .. 'gactive', group), call('HGET', base .. 'glimit', group),
-    call('SISMEMBER', base .. 'paused', group), call('ZCARD', key)
+  local limits = call('HMGET', base .. 'glimit', group, '')
+  if not limits[2] then
+    lane_limits = false
+  end
+  return call('HGET', base .. 'gactive', group), limits[1], call('SISMEMBER', base .. 'paused', group),
+    call('ZCARD', key)
 end
 
 local function prefetch_lanes(base, groups)
@@ -101,7 +98,7 @@ local function load_lane(base, group)
   }
   lane.was_claimable = claimable_count(lane)
   lane.on_ring = lane.was_claimable > 0
-  if not corruption and load_lane_limits(base) then
+  if lane_limits ~= false and not corruption and load_lane_limits(base) then
     -- Time does not move a lane, so its place follows from `throttled` and not from the state of its limits.
     lane_limits.apply(lane)
     lane.on_ring = lane.on_ring and not lane.throttled

@@ -17,24 +17,19 @@
 --@use load_lane_limits
 local has_settings
 
-local function has_lane_settings(base)
+local function load_lanes(base, groups)
   if has_settings == nil then
-    has_settings = redis.call('EXISTS', base .. 'glimit', base .. 'gweight', base .. 'paused', base .. 'fresh_next',
-      base .. 'gdefaults', base .. 'grate', base .. 'gpauses', base .. 'throttled') > 0
+    has_settings = redis.call('EXISTS', base .. 'glimit', base .. 'gweight', base .. 'paused', base .. 'fresh_next') > 0
     if not has_settings then
       lane_limits = false
     end
   end
-  return has_settings
-end
-
-local function load_lanes(base, groups)
   local view = { groups = groups, weights = {}, fresh_next = {} }
   local in_flights, counts_err = try_read('HMGET', base .. 'gactive', unpack(groups))
   local registered, lanes_err = try_read('ZMSCORE', base .. 'lanes', unpack(groups))
   local _, wake_err = load_wake_length(base)
   local limits, limits_err, paused, paused_err
-  if has_lane_settings(base) then
+  if has_settings then
     limits, limits_err = try_read('HMGET', base .. 'glimit', unpack(groups))
     paused, paused_err = try_read('SMISMEMBER', base .. 'paused', unpack(groups))
     view.weights = try_read('HMGET', base .. 'gweight', unpack(groups)) or {}
@@ -91,7 +86,7 @@ local function lane_at(base, view, i)
   local lane = lanes_by_group[group]
   if not lane then
     lane = build_lane(base, view, i)
-    if not lane.corruption and load_lane_limits(base) then
+    if lane_limits ~= false and not lane.corruption and load_lane_limits(base) then
       lane_limits.apply(lane)
     end
     lane.was_claimable = claimable_count(lane)

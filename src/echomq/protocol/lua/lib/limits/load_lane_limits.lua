@@ -1,5 +1,5 @@
 -- load_lane_limits returns the limits that can throttle lanes, or false if the queue has none. The result is cached in
--- `lane_limits`; a caller that knows that the keys are missing sets it to false to save the check.
+-- `lane_limits`; a caller that knows that the marker is missing (see mark_lane_limits) sets it to false.
 --
 --   now          the server time
 --   rate, concurrency   the defaults for lanes
@@ -19,7 +19,8 @@ local function load_lane_limits(base, now)
     return lane_limits
   end
   local throttled_key = base .. 'throttled'
-  lane_limits = redis.call('EXISTS', base .. 'gdefaults', base .. 'grate', base .. 'gpauses', throttled_key) > 0
+  lane_limits = try_read('HEXISTS', base .. 'glimit', '') == 1
+    and redis.call('EXISTS', base .. 'gdefaults', base .. 'grate', base .. 'gpauses', throttled_key) > 0
     and try_read('ZCARD', throttled_key) ~= nil
   if not lane_limits then
     return false
@@ -40,7 +41,8 @@ local function load_lane_limits(base, now)
 
   function limits.apply(lane)
     local group = lane.group
-    local rate, paused_until = try_read('HGET', base .. 'grate', group) or limits.rate, score_in(base .. 'gpauses', group)
+    local rate = try_read('HGET', base .. 'grate', group) or limits.rate
+    local paused_until = score_in(base .. 'gpauses', group)
     paused_until = paused_until and paused_until < 1e15 and math.floor(paused_until) or nil
     lane.default_limit = limits.concurrency
     lane.throttle = load_throttle(base .. 'bucket:' .. group, rate, paused_until, limits.now)

@@ -9,7 +9,6 @@
 --
 -- The bucket is measured in units of 1/period tokens, so that all arithmetic is exact: a job adds `period` to the debt
 -- and each millisecond removes `count`. See docs/protocol/limits.md.
---@use try_read
 --@use parse_counter
 local function load_throttle(bucket_key, rate, paused_until, now)
   local count, period, burst = string.match(rate or '', '^([1-9]%d*) ([1-9]%d*) ([1-9]%d*)$')
@@ -26,7 +25,11 @@ local function load_throttle(bucket_key, rate, paused_until, now)
 
   local debt = 0
   if throttle.rate then
-    local stored_rate, rest, full_at = string.match(try_read('GET', bucket_key) or '', '^(.*) (%d+) (%d+)$')
+    local stored = redis.pcall('GET', bucket_key) -- Not try_read, which the fast path of `take` would have to create.
+    if type(stored) == 'table' then
+      stored = string.sub(stored.err, 1, 9) ~= 'WRONGTYPE' and error(stored)
+    end
+    local stored_rate, rest, full_at = string.match(stored or '', '^(.*) (%d+) (%d+)$')
     if stored_rate == rate and parse_counter(rest) and parse_counter(full_at) then
       debt = math.max((full_at - now) * count + rest, 0)
       debt = debt <= 1e15 and debt or 0

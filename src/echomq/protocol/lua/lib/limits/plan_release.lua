@@ -1,10 +1,9 @@
 -- Return up to 100 throttled lanes whose time has come. Call this before loading any lane.
 --
 -- A claim treats them as the end of the ring, and rotate_ring moves them there.
---@use load_lanes
 --@use load_lane_limits
 local function plan_release(base, now)
-  local limits = has_lane_settings(base) and load_lane_limits(base, now)
+  local limits = load_lane_limits(base, now)
   if not limits then
     return {}
   end
