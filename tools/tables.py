@@ -28,7 +28,7 @@ QUEUE_KEYS = [
     (
         "meta",
         "hash",
-        "Settings: `paused` (any value), `concurrency`, [limits](limits.md) and [`shards`](shards.md)",
+        "Settings: `paused` (any value), `concurrency`, `declared`, [limits](limits.md) and [`shards`](shards.md)",
     ),
     ("metrics:completed", "hash", "`count` of completed jobs"),
     ("metrics:failed", "hash", "`count` of dead-lettered jobs"),

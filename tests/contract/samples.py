@@ -80,6 +80,7 @@ from echomq.protocol.transitions.queries import (
     overview,
 )
 from echomq.protocol.transitions.queues import (
+    declared_limits,
     drain,
     is_paused,
     obliterate,
@@ -494,6 +495,8 @@ SAMPLES: Final = (
     Sample("lanes one", lambda c: (_lanes(c).weight(RED, 3).limit(RED, 7), get_lane(c.keys, RED))),
     Sample("waiting top", lambda c: (_lanes(c).weight(RED, 3).paused_lanes(RED), waiting(c.keys, top=1))),
     Sample("waiting", lambda c: (_lanes(c), waiting(c.keys))),
+    Sample("declared_limits", lambda c: (_lanes(c), declared_limits(c.keys))),
+    Sample("declared_limits store", lambda c: (_lanes(c), declared_limits(c.keys, b"{}"))),
     Sample("shard_counts", lambda c: (_lanes(c), shard_counts(c.keys))),
     Sample("shard_counts store", lambda c: (_lanes(c), shard_counts(c.keys, counts=(1, 12)))),
     Sample("set_concurrency", lambda c: (_lanes(c), set_concurrency(c.keys, 5))),

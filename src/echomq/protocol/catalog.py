@@ -57,6 +57,7 @@ from echomq.protocol.transitions.queries import (
     OVERVIEW,
 )
 from echomq.protocol.transitions.queues import (
+    DECLARED_LIMITS,
     DRAIN,
     IS_PAUSED,
     OBLITERATE,
@@ -104,6 +105,7 @@ TRANSITIONS: Final[tuple[Transition, ...]] = (
     COMPLETE_MANY,
     COMPLETE_RECORDED,
     COUNTS,
+    DECLARED_LIMITS,
     DELAY,
     DEPTH,
     DRAIN,

@@ -19,9 +19,10 @@ from echomq.protocol.records import (
     Resumed,
     ShardCounts,
 )
-from echomq.protocol.validation import check_concurrency_limit, check_cursor, check_limit
+from echomq.protocol.validation import check_bytes, check_concurrency_limit, check_cursor, check_limit
 
 __all__ = [
+    "DECLARED_LIMITS",
     "DRAIN",
     "IS_PAUSED",
     "OBLITERATE",
@@ -29,6 +30,7 @@ __all__ = [
     "RESUME",
     "SET_CONCURRENCY",
     "SHARD_COUNTS",
+    "declared_limits",
     "drain",
     "is_paused",
     "obliterate",
@@ -109,6 +111,21 @@ def _decode_set_concurrency(queue: str, limit: int | None, reply: Reply) -> Conc
     if reply == 1:
         return ConcurrencyUpdated(limit)
     raise reply_error(SET_CONCURRENCY, queue, reply)
+
+
+DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("declaration",), idempotent=True)
+
+
+def declared_limits(keys: QueueKeys, declaration: bytes = b"") -> Call[bytes]:
+    """Return the declaration of limits last applied to a shard, after storing `declaration` if given. Safe to retry."""
+    args = (check_bytes("declaration", declaration),)
+    return Call(DECLARED_LIMITS, (keys.meta,), args, partial(_decode_declared_limits, keys.queue), keys.queue)
+
+
+def _decode_declared_limits(queue: str, reply: Reply) -> bytes:
+    if isinstance(reply, bytes):
+        return reply
+    raise reply_error(DECLARED_LIMITS, queue, reply)
 
 
 SHARD_COUNTS = Transition(name="shard_counts", keys=("meta", "base"), args=("expected", "counts"), idempotent=True)

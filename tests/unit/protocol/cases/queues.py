@@ -20,6 +20,7 @@ from echomq.protocol.transitions.backlog import BacklogLimits, get_max_backlog, 
 from echomq.protocol.transitions.events import publish_events
 from echomq.protocol.transitions.nodes import lease_node, return_node
 from echomq.protocol.transitions.queues import (
+    declared_limits,
     drain,
     is_paused,
     obliterate,
@@ -38,6 +39,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(drain(KEYS, schedule=True), ". pending schedule", (1000,)),
     call_case(set_concurrency(KEYS, 4), "meta .", (4,), (1, ConcurrencyUpdated(4))),
     call_case(set_concurrency(KEYS, None), "meta .", (b"",), (1, ConcurrencyUpdated(None))),
+    call_case(declared_limits(KEYS, b"{}"), "meta", (b"{}",), (b"{}", b"{}")),
     call_case(shard_counts(KEYS), "meta .", (b"", b""), ([b"", 0], ShardCounts((), is_in_use=False))),
     call_case(
         shard_counts(KEYS, counts=(3, 12), expected=(3,)),

@@ -74,6 +74,14 @@ def shard_counts(space: Keyspace, call: CallArgs) -> Reply:
     return [meta.get(b"shards") or b"", int(in_use)]
 
 
+def declared_limits(space: Keyspace, call: CallArgs) -> Reply:
+    """Replace the stored declaration of limits if one is given, and reply it."""
+    meta = space.hash(call.keys["meta"])
+    if call.args["declaration"]:
+        meta.set(b"declared", call.args["declaration"])
+    return meta.get(b"declared") or b""
+
+
 def drain(space: Keyspace, call: CallArgs) -> Reply:
     """Delete up to `limit` waiting jobs, oldest first, and return how many."""
     names, limit = call.names, call.limit("limit")
@@ -147,6 +155,7 @@ BODIES: Final[Bodies] = {
     "pause": pause,
     "resume": resume,
     "is_paused": is_paused,
+    "declared_limits": declared_limits,
     "set_concurrency": set_concurrency,
     "shard_counts": shard_counts,
     "drain": drain,

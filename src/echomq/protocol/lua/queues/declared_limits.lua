@@ -1,0 +1,18 @@
+-- declared_limits: Read the declaration of limits that was last applied to this shard, and optionally replace it.
+--
+-- Keys:
+--   meta         queue settings (hash)
+-- Args:
+--   declaration  the new value, or empty to change nothing
+-- Reply:
+--   `declaration`: the stored value, or empty
+--
+-- The server does not interpret the value. Clients compare it with their own to find out which limits have changed in
+-- the code, and leave the others as an operator has set them.
+
+if declaration ~= '' then
+  -- HDEL first, so that HSET succeeds at maxmemory.
+  redis.call('HDEL', meta_key, 'declared')
+  redis.call('HSET', meta_key, 'declared', declaration)
+end
+return redis.call('HGET', meta_key, 'declared') or ''
