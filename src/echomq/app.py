@@ -189,7 +189,6 @@ class EchoMQ:
         self._registry = TaskRegistry()
         self._lifespans: list[Lifespan] = []
         self._middleware = MiddlewareStack()
-        self._limits: dict[str, DeclaredLimits] = {}
         backend = ClientBackend(
             self._sessions,
             self._middleware,
@@ -269,8 +268,8 @@ class EchoMQ:
     ) -> None:
         """Declare the limits of a queue and its lanes. Does not contact the server.
 
-        Workers store the limits before they claim a job. A limit that an operator changes keeps its new value until
-        you change or remove it here.
+        Workers store the limits before they claim a job, and so do producers before they enqueue one if there is a
+        backlog limit. A limit that an operator changes keeps its new value until you change or remove it here.
 
         Example:
             ```py
@@ -288,14 +287,22 @@ class EchoMQ:
         """
         shards = self._sessions.async_shards.declared_count(check_queue(queue)) or 1
         declared = DeclaredLimits.from_options(options, lanes, shards=shards)
-        if self._limits.setdefault(queue, declared) != declared:
+        if self._sessions.declared_limits.setdefault(queue, declared) != declared:
             hint = "Declare all limits of a queue in one call."
             raise InvalidOptionError("queue", queue, "a queue whose limits are not declared yet", hint=hint)
 
     @property
     def declared_limits(self) -> Mapping[str, DeclaredLimits]:
         """The limits declared with `limits`, by queue."""
-        return self._limits
+        return self._sessions.declared_limits
+
+    async def store_limits(self, queue: str, shard: int | None = None) -> None:
+        """Store the declared limits of a queue, if any, on one shard or on all. Internal: used by workers."""
+        await self._backend.limits.store(queue, shard)
+
+    def store_limits_sync(self, queue: str, shard: int | None = None) -> None:
+        """Synchronous version of `store_limits`."""
+        self._backend.limits_sync.store(queue, shard)
 
     def cron(
         self,

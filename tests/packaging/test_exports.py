@@ -17,7 +17,7 @@ TOP_LEVEL_NAMES = [
     "Backoff", "Retry", "Snooze", "Fail", "Unique",
     "JobHandle", "JobId", "JobState", "JobStatus", "JobRecord", "HistoryOptions",
     "Cron", "Every", "MisfirePolicy",
-    "Rate",
+    "Rate", "RateLimited",
     "Worker", "WorkerOptions", "ShutdownReport", "current_job",
     "EchoMQError", "InvalidArgumentsError", "ConnectionFailedError", "OutcomeUnknownError", "PartialEnqueueError",
     "JobFailedError", "JobTimeoutError", "ResultTimeoutError", "ResultNotFoundError",

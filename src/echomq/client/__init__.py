@@ -30,6 +30,7 @@ from echomq.client.inspection import (
     QueueInfo,
     WaitReason,
 )
+from echomq.client.limits import LaneLimitInfo, QueueLimitInfo
 from echomq.protocol.events import EventType, QueueEvent
 
 __all__ = [
@@ -48,12 +49,14 @@ __all__ = [
     "EventType",
     "JobDetails",
     "JobListing",
+    "LaneLimitInfo",
     "LaneStats",
     "LaneStatsPage",
     "ListedJob",
     "MinuteStats",
     "QueueEvent",
     "QueueInfo",
+    "QueueLimitInfo",
     "RunningJob",
     "SyncHistory",
     "SyncInspector",

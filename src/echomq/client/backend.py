@@ -13,6 +13,7 @@ from echomq.client._async.history import find_completed
 from echomq.client._async.hooks import AsyncHookedProducer
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
+from echomq.client._async.limits import AsyncLimitDeclarer
 from echomq.client._async.producer import AsyncProducer
 from echomq.client._async.status import AsyncStatusReader
 from echomq.client._async.workflows import AsyncWorkflows
@@ -20,6 +21,7 @@ from echomq.client._sync.history import find_completed as find_completed_sync
 from echomq.client._sync.hooks import SyncHookedProducer
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.limits import SyncLimitDeclarer
 from echomq.client._sync.producer import SyncProducer
 from echomq.client._sync.status import SyncStatusReader
 from echomq.client._sync.workflows import SyncWorkflows
@@ -94,16 +96,32 @@ class ClientBackend:
         self.lanes_sync = partial(SyncLanes, executor=sync, namespace=namespace, directory=shards_sync)
         self.workflows = cache(partial(AsyncWorkflows, executor=aio, namespace=namespace, directory=shards))
         self.workflows_sync = cache(partial(SyncWorkflows, executor=sync, namespace=namespace, directory=shards_sync))
+        self.limits = AsyncLimitDeclarer(aio, shards, sessions.declared_limits, lambda: sessions.current.limits_due_at)
+        self.limits_sync = SyncLimitDeclarer(
+            sync, shards_sync, sessions.declared_limits, lambda: sessions.current.limits_due_at
+        )
         # Cached, because building a queue's keys costs more than a call.
         self._jobs = jobs = cache(self.jobs)
         self._jobs_sync = jobs_sync = cache(self.jobs_sync)
         self._shard = cache(lambda queue, index: jobs(queue).shard(index))
         self._shard_sync = cache(lambda queue, index: jobs_sync(queue).shard(index))
         self._producer = AsyncProducer(
-            jobs, aio, sessions.enqueue_time_ms, self, max_payload_bytes=max_payload_bytes, sleep=aio.sleep
+            jobs,
+            aio,
+            sessions.enqueue_time_ms,
+            self,
+            max_payload_bytes=max_payload_bytes,
+            limits=self.limits,
+            sleep=aio.sleep,
         )
         self._producer_sync = SyncProducer(
-            jobs_sync, sync, sessions.enqueue_time_ms_sync, self, max_payload_bytes=max_payload_bytes, sleep=sync.sleep
+            jobs_sync,
+            sync,
+            sessions.enqueue_time_ms_sync,
+            self,
+            max_payload_bytes=max_payload_bytes,
+            limits=self.limits_sync,
+            sleep=sync.sleep,
         )
         self._hooked = AsyncHookedProducer(
             self._producer,

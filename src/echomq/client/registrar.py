@@ -26,6 +26,7 @@ __all__ = ["SETTING_TRANSITIONS", "QueueRegistrar"]
 
 SETTING_TRANSITIONS: Final = frozenset(
     {"pause", "set_concurrency", "gpause", "glimit", "gweight", "set_max_backlog", "register_schedule"}
+    | {"set_limits", "set_lane_limits"}
 )
 """The transitions other than enqueues that can create a queue."""
 

@@ -52,6 +52,7 @@ from echomq.protocol.transitions.enqueue import ENQUEUE_TRANSITIONS
 from echomq.protocol.transitions.monitoring import LIST_QUEUES, UNREGISTER_QUEUE
 from echomq.protocol.transitions.nodes import LEASE_NODE
 from echomq.protocol.transitions.workflows import WORKFLOW_WRITES
+from echomq.tasks.limits import DeclaredLimits
 from echomq.tasks.status import TEST_SERVER
 
 __all__ = ["EnqueuePolicy", "Session", "SessionManager", "keep_sessions_open"]
@@ -125,6 +126,7 @@ class Session:
         )
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
         self.shard_layouts: dict[str, ShardLayout] = {}
+        self.limits_due_at: dict[str, float] = {}
         self.is_simulated = fakes is not None
         self.is_closed = False
         # Each waiter is listed with the key that its subscription follows, because addresses change in a failover.
@@ -277,6 +279,7 @@ class SessionManager:
         shards: Mapping[str, int] | Literal["stored"] | None = None,
     ) -> None:
         self.namespace = namespace
+        self.declared_limits: dict[str, DeclaredLimits] = {}
         self.current = Session(address_factory(), options, NodeIdLease(node_id=node_id), policy)
         self.async_executor = _AsyncSessionExecutor(self)
         self.sync_executor = _SyncSessionExecutor(self)

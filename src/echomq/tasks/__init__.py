@@ -15,7 +15,7 @@ from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions, TaskB
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
 from echomq.tasks.registry import TaskRegistry, TaskRequest
-from echomq.tasks.retry import Backoff, ControlFlow, Fail, Retry, RetryPolicy, Snooze, decide_retry
+from echomq.tasks.retry import Backoff, ControlFlow, Fail, RateLimited, Retry, RetryPolicy, Snooze, decide_retry
 from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStatus
 from echomq.tasks.task import Task, TaskFunction
 from echomq.tasks.unique import Unique
@@ -50,6 +50,7 @@ __all__ = [
     "PeriodicRegistry",
     "PeriodicTask",
     "Rate",
+    "RateLimited",
     "ResolvedOptions",
     "Retry",
     "RetryPolicy",

@@ -1,26 +1,39 @@
 """Rates, and the limits that an application declares for its queues."""
 
+import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Literal, Self, TypedDict
+from typing import Any, Final, Self, TypedDict
 
 from echomq._utils.validation import Duration, check_number, to_ms
-from echomq.errors import InvalidOptionError
+from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.keys import LaneName, lane_name
+from echomq.protocol.records.limits import UNLIMITED, Unlimited
 from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
 
-__all__ = ["UNLIMITED", "DeclaredLimits", "LaneLimitOptions", "LimitOptions", "LimitValue", "Rate", "Unlimited"]
-
-Unlimited = Literal["unlimited"]
-UNLIMITED: Final = "unlimited"
-"""The limit of a lane that is exempt from its queue's default."""
+__all__ = [
+    "MAX_BURST",
+    "MAX_RATE_COUNT",
+    "MAX_RATE_PERIOD_MS",
+    "DeclaredLimits",
+    "LaneLimitOptions",
+    "LimitChanges",
+    "LimitOptions",
+    "LimitValue",
+    "Rate",
+    "check_lane_limits",
+    "check_queue_limits",
+    "parse_limit",
+]
 
 _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _UNIT_NAMES: Final = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d"}
 _RATE_PATTERN: Final = re.compile(r"(\d{1,15}) */ *(\d{1,15})? *([a-z]+)(?:,? +burst[ =](\d{1,15}))?", re.ASCII)
-_MAX_COUNT: Final = 1_000_000
-_MAX_PERIOD_MS: Final = 31 * _UNITS_MS["d"]
+
+MAX_BURST: Final = 100_000
+MAX_RATE_COUNT: Final = 1_000_000
+MAX_RATE_PERIOD_MS: Final = 31 * _UNITS_MS["d"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +43,8 @@ class Rate:
     Attributes:
         count: The number of jobs, from 1 to 1,000,000.
         per: The period, in seconds or as a timedelta, up to 31 days.
-        burst: How many jobs may start at once after a quiet time.
+        burst: How many jobs may start at once after a quiet time, up to 100,000. A period can then have up to
+            `count + burst - 1` jobs. By default, jobs are spread evenly and no period has more than `count`.
 
     Raises:
         InvalidOptionError: A value is out of range.
@@ -38,13 +52,14 @@ class Rate:
 
     count: int
     per: Duration = 1.0
-    burst: int = 1
+    burst: int | None = None
 
     def __post_init__(self) -> None:
-        check_number("count", self.count, minimum=1, maximum=_MAX_COUNT)
-        check_number("burst", self.burst, minimum=1, maximum=_MAX_COUNT)
+        check_number("count", self.count, minimum=1, maximum=MAX_RATE_COUNT)
+        if self.burst is not None:
+            check_number("burst", self.burst, minimum=1, maximum=MAX_BURST)
         period_ms = to_ms("per", self.per, minimum=1)
-        if period_ms > _MAX_PERIOD_MS:
+        if period_ms > MAX_RATE_PERIOD_MS:
             raise InvalidOptionError("per", self.per, "at most 31 days")
         object.__setattr__(self, "per", period_ms / 1000)  # So that equal durations compare equal.
 
@@ -67,7 +82,7 @@ class Rate:
         if match is None or unit_ms is None:
             raise InvalidOptionError(name, value, "a Rate, or a string such as '30/m', '5/10s' or '100/h burst 20'")
         try:
-            return cls(int(match[1]), int(match[2] or 1) * unit_ms / 1000, int(match[4] or 1))
+            return cls(int(match[1]), int(match[2] or 1) * unit_ms / 1000, None if match[4] is None else int(match[4]))
         except InvalidOptionError as error:
             part = "period" if error.name == "per" else error.name
             raise InvalidOptionError(name, value, f"a rate whose {part} is {error.expected}") from None
@@ -81,11 +96,14 @@ class Rate:
         unit, unit_ms = next((unit, ms) for unit, ms in _UNITS_MS.items() if self.period_ms % ms == 0)
         multiple = self.period_ms // unit_ms
         text = f"{self.count}/{multiple if multiple > 1 else ''}{unit}"
-        return text if self.burst == 1 else f"{text} burst {self.burst}"
+        return text if self.burst is None else f"{text} burst {self.burst}"
 
 
 LimitValue = int | Rate | Unlimited
 """The validated value of a limit."""
+
+LimitChanges = Mapping[str, LimitValue | None]
+"""New values by the name of the limit. None removes a limit."""
 
 
 class LaneLimitOptions(TypedDict, total=False):
@@ -94,10 +112,12 @@ class LaneLimitOptions(TypedDict, total=False):
     Attributes:
         concurrency: The maximum number of the lane's jobs that are active at once.
         rate: How often the lane's jobs may start.
+        max_backlog: The number of the lane's pending jobs at which enqueueing fails or waits.
     """
 
-    concurrency: int | Unlimited
-    rate: Rate | str
+    concurrency: int | Unlimited | None
+    rate: Rate | str | None
+    max_backlog: int | Unlimited | None
 
 
 class LimitOptions(TypedDict, total=False):
@@ -106,14 +126,18 @@ class LimitOptions(TypedDict, total=False):
     Attributes:
         concurrency: The maximum number of active jobs in the queue.
         rate: How often jobs may start in the queue, as a `Rate` or a string such as "30/m".
+        max_backlog: The number of pending jobs in the queue at which enqueueing fails or waits.
         lane_concurrency: The maximum number of active jobs in each lane that has no limit of its own.
         lane_rate: How often jobs may start in each lane that has no rate of its own.
+        lane_max_backlog: The backlog limit of each lane that has none of its own.
     """
 
     concurrency: int | None
     rate: Rate | str | None
+    max_backlog: int | None
     lane_concurrency: int | None
     lane_rate: Rate | str | None
+    lane_max_backlog: int | None
 
 
 def _check_count(name: str, value: int) -> int:
@@ -125,7 +149,47 @@ def _check_rate(name: str, value: Rate | str) -> Rate:
 
 
 # Each kind of limit exists for a queue, as the default of its lanes (prefixed with `lane_`) and for one lane.
-_CHECKS: Final[Mapping[str, Callable[[str, Any], int | Rate]]] = {"concurrency": _check_count, "rate": _check_rate}
+_CHECKS: Final[Mapping[str, Callable[[str, Any], int | Rate]]] = {
+    "concurrency": _check_count,
+    "rate": _check_rate,
+    "max_backlog": _check_count,
+}
+
+
+def check_queue_limits(options: Mapping[str, object], *, shards: int = 1) -> LimitChanges:
+    """Validate `LimitOptions` for a queue that has `shards` shards, or raise `InvalidOptionError`."""
+    limits: dict[str, LimitValue | None] = {}
+    for name, value in options.items():
+        _check_name(name, LimitOptions)
+        limit = limits[name] = None if value is None else _CHECKS[name.removeprefix("lane_")](name, value)
+        if name in _CHECKS and isinstance(limit, int) and limit < shards:
+            raise InvalidOptionError(name, value, f"at least {shards}, the number of shards")
+    return limits
+
+
+def check_lane_limits(lane: LaneName, options: Mapping[str, object]) -> LimitChanges:
+    """Validate `LaneLimitOptions`, or raise `InvalidOptionError`."""
+    limits: dict[str, LimitValue | None] = {}
+    for name, value in options.items():
+        _check_name(name, LaneLimitOptions)
+        if value is None or value == UNLIMITED:
+            limits[name] = None if value is None else UNLIMITED
+        else:
+            limits[name] = _CHECKS[name](f"{name} of lane {lane}", value)
+    return limits
+
+
+def _check_name(name: str, options: type) -> None:
+    if name not in options.__annotations__:
+        raise InvalidOptionError("the name of a limit", name, f"one of {', '.join(options.__annotations__)}")
+
+
+def parse_limit(text: str) -> Any:
+    """Convert an operator's input to the value of an option, without validating it."""
+    text = text.strip()
+    if text in ("none", "default"):
+        return None
+    return int(text) if re.fullmatch(r"-?[0-9]{1,20}", text) else text
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,33 +206,49 @@ class DeclaredLimits:
 
     @classmethod
     def from_options(
-        cls, options: Mapping[str, object], lanes: Mapping[Any, LaneLimitOptions] | None = None, *, shards: int = 1
+        cls, options: Mapping[str, object], lanes: Mapping[Any, Mapping[str, object]] | None = None, *, shards: int = 1
     ) -> Self:
         """Validate the limits of a queue that has `shards` shards, or raise a `ValidationError`."""
-        queue: dict[str, LimitValue] = {}
-        for name, value in options.items():
-            if name not in LimitOptions.__annotations__:
-                raise InvalidOptionError("the name of a limit", name, f"one of {_names(LimitOptions)}")
-            if value is not None:
-                limit = queue[name] = _CHECKS[name.removeprefix("lane_")](name, value)
-                if name in _CHECKS and isinstance(limit, int) and limit < shards:
-                    raise InvalidOptionError(name, value, f"at least {shards}, the number of shards")
-        if not isinstance(lanes, Mapping | None):
+        if not isinstance(lanes, Mapping | None) or not all(isinstance(own, Mapping) for own in (lanes or {}).values()):
             raise InvalidOptionError("lanes", lanes, "a mapping such as {'acme': {'rate': '100/m'}}")
-        return cls(queue, {lane_name(lane): _check_lane(lane, limits) for lane, limits in (lanes or {}).items()})
+        for lane, own in (lanes or {}).items():
+            if None in own.values():  # It could mean either the default or no limit.
+                hint = "Omit a limit to use the default."
+                raise InvalidOptionError(f"lanes[{lane!r}]", own, f"a mapping to limits or {UNLIMITED!r}", hint=hint)
+        return cls(
+            _without_none(check_queue_limits(options, shards=shards)),
+            {lane_name(lane): _without_none(check_lane_limits(lane, own)) for lane, own in (lanes or {}).items()},
+        )
+
+    @property
+    def affects_producers(self) -> bool:
+        """Whether there is a backlog limit, which has to be stored before jobs are enqueued."""
+        return any(name.endswith("max_backlog") for limits in (self.queue, *self.lanes.values()) for name in limits)
+
+    def encode(self) -> bytes:
+        """Return the stored form, which is equal for equal declarations."""
+        fields = {"queue": self.queue, "lanes": self.lanes}
+        return json.dumps(fields, default=str, sort_keys=True, separators=(",", ":")).encode()
+
+    @classmethod
+    def decode(cls, stored: bytes) -> Self | None:
+        """Invert `encode`. Return None if nothing is stored or this version cannot read it."""
+        try:
+            fields = json.loads(stored)
+            return cls.from_options(fields["queue"], fields["lanes"])
+        except (ValidationError, ValueError, LookupError, TypeError, AttributeError):
+            return None
+
+    def changes_since(self, previous: Self | None) -> tuple[LimitChanges, dict[str, LimitChanges]]:
+        """Return the limits of the queue and of each lane that were added, changed or removed."""
+        old = previous or DeclaredLimits({}, {})
+        lanes = {lane: _diff(old.lanes.get(lane, {}), self.lanes.get(lane, {})) for lane in {**old.lanes, **self.lanes}}
+        return _diff(old.queue, self.queue), {lane: changes for lane, changes in lanes.items() if changes}
 
 
-def _check_lane(lane: LaneName, options: Mapping[str, object]) -> dict[str, LimitValue]:
-    if not isinstance(options, Mapping) or not options.keys() <= LaneLimitOptions.__annotations__.keys():
-        raise InvalidOptionError(f"lanes[{lane!r}]", options, f"a mapping with any of {_names(LaneLimitOptions)}")
-    limits: dict[str, LimitValue] = {}
-    for name, value in options.items():
-        label = f"lanes[{lane!r}][{name!r}]"
-        if value is None:
-            raise InvalidOptionError(label, value, f"a limit or {UNLIMITED!r}", hint="Omit it to use the default.")
-        limits[name] = UNLIMITED if value == UNLIMITED else _CHECKS[name](label, value)
-    return limits
+def _without_none(limits: LimitChanges) -> dict[str, LimitValue]:
+    return {name: value for name, value in limits.items() if value is not None}
 
 
-def _names(options: type) -> str:
-    return ", ".join(options.__annotations__)
+def _diff(old: Mapping[str, LimitValue], new: Mapping[str, LimitValue]) -> LimitChanges:
+    return {name: new.get(name) for name in {**old, **new} if old.get(name) != new.get(name)}

@@ -1,18 +1,23 @@
 """Retry backoff, and the rules that decide whether a failed job runs again."""
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
 from typing import Final, Self
 
 from echomq._utils.clock import RandomSource
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
+from echomq.protocol.transitions.limits import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
 
 __all__ = [
     "Backoff",
     "ControlFlow",
     "Fail",
+    "RateLimited",
     "Retry",
     "RetryDecision",
     "RetryPolicy",
@@ -122,6 +127,36 @@ class Snooze(ControlFlow):
 
     def __str__(self) -> str:
         return f"snoozed for {self.delay_ms / 1000:g}s"
+
+
+class RateLimited(Snooze):
+    """Pause the job's lane on all workers, or its queue if it has no lane, because a service asks for a break.
+
+    The job keeps its place in the queue, and this attempt does not count toward `max_attempts`.
+
+    Args:
+        retry_after: The length of the pause: seconds, a timedelta, or the value of an HTTP `Retry-After` header.
+
+    Raises:
+        InvalidOptionError: `retry_after` is none of these.
+    """
+
+    def __init__(self, retry_after: Duration | str) -> None:
+        duration = _parse_retry_after(retry_after) if isinstance(retry_after, str) else retry_after
+        super().__init__(min(max(to_ms("retry_after", duration), 1), MAX_PAUSE_MS) / 1000)
+
+    def __str__(self) -> str:
+        return f"rate limited for {self.delay_ms / 1000:g}s"
+
+
+def _parse_retry_after(header: str) -> float:
+    with suppress(ValueError):
+        return float(header)
+    try:
+        moment = parsedate_to_datetime(header)
+    except ValueError:
+        raise InvalidOptionError("retry_after", header, "a number of seconds or an HTTP date") from None
+    return max((moment.replace(tzinfo=moment.tzinfo or UTC) - datetime.now(UTC)).total_seconds(), 0)
 
 
 class Fail(ControlFlow):

@@ -71,6 +71,10 @@ class JobStatus:
         lane_paused: Whether the lane of a waiting job is paused.
         queue_limit: The concurrency limit of the queue, or of the job's shard, if it keeps the job from running.
         lane_limit: The concurrency limit of the lane, if it keeps the job from running.
+        queue_paused_until_ms: When the timed pause of the queue ends, if it keeps the job from running.
+        lane_paused_until_ms: The same for the lane.
+        queue_limited_until_ms: When the queue's rate limit allows the next job, if it keeps this one from running.
+        lane_limited_until_ms: The same for the lane.
         active_jobs: The number of jobs running in the queue. Set only if this job is ready but not running.
         workers: The number of workers subscribed to the queue. Set under the same condition.
         workers_with_task: How many of the queue's workers know the job's task. Only the inspector sets this.
@@ -104,6 +108,10 @@ class JobStatus:
     lane_paused: bool = False
     queue_limit: int | None = None
     lane_limit: int | None = None
+    queue_paused_until_ms: int | None = None
+    lane_paused_until_ms: int | None = None
+    queue_limited_until_ms: int | None = None
+    lane_limited_until_ms: int | None = None
     active_jobs: int | None = None
     workers: int | None = None
     workers_with_task: int | None = None
@@ -296,10 +304,23 @@ def _obstacles(status: JobStatus) -> Iterator[WaitReason]:
         yield WaitReason("lane_paused", "the lane is paused", f"resume it with `echomq lane resume {queue} {lane}`")
     if status.queue_limit is not None:
         message = f"the queue is at its concurrency limit of {pluralize(status.queue_limit, 'job')}"
-        yield WaitReason("queue_limit", message, f"wait, or raise it with `echomq queue concurrency {queue} N`")
+        yield WaitReason("queue_limit", message, f"wait, or raise it with `echomq queue limit {queue} --concurrency N`")
     if status.lane_limit is not None:
         message = f"the lane is at its concurrency limit of {pluralize(status.lane_limit, 'job')}"
-        yield WaitReason("lane_limit", message, f"wait, or raise it with `echomq lane limit {queue} {lane} N`")
+        yield WaitReason(
+            "lane_limit", message, f"wait, or raise it with `echomq lane limit {queue} {lane} --concurrency N`"
+        )
+    for scope, target, paused_until_ms, limited_until_ms in (
+        ("queue", queue, status.queue_paused_until_ms, status.queue_limited_until_ms),
+        ("lane", f"{queue} {lane}", status.lane_paused_until_ms, status.lane_limited_until_ms),
+    ):
+        if paused_until_ms is not None:
+            message = f"the {scope} is paused until {_format_time(paused_until_ms)}"
+            yield WaitReason(f"{scope}_timed_pause", message, f"wait, or end it with `echomq {scope} resume {target}`")
+        if limited_until_ms is not None:
+            message = f"the {scope} is at its rate limit until {_format_time(limited_until_ms)}"
+            hint = f"wait, or see and raise it with `echomq {scope} limit {target}`"
+            yield WaitReason(f"{scope}_rate_limit", message, hint)
 
 
 def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:

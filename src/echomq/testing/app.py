@@ -259,13 +259,14 @@ class MemoryApp(AppUnderTest):
             self.clock.move_to_ms(min(await self._next_due_ms(end_ms), end_ms))
 
     async def _next_due_ms(self, end_ms: int) -> int:
-        """Return the next time at which a job or schedule is due or a lease expires."""
+        """Return the next time at which a job or schedule is due, a lease expires or a limit lets a job start."""
         due: list[int | None] = []
         for queue in self._queues(()):
             jobs = self.app.jobs(queue)
             for name in (SetName.SCHEDULE, SetName.ACTIVE):
                 due += [job.at_ms for job in (await jobs.browse(name, limit=_LOOKAHEAD)).jobs]
             due += [entry.next_at_ms for entry in (await self.app.schedules(queue).list(limit=_LOOKAHEAD)).schedules]
+            due += [(await shard.get_limits()).next_start_ms for shard in await jobs.shards()]
         now_ms = self.clock.unix_ms()
         return min((at_ms for at_ms in due if at_ms is not None and at_ms > now_ms), default=end_ms)
 
@@ -290,6 +291,8 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
     server = MemoryServer(clock)
     with app.session_manager.override(fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock):
         _register_schedules(app)
+        for queue in app.declared_limits:
+            app.store_limits_sync(queue)
         yield MemoryApp(app, clock)
 
 

@@ -254,6 +254,7 @@ class Drain:
         ]
         self._queues += added
         for name in names:
+            await app.store_limits(name)
             if schedules := [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(name)]:
                 await app.schedules(name).register_many(schedules)
         if trackers := [CancellationTracker(queue.jobs, queue.executor) for queue in added]:
@@ -432,6 +433,8 @@ def _describe_attempt(
     job: ActiveJob, action: AckAction | DropAction, verdict: AckVerdict | None, error: BaseException | None
 ) -> DrainedAttempt:
     outcome = _OUTCOME_BY_VERDICT.get(type(verdict), AttemptOutcome.LOST)
+    if outcome is AttemptOutcome.RELEASED and isinstance(action, DeferAction):  # The task raised RateLimited.
+        outcome = AttemptOutcome.DEFERRED
     runs_again = outcome in (AttemptOutcome.RETRIED, AttemptOutcome.DEFERRED)
     return DrainedAttempt(
         job_id=job.job_id,

@@ -14,6 +14,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from contextvars import copy_context
+from functools import partial
 from typing import Final
 
 from echomq._utils.aio import wait_for_any
@@ -178,6 +179,7 @@ class QueueConsumer:
             batch_size=options.maintenance_batch_size,
             task_filter=None if registrar is None else registrar.new_task_filter(),
         )
+        store_limits = partial(app.store_limits, queue, shard) if queue in app.declared_limits else None
         self._maintenance = Maintenance(
             jobs,
             options,
@@ -195,6 +197,7 @@ class QueueConsumer:
             registrar=None if shard else registrar,
             on_recovered=None if events is None else events.record_recovered,
             on_dead=self._report_reaped,
+            store_limits=store_limits,
         )
         self._fetcher = Fetcher(
             jobs,
@@ -210,6 +213,7 @@ class QueueConsumer:
             on_claimed=self._on_claimed,
             is_blocked=lambda: self._ack_capacity() <= 0,
             max_size=MAX_BATCH_SIZE if only_batches else None,
+            store_limits=store_limits,
         )
         self._inherited: set[asyncio.Task[None]] = set()
         self._uses_processes = TaskKind.PROCESS in task_kinds
@@ -342,6 +346,8 @@ class QueueConsumer:
         return bool(self._acker.pending_count or self._hooks.pending or self._inherited)
 
     def _ack_capacity(self) -> int:
+        if self._acker.is_pausing:  # A fetch could overtake the pause and start more jobs of that lane.
+            return 0
         return MAX_PENDING_ACKS + self._options.concurrency - self._acker.pending_count - len(self._hooks.pending)
 
     def _free_capacity(self) -> int:

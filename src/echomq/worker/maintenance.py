@@ -11,6 +11,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -18,24 +19,30 @@ from typing import Final
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.text import pluralize
+from echomq.app import EchoMQ
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
+from echomq.protocol.transitions.queues import declared_limits
 from echomq.protocol.transitions.unique import MAX_HOLD_MS
+from echomq.tasks.limits import DeclaredLimits
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.options import WorkerOptions
 from echomq.worker.scheduler import ScheduleRegistrar
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["Maintenance", "RecoveryWindow", "warn_about_eviction"]
+__all__ = ["Maintenance", "RecoveryWindow", "warn_about_eviction", "warn_about_undeclared_limits"]
 
 # Fetch replies do not report schedules that are long overdue, so an idle worker checks for them at this interval.
 _SCHEDULE_SWEEP_MS: Final = 15_000
 
 # Unique keys that are still held are checked less often, which keeps the cost of a large backlog low.
 _KEY_RECHECK_INTERVALS: Final = 10
+
+# Declared limits are checked again in case the server has lost them, or a process with older code has replaced them.
+_LIMITS_INTERVAL_MS: Final = 10_000
 
 _MIN_WINDOW_MS: Final = 1_000
 _MAX_WINDOW_MS: Final = 2_000
@@ -104,6 +111,7 @@ class Maintenance:
         registrar: Registers the application's schedules at startup.
         on_recovered: Called with the jobs that were requeued because their leases expired.
         on_dead: Reports each job that was dead-lettered because its lease expired.
+        store_limits: Stores the limits that the application declares for the queue.
     """
 
     def __init__(
@@ -120,6 +128,7 @@ class Maintenance:
         registrar: ScheduleRegistrar | None = None,
         on_recovered: Callable[[Sequence[JobId]], None] | None = None,
         on_dead: Callable[[JobId], Awaitable[None]] | None = None,
+        store_limits: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._jobs = jobs
         self._options = options
@@ -157,6 +166,8 @@ class Maintenance:
         key_sweeper = periodic("unique key sweep", self._sweep_unique, interval_ms=options.purge_interval_ms)
         key_sweeper.trigger()  # A burst worker may exit before the first periodic run.
         self.services.append(key_sweeper)
+        if store_limits is not None:
+            self.services.append(periodic("limits", partial(_run_once, store_limits), interval_ms=_LIMITS_INTERVAL_MS))
         if options.purge_dead_after_ms is not None:
             purge = partial(self._purge, options.purge_dead_after_ms)
             self.services.append(periodic("purge", purge, interval_ms=options.purge_interval_ms))
@@ -236,6 +247,21 @@ class Maintenance:
             self._stats.purged += purged.count
             LOG.info("Queue %s: purged %s", self._jobs.queue, pluralize(purged.count, "dead job"))
         return BatchResult(moved=purged.count > 0, more=purged.after is not None)
+
+
+async def _run_once(step: Callable[[], Awaitable[None]]) -> BatchResult:
+    await step()
+    return BatchResult(moved=False, more=False)
+
+
+async def warn_about_undeclared_limits(app: EchoMQ, queues: Iterable[str]) -> None:
+    """Warn about queues whose limits come from a declaration that the application no longer has."""
+    for queue in sorted({*queues} - app.declared_limits.keys()):
+        with suppress(EchoMQError):  # The fetcher reports connection problems.
+            stored = DeclaredLimits.decode(await app.session.aio.run(declared_limits(app.jobs(queue).keys)))
+            if stored is not None and (stored.queue or stored.lanes):
+                message = "Queue %s: limits that are no longer declared still apply; app.limits(%r) removes them"
+                LOG.warning(message, queue, queue)
 
 
 async def warn_about_eviction(session: Session) -> None:

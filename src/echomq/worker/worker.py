@@ -37,7 +37,7 @@ from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable, TableField
 from echomq.worker.log import LOG, enable_loggers, finish_logging_setup
-from echomq.worker.maintenance import warn_about_eviction
+from echomq.worker.maintenance import warn_about_eviction, warn_about_undeclared_limits
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
 from echomq.worker.monitoring.reporter import Reporter, SeriesWriter, StatusReporter, run_reporters
 from echomq.worker.options import WorkerOptions
@@ -281,6 +281,8 @@ class Worker:
                 check_shards = self._app.session_manager.async_shards.load
                 await stack.enter_async_context(ShardCountMonitor(weights, check_shards, self._handle_shard_mismatch))
                 stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
+                if self._raw_invoker is None:
+                    stack.callback(asyncio.create_task(warn_about_undeclared_limits(self._app, weights)).cancel)
                 self._consumers = await self._create_consumers(stack, resources, weights, ctrl_c_raises=ctrl_c_raises)
                 await stack.enter_async_context(run_reporters(self._create_reporters(self._consumers, weights)))
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)

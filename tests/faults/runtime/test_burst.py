@@ -48,6 +48,15 @@ async def test_ignores_paused_queues_and_future_jobs(server: RealServer, shop: M
 
 
 @pytest.mark.sample(1)
+async def test_waits_for_jobs_that_limits_hold_back(server: RealServer, shop: ModuleType) -> None:
+    await shop.app.lanes("mail").set_limits("slow", rate="1/500ms")
+    await shop.greet.options(lane="slow").enqueue_many([("a",), ("b",), ("c",)])
+    async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
+        report = parse_report(await worker.wait_for_output("stopped"))
+    assert (report["reason"], report["counts"]["completed"]) == ("no jobs left", 3)
+
+
+@pytest.mark.sample(1)
 async def test_runs_jobs_enqueued_by_other_jobs(server: RealServer, shop: ModuleType) -> None:
     await shop.chain.enqueue(40)
     await shop.noop.options(delay=0.3).enqueue()  # May or may not become due before the burst ends.

@@ -21,6 +21,7 @@ NOT_CALLED = {
     *("history", "inspector", "jobs", "lanes", "schedules", "open", "close", "aclose"),
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
     *("with_stored_shards", "workflows", "workflow_handle", "step"),
+    "limits",
 }
 
 

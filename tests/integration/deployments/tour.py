@@ -142,6 +142,7 @@ class Tour:
         await jobs.delay(b.job_id, b.token, delay_ms=HOUR_MS)
         await jobs.retry(c.job_id, c.token, delay_ms=HOUR_MS, max_attempts=3, error="failed")
         await jobs.bury(d.job_id, d.token, error="failed")
+        await jobs.pause_and_release(a.job_id, a.token, lane=None, duration_ms=1)
         await jobs.reap()
         await jobs.metrics("completed")
 
@@ -175,6 +176,12 @@ class Tour:
         await jobs.enqueue_unique(b"x", UniqueKey("k"), delay_ms=HOUR_MS)
         await jobs.sweep_unique()
         await self._repeat(jobs.repair)
+        self._app.limits(queue, lane_concurrency=100)
+        await self.app.store_limits(queue)
+        await jobs.set_limits(rate="1000/s burst 1000")
+        assert (await jobs.get_limits()).lane_concurrency == 100
+        await jobs.set_limits(rate=None, lane_concurrency=None)
+        await jobs.pause_for(duration_ms=HOUR_MS)
         await jobs.set_concurrency(5)
         assert (await inspector.queue_info(queue)).concurrency == 5
         await jobs.pause()
@@ -200,6 +207,10 @@ class Tour:
         await lanes.reassign(enqueued[-1].job_id, "blue")
         await lanes.pause("blue")
         await lanes.set_limit("red", 5)
+        await lanes.set_limits("blue", rate="1000/s burst 1000")
+        await lanes.pause_for("blue", duration_ms=HOUR_MS)
+        assert (await lanes.get_limits("red")).concurrency == 5
+        await lanes.get_limits_many(["red", "blue"])
         await lanes.set_weight("red", 2)
         await lanes.claim(lease_ms=LEASE_MS)
         await lanes.claim_weighted(lease_ms=LEASE_MS)

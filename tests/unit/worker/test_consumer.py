@@ -47,6 +47,7 @@ class FakeApp:
 
     def __init__(self, clock: FakeClock) -> None:
         self.clock = clock
+        self.declared_limits: dict[str, object] = {}
         self.ready: list[Claimed] = []
         self.fetch_latency_ms = 0
         self.released: list[JobId] = []

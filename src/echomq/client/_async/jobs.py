@@ -2,15 +2,17 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Self, TypeVar
+from typing import Self, TypeVar, Unpack
 
 from echomq.client._async.events import publish
 from echomq.client._async.flows import AsyncFlowEnqueuer
+from echomq.client._async.limits import AsyncLimitStore
+from echomq.client.limits import QueueLimitInfo
 from echomq.errors import EchoMQError, InvalidOptionError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name
 from echomq.protocol.limits import MAX_BATCH_SIZE, check_size, split_batches
 from echomq.protocol.records import (
     Absent,
@@ -69,6 +71,7 @@ from echomq.protocol.records import (
     Updated,
     Waiting,
 )
+from echomq.protocol.records.limits import PausedUntil
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
 from echomq.protocol.transitions.ack import (
@@ -101,6 +104,7 @@ from echomq.protocol.transitions.jobs import (
     reschedule,
     update_data,
 )
+from echomq.protocol.transitions.limits import pause_for
 from echomq.protocol.transitions.maintenance import promote, purge, purge_jobs, reap, repair
 from echomq.protocol.transitions.monitoring import register_queues, unregister_queue
 from echomq.protocol.transitions.queries import browse, counts, get_job, get_state, get_summaries, logs, metrics
@@ -109,6 +113,7 @@ from echomq.protocol.transitions.results import get_result, watch_job, watch_man
 from echomq.protocol.transitions.unique import sweep_unique
 from echomq.protocol.transitions.workflows import await_workflow
 from echomq.protocol.validation import check_concurrency_limit
+from echomq.tasks.limits import LimitOptions, check_queue_limits
 
 __all__ = ["AsyncJobs"]
 
@@ -301,6 +306,23 @@ class AsyncJobs(AsyncFlowEnqueuer):
         return await self._run_for_job(
             job_id, lambda keys: await_workflow(keys, JobId.parse(job_id), token, JobId.parse(workflow_id), submission)
         )
+
+    async def pause_and_release(
+        self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
+    ) -> Released | Stale | Gone:
+        """Pause an active job's lane for a time, and then `release` the job, which keeps its place.
+
+        Without a lane, the whole queue is paused, including the other shards that can be reached.
+        """
+        own = await self._locate_job(job_id)
+        known = None if self._directory is None else self._directory.checked().get(self.queue)
+        lane = lane if lane is not None and is_lane_name(lane) else None
+        others = [] if known is None else known.shards if lane is None else known.for_lane(lane)
+        shards = [own, *(keys for keys in others if keys.shard != own.shard)]
+        paused = await self._executor.run_all([pause_for(keys, duration_ms=duration_ms, lane=lane) for keys in shards])
+        if isinstance(paused[0], EchoMQError):
+            raise paused[0]
+        return await self._executor.run(release(own, JobId.parse(job_id), token))
 
     async def delay(
         self,
@@ -697,8 +719,13 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Stop jobs from being claimed. Active jobs keep running. Idempotent."""
         return (await self._run_on_shards(pause))[0]
 
+    async def pause_for(self, *, duration_ms: int) -> PausedUntil:
+        """Stop jobs from being claimed for a time. A longer timed pause is kept, unless the duration is 0."""
+        return (await self._run_on_shards(lambda keys: pause_for(keys, duration_ms=duration_ms)))[0]
+
     async def resume(self) -> Resumed:
-        """Resume a paused queue. Idempotent."""
+        """Resume a paused queue, and end its timed pause. Idempotent."""
+        await self.pause_for(duration_ms=0)
         return (await self._run_on_shards(resume))[0]
 
     async def is_paused(self) -> bool:
@@ -720,6 +747,25 @@ class AsyncJobs(AsyncFlowEnqueuer):
         shares = {keys: None if limit is None else (limit + index) // len(shards) for index, keys in enumerate(shards)}
         await self._run_on(shards, lambda keys: set_concurrency(keys, shares[keys]))
         return ConcurrencyUpdated(limit)
+
+    async def set_limits(self, **limits: Unpack[LimitOptions]) -> None:
+        """Change the given limits for all workers, and keep the others. None removes a limit. Idempotent.
+
+        A change outlasts restarts, even if `EchoMQ.limits` declares another value, until that declaration changes.
+
+        Args:
+            **limits: See `echomq.tasks.LimitOptions`.
+
+        Raises:
+            InvalidOptionError: A limit is invalid. Nothing was changed.
+        """
+        check_queue_limits(limits)
+        layout = await self._layout()
+        await AsyncLimitStore(self._executor, layout).write(check_queue_limits(limits, shards=len(layout.shards)), {})
+
+    async def get_limits(self) -> QueueLimitInfo:
+        """Return the queue's limits and the defaults for its lanes."""
+        return await AsyncLimitStore(self._executor, await self._layout()).read_queue()
 
     async def drain(self, *, schedule: bool = False, limit: int = MAX_BATCH_SIZE) -> Drained:
         """Delete a batch of pending jobs that have no lane. Repeat while the verdict has `more` set.

@@ -10,6 +10,7 @@ from echomq.client._async.backpressure import enqueue_many_with_wait, enqueue_wi
 from echomq.client._async.base import AsyncCallExecutor
 from echomq.client._async.events import publish_enqueued
 from echomq.client._async.jobs import AsyncJobs
+from echomq.client._async.limits import AsyncLimitDeclarer
 from echomq.errors import EchoMQError, PartialEnqueueError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
@@ -46,17 +47,21 @@ class AsyncProducer:
         backend: HandleBackend,
         *,
         max_payload_bytes: int,
+        limits: AsyncLimitDeclarer,
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._get_jobs = get_jobs
         self._executor = executor
         self._server_ms = server_ms
         self._backend = backend
+        self._limits = limits
         self._sleep = sleep
         self._max_payload_bytes = max_payload_bytes
 
     async def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
+        if self._limits.declared:
+            await self._limits.before_enqueue([message.definition.queue])
         options = message.options
         if options.wait_for_capacity_ms:
             return await enqueue_with_wait(self.enqueue, message, self._sleep)
@@ -116,6 +121,7 @@ class AsyncProducer:
         """
         if not messages:
             return []
+        await self._limits.before_enqueue(message.definition.queue for message in messages)
         if any(message.options.wait_for_capacity_ms for message in messages):
             return await enqueue_many_with_wait(self.enqueue_many, messages, self._sleep)
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
@@ -152,6 +158,7 @@ class AsyncProducer:
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
         """Fast path of `enqueue_many` for immediate jobs that differ only in their arguments."""
+        await self._limits.before_enqueue([definition.queue])
         jobs = self._get_jobs(definition.queue)
         payloads = definition.writer.write_batch(arguments)
         try:

@@ -7,10 +7,10 @@ to be copied and schedules moved.
 from typing import Final
 
 from echomq._utils.validation import check_number
-from echomq.client._async.backlog import AsyncBacklogReader
-from echomq.client._async.base import AsyncCallExecutor
+from echomq.client._async.base import AsyncCallExecutor, run_or_raise
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
+from echomq.client._async.limits import AsyncLimitStore
 from echomq.client._async.schedules import AsyncSchedules
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
@@ -19,8 +19,9 @@ from echomq.protocol.keys import MAX_SHARDS, is_lane_name
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import LaneInfo, LaneUpdated, NewSchedule
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.lanes import glimit, gpause, gweight
-from echomq.protocol.transitions.queues import shard_counts
+from echomq.protocol.transitions.lanes import gpause, gweight
+from echomq.protocol.transitions.queues import declared_limits, shard_counts
+from echomq.tasks.limits import check_queue_limits
 
 __all__ = ["AsyncResharder"]
 
@@ -62,8 +63,7 @@ class AsyncResharder:
             return previous
         layout = self._directory.layout_of(queue, sorted({*counts, count}))
 
-        info = await AsyncBacklogReader(self._executor, layout).queue_info()
-        await self._copy_queue_settings(layout, previous, info.concurrency)
+        await self._copy_queue_settings(layout, previous)
         await self._copy_lane_settings(layout)
         for keys, before in zip(layout.shards, found, strict=True):  # Shard 0 decides between concurrent callers.
             stored = await self._executor.run(shard_counts(keys, counts=layout.counts, expected=before.counts))
@@ -73,21 +73,30 @@ class AsyncResharder:
         await self._move_schedules(layout)
         return previous
 
-    async def _copy_queue_settings(self, layout: ShardLayout, previous: int, limit: int | None) -> None:
-        jobs = self._jobs.with_layout(layout)
-        if limit is not None:
-            await jobs.set_concurrency(limit)
+    async def _copy_queue_settings(self, layout: ShardLayout, previous: int) -> None:
+        jobs, store = self._jobs.with_layout(layout), AsyncLimitStore(self._executor, layout)
+        limits = {name: value for name, value in (await store.read_queue()).values.items() if value is not None}
+        await store.write(check_queue_limits(limits, shards=len(layout.shards)), {})
+        # Without the declaration, workers would replace an operator's changes on the new shards.
+        if declaration := await self._executor.run(declared_limits(layout.shards[0])):
+            await run_or_raise(self._executor, [declared_limits(keys, declaration) for keys in layout.shards])
         if await self._jobs.with_layout(ShardLayout(layout.shards[:previous])).is_paused():
             await jobs.pause()
 
     async def _copy_lane_settings(self, layout: ShardLayout) -> None:
         """Copy each lane's settings from its first shard, which clients with any of the counts write to."""
         original = ShardLayout(layout.shards[: layout.counts[0]])
+        store = AsyncLimitStore(self._executor, layout)
         calls: list[Call[LaneUpdated]] = []
         for keys in original.shards:
-            async for info in self._lanes.with_layout(ShardLayout([keys])).list_all():
+            lanes = self._lanes.with_layout(ShardLayout([keys]))
+            moved = []
+            async for info in lanes.list_all():
                 if is_lane_name(info.lane) and original.for_lane(info.lane) == [keys]:
                     calls += _copy_calls(info, layout, skip=keys.shard)
+                    moved += [info.lane] if layout.for_lane(info.lane) != [keys] else []
+            limits = {lane: info.own for lane, info in (await lanes.get_limits_many(moved)).items()}
+            await store.write({}, limits, shards=[other for other in layout.shards if other is not keys])
         for start in range(0, len(calls), MAX_BATCH_SIZE):
             for result in await self._executor.run_all(calls[start : start + MAX_BATCH_SIZE]):
                 if isinstance(result, EchoMQError):
@@ -125,6 +134,5 @@ def _copy_calls(info: LaneInfo, layout: ShardLayout, *, skip: int) -> list[Call[
     for keys in layout.for_lane(info.lane):
         if keys.shard != skip:
             calls += [gpause(keys, info.lane)] if info.paused else []
-            calls += [glimit(keys, info.lane, info.limit)] if info.limit is not None else []
             calls += [gweight(keys, info.lane, info.weight)] if info.weight != 1 else []
     return calls

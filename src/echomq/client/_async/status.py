@@ -13,8 +13,10 @@ from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.records import Absent, Failed, Finished, Position, StoredJob
+from echomq.protocol.records.limits import QueueLimits
 from echomq.protocol.states import JobState, SetName
 from echomq.protocol.transitions.lanes import get_lane
+from echomq.protocol.transitions.limits import get_limits
 from echomq.protocol.transitions.queries import get_position, overview
 from echomq.protocol.transitions.workflows import get_workflow
 from echomq.tasks import JobStatus
@@ -88,10 +90,13 @@ class AsyncStatusReader:
         status = replace(status, queue_paused=queue.paused)
         if is_ready and queue.concurrency is not None and queue.active >= queue.concurrency:
             status = replace(status, queue_limit=queue.concurrency)
+        active_in_lane = 0
         if lane is not None:
             info = await self._executor.run(get_lane(keys, lane))
-            is_full = is_ready and info.limit is not None and info.in_flight >= info.limit
-            status = replace(status, lane_paused=info.paused, lane_limit=info.limit if is_full else None)
+            status, active_in_lane = replace(status, lane_paused=info.paused), info.in_flight
+        if is_ready:
+            limits = await self._executor.run(get_limits(keys, [] if lane is None else [lane]))
+            status = _add_limits(status, limits, active_in_lane)
         if not is_ready or status.is_paused:
             return status
         return replace(
@@ -112,6 +117,21 @@ class AsyncStatusReader:
                 case [_, int(count)]:
                     return count
         return None
+
+
+def _add_limits(status: JobStatus, limits: QueueLimits, active_in_lane: int) -> JobStatus:
+    status = replace(
+        status, queue_paused_until_ms=limits.paused_until_ms, queue_limited_until_ms=limits.limited_until_ms
+    )
+    for lane in limits.lanes:
+        concurrency = limits.concurrency_of(lane)
+        status = replace(
+            status,
+            lane_limit=concurrency if concurrency is not None and active_in_lane >= concurrency else None,
+            lane_paused_until_ms=lane.paused_until_ms,
+            lane_limited_until_ms=lane.limited_until_ms,
+        )
+    return status
 
 
 def _add_position(status: JobStatus, position: Position, now_ms: int) -> JobStatus:

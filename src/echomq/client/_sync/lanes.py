@@ -2,11 +2,14 @@
 """The client for lanes. The base protocol calls a lane a group, hence transition names such as `gpause`."""
 
 from collections.abc import Iterator, Sequence
+from typing import Unpack
 
 from echomq.client._sync.base import SyncQueueBase
+from echomq.client._sync.limits import SyncLimitStore
+from echomq.client.limits import LaneLimitInfo
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name
+from echomq.protocol.keys import LaneName, QueueKeys, is_lane_name, lane_name
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import (
     AlreadyInLane,
@@ -23,6 +26,7 @@ from echomq.protocol.records import (
     Paused,
     Reassigned,
 )
+from echomq.protocol.records.limits import PausedUntil
 from echomq.protocol.shards import ShardLayout, merge_lane_info, merge_pages
 from echomq.protocol.states import SetName
 from echomq.protocol.transitions.claim import gbclaim, gclaim, gwclaim
@@ -38,10 +42,12 @@ from echomq.protocol.transitions.lanes import (
     lanes,
     waiting,
 )
+from echomq.protocol.transitions.limits import pause_for
 from echomq.protocol.transitions.maintenance import greap_group
 from echomq.protocol.transitions.queries import browse
 from echomq.protocol.transitions.results import get_result
 from echomq.protocol.validation import check_limit
+from echomq.tasks.limits import LaneLimitOptions, check_lane_limits
 
 __all__ = ["SyncLanes"]
 
@@ -65,11 +71,33 @@ class SyncLanes(SyncQueueBase):
         return (self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight)))[0]
 
     def set_limit(self, lane: LaneName, limit: int | None) -> LaneUpdated:
-        """Limit the lane's active jobs across all workers, or remove the limit with None. Idempotent.
+        """Limit the lane's active jobs across all workers, or restore the queue's default with None. Idempotent.
 
-        Lowering the limit does not interrupt active jobs.
+        Lowering the limit does not interrupt active jobs. `set_limits` also sets the other limits.
         """
         return (self._run_for_lane(lane, lambda keys: glimit(keys, lane, limit)))[0]
+
+    def set_limits(self, lane: LaneName, **limits: Unpack[LaneLimitOptions]) -> None:
+        """Change the given limits of a lane, and keep the others. Idempotent.
+
+        Args:
+            lane: The lane, which need not have jobs yet.
+            **limits: See `echomq.tasks.LaneLimitOptions`. None restores the queue's default for lanes.
+
+        Raises:
+            InvalidOptionError: A limit is invalid. Nothing was changed.
+        """
+        changes = {lane_name(lane): check_lane_limits(lane, limits)}
+        layout = self._layout(lambda layout: layout.for_lane(lane)[0])
+        SyncLimitStore(self._executor, layout).write({}, changes)
+
+    def get_limits(self, lane: LaneName) -> LaneLimitInfo:
+        """Return the limits that apply to a lane: its own, or else the queue's defaults."""
+        return (self.get_limits_many([lane]))[lane_name(lane)]
+
+    def get_limits_many(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
+        """Like `get_limits`, for several lanes. The keys are their names as strings."""
+        return SyncLimitStore(self._executor, self._layout()).read_lanes(lanes)
 
     def pause(self, lane: LaneName) -> LaneUpdated:
         """Stop the lane's jobs from being claimed. Idempotent.
@@ -79,8 +107,13 @@ class SyncLanes(SyncQueueBase):
         """
         return (self._run_for_lane(lane, lambda keys: gpause(keys, lane)))[0]
 
+    def pause_for(self, lane: LaneName, *, duration_ms: int) -> PausedUntil:
+        """Pause the lane for a time. A longer timed pause is kept, unless the duration is 0."""
+        return (self._run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane)))[0]
+
     def resume(self, lane: LaneName) -> LaneUpdated:
-        """Resume a paused lane. Idempotent."""
+        """Resume a paused lane, and end its timed pause. Idempotent."""
+        self.pause_for(lane, duration_ms=0)
         return (self._run_for_lane(lane, lambda keys: gresume(keys, lane)))[0]
 
     # Managing jobs

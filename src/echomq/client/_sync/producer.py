@@ -11,6 +11,7 @@ from echomq.client._sync.backpressure import enqueue_many_with_wait, enqueue_wit
 from echomq.client._sync.base import SyncCallExecutor
 from echomq.client._sync.events import publish_enqueued
 from echomq.client._sync.jobs import SyncJobs
+from echomq.client._sync.limits import SyncLimitDeclarer
 from echomq.errors import EchoMQError, PartialEnqueueError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
@@ -47,17 +48,21 @@ class SyncProducer:
         backend: HandleBackend,
         *,
         max_payload_bytes: int,
+        limits: SyncLimitDeclarer,
         sleep: Callable[[float], None],
     ) -> None:
         self._get_jobs = get_jobs
         self._executor = executor
         self._server_ms = server_ms
         self._backend = backend
+        self._limits = limits
         self._sleep = sleep
         self._max_payload_bytes = max_payload_bytes
 
     def enqueue(self, message: Message[R]) -> JobHandle[R]:
         """Enqueue one job."""
+        if self._limits.declared:
+            self._limits.before_enqueue([message.definition.queue])
         options = message.options
         if options.wait_for_capacity_ms:
             return enqueue_with_wait(self.enqueue, message, self._sleep)
@@ -117,6 +122,7 @@ class SyncProducer:
         """
         if not messages:
             return []
+        self._limits.before_enqueue(message.definition.queue for message in messages)
         if any(message.options.wait_for_capacity_ms for message in messages):
             return enqueue_many_with_wait(self.enqueue_many, messages, self._sleep)
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
@@ -153,6 +159,7 @@ class SyncProducer:
         self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
     ) -> list[JobHandle[Any]]:
         """Fast path of `enqueue_many` for immediate jobs that differ only in their arguments."""
+        self._limits.before_enqueue([definition.queue])
         jobs = self._get_jobs(definition.queue)
         payloads = definition.writer.write_batch(arguments)
         try:

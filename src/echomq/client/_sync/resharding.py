@@ -8,10 +8,10 @@ to be copied and schedules moved.
 from typing import Final
 
 from echomq._utils.validation import check_number
-from echomq.client._sync.backlog import SyncBacklogReader
-from echomq.client._sync.base import SyncCallExecutor
+from echomq.client._sync.base import SyncCallExecutor, run_or_raise
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
+from echomq.client._sync.limits import SyncLimitStore
 from echomq.client._sync.schedules import SyncSchedules
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
@@ -20,8 +20,9 @@ from echomq.protocol.keys import MAX_SHARDS, is_lane_name
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import LaneInfo, LaneUpdated, NewSchedule
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions.lanes import glimit, gpause, gweight
-from echomq.protocol.transitions.queues import shard_counts
+from echomq.protocol.transitions.lanes import gpause, gweight
+from echomq.protocol.transitions.queues import declared_limits, shard_counts
+from echomq.tasks.limits import check_queue_limits
 
 __all__ = ["SyncResharder"]
 
@@ -61,8 +62,7 @@ class SyncResharder:
             return previous
         layout = self._directory.layout_of(queue, sorted({*counts, count}))
 
-        info = SyncBacklogReader(self._executor, layout).queue_info()
-        self._copy_queue_settings(layout, previous, info.concurrency)
+        self._copy_queue_settings(layout, previous)
         self._copy_lane_settings(layout)
         for keys, before in zip(layout.shards, found, strict=True):  # Shard 0 decides between concurrent callers.
             stored = self._executor.run(shard_counts(keys, counts=layout.counts, expected=before.counts))
@@ -72,21 +72,30 @@ class SyncResharder:
         self._move_schedules(layout)
         return previous
 
-    def _copy_queue_settings(self, layout: ShardLayout, previous: int, limit: int | None) -> None:
-        jobs = self._jobs.with_layout(layout)
-        if limit is not None:
-            jobs.set_concurrency(limit)
+    def _copy_queue_settings(self, layout: ShardLayout, previous: int) -> None:
+        jobs, store = self._jobs.with_layout(layout), SyncLimitStore(self._executor, layout)
+        limits = {name: value for name, value in (store.read_queue()).values.items() if value is not None}
+        store.write(check_queue_limits(limits, shards=len(layout.shards)), {})
+        # Without the declaration, workers would replace an operator's changes on the new shards.
+        if declaration := self._executor.run(declared_limits(layout.shards[0])):
+            run_or_raise(self._executor, [declared_limits(keys, declaration) for keys in layout.shards])
         if self._jobs.with_layout(ShardLayout(layout.shards[:previous])).is_paused():
             jobs.pause()
 
     def _copy_lane_settings(self, layout: ShardLayout) -> None:
         """Copy each lane's settings from its first shard, which clients with any of the counts write to."""
         original = ShardLayout(layout.shards[: layout.counts[0]])
+        store = SyncLimitStore(self._executor, layout)
         calls: list[Call[LaneUpdated]] = []
         for keys in original.shards:
-            for info in self._lanes.with_layout(ShardLayout([keys])).list_all():
+            lanes = self._lanes.with_layout(ShardLayout([keys]))
+            moved = []
+            for info in lanes.list_all():
                 if is_lane_name(info.lane) and original.for_lane(info.lane) == [keys]:
                     calls += _copy_calls(info, layout, skip=keys.shard)
+                    moved += [info.lane] if layout.for_lane(info.lane) != [keys] else []
+            limits = {lane: info.own for lane, info in (lanes.get_limits_many(moved)).items()}
+            store.write({}, limits, shards=[other for other in layout.shards if other is not keys])
         for start in range(0, len(calls), MAX_BATCH_SIZE):
             for result in self._executor.run_all(calls[start : start + MAX_BATCH_SIZE]):
                 if isinstance(result, EchoMQError):
@@ -124,6 +133,5 @@ def _copy_calls(info: LaneInfo, layout: ShardLayout, *, skip: int) -> list[Call[
     for keys in layout.for_lane(info.lane):
         if keys.shard != skip:
             calls += [gpause(keys, info.lane)] if info.paused else []
-            calls += [glimit(keys, info.lane, info.limit)] if info.limit is not None else []
             calls += [gweight(keys, info.lane, info.weight)] if info.weight != 1 else []
     return calls

@@ -129,6 +129,7 @@ class Acker(Service):
         self._queued: deque[PendingAck] = deque()
         self._retry_timers: dict[PendingAck, asyncio.TimerHandle] = {}
         self._in_flight = 0
+        self._unsent_pauses: set[PendingAck] = set()
         self._not_empty = asyncio.Event()
         self._flush_now = asyncio.Event()
         self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=MAX_OUTAGE_BACKOFF_MS)
@@ -137,6 +138,11 @@ class Acker(Service):
     def pending_count(self) -> int:
         """The number of acks that are queued, in flight or waiting for a retry."""
         return len(self._queued) + len(self._retry_timers) + self._in_flight
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether a job has raised `RateLimited` and the first try to pause its lane has not finished."""
+        return bool(self._unsent_pauses)
 
     @property
     def unacknowledged(self) -> list[ActiveJob]:
@@ -148,7 +154,9 @@ class Acker(Service):
         self._queued.append(ack)
         if len(self._queued) == 1:
             self._not_empty.set()
-        if len(self._queued) >= MAX_BATCH_SIZE or self._is_last():
+        if type(ack.action) is DeferAction and ack.action.pauses_lane and not ack.rejections:
+            self._unsent_pauses.add(ack)
+        if len(self._queued) >= MAX_BATCH_SIZE or self._unsent_pauses or self._is_last():
             self._flush_now.set()
 
     def stop(self) -> None:
@@ -188,6 +196,8 @@ class Acker(Service):
             raise
         finally:
             self._in_flight = 0
+        if self._unsent_pauses:
+            self._unsent_pauses.intersection_update(self._queued)
         self._queued.extendleft(reversed(failed))
         self._on_flushed(batch)
         if failed:
@@ -329,6 +339,8 @@ async def _send_action(jobs: AsyncJobs, ack: PendingAck, history: HistoryWriter)
             return await jobs.release(job_id, token, not_started=ack.job.never_ran)
         case DeferAction(workflow_id=str(workflow_id)):
             return await jobs.await_workflow(job_id, token, workflow_id, action.submission)
+        case DeferAction(delay_ms, pauses_lane=True):
+            return await jobs.pause_and_release(job_id, token, lane=ack.job.lane, duration_ms=delay_ms)
         case DeferAction(delay_ms, deferrals):
             return await jobs.delay(job_id, token, delay_ms=delay_ms, uncounted=True, unknown_deferrals=deferrals)
         case BuryAction(error):
@@ -455,11 +467,11 @@ class AckRecorder:
                 self._stats.retried += 1
             case Dead():
                 self._stats.dead += 1
-            case Delayed():
-                self._stats.deferred += 1
-            case Released():
+            case Released() if not isinstance(ack.action, DeferAction):
                 self._stats.released += 1
-        if isinstance(verdict, Scheduled | Delayed):
+            case Delayed() | Released():
+                self._stats.deferred += 1
+        if isinstance(verdict, Scheduled) or isinstance(ack.action, DeferAction):
             delay_ms = ack.action.delay_ms if isinstance(ack.action, RetryAction | DeferAction) else 0
             self._on_scheduled(ack.job.job_id, delay_ms)
 

@@ -7,7 +7,16 @@ from msgspec import Struct
 from echomq._utils.clock import RandomSource
 from echomq.errors import CANCELLED, DecodeError, InvalidResultError, SignatureMismatchError, UnknownTaskError
 from echomq.protocol.records import Completion
-from echomq.tasks.retry import Backoff, ControlFlow, Fail, RetryPolicy, Snooze, decide_retry, find_control_flow
+from echomq.tasks.retry import (
+    Backoff,
+    ControlFlow,
+    Fail,
+    RateLimited,
+    RetryPolicy,
+    Snooze,
+    decide_retry,
+    find_control_flow,
+)
 from echomq.tasks.workflows.children import AwaitWorkflow
 from echomq.worker.execution.tracebacks import format_error, truncate
 from echomq.worker.job import ActiveJob
@@ -62,6 +71,8 @@ class DeferAction(Struct, frozen=True, tag=True):
     """If set, the job runs again when this workflow has ended instead."""
     submission: bytes = b""
     """The token that starts that workflow, if it is new."""
+    pauses_lane: bool = False
+    """Whether the job keeps its place, and its lane (or else its queue) is paused for the delay instead."""
 
 
 class BuryAction(Struct, frozen=True, tag=True):
@@ -131,7 +142,7 @@ def action_for_error(
         if isinstance(decision, AwaitWorkflow):
             return DeferAction(0, workflow_id=str(decision.workflow_id), submission=decision.submission)
         if isinstance(decision, Snooze):
-            return DeferAction(decision.delay_ms)
+            return DeferAction(decision.delay_ms, pauses_lane=isinstance(decision, RateLimited))
         # The traceback of an invalid result would only show echomq's own frames.
         # isinstance() is avoided because it reads `__class__`, which a broken exception can make raise.
         text = str(error) if issubclass(type(error), InvalidResultError) else format_error(error)

@@ -94,6 +94,7 @@ class Fetcher(Service):
     `stop` does not abandon a fetch in flight, because its jobs are already leased. They are still passed to
     `on_claimed`, which must release them. While `is_blocked` returns true, the fetcher leaves its slots to others.
     `max_size` replaces the limit on the size of a fetch, which otherwise follows from the concurrency.
+    `store_limits` has to succeed before the first fetch, and again after an error, which may have been a restart.
 
     Attributes:
         is_idle: Whether the last fetch left no claimable jobs and reported the next due time.
@@ -118,6 +119,7 @@ class Fetcher(Service):
         on_claimed: Callable[[Sequence[ActiveJob]], None],
         is_blocked: Callable[[], bool] = lambda: False,
         max_size: int | None = None,
+        store_limits: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         super().__init__("fetcher")
         self._jobs = jobs
@@ -129,6 +131,8 @@ class Fetcher(Service):
         self._outage = outage
         self._on_claimed = on_claimed
         self._is_blocked = is_blocked
+        self._store_limits = store_limits
+        self._has_stored_limits = False
         self._lease_ms = options.lease_ms
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
         # The server assigns the next due time to one idle worker, the watcher, which it identifies by this id.
@@ -327,8 +331,12 @@ class Fetcher(Service):
         elif slots.is_shared:
             slots.reserve(size)
             expiry = asyncio.get_running_loop().call_later(_MAX_RESERVATION_S, self._cancel_reservation)
-        request = self._new_request(size, self._poll_interval_ms)
         try:
+            if self._store_limits is not None and not self._has_stored_limits:
+                self.last_fetch_ms = self._clock.monotonic_ms()
+                await self._store_limits()
+                self._has_stored_limits = True
+            request = self._new_request(size, self._poll_interval_ms)
             verdict = await self._jobs.take(
                 lease_ms=self._lease_ms,
                 size=size,
@@ -470,7 +478,7 @@ class Fetcher(Service):
             await self._back_off(delay_ms)
 
     async def _handle_error(self, error: EchoMQError) -> None:
-        self.is_idle = False
+        self.is_idle = self._has_stored_limits = False
         self._stats.errors += 1
         if not self._outage.report(self._queue, "fetch", error):
             if isinstance(error, OutcomeUnknownError):

@@ -59,7 +59,7 @@ class EventPublisher:
             case Delayed():
                 self._add_attempt(EventType.DELAYED, job, delay_ms=delay_ms)
             case Released():
-                self._add_attempt(EventType.REQUEUED, job, reason="released")
+                self._add_attempt(EventType.REQUEUED, job, reason="rate_limited" if delay_ms else "released")
             case Dead():
                 self._record_dead(job, action)
 

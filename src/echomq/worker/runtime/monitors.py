@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.app import EchoMQ
+from echomq.errors import EchoMQError
 from echomq.worker.runtime.exit import REASON_IDLE, ExitReason, WorkerExitCode
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.stats import rss_bytes
@@ -50,8 +52,11 @@ async def enforce_memory_limit(max_bytes: int, reason: ExitReason) -> None:
     reason.request_stop("memory limit reached", WorkerExitCode.LIMIT_REACHED)
 
 
-async def stop_when_idle(worker: Worker, reason: ExitReason) -> None:
-    """Stop the worker when no job is running and a subsequent fetch on every queue has come back empty."""
+async def stop_when_idle(app: EchoMQ, worker: Worker, reason: ExitReason) -> None:
+    """Stop the worker when no job is running and a subsequent fetch on every queue has come back empty.
+
+    A fetch is also empty while a rate limit or timed pause holds jobs back, so the server is asked about those.
+    """
     idle_since_ms: int | None = None
     while True:
         consumers = worker.health()
@@ -60,6 +65,21 @@ async def stop_when_idle(worker: Worker, reason: ExitReason) -> None:
         elif idle_since_ms is None:
             idle_since_ms = SYSTEM_CLOCK.monotonic_ms()
         elif all(consumer.last_successful_fetch_ms > idle_since_ms for consumer in consumers):
-            reason.request_stop(REASON_IDLE)
-            return
+            if not await _has_limited_jobs(app, {consumer.queue for consumer in consumers}):
+                reason.request_stop(REASON_IDLE)
+                return
+            idle_since_ms = None
         await asyncio.sleep(_IDLE_CHECK_INTERVAL_S)
+
+
+async def _has_limited_jobs(app: EchoMQ, queues: Iterable[str]) -> bool:
+    try:
+        for queue in queues:
+            limits = await app.jobs(queue).get_limits()
+            if (limits.rate or limits.lane_rate or limits.next_start_ms) and (
+                await app.inspector().backlog(queue)
+            ).runnable:
+                return True
+    except EchoMQError:  # The fetcher reports the error. Check again after its next success.
+        return True
+    return False

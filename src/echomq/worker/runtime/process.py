@@ -133,7 +133,7 @@ class _WorkerProcess:
         if self._config.metrics_port is not None:
             monitors.append(self._share_metrics())
         if self._config.burst:
-            monitors.append(stop_when_idle(self._worker, self._reason))
+            monitors.append(stop_when_idle(self._app, self._worker, self._reason))
         return monitors
 
     async def _report_ready(self) -> None:

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.testing import memory_app
 from echomq.worker.runtime.exit import REASON_IDLE, REASON_SIGNAL, ExitReason, WorkerExitCode
 from echomq.worker.runtime.monitors import enforce_memory_limit, run_monitors, stop_when_idle
 from echomq.worker.stats import ConsumerHealth
@@ -29,7 +30,8 @@ async def test_burst_ends_only_after_empty_fetch_on_every_idle_queue() -> None:
     worker.health.side_effect = samples
     reason = ExitReason(worker)
 
-    await stop_when_idle(worker, reason)
+    with memory_app() as test:
+        await stop_when_idle(test.app, worker, reason)
 
     assert worker.health.call_count == len(samples)
     worker.stop.assert_called_once()

@@ -1,0 +1,171 @@
+"""The limits that clients report, and how a limit of a whole queue is divided among its shards."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, cast
+
+from echomq.protocol.records.limits import LaneLimits, QueueLimits, RateLimit, Unlimited
+from echomq.protocol.transitions.backlog import BacklogLimits
+from echomq.tasks.limits import (
+    MAX_BURST,
+    MAX_RATE_COUNT,
+    MAX_RATE_PERIOD_MS,
+    DeclaredLimits,
+    LaneLimitOptions,
+    LimitOptions,
+    LimitValue,
+    Rate,
+)
+
+__all__ = ["LaneLimitInfo", "QueueLimitInfo", "merge_lane_limits", "merge_queue_limits", "share_of"]
+
+_MIN_COUNT_WITH_SLACK: Final = 25
+_MAX_SLACK_MS: Final = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueLimitInfo:
+    """The limits of a queue. None means no limit. Timestamps are Unix milliseconds on the server clock.
+
+    Attributes:
+        concurrency: The maximum number of active jobs.
+        rate: How often jobs may start.
+        max_backlog: The maximum number of pending jobs.
+        lane_concurrency: The concurrency limit of each lane that has none of its own.
+        lane_rate: The rate limit of each lane that has none of its own.
+        lane_max_backlog: The backlog limit of each lane that has none of its own.
+        paused_until_ms: When the queue's timed pause ends, if it has one.
+        limited_until_ms: When `rate` allows the next job, if it allows none now.
+        throttled_lanes: The number of lanes whose jobs wait for a rate limit, a timed pause or `lane_concurrency`.
+        next_start_ms: The next time at which a rate limit or timed pause lets a job start, on any shard or lane.
+        declared: The limits that were last declared in code, by name, or None if there is no declaration.
+    """
+
+    concurrency: int | None
+    rate: Rate | None
+    max_backlog: int | None
+    lane_concurrency: int | None
+    lane_rate: Rate | None
+    lane_max_backlog: int | None
+    paused_until_ms: int | None
+    limited_until_ms: int | None
+    throttled_lanes: int
+    next_start_ms: int | None
+    declared: Mapping[str, LimitValue] | None
+
+    @property
+    def values(self) -> dict[str, LimitValue | None]:
+        """Every limit, by its name in `LimitOptions`."""
+        return {name: getattr(self, name) for name in LimitOptions.__annotations__}
+
+    @property
+    def overridden(self) -> dict[str, LimitValue]:
+        """The declared values of the limits that have since been changed on the server."""
+        return {name: value for name, value in (self.declared or {}).items() if self.values[name] != value}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LaneLimitInfo:
+    """The limits that apply to a lane. None means no limit. Timestamps are Unix milliseconds on the server clock.
+
+    Attributes:
+        concurrency: The maximum number of active jobs.
+        rate: How often jobs may start.
+        max_backlog: The maximum number of pending jobs.
+        own: The limits that the lane has itself, by name. The others are the queue's defaults.
+        paused_until_ms: When the lane's timed pause ends, if it has one.
+        limited_until_ms: When `rate` allows the next job, if it allows none now.
+    """
+
+    concurrency: int | None
+    rate: Rate | None
+    max_backlog: int | None
+    own: Mapping[str, LimitValue]
+    paused_until_ms: int | None
+    limited_until_ms: int | None
+
+    @property
+    def values(self) -> dict[str, LimitValue | None]:
+        """Every limit that applies, by its name in `LaneLimitOptions`."""
+        return {name: getattr(self, name) for name in LaneLimitOptions.__annotations__}
+
+
+def share_of(value: LimitValue | None, shard: int, shard_count: int) -> int | RateLimit | Unlimited | None:
+    """Return what one shard stores of a limit."""
+    if isinstance(value, Rate):
+        return _bucket(value, shard, shard_count)
+    return (value + shard) // shard_count if isinstance(value, int) else value
+
+
+def _bucket(rate: Rate, shard: int, shard_count: int) -> RateLimit:
+    period_ms = rate.period_ms * shard_count
+    if rate.burst is not None:
+        return RateLimit(rate.count, period_ms, max((rate.burst + shard) // shard_count, 1))
+    # A full bucket gains nothing, so a bucket of one would lose the time that each claim takes. At high rates, about
+    # 2.5% of the count moves from the refill into the bucket, which keeps every period at or below the count.
+    slack = min((rate.count + 20) // 40, rate.count * _MAX_SLACK_MS // rate.period_ms)
+    slack = slack if rate.count >= _MIN_COUNT_WITH_SLACK else 0
+    return RateLimit(rate.count - slack, period_ms, 1 + (slack + shard) // shard_count)
+
+
+def _rate_of(shares: Sequence[RateLimit | None]) -> Rate | None:
+    """Invert `_bucket`. The result is approximate if the shards disagree or another implementation has set them."""
+    buckets = [share for share in shares if share is not None]
+    if not buckets:
+        return None
+    period_ms = min(max(buckets[0].period_ms // len(buckets), 1), MAX_RATE_PERIOD_MS)
+    count = max(round(sum(bucket.count * period_ms / bucket.period_ms for bucket in buckets)), 1)
+    burst = sum(bucket.burst for bucket in buckets)
+    rate = Rate(min(count + burst - len(buckets), MAX_RATE_COUNT), period_ms / 1000)
+    if buckets == [_bucket(rate, shard, len(buckets)) for shard in range(len(buckets))]:
+        return rate
+    return Rate(min(count, MAX_RATE_COUNT), period_ms / 1000, min(burst, MAX_BURST))
+
+
+def merge_queue_limits(
+    parts: Sequence[QueueLimits], backlogs: Sequence[BacklogLimits], declared: DeclaredLimits | None
+) -> QueueLimitInfo:
+    """Combine what the shards of a queue report."""
+    rate, lane_rate = _rate_of([part.rate for part in parts]), _rate_of([parts[0].lane_rate])
+    limited_until = [part.limited_until_ms or 0 for part in parts]
+    starts = [max(part.paused_until_ms or 0, part.limited_until_ms or 0, part.next_lane_ms or 0) for part in parts]
+    # Several rates can have the same buckets. Report the declared one, so that it does not seem to have changed.
+    values = {} if declared is None else declared.queue
+    if _is_stored(values.get("rate"), [part.rate for part in parts]):
+        rate = cast("Rate", values["rate"])
+    if _is_stored(values.get("lane_rate"), [parts[0].lane_rate]):
+        lane_rate = cast("Rate", values["lane_rate"])
+    return QueueLimitInfo(
+        concurrency=sum(part.concurrency or 0 for part in parts) or None,
+        rate=rate,
+        lane_concurrency=parts[0].lane_concurrency,
+        lane_rate=lane_rate,
+        max_backlog=sum(backlog.max_backlog or 0 for backlog in backlogs) or None,
+        lane_max_backlog=backlogs[0].lane_max_backlog,
+        paused_until_ms=max(part.paused_until_ms or 0 for part in parts) or None,
+        limited_until_ms=min(limited_until) or None,
+        throttled_lanes=sum(part.throttled_lanes for part in parts),
+        next_start_ms=min(filter(None, starts), default=None),
+        declared=None if declared is None else declared.queue,
+    )
+
+
+def _is_stored(value: LimitValue | None, shares: Sequence[RateLimit | None]) -> bool:
+    return value is not None and all(share == share_of(value, i, len(shares)) for i, share in enumerate(shares))
+
+
+def merge_lane_limits(queue: QueueLimits, backlog: BacklogLimits, lane: LaneLimits) -> LaneLimitInfo:
+    """Combine a lane's own limits with the defaults of its queue."""
+    own: dict[str, LimitValue | None] = {
+        "concurrency": lane.concurrency,
+        "rate": _rate_of([lane.rate]) if isinstance(lane.rate, RateLimit) else lane.rate,
+        "max_backlog": backlog.lanes.get(lane.lane),
+    }
+    return LaneLimitInfo(
+        concurrency=queue.concurrency_of(lane),
+        rate=_rate_of([queue.rate_of(lane)]),
+        max_backlog=backlog.of_lane(lane.lane),
+        own={name: value for name, value in own.items() if value is not None},
+        paused_until_ms=lane.paused_until_ms,
+        limited_until_ms=lane.limited_until_ms,
+    )

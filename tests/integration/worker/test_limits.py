@@ -1,0 +1,158 @@
+"""Rate limits and `RateLimited` with real workers.
+
+A busy machine can only delay jobs, so these tests assert on order and on upper bounds. `bench/rate_limit.py` measures
+how much of a rate is reached.
+"""
+
+import contextlib
+import logging
+from collections.abc import Callable
+
+import pytest
+
+from echomq import EchoMQ, Rate, RateLimited, Task, Worker, WorkerOptions
+from echomq.worker import maintenance
+from tests.integration.worker.helpers import poll_until
+from tests.support.servers import RealServer
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts
+
+
+def without_polling(concurrency: int = 4) -> WorkerOptions:
+    """Return options under which a missed wake-up makes the test time out."""
+    hour = 3600
+    return WorkerOptions(
+        concurrency=concurrency, poll_interval=hour, promote_interval=hour, reap_interval=hour, lease=2 * hour
+    )
+
+
+def define(app: EchoMQ, queue: str, on_start: Callable[[str], object]) -> Task[[str], None]:
+    @app.task(name="record", queue=queue, max_attempts=1)
+    async def record(name: str) -> None:
+        on_start(name)
+
+    return record
+
+
+async def server_ms(app: EchoMQ, queue: str) -> float:
+    return (await app.inspector().queue_info(queue)).now.timestamp() * 1000
+
+
+@pytest.mark.parametrize("lane", [None, "acme"])
+async def test_ten_workers_never_exceed_a_rate(server: RealServer, app: EchoMQ, queue: str, lane: str | None) -> None:
+    rate, count = Rate(200, burst=5), 100
+    starts: list[float] = []
+
+    async def record() -> None:
+        starts.append(await server_ms(app, queue))
+
+    task = app.task(name="record", queue=queue)(record)
+    await task.options(lane=lane).enqueue_many([()] * count)  # Before any limit is stored.
+    before_ms = await server_ms(app, queue)
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(10):
+            own = await stack.enter_async_context(EchoMQ(server.url))
+            own.task(name="record", queue=queue)(record)
+            own.limits(queue, rate=None if lane else rate, lane_rate=rate if lane else None)
+            await stack.enter_async_context(running_worker(Worker(own, queue, options=without_polling())))
+        await wait_for_counts(app.jobs(queue), completed=count)
+    assert len(starts) == count
+    for number, at_ms in enumerate(sorted(starts), 1):
+        assert number <= 5 + (at_ms - before_ms + 1) * rate.count / 1000
+
+
+async def test_limited_and_returned_jobs_keep_their_priority_and_place(app: EchoMQ, queue: str) -> None:
+    started: list[str] = []
+
+    def on_start(name: str) -> None:
+        started.append(name)
+        if name.endswith("1") and started.count(name) == 1:
+            raise RateLimited(0.02)
+
+    record = define(app, queue, on_start)
+    app.limits(queue, rate="200/s burst 1")
+    for priority in (1, 2, 3, 4):
+        await record.options(priority=priority).enqueue_many([(f"{priority}.{index}",) for index in range(4)])
+    async with running_worker(Worker(app, queue, options=without_polling(1))):
+        await wait_for_counts(app.jobs(queue), completed=16)
+    assert started == [f"{priority}.{index}" for priority in (4, 3, 2, 1) for index in (0, 1, 1, 2, 3)]
+
+
+async def test_worker_wakes_for_the_earlier_of_a_rate_and_a_delayed_job(app: EchoMQ, queue: str) -> None:
+    started: list[str] = []
+    record = define(app, queue, started.append)
+    app.limits(queue, rate="1/50ms", lanes={"slow": {"rate": "1/h"}})
+    await record.options(delay=1800).enqueue("late")
+    await record.options(lane="slow").enqueue_many([("slow",)] * 2)
+    await record.enqueue_many([("flat",)] * 4)
+    async with running_worker(Worker(app, queue, options=without_polling())):
+        await wait_for_counts(app.jobs(queue), completed=5)
+        await record.options(delay=0.1).enqueue("soon")
+        await wait_for_counts(app.jobs(queue), completed=6)
+    assert sorted(started) == [*["flat"] * 4, "slow", "soon"]
+
+
+async def test_limited_lane_is_skipped_without_polling(app: EchoMQ, queue: str) -> None:
+    started: list[str] = []
+    record = define(app, queue, started.append)
+    app.limits(queue, lane_rate="1/h")
+    await record.options(lane="a").enqueue_many([("a",)] * 10_000)
+    worker = Worker(app, queue, options=without_polling())
+    async with running_worker(worker):
+        await wait_for_counts(app.jobs(queue), completed=1)
+        await record.options(lane="b").enqueue("b")
+        await wait_for_counts(app.jobs(queue), completed=2)
+        assert (started, worker.stats.claimed) == (["a", "b"], 2)
+        assert worker.stats.spurious_wakeups <= 2
+
+        await app.lanes(queue).set_limits("a", rate="1/h burst 3")  # Wakes the worker.
+        await wait_for_counts(app.jobs(queue), completed=5)
+    assert worker.stats.claimed == 5
+
+
+@pytest.mark.parametrize("lane", [None, "acme"])
+async def test_rate_limited_stops_the_following_jobs_until_resumed(app: EchoMQ, queue: str, lane: str | None) -> None:
+    started: list[str] = []
+
+    @app.task(queue=queue, max_attempts=1, retry_strategy=lambda *_: RateLimited("3600"))
+    def call(name: str) -> None:
+        started.append(name)
+        if len(started) == 1:
+            raise ConnectionError
+
+    first, *_ = await call.options(lane=lane).enqueue_many([("a",), ("b",), ("c",)])
+    worker = Worker(app, queue, options=without_polling(1))
+    async with running_worker(worker):
+        await poll_until(lambda: worker.stats.deferred == 1)
+        assert (await first.status()).reasons[0].code == ("lane_timed_pause" if lane else "queue_timed_pause")
+        await (app.lanes(queue).resume(lane) if lane else app.jobs(queue).resume())
+        await wait_for_counts(app.jobs(queue), completed=3)
+    assert started == ["a", "a", "b", "c"]
+
+
+async def test_worker_restores_limits_that_the_server_has_lost(
+    server: RealServer, app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(maintenance, "_LIMITS_INTERVAL_MS", 20)
+    record = define(app, queue, str)
+    app.limits(queue, concurrency=3)
+
+    async def is_stored() -> bool:
+        return (await app.jobs(queue).get_limits()).concurrency == 3
+
+    async with running_worker(Worker(app, queue, options=without_polling())):
+        await (await record.enqueue("")).result(WAIT_TIMEOUT_S)
+        server.execute("DEL", app.jobs(queue).keys.meta.decode())
+        await eventually(is_stored)
+
+
+async def test_worker_without_a_declaration_keeps_the_limits_and_warns(
+    server: RealServer, app: EchoMQ, queue: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with EchoMQ(server.url) as previous:
+        previous.limits(queue, rate="5/s")
+        await previous.store_limits(queue)
+    define(app, queue, str)
+    with caplog.at_level(logging.WARNING, "echomq"):
+        async with running_worker(Worker(app, queue, options=without_polling())):
+            await poll_until(lambda: f"app.limits({queue!r})" in caplog.text)
+    assert (await app.jobs(queue).get_limits()).rate == Rate(5)

@@ -1,0 +1,199 @@
+"""Declared limits and `RateLimited`, on the simulated clock."""
+
+from collections import Counter
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+from typing import Any
+
+import pytest
+
+from echomq import EchoMQ, Rate, RateLimited, Task
+from echomq.errors import InvalidOptionError, QueueFullError
+from echomq.testing import AttemptOutcome, MemoryApp, memory_app
+
+
+def recorder(test: MemoryApp) -> tuple[Task[[str], None], list[tuple[str, int]]]:
+    """Return a task, and the list to which it adds its argument and its start in ms since now."""
+    starts: list[tuple[str, int]] = []
+    origin_ms = test.clock.unix_ms()
+
+    @test.app.task(name="record")
+    async def record(name: str) -> None:
+        starts.append((name, test.clock.unix_ms() - origin_ms))
+
+    return record, starts
+
+
+def redeclare(app: EchoMQ, **limits: Any) -> None:
+    """Act as a new deployment of the application."""
+    app.session_manager.declared_limits.clear()
+    app.limits("default", **limits)
+    app.store_limits_sync("default")
+
+
+@pytest.mark.parametrize(("text", "most"), [("3/m", 3), ("70/s", 70), ("6/m burst 4", 9)])
+def test_no_period_exceeds_the_rate_and_nearly_all_of_it_is_used(text: str, most: int) -> None:
+    rate = Rate.parse(text)
+    with memory_app() as test:
+        test.app.limits("default", rate=text)
+        record, starts = recorder(test)
+        record.enqueue_many_sync([("",)] * (3 * most))
+        test.run_for_sync(2 * rate.period_ms / 1000)
+    times = [at_ms for _, at_ms in starts]
+    assert max(sum(first <= at_ms < first + rate.period_ms for at_ms in times) for first in times) == most
+    assert len(times) >= 0.95 * 2 * rate.count
+
+
+def test_rate_and_delayed_job_each_wake_the_worker() -> None:
+    with memory_app() as test:
+        test.app.limits("default", rate="1/2s")
+        record, starts = recorder(test)
+        record.options(delay=30).enqueue_sync("delayed")
+        record.enqueue_many_sync([("a",), ("b",), ("c",)])
+        test.run_for_sync(60)
+    assert starts == [("a", 0), ("b", 2000), ("c", 4000), ("delayed", 30_000)]
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_each_lane_gets_the_default_or_its_override(shards: int) -> None:
+    app = EchoMQ(shards={"default": shards})
+    app.limits("default", lane_rate="2/m", lanes={"paid": {"rate": "5/m"}, "own": {"rate": "unlimited"}})
+    with memory_app(app) as test:
+        record, starts = recorder(test)
+        for lane in ("a", "b", "paid", "own", None):
+            record.options(lane=lane).enqueue_many_sync([(str(lane),)] * 8)
+        test.run_for_sync(59)
+    assert Counter(name for name, _ in starts) == {"a": 2, "b": 2, "paid": 5, "own": 8, "None": 8}
+
+
+@pytest.mark.parametrize("rate", ["1/m", "100/s", "1000000/31d", "30/m burst 20", "7/250ms burst 100000"])
+def test_limits_read_back_unchanged_when_shards_are_added(rate: str) -> None:
+    with memory_app(EchoMQ(shards="stored")) as test:
+        app = test.app
+        jobs, lanes = app.jobs_sync("default"), app.lanes_sync("default")
+        redeclare(app, concurrency=50, rate="5/s", lane_rate=rate, lane_concurrency=2, max_backlog=1000)
+        jobs.set_limits(rate=rate)
+        for lane in "abcdef":
+            lanes.set_limits(lane, rate=rate, concurrency="unlimited", max_backlog=3)
+        before = jobs.get_limits(), lanes.get_limits_many([*"abcdefg"])
+        assert before[0].rate == before[0].lane_rate == before[1]["a"].own["rate"] == Rate.parse(rate)
+        for count in (3, 12):
+            app.add_shards_sync("default", count)
+            app.store_limits_sync("default")
+            assert (jobs.get_limits(), lanes.get_limits_many([*"abcdefg"])) == before
+
+
+def test_sharded_queue_shares_one_rate() -> None:
+    app = EchoMQ(shards={"default": 4})
+    app.limits("default", rate="20/m")
+    with memory_app(app) as test:
+        recorder(test)[0].enqueue_many_sync([("",)] * 200)
+        assert len(test.run_for_sync(59)) == 20
+
+
+def test_most_recent_change_of_each_limit_wins() -> None:
+    with memory_app() as test:
+        jobs, lanes = test.app.jobs_sync("default"), test.app.lanes_sync("default")
+        redeclare(test.app, rate="30/m", concurrency=5, lanes={"a": {"rate": "1/s"}, "b": {"concurrency": 1}})
+        jobs.set_limits(rate="10/m", concurrency=None, lane_concurrency=3)
+        lanes.set_limits("a", rate="2/s")
+
+        redeclare(test.app, rate="30/m", concurrency=6, lanes={"a": {"rate": "1/s"}})
+        limits = jobs.get_limits()
+        assert (limits.rate, limits.concurrency, limits.overridden) == (Rate(10, 60), 6, {"rate": Rate(30, 60)})
+        assert (lanes.get_limits("a").own, lanes.get_limits("b").own) == ({"rate": Rate(2)}, {})
+
+        redeclare(test.app)
+        assert {name: value for name, value in jobs.get_limits().values.items() if value} == {"lane_concurrency": 3}
+        assert lanes.get_limits("a").own == {}
+
+
+def test_invalid_limit_changes_none_of_the_others() -> None:
+    with memory_app(EchoMQ(shards={"default": 3})) as test:
+        jobs, lanes = test.app.jobs_sync("default"), test.app.lanes_sync("default")
+        with pytest.raises(InvalidOptionError):
+            jobs.set_limits(rate="1/s", concurrency=2)
+        with pytest.raises(InvalidOptionError):
+            lanes.set_limits("a", max_backlog=1, rate="fast")
+        assert not any(jobs.get_limits().values.values())
+        assert not lanes.get_limits("a").own
+
+
+def test_looser_default_releases_every_waiting_lane() -> None:
+    with memory_app() as test:
+        jobs = test.app.jobs_sync("default")
+        jobs.set_limits(lane_rate="1/h")
+        record, _ = recorder(test)
+        record.enqueue_many_sync([record.options(lane=lane % 510).message("") for lane in range(1020)])
+        jobs.take(lease_ms=60_000, size=510)
+        assert jobs.get_limits().throttled_lanes == 510  # More than one batch.
+        jobs.set_limits(lane_rate=None)
+        assert jobs.get_limits().throttled_lanes == 0
+
+
+@pytest.mark.parametrize("method", ["one", "uniform", "messages"])
+def test_producer_stores_a_backlog_limit_before_its_first_enqueue(method: str) -> None:
+    with memory_app() as test:
+        record, _ = recorder(test)
+        record.enqueue_sync("")
+        test.app.limits("default", max_backlog=1)
+        enqueue: Callable[[], object] = {
+            "one": lambda: record.enqueue_sync(""),
+            "uniform": lambda: record.enqueue_many_sync([("",)]),
+            "messages": lambda: record.enqueue_many_sync([record.message("")]),
+        }[method]
+        with pytest.raises(QueueFullError):
+            enqueue()
+
+
+@pytest.mark.parametrize(("lane", "shards"), [("acme", 1), ("acme", 3), (None, 1), (None, 3)])
+def test_rate_limited_pauses_the_lane_or_queue_without_using_attempts(lane: str | None, shards: int) -> None:
+    with memory_app(EchoMQ(shards={"default": shards})) as test:
+        record, starts = recorder(test)
+        refusals = [30, 20]
+
+        @test.app.task(max_attempts=1)
+        async def call() -> None:
+            if refusals:
+                raise RateLimited(retry_after=refusals.pop(0))
+
+        job = call.options(lane=lane).enqueue_sync()
+        [attempt] = test.drain_sync()
+        assert (attempt.outcome, attempt.retry_in_ms) == (AttemptOutcome.DEFERRED, 30_000)
+        assert job.status_sync().reasons[0].code == ("lane_timed_pause" if lane else "queue_timed_pause")
+        for other in "abcdef":
+            record.options(lane=other).enqueue_sync(other)
+        report = test.run_for_sync(49)
+        assert [attempt.outcome for attempt in report.for_task(call)] == [AttemptOutcome.DEFERRED]
+        assert min(at_ms for _, at_ms in starts) == (0 if lane else 30_000)
+        assert [attempt.outcome for attempt in test.run_for_sync(1).for_task(call)] == [AttemptOutcome.COMPLETED]
+
+
+def test_retry_after_accepts_both_forms_of_the_header() -> None:
+    tomorrow = format_datetime(datetime.now(UTC) + timedelta(days=1), usegmt=True)
+    assert RateLimited("120").delay_ms == RateLimited(timedelta(minutes=2)).delay_ms == 120_000
+    assert round(RateLimited(tomorrow).delay_ms / 3_600_000) == 24
+    # A duration of 0 would end a pause that another job has started.
+    assert RateLimited("Wed, 21 Oct 2015 07:28:00 GMT").delay_ms == RateLimited(0).delay_ms == 1
+    for invalid in ("soon", "nan", "-1"):
+        with pytest.raises(InvalidOptionError):
+            RateLimited(invalid)
+
+
+@pytest.mark.parametrize(
+    ("limits", "code"),
+    [
+        ({"rate": "1/m"}, "queue_rate_limit"),
+        ({"lane_rate": "1/m"}, "lane_rate_limit"),
+        ({"lane_concurrency": 1}, "lane_limit"),
+        ({"lane_concurrency": 1, "lane_rate": "1/m", "lanes": {"a": {"concurrency": "unlimited"}}}, "lane_rate_limit"),
+    ],
+)
+def test_status_names_the_limit_that_holds_a_job_back(limits: dict[str, Any], code: str) -> None:
+    with memory_app() as test:
+        redeclare(test.app, **limits)
+        _, second = recorder(test)[0].options(lane="a").enqueue_many_sync([("",), ("",)])
+        assert [reason.code for reason in second.status_sync().reasons] == ["no_worker", "jobs_ahead"]
+        test.app.jobs_sync("default").take(lease_ms=60_000, size=2)
+        assert [reason.code for reason in second.status_sync().reasons] == [code, "ready"]
