@@ -51,6 +51,8 @@ def warn_if_lane_unknown(app: EchoMQ, queue: str, info: LaneInfo) -> bool:
     """Print a warning and return True if the lane has neither jobs nor settings."""
     if info.depth or info.in_flight or info.limit is not None or info.weight != 1 or info.paused:
         return False
+    if (limits := app.lanes_sync(queue).get_limits(info.lane)).own or limits.paused_until_ms:
+        return False
     names = [other.lane for other in islice(app.lanes_sync(queue).list_all(), _MAX_COMPARED_LANES)]
     notice(f"lane {info.lane} of queue {queue} has no jobs or settings{suggestion(info.lane, names)}")
     if not names:

@@ -14,6 +14,7 @@ from echomq.errors import JobFailedError, NoPermissionError
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.states import CountName
+from echomq.tasks import LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.acl.tasks import create_app
 from tests.support.acl import SERVER_NAME
@@ -113,12 +114,13 @@ def administer(url: str, dead_id: str) -> None:
         job why {job_id}; job errors mail
         job list mail dead; job retry {dead_id}; job retry mail --error ValueError --yes; job cancel {other_id}
         job why {job_id}; job errors mail; job remove mail --all-dead --yes; queue register mail
-        lane list mail; lane show mail acme; lane pause mail acme; lane resume mail acme; lane limit mail acme 1
+        lane list mail; lane show mail acme; lane pause mail acme; lane resume mail acme
+        lane limit mail acme --concurrency 1 --rate 5/s --max-backlog 9
         lane weight mail acme 2; lane move mail {job_id} acme; job remove {job_id} --yes; lane drain mail acme --yes
         schedule add mail tidy --every 1h --task notify; schedule list mail; schedule show mail tidy
         schedule next mail tidy; schedule pause mail tidy; schedule resume mail tidy; schedule run mail tidy
         schedule remove mail tidy --yes
-        queue list; queue counts mail; queue pause mail; queue resume mail; queue concurrency mail 5
+        queue list; queue counts mail; queue pause mail; queue resume mail; queue limit mail --concurrency 5
         queue register mail; queue shard mail 3 --yes; queue drain mail --scheduled --yes; queue obliterate mail --yes
     """
     commands = [line.strip() for line in lines.replace("\n", ";").split(";") if line.strip()]
@@ -165,6 +167,18 @@ def test_producer_follows_redirects_and_waits_for_a_replica() -> None:
             move.finish()
             assert not app.task_by_name("notify").options(job_id=job.job_id).enqueue_sync().is_new
         assert "cmdstat_asking" in move.target.info("commandstats")
+        assert site.denials() == []
+
+
+def test_producer_stores_declared_limits() -> None:
+    with valkey_server() as server:
+        site = Site([server], server.url, has_module=False)
+        create_users(site.servers, "")
+        with create_app(site.url("producer")) as app:
+            own: LaneLimitOptions = {"rate": "1/s", "concurrency": 1, "max_backlog": 1}
+            app.limits("mail", concurrency=5, rate="5/s", lane_rate="2/s", max_backlog=9, lanes={"acme": own})
+            app.task_by_name("notify").enqueue_sync()
+            assert app.jobs_sync("mail").get_limits().declared == app.declared_limits["mail"].queue
         assert site.denials() == []
 
 

@@ -65,7 +65,7 @@ def test_commands_see_only_their_namespace() -> None:
 def test_lane_commands() -> None:
     cli("job add mail x --lane acme")
     job_id = cli("job add mail x --lane zoo --json").data["job_id"]
-    cli("lane limit mail acme 3")
+    cli("lane limit mail acme --concurrency 3")
     cli("lane weight mail acme 2")
     cli("lane pause mail acme")
     assert cli(f"lane move mail {job_id} acme --json").data["moved"] is True

@@ -71,7 +71,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     run(f"job cancel {run(f'job add {queue} x --delay 1h')['job_id']}")
 
     in_lane = run(f"job add {queue} x --lane red")["job_id"]
-    for arguments in (f"move {queue} {in_lane} blue", f"limit {queue} blue 3", f"weight {queue} blue 2"):
+    for arguments in (f"move {queue} {in_lane} blue", f"limit {queue} blue --rate 3/s", f"weight {queue} blue 2"):
         run(f"lane {arguments}")
     run(f"lane pause {queue} blue")
     assert [row["lane"] for row in run(f"lane list {queue} --paused")["lanes"]] == ["blue"]
@@ -87,7 +87,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
 
     assert not run(f"queue register {queue}")["is_new"]
     run(f"queue pause {queue}")
-    run(f"queue concurrency {queue} 7")
+    run(f"queue limit {queue} --concurrency 7")
     counts = run(f"queue counts {queue}")
     assert (counts["paused"], counts["concurrency"], counts["pending"], counts["scheduled"]) == (True, 7, 1, 0)
     run(f"queue resume {queue}")

@@ -34,7 +34,7 @@ def test_command_list() -> None:
         *(f"echomq {name}" for name in ("demo", "doctor", "server", "version", "worker", "module path")),
         *(
             f"echomq queue {name}"
-            for name in ("list", "counts", "pause", "resume", "concurrency", "shard", "drain", "obliterate")
+            for name in ("list", "counts", "pause", "resume", "limit", "shard", "drain", "obliterate")
         ),
         "echomq dashboard",
         "echomq exporter",
@@ -140,12 +140,12 @@ def test_worker_flags_map_to_options(flags: str, options: WorkerOptions) -> None
     ("command_line", "message"),
     [
         ("queue counts a{b}", "queue name"),
-        ("queue concurrency mail 0", "got 0"),
+        ("queue limit mail --concurrency 0", "got 0"),
         ("queue burn mail", "No such command"),
         ("job show mail JOB1", "JOB1"),
         ("job retry mail", "either a job id, or a queue with --all"),
         ("job add mail x --lane {x}", "lane name"),
-        ("lane limit mail acme many", "'none' or an integer"),
+        ("lane limit mail acme --concurrency many", "must be an integer"),
         ("schedule add mail s", "either --every or --cron"),
         ("schedule add mail s --every soon", "a duration"),
         ("schedule add mail 'a b' --every 5m", "schedule name"),

@@ -167,7 +167,7 @@ def test_pause_and_resume(jobs: SyncJobs) -> None:
     ("change", "undo"),
     [
         ("lane pause mail acem", "lane resume mail acem"),
-        ("lane limit mail acem 3", "lane limit mail acem none"),
+        ("lane limit mail acem --concurrency 3", "lane limit mail acem --concurrency default"),
         ("lane weight mail acem 5", "lane weight mail acem none"),
     ],
 )
@@ -189,24 +189,24 @@ def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: SyncJobs) -> None:
 
     app.round_trips.clear()
     cli("lane show mail t6999")
-    cli("lane limit mail t6998 3")
-    assert app.round_trips == ["lanes", "overview", "lanes", "glimit", "depth"]
+    cli("lane limit mail t6998 --concurrency 3")
+    assert app.round_trips == ["lanes", "pipeline", "overview", "lanes", "set_lane_limits", "pipeline", "depth"]
 
     app.round_trips.clear()
     assert "did you mean t4999?" in cli("lane show mail t4999x", code=ExitCode.PRECONDITION_FAILED).stderr
-    assert app.round_trips == ["lanes"] * 6
+    assert app.round_trips == ["lanes", "pipeline", "pipeline", *["lanes"] * 5]
 
 
 def test_lane_with_only_active_job_is_known(jobs: SyncJobs) -> None:
     active_job(jobs, lane="acme")
-    assert cli("lane limit mail acme 1").notices == []
+    assert cli("lane limit mail acme --concurrency 1").notices == []
 
 
 @pytest.mark.usefixtures("two_lanes")
 def test_set_and_remove_limit(jobs: SyncJobs) -> None:
-    assert cli("lane limit mail acme 1 --json").data["limit"] == 1
+    assert cli("lane limit mail acme --concurrency 1 --json").data["concurrency"] == 1
     assert [job.lane for job in take_all(jobs)] == ["zoo"]
-    assert ["limit", "none"] in cli("lane limit mail acme none").words
+    assert ["concurrency", "none"] in cli("lane limit mail acme --concurrency none").words
     assert [job.lane for job in take_all(jobs)] == ["acme", "acme"]
 
 
@@ -219,7 +219,7 @@ def test_set_and_reset_weight(lanes: SyncLanes) -> None:
 @pytest.mark.parametrize("value", ["", "None", "1.5", "+1", "٣", "0", str(10**15)])
 def test_invalid_limit_changes_nothing(app: FakeApp, value: str) -> None:
     before = app.body.dump()
-    cli(f"lane limit mail acme '{value}'", code=ExitCode.USAGE)
+    cli(f"lane limit mail acme --concurrency '{value}'", code=ExitCode.USAGE)
     assert app.body.dump() == before
 
 
@@ -267,3 +267,20 @@ def test_drain_unknown_lane_warns_without_prompting() -> None:
     result = cli("lane drain mail acem", reply="y")
     assert (result.prompts, result.notices) == ([], [TYPO_WARNING])
     assert ["drained", "0"] in result.words
+
+
+@pytest.mark.usefixtures("two_lanes")
+def test_list_shows_the_limits_that_apply(jobs: SyncJobs) -> None:
+    def listed(option: str = "") -> list[tuple[object, ...]]:
+        rows = cli(f"lane list mail {option} --json").data["lanes"]
+        return [(row["lane"], row["limit"], row["rate"], row["paused"]) for row in rows]
+
+    jobs.set_limits(lane_concurrency=2, lane_rate="30/m")
+    cli("lane limit mail acme --concurrency unlimited --rate 5/s")
+    cli("lane pause mail zoo --for 1h")
+    acme, zoo = ("acme", None, "5/s", False), ("zoo", 2, "30/m", True)
+    assert (listed(), listed("--limited"), listed("--paused")) == ([acme, zoo], [acme], [zoo])
+    assert cli("lane show mail zoo --json").data["paused_until"]
+    cli("lane resume mail zoo")
+    assert cli("lane limit mail acme --rate default --json").data["rate"] == "30/m"
+    assert sorted(str(job.lane) for job in take_all(jobs)) == ["acme", "zoo"]

@@ -7,6 +7,8 @@ import pytest
 from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
+from echomq.protocol.transitions.queues import declared_limits
+from echomq.tasks.limits import DeclaredLimits
 from tests.support.cli import cli
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, active_job, pending_job, take_all
 
@@ -63,8 +65,8 @@ def test_counts_works_without_the_registry(app: FakeApp, jobs: SyncJobs) -> None
         ("counts mial", None),
         ("drain mial", None),
         ("pause mial", "resume mial"),
-        ("concurrency mial 5", "concurrency mial none"),
-        ("concurrency mial none", None),
+        ("limit mial --concurrency 5", "limit mial --concurrency none"),
+        ("limit mial --concurrency none", None),
     ],
 )
 def test_unknown_queue_suggests_similar_name(jobs: SyncJobs, arguments: str, undo: str | None) -> None:
@@ -76,16 +78,24 @@ def test_unknown_queue_suggests_similar_name(jobs: SyncJobs, arguments: str, und
 
 def test_queue_with_jobs_only_in_lanes_is_not_looked_up(app: FakeApp, jobs: SyncJobs) -> None:
     pending_job(jobs, lane="acme")
-    for arguments in ("counts mail", "pause mail", "resume mail", "concurrency mail 5", "obliterate mail --yes"):
+    for arguments in (
+        "counts mail",
+        "pause mail",
+        "resume mail",
+        "limit mail --concurrency 5",
+        "obliterate mail --yes",
+    ):
         assert cli(f"queue {arguments}").stderr == ""
     assert "list_queues" not in app.round_trips
 
 
 def test_set_and_remove_concurrency_limit(jobs: SyncJobs) -> None:
     jobs.enqueue_many([b"x"] * 3)
-    assert cli("queue concurrency mail 1 --json").data == {"queue": "mail", "concurrency": 1, "active": 0}
+    data = cli("queue limit mail --concurrency 1 --json").data
+    assert (data["queue"], data["concurrency"], data["active"]) == ("mail", 1, 0)
     assert len(take_all(jobs)) == 1
-    assert cli("queue concurrency mail none").words == [["queue", "mail"], ["concurrency", "none"], ["active", "1"]]
+    words = cli("queue limit mail --concurrency none").words
+    assert [*words[:2], words[-1]] == [["queue", "mail"], ["concurrency", "none"], ["active", "1"]]
     assert len(take_all(jobs)) == 2
 
 
@@ -176,3 +186,29 @@ def test_list_includes_queues_without_jobs(app: FakeApp, jobs: SyncJobs) -> None
 def test_list_on_empty_server() -> None:
     result = cli("queue list")
     assert (result.stdout, result.notices) == ("", [f"no queues found on {SERVER_NAME}"])
+
+
+def test_limit_shows_and_changes_limits_and_points_out_the_declared_ones(app: FakeApp, jobs: SyncJobs) -> None:
+    jobs.enqueue_many([b"x"] * 5)
+    jobs.set_limits(rate="1/h burst 2", lane_concurrency=4)
+    declared = DeclaredLimits.from_options({"rate": "1/h burst 2", "lane_concurrency": 4})
+    app.body.run(declared_limits(jobs.keys, declared.encode()))
+    assert cli("queue limit mail").notices == []
+    result = cli("queue limit mail --rate '1/h burst 3' --lane-rate 30/m --max-backlog 9 --json")
+    names = ("rate", "lane_rate", "lane_concurrency", "max_backlog", "concurrency")
+    assert [result.data[name] for name in names] == ["1/h burst 3", "30/m", 4, 9, None]
+    assert "`echomq queue limit mail --rate '1/h burst 2'`" in result.stderr
+    assert len(take_all(jobs)) == 3
+    assert cli("queue counts mail --json").data["limited_until"]
+    cli("queue limit mail --rate none --lane-rate 5", code=ExitCode.USAGE)
+    assert not take_all(jobs)
+
+
+def test_resume_ends_a_timed_pause(jobs: SyncJobs) -> None:
+    pending_job(jobs)
+    cli("queue pause mail --for 0s", code=ExitCode.USAGE)
+    assert cli("queue pause mail --for 1h --json").data["paused_until"]
+    assert not take_all(jobs)
+    assert not jobs.is_paused()
+    cli("queue resume mail")
+    assert len(take_all(jobs)) == 1

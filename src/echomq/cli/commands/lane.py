@@ -1,6 +1,6 @@
 """The `echomq lane` commands."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
 from itertools import islice
@@ -11,6 +11,14 @@ import typer
 from echomq._utils.text import pluralize
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError, ExitCode
+from echomq.cli.limits import (
+    PauseForOption,
+    describe_limits,
+    format_limit_value,
+    parse_limits,
+    parse_pause_ms,
+    to_options,
+)
 from echomq.cli.lookup import job_not_found, open_app, warn_if_lane_unknown, warn_if_queue_unknown
 from echomq.cli.options import (
     JobIdArgument,
@@ -28,18 +36,33 @@ from echomq.cli.output import (
     confirm,
     format_created_at,
     format_limit,
+    format_timestamp,
     notice,
     notice_truncated,
     print_record,
     print_table,
 )
+from echomq.client import LaneLimitInfo
 from echomq.client._sync.lanes import SyncLanes
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import is_lane_name
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Gone, LaneInfo, NotInLane, Reassigned
 from echomq.protocol.states import JobState
+from echomq.tasks.limits import check_lane_limits
 
-__all__ = ["LaneArgument", "drain", "group", "list_lanes", "move", "pause", "resume", "set_limit", "set_weight", "show"]
+__all__ = [
+    "LaneArgument",
+    "drain",
+    "group",
+    "list_lanes",
+    "move",
+    "pause",
+    "resume",
+    "set_limits",
+    "set_weight",
+    "show",
+]
 
 
 group = command_group("lane", "Inspect and configure the lanes of a queue.")
@@ -64,7 +87,7 @@ def list_lanes(
         _SortOrder, typer.Option(help="Sort by name, most pending jobs, or oldest pending job.")
     ] = _SortOrder.NAME,
     paused: Annotated[bool, typer.Option("--paused", help="Only list paused lanes.")] = False,
-    limited: Annotated[bool, typer.Option("--limited", help="Only list lanes with a concurrency limit.")] = False,
+    limited: Annotated[bool, typer.Option("--limited", help="Only list lanes with limits of their own.")] = False,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
@@ -76,7 +99,13 @@ def list_lanes(
         scan_limit = limit if is_in_order and not (paused or limited) else _MAX_SCANNED_LANES
         scanned = list(islice(lanes.list_all(limit=min(scan_limit + 1, MAX_BATCH_SIZE)), scan_limit + 1))
         scanned, scanned_all = scanned[:scan_limit], len(scanned) <= scan_limit
-        matches = [info for info in scanned if (info.paused or not paused) and (info.limit is not None or not limited)]
+        matches = scanned
+        if paused or limited:
+            limits = _read_limits(lanes, scanned)
+            own = {lane for lane, found in limits.items() if found.own}
+            timed = {lane for lane, found in limits.items() if found.paused_until_ms}
+            matches = [info for info in matches if not paused or info.paused or info.lane in timed]
+            matches = [info for info in matches if not limited or info.limit is not None or info.lane in own]
         if sort is _SortOrder.DEPTH:
             matches.sort(key=lambda info: -info.depth)
         elif sort is _SortOrder.AGE:
@@ -85,7 +114,8 @@ def list_lanes(
         elif not is_in_order:
             matches.sort(key=lambda info: (not (info.depth or info.in_flight), info.lane))
 
-        rows = [_lane_row(info, json=json) for info in matches[:limit]]
+        limits = _read_limits(lanes, matches[:limit])
+        rows = [_lane_row(info, limits.get(info.lane), json=json) for info in matches[:limit]]
         print_table("lanes", rows, {"queue": queue, "is_complete": scanned_all and len(matches) <= limit}, json=json)
         if not scanned:
             notice(f"no lanes in queue {queue} on {app.server}")
@@ -117,33 +147,41 @@ def show(
 ) -> ExitCode:
     """Show a lane's job counts and settings."""
     with open_app(url, namespace) as app:
-        info = app.lanes_sync(queue).get(lane)
+        lanes = app.lanes_sync(queue)
+        info, limits = lanes.get(lane), lanes.get_limits(lane)
         if warn_if_lane_unknown(app, queue, info):
             return ExitCode.PRECONDITION_FAILED
-        print_record({"queue": queue, **_lane_row(info, json=json)}, json=json)
+        others = {name: value for name, value in describe_limits(limits, json=json).items() if name != "concurrency"}
+        print_record({"queue": queue, **_lane_row(info, limits, json=json), **others}, json=json)
 
         # Queue-wide settings can also explain why a lane is not making progress.
         settings = app.inspector_sync().queue_info(queue)
         if settings.paused:
             notice(f"the queue is paused; resume it with `echomq queue resume {queue}`")
         if (limit := settings.concurrency) is not None and settings.active >= limit:
-            notice(f"the queue is at its concurrency limit of {limit:,}; see `echomq queue concurrency`")
+            notice(f"the queue is at its concurrency limit of {limit:,}; see `echomq queue limit {queue}`")
     return ExitCode.OK
 
 
-@command(group, examples=["echomq lane pause mail acme", "echomq lane pause mail acme --json"])
+@command(group, examples=["echomq lane pause mail acme", "echomq lane pause mail acme --for 10m"])
 def pause(
     queue: QueueArgument,
     lane: LaneArgument,
     *,
+    duration: PauseForOption = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
     """Pause a lane. Its active jobs continue to run."""
+    duration_ms = None if duration is None else parse_pause_ms(duration)
     with _change_setting(url, namespace, queue, lane, undo=f"echomq lane resume {queue} {lane}") as lanes:
-        lanes.pause(lane)
-        _print_setting(lanes, lane, {"paused": True}, json=json)
+        state: Record = {"paused": True}
+        if duration_ms is None:
+            lanes.pause(lane)
+        else:
+            state = {"paused_until": format_timestamp(lanes.pause_for(lane, duration_ms=duration_ms).until_ms)}
+        _print_setting(lanes, lane, state, json=json)
 
 
 @command(group, examples=["echomq lane resume mail acme", "echomq lane resume mail acme --json"])
@@ -161,22 +199,36 @@ def resume(
         _print_setting(lanes, lane, {"paused": False}, json=json)
 
 
-@command(group, "limit", examples=["echomq lane limit mail acme 5", "echomq lane limit mail acme none"])
-def set_limit(
+@command(
+    group,
+    "limit",
+    examples=[
+        "echomq lane limit mail acme --concurrency 5 --rate 600/m",
+        "echomq lane limit mail acme --rate unlimited",
+    ],
+)
+def set_limits(
     queue: QueueArgument,
     lane: LaneArgument,
-    value: OptionalIntArgument,
     *,
+    concurrency: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of active jobs.")] = None,
+    rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="How often jobs may start.")] = None,
+    max_backlog: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of pending jobs.")] = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Limit how many of a lane's jobs run concurrently."""
-    limit = parse_optional_int("limit", value)
-    undo = None if limit is None else f"echomq lane limit {queue} {lane} none"
+    """Show or change a lane's limits, which apply to all workers together.
+
+    `default` returns a limit to the queue's default for lanes, and `unlimited` exempts the lane from that default.
+    """
+    changes = parse_limits(concurrency=concurrency, rate=rate, max_backlog=max_backlog)
+    check_lane_limits(lane, changes)
+    added = {name: "default" for name, value in changes.items() if value is not None}
+    undo = f"echomq lane limit {queue} {lane} {to_options(added)}" if added else None
     with _change_setting(url, namespace, queue, lane, undo=undo) as lanes:
-        lanes.set_limit(lane, limit)
-        _print_setting(lanes, lane, {"limit": format_limit(limit, json=json)}, json=json)
+        lanes.set_limits(lane, **changes)
+        _print_setting(lanes, lane, describe_limits(lanes.get_limits(lane), json=json), json=json)
 
 
 @command(group, "weight", examples=["echomq lane weight mail acme 3", "echomq lane weight mail acme none"])
@@ -267,14 +319,20 @@ def _print_setting(lanes: SyncLanes, lane: str, setting: Record, *, json: bool) 
     print_record({"queue": lanes.queue, "lane": lane, **setting, "pending": lanes.depth(lane)}, json=json)
 
 
-def _lane_row(info: LaneInfo, *, json: bool) -> Record:
+def _read_limits(lanes: SyncLanes, infos: Sequence[LaneInfo]) -> dict[str, LaneLimitInfo]:
+    """Return the limits of lanes, except those that other implementations have given names that cannot be addressed."""
+    return lanes.get_limits_many([info.lane for info in infos if is_lane_name(info.lane)])
+
+
+def _lane_row(info: LaneInfo, limits: LaneLimitInfo | None, *, json: bool) -> Record:
     return {
         "lane": info.lane,
         "pending": info.depth,
         "active": info.in_flight,
-        "limit": format_limit(info.limit, json=json),
+        "limit": format_limit(info.limit if limits is None else limits.concurrency, json=json),
         "weight": info.weight,
-        "paused": info.paused,
+        "paused": info.paused or bool(limits and limits.paused_until_ms),
+        "rate": format_limit_value(None if limits is None else limits.rate, json=json),
         "oldest": None if info.oldest is None else str(info.oldest),
         "oldest_created_at": format_created_at(info.oldest),
     }

@@ -11,24 +11,32 @@ from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError
+from echomq.cli.limits import PauseForOption, describe_limits, parse_limits, parse_pause_ms, to_options
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import (
     JsonOption,
     NamespaceOption,
-    OptionalIntArgument,
     QueueArgument,
     UrlOption,
     YesOption,
-    parse_optional_int,
 )
-from echomq.cli.output import Record, confirm, format_limit, format_seconds, notice, print_record, print_table
+from echomq.cli.output import (
+    Record,
+    confirm,
+    format_limit,
+    format_seconds,
+    format_timestamp,
+    notice,
+    print_record,
+    print_table,
+)
 from echomq.client import Backlog, QueueInfo
 from echomq.protocol.keys import MAX_SHARDS
 from echomq.protocol.records import Drained, HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.states import CountName
+from echomq.tasks.limits import check_queue_limits
 
 __all__ = [
-    "concurrency",
     "drain",
     "group",
     "list_queues",
@@ -36,12 +44,13 @@ __all__ = [
     "pause",
     "register",
     "resume",
+    "set_limits",
     "shard",
     "show_counts",
 ]
 
 
-group = command_group("queue", "Inspect, pause, shard, drain and delete queues.")
+group = command_group("queue", "Inspect, pause, limit, shard, drain and delete queues.")
 
 _JOB_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
 _MAX_COUNTED_LANES: Final = 100_000
@@ -91,21 +100,33 @@ def show_counts(
         record = _queue_row(info, backlog)
         record |= {"runnable": backlog.runnable, "oldest_wait": format_seconds(backlog.oldest_wait, json=json)}
         record |= {"concurrency": format_limit(info.concurrency, json=json), "paused": info.paused}
+        limits = describe_limits(app.jobs_sync(queue).get_limits(), json=True)
+        record |= {name: value for name, value in limits.items() if value is not None}
         if info.shards > 1:
             record["shards"] = info.shards
         print_record(record, json=json)
         warn_if_queue_unknown(app, queue)
 
 
-@command(group, examples=["echomq queue pause mail", "echomq queue pause mail --url valkey://10.0.0.5"])
+@command(group, examples=["echomq queue pause mail", "echomq queue pause mail --for 10m"])
 def pause(
-    queue: QueueArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
+    queue: QueueArgument,
+    *,
+    duration: PauseForOption = None,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
 ) -> None:
     """Pause a queue. Its active jobs continue to run."""
+    duration_ms = None if duration is None else parse_pause_ms(duration)
     with open_app(url, namespace) as app:
-        is_unknown = warn_if_queue_unknown(app, queue)
-        app.jobs_sync(queue).pause()
-        print_record({"queue": queue, "paused": True, **_backlog(app, queue)}, json=json)
+        jobs, is_unknown = app.jobs_sync(queue), warn_if_queue_unknown(app, queue)
+        state: Record = {"paused": True}
+        if duration_ms is None:
+            jobs.pause()
+        else:
+            state = {"paused_until": format_timestamp(jobs.pause_for(duration_ms=duration_ms).until_ms)}
+        print_record({"queue": queue, **state, **_backlog(app, queue)}, json=json)
     if is_unknown:
         notice(f"applied anyway; undo with `echomq queue resume {queue}`")
 
@@ -121,25 +142,52 @@ def resume(
         print_record({"queue": queue, "paused": False, **_backlog(app, queue)}, json=json)
 
 
-@command(group, examples=["echomq queue concurrency mail 50", "echomq queue concurrency mail none"])
-def concurrency(
+@command(
+    group,
+    "limit",
+    examples=[
+        "echomq queue limit mail --concurrency 50 --rate 100/s",
+        "echomq queue limit mail --lane-rate '30/m burst 5' --rate none",
+    ],
+)
+def set_limits(
     queue: QueueArgument,
-    value: OptionalIntArgument,
     *,
+    concurrency: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of active jobs.")] = None,
+    rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="How often jobs may start.")] = None,
+    max_backlog: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of pending jobs.")] = None,
+    lane_concurrency: Annotated[
+        str | None, typer.Option(metavar="N", help="The default concurrency limit of each lane.")
+    ] = None,
+    lane_rate: Annotated[
+        str | None, typer.Option(metavar="N/PERIOD", help="The default rate limit of each lane.")
+    ] = None,
+    lane_max_backlog: Annotated[
+        str | None, typer.Option(metavar="N", help="The default backlog limit of each lane.")
+    ] = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Limit how many jobs run concurrently across all workers."""
-    limit = parse_optional_int("concurrency", value)
+    """Show or change a queue's limits, which apply to all workers together.
+
+    `none` removes a limit. A change outlasts restarts, until the application declares a new value for that limit.
+    """
+    changes = parse_limits(concurrency=concurrency, rate=rate, max_backlog=max_backlog)
+    changes |= parse_limits(lane_concurrency=lane_concurrency, lane_rate=lane_rate, lane_max_backlog=lane_max_backlog)
+    check_queue_limits(changes)
     with open_app(url, namespace) as app:
-        jobs = app.jobs_sync(queue)
-        is_unknown = warn_if_queue_unknown(app, queue)
+        jobs, is_unknown = app.jobs_sync(queue), warn_if_queue_unknown(app, queue)
         active = jobs.counts()["active"]
-        jobs.set_concurrency(limit)
-    print_record({"queue": queue, "concurrency": format_limit(limit, json=json), "active": active}, json=json)
-    if is_unknown and limit is not None:
-        notice(f"applied anyway; undo with `echomq queue concurrency {queue} none`")
+        jobs.set_limits(**changes)
+        limits = jobs.get_limits()
+    state: Record = {"throttled_lanes": limits.throttled_lanes, "active": active}
+    print_record({"queue": queue, **describe_limits(limits, json=json), **state}, json=json)
+    if is_unknown and (added := {name: "none" for name, value in changes.items() if value is not None}):
+        notice(f"applied anyway; undo with `echomq queue limit {queue} {to_options(added)}`")
+    if limits.overridden:
+        restore = f"echomq queue limit {queue} {to_options(limits.overridden)}"
+        notice(f"the application declares other limits; restore them with `{restore}`")
 
 
 @command(group, examples=["echomq queue shard mail 12", "echomq queue shard mail 24 --yes"])
