@@ -169,10 +169,11 @@ async def test_search_for_a_rare_job_continues_in_the_background(app: EchoMQ, cl
 
 
 async def test_pauses_resumes_and_limits_a_queue(app: EchoMQ, client: httpx.AsyncClient) -> None:
-    page = await (await (await visit(client, "/queues/mail")).click("Pause queue")).click("Save", limit="3")
+    page = await (await (await visit(client, "/queues/mail")).click("Pause queue")).click("Edit limits")
+    page = await page.click("Save", concurrency="3")
     info = await app.inspector().queue_info("mail")
     assert (info.paused, info.concurrency) == (True, 3)
-    await (await page.click("Resume queue")).click("Save", limit="")
+    await (await (await page.click("Resume queue")).click("Edit limits")).click("Save", concurrency="")
     info = await app.inspector().queue_info("mail")
     assert (info.paused, info.concurrency) == (False, None)
 
@@ -228,17 +229,37 @@ async def test_lane_edits_show_although_the_ranking_is_cached(app: EchoMQ, clien
     await add(app, 2, lane=LANE)
     await asyncio.gather(*(add(app, lane=f"t{number}") for number in range(1100)))
     page = await (await visit(client, "/queues/mail/lanes")).until("Pending in lanes 1,102 ")
-    page = await (await (await page.click("Pause")).click("Edit")).click("Save", weight="5", limit="7")
+    page = await (await (await page.click("Pause")).click("Edit")).click("Save", weight="5", concurrency="7")
     lane = await app.lanes("mail").get(LANE)
     assert (lane.paused, lane.weight, lane.limit) == (True, 5, 7)
     assert re.search(rf"{re.escape(LANE)} Paused 2 \S+ \S+ 0 7 5 Resume", page.text)
-    await (await (await page.click("Resume")).click("Edit")).click("Save", weight="", limit="")
+    await (await (await page.click("Resume")).click("Edit")).click("Save", weight="", concurrency="")
     lane = await app.lanes("mail").get(LANE)
     assert (lane.paused, lane.weight, lane.limit) == (False, 1, None)
 
 
+async def test_shows_and_edits_rate_limits_and_timed_pauses(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    jobs, lanes = app.jobs("limited"), app.lanes("limited")
+    app.limits("limited", rate="100/s")
+    await app.store_limits("limited")
+    await jobs.enqueue_many([b"x"] * 2, lane="acme")
+    await jobs.pause_for(duration_ms=3_600_000)
+    page = await (await (await visit(client, "/queues/limited")).click("Resume queue")).click("Edit limits")
+    assert (await page.click("Save", rate="fast")).response.status_code == 400
+    page = await page.click("Save", rate="50/s", lane_rate="1/h")
+    assert "The application declares other limits: rate limit 100/s." in page.text
+
+    await jobs.take(lease_ms=60_000, size=2)
+    page = await visit(client, "/queues/limited/lanes")
+    assert re.search(r"acme Rate limited 1 .* 1/h", page.text)
+    await lanes.pause_for("acme", duration_ms=3_600_000)
+    await (await (await page.click("Edit")).click("Save", rate="unlimited")).click("Resume")
+    limits = await lanes.get_limits("acme")
+    assert (limits.own, limits.paused_until_ms) == ({"rate": "unlimited"}, None)
+
+
 async def test_invalid_lane_setting_changes_nothing(app: EchoMQ, client: httpx.AsyncClient) -> None:
-    page = await (await visit(client, "/queues/mail/lanes", edit="acme")).click("Save", weight="5", limit="0")
+    page = await (await visit(client, "/queues/mail/lanes", edit="acme")).click("Save", weight="5", concurrency="0")
     assert page.response.status_code == 400
     assert (await app.lanes("mail").get("acme")).weight == 1
 
@@ -451,8 +472,9 @@ async def test_manages_another_applications_sharded_queue_on_a_cluster() -> None
             pending = [job_id for number in range(6) for job_id in await add(app, lane=f"t{number}")]
             page = await visit(client, "/queues/mail")
             assert sorted(page.job_ids) == sorted(pending)
-            assert (await page.click("Save", limit="2")).response.status_code == 400
-            assert (await (await page.click("Save", limit="6")).click("Pause queue")).had_effect
+            page = await page.click("Edit limits")
+            assert (await page.click("Save", concurrency="2")).response.status_code == 400
+            assert (await (await page.click("Save", concurrency="6")).click("Pause queue")).had_effect
             lanes = await (await visit(client, "/queues/mail/lanes", order="name")).click("Pause")
             assert lanes.lanes == [f"t{number}" for number in range(6)]
             assert (await app.lanes("mail").get("t0")).paused

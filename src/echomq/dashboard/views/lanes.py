@@ -8,7 +8,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from echomq._utils.clock import from_unix_ms
 from echomq.client import AsyncInspector, LaneStats
+from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
     ActionResult,
     action,
@@ -22,7 +24,8 @@ from echomq.dashboard.web import (
     url,
 )
 from echomq.protocol.keys import is_lane_name, lane_name
-from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT, MAX_LANE_WEIGHT
+from echomq.protocol.validation import MAX_LANE_WEIGHT
+from echomq.tasks import LaneLimitOptions
 
 __all__ = ["routes"]
 
@@ -35,9 +38,10 @@ async def _lanes_page(request: Request) -> Response:
     queue, params = request.path_params["queue"], request.query_params
     order, prefix, edit = choice_param(params, "order", _ORDERS), text_param(params, "q"), text_param(params, "edit")
     order = "name" if prefix else order
-    inspector = get_app(request).inspector()
-    info, backlog = await asyncio.gather(
+    inspector, jobs = get_app(request).inspector(), get_app(request).jobs(queue)
+    info, limits, backlog = await asyncio.gather(
         inspector.queue_info(queue),
+        jobs.get_limits(),
         read_backlog(request, queue),
     )
     next_page: str | int | None
@@ -49,12 +53,17 @@ async def _lanes_page(request: Request) -> Response:
         ranked, next_page = paginate(params, ranking, _PAGE_SIZE)
         lanes = await asyncio.gather(*(_refresh(inspector, queue, lane) for lane in ranked))
         lanes.sort(key=lambda lane: lane.pending if order == "largest" else lane.oldest_wait or 0, reverse=True)
+    names = [name for name in (*(lane.lane for lane in lanes), edit) if name and is_lane_name(name)]
     return render(
         request,
         "lanes.html",
         now=info.now,
         queue=queue,
         info=info,
+        limits=limits,
+        lane_limits=await get_app(request).lanes(queue).get_limits_many(names),
+        limit_labels=LIMIT_LABELS,
+        from_unix_ms=from_unix_ms,
         backlog=backlog,
         order=order,
         prefix=prefix,
@@ -83,14 +92,14 @@ async def _resume_lane(request: Request, form: FormData) -> ActionResult:
 
 
 async def _configure_lane(request: Request, form: FormData) -> ActionResult:
-    """Set a lane's weight and concurrency limit. An empty field restores the default."""
+    """Set a lane's weight and limits. An empty field restores the default."""
     lane = _lane_param(form)
     weight = int_param(form, "weight", minimum=1, maximum=MAX_LANE_WEIGHT, default=1)
-    limit = int_param(form, "limit", minimum=1, maximum=MAX_CONCURRENCY_LIMIT)
+    limits = limit_params(form, LaneLimitOptions.__annotations__)
     lanes = get_app(request).lanes(request.path_params["queue"])
+    await lanes.set_limits(lane, **limits)  # First, because it validates them.
     await lanes.set_weight(lane, None if weight == 1 else weight)
-    await lanes.set_limit(lane, limit)
-    described = "no concurrency limit" if limit is None else f"a concurrency limit of {limit:,}"
+    described = describe_limits(limits, otherwise="the default limits")
     return _changed(request, lane, f"Lane {lane} now has weight {weight:,} and {described}.")
 
 

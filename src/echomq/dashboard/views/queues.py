@@ -11,17 +11,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from echomq._utils.text import pluralize
+from echomq._utils.clock import from_unix_ms
 from echomq.client import AsyncInspector, ListedJob
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
+from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.redaction import Redactor
 from echomq.dashboard.web import (
     ActionResult,
     action,
     choice_param,
     get_app,
-    int_param,
     read_backlog,
     render,
     text_param,
@@ -30,8 +30,7 @@ from echomq.dashboard.web import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
-from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
-from echomq.tasks import JobFilter
+from echomq.tasks import JobFilter, LimitOptions
 
 __all__ = ["routes"]
 
@@ -70,9 +69,10 @@ async def _queue_page(request: Request) -> Response:
         error=text_param(params, "error"),
         group=text_param(params, "group"),
     )
-    inspector = get_app(request).inspector()
-    info, backlog, workers, search = await asyncio.gather(
+    inspector, jobs = get_app(request).inspector(), get_app(request).jobs(queue)
+    info, limits, backlog, workers, search = await asyncio.gather(
         inspector.queue_info(queue),
+        jobs.get_limits(),
         read_backlog(request, queue),
         request.state.registry.workers(request, queue),
         scans.latest(
@@ -86,6 +86,9 @@ async def _queue_page(request: Request) -> Response:
         now=info.now,
         queue=queue,
         info=info,
+        limits=limits,
+        limit_labels=LIMIT_LABELS,
+        paused_until=limits.paused_until_ms and from_unix_ms(limits.paused_until_ms),
         backlog=backlog,
         workers=workers,
         state=state,
@@ -110,11 +113,10 @@ async def _resume_queue(request: Request, _: FormData) -> ActionResult:
 
 
 async def _limit_queue(request: Request, form: FormData) -> ActionResult:
-    """Set the queue's concurrency limit. An empty field removes it."""
-    queue, limit = request.path_params["queue"], int_param(form, "limit", minimum=1, maximum=MAX_CONCURRENCY_LIMIT)
-    await get_app(request).jobs(queue).set_concurrency(limit)
-    outcome = "has no concurrency limit" if limit is None else f"runs at most {pluralize(limit, 'job')} at a time"
-    return _changed(request, queue, f"Queue {queue} now {outcome}.")
+    """Set the queue's limits. An empty field removes one."""
+    queue, limits = request.path_params["queue"], limit_params(form, LimitOptions.__annotations__)
+    await get_app(request).jobs(queue).set_limits(**limits)
+    return _changed(request, queue, f"Queue {queue} now has {describe_limits(limits, otherwise='no limits')}.")
 
 
 def _changed(request: Request, queue: str, message: str) -> ActionResult:

@@ -1,0 +1,31 @@
+"""The form fields for the limits of queues and lanes."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from starlette.datastructures import FormData
+
+from echomq.dashboard.web import text_param
+from echomq.tasks.limits import parse_limit
+
+__all__ = ["LIMIT_LABELS", "describe_limits", "limit_params"]
+
+LIMIT_LABELS: Final = {
+    "concurrency": "Concurrency limit",
+    "rate": "Rate limit",
+    "max_backlog": "Backlog limit",
+    "lane_concurrency": "Concurrency per lane",
+    "lane_rate": "Rate per lane",
+    "lane_max_backlog": "Backlog per lane",
+}
+
+
+def limit_params(form: FormData, names: Iterable[str]) -> dict[str, Any]:
+    """Return the limits in a form as arguments for `set_limits`. An empty field removes a limit."""
+    return {name: parse_limit(text_param(form, name) or "none") for name in names if name in form}
+
+
+def describe_limits(limits: Mapping[str, object], *, otherwise: str) -> str:
+    """List the limits that are set, for a message."""
+    parts = [f"{LIMIT_LABELS[name].lower()} {value}" for name, value in limits.items() if value is not None]
+    return ", ".join(parts) or otherwise
