@@ -61,6 +61,7 @@ nav:
           - how-to/unique-jobs.md
           - how-to/lanes.md
           - how-to/priorities.md
+          - how-to/rate-limits.md
           - how-to/testing.md
       - Integrate:
           - how-to/celery.md
