@@ -33,7 +33,7 @@ _DUPLICATE_CHECK: Final = Mark(
     "lib/create_job.lua", "'HEXISTS', job_key, 'attempts'", "A row with `attempts` is a job. Reply 0.", last="end"
 )
 _CHECK_RESULT: Final = Mark(
-    "enqueue.lua", "= check_new_job(", "If a check produced a reply, return it before any write.", last="end"
+    "enqueue.lua", "local reply, fields", "If a check produced a reply, return it before any write.", last="end"
 )
 _ADD_TO_PENDING: Final = Mark("enqueue.lua", "'ZADD', pending_key", "The default score is 0: id order.")
 _CREATE_ROW: Final = Mark("enqueue.lua", "create_job(job_key, fields", "Write the row.")
@@ -64,7 +64,7 @@ async def _enqueue(queue: ScratchQueue, *, payload: str) -> AsyncIterator[Step]:
         next four steps therefore show this same call again, one move at a time.""",
         exchange,
         [
-            Mark("enqueue.lua", "= check_new_job(", "Moves 1 and 2: the kind gate and the duplicate check."),
+            Mark("enqueue.lua", "local reply, fields", "Moves 1 and 2: the kind gate and the duplicate check."),
             Mark("enqueue.lua", "'ZADD', pending_key", "Moves 3 and 4: the row and the pending entry.", "create_job("),
         ],
     )
@@ -501,7 +501,7 @@ def _turn(number: int, exchange: Exchange[object], lanes: list[str]) -> Step:
         text += f"With {pluralize(len(left.entries), 'job')} left, it goes to the tail and waits for the other lanes."
     else:
         text += "No other lane has work, so it is next again. Fairness never leaves a worker idle."
-        rotation = Mark("lib/rotate_ring.lua", "length == 1", "A ring of one lane has nothing to rotate.", last="end")
+        rotation = Mark("lib/rotate_ring.lua", "#tail == 1", "A ring of one lane has nothing to rotate.", last="end")
     marks = [
         Mark("gclaim.lua", "= claim_turn(", "One turn, of one job.", last="end"),
         Mark("lib/claim_turn.lua", "= serve_oldest(", "Serve the lane at the head."),
