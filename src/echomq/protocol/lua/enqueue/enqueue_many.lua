@@ -32,7 +32,8 @@ if count > 1000 then
 end
 local row_prefix = base_key .. 'job:'
 local replies, ready, new_indexes, partial_rows, seen = {}, {}, {}, {}, {}
-local groups, seen_groups, priorities = {}, {}, {}
+local groups, seen_groups = {}, {}
+local priorities -- by id; allocated on demand
 for pos = more_args_at + 3, #ARGV, more_args_width do
   local group = ARGV[pos]
   if group ~= '' and not seen_groups[group] then
@@ -73,6 +74,7 @@ for i = 1, count do
   if replies[i] == 1 then
     new_indexes[#new_indexes + 1] = i
     if priority then
+      priorities = priorities or {}
       priorities[id] = priority
     end
     if fields > 0 then
@@ -80,7 +82,7 @@ for i = 1, count do
     end
     if group == '' then
       local used = #ready
-      ready[used + 1], ready[used + 2] = 0 - (priority or 0), id
+      ready[used + 1], ready[used + 2] = priority and 0 - priority or '0', id -- a string needs no formatting
     else
       local lane = or_raise(load_lane(base_key, group))
       lane.new_ids = lane.new_ids or {}
@@ -110,7 +112,7 @@ for _, i in ipairs(new_indexes) do
   local pos = more_args_at + (i - 1) * more_args_width
   local attempt_limit, group = ARGV[pos + 2], ARGV[pos + 3]
   create_job(keys[i], 0, 'pending', ARGV[pos + 1], attempt_limit ~= '' and attempt_limit or nil,
-    group ~= '' and group or nil, priorities[ARGV[pos]])
+    group ~= '' and group or nil, priorities and priorities[ARGV[pos]])
 end
 flush_lanes(base_key)
 return replies

@@ -5,7 +5,8 @@ local function add_many_to_lane(lane, ids, priorities)
   for first = 1, #ids, 500 do
     local scored = {}
     for i = first, math.min(first + 499, #ids) do
-      scored[#scored + 1], scored[#scored + 2] = 0 - (priorities and priorities[ids[i]] or 0), ids[i]
+      local priority = priorities and priorities[ids[i]]
+      scored[#scored + 1], scored[#scored + 2] = priority and 0 - priority or '0', ids[i]
     end
     lane.depth = lane.depth + redis.call('ZADD', lane.key, unpack(scored))
   end
