@@ -38,6 +38,7 @@ def test_defaults_match_the_code() -> None:
     defaults = {
         "queue": task.queue,
         "lane": task.lane,
+        "priority": task.priority,
         "max_attempts": task.policy.max_attempts,
         "timeout": task.timeout_ms,
         "hard_timeout": task.grace_ms,
