@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, InvalidArgumentsError
+from echomq import Context, EchoMQ, InvalidArgumentsError, RateLimited
 from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownOptionError
 from echomq.tasks import BatchItem
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
+from echomq.workflows import group
 
 
 @dataclass
@@ -127,3 +128,34 @@ def test_drain_raises_the_exception_of_a_batch_once_and_returns_collected_jobs(t
         test.drain_sync()
     assert len(raised.value.__notes__) == 1
     assert (len(test.enqueued(broken)), len(test.enqueued(collected))) == (2, 1)
+
+
+def test_workflow_steps_run_in_batches_and_pass_on_their_results(test: MemoryApp) -> None:
+    sizes = []
+
+    @test.app.batch_task
+    def double(items: list[BatchItem[int, int]]) -> None:
+        sizes.append(len(items))
+        for item in items:
+            item.complete(2 * item.value)
+
+    handle = group(double.step(number) | double.step() for number in (1, 2, 3)).enqueue_sync()
+    test.drain_sync()
+    assert (handle.result_sync(), sizes) == ([4, 8, 12], [3, 3])
+
+
+def test_rate_limited_batch_returns_its_jobs_without_using_an_attempt(test: MemoryApp) -> None:
+    calls = []
+
+    @test.app.batch_task(max_attempts=1, unique=True)
+    def send(items: list[BatchItem[int]]) -> None:
+        calls.append([item.value for item in items])
+        if len(calls) == 1:
+            items[0].complete()
+            raise RateLimited(30)
+
+    send.options(lane="acme").enqueue_many_sync([(1,), (2,), (2,), (3,)])
+    test.drain_sync()
+    assert calls == [[1, 2, 3]]
+    test.run_for_sync(31)
+    assert calls == [[1, 2, 3], [2, 3]]
