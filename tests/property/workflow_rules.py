@@ -13,6 +13,7 @@ from echomq.protocol.records import Claimed, Token
 from echomq.protocol.records.workflows import NewStep, Pumped, Submission, Trigger, WorkflowState
 from echomq.protocol.transitions import workflows
 from echomq.protocol.transitions.ack import bury, complete
+from echomq.protocol.transitions.attempt import get_attempt_info
 from echomq.protocol.transitions.claim import claim, take
 from echomq.protocol.transitions.jobs import remove
 from tests.property.invariants import QueueView
@@ -59,6 +60,20 @@ class WorkflowRules(Machine):
         if self.step(call) is Submission.ACCEPTED and commits:
             self.step(workflows.commit_workflow(self.keys, WORKFLOWS[number], token))
 
+    @rule(pick=picks, graph=graphs, offset=st.sampled_from([0, 0, 0, 1]), limit=batch_sizes)
+    def await_workflow(self, pick: int, graph: Graph, offset: int, limit: int) -> None:
+        """Have a running job wait for a new workflow, or for one that exists."""
+        self.step(take(self.keys, lease_ms=HOUR, size=20))
+        jobs, active = QueueView(self.keys, self.state).jobs, self.members(self.keys.active)
+        # A step must not wait for its own workflow, which new ids rule out in practice.
+        if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") not in WORKFLOWS):
+            job = JobId(running[pick % len(running)])
+            token = Token(max(int(jobs[job][b"attempts"]), 1) + offset)
+            self.submit_workflow(pick, graph, b"t", commits=False)
+            self.step(workflows.await_workflow(self.keys, job, token, WORKFLOWS[pick % len(WORKFLOWS)], b"t"))
+            self.step(get_attempt_info(self.keys, [job]))
+            self.pump(limit)
+
     @rule(limit=batch_sizes)
     def pump(self, limit: int) -> None:
         """Pump both queues once. Only the jobs of cancelled steps and the rows of finished workflows may vanish."""
@@ -104,7 +119,7 @@ class WorkflowRules(Machine):
             if self.corrupted or not any(key.startswith(self.keys.base + b"workflow:") for key in self.state):
                 return
             for job, row in QueueView(self.keys, self.state).jobs.items():
-                if row.get(b"parent") in WORKFLOWS:
+                if row.get(b"parent") in WORKFLOWS or b"awaited" in row:
                     self.step(remove(self.keys, JobId(job)), may_delete=[job])
                     if self.keys.job(JobId(job)) in self.state:
                         return  # It is locked.

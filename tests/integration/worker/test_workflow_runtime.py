@@ -69,7 +69,8 @@ async def test_flow_parent_runs_after_children_on_another_queue(app: EchoMQ, que
     children = [FlowJob(b"child", queue=other), FlowJob(b"removed", queue=other, ignore_failure=True)]
     parent, _, removed = await app.jobs(queue).enqueue_flow(FlowJob(b"parent", children))
     await app.jobs(other).remove(removed.job_id)
-    async with running_worker(Worker.raw(app, [queue, other], handle, options=fast_options(result_ttl=60))):
+    first, second = (Worker.raw(app, name, handle, options=fast_options(result_ttl=60)) for name in (queue, other))
+    async with running_worker(first), running_worker(second):
         assert getattr(await wait_for_result(app, queue, parent.job_id), "result", None) == b"parent 1 1"
 
 
