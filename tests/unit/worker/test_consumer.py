@@ -65,6 +65,18 @@ class FakeApp:
     def jobs(self, _queue: str) -> "FakeApp":
         return self
 
+    def workflows(self, _queue: str) -> "FakeApp":
+        return self
+
+    def with_layout(self, _layout: object) -> "FakeApp":
+        return self
+
+    async def pump(self) -> int:
+        return 0
+
+    async def sweep(self) -> int:
+        return 0
+
     def shard(self, _index: int) -> "FakeApp":
         return self
 
@@ -94,7 +106,7 @@ class FakeApp:
         return self
 
     session_manager = async_shards = session
-    history_options = None
+    history_options = workflow_backend = None
     publishes_events = False
 
     async def create_pubsub(self, _key: bytes) -> None:
