@@ -9,6 +9,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from functools import partial
+from math import inf
+from time import monotonic
 from typing import Final
 
 from echomq._utils.clock import RandomSource
@@ -22,8 +24,9 @@ from echomq.worker.stats import WorkerStats
 __all__ = ["WorkflowPump"]
 
 _BUSY_INTERVAL_MS: Final = 1_000
-_IDLE_POLL_INTERVALS: Final = 2
-_MIN_IDLE_INTERVAL_MS: Final = 5_000
+_IDLE_INTERVAL_MS: Final = 15_000
+_ACTIVITY_WINDOW_S: Final = 60
+"""For this long after it has advanced a workflow, an idle worker checks as often as a busy one."""
 
 
 class WorkflowPump:
@@ -52,6 +55,11 @@ class WorkflowPump:
         self._is_due = True  # Whether a job may have reported since the last pump began.
         self._is_urgent = False
         self._is_pumping = False
+        self._active_until = -inf
+
+        def is_quiet() -> bool:
+            return is_idle() and monotonic() > self._active_until
+
         periodic = partial(
             PeriodicService,
             queue=describe_shard(workflows.keys),
@@ -59,11 +67,11 @@ class WorkflowPump:
             rng=rng,
             outage=outage,
             interval_ms=min(_BUSY_INTERVAL_MS, options.poll_interval_ms),
-            sweep_ms=max(_MIN_IDLE_INTERVAL_MS, _IDLE_POLL_INTERVALS * options.poll_interval_ms),
+            sweep_ms=max(_IDLE_INTERVAL_MS, options.poll_interval_ms),
         )
-        self._pump_service = periodic("pump", self._pump, is_suspended=lambda: is_idle() and not self._is_due)
+        self._pump_service = periodic("pump", self._pump, is_suspended=lambda: is_quiet() and not self._is_due)
         self._pump_service.trigger()
-        self.services = [self._pump_service, periodic("workflow sweep", self._sweep, is_suspended=is_idle)]
+        self.services = [self._pump_service, periodic("workflow sweep", self._sweep, is_suspended=is_quiet)]
 
     @property
     def is_busy(self) -> bool:
@@ -92,7 +100,12 @@ class WorkflowPump:
             work = await self._workflows.pump()
         finally:
             self._is_pumping = False
-        return BatchResult(moved=work > 0, more=False)
+        return self._record(work)
 
     async def _sweep(self) -> BatchResult:
-        return BatchResult(moved=await self._workflows.sweep() > 0, more=False)
+        return self._record(await self._workflows.sweep())
+
+    def _record(self, work: int) -> BatchResult:
+        if work:
+            self._active_until = monotonic() + _ACTIVITY_WINDOW_S
+        return BatchResult(moved=work > 0, more=False)

@@ -271,9 +271,9 @@ async def test_idle_worker_sends_one_or_two_commands_per_poll_interval(
             async with record_commands(server, probe) as sent:
                 await asyncio.sleep(10 * poll_interval)  # the measurement window
             intervals = (loop.time() - started_s) / poll_interval
-    sweeps = sent.count("due_schedules")
-    assert sweeps <= size, "each worker sweeps schedules at startup and every 15 seconds"
-    sent = [name for name in sent if name != "due_schedules"]
+    sweeps = ("due_schedules", "pump", "sweep_workflows")
+    assert max(map(sent.count, sweeps)) <= size, "each worker sweeps at startup and every 15 seconds"
+    sent = [name for name in sent if name not in sweeps]
     assert set(sent) == ({"take_blocking"} if with_module else {"take", "BLPOP"})
     # Allow one extra interval, because a poll can fall on both edges of the window.
     assert len(sent) <= size * (intervals + 1) * (1 if with_module else 2)

@@ -310,8 +310,9 @@ async def test_idle_command_rate_does_not_grow_with_queue_count(
             async with record_commands(server, probe) as sent:
                 await asyncio.sleep(1)  # the measurement window
             intervals = (loop.time() - started_s) / poll_interval
-    assert sent.count("due_schedules") <= len(queues), "each queue sweeps schedules at startup and every 15 seconds"
-    fetches = [name for name in sent if name != "due_schedules"]
+    sweeps = ("due_schedules", "pump", "sweep_workflows")
+    assert max(map(sent.count, sweeps)) <= len(queues), "each queue sweeps at startup and every 15 seconds"
+    fetches = [name for name in sent if name not in sweeps]
     assert set(fetches) == ({"take_blocking"} if with_module else {"take", "BLPOP"})
     # Allow one extra poll per queue, because a poll can fall on both edges of the window.
     assert len(fetches) <= (intervals + len(queues)) * (1 if with_module else 2)
