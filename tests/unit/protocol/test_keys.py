@@ -55,6 +55,7 @@ FIXED_KEYS = {
     "barrier": b"barrier",
     "bulk": b"bulk",
     "bulk_lock": b"bulk:lock",
+    "workflows": b"workflows",
     "lanes": b"lanes",
     "rota": b"rota",
     "fresh_next": b"fresh_next",
