@@ -251,7 +251,10 @@ RETRY_WORKFLOW = Transition(name="retry_workflow", keys=("base",), args=("id",),
 
 
 def retry_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[bool]:
-    """Have the pump rerun the steps that did not complete. The verdict is False unless it failed or was cancelled."""
+    """Have the pump rerun the steps that did not complete.
+
+    The verdict is False unless the workflow has failed or was cancelled. Safe to retry.
+    """
     return _change(RETRY_WORKFLOW, keys, workflow_id)
 
 

@@ -1,6 +1,6 @@
 """Sample calls of every handle, with each possible reply and its expected verdict."""
 
-from tests.unit.protocol.cases import attempts, audit, history, jobs, lanes, limits, monitoring, schedules
+from tests.unit.protocol.cases import attempts, audit, history, jobs, lanes, limits, monitoring, schedules, workflows
 from tests.unit.protocol.cases import enqueue as admission
 from tests.unit.protocol.cases import maintenance as moving
 from tests.unit.protocol.cases import queues as queue
@@ -20,4 +20,5 @@ CASES: tuple[CallCase, ...] = (
     *limits.CASES,
     *monitoring.CASES,
     *schedules.CASES,
+    *workflows.CASES,
 )

@@ -26,7 +26,9 @@
 --@use load_concurrency
 --@use end_lease
 --@use make_ready
---@use workflow_states
+--@use load_workflow
+--@use check_workflow_keys
+--@use start_workflow
 --@use flush_lanes
 
 local call, base = redis.call, base_key

@@ -9,7 +9,9 @@
 --   `1`: the workflow is being cancelled
 --   `0`: the workflow does not exist or is not running
 --@use or_raise
---@use workflow_states
+--@use load_workflow
+--@use check_workflow_keys
+--@use stop_workflow
 
 if #reason > 4096 then
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 4096')

@@ -12,7 +12,10 @@
 --
 -- The next `pump` releases the roots.
 --@use or_raise
---@use workflow_states
+--@use load_workflow
+--@use check_workflow_keys
+--@use is_row_taken
+--@use start_workflow
 
 local workflow = or_raise(load_workflow(base_key, id))
 check_workflow_keys(base_key)

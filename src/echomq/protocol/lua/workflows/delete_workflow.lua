@@ -10,7 +10,9 @@
 --
 -- The pump frees the memory of a workflow with more than 100 steps. Dead jobs stay in their queues.
 --@use or_raise
---@use workflow_states
+--@use load_workflow
+--@use check_workflow_keys
+--@use discard_workflow
 
 local workflow = or_raise(load_workflow(base_key, id))
 check_workflow_keys(base_key)

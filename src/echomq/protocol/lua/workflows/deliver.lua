@@ -12,6 +12,7 @@
 -- A message whose number has been seen is ignored, so a job is not enqueued again even after it has completed.
 --@use parse_int
 --@use format_int
+--@use now_ms
 --@use receive_message
 
 local first, count = parse_int('sequence', sequence, 0), #ARGV - more_args_at + 1

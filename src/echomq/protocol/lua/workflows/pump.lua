@@ -20,6 +20,8 @@ if redis.call('EXISTS', outbox_key, busy_key, targets_key) == 0 then
 end
 
 --@use parse_int
+--@use now_ms
+--@use check_workflow_keys
 --@use load_parent
 --@use child_completed
 --@use child_died

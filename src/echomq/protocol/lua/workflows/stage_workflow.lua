@@ -28,7 +28,8 @@
 --@use or_raise
 --@use now_ms
 --@use split_fields
---@use workflow_states
+--@use load_workflow
+--@use check_workflow_keys
 
 if string.sub(id, 1, 3) ~= 'JOB' then
   return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')

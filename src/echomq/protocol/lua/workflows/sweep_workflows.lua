@@ -12,7 +12,11 @@
 --@use parse_limit
 --@use try_read
 --@use now_ms
---@use workflow_states
+--@use load_workflow
+--@use check_workflow_keys
+--@use schedule_check
+--@use stop_workflow
+--@use discard_workflow
 --@use close_workflow_row
 
 local max_count, now, due_key = parse_limit('limit', limit, 100), now_ms(), base_key .. 'workflows:due'

@@ -6,10 +6,7 @@
 --@use remove_from_ready
 --@use resolve_dependency
 --@use notify_watchers
-local function failure_entry(queue, parent, child, policy, reason)
-  return table.concat({ '', 'fail', queue, parent, child, policy, reason }, '\0')
-end
-
+--@use failure_entry
 local function child_died(base, parent, id, policy, reason, now)
   local outbox_key = base .. 'flow:outbox'
   if parent.queue then

@@ -1,6 +1,7 @@
 -- record_outcome stores the outcome of a step's job. advance_workflow does the work that follows from it.
 --@use load_workflow
---@use workflow_states
+--@use set_workflow_state
+--@use open_workflow
 --@use close_workflow_row
 --@use split_fields
 --@use try_read

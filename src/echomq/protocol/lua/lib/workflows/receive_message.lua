@@ -6,7 +6,6 @@
 --@use try_read
 --@use or_raise
 --@use parse_counter
---@use now_ms
 --@use to_utf8
 --@use load_lane
 --@use load_wake_length
@@ -17,7 +16,7 @@
 --@use remove_from_ready
 --@use abandon_workflow
 --@use delete_job
---@use child_died
+--@use failure_entry
 --@use notify_watchers
 --@use flush_lanes
 local has_scheduled = false

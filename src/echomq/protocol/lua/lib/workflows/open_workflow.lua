@@ -1,0 +1,19 @@
+-- Mark a workflow as running and create its row, which makes it a flow parent. Returns the key of the row.
+--
+-- Other clients release a parent when its `:dependencies` counter reaches zero, so that starts out of reach.
+--@use load_workflow
+--@use delete_job
+--@use set_workflow_state
+--@use schedule_check
+local function open_workflow(workflow)
+  local row_key = workflow.base .. 'job:' .. workflow.id
+  set_workflow_state(workflow, 'running')
+  set_field(workflow, 'finished_at', false)
+  delete_job(row_key)
+  redis.call('DEL', row_key .. ':result')
+  redis.call('HSET', row_key, 'state', 'awaiting_children', 'attempts', '0', 'payload', '', 'workflow',
+    get_field(workflow, 'name') or '')
+  redis.call('SET', row_key .. ':dependencies', '100000000000000')
+  schedule_check(workflow)
+  return row_key
+end

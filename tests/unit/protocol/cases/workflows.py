@@ -1,0 +1,102 @@
+"""Cases for workflows."""
+
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Delayed, Gone, Stale
+from echomq.protocol.records.workflows import (
+    MessageBatch,
+    NewStep,
+    Pumped,
+    StepInfo,
+    StepJob,
+    StepState,
+    Submission,
+    Trigger,
+    WorkflowInfo,
+    WorkflowState,
+)
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.transitions import workflows
+from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
+
+__all__ = ["CASES"]
+
+_STEPS = (NewStep("send", StepJob(OTHER_JOB, "mail", b"x", "red", 2, -5, 9)), NewStep("", None, (0,), Trigger.DONE))
+_DEFINITION = b"\0".join((b"success", b"0", OTHER_JOB, b"mail", b"send"))
+_JOIN = b"\0".join((b"done", b"1", b"", b"", b""))
+_BATCH = MessageBatch("sms", 7, (b"a", b"b"))
+_SUBMISSIONS = ((1, Submission.ACCEPTED), (0, Submission.DUPLICATE), (-1, Submission.INTERRUPTED))
+_INFO = WorkflowInfo(
+    workflow_id=JOB,
+    queue="mail",
+    name="w",
+    state=WorkflowState.FAILED,
+    size=2,
+    counts={**dict.fromkeys(StepState, 0), StepState.FAILED: 1},
+    failed_step=0,
+    output=b"o",
+    created_at_ms=5,
+    finished_at_ms=6,
+)
+
+CASES: tuple[CallCase, ...] = (
+    call_case(
+        workflows.stage_workflow(
+            KEYS, JOB, _STEPS, token=b"t", layouts={"mail": ShardLayout([KEYS])}, name="w", retention_ms=8, output=b"o"
+        )[0],
+        ".",
+        (
+            *(JOB, b"t", 0, 2, 1, 8, b"w", b"o", b"000000"),
+            *(_DEFINITION, b"\0".join((b"red", b"2", b"-5", b"9", b"x")), b"", b"000001"),
+            *(_JOIN, b"", b"000000", b""),
+        ),
+        *_SUBMISSIONS,
+    ),
+    call_case(workflows.commit_workflow(KEYS, JOB, b"t"), ".", (JOB, b"t"), *_SUBMISSIONS),
+    call_case(
+        workflows.await_workflow(KEYS, JOB, TOKEN, OTHER_JOB, b"t"),
+        "$ active .",
+        (JOB, TOKEN, OTHER_JOB, b"t"),
+        (1, Delayed(JOB)),
+        (STALE, Stale(JOB)),
+        (JOB_GONE, Gone(JOB)),
+    ),
+    call_case(workflows.cancel_workflow(KEYS, JOB, "why"), ".", (JOB, b"why"), (1, True), (0, False)),
+    call_case(workflows.retry_workflow(KEYS, JOB), ".", (JOB,), (1, True), (0, False)),
+    call_case(workflows.delete_workflow(KEYS, JOB), ".", (JOB,), (1, True), (0, False)),
+    call_case(workflows.sweep_workflows(KEYS, limit=5), ".", (5,), (3, 3)),
+    call_case(
+        workflows.pump(KEYS, delivered=[_BATCH], limit=5),
+        ".",
+        (5, b"sms", 9),
+        ([0, 0, []], Pumped(0, more=False)),
+        ([4, 1, [[b"sms", b"7", [b"a", b"b"]]]], Pumped(4, more=True, batches=(_BATCH,))),
+    ),
+    call_case(workflows.deliver(KEYS, QueueKeys("home", "ns"), _BATCH), ".", (b"ns..home", 7, b"a", b"b"), (2, 2)),
+    call_case(
+        workflows.get_workflow(KEYS, JOB),
+        ".",
+        (JOB,),
+        ([], None),
+        ([b"failed", b"w", b"2", b"o", b"5", b"6", b"0", None, b"0", b"0", None, b"1", None, None], _INFO),
+    ),
+    call_case(
+        workflows.get_steps(KEYS, JOB, [0, 1, 2]),
+        ".",
+        (JOB, 0, 1, 2),
+        ([], ()),
+        (
+            [[_DEFINITION, b"", b"completed 0 -1", bytes(OTHER_JOB)], [_JOIN, b"000000", None, None], [None] * 4],
+            (
+                StepInfo(0, "send", StepState.COMPLETED, Trigger.SUCCESS, (), OTHER_JOB, "mail", b""),
+                StepInfo(1, "", StepState.WAITING, Trigger.DONE, (0,)),
+                None,
+            ),
+        ),
+    ),
+    call_case(
+        workflows.list_workflows(KEYS, WorkflowState.FAILED, cursor=OTHER_JOB, limit=5),
+        "workflows",
+        (b"failed", OTHER_JOB, 5),
+        ([bytes(JOB)], (JOB,)),
+    ),
+)
