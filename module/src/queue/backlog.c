@@ -9,7 +9,7 @@
 #include "util/min.h"
 
 /* How many lanes one command reads. */
-enum { LANES_PER_JOB = 10, LANES_WHEN_FULL = 200, MAX_LANES = 1000 };
+enum { LANES_PER_JOB = 10, LANES_WHEN_FULL = 50, MAX_LANES = 1000 };
 
 static long long max(long long a, long long b) { return a > b ? a : b; }
 

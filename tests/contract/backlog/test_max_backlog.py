@@ -195,8 +195,8 @@ def test_removed_jobs_free_their_capacity_within_two_passes(case: Case) -> None:
     case.body.run(enqueue_many(case.keys, [NewJob(make_job_id(100 + n), b"p", lane="a") for n in range(20)]))
     assert try_enqueue(case, 5000, 1) == [False]  # This pass has counted lane "a".
     case.body.run(gdrain(case.keys, "a"))
-    admitted = try_enqueue(case, 5000, 40)
-    assert admitted.index(True) <= 5
+    admitted = try_enqueue(case, 5000, 50)
+    assert admitted.index(True) <= 20
     assert sum(admitted) == 20
 
 

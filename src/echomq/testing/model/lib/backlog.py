@@ -10,7 +10,7 @@ from echomq.testing.model.store.base import parse_int
 __all__ = ["Backlog"]
 
 _LANES_PER_JOB: Final = 10
-_LANES_WHEN_FULL: Final = 200
+_LANES_WHEN_FULL: Final = 50
 _MAX_LANES: Final = 1000
 
 

@@ -24,7 +24,7 @@ local function count_backlog(base, limit, wanted)
   local backlog = total - left
 
   -- Read more lanes before a rejection, which drift must not cause for long.
-  local budget = math.min(math.max(10 * wanted, backlog + wanted > limit and 200 or 10), 1000)
+  local budget = math.min(math.max(10 * wanted, backlog + wanted > limit and 50 or 10), 1000)
   if cursor == '' or size('lanes') <= budget then
     cursor, counted, pass_total, pass_left = '', flat, total, left
   end
