@@ -131,6 +131,7 @@ class Sample:
 UNCHECKED_KEYS: Final[dict[str, frozenset[str]]] = {
     "obliterate": frozenset({"*"}),  # Deletes keys of any type.
     "remove_schedule": frozenset({"*"}),  # Deletes a record of any type.
+    "get_max_backlog": frozenset({"backlog", "gbacklog"}),
     "repair": frozenset({"job"}),  # Skips rows of the wrong type.
 }
 """Keys whose type a transition does not check."""

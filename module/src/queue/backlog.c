@@ -76,7 +76,7 @@ static void count_backlog(struct emq_cmd *cmd, struct emq_backlog *backlog, long
     backlog->pass_total += backlog->total - total;
 }
 
-bool emq_has_backlog_limits(struct emq_cmd *cmd) { return emq_length(emq_queue_key(cmd, EMQ_KEY_BACKLOG)) > 0; }
+bool emq_has_backlog_limits(struct emq_cmd *cmd) { return !emq_is_absent(emq_queue_key(cmd, EMQ_KEY_BACKLOG)); }
 
 struct emq_backlog emq_load_backlog(struct emq_cmd *cmd, long long wanted) {
     struct emq_backlog backlog = {.has_limits = emq_has_backlog_limits(cmd)};
@@ -90,8 +90,7 @@ struct emq_backlog emq_load_backlog(struct emq_cmd *cmd, long long wanted) {
 }
 
 static long long lane_limit(struct emq_cmd *cmd, const struct emq_backlog *backlog, const struct emq_lane_ref *lane) {
-    struct emq_span field[] = {emq_literal("g:"), emq_span_of(lane->group)};
-    RedisModuleString *own = emq_hget(cmd, emq_queue_key(cmd, EMQ_KEY_BACKLOG), emq_join(cmd, field, 2, "", 0));
+    RedisModuleString *own = emq_hget(cmd, emq_open_in_queue(cmd, "gbacklog", EMQ_HASH, false), lane->group);
     return own != NULL ? to_number(own) : backlog->lane_limit;
 }
 

@@ -207,6 +207,7 @@ class QueueKeys:
         "fresh_next",
         "group_active",
         "group_defaults",
+        "group_backlog",
         "group_limit",
         "group_pauses",
         "group_rate",
@@ -268,6 +269,7 @@ class QueueKeys:
         self.ring: bytes = base + b"ring"
         self.paused: bytes = base + b"paused"
         self.group_limit: bytes = base + b"glimit"
+        self.group_backlog: bytes = base + b"gbacklog"
         self.group_active: bytes = base + b"gactive"
         self.group_weight: bytes = base + b"gweight"
         self.group_rate: bytes = base + b"grate"

@@ -14,7 +14,7 @@ from echomq.protocol.transitions.backlog import BacklogLimits, get_max_backlog, 
 from echomq.protocol.transitions.claim import take
 from echomq.protocol.transitions.enqueue import enqueue, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.transitions.jobs import remove, reprocess
-from echomq.protocol.transitions.lanes import gdrain
+from echomq.protocol.transitions.lanes import gdrain, lanes
 from echomq.protocol.transitions.maintenance import promote
 from tests.property.invariants import QueueView
 from tests.support.case import Case, with_args
@@ -149,6 +149,19 @@ def test_removing_all_limits_removes_the_key(case: Case) -> None:
     case.body.run(set_max_backlog(case.keys, None, each_lane=True))
     case.body.run(set_max_backlog(case.keys, None, lane=RED))
     assert case.keys.backlog not in case.body.dump()
+
+
+@every_add
+def test_own_limit_applies_without_any_other(case: Case, add: Add) -> None:
+    case.given(case.seed().pending(J1, group=RED.encode()))
+    case.body.run(set_max_backlog(case.keys, 1, lane=RED))
+    case.body.run(set_max_backlog(case.keys, None))
+    assert rejection(case, add(case.keys, J2, RED)) == (RED, 1, 1)
+
+
+def test_idle_lane_with_own_limit_is_listed(case: Case) -> None:
+    case.body.run(set_max_backlog(case.keys, 1, lane=RED))
+    assert [info.lane for info in case.body.run(lanes(case.keys)).lanes] == [RED]
 
 
 def test_rejects_invalid_settings(case: Case) -> None:

@@ -52,6 +52,7 @@ FIXED_KEYS = {
     "wake": b"wake",
     "history": b"history",
     "backlog": b"backlog",
+    "group_backlog": b"gbacklog",
     "barrier": b"barrier",
     "bulk": b"bulk",
     "bulk_lock": b"bulk:lock",

@@ -3,13 +3,14 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition, reply_error
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane, lane_name
 from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.records.limits import UNLIMITED, Unlimited
 
 __all__ = ["GET_MAX_BACKLOG", "SET_MAX_BACKLOG", "BacklogLimits", "get_max_backlog", "set_max_backlog"]
 
@@ -28,19 +29,19 @@ class BacklogLimits:
 
     max_backlog: int | None = None
     lane_max_backlog: int | None = None
-    lanes: Mapping[str, int | Literal["unlimited"]] = field(default_factory=dict)
+    lanes: Mapping[str, int | Unlimited] = field(default_factory=dict)
 
     def of_lane(self, lane: str) -> int | None:
         """Return the limit that applies to a requested lane, if any."""
         limit = self.lanes.get(lane, self.lane_max_backlog)
-        return None if limit == "unlimited" else limit
+        return None if limit == UNLIMITED else limit
 
 
-SET_MAX_BACKLOG = Transition(name="set_max_backlog", keys=("backlog",), args=("field", "most"), idempotent=True)
+SET_MAX_BACKLOG = Transition(name="set_max_backlog", keys=("backlog", "gbacklog"), args=("scope", "most", "group"), optional_args=1, idempotent=True)
 
 
 def set_max_backlog(
-    keys: QueueKeys, limit: int | Literal["unlimited"] | None, *, lane: LaneName | None = None, each_lane: bool = False
+    keys: QueueKeys, limit: int | Unlimited | None, *, lane: LaneName | None = None, each_lane: bool = False
 ) -> Call[None]:
     """Set or remove the queue's backlog limit. Jobs beyond it stay. Safe to retry.
 
@@ -52,14 +53,14 @@ def set_max_backlog(
     """
     if each_lane and lane is not None:
         raise InvalidOptionError("lane", lane, "omitted when `each_lane` is set")
-    name = b"g:" + check_lane(lane) if lane is not None else b"lane_max" if each_lane else b"max"
     most: Arg = b""
-    if limit == "unlimited" and lane is not None:
+    if limit == UNLIMITED and lane is not None:
         most = b"unlimited"
     elif limit is not None:
         option = "lane_max_backlog" if each_lane else "max_backlog"
         most = check_number(option, limit, minimum=1, maximum=_MAX_LIMIT)  # type: ignore[arg-type] # Rejects a string.
-    return Call(SET_MAX_BACKLOG, (keys.backlog,), (name, most), partial(_decode_set, keys.queue), keys.queue)
+    args = (b"lane_max" if each_lane else b"max", most) if lane is None else (b"lane", most, check_lane(lane))
+    return Call(SET_MAX_BACKLOG, (keys.backlog, keys.group_backlog), args, partial(_decode_set, keys.queue), keys.queue)
 
 
 def _decode_set(queue: str, reply: Reply) -> None:
@@ -67,7 +68,7 @@ def _decode_set(queue: str, reply: Reply) -> None:
         raise reply_error(SET_MAX_BACKLOG, queue, reply)
 
 
-GET_MAX_BACKLOG = Transition(name="get_max_backlog", keys=("backlog",), args=(), more_args=("group",), idempotent=True)
+GET_MAX_BACKLOG = Transition(name="get_max_backlog", keys=("backlog", "gbacklog"), args=(), more_args=("group",), idempotent=True)
 
 
 def get_max_backlog(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[BacklogLimits]:
@@ -76,15 +77,15 @@ def get_max_backlog(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[Bac
         raise InvalidOptionError("lanes", lanes, f"a sequence of at most {MAX_BATCH_SIZE} lane names")
     names = [lane_name(lane) for lane in lanes]
     args = [name.encode() for name in names]
-    return Call(GET_MAX_BACKLOG, (keys.backlog,), args, partial(_decode_get, keys.queue, names), keys.queue)
+    return Call(GET_MAX_BACKLOG, (keys.backlog, keys.group_backlog), args, partial(_decode_get, keys.queue, names), keys.queue)
 
 
 def _decode_get(queue: str, names: Sequence[str], reply: Reply) -> BacklogLimits:
     match reply:
         case list(values) if len(values) == len(names) + 2 and all(type(value) is bytes for value in values):
             own, default, *texts = values
-            lanes: dict[str, int | Literal["unlimited"]] = {
-                name: _parse_limit(text) or "unlimited" for name, text in zip(names, texts, strict=True) if text
+            lanes: dict[str, int | Unlimited] = {
+                name: _parse_limit(text) or UNLIMITED for name, text in zip(names, texts, strict=True) if text
             }
             return BacklogLimits(_parse_limit(own), _parse_limit(default), lanes)
         case _:

@@ -1,22 +1,23 @@
 -- get_max_backlog: Read the backlog limits of the queue and of up to 1000 lanes.
 --
 -- Keys:
---   backlog  backlog limits and count (hash)
+--   backlog   backlog limits and count of the queue (hash)
+--   gbacklog  backlog limit per lane (hash)
 -- Args:
---   {group}  lane name
+--   {group}   lane name
 -- Reply:
 --   `[max, lane_max, limit, ...]`: the stored values, or empty where there is none
---   `WRONGTYPE`: the key is not a hash
+--
+-- A key of the wrong type has no limits, as for an enqueue.
+--@use try_read
 
 if #ARGV > 1000 then
   return redis.error_reply('ERR get_max_backlog takes at most 1000 lanes')
 end
-local fields = { 'max', 'lane_max' }
-for pos = more_args_at, #ARGV do
-  fields[#fields + 1] = 'g:' .. ARGV[pos]
-end
-local values = redis.call('HMGET', backlog_key, unpack(fields))
-for i = 1, #fields do
-  values[i] = values[i] or ''
+local queue = try_read('HMGET', backlog_key, 'max', 'lane_max') or {}
+local own = #ARGV > 0 and try_read('HMGET', gbacklog_key, unpack(ARGV, more_args_at)) or {}
+local values = { queue[1] or '', queue[2] or '' }
+for i = 1, #ARGV do
+  values[i + 2] = own[i] or ''
 end
 return values

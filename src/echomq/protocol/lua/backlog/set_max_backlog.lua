@@ -1,29 +1,41 @@
 -- set_max_backlog: Set or remove a backlog limit.
 --
 -- Keys:
---   backlog  backlog limits and count (hash)
+--   backlog   backlog limits and count of the queue (hash)
+--   gbacklog  backlog limit per lane (hash)
 -- Args:
---   field    `max` for the queue, `lane_max` for the default of its lanes, or `g:<group>` for one lane
---   most     maximum ready jobs, 1 to 999999999999999, `unlimited`, or empty to remove the field
+--   scope     `max` for the queue, `lane_max` for the default of its lanes, or `lane` for one lane
+--   most      maximum ready jobs, 1 to 999999999999999, `unlimited`, or empty to remove the limit
+--   [group]   lane name, for the scope `lane`
 -- Reply:
 --   `1`: updated
---   `WRONGTYPE`: the key is not a hash
+--   `WRONGTYPE`: a key is not a hash
 --
--- Jobs beyond the limit stay. The count goes with the queue's limit, so that the key only exists while there is a
--- limit. HDEL comes first so that this works at maxmemory.
+-- Jobs beyond the limit stay. `backlog` exists exactly while there is any limit, so that an enqueue has only one key to
+-- check. HDEL comes first so that this works at maxmemory.
 --@use parse_int
 
-if field ~= 'max' and field ~= 'lane_max' and string.sub(field, 1, 2) ~= 'g:' then
-  return redis.error_reply('ERR field must be max, lane_max or g:<group>')
+if scope ~= 'max' and scope ~= 'lane_max' and (scope ~= 'lane' or not group or group == '') then
+  return redis.error_reply('ERR scope must be max, lane_max, or lane with a group')
 end
 local value = most
 if most ~= '' and most ~= 'unlimited' then
   value = string.format('%.0f', parse_int('most', most, 1, 999999999999999))
 end
-redis.call('HDEL', backlog_key, field)
+redis.call('HLEN', gbacklog_key) -- type check
+local key, field = backlog_key, scope
+if scope == 'lane' then
+  key, field = gbacklog_key, group
+end
+
+redis.call('HDEL', backlog_key, 'overrides')
+redis.call('HDEL', key, field)
 if value ~= '' then
-  redis.call('HSET', backlog_key, field, value)
-elseif field == 'max' then
+  redis.call('HSET', key, field, value)
+elseif scope == 'max' then
   redis.call('HDEL', backlog_key, 'total', 'cursor', 'counted', 'pass_total', 'pass_left')
+end
+if redis.call('EXISTS', gbacklog_key) == 1 then
+  redis.call('HSET', backlog_key, 'overrides', '1')
 end
 return 1

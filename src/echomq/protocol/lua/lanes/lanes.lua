@@ -10,9 +10,9 @@
 --   `["lanes", cursor, [[group, depth, in_flight, limit, weight, paused, oldest id], ...]]`: an empty cursor is the end
 --
 -- Unset values are empty strings and corrupt keys read as missing. Registered lanes come first, in byte order. Lanes
--- found only in `paused`, `gactive`, `glimit`, `gweight`, `grate` or `ring` follow, and may be missed or repeated if
--- those keys change. At most 1000 entries are examined, so a page can be empty before the end. The cursor `paused`,
--- followed by a space, skips the registered lanes.
+-- found only in `paused`, `gactive`, `glimit`, `gweight`, `grate`, `gbacklog` or `ring` follow, and may be missed or
+-- repeated if those keys change. At most 1000 entries are examined, so a page can be empty before the end. The cursor
+-- `paused`, followed by a space, skips the registered lanes.
 --@use parse_limit
 --@use parse_counter
 --@use try_read
@@ -22,8 +22,8 @@ local call = redis.call
 local base = base_key
 local max_count = parse_limit('limit', limit, 100)
 local single_lane = group ~= nil and group ~= ''
-local SOURCES = { 'lanes', 'paused', 'gactive', 'glimit', 'gweight', 'grate', 'ring' }
-local HASHES = { gactive = true, glimit = true, gweight = true, grate = true }
+local SOURCES = { 'lanes', 'paused', 'gactive', 'glimit', 'gweight', 'grate', 'gbacklog', 'ring' }
+local HASHES = { gactive = true, glimit = true, gweight = true, grate = true, gbacklog = true }
 
 -- A cursor is a source key and a position in it: a lane name, a SCAN cursor with an offset, or a ring index.
 local source, position = 1, ''
@@ -99,6 +99,7 @@ local function read_columns(groups)
     glimit = try_read('HMGET', base .. 'glimit', unpack(groups)) or {},
     gweight = try_read('HMGET', base .. 'gweight', unpack(groups)) or {},
     grate = try_read('HMGET', base .. 'grate', unpack(groups)) or {},
+    gbacklog = try_read('HMGET', base .. 'gbacklog', unpack(groups)) or {},
   }
 end
 

@@ -26,7 +26,8 @@ class Backlog:
     def admit(self, group: bytes | None) -> Reply:
         """Reserve room for a job and return None, or return the `full` reply. Call this before adding any job."""
         if group:
-            limit = self._number(b"lane_max" if self._field(b"g:" + group) is None else b"g:" + group)
+            has_own = self._space.exists(self._names.key(b"backlog")) and self._field(group, b"gbacklog") is not None
+            limit = self._number(group, b"gbacklog") if has_own else self._number(b"lane_max")
             size = self._length(self._names.lane(group)) + self._admitted[group]
             if 0 < limit <= size:
                 return [b"full", group, size, limit]

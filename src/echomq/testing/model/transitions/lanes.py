@@ -68,7 +68,7 @@ def _configured_lanes(script: ScriptRun) -> set[bytes]:
     """Return the lanes that have an in-flight count, a limit or a weight, or are paused."""
     space, names = script.space, script.names
     found: set[bytes] = set()
-    for key in (names.key(b"gactive"), names.key(b"glimit"), names.key(b"gweight"), names.key(b"grate")):
+    for key in map(names.key, (b"gactive", b"glimit", b"gweight", b"grate", b"gbacklog")):
         fields, _ = try_read(partial(space.hash, key))
         found.update(group for group, _ in (() if fields is None else fields.pairs()))
     paused, _ = try_read(lambda: space.set(names.key(b"paused")))

@@ -23,7 +23,7 @@ end
 local function admit_job(backlog, group)
   local base, lane = backlog.base, backlog.lanes[group or '']
   if not lane and group and group ~= '' then
-    lane = { limit = parse_max_backlog(try_read('HGET', base .. 'backlog', 'g:' .. group) or backlog.lane_max) }
+    lane = { limit = parse_max_backlog(try_read('HGET', base .. 'gbacklog', group) or backlog.lane_max) }
     lane.size = lane.limit and try_read('ZCARD', base .. 'g:' .. group .. ':pending') or 0
     backlog.lanes[group] = lane
   end
