@@ -79,6 +79,26 @@ def test_full_lane_does_not_hold_back_later_batches(app: EchoMQ, queue: str, mon
     assert [index for index, handle in enumerate(raised.value.results) if handle is not None] == [0, 1500]
 
 
+def test_full_queue_does_not_hold_back_other_queues_or_delayed_jobs(app: EchoMQ, queue: str) -> None:
+    double = define(app, queue)
+    limit(app, queue, 1)
+    double.enqueue_sync(0)
+    elsewhere = double.options(queue=f"{queue}-other")
+    messages = [double.message(1), elsewhere.message(2), elsewhere.options(delay=60).message(3)]
+    with pytest.raises(PartialEnqueueError) as raised:
+        double.enqueue_many_sync(messages)
+    assert [handle is not None for handle in raised.value.results] == [False, True, True]
+
+
+def test_unique_job_is_a_duplicate_even_if_full(app: EchoMQ, queue: str) -> None:
+    double = define(app, queue).options(wait_for_capacity=0.02)
+    limit(app, queue, 1)
+    first = double.options(unique_key="a").enqueue_sync(1)
+    assert double.options(unique_key="a").enqueue_sync(1).job_id == first.job_id
+    with pytest.raises(QueueFullError):
+        double.options(unique_key="b").enqueue_sync(1)
+
+
 async def test_waiting_producers_proceed_at_the_pace_of_the_worker(app: EchoMQ, queue: str) -> None:
     double = define(app, queue).options(wait_for_capacity=120)
     limit(app, queue, 10)
@@ -121,7 +141,7 @@ async def test_other_errors_end_the_wait(app: EchoMQ, queue: str, server: RealSe
 
 def test_wait_takes_no_real_time_in_memory() -> None:
     app = EchoMQ()
-    double = define(app, "q").options(wait_for_capacity=600)
+    double = define(app, "q").options(wait_for_capacity=300)
     with memory_app(app) as memory:
         limit(app, "q", 1)
         double.enqueue_sync(1)

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from echomq.client._async.base import AsyncCallExecutor
 from echomq.client._async.events import publish_enqueued
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.limits import AsyncLimitDeclarer
-from echomq.errors import EchoMQError, PartialEnqueueError
+from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
@@ -133,20 +134,10 @@ class AsyncProducer:
         ids = [message.options.job_id or next(minted) for message in messages]
         ready_by_queue, delayed = await self._partition(messages, ids, payloads)
         verdicts: dict[int, _Verdict] = {}
-        try:
-            for jobs, ready in ready_by_queue.items():
-                verdicts.update(zip(ready, await jobs.enqueue_many(ready.values()), strict=True))
-            for batch in split_batches(delayed, lambda job: len(job.payload)):
-                await self._schedule(batch, verdicts)
-        except EchoMQError as error:
-            failure = error
-            if isinstance(error, PartialEnqueueError):
-                failure = error.cause
-                verdicts |= {
-                    index: verdict for index, verdict in zip(ready, error.results, strict=True) if verdict is not None
-                }
-            elif not verdicts and not is_outcome_unknown(error):
-                raise
+        failure = await self._send_all(ready_by_queue, delayed, verdicts)
+        if failure is not None:
+            if not verdicts and not is_outcome_unknown(failure):
+                raise failure
             raise self._partial_error(messages, ids, verdicts, failure) from failure
         handles = [self._handle(message, verdicts[index]) for index, message in enumerate(messages)]
         for index, message in enumerate(messages):
@@ -204,6 +195,33 @@ class AsyncProducer:
                 call = _single_call(keys, message, ids[index], payload, key)
                 delayed.append(_SingleJob(index, call, keys, payload, options.lane))
         return ready_by_queue, delayed
+
+    async def _send_all(
+        self,
+        ready_by_queue: dict[AsyncJobs, dict[int, NewJob]],
+        delayed: list[_SingleJob],
+        verdicts: dict[int, _Verdict],
+    ) -> EchoMQError | None:
+        """Record the jobs' verdicts and return any error. Only a backlog limit lets the remaining jobs be sent."""
+        sends = [partial(self._send_ready, jobs, ready) for jobs, ready in ready_by_queue.items()]
+        sends += [partial(self._schedule, batch) for batch in split_batches(delayed, lambda job: len(job.payload))]
+        failure: EchoMQError | None = None
+        for send in sends:
+            try:
+                await send(verdicts)
+            except EchoMQError as error:
+                failure = error
+                if not isinstance(error, QueueFullError):
+                    break
+        return failure
+
+    async def _send_ready(self, jobs: AsyncJobs, ready: dict[int, NewJob], verdicts: dict[int, _Verdict]) -> None:
+        """Enqueue immediate jobs. All successes are recorded in `verdicts` before an error is raised."""
+        try:
+            verdicts.update(zip(ready, await jobs.enqueue_many(ready.values()), strict=True))
+        except PartialEnqueueError as error:
+            verdicts.update(pair for pair in zip(ready, error.results, strict=True) if pair[1] is not None)
+            raise error.cause from error.cause.__cause__
 
     async def _schedule(self, batch: Sequence[_SingleJob], verdicts: dict[int, _Verdict]) -> None:
         """Enqueue delayed or unique jobs. All successes are recorded in `verdicts` before an error is raised."""

@@ -37,7 +37,13 @@ class BacklogLimits:
         return None if limit == UNLIMITED else limit
 
 
-SET_MAX_BACKLOG = Transition(name="set_max_backlog", keys=("backlog", "gbacklog"), args=("scope", "most", "group"), optional_args=1, idempotent=True)
+SET_MAX_BACKLOG = Transition(
+    name="set_max_backlog",
+    keys=("backlog", "gbacklog"),
+    args=("scope", "most", "group"),
+    optional_args=1,
+    idempotent=True,
+)
 
 
 def set_max_backlog(
@@ -68,7 +74,9 @@ def _decode_set(queue: str, reply: Reply) -> None:
         raise reply_error(SET_MAX_BACKLOG, queue, reply)
 
 
-GET_MAX_BACKLOG = Transition(name="get_max_backlog", keys=("backlog", "gbacklog"), args=(), more_args=("group",), idempotent=True)
+GET_MAX_BACKLOG = Transition(
+    name="get_max_backlog", keys=("backlog", "gbacklog"), args=(), more_args=("group",), idempotent=True
+)
 
 
 def get_max_backlog(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[BacklogLimits]:
@@ -77,7 +85,9 @@ def get_max_backlog(keys: QueueKeys, lanes: Sequence[LaneName] = ()) -> Call[Bac
         raise InvalidOptionError("lanes", lanes, f"a sequence of at most {MAX_BATCH_SIZE} lane names")
     names = [lane_name(lane) for lane in lanes]
     args = [name.encode() for name in names]
-    return Call(GET_MAX_BACKLOG, (keys.backlog, keys.group_backlog), args, partial(_decode_get, keys.queue, names), keys.queue)
+    return Call(
+        GET_MAX_BACKLOG, (keys.backlog, keys.group_backlog), args, partial(_decode_get, keys.queue, names), keys.queue
+    )
 
 
 def _decode_get(queue: str, names: Sequence[str], reply: Reply) -> BacklogLimits:
