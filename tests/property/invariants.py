@@ -59,6 +59,7 @@ class QueueView:
             self.keys.group_limit,
             self.keys.group_weight,
             self.keys.group_rate,
+            self.keys.group_backlog,
             self.keys.lanes,
         )
         return {
@@ -84,7 +85,13 @@ class QueueView:
 
     def has_settings(self, group: bytes) -> bool:
         """Return whether the lane is paused or has a counter, limit, weight or rate."""
-        named = (self.keys.group_active, self.keys.group_limit, self.keys.group_weight, self.keys.group_rate)
+        named = (
+            self.keys.group_active,
+            self.keys.group_limit,
+            self.keys.group_weight,
+            self.keys.group_rate,
+            self.keys.group_backlog,
+        )
         return self.is_paused(group) or any(group in self.fields(key) for key in named)
 
     def fresh_next(self) -> frozenset[bytes]:

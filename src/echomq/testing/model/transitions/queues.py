@@ -23,6 +23,7 @@ _SIGNS_OF_USE: Final = (
     b"gweight",
     b"gdefaults",
     b"grate",
+    b"backlog",
     b"schedules",
     b"metrics:completed",
 )
