@@ -258,6 +258,18 @@ async def test_shows_and_edits_rate_limits_and_timed_pauses(app: EchoMQ, client:
     assert (limits.own, limits.paused_until_ms) == ({"rate": "unlimited"}, None)
 
 
+async def test_shows_full_queue_and_lane(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    jobs = app.jobs("bounded")
+    await jobs.enqueue_many([b"x"] * 2, lane="acme")
+    await jobs.enqueue(b"x", lane="bolt")
+    page = await visit(client, "/queues/bounded", edit="limits")
+    page = await page.click("Save", max_backlog="4", lane_max_backlog="2")
+    assert "Backlog limit 4 3 pending" in page.text
+    assert re.search(r"acme Full 2 .* bolt 1 ", (await visit(client, "/queues/bounded/lanes")).text)
+    await jobs.enqueue(b"x")
+    assert "Backlog limit 4 Full" in (await visit(client, "/queues/bounded")).text
+
+
 async def test_invalid_lane_setting_changes_nothing(app: EchoMQ, client: httpx.AsyncClient) -> None:
     page = await (await visit(client, "/queues/mail/lanes", edit="acme")).click("Save", weight="5", concurrency="0")
     assert page.response.status_code == 400
