@@ -62,6 +62,7 @@ nav:
           - how-to/lanes.md
           - how-to/priorities.md
           - how-to/rate-limits.md
+          - how-to/backpressure.md
           - how-to/testing.md
       - Integrate:
           - how-to/celery.md

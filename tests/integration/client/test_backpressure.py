@@ -8,9 +8,9 @@ import pytest
 
 from echomq import EchoMQ, PartialEnqueueError, Task, Worker
 from echomq.errors import InvalidOptionError, QueueFullError, WrongTypeError
-from echomq.protocol.transitions.backlog import set_max_backlog
 from echomq.testing import memory_app
 from tests.support.servers import RealServer
+from tests.support.subprocesses import wait_until
 
 
 def define(app: EchoMQ, queue: str) -> Task[[int], int]:
@@ -21,14 +21,10 @@ def define(app: EchoMQ, queue: str) -> Task[[int], int]:
     return double
 
 
-def limit(app: EchoMQ, queue: str, count: int, **scope: Any) -> None:
-    app.session.sync.run(set_max_backlog(app.jobs_sync(queue).keys, count, **scope))
-
-
 async def test_enqueue_raises_when_full(app: EchoMQ, queue: str) -> None:
     double = define(app, queue)
-    limit(app, queue, 2)
-    limit(app, queue, 1, each_lane=True)
+    app.jobs_sync(queue).set_limits(max_backlog=2)
+    app.jobs_sync(queue).set_limits(lane_max_backlog=1)
     await double.options(lane=7).enqueue(1)
     with pytest.raises(QueueFullError) as raised:
         await double.options(lane=7).enqueue(2)
@@ -43,7 +39,7 @@ async def test_enqueue_raises_when_full(app: EchoMQ, queue: str) -> None:
 
 def test_concurrent_producers_never_exceed_the_limit(app: EchoMQ, queue: str) -> None:
     double = define(app, queue)
-    limit(app, queue, 100)
+    app.jobs_sync(queue).set_limits(max_backlog=100)
 
     def is_admitted(number: int) -> bool:
         try:
@@ -59,20 +55,20 @@ def test_concurrent_producers_never_exceed_the_limit(app: EchoMQ, queue: str) ->
 @pytest.mark.parametrize("wait", [None, 0.05])
 def test_enqueue_many_reports_the_jobs_that_do_not_fit(app: EchoMQ, queue: str, wait: float | None) -> None:
     double = define(app, queue).options(wait_for_capacity=wait)
-    limit(app, queue, 3)
+    app.jobs_sync(queue).set_limits(max_backlog=3)
     with pytest.raises(PartialEnqueueError) as raised:
         double.enqueue_many_sync([(number,) for number in range(5)])
     assert isinstance(raised.value.cause, QueueFullError)
     assert [handle is not None for handle in raised.value.results] == [True, True, True, False, False]
     assert [message.arguments for message in raised.value.remaining] == [double.message(n).arguments for n in (3, 4)]
-    limit(app, queue, 5)
+    app.jobs_sync(queue).set_limits(max_backlog=5)
     assert [handle.is_new for handle in double.enqueue_many_sync(raised.value.remaining)] == [True, True]
 
 
 def test_full_lane_does_not_hold_back_later_batches(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("echomq.client._sync.enqueue.PIPELINE_SIZE", 1)
     double = define(app, queue)
-    limit(app, queue, 1, each_lane=True)
+    app.jobs_sync(queue).set_limits(lane_max_backlog=1)
     messages = [double.options(lane="big").message(1)] * 1500 + [double.options(lane="small").message(2)]
     with pytest.raises(PartialEnqueueError) as raised:
         double.enqueue_many_sync(messages)
@@ -81,7 +77,7 @@ def test_full_lane_does_not_hold_back_later_batches(app: EchoMQ, queue: str, mon
 
 def test_full_queue_does_not_hold_back_other_queues_or_delayed_jobs(app: EchoMQ, queue: str) -> None:
     double = define(app, queue)
-    limit(app, queue, 1)
+    app.jobs_sync(queue).set_limits(max_backlog=1)
     double.enqueue_sync(0)
     elsewhere = double.options(queue=f"{queue}-other")
     messages = [double.message(1), elsewhere.message(2), elsewhere.options(delay=60).message(3)]
@@ -92,7 +88,7 @@ def test_full_queue_does_not_hold_back_other_queues_or_delayed_jobs(app: EchoMQ,
 
 def test_unique_job_is_a_duplicate_even_if_full(app: EchoMQ, queue: str) -> None:
     double = define(app, queue).options(wait_for_capacity=0.02)
-    limit(app, queue, 1)
+    app.jobs_sync(queue).set_limits(max_backlog=1)
     first = double.options(unique_key="a").enqueue_sync(1)
     assert double.options(unique_key="a").enqueue_sync(1).job_id == first.job_id
     with pytest.raises(QueueFullError):
@@ -101,7 +97,7 @@ def test_unique_job_is_a_duplicate_even_if_full(app: EchoMQ, queue: str) -> None
 
 async def test_waiting_producers_proceed_at_the_pace_of_the_worker(app: EchoMQ, queue: str) -> None:
     double = define(app, queue).options(wait_for_capacity=120)
-    limit(app, queue, 10)
+    app.jobs_sync(queue).set_limits(max_backlog=10)
     await double.enqueue_many([(0,)] * 10)
     single = asyncio.create_task(double.enqueue(21))
     bulk = asyncio.create_task(double.enqueue_many([(number,) for number in range(60)]))
@@ -114,24 +110,21 @@ async def test_waiting_producers_proceed_at_the_pace_of_the_worker(app: EchoMQ, 
 
 async def test_waiting_for_a_stuck_lane_does_not_starve_another(app: EchoMQ, queue: str) -> None:
     double = define(app, queue).options(wait_for_capacity=120)
-    limit(app, queue, 2, each_lane=True)
+    app.jobs_sync(queue).set_limits(lane_max_backlog=2)
     await app.lanes(queue).pause("stuck")
     messages = [double.options(lane=lane).message(1) for lane in ["stuck"] * 50 + ["free"] * 10]
     bulk = asyncio.create_task(double.enqueue_many(messages))
-    async with Worker(app, queues=[queue]), asyncio.timeout(60):
-        while (await app.jobs(queue).metrics("completed")).count < 10:
-            await asyncio.sleep(0.01)
+    async with Worker(app, queues=[queue]):
+        await asyncio.to_thread(wait_until, lambda: app.jobs_sync(queue).metrics("completed").count == 10)
     assert not bulk.done()
     bulk.cancel()
 
 
 async def test_other_errors_end_the_wait(app: EchoMQ, queue: str, server: RealServer) -> None:
     double = define(app, queue).options(wait_for_capacity=120)
-    limit(app, queue, 1)
+    app.jobs_sync(queue).set_limits(max_backlog=1)
     bulk = asyncio.create_task(double.options(lane="a").enqueue_many([(1,), (2,)]))
-    async with asyncio.timeout(60):
-        while not await app.lanes(queue).depth("a"):
-            await asyncio.sleep(0.01)
+    await asyncio.to_thread(wait_until, lambda: app.lanes_sync(queue).depth("a"))
     server.execute("SET", app.jobs(queue).keys.lane("a").decode(), "x")
     with pytest.raises(PartialEnqueueError) as raised:
         await bulk
@@ -139,11 +132,30 @@ async def test_other_errors_end_the_wait(app: EchoMQ, queue: str, server: RealSe
     assert len(raised.value.remaining) == 1
 
 
+def test_limit_is_divided_among_shards(server: RealServer, queue: str) -> None:
+    with EchoMQ(server.url, shards={queue: 3}) as app:
+        app.limits(queue, max_backlog=10)
+        with pytest.raises(PartialEnqueueError) as raised:
+            define(app, queue).enqueue_many_sync([(number,) for number in range(200)])
+        assert len(raised.value.remaining) == 190
+
+
+def test_idle_lanes_keep_their_limits_when_shards_are_added(app: EchoMQ, server: RealServer, queue: str) -> None:
+    for lane in range(8):
+        app.lanes_sync(queue).set_limits(lane, max_backlog=1)
+    app.add_shards_sync(queue, 4)
+    with EchoMQ(server.url, shards={queue: 4}) as sharded:
+        for lane in range(8):
+            sharded.jobs_sync(queue).enqueue(b"x", lane=lane)
+            with pytest.raises(QueueFullError):
+                sharded.jobs_sync(queue).enqueue(b"x", lane=lane)
+
+
 def test_wait_takes_no_real_time_in_memory() -> None:
     app = EchoMQ()
     double = define(app, "q").options(wait_for_capacity=300)
     with memory_app(app) as memory:
-        limit(app, "q", 1)
+        app.jobs_sync("q").set_limits(max_backlog=1)
         double.enqueue_sync(1)
         with pytest.raises(QueueFullError):
             double.enqueue_sync(2)

@@ -7,8 +7,10 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import msgspec
+import pytest
 
 from echomq import Context, EchoMQ, Worker
+from echomq.errors import QueueFullError
 from echomq.protocol.records import Completion, Counts, FlowJob, NewSchedule, Retention, UniqueKey
 from echomq.protocol.records.workflows import NewStep, StepJob
 from echomq.protocol.timing import Every
@@ -208,6 +210,10 @@ class Tour:
         await lanes.pause("blue")
         await lanes.set_limit("red", 5)
         await lanes.set_limits("blue", rate="1000/s burst 1000")
+        await lanes.set_limits("blue", max_backlog=1)
+        await self.jobs.set_limits(max_backlog=1000)
+        with pytest.raises(QueueFullError):
+            await self.jobs.enqueue(b"x", lane="blue")
         await lanes.pause_for("blue", duration_ms=HOUR_MS)
         assert (await lanes.get_limits("red")).concurrency == 5
         await lanes.get_limits_many(["red", "blue"])
