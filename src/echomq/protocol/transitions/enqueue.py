@@ -152,7 +152,9 @@ def enqueue_uniform(
     )
 
 
-def decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) -> tuple[Enqueued | Duplicate, ...]:
+def decode_enqueue_many(
+    queue: str, job_ids: tuple[JobId, ...], reply: Reply, transition: Transition = ENQUEUE_MANY
+) -> tuple[Enqueued | Duplicate, ...]:
     """Convert the reply of a batch transition to one verdict per job."""
     if reply == [1] * len(job_ids):
         return tuple([Enqueued(job_id) for job_id in job_ids])
@@ -165,14 +167,14 @@ def decode_enqueue_many(queue: str, job_ids: tuple[JobId, ...], reply: Reply) ->
         )
     if isinstance(reply, list) and len(reply) == len(job_ids):
         rejections = [status for status in reply if status not in (0, 1)]
-        error = enqueue_error(ENQUEUE_MANY, queue, queue, rejections[0])
+        error = enqueue_error(transition, queue, queue, rejections[0])
         if isinstance(error, QueueFullError):
             error.verdicts = [
                 Enqueued(job_id) if status == 1 else Duplicate(job_id) if status == 0 else None
                 for job_id, status in zip(job_ids, reply, strict=True)
             ]
             raise error
-    raise reply_error(ENQUEUE_MANY, queue, reply)
+    raise reply_error(transition, queue, reply)
 
 
 GENQUEUE = Transition(
@@ -352,7 +354,9 @@ def select_jobs(call: Call[T], selected: Sequence[bool]) -> Call[T]:
         arg for start in compress(range(0, len(call.args), step), selected) for arg in call.args[start : start + step]
     ]
     job_ids = cast("tuple[JobId, ...]", tuple(args[::step]))
-    return replace(call, args=args, decode=partial(decode_enqueue_many, str(call.subject), job_ids))
+    return replace(
+        call, args=args, decode=partial(decode_enqueue_many, str(call.subject), job_ids, transition=call.transition)
+    )
 
 
 def verdict_for(call: Call[T], is_new: Sequence[bool]) -> T:

@@ -35,7 +35,11 @@ def enqueue_flow(keys: QueueKeys, jobs: Sequence[FlowNode]) -> Call[tuple[Enqueu
             b"id" if job.ignore_failure else b"fp",
         )
     return Call(
-        ENQUEUE_FLOW, (keys.pending, keys.base), args, partial(decode_enqueue_many, keys.queue, ids), keys.queue
+        ENQUEUE_FLOW,
+        (keys.pending, keys.base),
+        args,
+        partial(decode_enqueue_many, keys.queue, ids, transition=ENQUEUE_FLOW),
+        keys.queue,
     )
 
 

@@ -1,7 +1,7 @@
-"""Cases for workflows."""
+"""Cases for flows and workflows."""
 
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Delayed, Gone, Stale
+from echomq.protocol.records import Children, Delayed, Duplicate, Enqueued, FlowNode, Gone, Stale
 from echomq.protocol.records.workflows import (
     MessageBatch,
     NewStep,
@@ -15,7 +15,7 @@ from echomq.protocol.records.workflows import (
     WorkflowState,
 )
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.transitions import workflows
+from echomq.protocol.transitions import flows, workflows
 from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -39,6 +39,22 @@ _INFO = WorkflowInfo(
 )
 
 CASES: tuple[CallCase, ...] = (
+    call_case(
+        flows.enqueue_flow(KEYS, [FlowNode(JOB, b"p", children=1), FlowNode(OTHER_JOB, b"c", 2, "red", parent=JOB)]),
+        "pending .",
+        (JOB, b"p", b"", b"", 1, b"", b"", b"fp", OTHER_JOB, b"c", 2, b"red", 0, JOB, b"", b"fp"),
+        ([0, 1], (Duplicate(JOB), Enqueued(OTHER_JOB))),
+    ),
+    call_case(
+        flows.get_children(KEYS, JOB),
+        "$",
+        (),
+        ([b"gone"], Gone(JOB)),
+        (
+            [b"awaiting_children", 1, [bytes(OTHER_JOB), b"r"], [], []],
+            Children(is_waiting=True, remaining=1, results={OTHER_JOB: b"r"}, errors={}),
+        ),
+    ),
     call_case(
         workflows.stage_workflow(
             KEYS, JOB, _STEPS, token=b"t", layouts={"mail": ShardLayout([KEYS])}, name="w", retention_ms=8, output=b"o"
