@@ -17,8 +17,8 @@ from echomq.errors import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.limits import MAX_BATCH_SIZE, check_sizes
-from echomq.protocol.records.workflows import NewStep, StepInfo, StepState, WorkflowInfo, WorkflowState
+from echomq.protocol.limits import check_sizes
+from echomq.protocol.records.workflows import NewStep, StepState, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.serialization.envelope import StepLink
@@ -35,7 +35,7 @@ from echomq.tasks.workflows.inputs import (
     result_steps,
 )
 
-__all__ = ["AsyncGraphClient", "find_failure", "load_inputs", "load_result"]
+__all__ = ["AsyncGraphClient", "load_inputs", "load_result"]
 
 _MIN_WAIT_INTERVAL_S: Final = 0.1
 
@@ -190,11 +190,7 @@ async def load_inputs(workflows: AsyncWorkflows, payload: bytes, link: StepLink)
     """
     inputs = (link.inputs or {}).values()
     steps = {step.index: step for step in await workflows.steps(link.id, result_steps(inputs))}
-    failures = {}
-    for index in failure_steps(inputs):
-        if (failure := await find_failure(workflows, link.id, index)) is None:
-            raise DecodeError(None, f"workflow {link.id} no longer has a failed step to report")
-        failures[index] = failure
+    failures = {index: await _find_failure(workflows, link.id, index) for index in failure_steps(inputs)}
     return bind_inputs(payload, steps, failures)
 
 
@@ -208,11 +204,10 @@ async def load_result(workflows: AsyncWorkflows, info: WorkflowInfo, registry: T
     """
     workflow_id = str(info.workflow_id)
     if info.state is not WorkflowState.COMPLETED:
-        is_failed = info.state is WorkflowState.FAILED
-        failure = await find_failure(workflows, workflow_id, info.size - 1) if is_failed else None
-        if failure is None:
-            raise WorkflowFailedError(workflow_id)
-        raise WorkflowFailedError(workflow_id, failure.job_id, failure.task, failure.error)
+        is_explained = info.state is WorkflowState.FAILED and info.failed_step is not None
+        for step in await workflows.steps(workflow_id, [info.failed_step or 0] if is_explained else []):
+            raise WorkflowFailedError(workflow_id, str(step.job_id), step.name, step.error or "")
+        raise WorkflowFailedError(workflow_id)
     output = decode_output(info.output)
     indexes = result_steps([output])
     steps = {step.index: step for step in await workflows.steps(workflow_id, indexes)}
@@ -227,36 +222,14 @@ async def load_result(workflows: AsyncWorkflows, info: WorkflowInfo, registry: T
     return assemble(output, value_of)
 
 
-async def find_failure(workflows: AsyncWorkflows, workflow_id: str, index: int) -> StepFailure | None:
-    """Follow the dependencies of a step that did not complete, back to a job that failed.
-
-    The workflow's `failed_step` will not do, because it can be an optional step or an error callback.
-    """
-    known: dict[int, StepInfo] = {}
-    candidates: Sequence[int] = [index]
-    while candidates:
-        if candidates[0] not in known:
-            # A chain continues with the steps just before, and a group with its other members.
-            nearby = range(max(candidates[0] - 100, 0), candidates[0])
-            wanted = {*nearby, *candidates[:MAX_BATCH_SIZE]}
-            known = {step.index: step for step in await workflows.steps(workflow_id, wanted)}
-            if candidates[0] not in known:
-                return None
-        if candidates == [index] and known[index].job_id is None:  # The join before an error callback has completed.
-            candidates = known[index].dependencies
-            continue
-        position = next((i for i, other in enumerate(candidates) if not _is_completed(known.get(other))), None)
-        if position is None:
-            return None
-        step = known.get(candidates[position])
-        if step is not None and step.state is StepState.FAILED:
-            return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
-        candidates = candidates[position:] if step is None else step.dependencies
-    return None
-
-
-def _is_completed(step: StepInfo | None) -> bool:
-    return step is not None and step.state is StepState.COMPLETED
+async def _find_failure(workflows: AsyncWorkflows, workflow_id: str, join_index: int) -> StepFailure:
+    """Return the failure that triggered the join before an error callback."""
+    for join in await workflows.steps(workflow_id, [join_index]):
+        for guarded in await workflows.steps(workflow_id, join.dependencies):
+            # There is no cause if the dead job has been retried since, and has completed.
+            for step in await workflows.steps(workflow_id, [guarded.index if guarded.cause is None else guarded.cause]):
+                return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
+    raise DecodeError(None, f"workflow {workflow_id} no longer exists")
 
 
 def _find_decoder(registry: TaskRegistry, task: str) -> Callable[[bytes], Any]:

@@ -98,6 +98,7 @@ class StepInfo(Struct, frozen=True, gc=False):
     Attributes:
         result: The job's result, if it completed.
         error: The job's last error, if it failed.
+        cause: The index of the step whose failure keeps this one from completing, which can be its own.
     """
 
     index: int
@@ -109,6 +110,7 @@ class StepInfo(Struct, frozen=True, gc=False):
     queue: str | None = None
     result: bytes | None = None
     error: str | None = None
+    cause: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -384,7 +384,8 @@ def _decode_step(index: int, reply: Reply) -> StepInfo | None:
             return None
         case [bytes(definition), bytes(edges), (bytes() | None) as status, (bytes() | None) as value]:
             trigger, _, job_id, target, name = definition.split(b"\0", 4)
-            state = StepState((status or b"waiting").partition(b" ")[0].decode())
+            state_name, _, cause = (status or b"waiting 0 -1").split(b" ")
+            state = StepState(state_name.decode())
             # A job without a result reports its own id.
             result = None if value is None or state is not StepState.COMPLETED else b"" if value == job_id else value
             return StepInfo(
@@ -397,6 +398,7 @@ def _decode_step(index: int, reply: Reply) -> StepInfo | None:
                 _queue_name(target) if job_id else None,
                 result,
                 _decode_text(value) if state is StepState.FAILED else None,
+                None if cause == b"-1" else int(cause),
             )
         case _:
             raise MalformedReplyError

@@ -1,0 +1,184 @@
+"""Workflows from `echomq.workflows`, run by a real worker."""
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, ResultTimeoutError, Task, Worker
+from echomq.errors import PayloadTooLargeError, WorkflowNotFoundError
+from echomq.workflows import StepFailure, StepState, Workflow, WorkflowFailedError, WorkflowState, chain, group
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
+
+
+class Shop:
+    """Tasks that record their calls. `check` fails for the numbers in `broken`."""
+
+    def __init__(self, app: EchoMQ, queue: str) -> None:
+        self.calls: list[int] = []
+        self.failures: list[StepFailure] = []
+        self.broken: set[int] = set()
+        self.app, self.queue = app, queue
+
+        def check(number: int) -> int:
+            self.calls.append(number)
+            if number in self.broken:
+                raise Fail(f"{number} is broken")
+            return number + 1
+
+        def collect(values: list[int | None]) -> list[int | None]:
+            return values
+
+        def alert(failure: StepFailure) -> None:
+            self.failures.append(failure)
+
+        self.check: Task[[int], int] = app.task(name="check", queue=queue, result_ttl=None)(check)
+        self.collect: Task[..., list[int | None]] = app.task(name="collect", queue=queue)(collect)
+        self.alert: Task[..., None] = app.task(name="alert", queue=queue)(alert)
+
+    async def run(self, workflow: Workflow[Any]) -> Any:
+        async with running_worker(Worker(self.app, self.queue, options=fast_options())):
+            return await (await workflow.enqueue()).result(WAIT_TIMEOUT_S)
+
+
+@pytest.fixture
+def shop(app: EchoMQ, queue: str) -> Shop:
+    return Shop(app, queue)
+
+
+async def test_graph_across_queues_and_lanes_passes_typed_results(shop: Shop) -> None:
+    other = f"{shop.queue}-other"
+
+    @shop.app.task(queue=other, lane="acme")
+    async def identify(number: int) -> UUID:
+        return UUID(int=number)
+
+    base = shop.check.step(1)
+    workflow: Workflow[Any] = group(identify.step(base), shop.collect.step([base, base | shop.check.step()]))
+    async with running_worker(Worker(shop.app, other, options=fast_options())):
+        assert await shop.run(workflow) == [UUID(int=2), [2, 3]]
+    assert shop.calls == [1, 2]
+
+
+async def test_sync_handle_can_be_recreated_from_its_id(shop: Shop) -> None:
+    def run() -> None:
+        submitted = (shop.check.step(1) | shop.check.step()).enqueue_sync(name="pair")
+        handle = shop.app.workflow_handle(str(submitted.workflow_id), queue=submitted.queue)
+        assert handle == submitted
+        assert handle.result_sync(WAIT_TIMEOUT_S) == 3
+        status = handle.status_sync()
+        assert (status.name, status.state, status.total, status.progress) == ("pair", WorkflowState.COMPLETED, 2, 1)
+        assert not handle.cancel_sync()
+        assert not handle.retry_sync()
+
+    async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
+        await asyncio.to_thread(run)
+
+
+async def test_failure_policy_belongs_to_the_dependency(shop: Shop) -> None:
+    shop.broken = {1}
+    failing, working = shop.check.step(1), shop.check.step(5)
+    strict = shop.check.step(failing)
+    assert await shop.run(group(shop.collect.step([failing.optional(), working]), strict.optional())) == [
+        [None, 6],
+        None,
+    ]
+    assert sorted(shop.calls) == [1, 5]
+
+
+async def test_error_callback_and_exception_name_the_step_that_mattered(shop: Shop) -> None:
+    shop.broken = {0, 1200}
+    wide = group(shop.check.step(number) for number in range(1, 1300))
+    tail = [shop.check.step(-1) for _ in range(120)]
+    workflow = chain([shop.check.step(0).optional(), wide, *tail]).on_error(shop.alert.step())
+    with pytest.raises(WorkflowFailedError) as caught:
+        await shop.run(workflow)
+    (failure,) = shop.failures
+    assert (failure.job_id, failure.task, failure.queue) == (caught.value.job_id, "check", shop.queue)
+    assert "1200 is broken" in failure.error
+    assert -1 not in shop.calls
+
+
+async def test_error_callback_is_skipped_on_success(shop: Shop) -> None:
+    assert await shop.run(shop.check.step(1).on_error(shop.alert.step())) == 2
+    assert shop.failures == []
+
+
+async def test_retry_runs_only_what_did_not_complete(shop: Shop) -> None:
+    shop.broken = {2}
+    handle = await chain(shop.check.step(1), shop.check.step(), shop.check.step()).enqueue()
+    async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
+        with pytest.raises(WorkflowFailedError):
+            await handle.result(WAIT_TIMEOUT_S)
+        counts = (await handle.status()).counts
+        assert (counts[StepState.COMPLETED], counts[StepState.FAILED], counts[StepState.SKIPPED]) == (1, 1, 1)
+        shop.broken.clear()
+        assert await handle.retry()
+        assert await handle.result(WAIT_TIMEOUT_S) == 4
+    assert shop.calls == [1, 2, 2, 3]
+
+
+async def test_cancelled_workflow_runs_nothing_until_it_is_retried(shop: Shop) -> None:
+    handle = await (shop.check.step(1) | shop.check.step()).on_error(shop.alert.step()).enqueue()
+    with pytest.raises(ResultTimeoutError):
+        await handle.result(0.01)
+    assert await handle.cancel()
+    assert await shop.run(shop.check.step(7)) == 8
+    with pytest.raises(WorkflowFailedError) as caught:
+        await handle.result(WAIT_TIMEOUT_S)
+    assert (caught.value.job_id, shop.calls, shop.failures) == (None, [7], [])
+
+    assert await handle.retry()
+    async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
+        assert await handle.result(WAIT_TIMEOUT_S) == 3
+
+
+async def test_step_after_an_empty_group_receives_an_empty_list(shop: Shop) -> None:
+    assert await shop.run(group([]) | shop.collect.step()) == []
+
+
+async def test_submitting_an_id_twice_runs_the_workflow_once(shop: Shop) -> None:
+    workflow_id = await shop.app.jobs(shop.queue).mint()
+    async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
+        for _ in range(2):
+            handle = await shop.check.step(1).enqueue(workflow_id=workflow_id)
+            assert await handle.result(WAIT_TIMEOUT_S) == 2
+    assert shop.calls == [1]
+
+
+async def test_oversized_step_submits_nothing(shop: Shop) -> None:
+    with pytest.raises(PayloadTooLargeError):
+        await (shop.check.step(1) | shop.collect.step([1_000_000] * 200_000)).enqueue()
+    assert not (await shop.app.workflows(shop.queue).list()).workflows
+
+
+async def test_middleware_adds_headers_and_defers_the_whole_workflow(shop: Shop) -> None:
+    deferred: list[Callable[[], None]] = []
+    sent: list[object] = []
+
+    class Transaction(Middleware):
+        def on_enqueue(self, request: EnqueueRequest) -> None:
+            request.headers["user"] = "ada"
+            if request.task == "check":
+                request.defer(deferred.append)
+
+        @contextmanager
+        def around_send(self, requests: Sequence[EnqueueRequest]) -> Iterator[None]:
+            yield
+            sent.extend(request.job_id for request in requests)
+
+    @shop.app.task(queue=shop.queue)
+    def describe(ctx: Context, number: int) -> str:
+        return f"{ctx.job_id} {ctx.headers['user']} {number}"
+
+    shop.app.add_middleware(Transaction())
+    handle = await (shop.check.step(1) | describe.step()).enqueue()
+    with pytest.raises(WorkflowNotFoundError):
+        await handle.status()
+    (commit,) = deferred
+    await asyncio.to_thread(commit)
+    async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
+        assert await handle.result(WAIT_TIMEOUT_S) == f"{sent[1]} ada 2"
