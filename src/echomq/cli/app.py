@@ -21,6 +21,7 @@ from echomq.cli.commands import (
     server,
     tour,
     worker,
+    workflow,
 )
 
 __all__ = ["app"]
@@ -68,5 +69,6 @@ app.add_typer(queue.group)
 app.add_typer(job.group)
 app.add_typer(lane.group)
 app.add_typer(schedule.group)
+app.add_typer(workflow.group)
 app.add_typer(acl.group)
 app.add_typer(info.module_group)

@@ -31,6 +31,7 @@ from echomq.client.inspection import (
     WaitReason,
 )
 from echomq.client.limits import LaneLimitInfo, QueueLimitInfo
+from echomq.client.outline import Stage, WorkflowOutline
 from echomq.protocol.events import EventType, QueueEvent
 
 __all__ = [
@@ -58,6 +59,7 @@ __all__ = [
     "QueueInfo",
     "QueueLimitInfo",
     "RunningJob",
+    "Stage",
     "SyncHistory",
     "SyncInspector",
     "SyncJobs",
@@ -69,4 +71,5 @@ __all__ = [
     "Timing",
     "WaitReason",
     "WorkerInfo",
+    "WorkflowOutline",
 ]

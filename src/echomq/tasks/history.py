@@ -187,6 +187,15 @@ class JobRecord:
         except DecodeError:
             return {}
 
+    @property
+    def workflow_id(self) -> str | None:
+        """The id of the workflow that the job is a step of."""
+        try:
+            link = decode_envelope(self.payload)[0].workflow
+        except DecodeError:
+            return None
+        return None if link is None else link.id
+
 
 @dataclass(frozen=True, slots=True)
 class JobPage:

@@ -15,6 +15,7 @@ import pytest
 from echomq import EchoMQ
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Claimed
+from echomq.workflows import chain
 from tests.support.cli import ROOT_COMMAND, cli
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 from tests.support.topologies import ClusterDeployment
@@ -92,6 +93,20 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert (counts["paused"], counts["concurrency"], counts["pending"], counts["scheduled"]) == (True, 7, 1, 0)
     run(f"queue resume {queue}")
     assert run(f"queue drain {queue} --yes")["drained"] == 1
+
+    with EchoMQ(cluster.url) as app:
+        steps = [app.task_by_name(name, queue=queue).step() for name in ("fetch", "store")]
+        workflow_id = str(chain(steps).enqueue_sync().workflow_id)
+    run(f"workflow cancel {workflow_id} --yes")
+    assert [row["workflow_id"] for row in run("workflow list --state cancelled")["workflows"]] == [workflow_id]
+    run(f"workflow retry {workflow_id}")
+    assert [(row["task"], row["after"], row["steps"]) for row in run(f"workflow show {workflow_id}")["stages"]] == [
+        ("fetch", {}, {"released": 1}),
+        ("store", {"0": "success"}, {"waiting": 1}),
+    ]
+    run(f"workflow delete {workflow_id} --queue {queue} --yes")
+    assert run("workflow list")["workflows"] == []
+
     run(f"queue shard {queue} 6 --yes")
     sharded_ids = [run(f"job add {queue} x --lane {lane}")["job_id"] for lane in "abcdef"]
     assert {row["job_id"] for row in run(f"job list {queue} pending")["jobs"]} == set(sharded_ids)

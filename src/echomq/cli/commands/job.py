@@ -150,6 +150,7 @@ def show(
         found, queue = details.record, details.record.queue
         record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
         record |= {"created_at": format_created_at(job_id), "state": str(found.state)}
+        record["workflow_id"] = found.workflow_id
         if found.state is JobState.COMPLETED:
             record |= {
                 "attempts": found.attempt_count,

@@ -13,6 +13,7 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.listing import AsyncJobLister
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client._async.status import AsyncStatusReader
+from echomq.client._async.workflows import AsyncWorkflows
 from echomq.client.activity import WorkerInfo
 from echomq.client.inspection import (
     Backlog,
@@ -26,10 +27,12 @@ from echomq.client.inspection import (
     QueueInfo,
     describe_job,
 )
+from echomq.client.outline import OutlineBuilder, WorkflowOutline
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.records.workflows import WorkflowInfo
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.states import CountName, JobState
 from echomq.tasks.history import JobFilter, RecordMatcher
@@ -38,6 +41,7 @@ from echomq.tasks.status import JobStatus, WaitReason
 __all__ = ["AsyncInspector"]
 
 
+_STEPS_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 _GROUPED_ERROR_BYTES: Final = 2048  # More than the part of an error that determines its group.
 _LISTED_STATES: Final = (JobState.PENDING, JobState.ACTIVE, JobState.SCHEDULED, JobState.DEAD, JobState.COMPLETED)
@@ -117,6 +121,36 @@ class AsyncInspector(AsyncActivityReader):
     async def lane(self, queue: str, name: LaneName) -> LaneStats:
         """Return a lane's jobs and settings. An unknown lane has no jobs and the default settings."""
         return await (await self._backlog_reader(queue)).lane(name, await self._now_ms())
+
+    # Workflows
+
+    async def workflow(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowInfo | None:
+        """Return the summary of a workflow, or None if it does not exist or has expired.
+
+        Args:
+            workflow_id: The id of the workflow.
+            queue: The queue that stores it. By default, all queues are searched.
+        """
+        for name in sorted({*await self.queues(), *self._known_queues()}) if queue is None else [queue]:
+            if (info := await (await self._workflows(name)).get(workflow_id)) is not None:
+                return info
+        return None
+
+    async def scan_workflow(self, info: WorkflowInfo) -> AsyncIterator[WorkflowOutline]:
+        """Summarize the graph of a workflow, reading 500 steps at a time.
+
+        Yields:
+            A cumulative snapshot after each batch. The last has `is_complete` set.
+        """
+        workflows, builder = await self._workflows(info.queue), OutlineBuilder(info)
+        for start in range(0, info.size, _STEPS_PER_BATCH):
+            stop = min(start + _STEPS_PER_BATCH, info.size)
+            for step in await workflows.steps(info.workflow_id, range(start, stop)):
+                builder.add(step)
+            yield builder.snapshot(is_complete=stop == info.size)
+
+    async def _workflows(self, queue: str) -> AsyncWorkflows:
+        return AsyncWorkflows(queue, self._executor, namespace=self._namespace).with_layout(await self.layout(queue))
 
     # Jobs
 

@@ -14,6 +14,7 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.listing import SyncJobLister
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client._sync.status import SyncStatusReader
+from echomq.client._sync.workflows import SyncWorkflows
 from echomq.client.activity import WorkerInfo
 from echomq.client.inspection import (
     Backlog,
@@ -27,10 +28,12 @@ from echomq.client.inspection import (
     QueueInfo,
     describe_job,
 )
+from echomq.client.outline import OutlineBuilder, WorkflowOutline
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.records.workflows import WorkflowInfo
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.states import CountName, JobState
 from echomq.tasks.history import JobFilter, RecordMatcher
@@ -39,6 +42,7 @@ from echomq.tasks.status import JobStatus, WaitReason
 __all__ = ["SyncInspector"]
 
 
+_STEPS_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 _GROUPED_ERROR_BYTES: Final = 2048  # More than the part of an error that determines its group.
 _LISTED_STATES: Final = (JobState.PENDING, JobState.ACTIVE, JobState.SCHEDULED, JobState.DEAD, JobState.COMPLETED)
@@ -117,6 +121,36 @@ class SyncInspector(SyncActivityReader):
     def lane(self, queue: str, name: LaneName) -> LaneStats:
         """Return a lane's jobs and settings. An unknown lane has no jobs and the default settings."""
         return (self._backlog_reader(queue)).lane(name, self._now_ms())
+
+    # Workflows
+
+    def workflow(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowInfo | None:
+        """Return the summary of a workflow, or None if it does not exist or has expired.
+
+        Args:
+            workflow_id: The id of the workflow.
+            queue: The queue that stores it. By default, all queues are searched.
+        """
+        for name in sorted({*self.queues(), *self._known_queues()}) if queue is None else [queue]:
+            if (info := (self._workflows(name)).get(workflow_id)) is not None:
+                return info
+        return None
+
+    def scan_workflow(self, info: WorkflowInfo) -> Iterator[WorkflowOutline]:
+        """Summarize the graph of a workflow, reading 500 steps at a time.
+
+        Yields:
+            A cumulative snapshot after each batch. The last has `is_complete` set.
+        """
+        workflows, builder = self._workflows(info.queue), OutlineBuilder(info)
+        for start in range(0, info.size, _STEPS_PER_BATCH):
+            stop = min(start + _STEPS_PER_BATCH, info.size)
+            for step in workflows.steps(info.workflow_id, range(start, stop)):
+                builder.add(step)
+            yield builder.snapshot(is_complete=stop == info.size)
+
+    def _workflows(self, queue: str) -> SyncWorkflows:
+        return SyncWorkflows(queue, self._executor, namespace=self._namespace).with_layout(self.layout(queue))
 
     # Jobs
 

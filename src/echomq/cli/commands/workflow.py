@@ -1,0 +1,201 @@
+"""The `echomq workflow` commands."""
+
+from typing import Annotated, Final
+
+import typer
+
+from echomq.app import EchoMQ
+from echomq.cli.base import command, command_group
+from echomq.cli.exit_codes import CommandError
+from echomq.cli.lookup import open_app, warn_if_queue_unknown
+from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOption, YesOption
+from echomq.cli.output import Record, confirm, format_timestamp, notice, notice_truncated, print_record, print_table
+from echomq.client import Stage
+from echomq.protocol.ids import JobId
+from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.protocol.records.workflows import StepState, Trigger, WorkflowInfo, WorkflowState
+from echomq.tasks.workflows.handle import WorkflowStatus
+
+__all__ = ["cancel", "delete", "group", "list_workflows", "retry", "show"]
+
+group = command_group("workflow", "Inspect, cancel and retry workflows.")
+
+_IdArgument = Annotated[str, typer.Argument(metavar="ID", help="Workflow id, such as JOB0NgWefAEJfs.")]
+_QueueOption = Annotated[
+    str | None, typer.Option(help="The queue of the workflow's first step. Defaults to all registered queues.")
+]
+
+_CONDITIONS: Final = {Trigger.SUCCESS: "", Trigger.DONE: " (optional)", Trigger.FAILURE: " (on error)"}
+
+
+@command(group, "list", examples=["echomq workflow list", "echomq workflow list --queue mail --state failed"])
+def list_workflows(
+    *,
+    queue: _QueueOption = None,
+    state: Annotated[WorkflowState | None, typer.Option(help="Only list the workflows in this state.")] = None,
+    limit: LimitOption = 100,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """List workflows, newest first."""
+    found: list[WorkflowInfo] = []
+    with open_app(url, namespace) as app:
+        for name in app.inspector_sync().queues() if queue is None else [queue]:
+            found += _newest(app, name, state, limit + 1)
+        found.sort(key=lambda info: info.workflow_id, reverse=True)
+        rows = [_summary(info, json=json) for info in found[:limit]]
+        print_table("workflows", rows, {"is_complete": len(found) <= limit}, json=json)
+        if not found:
+            notice(f"no {f'{state} ' if state else ''}workflows on {app.server}")
+            if queue is not None:
+                warn_if_queue_unknown(app, queue)
+    if len(found) > limit:
+        notice_truncated(limit)
+
+
+@command(group, examples=["echomq workflow show JOB0NgWefAEJfs", "echomq workflow show JOB0NgWefAEJfs --json"])
+def show(
+    workflow_id: _IdArgument,
+    *,
+    queue: _QueueOption = None,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Show a workflow's progress and its graph.
+
+    In a large workflow, the steps that run the same task at the same point share a row. Its job is one that has failed
+    or is in progress, if there is any; pass it to `echomq job why`.
+    """
+    with open_app(url, namespace) as app:
+        info = _find(app, workflow_id, queue)
+        *_, outline = app.inspector_sync().scan_workflow(info)
+        is_explained = info.state is not WorkflowState.COMPLETED and info.failed_step is not None
+        failed = app.workflows_sync(info.queue).steps(info.workflow_id, [info.failed_step or 0] if is_explained else [])
+    record: Record = {
+        **_summary(info, json=json),
+        "cancel_reason": info.cancel_reason,
+        "failed_job_id": str(failed[0].job_id) if failed else None,
+        "error": failed[0].error if failed else None,
+    }
+    rows = [_stage_row(position, stage, json=json) for position, stage in enumerate(outline.stages)]
+    if not json:
+        print_record(record, json=False, multiline=["error"])
+        typer.echo()
+    print_table("stages", rows, {**record, "omitted_steps": outline.omitted}, json=json)
+    if outline.omitted:
+        notice(f"{outline.omitted} later steps are not shown")
+
+
+@command(group, examples=["echomq workflow cancel JOB0NgWefAEJfs", "echomq workflow cancel JOB0NgWefAEJfs --yes"])
+def cancel(
+    workflow_id: _IdArgument,
+    *,
+    reason: Annotated[str, typer.Option(help="Recorded with the workflow and its running jobs.")] = "",
+    queue: _QueueOption = None,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Cancel the unfinished steps of a workflow.
+
+    Waiting jobs are deleted, and workers are asked to stop the running ones.
+    """
+    with open_app(url, namespace) as app:
+        info = _find(app, workflow_id, queue)
+        if info.state is WorkflowState.RUNNING:
+            confirm(f"cancel {_describe(info)}", yes=yes)
+        if not app.workflows_sync(info.queue).cancel(info.workflow_id, reason):
+            raise CommandError(f"workflow {info.workflow_id} has already finished")
+    print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "cancelled"}, json=json)
+
+
+@command(group, examples=["echomq workflow retry JOB0NgWefAEJfs", "echomq workflow retry JOB0NgWefAEJfs --json"])
+def retry(
+    workflow_id: _IdArgument,
+    *,
+    queue: _QueueOption = None,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Continue a failed or cancelled workflow. Completed steps do not run again."""
+    with open_app(url, namespace) as app:
+        info = _find(app, workflow_id, queue)
+        if not app.workflows_sync(info.queue).retry(info.workflow_id):
+            raise CommandError(f"workflow {info.workflow_id} is {info.state}, not failed or cancelled")
+    print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "retried"}, json=json)
+
+
+@command(group, examples=["echomq workflow delete JOB0NgWefAEJfs", "echomq workflow delete JOB0NgWefAEJfs --yes"])
+def delete(
+    workflow_id: _IdArgument,
+    *,
+    queue: _QueueOption = None,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Delete a workflow and its results, after cancelling it if it is running. Its dead jobs are kept."""
+    with open_app(url, namespace) as app:
+        info = _find(app, workflow_id, queue)
+        confirm(f"delete {_describe(info)}", yes=yes)
+        if not app.workflows_sync(info.queue).delete(info.workflow_id):
+            raise CommandError(f"workflow {info.workflow_id} is still being cancelled, or is gone; try again")
+    print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "deleted"}, json=json)
+
+
+def _newest(app: EchoMQ, queue: str, state: WorkflowState | None, count: int) -> list[WorkflowInfo]:
+    found: list[WorkflowInfo] = []
+    cursor = None
+    while len(found) < count:
+        page = app.workflows_sync(queue).list(state=state, cursor=cursor, limit=min(count, MAX_BATCH_SIZE))
+        found += page.workflows
+        if (cursor := page.cursor) is None:
+            break
+    return found
+
+
+def _find(app: EchoMQ, workflow_id: str, queue: str | None) -> WorkflowInfo:
+    info = app.inspector_sync().workflow(JobId.parse(workflow_id), queue=queue)
+    if info is None:
+        where = "any registered queue" if queue is None else f"queue {queue}"
+        raise CommandError(f"workflow {workflow_id} not found in {where} on {app.server}; it may have expired")
+    return info
+
+
+def _describe(info: WorkflowInfo) -> str:
+    return f"workflow {info.workflow_id} ({WorkflowStatus.from_info(info)})"
+
+
+def _summary(info: WorkflowInfo, *, json: bool) -> Record:
+    status = WorkflowStatus.from_info(info)
+    counts: Record = {str(state): count for state, count in status.counts.items()}
+    return {
+        "workflow_id": str(info.workflow_id),
+        "name": info.name,
+        "queue": info.queue,
+        "state": str(info.state),
+        "steps": counts if json else f"{status.counts[StepState.COMPLETED]}/{status.total} completed",
+        "created_at": format_timestamp(info.created_at_ms),
+        "finished_at": format_timestamp(info.finished_at_ms),
+    }
+
+
+def _stage_row(position: int, stage: Stage, *, json: bool) -> Record:
+    after: Record = {str(other): str(trigger) for other, trigger in stage.after.items()}
+    counts: Record = {str(state): count for state, count in stage.counts.items()}
+    has_job = stage.sample.state not in (StepState.WAITING, StepState.SKIPPED)
+    return {
+        "stage": position,
+        "task": stage.task,
+        "after": after
+        if json
+        else ", ".join(f"{i}{_CONDITIONS[trigger]}" for i, trigger in stage.after.items()) or None,
+        "steps": counts if json else ", ".join(f"{count} {state}" for state, count in counts.items()),
+        "queue": stage.sample.queue,
+        "job_id": str(stage.sample.job_id) if has_job else None,
+    }
