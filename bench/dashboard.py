@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import httpx
 
-from echomq import EchoMQ, Worker, WorkerOptions
+from echomq import EchoMQ, Worker, WorkerOptions, workflows
 from echomq.dashboard import Dashboard
 from echomq.dashboard.views import routes
 from tests.support.servers import RealServer, free_port, valkey_server
@@ -47,7 +47,7 @@ SMALL: Final = Size(waiting=1_000, dead=1_000, lanes=1_000)
 LARGE: Final = Size(waiting=1_000_000, dead=100_000, lanes=10_000)
 QUEUE: Final = "default"
 # These are the same at both sizes.
-COMPLETED, SCHEDULED, ACTIVE, SCHEDULES = 1_000, 1_000, 10, 50
+COMPLETED, SCHEDULED, ACTIVE, SCHEDULES, STEPS = 1_000, 1_000, 10, 50, 1_000
 
 # The query strings to measure, by route name. Every other GET route is measured without one. A filter that matches
 # nothing is the worst case, because it examines the most jobs.
@@ -259,12 +259,15 @@ async def seeded_site(size: Size) -> AsyncIterator[Site]:
                 await charge.options(delay=86_400).enqueue_many((n, "later@example.com") for n in range(SCHEDULED))
                 for number in range(SCHEDULES):
                     await app.schedule(f"export-{number}", export.message(), every=86_400)
+                steps = [export.options(queue="workflows").step() for _ in range(STEPS)]
+                workflow = await workflows.group(steps).enqueue()
                 group = (await anext(app.inspector().scan_dead(QUEUE))).groups[0].key
                 backlog = await app.inspector().backlog(QUEUE)
                 assert (backlog.pending, backlog.lanes_total) == (size.waiting, size.lanes), backlog.pending
                 print(f"seeded {size} in {time.perf_counter() - start:.0f} s", flush=True)
 
                 samples = {"queue": QUEUE, "job_id": dead_id, "waiting_id": waiting_id, "group": group}
+                samples["workflow_id"] = str(workflow.workflow_id)
                 dashboard = Dashboard(app, auth="none")
                 client = httpx.AsyncClient(transport=httpx.ASGITransport(dashboard), base_url="http://localhost")
                 async with contextlib.aclosing(dashboard), client:

@@ -13,11 +13,12 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from echomq import Backoff, Context, EchoMQ, JobId, JobState, Worker
+from echomq.workflows import StepFailure, StepState, WorkflowHandle, chain, group
 from tests.browser.checks import HOSTILE, HOSTILE_STRINGS
 from tests.support.subprocesses import wait_until
 from tests.support.workers import fast_options
 
-__all__ = ["HOSTILE_LANE", "Deployment", "running", "seeded_deployment", "serving"]
+__all__ = ["HOSTILE_LANE", "Deployment", "running", "seed_workflows", "seeded_deployment", "serving"]
 
 HOSTILE_LANE: Final = "../a+b@c:d=e/".ljust(128, "W")
 """Lane names cannot contain markup. This is the longest one, with every character that is special in a URL."""
@@ -148,6 +149,38 @@ def seeded_deployment(app: EchoMQ) -> Iterator[Deployment]:  # noqa: C901 - defi
             yield seeded
         finally:
             release.set()
+
+
+def seed_workflows(app: EchoMQ) -> dict[str, WorkflowHandle[object]]:
+    """Leave one workflow in each of the states `failed` and `running`. The failed one succeeds if it is retried."""
+    is_seeded = threading.Event()
+
+    @app.task(name="video.encode", queue="video", max_attempts=1)
+    def encode(source: int, height: int) -> int:
+        if height == 1080 and not is_seeded.is_set():
+            raise ValueError(HOSTILE)
+        return source
+
+    @app.task(name="video.publish", queue="video")
+    def publish(renditions: list[int], thumbnail: int | None = None) -> None: ...
+
+    @app.task(name="video.alert", queue="video")
+    def alert(failure: StepFailure) -> None: ...
+
+    source = encode.step(1, 2160)
+    renditions = [encode.step(source, height) for height in (480, 1080)]
+    thumbnail = encode.step(source, 90).optional()
+    graph = publish.step([*renditions, source], thumbnail).on_error(alert.step())
+    parts = group(encode.options(delay=3600 if part < 10 else 0).step(part, 720) for part in range(600))
+    handles: dict[str, WorkflowHandle[object]] = {
+        "failed": graph.enqueue_sync(name="<b>Publish</b> the trailer"),
+        "running": chain(parts, publish.step()).enqueue_sync(name="Encode the film"),
+    }
+    with running(Worker(app, "video", options=fast_options())):
+        wait_until(lambda: handles["failed"].status_sync().finished_at is not None)
+        wait_until(lambda: handles["running"].status_sync().counts[StepState.COMPLETED] == 590)
+    is_seeded.set()
+    return handles
 
 
 def _wait_until_seeded(seeded: Deployment) -> None:

@@ -6,9 +6,10 @@ from typing import Final
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.text import ellipsize, format_rough_duration, pluralize
 
-__all__ = ["FILTERS", "clip", "duration", "number", "percent", "relative", "size"]
+__all__ = ["FILTERS", "clip", "duration", "number", "percent", "relative", "size", "split_error"]
 
 MISSING: Final = "–"
+_MAX_TRACEBACK_LENGTH: Final = 20_000
 
 
 def number(value: float | None) -> str:
@@ -60,6 +61,14 @@ def clip(value: object, limit: int = 200) -> str:
         return MISSING
     text = value[: 4 * limit + 4].decode(errors="replace") if type(value) is bytes else str(value)
     return ellipsize(text, limit)
+
+
+def split_error(error: str) -> tuple[str, str]:
+    """Return an error's summary line and its traceback. The end of a traceback matters most, so it is kept."""
+    summary, _, traceback = error.strip().partition("\n")
+    if len(traceback) > _MAX_TRACEBACK_LENGTH:
+        traceback = f"…{traceback[-_MAX_TRACEBACK_LENGTH:]}"
+    return clip(summary, 1000), traceback.strip("\n")
 
 
 FILTERS: Final = {

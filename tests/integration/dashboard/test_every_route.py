@@ -15,7 +15,7 @@ from echomq import EchoMQ
 from echomq.cli.permissions import Role
 from echomq.dashboard import Dashboard
 from echomq.dashboard.views import routes
-from tests.browser.deployment import seeded_deployment
+from tests.browser.deployment import seed_workflows, seeded_deployment
 from tests.support.acl import role_rules
 from tests.support.connection import execute
 from tests.support.servers import RealServer
@@ -57,7 +57,8 @@ async def crawl(client: httpx.AsyncClient) -> list[Example]:
         if (example := pending.pop(0)) is None:
             continue
         # Jobs in different states have different actions, so each one is visited.
-        distinct = example.params.get("state"), example.path.get("queue"), example.path.get("job_id")
+        job_id = None if example.params.get("queue") == "video" else example.path.get("job_id")  # Hundreds of steps.
+        distinct = example.params.get("state"), *map(example.path.get, ("queue", "workflow_id")), job_id
         kind = example.route.name, *sorted(example.params), *(distinct if example.method == "GET" else ())
         if found.setdefault(kind, example) is example and example.method == "GET":
             response = await example.send(client)
@@ -71,8 +72,10 @@ async def crawl(client: httpx.AsyncClient) -> list[Example]:
 @pytest.fixture
 def app(server: RealServer) -> Iterator[EchoMQ]:
     server.execute("FLUSHALL")
-    with EchoMQ(server.url) as opened, seeded_deployment(opened):
-        yield opened
+    with EchoMQ(server.url) as opened:
+        seed_workflows(opened)
+        with seeded_deployment(opened):
+            yield opened
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """The dashboard's pages. Each module exports its `routes`."""
 
-from echomq.dashboard.views import audit, dead, jobs, lanes, overview, queues, schedules, tasks, workers
+from echomq.dashboard.views import audit, dead, jobs, lanes, overview, queues, schedules, tasks, workers, workflows
 
 __all__ = ["routes"]
 
@@ -9,6 +9,7 @@ routes = [
     *tasks.routes,
     *workers.routes,
     *schedules.routes,
+    *workflows.routes,
     *audit.routes,
     *queues.routes,
     *lanes.routes,

@@ -11,7 +11,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.client import AsyncJobs, JobDetails
-from echomq.dashboard.formatting import clip
+from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
 from echomq.errors import EXPIRED, parse_dead_reason
@@ -35,7 +35,6 @@ __all__ = ["routes"]
 
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9
-_MAX_ERROR_LENGTH: Final = 20_000
 _CANCEL_REASON: Final = "requested in the dashboard"
 
 _NO_EFFECT: Final[dict[type, str]] = {
@@ -55,9 +54,12 @@ class _LogPage(NamedTuple):
 
 
 async def _find_job(request: Request) -> Response:
-    """Redirect from the search box to the page of a job in any queue."""
+    """Redirect from the search box to the page of a job or workflow in any queue."""
     if (job_id := text_param(request.query_params, "id")) is None:
         raise HTTPException(HTTPStatus.BAD_REQUEST, "Enter the id of a job, such as JOB0NgWefAEJfs.")
+    if (workflow := await get_app(request).inspector().workflow(job_id)) is not None:
+        target = url(request, "workflow", workflow_id=workflow.workflow_id, queue=workflow.queue)
+        return RedirectResponse(target, HTTPStatus.SEE_OTHER)
     job = (await _find(request, job_id, None)).record
     return RedirectResponse(url(request, "job", job_id=job.job_id, queue=job.queue), HTTPStatus.SEE_OTHER)
 
@@ -75,8 +77,8 @@ async def _job_page(request: Request) -> Response:
         now=from_unix_ms(await app.session_manager.now_ms()),
         details=details,
         job=job,
-        error=None if job.error is None or job.state is JobState.COMPLETED else _split_error(job.error),
-        attempts=[(attempt, attempt.error and _split_error(attempt.error)) for attempt in job.attempts],
+        error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
+        attempts=[(attempt, attempt.error and split_error(attempt.error)) for attempt in job.attempts],
         has_expired=reason is not None and reason.kind == EXPIRED,
         data=job_data(job, redact),
         fraction=None if progress.fraction is None else min(max(progress.fraction, 0), 1),
@@ -141,14 +143,6 @@ async def _read_log(jobs: AsyncJobs, job_id: JobId, start: int | None) -> _LogPa
         start = max(first.total - _LOG_PAGE_SIZE, 0)
     page = await jobs.logs(job_id, start=start, count=_LOG_PAGE_SIZE)
     return _LogPage(page.lines, start, page.total) if isinstance(page, Logs) else _LogPage()
-
-
-def _split_error(error: str) -> tuple[str, str]:
-    """Return an error's summary line and its traceback. The end of a traceback matters most, so it is kept."""
-    summary, _, traceback = error.strip().partition("\n")
-    if len(traceback) > _MAX_ERROR_LENGTH:
-        traceback = f"…{traceback[-_MAX_ERROR_LENGTH:]}"
-    return clip(summary, 1000), traceback.strip("\n")
 
 
 def _target(request: Request, form: FormData) -> tuple[AsyncJobs, JobId]:

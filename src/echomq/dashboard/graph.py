@@ -1,0 +1,106 @@
+"""Lay out the stages of a workflow as a drawing that reads from top to bottom. Units are CSS pixels."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import fmean
+from typing import Final, NamedTuple
+
+from echomq.client import Stage
+from echomq.protocol.records.workflows import Trigger
+
+__all__ = ["Box", "Drawing", "Edge", "draw"]
+
+_BOX_WIDTH: Final = 208
+_BOX_HEIGHT: Final = 54
+_LANE_WIDTH: Final = 16
+_COLUMN_GAP: Final = 20
+_ROW_GAP: Final = 40
+_MARGIN: Final = 4
+_MAX_EDGES: Final = 500
+
+
+class Box(NamedTuple):
+    """A stage and its top left corner."""
+
+    stage: Stage
+    x: float
+    y: float
+
+
+class Edge(NamedTuple):
+    """A dependency as an SVG path."""
+
+    path: str
+    trigger: Trigger
+
+
+class Drawing(NamedTuple):
+    """Everything that the template needs."""
+
+    boxes: list[Box]
+    edges: list[Edge]
+    width: float
+    height: float
+    box_width: int = _BOX_WIDTH
+    box_height: int = _BOX_HEIGHT
+
+
+class _Cell:
+    """A place in a row: a box, or a narrow lane through which an edge passes between the boxes."""
+
+    def __init__(self, row: int, width: int, above: list["_Cell"]) -> None:
+        self.row = row
+        self.width = width
+        self.above = above
+        self.center = 0.0
+
+    @property
+    def top(self) -> float:
+        return _MARGIN + self.row * (_BOX_HEIGHT + _ROW_GAP)
+
+
+def draw(stages: Sequence[Stage]) -> Drawing:
+    """Put each stage one row below its last dependency, and order each row by the mean position of the cells above."""
+    rows: defaultdict[int, list[_Cell]] = defaultdict(list)
+    cells: list[_Cell] = []
+    lanes: dict[tuple[int, int], _Cell] = {}  # The edges that leave one stage share their lanes.
+    routes: list[tuple[list[_Cell], Trigger]] = []
+    for stage in stages:
+        cell = _Cell(max((cells[other].row + 1 for other in stage.after), default=0), _BOX_WIDTH, [])
+        for other, trigger in stage.after.items():
+            route = [cells[other]]
+            for row in range(cells[other].row + 1, cell.row):
+                if (other, row) not in lanes:
+                    lanes[other, row] = _Cell(row, _LANE_WIDTH, [route[-1]])
+                    rows[row].append(lanes[other, row])
+                route.append(lanes[other, row])
+            cell.above.append(route[-1])
+            routes.append(([*route, cell], trigger))
+        cells.append(cell)
+        rows[cell.row].append(cell)
+    width = max(map(_row_width, rows.values()), default=0) + 2 * _MARGIN
+    for row in range(len(rows)):
+        left = (width - _row_width(rows[row])) / 2
+        for cell in sorted(rows[row], key=lambda cell: fmean([other.center for other in cell.above] or [0])):
+            cell.center = left + cell.width / 2
+            left += cell.width + _COLUMN_GAP
+    return Drawing(
+        [Box(stage, cell.center - _BOX_WIDTH / 2, cell.top) for stage, cell in zip(stages, cells, strict=True)],
+        [Edge(_path(route), trigger) for route, trigger in routes[:_MAX_EDGES]],
+        width,
+        max(len(rows) * (_BOX_HEIGHT + _ROW_GAP) - _ROW_GAP, 0) + 2 * _MARGIN,
+    )
+
+
+def _row_width(row: Sequence[_Cell]) -> int:
+    return sum(cell.width + _COLUMN_GAP for cell in row) - _COLUMN_GAP
+
+
+def _path(route: Sequence[_Cell]) -> str:
+    parts = [f"M{route[0].center:g} {route[0].top + _BOX_HEIGHT:g}"]
+    for above, cell in pairwise(route):
+        middle = cell.top - _ROW_GAP / 2
+        parts.append(f"V{above.top + _BOX_HEIGHT:g}C{above.center:g} {middle:g} {cell.center:g} {middle:g}")
+        parts.append(f"{cell.center:g} {cell.top:g}")
+    return " ".join(parts)
