@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-__all__ = ["BARE", "Contender", "own", "peers"]
+__all__ = ["BARE", "Contender", "install_peer", "own", "peers"]
 
 _BENCH = Path(__file__).resolve().parent.parent
 _NODE_PACKAGES = ("bullmq", "ioredis")
@@ -51,11 +51,12 @@ def peers(directory: Path) -> Iterator[Contender]:
     for line in lines:
         if line and not line.startswith("#"):
             packages = line.split()
-            yield _python_peer(packages[0].partition("[")[0], packages, directory)
+            yield install_peer(packages[0].partition("[")[0], packages, directory)
     yield _node_peer("bullmq", directory / "node")
 
 
-def _python_peer(name: str, packages: list[str], directory: Path) -> Contender:
+def install_peer(name: str, packages: list[str], directory: Path) -> Contender:
+    """Return the contender that runs the module `peers.<name>`, installing its packages under `directory` if needed."""
     python = directory / name / "bin" / "python"
     if not python.exists():
         _run(sys.executable, "-m", "venv", str(directory / name))

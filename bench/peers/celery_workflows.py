@@ -1,0 +1,37 @@
+"""The Celery side of `bench/workflows.py`: a worker application, and a client that times one workflow."""
+
+import json
+import os
+import sys
+import time
+
+from celery import Celery, chain, chord
+
+app = Celery("bench", broker=os.environ["BENCH_URL"], backend=os.environ["BENCH_URL"])
+
+
+@app.task(name="increment")
+def increment(number: int) -> int:
+    """Return the next number."""
+    return number + 1
+
+
+@app.task(name="total")
+def total(numbers: list[int]) -> int:
+    """Return the sum."""
+    return sum(numbers)
+
+
+def run(kind: str, count: int) -> int:
+    """Build and submit a workflow, and wait for its result."""
+    if kind == "chord":
+        return chord(increment.s(0) for _ in range(count))(total.s()).get(timeout=600)
+    return chain(increment.s(0), *[increment.s() for _ in range(count - 1)]).delay().get(timeout=600)
+
+
+if __name__ == "__main__":
+    kind, _, size = sys.argv[1:]
+    run(kind, 20)  # Waits for the worker and opens the connections.
+    start = time.perf_counter()
+    assert run(kind, int(size)) == int(size)
+    print(json.dumps({"seconds": time.perf_counter() - start}))

@@ -1,0 +1,171 @@
+"""Compare workflows with Celery's, and measure what the flow control features cost queues that do not use them.
+
+    python bench/workflows.py [--json] [--rounds N] [--only PART]
+
+Each workflow is timed from building it to having its result, with sync tasks and one worker command, on one server
+without the native module. Both systems use their default settings. Celery also runs with the settings that suit no-op
+tasks, and the ratio is to whichever is faster.
+
+`unused_overhead` is the largest loss of throughput among four ordinary workloads, relative to the last commit before
+these features. It needs a Git checkout. Every figure is a median over rounds in which the variants alternate.
+"""
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+
+from peers.contenders import Contender, install_peer
+
+from tests.support.servers import RealServer, valkey_server
+
+BENCH = Path(__file__).resolve().parent
+WORKFLOWS = {"chord": 10_000, "chain": 100}
+FAN_IN_SIZES = (1_000, 100_000)
+CELERY_TUNING = ("--pool=solo", "--prefetch-multiplier=100", "--without-gossip", "--without-heartbeat")
+ORDINARY_WORKLOADS = ("enqueue flat", "work flat", "enqueue lanes", "work lanes")
+ORDINARY_JOBS = 2_000
+OWN = Contender("echomq", (sys.executable, "-m", "peers.own_workflows"))
+OWN_WORKER = (sys.executable, "-m", "echomq", "worker", "peers.own_workflows:app")
+
+
+def main() -> None:
+    """Print the timings and the ratios."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
+    parser.add_argument("--rounds", type=int, default=3, help="short measurements get several times as many")
+    parser.add_argument("--only", choices=("celery", "fan-in", "overhead"), help="run one part")
+    parser.add_argument("--peers", type=Path, default=BENCH / ".peers", help="where Celery is installed")
+    options = parser.parse_args()
+    results: dict[str, float] = {}
+    with valkey_server(tcp=True) as server:
+        if options.only in (None, "celery"):
+            results |= _compare_with_celery(server, options.peers, options.rounds)
+        if options.only in (None, "fan-in"):
+            results["fan_in_growth"] = _measure_fan_in(server, options.rounds)
+        if options.only in (None, "overhead"):
+            results["unused_overhead"] = _measure_overhead(server, 15 * options.rounds)
+    if options.json:
+        print(json.dumps({name: round(value, 3) for name, value in results.items()}))
+
+
+def _compare_with_celery(server: RealServer, directory: Path, rounds: int) -> dict[str, float]:
+    celery = install_peer("celery_workflows", ["celery[redis]", "hiredis"], directory)
+    if celery.missing:
+        sys.exit(f"cannot install Celery: {celery.missing}")
+    celery_worker = (celery.command[0], "-m", "celery", "--app=peers.celery_workflows", "worker")
+    variants = {
+        "echomq": (OWN, OWN_WORKER),
+        "celery": (celery, celery_worker),
+        "celery tuned": (celery, (*celery_worker, *CELERY_TUNING)),
+    }
+    samples: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
+    for _ in range(rounds):
+        for name, (client, worker) in variants.items():
+            with _running(worker, server):
+                for kind in ("chain", "chain", "chain", "chord"):
+                    samples[kind, name].append(_time_workflow(client, server, kind, WORKFLOWS[kind]))
+    ratios = {}
+    for kind, size in WORKFLOWS.items():
+        seconds = {name: statistics.median(samples[kind, name]) for name in variants}
+        print(f"{kind} of {size:,}: " + ", ".join(f"{name} {value:.3f} s" for name, value in seconds.items()))
+        ratios[f"{kind}_vs_celery"] = min(seconds["celery"], seconds["celery tuned"]) / seconds["echomq"]
+    return ratios
+
+
+def _measure_fan_in(server: RealServer, rounds: int) -> float:
+    small, large = FAN_IN_SIZES
+    costs: dict[int, list[float]] = {small: [], large: []}
+    for _ in range(rounds):
+        with _running(OWN_WORKER, server):
+            for size in (small, small, small, large):
+                costs[size].append(_time_workflow(OWN, server, "chord", size) / size)
+    medians = {size: statistics.median(values) for size, values in costs.items()}
+    print("cost per child: " + ", ".join(f"{cost * 1e6:.0f} us at {size:,}" for size, cost in medians.items()))
+    return medians[large] / medians[small]
+
+
+def _measure_overhead(server: RealServer, rounds: int) -> float:
+    ratios: defaultdict[str, list[float]] = defaultdict(list)
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        sources = {"before": _export_baseline(Path(directory)), "now": BENCH.parent / "src"}
+        clients = {
+            name: stack.enter_context(
+                subprocess.Popen(
+                    [sys.executable, "-m", "peers.own_ordinary", "", server.tcp_url, str(ORDINARY_JOBS)],
+                    cwd=BENCH,
+                    env={**os.environ, "PYTHONPATH": str(source), "ECHOMQ_NAMESPACE": name},
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    text=True,
+                )
+            )
+            for name, source in sources.items()
+        }
+        server.execute("FLUSHALL")
+        for number in range(rounds):
+            for workload in ORDINARY_WORKLOADS:
+                order = sorted(clients, reverse=number % 2 == 1)
+                seconds = {name: _time_workload(clients[name], workload) for name in order}
+                ratios[workload].append(seconds["before"] / seconds["now"])
+    losses = {workload: 1 - statistics.median(values) for workload, values in ratios.items()}
+    print("throughput lost: " + ", ".join(f"{workload} {loss:+.3f}" for workload, loss in losses.items()))
+    return max(losses.values())
+
+
+@contextmanager
+def _running(command: tuple[str, ...], server: RealServer) -> Iterator[None]:
+    """Run a worker on an empty server."""
+    server.execute("FLUSHALL")
+    environ = {**os.environ, "BENCH_URL": _url(server)}
+    with subprocess.Popen(
+        command, cwd=BENCH, env=environ, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    ) as worker:
+        try:
+            yield
+        finally:
+            worker.terminate()
+
+
+def _time_workflow(client: Contender, server: RealServer, kind: str, size: int) -> float:
+    process = replace(client, environ={"BENCH_URL": _url(server)}).start(kind, "", size)
+    output, errors = process.communicate()
+    if process.returncode:
+        sys.exit(f"{client.name} failed:\n{errors}")
+    return float(json.loads(output)["seconds"])
+
+
+def _time_workload(client: "subprocess.Popen[str]", workload: str) -> float:
+    assert client.stdin is not None
+    assert client.stdout is not None
+    print(workload, file=client.stdin, flush=True)
+    return float(client.stdout.readline())
+
+
+def _export_baseline(directory: Path) -> Path:
+    """Extract the source of the commit before the first workflow records were added."""
+
+    def git(*arguments: str) -> bytes:
+        return subprocess.run(["git", *arguments], cwd=BENCH.parent, stdout=subprocess.PIPE, check=True).stdout
+
+    added = git("log", "--diff-filter=A", "--format=%H", "--", "src/echomq/protocol/records/workflows.py").split()[-1]
+    subprocess.run(["tar", "-x"], cwd=directory, input=git("archive", f"{added.decode()}^", "src"), check=True)
+    return directory / "src"
+
+
+def _url(server: RealServer) -> str:
+    return f"redis://127.0.0.1:{server.port}"
+
+
+if __name__ == "__main__":
+    main()
