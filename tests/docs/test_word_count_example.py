@@ -31,7 +31,7 @@ def test_counts_are_exact_after_a_worker_is_killed_in_the_middle_of_a_file(tmp_p
             with pipe.open("w"):  # Returns once a job has opened the other end.
                 workers = [child for child in psutil.Process(victim.pid).children() if "worker" in str(child.cmdline())]
                 assert workers
-                for process in (victim, *workers):
+                for process in (psutil.Process(victim.pid), *workers):
                     process.kill()
             pipe.unlink()
             pipe.write_text("to")

@@ -20,7 +20,7 @@ def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]
     def add(x: int, y: int) -> int:
         return x + y
 
-    return add  # type: ignore[no-any-return]
+    return add
 
 
 async def test_steps_follow_each_other_without_the_periodic_pump(
@@ -63,7 +63,7 @@ async def test_flow_parent_runs_after_children_on_another_queue(app: EchoMQ, que
     async def handle(ctx: Context) -> bytes:
         children = await app.jobs(ctx.queue).get_children(ctx.job_id)
         assert isinstance(children, Children)
-        return b"%b %d %d" % (ctx.payload, len(children.results), len(children.errors))
+        return b"%b %d %d" % (ctx.payload or b"", len(children.results), len(children.errors))
 
     other = f"{queue}-other"
     children = [FlowJob(b"child", queue=other), FlowJob(b"removed", queue=other, ignore_failure=True)]

@@ -171,32 +171,32 @@ class ArgumentCodec:
     ) -> tuple[bytes, list[OpenArgument]]:
         """Like `encode`, but store null for each open argument. `fill_arguments` replaces it."""
         hints = {param.name: param.hint for param in self._signature.parameters}
-
-        def store(name: str, label: str, value: Any, item: Any) -> Any:
-            """Encode `value`, which is `item` or a container with only that item."""
-            if not is_open(item):
-                raw = self._encode_value(name, value)
-                is_list = name == self._var_positional
-                return raw if value is item else self._split_array(raw)[0] if is_list else self._split_map(raw)[label]
-            hint = hints[name]
-            if value is not item:
-                hint = get_args(hint)[-1] if get_origin(hint) in (list, dict) else Any
-            return OpenArgument("", label, hint, item)
-
         arguments = self._bind(args, kwargs)
         variadic, keywords = self._var_positional or "", self._var_keyword or ""
-        rest = [store(variadic, f"*{variadic}", [item], item) for item in arguments.pop(variadic, ())]
-        extra = {key: store(keywords, key, {key: item}, item) for key, item in arguments.pop(keywords, {}).items()}
-        stored = self._arrange(
-            {name: store(name, name, value, value) for name, value in arguments.items()}, rest, extra
-        )
-        positional = stored.get(_POSITIONAL_KEY, [])
-        found = []
-        for container, entries in ((stored, list(stored.items())), (positional, list(enumerate(positional)))):
-            for key, value in entries:
-                if type(value) is OpenArgument:
-                    found.append(value._replace(key=key if container is stored else f"{_POSITIONAL_KEY}{key}"))
-                    container[key] = None
+        # Variadic values are encoded one at a time, each in a container of its own.
+        rest = [
+            OpenArgument("", f"*{variadic}", _item_hint(hints[variadic]), item)
+            if is_open(item)
+            else self._split_array(self._encode_value(variadic, [item]))[0]
+            for item in arguments.pop(variadic, ())
+        ]
+        extra = {
+            key: OpenArgument(key, key, _item_hint(hints[keywords]), item)
+            if is_open(item)
+            else self._split_map(self._encode_value(keywords, {key: item}))[key]
+            for key, item in arguments.pop(keywords, {}).items()
+        }
+        named = {
+            name: OpenArgument(name, name, hints[name], value) if is_open(value) else self._encode_value(name, value)
+            for name, value in arguments.items()
+        }
+        stored = self._arrange(named, rest, extra)
+        found = [value for value in stored.values() if isinstance(value, OpenArgument)]
+        stored.update({argument.key: None for argument in found})
+        for position, value in enumerate(positional := stored.get(_POSITIONAL_KEY, [])):
+            if isinstance(value, OpenArgument):
+                found.append(value._replace(key=f"{_POSITIONAL_KEY}{position}"))
+                positional[position] = None
         return self._encode(stored), found
 
     def decode(self, encoded: bytes | Raw) -> Arguments:
@@ -399,6 +399,11 @@ def fill_arguments(task: str, encoded: bytes | Raw, values: Mapping[str, object]
     except (msgspec.DecodeError, ValueError, IndexError, RecursionError) as error:
         raise DecodeError(task, describe_codec_error(error)) from error
     return Raw(get_encoder(encoding)({**stored, _POSITIONAL_KEY: positional} if positional else stored))
+
+
+def _item_hint(container: Any) -> Any:
+    """Return the type of one value of `*args` or `**kwargs`."""
+    return get_args(container)[-1] if get_origin(container) in (list, dict) else Any
 
 
 def _build_struct(

@@ -331,7 +331,13 @@ class _GraphBuilder:
 
 
 @overload
-def chain(*steps: *tuple[*tuple[Workflow[Any], ...], Workflow[T]]) -> Workflow[T]: ...
+def chain(a: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
+@overload
+def chain(a: Workflow[Any], b: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
+@overload
+def chain(a: Workflow[Any], b: Workflow[Any], c: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
+@overload
+def chain(*steps: Workflow[Any]) -> Workflow[Any]: ...
 @overload
 def chain(steps: Iterable[Workflow[Any]], /) -> Workflow[Any]: ...
 def chain(*steps: Any) -> Workflow[Any]:
@@ -402,9 +408,9 @@ def _as_argument(value: object) -> object:
     return value
 
 
-def _check_members(function: str, items: Sequence[object], *, allow_iterable: bool = True) -> list[Workflow[Any]]:
+def _check_members(function: str, items: Sequence[Any], *, allow_iterable: bool = True) -> list[Workflow[Any]]:
     is_iterable = allow_iterable and len(items) == 1 and isinstance(items[0], Iterable)
-    members: list[Any] = list(items[0] if is_iterable else items)  # type: ignore[arg-type]
+    members: list[Any] = list(items[0] if is_iterable else items)
     for member in members:
         if not isinstance(member, Workflow):
             raise InvalidWorkflowError(
@@ -415,7 +421,7 @@ def _check_members(function: str, items: Sequence[object], *, allow_iterable: bo
 
 def _list_hint(hints: Sequence[Any]) -> Any:
     if 0 < len(hints) <= _MAX_TUPLE_LENGTH:
-        return tuple[*hints]  # type: ignore[misc]
+        return tuple[*hints]  # type: ignore[valid-type]  # built at runtime
     distinct = tuple({id(hint): hint for hint in hints}.values())
     return list[Union[distinct]] if distinct else list  # type: ignore[valid-type]  # noqa: UP007 - built at runtime
 

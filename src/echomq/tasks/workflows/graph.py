@@ -93,8 +93,7 @@ class Graph:
                 steps.append(NewStep("", None, dependencies, node.trigger))
                 continue
             message, job_id = next(jobs)
-            sources = self._inputs.get(node)
-            inputs = sources and {key: self._describe(source) for key, source in sources.items()}
+            inputs = {key: self._describe(source) for key, source in self._inputs.get(node, {}).items()}
             options, definition = message.options, message.definition
             job = StepJob(
                 job_id,
