@@ -2,8 +2,8 @@
 
 Create an `EchoMQ` application, define tasks with `@app.task`, and run them with `echomq worker` or a `Worker`.
 
-Less common names live in subpackages: `echomq.errors` (all exceptions), `echomq.testing` (test helpers),
-`echomq.client` (the low-level queue API) and `echomq.protocol` (its return types).
+Less common names live in subpackages: `echomq.workflows` (chains and groups), `echomq.errors` (all exceptions),
+`echomq.testing` (test helpers), `echomq.client` (the low-level queue API) and `echomq.protocol` (its return types).
 """
 
 from echomq.app import EchoMQ
@@ -26,6 +26,7 @@ from echomq.protocol.timing.misfire import MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, Every
 from echomq.tasks import (
     Backoff,
+    BatchItem,
     Context,
     Depends,
     EnqueueRequest,
@@ -46,6 +47,7 @@ from echomq.worker import ShutdownReport, Worker, WorkerOptions, current_job
 
 __all__ = [
     "Backoff",
+    "BatchItem",
     "ConnectionFailedError",
     "ConnectionOptions",
     "Context",

@@ -14,6 +14,7 @@ from echomq import client, errors
 TOP_LEVEL_NAMES = [
     "EchoMQ", "ConnectionOptions", "Durability",
     "Task", "Message", "Context", "Depends", "Middleware", "EnqueueRequest",
+    "BatchItem",
     "Backoff", "Retry", "Snooze", "Fail", "Unique",
     "JobHandle", "JobId", "JobState", "JobStatus", "JobRecord", "HistoryOptions",
     "Cron", "Every", "MisfirePolicy",
