@@ -88,7 +88,7 @@ def test_queue_filters_and_settings(page: Page, deployment: Deployment, url: str
     press(page, "Save")
     expect(page.get_by_text("Rate limit 100/s Not reached")).to_be_visible()
     check_page(page)
-    expect(page.get_by_text("Limit 4")).to_be_visible()
+    expect(page.get_by_text("Limit 4", exact=True)).to_be_visible()
     press(page, "Pause queue", confirm=True)
     expect(page.get_by_role("heading", level=1)).to_contain_text("Paused")
     assert deployment.app.jobs_sync("reports").is_paused()
