@@ -80,7 +80,7 @@ class LaneStats:
         active: The number of jobs that are leased to a worker.
         oldest_wait: The longest time that one of the pending jobs has been pending, or None if there are none.
         weight: The number of jobs served per turn.
-        limit: The maximum number of active jobs, or None for no limit.
+        limit: The lane's own concurrency limit, or None. `get_limits` of the lanes client also considers the default.
         paused: Whether the lane is paused.
     """
 

@@ -15,6 +15,7 @@ from echomq.protocol.keys import LaneName, QueueKeys, check_lane, is_lane_name
 from echomq.protocol.records import LaneInfo, Overview, WaitingLane
 from echomq.protocol.shards import ShardLayout, merge_lane_info
 from echomq.protocol.transitions.lanes import IDLE_LANES, get_lane, lanes, waiting
+from echomq.protocol.transitions.limits import UNLIMITED_CONCURRENCY
 from echomq.protocol.transitions.queries import overview
 
 __all__ = ["SyncBacklogReader"]
@@ -173,7 +174,7 @@ def _lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
         active=info.in_flight,
         oldest_wait=_seconds_since(lane.since_ms, now_ms),
         weight=info.weight,
-        limit=info.limit,
+        limit=None if info.limit == UNLIMITED_CONCURRENCY else info.limit,
         paused=info.paused,
     )
 
