@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from echomq import Context, EchoMQ
+from echomq import Context, EchoMQ, RateLimited
 from echomq.worker import Worker, WorkerOptions, run_until_signal
 
 app = EchoMQ("valkey://nowhere.invalid:1")
@@ -69,6 +69,8 @@ def cpu_task(ctx: Context, mode: str, seconds: str = "") -> str:
             ctx.retry(0)
         case "checkpoint":
             return str(ctx.checkpoint_value)
+        case "limited":
+            raise RateLimited(3600)
         case "wait":
             time.sleep(float(seconds or 1000))
         case _:

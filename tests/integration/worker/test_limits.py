@@ -12,7 +12,8 @@ import pytest
 
 from echomq import EchoMQ, Rate, RateLimited, Task, Worker, WorkerOptions
 from echomq.worker import maintenance
-from tests.integration.worker.helpers import poll_until
+from tests.faults.worker import task_samples
+from tests.integration.worker.helpers import enqueue, poll_until
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wait_for_counts
 
@@ -127,6 +128,16 @@ async def test_rate_limited_stops_the_following_jobs_until_resumed(app: EchoMQ, 
         await (app.lanes(queue).resume(lane) if lane else app.jobs(queue).resume())
         await wait_for_counts(app.jobs(queue), completed=3)
     assert started == ["a", "a", "b", "c"]
+
+
+@pytest.mark.sample(1)
+async def test_process_task_can_raise_rate_limited(app: EchoMQ, queue: str) -> None:
+    task_samples.register_tasks(app)
+    await enqueue(app, queue, task_samples.cpu_task, "limited")
+    worker = Worker(app, queue, options=WorkerOptions(process_pool_size=1))
+    async with running_worker(worker):
+        await poll_until(lambda: worker.stats.deferred == 1)
+    assert (await app.jobs(queue).get_limits()).paused_until_ms is not None
 
 
 async def test_worker_restores_limits_that_the_server_has_lost(
