@@ -19,7 +19,7 @@ from echomq.tasks.limits import (
 
 __all__ = ["LaneLimitInfo", "QueueLimitInfo", "merge_lane_limits", "merge_queue_limits", "share_of"]
 
-_MIN_COUNT_WITH_SLACK: Final = 25
+_MIN_COUNT_WITH_SLACK: Final = 20  # Below this, one job is more than 5% of the count.
 _MAX_SLACK_MS: Final = 100
 
 
