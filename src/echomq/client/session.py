@@ -51,7 +51,7 @@ from echomq.protocol.shards import ShardLayout
 from echomq.protocol.transitions.enqueue import ENQUEUE_TRANSITIONS
 from echomq.protocol.transitions.monitoring import LIST_QUEUES, UNREGISTER_QUEUE
 from echomq.protocol.transitions.nodes import LEASE_NODE
-from echomq.protocol.transitions.workflows import WORKFLOW_WRITES
+from echomq.protocol.transitions.workflows import PUMP, WORKFLOW_WRITES
 from echomq.tasks.limits import DeclaredLimits
 from echomq.tasks.status import TEST_SERVER
 
@@ -509,6 +509,8 @@ class _AsyncSessionExecutor:
             return session.enqueue_executor.run_settings(calls)
         if calls and calls[0].transition.name in WORKFLOW_WRITES:
             return session.enqueue_executor.run_workflow_writes(calls)
+        if calls and calls[0].transition is PUMP:
+            return session.enqueue_executor.run_pumps(calls)
         return session.aio.run_all(calls)
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Coroutine[Any, Any, Reply]:
@@ -552,6 +554,8 @@ class _SyncSessionExecutor:
             return session.enqueue_executor_sync.run_settings(calls)
         if calls and calls[0].transition.name in WORKFLOW_WRITES:
             return session.enqueue_executor_sync.run_workflow_writes(calls)
+        if calls and calls[0].transition is PUMP:
+            return session.enqueue_executor_sync.run_pumps(calls)
         return session.sync.run_all(calls)
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:

@@ -25,6 +25,7 @@ from echomq.errors import DurabilityError, InvalidOptionError, NotEnoughReplicas
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.transitions.monitoring import REGISTER_QUEUES
+from echomq.protocol.transitions.workflows import DELIVER, PUMP
 
 __all__ = [
     "MAY_READ_POLICY",
@@ -128,6 +129,8 @@ def needs_barrier(call: AnyCall, reply: Reply) -> bool:
     """Return whether an enqueue may have written nothing. It replies 1 for each job that it creates."""
     if call.transition is REGISTER_QUEUES:  # It is pipelined with enqueues, but need not be durable.
         return False
+    if call.transition is DELIVER or call.transition is PUMP:  # Their replies do not show whether they wrote.
+        return True
     return not (reply == 1 or (isinstance(reply, list) and 1 in reply))
 
 

@@ -128,6 +128,31 @@ async def test_workflow_submission_waits_for_the_replica(pair: Pair, queue: str)
 
 
 @both
+async def test_step_is_not_sent_to_another_queue_before_its_release_is_confirmed(
+    pair: Pair, queue: str, is_sync: bool
+) -> None:
+    """The queues may be on different primaries, where a failover would undo the release but not the job."""
+    other = f"{queue}-other"
+    async with EchoMQ(pair.primary.url) as plain, EchoMQ(pair.primary.url, durability=REPLICATED) as app:
+        await warm_up(app, queue, is_sync=is_sync)
+        steps = [step(1, queue=queue), step(2, 0, queue=queue), step(3, 1, queue=other)]
+        await plain.workflows(queue).submit(WORKFLOW, steps, name="w", retention_ms=0)
+
+        async def finish_step_and_pump() -> None:
+            claimed = claim_one(plain, queue)
+            await plain.jobs(queue).complete(claimed.job_id, claimed.token)
+            await (asyncio.to_thread(app.workflows_sync(queue).pump) if is_sync else app.workflows(queue).pump())
+
+        with pair.lagging():
+            await finish_step_and_pump()  # The second step is on the same shard, so that needs no confirmation.
+            pumping = asyncio.ensure_future(finish_step_and_pump())
+            await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
+            assert execute(pair.primary, "ZCARD", plain.jobs(other).keys.pending.decode()) == 0
+        await pumping
+        assert execute(pair.primary, "ZCARD", plain.jobs(other).keys.pending.decode()) == 1
+
+
+@both
 async def test_enqueue_is_confirmed_along_with_a_repeated_registration(
     pair: Pair, queue: str, monkeypatch: pytest.MonkeyPatch, is_sync: bool
 ) -> None:

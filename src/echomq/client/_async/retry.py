@@ -31,6 +31,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import MAX_BATCH_SIZE, select_batch_error
 from echomq.protocol.records import Duplicate, Finished, Gone, StoredJob
+from echomq.protocol.records.workflows import Pumped
 from echomq.protocol.transitions.enqueue import ENQUEUE_UNIQUE, jobs_in, select_jobs, verdict_for
 from echomq.protocol.transitions.monitoring import register_queues
 from echomq.protocol.transitions.queries import get_job
@@ -167,6 +168,23 @@ class AsyncEnqueueExecutor:
             self._registrar.reset()
             results = await self._send(self._writer, calls)
         self._address.was_reached |= select_batch_error(results) is None
+        return results
+
+    async def run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        """Pipeline pumps, and repeat at the durability level those that have messages for other shards.
+
+        If a failover undid a message that had been delivered, its shard would release the step again, or give the
+        number to a different message, which the target would ignore. Other pumps need not wait for a confirmation.
+        """
+        results = await self._connections.run_all(calls)
+        if self._writer is self._connections:
+            return results
+        sending = {i: result for i, result in enumerate(results) if isinstance(result, Pumped) and result.batches}
+        confirmed = await _run_all(self._writer, [calls[index] for index in sending])
+        for (index, first), second in zip(sending.items(), confirmed, strict=True):
+            results[index] = second
+            if isinstance(second, Pumped):
+                results[index] = Pumped(first.count + second.count, second.more, second.batches)
         return results
 
     async def lease_node_id(self, call: Call[T]) -> T:
