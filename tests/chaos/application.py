@@ -2,15 +2,20 @@
 
 import asyncio
 import os
+import random
+import re
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from echomq import ConnectionOptions, Context, EchoMQ, HistoryOptions
+from echomq import ConnectionOptions, Context, EchoMQ, Fail, HistoryOptions
 from echomq.worker.job import CURRENT_JOB
-from tests.chaos.history import Attempt, History, Started
+from echomq.workflows import StepFailure, Workflow
+from tests.chaos.graphs import DOOMED, SHAPES, build_children, step_number, workflow_of
+from tests.chaos.history import Attempt, History, Received, Started
 
 SETTINGS_VARIABLE = "CHAOS_SETTINGS"
 RETRIES = "retries"
@@ -29,7 +34,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     durability: Any = "memory"
     shards: dict[str, int] = {}
     reply_timeout_s: float = 5
-    remove_fencing: bool = False
+    step_queues: tuple[str, ...] = ()
+    sabotage: str | None = None
 
 
 def hold_marker(directory: Path, name: str) -> Path:
@@ -38,7 +44,7 @@ def hold_marker(directory: Path, name: str) -> Path:
 
 
 class Application:
-    """An `EchoMQ` with an async task that stores a result and a sync task that stores none."""
+    """An `EchoMQ` with an async task that stores a result, a sync task that stores none, and the tasks of steps."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -53,11 +59,7 @@ class Application:
 
         @self.app.task(name="compute", backoff=0.05)
         async def compute(ctx: Context, number: int) -> int:
-            marker = self._start(ctx, number)
-            await asyncio.sleep(_RUN_TIME_S)
-            while marker and marker.exists():  # noqa: ASYNC110 - another process removes the file
-                await asyncio.sleep(_RUN_TIME_S)
-            return number
+            return await self._work(ctx, number)
 
         @self.app.task(name="notify", backoff=0.05)
         def notify(ctx: Context, number: int) -> None:
@@ -66,19 +68,64 @@ class Application:
             while marker and marker.exists():
                 time.sleep(_RUN_TIME_S)
 
+        @self.app.task(name="step", backoff=0.05)
+        async def step(ctx: Context, inputs: int | list[int | None], number: int) -> int:
+            self.history.append(Received(number, inputs if isinstance(inputs, list) else [inputs], at=time.time()))
+            return await self._work(ctx, number)
+
+        @self.app.task(name="doomed")
+        def doomed(ctx: Context, inputs: list[int | None], number: int) -> int:
+            self.history.append(Started(number, _attempt(ctx), settings.name, fails=True, at=time.time()))
+            raise Fail(f"job {number} {DOOMED}")
+
+        @self.app.task(name="alert", backoff=0.05)
+        async def alert(ctx: Context, failure: StepFailure, number: int) -> int:
+            failed = [int(match[1])] if (match := re.search(rf"job (\d+) {DOOMED}", failure.error)) else []
+            self.history.append(Received(number, [*failed], at=time.time()))
+            return await self._work(ctx, number)
+
+        @self.app.task(name="parent", backoff=0.05)
+        async def parent(ctx: Context, inputs: list[int | None], number: int) -> int:
+            result = await ctx.wait_for(build_children(partial(self._step, workflow_of(number) or 0)))
+            self.history.append(Received(number, [result], at=time.time()))
+            return await self._work(ctx, number)
+
         self.tasks = (compute, notify)
+        self._step_tasks: dict[str, Any] = {"step": step, "doomed": doomed, "alert": alert, "parent": parent}
+
+    def workflow(self, number: int) -> tuple[str, Workflow[Any]]:
+        """Return the name of a shape and a workflow of that shape."""
+        shape = list(SHAPES)[number % len(SHAPES)]
+        return shape, SHAPES[shape].build(partial(self._step, number))
+
+    def _step(self, workflow: int, task: str, index: int, *inputs: object) -> Workflow[Any]:
+        number, queues = step_number(workflow, index), self.settings.step_queues
+        rng = random.Random(number)
+        options = {"queue": rng.choice(queues), "lane": rng.choice([None, None, "tenant-1", "tenant-2", "tenant-3"])}
+        step: Workflow[Any] = self._step_tasks[task].options(**options).step(*inputs, number=number)
+        return step
+
+    async def _work(self, ctx: Context, number: int) -> int:
+        marker = self._start(ctx, number)
+        await asyncio.sleep(_RUN_TIME_S)
+        while marker and marker.exists():  # noqa: ASYNC110 - another process removes the file
+            await asyncio.sleep(_RUN_TIME_S)
+        return number
 
     def _start(self, ctx: Context, number: int) -> Path | None:
         """Record the attempt, fail it if it is meant to, and return the marker that holds it."""
-        job = CURRENT_JOB.get()
-        assert job is not None
         can_fail = number % _FAILS_EVERY == 0
         fails = can_fail and ctx.attempt == 1
         is_repeated = ctx.attempt > 1 + can_fail
         marker = hold_marker(Path(self.settings.directory), RETRIES if is_repeated else self.settings.name)
         is_held = not fails and marker.exists()
-        attempt = Attempt(str(ctx.job_id), job.token, os.getpid())
-        self.history.append(Started(number, attempt, self.settings.name, fails, is_held, at=time.time()))
+        self.history.append(Started(number, _attempt(ctx), self.settings.name, fails, is_held, at=time.time()))
         if fails:
             ctx.retry(reason="the first attempt is meant to fail")
         return marker if is_held else None
+
+
+def _attempt(ctx: Context) -> Attempt:
+    job = CURRENT_JOB.get()
+    assert job is not None
+    return Attempt(str(ctx.job_id), job.token, os.getpid())

@@ -10,7 +10,21 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TypeVar
 
-from tests.chaos.history import Accepted, Attempt, Confirmed, Event, Fault, Rejected, Started, Stored, Unfinished
+from tests.chaos.graphs import workflow_of
+from tests.chaos.history import (
+    Accepted,
+    Attempt,
+    Confirmed,
+    Event,
+    Fault,
+    Rejected,
+    Started,
+    Stored,
+    Submitted,
+    Submitting,
+    Unfinished,
+)
+from tests.chaos.workflow_checker import check_workflows
 
 RECOVERY_MARGIN_S = 2.0
 _E = TypeVar("_E")
@@ -23,6 +37,7 @@ class Report:
     Attributes:
         accepted: The enqueue call returned.
         rejected: The enqueue call raised an error.
+        workflows: The number of workflows whose submission returned.
         lost: Accepted, but never completed, although the durability level promised it.
         lost_from_memory: Accepted at the memory level, and then rolled back by the server.
         completed_twice: Completed more than once without a rollback to explain it.
@@ -37,6 +52,7 @@ class Report:
 
     accepted: int = 0
     rejected: int = 0
+    workflows: int = 0
     lost: int = 0
     lost_from_memory: int = 0
     completed_twice: int = 0
@@ -76,7 +92,12 @@ def check(events: Sequence[Event], *, durability: str, lease_s: float) -> Report
     [fault] = _select(events, Fault)
     rollback_end = fault.repaired_at if fault.can_roll_back else -inf
     accepted = {event.job: event for event in _select(events, Accepted)}
+    at_risk = _workflows_at_risk(events, fault) if durability == "memory" and fault.can_roll_back else set()
     jobs = _group_by_job(events)
+    for number in [number for number in jobs if workflow_of(number) in at_risk]:
+        del jobs[number]
+    # A step that was delivered without its workflow, or whose inputs were rolled back, is dead.
+    unfinished = [e for e in _select(events, Unfinished) if e.state != "dead" or e.workflow not in at_risk]
 
     missing = {number for number in accepted if not jobs[number].stored}
     # At the memory level, a job may vanish with the failed server. It is not lost if it had completed there.
@@ -93,17 +114,19 @@ def check(events: Sequence[Event], *, durability: str, lease_s: float) -> Report
     violations: dict[str, Iterable[object]] = {
         "no load": [] if accepted else ["no job was accepted"],
         "lost": missing - excused,
-        "unfinished": [f"{event.job_id} ({event.state})" for event in _select(events, Unfinished)],
+        "unfinished": [f"{event.job_id} ({event.state})" for event in unfinished],
         "completed twice": completed_twice,
         "completion vanished": vanished,
         "unfenced": unfenced,
         "lease lost": executed_twice if fault.keeps_leases else [],
         "worker crashed": _restarted_workers(events),
         "slow recovery": [f"{name} waited {wait:.2f}s" for name, wait in waits.items() if wait > limit_s],
+        **check_workflows(events, at_risk=at_risk, rollback_end=rollback_end),
     }
     return Report(
         accepted=len(accepted),
         rejected=len(_select(events, Rejected)),
+        workflows=len(_select(events, Submitted)),
         lost=len(missing - excused),
         lost_from_memory=sum(not jobs[number].confirmed for number in excused),
         completed_twice=len(completed_twice),
@@ -129,6 +152,12 @@ def resumed_at(events: Sequence[Event], since: float) -> dict[str, float]:
 
 def _select(events: Sequence[Event], kind: type[_E]) -> list[_E]:
     return [event for event in events if isinstance(event, kind)]
+
+
+def _workflows_at_risk(events: Sequence[Event], fault: Fault) -> set[int]:
+    """A worker can carry messages from the old primary to the new one, until it has resumed."""
+    safe_at = max([fault.repaired_at, *resumed_at(events, fault.repaired_at).values()])
+    return {event.workflow for event in _select(events, Submitting) if event.at < safe_at}
 
 
 def _group_by_job(events: Sequence[Event]) -> dict[int, _Job]:

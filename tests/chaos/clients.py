@@ -17,10 +17,13 @@ import msgspec
 import psutil
 
 from echomq.cli.main import run
+from echomq.client._sync.workflows import SyncWorkflows
 from echomq.errors import EchoMQError
+from echomq.protocol import limits
 from echomq.worker.runtime import main as runtime
+from echomq.workflows import Workflow
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
-from tests.chaos.history import Accepted, Rejected
+from tests.chaos.history import Accepted, Rejected, Submitted, Submitting
 
 _FORK_SERVER = multiprocessing.get_context("forkserver")
 _FORK_SERVER.set_forkserver_preload([__name__, "echomq.cli.app"])
@@ -28,6 +31,9 @@ _ASYNC_CALLERS = 4
 _SYNC_CALLERS = 2
 _PAUSE_S = 0.05
 _DELAY_S = 0.3
+_WORKFLOW_PAUSE_S = 0.15
+_CUTS = (1, -2, -1, None)
+"""Ends a submission after its first chunk of steps, before its commit, before its pump, or before any delivery."""
 
 
 class Worker:
@@ -67,24 +73,85 @@ def _run_worker_command(settings: Settings, arguments: Sequence[str]) -> None:
     run()
 
 
-class Producer:
-    """Enqueues single, batched, delayed and laned jobs from several concurrent callers until it is stopped."""
+class KilledProducer:
+    """A process that begins several submissions, and is killed when each has reached a different point."""
 
-    def __init__(self, settings: Settings, queues: Sequence[str], numbers: Iterator[int], *, is_async: bool) -> None:
+    def __init__(self, settings: Settings, numbers: Iterator[int]) -> None:
+        self._process = _FORK_SERVER.Process(target=_submit_and_die, args=(settings, [next(numbers) for _ in _CUTS]))
+        self._process.start()
+
+    def wait(self) -> None:
+        self._process.join(120)
+        assert self._process.exitcode == -signal.SIGKILL, f"the producer's exit code is {self._process.exitcode}"
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.join()
+
+
+def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
+    application, local = Application(settings), threading.local()
+    end = threading.Barrier(len(_CUTS), action=lambda: os.kill(os.getpid(), signal.SIGKILL))
+    send = SyncWorkflows._run_until_failure
+
+    def send_part(self: SyncWorkflows, calls: Sequence[Any]) -> None:
+        assert len(calls) > 3, "each step must be staged by a call of its own"
+        send(self, calls[: local.cut])
+        end.wait()
+
+    def submit(number: int, cut: int | None) -> None:
+        local.cut = cut
+        shape, workflow = application.workflow(number)
+        application.history.append(Submitting(number, shape, commits=cut in (-1, None), at=time.time()))
+        try:
+            with contextlib.suppress(EchoMQError):
+                workflow.enqueue_sync(name=str(number))
+            end.wait()
+        finally:
+            end.abort()
+
+    logging.disable()
+    vars(limits)["MAX_BATCH_SIZE"] = 1
+    SyncWorkflows._run_until_failure = send_part  # type: ignore[assignment, method-assign]
+    threads = [threading.Thread(target=submit, args=pair) for pair in zip(numbers, _CUTS, strict=True)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+
+class Producer:
+    """Enqueues single, batched, delayed and laned jobs, and workflows, from several callers until it is stopped."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        queues: Sequence[str],
+        numbers: Iterator[int],
+        workflow_numbers: Iterator[int],
+        *,
+        is_async: bool,
+    ) -> None:
         self.name = settings.name
         self._application = Application(settings)
         self._queues = queues
         self._numbers = numbers
+        self._workflow_numbers = workflow_numbers
         self._stopping = threading.Event()
+        self._stopping_workflows = threading.Event()
         self._crashes: list[BaseException] = []
         self._threads = [
             threading.Thread(target=self._run, args=(is_async, caller), daemon=True)
-            for caller in range(1 if is_async else _SYNC_CALLERS)
+            for caller in range(1 if is_async else _SYNC_CALLERS + 1)
         ]
         for thread in self._threads:
             thread.start()
 
+    def stop_workflows(self) -> None:
+        self._stopping_workflows.set()
+
     def stop(self) -> None:
+        self.stop_workflows()
         self._stopping.set()
 
     def close(self) -> None:
@@ -102,13 +169,13 @@ class Producer:
                 asyncio.run(self._produce_concurrently())
             else:
                 with self._application.app:
-                    self._produce_sync(caller)
+                    self._produce_sync(caller) if caller < _SYNC_CALLERS else self._submit_sync()
         except BaseException as error:
             self._crashes.append(error)
 
     async def _produce_concurrently(self) -> None:
         async with self._application.app:
-            await asyncio.gather(*map(self._produce, range(_ASYNC_CALLERS)))
+            await asyncio.gather(self._submit(), *map(self._produce, range(_ASYNC_CALLERS)))
 
     async def _produce(self, caller: int) -> None:
         for task, numbers, delay_s in self._calls(caller):
@@ -121,6 +188,27 @@ class Producer:
             with self._recording(numbers, delay_s):
                 task.enqueue_sync(*numbers) if len(numbers) == 1 else task.enqueue_many_sync(zip(numbers))
             time.sleep(_PAUSE_S)
+
+    async def _submit(self) -> None:
+        while not self._stopping_workflows.is_set():
+            with self._submitting() as (name, workflow):
+                await workflow.enqueue(name=name)
+            await asyncio.sleep(_WORKFLOW_PAUSE_S)
+
+    def _submit_sync(self) -> None:
+        while not self._stopping_workflows.is_set():
+            with self._submitting() as (name, workflow):
+                workflow.enqueue_sync(name=name)
+            self._stopping_workflows.wait(_WORKFLOW_PAUSE_S)
+
+    @contextlib.contextmanager
+    def _submitting(self) -> Iterator[tuple[str, Workflow[Any]]]:
+        history, number = self._application.history, next(self._workflow_numbers)
+        shape, workflow = self._application.workflow(number)
+        history.append(Submitting(number, shape, at=time.time()))
+        with contextlib.suppress(EchoMQError):
+            yield str(number), workflow
+            history.append(Submitted(number, at=time.time()))
 
     def _calls(self, step: int) -> Iterator[tuple[Any, list[int], float]]:
         """Yield a task, its arguments and the delay. The periods are coprime, so every combination occurs."""

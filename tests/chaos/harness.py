@@ -1,6 +1,7 @@
 """One chaos run: servers, two workers and two producers, one fault, and the evidence for the checker."""
 
 import itertools
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -11,10 +12,23 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from tests.chaos.application import Settings, hold_marker
+from tests.chaos.application import Application, Settings, hold_marker
 from tests.chaos.checker import RECOVERY_MARGIN_S, resumed_at
-from tests.chaos.clients import Producer, Worker
-from tests.chaos.history import Attempt, Confirmed, Event, Fault, History, Started, Stored, Unfinished
+from tests.chaos.clients import KilledProducer, Producer, Worker
+from tests.chaos.graphs import DOOMED, workflow_of
+from tests.chaos.history import (
+    Attempt,
+    Confirmed,
+    Event,
+    Fault,
+    History,
+    Leftover,
+    Started,
+    Stored,
+    StoredWorkflow,
+    Submitted,
+    Unfinished,
+)
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import (
@@ -29,6 +43,8 @@ LEASE_S = 2.0
 _T = TypeVar("_T")
 # Well beyond the bound, so that the report shows how slow a recovery was.
 _PATIENCE_S = 4 * (LEASE_S + RECOVERY_MARGIN_S)
+# The sequence numbers of messages are kept. They take one field per pair of shards.
+_WORKFLOW_KEY = re.compile(rb"}:(workflow(?!s:sent|s:received)|flow:)|:(dependencies|processed|unsuccessful)$")
 
 
 @dataclass
@@ -39,13 +55,15 @@ class Run:
     directory: Path
     module: str | None
     durability: str
-    remove_fencing: bool
+    sabotage: str | None
     servers: Sequence[RealServer] = ()
     workers: list[Worker] = field(default_factory=list)
     producers: list[Producer] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.history = History(self.directory)
+        self._killed_producers: list[KilledProducer] = []
+        self._cleanup_settings: Settings | None = None
 
     def standalone(self, *, persistent: bool = False) -> RealServer:
         arguments = ["--loadmodule", self.module] if self.module else []
@@ -69,22 +87,29 @@ class Run:
         self, url: str, queues: Sequence[str] = ("jobs",), *, second_worker_url: str | None = None, **options: Any
     ) -> None:
         """Start the workers and then the producers, and wait until jobs flow through all of them."""
+        shards = options.setdefault("shards", {"steps": 2})
+        step_queues = tuple(dict.fromkeys([*queues, *shards]))
 
         def settings(name: str, url: str) -> Settings:
-            options.update(durability=self.durability, remove_fencing=self.remove_fencing)
+            options.update(durability=self.durability, sabotage=self.sabotage, step_queues=step_queues)
             return Settings(name=name, url=url, directory=str(self.directory), **options)
 
-        arguments = ["--queues", ",".join(queues), "--lease", str(LEASE_S), "--concurrency", "40", "--no-log-completed"]
+        self._cleanup_settings = msgspec.structs.replace(settings("cleanup", url), durability="memory")
+        arguments = ["--queues", ",".join(step_queues), "--lease", str(LEASE_S), "--concurrency", "40"]
+        arguments.append("--no-log-completed")
         for name, worker_url in (("worker-1", url), ("worker-2", second_worker_url or url)):
             self.workers.append(Worker(settings(name, worker_url), arguments))
             self.stack.callback(self.workers[-1].kill)
         for worker in self.workers:
             self._wait_for_log(worker, "Worker started")
-        numbers = itertools.count(1)
+        numbers, workflows = itertools.count(1), itertools.count(1)
         for name in ("sync", "async"):
-            self.producers.append(Producer(settings(name, url), queues, numbers, is_async=name == "async"))
+            self.producers.append(Producer(settings(name, url), queues, numbers, workflows, is_async=name == "async"))
             self.stack.callback(self.producers[-1].close)
+        self._killed_producers.append(KilledProducer(settings("killed", url), workflows))
+        self.stack.callback(self._killed_producers[-1].kill)
         wait_until(lambda: resumed_at(self.history.read(), 0).keys() >= set(self._clients), "the load to start")
+        wait_until(lambda: self.events(Submitted), "a workflow to be submitted")
         time.sleep(0.3)
 
     @contextmanager
@@ -142,21 +167,50 @@ class Run:
     def finish(self) -> list[Event]:
         """Stop the load, let the workers drain the queues, and add the final state of the servers to the history."""
         [fault] = self.events(Fault)
-        time.sleep(max(0.5, fault.at + LEASE_S - time.time()))  # Keep the workers busy until leases expire.
+        time.sleep(max(0.2, fault.at + LEASE_S - 0.3 - time.time()))  # Keep the workers busy until leases expire.
+        for producer in self.producers:  # Workflows take longer to drain than jobs.
+            producer.stop_workflows()
+        time.sleep(0.3)
         for producer in self.producers:
             producer.stop()
         for producer in self.producers:
             producer.close()
+        for killed in self._killed_producers:
+            killed.wait()
         with ExitStack() as stack:
             running = [server for server in self.servers if server.is_running and not server.is_frozen]
             connections = [stack.enter_context(RawConnection(server.unix_path)) for server in running]
             primaries = [connection for connection in connections if _call(connection, "ROLE")[0] == b"master"]
-            _wait_patiently(lambda: not any(_job_rows(primary) for primary in primaries))
+
+            def is_drained() -> bool:
+                if fault.can_roll_back and self.durability == "memory":  # Only the check notices a lost step.
+                    for primary in primaries:
+                        _make_workflows_due(primary, b"running")
+                return not any(_job_rows(primary) for primary in primaries)
+
+            _wait_patiently(is_drained)
             for worker in self.workers:
                 worker.kill()
             for primary in primaries:
                 self.history.append(*_stored_completions(primary), *_unfinished_jobs(primary))
+                self.history.append(*_stored_workflows(primary))
+            self._expire_workflows(primaries)
         return self.history.read()
+
+    def _expire_workflows(self, primaries: Sequence[RawConnection]) -> None:
+        """Skip the retention of all workflows, sweep them as a worker would, and record what they leave behind."""
+        assert self._cleanup_settings is not None
+        ids = {key[-14:] for primary in primaries for key in _call(primary, "KEYS", "*}:workflow:*")}
+        for primary in primaries:
+            _make_workflows_due(primary, b"staged", b"completed", b"failed")
+        with Application(self._cleanup_settings).app as app:
+            for queue in self._cleanup_settings.step_queues:
+                app.workflows_sync(queue).sweep()
+                app.workflows_sync(queue).pump()
+        for primary in primaries:
+            for key in _call(primary, "KEYS", "*"):
+                if _WORKFLOW_KEY.search(key) or ids & set(key.split(b":")):
+                    self.history.append(Leftover(key.decode(), at=time.time()))
 
     @property
     def _clients(self) -> list[str]:
@@ -184,13 +238,34 @@ def _call(connection: RawConnection, *parts: str | bytes | int) -> Any:
 
 
 def _job_rows(primary: RawConnection) -> list[bytes]:
-    rows: list[bytes] = _call(primary, "KEYS", "*}:job:" + "?" * 14)
-    return rows
+    """Return the rows of all jobs and running workflows, except for the steps that are meant to be dead."""
+    rows = _call(primary, "KEYS", "*}:job:" + "?" * 14)
+    fields = {row: _call(primary, "HMGET", row, "state", "last_error") for row in rows}
+    return [row for row, (state, error) in fields.items() if state != b"dead" or DOOMED.encode() not in error]
+
+
+def _stored_workflows(primary: RawConnection) -> Iterator[StoredWorkflow]:
+    for key in _call(primary, "KEYS", "*}:workflow:*"):
+        name, state = _call(primary, "HMGET", key, "name", "state")
+        if name.isdigit() and state != b"staged":  # Only the producers give their workflows a number as the name.
+            yield StoredWorkflow(int(name), state.decode(), at=time.time())
+
+
+def _make_workflows_due(primary: RawConnection, *states: bytes) -> None:
+    for key in _call(primary, "KEYS", "*}:workflow:*"):
+        if (state := _call(primary, "HGET", key, "state")) in states:
+            base, _, workflow_id = key.rpartition(b"workflow:")
+            # A script, because a workflow that finishes in between must keep its retention.
+            script = "if redis.call('HGET', KEYS[1], 'state') == ARGV[1] then "
+            script += "redis.call('ZADD', KEYS[2], 'XX', 0, ARGV[2]) end"
+            _call(primary, "EVAL", script, 2, key, base + b"workflows:due", state, workflow_id)
 
 
 def _unfinished_jobs(primary: RawConnection) -> Iterator[Unfinished]:
     for row in _job_rows(primary):
-        yield Unfinished(row.decode(), str(_call(primary, "HGET", row, "state")), at=time.time())
+        state, payload = _call(primary, "HMGET", row, "state", "payload")
+        workflow = workflow_of(int(match[1])) if (match := re.search(rb'"number":(\d+)', payload or b"")) else None
+        yield Unfinished(row.decode(), (state or b"").decode(), workflow, at=time.time())
 
 
 def _stored_completions(primary: RawConnection) -> Iterator[Stored]:

@@ -63,10 +63,45 @@ class Stored(_Event, frozen=True):
 
 
 class Unfinished(_Event, frozen=True):
-    """A job that is still on the server at the end of the run."""
+    """A job that is still on the server at the end of the run. `workflow` is set for a step."""
 
     job_id: str
     state: str
+    workflow: int | None = None
+
+
+class Submitting(_Event, frozen=True):
+    """A producer began to submit a workflow. Unless `commits` is set, it is killed before it sends the commit."""
+
+    workflow: int
+    shape: str
+    commits: bool = True
+
+
+class Submitted(_Event, frozen=True):
+    """The call that submits a workflow returned."""
+
+    workflow: int
+
+
+class Received(_Event, frozen=True):
+    """A step was called with the results, or the failure, of the jobs with these numbers."""
+
+    job: int
+    inputs: list[int | None]
+
+
+class StoredWorkflow(_Event, frozen=True):
+    """A workflow that a producer has committed, and its state at the end of the run."""
+
+    workflow: int
+    state: str
+
+
+class Leftover(_Event, frozen=True):
+    """A key that remains after every workflow has expired."""
+
+    key: str
 
 
 class Fault(_Event, frozen=True):
@@ -85,7 +120,8 @@ class Fault(_Event, frozen=True):
     survivors: tuple[str, ...] = ()
 
 
-Event = Accepted | Rejected | Started | Confirmed | Stored | Unfinished | Fault
+_JobEvent = Accepted | Rejected | Started | Confirmed | Stored | Unfinished
+Event = _JobEvent | Submitting | Submitted | Received | StoredWorkflow | Leftover | Fault
 _DECODER = msgspec.json.Decoder(Event)
 
 

@@ -29,6 +29,7 @@ _MODES = ("lua", "module")
 _COUNTS = {
     "accepted": "accepted",
     "rejected": "errors",
+    "workflows": "workflows",
     "lost": "lost",
     "lost_from_memory": "lost (memory)",
     "completed_twice": "completed 2x",
@@ -101,7 +102,7 @@ def summarize(name: str, mode: str, reports: list[Report]) -> dict[str, object]:
 def _run(name: str, mode: str, module: str | None, output: Path, remove_fencing: bool) -> tuple[Report, Path]:
     directory = Path(tempfile.mkdtemp(prefix=f"{name}-{mode}-", dir=output.absolute()))
     try:
-        report = run_scenario(name, directory, module=module, remove_fencing=remove_fencing)
+        report = run_scenario(name, directory, module=module, sabotage="fencing" if remove_fencing else None)
     except Exception as error:
         (directory / "error.txt").write_text(traceback.format_exc())
         report = Report(violations={"error": repr(error)})

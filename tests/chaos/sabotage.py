@@ -1,19 +1,50 @@
-"""Removes the fencing check, to prove that the suite notices."""
+"""Removes safeguards, to prove that the suite notices."""
 
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
+from echomq.client._async import workflows
 from echomq.protocol import scripts
+from echomq.protocol.transitions.workflows import deliver
 
 
 def remove_lua_fencing() -> None:
     """Make this process send completion scripts that accept any token."""
-    read = scripts._read
-    path = "lib/complete_jobs.lua"
-    unfenced = _replace(read(path), "attempts ~= token", "false")
-    scripts._read = lambda name: unfenced if name == path else read(name)  # type: ignore[assignment]
-    scripts.load_script.cache_clear()
+    _edit_script("lib/complete_jobs.lua", "attempts ~= token", "false")
+
+
+def remove_deduplication() -> None:
+    """Make this process deliver workflow messages a second time, as a slow pump does, and apply them again."""
+    _edit_script("deliver.lua", "check_message_keys(base_key)", "seen = 0")
+    sent: list[Any] = []
+    sweep = workflows.AsyncWorkflows.sweep
+
+    def record(*arguments: Any) -> Any:
+        sent.append(deliver(*arguments))
+        return sent[-1]
+
+    async def repeat_and_sweep(self: workflows.AsyncWorkflows) -> int:
+        while sent:
+            await self._executor.run(sent.pop(0))
+        return await sweep(self)
+
+    vars(workflows)["deliver"] = record
+    workflows.AsyncWorkflows.sweep = repeat_and_sweep  # type: ignore[assignment, method-assign]
+
+
+def remove_fan_in() -> None:
+    """Make this process release a step as soon as one of its dependencies has finished."""
+    _edit_script("lib/advance_workflow.lua", "math.max(step.left - 1, 0)", "0")
+
+
+SABOTAGES: dict[str, Callable[[], None]] = {
+    "fencing": remove_lua_fencing,
+    "deduplication": remove_deduplication,
+    "fan-in": remove_fan_in,
+}
 
 
 def build_unfenced_module(directory: Path) -> str:
@@ -27,6 +58,13 @@ def build_unfenced_module(directory: Path) -> str:
     return str(directory / "emq.so")
 
 
+def _edit_script(path: str, check: str, replacement: str) -> None:
+    read = scripts._read
+    edited = _replace(read(path), check, replacement)
+    scripts._read = lambda name: edited if name == path else read(name)  # type: ignore[assignment]
+    scripts.load_script.cache_clear()
+
+
 def _replace(text: str, check: str, replacement: str) -> str:
-    assert text.count(check) == 1, f"the fencing check `{check}` has changed; update {__name__}"
+    assert text.count(check) == 1, f"the check `{check}` has changed; update {__name__}"
     return text.replace(check, replacement)

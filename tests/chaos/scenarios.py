@@ -25,11 +25,11 @@ class Scenario:
     durability: str = "memory"
 
 
-def run_scenario(name: str, directory: Path, *, module: str | None, remove_fencing: bool = False) -> Report:
+def run_scenario(name: str, directory: Path, *, module: str | None, sabotage: str | None = None) -> Report:
     """Run a scenario once, writing its history and logs to an existing directory."""
     scenario = SCENARIOS[name]
     with producer_log(directory / "producers.log"), ExitStack() as stack:
-        run = Run(stack, directory, module, scenario.durability, remove_fencing)
+        run = Run(stack, directory, module, scenario.durability, sabotage)
         scenario.inject(run)
         events = run.finish()
     return check(events, durability=scenario.durability, lease_s=LEASE_S)

@@ -1,4 +1,4 @@
-"""The chaos suite notices when the fencing check is removed."""
+"""The chaos suite notices when a safeguard is removed."""
 
 from pathlib import Path
 
@@ -9,8 +9,20 @@ from tests.chaos.scenarios import run_scenario
 
 
 def test_catches_lua_without_fencing(tmp_path: Path) -> None:
-    report = run_scenario("black-hole", tmp_path, module=None, remove_fencing=True)
+    report = run_scenario("black-hole", tmp_path, module=None, sabotage="fencing")
     assert "unfenced" in report.violations
+
+
+@pytest.mark.extended
+def test_catches_messages_that_are_applied_twice(tmp_path: Path) -> None:
+    report = run_scenario("worker-kill", tmp_path, module=None, sabotage="deduplication")
+    assert "released twice" in report.violations
+
+
+@pytest.mark.extended
+def test_catches_callbacks_that_do_not_wait_for_the_whole_group(tmp_path: Path) -> None:
+    report = run_scenario("worker-kill", tmp_path, module=None, sabotage="fan-in")
+    assert report.violations.keys() & {"wrong inputs", "wrong outcome"}
 
 
 @pytest.mark.extended

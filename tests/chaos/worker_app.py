@@ -11,7 +11,7 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.protocol.records import Completed, Completion
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
 from tests.chaos.history import Attempt, Confirmed
-from tests.chaos.sabotage import remove_lua_fencing
+from tests.chaos.sabotage import SABOTAGES
 
 _application = Application(msgspec.json.decode(os.environ[SETTINGS_VARIABLE], type=Settings))
 _original = AsyncJobs.complete_recorded
@@ -32,5 +32,5 @@ async def _complete_recorded(self: AsyncJobs, items: Sequence[Completion], *args
 
 
 AsyncJobs.complete_recorded = _complete_recorded  # type: ignore[method-assign]
-if _application.settings.remove_fencing:
-    remove_lua_fencing()
+if _application.settings.sabotage:
+    SABOTAGES[_application.settings.sabotage]()
