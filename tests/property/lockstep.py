@@ -42,14 +42,11 @@ from echomq.protocol.transitions.queries import browse, counts, get_job, get_sta
 from echomq.protocol.transitions.queues import drain, pause, resume
 from echomq.protocol.transitions.results import get_result, watch_many
 from tests.property import foreign
-from tests.property.backlog_rules import BacklogRules
+from tests.property.combination_rules import CombinationRules
 from tests.property.invariants import QueueView
-from tests.property.limit_rules import LimitRules
 from tests.property.machine import GROUPS, PARENTS, POOL, holders, leases, limits, picks, run_or_reject
-from tests.property.priority_rules import PriorityRules, priorities
+from tests.property.priority_rules import priorities
 from tests.property.schedule_rules import ScheduleRules
-from tests.property.unique_rules import UniqueRules
-from tests.property.workflow_rules import WorkflowRules
 from tests.support.features import has_feature
 from tests.support.state import HOUR, State
 
@@ -63,7 +60,7 @@ optional_lanes = st.sampled_from([None, *GROUPS])
 locks = st.sampled_from(["string", *(["field"] if has_feature("field_ttl") else []), "field without a TTL"])
 
 
-class LockStep(WorkflowRules, UniqueRules, BacklogRules, LimitRules, PriorityRules, ScheduleRules):
+class LockStep(CombinationRules, ScheduleRules):
     """A random sequence of operations, applied to several implementations in lockstep."""
 
     @initialize(

@@ -1,8 +1,10 @@
 """Random operation sequences give the same results on a real server and on the model."""
 
+import hypothesis
 import pytest
 
 from echomq.protocol.keys import QueueKeys
+from tests.property.combination_rules import COMBINATIONS
 from tests.property.lockstep import LockStep
 from tests.property.profiles import run_machine
 from tests.support.lua_body import LuaBody
@@ -22,8 +24,13 @@ def test_server_matches_model(
         def __init__(self) -> None:
             super().__init__((ModelBody(), implementation), keys)
 
+    StateMachine.seen.clear()
     try:
         run_machine(StateMachine, default=15, extended=250, steps=60, soak=True)
     finally:
         implementation.flush()
         implementation.close()
+    counts = {name: StateMachine.seen[name] for name in COMBINATIONS}
+    print(*(f"{count:6} {name}" for name, count in counts.items()), sep="\n")
+    if hypothesis.settings.get_current_profile_name() == "soak":  # Shorter runs can miss one by chance.
+        assert all(counts.values()), "the rules no longer reach every combination of features"

@@ -61,10 +61,12 @@ class WorkflowRules(Machine):
             self.step(workflows.commit_workflow(self.keys, WORKFLOWS[number], token))
 
     @rule(pick=picks, graph=graphs, offset=st.sampled_from([0, 0, 0, 1]), limit=batch_sizes)
-    def await_workflow(self, pick: int, graph: Graph, offset: int, limit: int) -> None:
-        """Have a running job wait for a new workflow, or for one that exists."""
+    def await_workflow(self, pick: int, graph: Graph, offset: int, limit: int, lane: str | None = None) -> None:
+        """Have a running job, of `lane` if that is given, wait for a new workflow or for one that exists."""
         self.step(take(self.keys, lease_ms=HOUR, size=20))
         jobs, active = QueueView(self.keys, self.state).jobs, self.members(self.keys.active)
+        if lane is not None:
+            jobs = {job: row for job, row in jobs.items() if row.get(b"group") == lane.encode()}
         # A step must not wait for its own workflow, which new ids rule out in practice.
         if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") not in WORKFLOWS):
             job = JobId(running[pick % len(running)])
@@ -118,8 +120,11 @@ class WorkflowRules(Machine):
         for _ in range(12):
             if self.corrupted or not any(key.startswith(self.keys.base + b"workflow:") for key in self.state):
                 return
-            for job, row in QueueView(self.keys, self.state).jobs.items():
-                if row.get(b"parent") in WORKFLOWS or b"awaited" in row:
+            view = QueueView(self.keys, self.state)
+            # A new job that reuses the id of the one that started a workflow also keeps it.
+            starters = {view.fields(self.keys.workflow(id_)).get(b"parent") for id_ in WORKFLOWS}
+            for job, row in view.jobs.items():
+                if row.get(b"parent") in WORKFLOWS or b"awaited" in row or job in starters:
                     self.step(remove(self.keys, JobId(job)), may_delete=[job])
                     if self.keys.job(JobId(job)) in self.state:
                         return  # It is locked.
