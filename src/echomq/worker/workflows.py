@@ -70,8 +70,9 @@ class WorkflowPump:
             sweep_ms=max(_IDLE_INTERVAL_MS, options.poll_interval_ms),
         )
         self._pump_service = periodic("pump", self._pump, is_suspended=lambda: is_quiet() and not self._is_due)
-        self._pump_service.trigger()
         self.services = [self._pump_service, periodic("workflow sweep", self._sweep, is_suspended=is_quiet)]
+        for service in self.services:
+            service.trigger()
 
     @property
     def is_busy(self) -> bool:

@@ -30,7 +30,7 @@ async def test_steps_follow_each_other_without_the_periodic_pump(
     add, other = define_add(app, queue, result_ttl=None), f"{queue}-other"
     steps = [add.options(queue=[queue, other][number % 2], lane="a").step(1) for number in range(10)]
     async with running_worker(Worker(app, [queue, other], options=fast_options(poll_interval=600))):
-        handle = await chain(add.step(0, 0), *steps).enqueue()
+        handle = await chain([add.step(0, 0), *steps]).enqueue()
         assert await handle.result(WAIT_TIMEOUT_S) == 10
 
 
