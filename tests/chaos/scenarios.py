@@ -202,6 +202,7 @@ SCENARIOS = {
     "sentinel-kill-memory": Scenario(kill_sentinel_primary),
     "sentinel-freeze": Scenario(freeze_sentinel_primary, "replicated"),
     "cluster-kill": Scenario(kill_cluster_primary, "replicated"),
+    "cluster-kill-memory": Scenario(kill_cluster_primary),
     "reshard-legacy": Scenario(reshard_in_steps),
     "reshard-atomic": Scenario(reshard_atomically),
 }
