@@ -278,6 +278,14 @@ def test_result_type_is_compared_with_the_parameter(result: Any, parameter: Any,
     assert (describe_mismatch(result, parameter) is None) is fits
 
 
+@pytest.mark.parametrize("state", [StepState.WAITING, StepState.RELEASED])
+def test_result_that_a_failover_has_undone_is_not_passed_as_missing(state: StepState) -> None:
+    _, second = compile_steps(one() | subtract.step(1))
+    assert second.job is not None
+    with pytest.raises(DecodeError):
+        bind_inputs(second.job.payload, {0: StepInfo(0, "first", state, Trigger.SUCCESS, ())}, {})
+
+
 def test_result_that_could_not_be_stored_fails_the_dependent() -> None:
     _, second = compile_steps(one() | subtract.step(1))
     assert second.job is not None

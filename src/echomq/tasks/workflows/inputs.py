@@ -71,7 +71,7 @@ def bind_inputs(payload: bytes, steps: Mapping[int, StepInfo], failures: Mapping
         failures: The cause for each step named by `failure_steps`.
 
     Raises:
-        DecodeError: The payload is invalid, or a step completed without a usable result.
+        DecodeError: The payload is invalid, or a step is unfinished or completed without a usable result.
     """
     envelope, encoding = decode_envelope(payload)
     assert envelope.workflow is not None
@@ -102,6 +102,8 @@ def _walk(inputs: Iterable[StepInput]) -> Iterator[StepInput]:
 def _encode_result(task: str, step: StepInfo | None, encoding: Encoding) -> Raw | None:
     if step is None:
         raise DecodeError(task, "it needs the result of a step that its workflow does not have")
+    if step.state in (StepState.WAITING, StepState.RELEASED):  # None would claim that the step has failed.
+        raise DecodeError(task, f"it needs the result of {step.name}, which has not finished. Retry the workflow")
     if step.state is not StepState.COMPLETED or not step.result:
         return None
     return result_as_argument(step.name, step.result, encoding)
