@@ -171,7 +171,7 @@ class QueueConsumer:
             stats,
             rng=rng,
             outage=outage,
-            is_idle=lambda: self._fetcher.tracks_due_times and not self._executor.running,
+            is_idle=lambda: self._fetcher.is_queue_empty and not self._executor.running,
         )
         scheduler = Scheduler(
             app.schedules(queue).shard(shard),

@@ -38,7 +38,7 @@ class WorkflowPump:
         stats: The worker's counters.
         rng: Source of jitter.
         outage: Logs connection failures.
-        is_idle: Returns whether the queue is empty and none of its jobs is running in this worker.
+        is_idle: Returns whether the queue is empty or paused, and none of its jobs is running in this worker.
     """
 
     def __init__(
