@@ -1,7 +1,8 @@
 """Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
 
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import copy_context
 from typing import Any, Final
 
@@ -18,13 +19,14 @@ from echomq.errors import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import check_sizes
-from echomq.protocol.records.workflows import NewStep, StepState, WorkflowInfo, WorkflowState
+from echomq.protocol.records.workflows import NewStep, StepInfo, StepState, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.workflows.builder import Workflow, build_graph
 from echomq.tasks.workflows.children import AwaitWorkflow, ChildWorkflows
+from echomq.tasks.workflows.graph import Graph
 from echomq.tasks.workflows.handle import DEFAULT_RETENTION, WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import (
     StepFailure,
@@ -64,7 +66,7 @@ class AsyncGraphClient:
         *,
         wait: Callable[[str, JobId, int | None], Awaitable[object]],
         sleep: Callable[[float], Awaitable[None]],
-        send_deferred: Callable[[WorkflowRequest, Sequence[Message[Any]], Sequence[JobId]], None],
+        send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], Sequence[JobId]], None],
         apply_deferral: Callable[[Deferral, Callable[[], None]], Awaitable[None]],
         max_payload_bytes: int,
     ) -> None:
@@ -81,34 +83,35 @@ class AsyncGraphClient:
     async def submit(self, request: WorkflowRequest) -> JobId:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
         messages, deferral = self._middleware.run_enqueue_hooks(request.graph.messages)
-        ids = await self._get_jobs(request.queue).mint_many(len(messages) + 1)
-        ids[0] = request.workflow_id or ids[0]
+        minted_id, *job_ids = await self._get_jobs(request.queue).mint_many(len(messages) + 1)
+        workflow_id = request.workflow_id or minted_id
         if deferral is None:
-            await self.send(request, messages, ids)
+            await self.send(request, workflow_id, messages, job_ids)
         else:
             check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
             context = copy_context()  # By the time of the send, the caller may have left its span or request.
             await self._apply_deferral(
-                deferral, lambda: context.copy().run(self._send_deferred, request, messages, ids)
+                deferral, lambda: context.copy().run(self._send_deferred, request, workflow_id, messages, job_ids)
             )
-        return ids[0]
+        return workflow_id
 
-    async def send(self, request: WorkflowRequest, messages: Sequence[Message[Any]], ids: Sequence[JobId]) -> None:
-        """Send a workflow whose messages have been through `on_enqueue`. `ids` starts with the workflow's own."""
-        keys = await self._get_jobs(request.queue).keys_for(ids[0], None)
-        with self._middleware.run_send_hooks(messages) as (final, job_ids):
+    async def send(
+        self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], job_ids: Sequence[JobId]
+    ) -> None:
+        """Send a workflow whose messages have been through `on_enqueue`. `job_ids` has one id per message."""
+        home = await self._get_jobs(request.queue).keys_for(workflow_id, None)
+        with self._sending(request.graph, workflow_id, home, messages, job_ids) as steps:
             try:
-                await self._get_workflows(keys.queue).submit(
-                    ids[0],
-                    self._build_steps(request, final, ids, keys),
+                await self._get_workflows(home.queue).submit(
+                    workflow_id,
+                    steps,
                     name=request.name,
                     retention_ms=request.retention_ms,
                     output=request.graph.output,
                 )
             except OutcomeUnknownError as error:
-                error.job_id = str(ids[0])
+                error.job_id = str(workflow_id)
                 raise
-            job_ids.extend(ids[1:])
 
     async def get(self, queue: str, workflow_id: JobId) -> WorkflowInfo:
         """Return the summary of a workflow, or raise `WorkflowNotFoundError`."""
@@ -154,27 +157,31 @@ class AsyncGraphClient:
 
     async def _stage(self, workflows: AsyncWorkflows, workflow: Workflow[Any]) -> AwaitWorkflow:
         """Store a workflow for the job's acknowledgement to start."""
-        request, keys = WorkflowRequest.create(build_graph(workflow), None, DEFAULT_RETENTION, None), workflows.keys
+        request = WorkflowRequest.create(build_graph(workflow), None, DEFAULT_RETENTION, None)
         # Nothing starts before the task has exited, so there is no need to defer.
         messages, _ = self._middleware.run_enqueue_hooks(request.graph.messages)
-        ids = await self._get_jobs(keys.queue).mint_many(len(messages) + 1)
-        with self._middleware.run_send_hooks(messages) as (final, job_ids):
+        workflow_id, *job_ids = await self._get_jobs(workflows.queue).mint_many(len(messages) + 1)
+        with self._sending(request.graph, workflow_id, workflows.keys, messages, job_ids) as steps:
             submission = await workflows.stage(
-                ids[0],
-                self._build_steps(request, final, ids, keys),
-                name=request.name,
-                retention_ms=request.retention_ms,
-                output=request.graph.output,
+                workflow_id, steps, name=request.name, retention_ms=request.retention_ms, output=request.graph.output
             )
-            job_ids.extend(ids[1:])
-        return AwaitWorkflow(ids[0], submission or b"")
+        return AwaitWorkflow(workflow_id, submission or b"")
 
-    def _build_steps(
-        self, request: WorkflowRequest, messages: Sequence[Message[Any]], ids: Sequence[JobId], keys: QueueKeys
-    ) -> list[NewStep]:
-        steps = request.graph.build_steps(messages, ids[1:], workflow_id=ids[0], queue=keys.queue, shard=keys.shard)
-        check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
-        return steps
+    @contextmanager
+    def _sending(
+        self,
+        graph: Graph,
+        workflow_id: JobId,
+        home: QueueKeys,
+        messages: Sequence[Message[Any]],
+        job_ids: Sequence[JobId],
+    ) -> Iterator[list[NewStep]]:
+        """Yield the steps to send, inside the `around_send` hooks, which may have changed their messages."""
+        with self._middleware.run_send_hooks(messages) as (final, sent_ids):
+            steps = graph.build_steps(final, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
+            check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
+            yield steps
+            sent_ids.extend(job_ids)
 
 
 async def load_inputs(workflows: AsyncWorkflows, payload: bytes, link: StepLink) -> bytes:
@@ -204,9 +211,9 @@ async def load_result(workflows: AsyncWorkflows, info: WorkflowInfo, registry: T
     """
     workflow_id = str(info.workflow_id)
     if info.state is not WorkflowState.COMPLETED:
-        is_explained = info.state is WorkflowState.FAILED and info.failed_step is not None
-        for step in await workflows.steps(workflow_id, [info.failed_step or 0] if is_explained else []):
-            raise WorkflowFailedError(workflow_id, str(step.job_id), step.name, step.error or "")
+        failed_step = info.failed_step if info.state is WorkflowState.FAILED else None
+        if failed_step is not None and (failed := await _get_step(workflows, workflow_id, failed_step)):
+            raise WorkflowFailedError(workflow_id, str(failed.job_id), failed.name, failed.error or "")
         raise WorkflowFailedError(workflow_id)
     output = decode_output(info.output)
     indexes = result_steps([output])
@@ -224,12 +231,17 @@ async def load_result(workflows: AsyncWorkflows, info: WorkflowInfo, registry: T
 
 async def _find_failure(workflows: AsyncWorkflows, workflow_id: str, join_index: int) -> StepFailure:
     """Return the failure that triggered the join before an error callback."""
-    for join in await workflows.steps(workflow_id, [join_index]):
-        for guarded in await workflows.steps(workflow_id, join.dependencies):
-            # There is no cause if the dead job has been retried since, and has completed.
-            for step in await workflows.steps(workflow_id, [guarded.index if guarded.cause is None else guarded.cause]):
-                return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
+    join = await _get_step(workflows, workflow_id, join_index)
+    if join and join.dependencies and (guarded := await _get_step(workflows, workflow_id, join.dependencies[0])):
+        # There is no cause if the dead job has been retried since, and has completed.
+        step = guarded if guarded.cause is None else await _get_step(workflows, workflow_id, guarded.cause)
+        if step is not None:
+            return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
     raise DecodeError(None, f"workflow {workflow_id} no longer exists")
+
+
+async def _get_step(workflows: AsyncWorkflows, workflow_id: str, index: int) -> StepInfo | None:
+    return next(iter(await workflows.steps(workflow_id, [index])), None)
 
 
 def _find_decoder(registry: TaskRegistry, task: str) -> Callable[[bytes], Any]:
