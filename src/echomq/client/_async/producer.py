@@ -30,6 +30,8 @@ _Verdict = Enqueued | Scheduled | Duplicate
 
 
 class _SingleJob(NamedTuple):
+    """A delayed or unique job, which a bulk enqueue sends with a call of its own."""
+
     position: int
     call: Call[_Verdict]
     keys: QueueKeys
@@ -132,9 +134,9 @@ class AsyncProducer:
         missing_ids = sum(message.options.job_id is None for message in messages)
         minted = iter(await self._get_jobs(messages[0].definition.queue).mint_many(missing_ids))
         ids = [message.options.job_id or next(minted) for message in messages]
-        ready_by_queue, delayed = await self._partition(messages, ids, payloads)
+        ready_by_queue, singles = await self._partition(messages, ids, payloads)
         verdicts: dict[int, _Verdict] = {}
-        failure = await self._send_all(ready_by_queue, delayed, verdicts)
+        failure = await self._send_all(ready_by_queue, singles, verdicts)
         if failure is not None:
             if not verdicts and not is_outcome_unknown(failure):
                 raise failure
@@ -182,7 +184,7 @@ class AsyncProducer:
     ) -> tuple[dict[AsyncJobs, dict[int, NewJob]], list[_SingleJob]]:
         """Return the immediate jobs by queue and position, and the jobs that need a call of their own."""
         ready_by_queue: defaultdict[AsyncJobs, dict[int, NewJob]] = defaultdict(dict)
-        delayed: list[_SingleJob] = []
+        singles: list[_SingleJob] = []
         for index, (message, payload) in enumerate(zip(messages, payloads, strict=True)):
             options, jobs = message.options, self._get_jobs(message.definition.queue)
             if options.delay_ms is None and options.at_ms is None and options.unique is None:
@@ -193,18 +195,18 @@ class AsyncProducer:
                 key = message.unique_key()
                 keys = await jobs.keys_for(ids[index], options.lane, None if key is None else key.dedup_id)
                 call = _single_call(keys, message, ids[index], payload, key)
-                delayed.append(_SingleJob(index, call, keys, payload, options.lane))
-        return ready_by_queue, delayed
+                singles.append(_SingleJob(index, call, keys, payload, options.lane))
+        return ready_by_queue, singles
 
     async def _send_all(
         self,
         ready_by_queue: dict[AsyncJobs, dict[int, NewJob]],
-        delayed: list[_SingleJob],
+        singles: list[_SingleJob],
         verdicts: dict[int, _Verdict],
     ) -> EchoMQError | None:
         """Record the jobs' verdicts and return any error. Only a backlog limit lets the remaining jobs be sent."""
         sends = [partial(self._send_ready, jobs, ready) for jobs, ready in ready_by_queue.items()]
-        sends += [partial(self._schedule, batch) for batch in split_batches(delayed, lambda job: len(job.payload))]
+        sends += [partial(self._send_singles, batch) for batch in split_batches(singles, lambda job: len(job.payload))]
         failure: EchoMQError | None = None
         for send in sends:
             try:
@@ -223,7 +225,7 @@ class AsyncProducer:
             verdicts.update(pair for pair in zip(ready, error.results, strict=True) if pair[1] is not None)
             raise error.cause from error.cause.__cause__
 
-    async def _schedule(self, batch: Sequence[_SingleJob], verdicts: dict[int, _Verdict]) -> None:
+    async def _send_singles(self, batch: Sequence[_SingleJob], verdicts: dict[int, _Verdict]) -> None:
         """Enqueue delayed or unique jobs. All successes are recorded in `verdicts` before an error is raised."""
         results = await self._executor.run_all([job.call for job in batch])
         for job, verdict in zip(batch, results, strict=True):

@@ -18,11 +18,11 @@ __all__ = ["SyncFlowEnqueuer"]
 
 @dataclass(frozen=True, slots=True)
 class _Placement:
-    """A job and its shard. `stage` counts the changes of shard between the root and the job."""
+    """A job and its shard. `shard_depth` counts the changes of shard between the root and the job."""
 
     node: FlowNode
     keys: QueueKeys
-    stage: int
+    shard_depth: int
     parent: "_Placement | None"
 
 
@@ -48,13 +48,13 @@ class SyncFlowEnqueuer(SyncEnqueuer):
             PayloadTooLargeError: A payload exceeds `max_payload_bytes`.
         """
         placements = self._place_flow(root)
-        stages: dict[tuple[int, bytes], list[_Placement]] = {}
-        for placement in sorted(placements, key=lambda placement: placement.stage):
-            stages.setdefault((placement.stage, placement.keys.base), []).append(placement)
-        for members in stages.values():  # Validate everything before the first write.
+        batches: dict[tuple[int, bytes], list[_Placement]] = {}
+        for placement in sorted(placements, key=lambda placement: placement.shard_depth):
+            batches.setdefault((placement.shard_depth, placement.keys.base), []).append(placement)
+        for members in batches.values():  # Validate everything before the first write.
             enqueue_flow(members[0].keys, [member.node for member in members])
         verdicts: dict[JobId, Enqueued | Duplicate] = {}
-        for members in stages.values():
+        for members in batches.values():
             if nodes := self._expected_nodes(members, verdicts):
                 added = self._executor.run(enqueue_flow(members[0].keys, nodes))
                 verdicts.update((verdict.job_id, verdict) for verdict in added)
@@ -96,7 +96,8 @@ class SyncFlowEnqueuer(SyncEnqueuer):
                 parent.keys.wire_name if parent is not None and is_remote else None,
                 job.ignore_failure,
             )
-            placements[job_id] = _Placement(node, keys, 0 if parent is None else parent.stage + is_remote, parent)
+            shard_depth = 0 if parent is None else parent.shard_depth + is_remote
+            placements[job_id] = _Placement(node, keys, shard_depth, parent)
             todo += [(child, placements[job_id]) for child in job.children]
         return list(placements.values())
 
