@@ -75,7 +75,7 @@ PUMP_BATCH_SIZE: Final = 500
 """The default number of outbox entries per `pump`."""
 
 WORKFLOW_WRITES: Final = frozenset({"stage_workflow", "commit_workflow", "deliver"})
-"""The transitions that are confirmed like enqueues, and that register their queue."""
+"""The transitions that are confirmed like enqueues and register their queue, if they are sent with `run_all`."""
 
 _INDEX_WIDTH: Final = 6
 _MAX_NAME_BYTES: Final = 512
