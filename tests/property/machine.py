@@ -6,6 +6,7 @@ state must satisfy `invariants` and `lane_invariants`.
 
 import json
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import TypeVar, cast
 
 import hypothesis.strategies as st
@@ -96,7 +97,7 @@ class Machine(RuleBasedStateMachine):
 
     def compare(self, description: str, verdicts: list[object]) -> None:
         """Assert that all implementations agree, and record their state."""
-        states = [_without_sequences(body.dump()) for body in self.bodies]
+        states = [_without_clock(body.dump()) for body in self.bodies]
         published = [_events(body) for body in self.bodies]
         for body, verdict, state, events in zip(self.bodies[1:], verdicts[1:], states[1:], published[1:], strict=True):
             names = f"{self.bodies[0].name} and {body.name}"
@@ -238,11 +239,16 @@ class Rejected:
         return f"rejected with {self.kind.__name__}"
 
 
-def _without_sequences(state: State) -> State:
-    """Leave out the sequence numbers of workflow messages, which depend on the clock."""
-    return {
+def _without_clock(state: State) -> State:
+    """Leave out what depends on an implementation's clock: the numbers of workflow messages, and the age of time 0."""
+    kept = {
         key: entry for key, entry in state.items() if not key.endswith((b":workflows:sent", b":workflows:received"))
     }
+    for key, entry in kept.items():
+        if key.endswith(b":workflows:due") and entry.kind == "zset":  # An abandoned workflow is due at time 0.
+            scores = {id_: max(score, -1000) for id_, score in cast("dict[bytes, int]", entry.value).items()}
+            kept[key] = replace(entry, value=scores)
+    return kept
 
 
 def _events(body: Body) -> list[tuple[bytes, object, bytes]]:
