@@ -115,7 +115,7 @@ class Backlog:
         pending_in_lanes: The part of `pending` that has a lane.
         runnable: The amount of work for a worker that started now: pending jobs outside paused lanes, due scheduled
             jobs, jobs whose leases have expired, and due schedules. It is 0 while the queue is paused, and does not
-            take concurrency limits into account.
+            take concurrency limits, rate limits or timed pauses into account.
         oldest_wait: The longest time that a job has been pending, due or without a lease, or None if no job is. Jobs in
             paused lanes are left out, but those of a paused queue are not.
         lanes_scanned: The number of lanes read.

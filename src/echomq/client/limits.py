@@ -90,8 +90,8 @@ class LaneLimitInfo:
         return {name: getattr(self, name) for name in LaneLimitOptions.__annotations__}
 
 
-def share_of(value: LimitValue | None, shard: int, shard_count: int) -> int | RateLimit | Unlimited | None:
-    """Return what one shard stores of a limit."""
+def share_of(value: LimitValue | None, shard: int = 0, shard_count: int = 1) -> int | RateLimit | Unlimited | None:
+    """Return what one shard stores of a limit. By default, the limit is not divided."""
     if isinstance(value, Rate):
         return _bucket(value, shard, shard_count)
     return (value + shard) // shard_count if isinstance(value, int) else value

@@ -126,6 +126,7 @@ class Session:
         )
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
         self.shard_layouts: dict[str, ShardLayout] = {}
+        # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
         self.limits_due_at: dict[str, float] = {}
         self.is_simulated = fakes is not None
         self.is_closed = False

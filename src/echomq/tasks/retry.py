@@ -130,7 +130,7 @@ class Snooze(ControlFlow):
 
 
 class RateLimited(Snooze):
-    """Pause the job's lane on all workers, or its queue if it has no lane, because a service asks for a break.
+    """Pause the job's lane on all workers, or its queue if it has no lane, for example after an HTTP 429 response.
 
     The job keeps its place in the queue, and this attempt does not count toward `max_attempts`.
 

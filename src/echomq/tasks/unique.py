@@ -54,7 +54,7 @@ class Unique:
         if self.until not in (None, "started", "finished"):
             raise InvalidOptionError("until", self.until, "'started' or 'finished'")
         for name in ("period", "debounce", "max_delay"):
-            object.__setattr__(self, f"{name}_ms", _optional_ms(name, getattr(self, name)))
+            object.__setattr__(self, f"{name}_ms", _hold_ms(name, getattr(self, name)))
         self._check_debounce()
 
     def _check_debounce(self) -> None:
@@ -102,7 +102,7 @@ def check_unique_key(value: object) -> str | None:
     return str(value).encode(errors="backslashreplace").decode()
 
 
-def _optional_ms(name: str, value: Duration | None) -> int | None:
+def _hold_ms(name: str, value: Duration | None) -> int | None:
     if value is None:
         return None
     if (duration_ms := to_ms(name, value, minimum=1)) > MAX_HOLD_MS:

@@ -353,7 +353,7 @@ class QueueConsumer:
     def _free_capacity(self) -> int:
         free = self._slots.free()
         if self._only_batches and free > 0:  # One slot is enough for a whole batch.
-            free = max(free, self._batcher.room)
+            free = max(free, self._batcher.remaining_capacity)
         return self._limit_capacity(free)
 
     def _limit_capacity(self, free_slots: int) -> int:

@@ -726,7 +726,8 @@ class SyncJobs(SyncFlowEnqueuer):
     def set_concurrency(self, limit: int | None) -> ConcurrencyUpdated:
         """Limit the number of active jobs across all workers, or remove the limit with None. Idempotent.
 
-        Only `take` and `claim_many` enforce the limit. Lowering it does not interrupt active jobs.
+        Only `take` and `claim_many` enforce the limit. Lowering it does not interrupt active jobs. This is the same
+        limit as `set_limits(concurrency=...)`.
 
         Raises:
             InvalidOptionError: The limit is lower than the number of shards, among which it is divided evenly.

@@ -73,7 +73,7 @@ class SyncLanes(SyncQueueBase):
     def set_limit(self, lane: LaneName, limit: int | None) -> LaneUpdated:
         """Limit the lane's active jobs across all workers, or restore the queue's default with None. Idempotent.
 
-        Lowering the limit does not interrupt active jobs. `set_limits` also sets the other limits.
+        Lowering the limit does not interrupt active jobs. This is the same limit as `set_limits(concurrency=...)`.
         """
         return (self._run_for_lane(lane, lambda keys: glimit(keys, lane, limit)))[0]
 

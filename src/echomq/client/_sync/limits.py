@@ -143,7 +143,7 @@ class SyncLimitDeclarer:
 def _queue_calls(keys: QueueKeys, changes: LimitChanges, shard: int, shard_count: int) -> list[Call[object]]:
     # A lane is on one shard, so only the limits of the whole queue are divided.
     values: dict[str, Any] = {
-        name: share_of(value, 0, 1) if name.startswith("lane_") else share_of(value, shard, shard_count)
+        name: share_of(value) if name.startswith("lane_") else share_of(value, shard, shard_count)
         for name, value in changes.items()
     }
     calls: list[Call[object]] = []
@@ -158,7 +158,7 @@ def _queue_calls(keys: QueueKeys, changes: LimitChanges, shard: int, shard_count
 
 
 def _lane_calls(keys: QueueKeys, lane: str, changes: LimitChanges) -> list[Call[object]]:
-    values: dict[str, Any] = {name: share_of(value, 0, 1) for name, value in changes.items()}
+    values: dict[str, Any] = {name: share_of(value) for name, value in changes.items()}
     calls: list[Call[object]] = []
     if "max_backlog" in values:
         calls.append(set_max_backlog(keys, values.pop("max_backlog"), lane=lane))

@@ -70,8 +70,8 @@ class Batcher:
         return not (self.preparing or self._open)
 
     @property
-    def room(self) -> int:
-        """How many jobs like the latest one it takes to fill a batch."""
+    def remaining_capacity(self) -> int:
+        """The number of jobs that would fill the batch of the task and lane that was claimed last."""
         if self._latest is None or self.preparing:
             return 0
         key, max_size = self._latest

@@ -42,7 +42,7 @@ end
 
 local function save_backlog(backlog)
   if backlog.limit then
-    backlog.fields[2] = backlog.fields[2] + backlog.admitted
+    backlog.fields[2] = backlog.fields[2] + backlog.admitted -- The value of `total`.
     redis.call('HSET', backlog.base .. 'backlog', unpack(backlog.fields))
   end
 end
