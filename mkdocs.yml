@@ -123,11 +123,11 @@ nav:
       - protocol/ids.md
       - protocol/keys.md
       - protocol/shards.md
-      - protocol/backlog.md
       - protocol/jobs.md
       - protocol/states.md
       - protocol/claiming.md
       - protocol/limits.md
+      - protocol/backlog.md
       - protocol/schedules.md
       - protocol/unique.md
       - protocol/workflows.md

@@ -54,6 +54,7 @@ def test_defaults_match_the_code() -> None:
         "history": task.history,
         "executor": "process" if task.kind is TaskKind.PROCESS else "thread",
         "on_commit": task.on_commit,
+        "unique": task.unique,
     }
     expected = {name: repr(value).replace("'", '"') for name, value in defaults.items()}
     assert documented_defaults("Set task options") == {"name": "module.function", "aliases": "()", **expected}
