@@ -111,6 +111,8 @@ def in_hours(verdict: Verdict, start_ms: int) -> Verdict:
         value = getattr(verdict, field.name)
         if field.name in _TIMESTAMP_FIELDS and value is not None:
             changed[field.name] = hours(value, start_ms)
+        elif field.name == "extra" and b"debounce_until" in value:
+            changed[field.name] = {**value, b"debounce_until": b"%d" % hours(int(value[b"debounce_until"]), start_ms)}
         elif field.name in ("retry_after_ms", "wait_ms"):
             changed[field.name] = round(value / HOUR)
         elif isinstance(value, tuple) or dataclasses.is_dataclass(value):
