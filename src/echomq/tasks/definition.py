@@ -50,12 +50,13 @@ __all__ = [
 
 DEFAULT_RESULT_TTL_MS: Final = 600_000
 
-_ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers", "unique_key")
+_ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers", "wait_for_capacity", "unique_key")
 _CELERY_OPTION_HINTS: Final = {
     "acks_late": "Jobs are always acknowledged after they run.",
     "bind": "Remove it and replace `self` with `ctx: Context`.",
     "ignore_result": "Use `result_ttl=None` to discard results.",
     "max_retries": "Did you mean `max_attempts`? It also counts the first attempt.",
+    "rate_limit": "Give the task its own queue, and limit that with `app.limits(queue, rate=...)`.",
 }
 
 ExecutorName = Literal["thread", "process"]

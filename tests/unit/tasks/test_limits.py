@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Rate
-from echomq.errors import InvalidNameError, InvalidOptionError
+from echomq.errors import InvalidNameError, InvalidOptionError, UnknownOptionError
 
 
 @pytest.mark.parametrize(
@@ -60,3 +60,13 @@ def test_queue_can_only_be_declared_again_with_the_same_limits() -> None:
     with pytest.raises(InvalidOptionError):
         app.limits("mail", concurrency=5)
     assert app.declared_limits["mail"].queue == {"rate": Rate(30, per=60)}
+
+
+@pytest.mark.parametrize(
+    ("option", "replacement"), [("rate_limit", "app.limits("), ("wait_for_capacity", "task.options(")]
+)
+def test_limit_on_a_task_names_the_call_that_sets_it(option: str, replacement: str) -> None:
+    options: dict[str, Any] = {option: 1}
+    with pytest.raises(UnknownOptionError) as caught:
+        EchoMQ().task(**options)
+    assert replacement in str(caught.value)
