@@ -212,7 +212,7 @@ class QueueConsumer:
             free=self._free_capacity,
             on_claimed=self._on_claimed,
             is_blocked=lambda: self._ack_capacity() <= 0,
-            max_size=MAX_BATCH_SIZE if only_batches else None,
+            max_fetch_size=MAX_BATCH_SIZE if only_batches else None,
             store_limits=store_limits,
         )
         self._inherited: set[asyncio.Task[None]] = set()

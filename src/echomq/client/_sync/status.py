@@ -148,7 +148,7 @@ def _add_position(status: JobStatus, position: Position, now_ms: int) -> JobStat
 
 def _status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
     claimed_at = row.extra.get(b"claimed_at", b"")  # Only the native module writes this field.
-    _, *awaited = row.extra.get(b"awaited", b"").decode(errors="replace").split(" ")
+    _token, *awaited = row.extra.get(b"awaited", b"").decode(errors="replace").split(" ")
     return JobStatus(
         job_id=row.job_id,
         state=state,

@@ -93,7 +93,7 @@ class Fetcher(Service):
 
     `stop` does not abandon a fetch in flight, because its jobs are already leased. They are still passed to
     `on_claimed`, which must release them. While `is_blocked` returns true, the fetcher leaves its slots to others.
-    `max_size` replaces the limit on the size of a fetch, which otherwise follows from the concurrency.
+    `max_fetch_size` replaces the limit on the size of a fetch, which otherwise follows from the concurrency.
     `store_limits` has to succeed before the first fetch, and again after an error, which may have been a restart.
 
     Attributes:
@@ -118,7 +118,7 @@ class Fetcher(Service):
         free: Callable[[], int],
         on_claimed: Callable[[Sequence[ActiveJob]], None],
         is_blocked: Callable[[], bool] = lambda: False,
-        max_size: int | None = None,
+        max_fetch_size: int | None = None,
         store_limits: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         super().__init__("fetcher")
@@ -139,7 +139,7 @@ class Fetcher(Service):
         self._watcher_id = secrets.token_hex(8)
 
         self._capacity = Capacity(
-            free, concurrency=options.concurrency, batch_window_ms=options.batch_window_ms, max_batch=max_size
+            free, concurrency=options.concurrency, batch_window_ms=options.batch_window_ms, max_batch=max_fetch_size
         )
         self._linger = Linger(options.batch_window_ms)
         self._waiter = IdleWaiter(self._queue, stats, new_long_poll=new_long_poll, on_wakeup=self._capacity.notify)
