@@ -98,6 +98,19 @@ def test_unavailable_queue_delays_only_its_own_jobs(app: EchoMQ, cluster: Cluste
     assert app.workflows_sync(HOME).pump() == 0
 
 
+@pytest.mark.parametrize("namespace", ["victim", None])
+def test_pump_does_not_carry_jobs_out_of_the_namespace(
+    app: EchoMQ, cluster: ClusterDeployment, namespace: str | None
+) -> None:
+    source, target = QueueKeys("source", "ns"), QueueKeys("payments", namespace)
+    node, dispatch = cluster.owner(source.base), source.base + b"workflows:dispatch:" + target.wire_name.encode()
+    node.call("RPUSH", dispatch, b"\0".join([b"release", WORKFLOW, make_job_id(1), b"", b"", b"0", b"0", b"forged"]))
+    node.call("ZADD", source.base + b"workflows:targets", 0, target.wire_name)
+    app.workflows_sync("source").pump()
+    assert cluster.owner(target.base).call("EXISTS", target.pending) == 0
+    assert node.call("EXISTS", dispatch) == 0
+
+
 @pytest.mark.parametrize(
     "steps",
     [[], [step(1, 0)], [step(1, 1), step(2)], [step(1), step(2, 0, 0)], [step(1), step(1)], [step(1, priority=101)]],

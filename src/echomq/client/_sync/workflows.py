@@ -336,8 +336,9 @@ class _PumpState:
             if result.more:
                 self._next[source] = []
             for batch in result.batches:
-                if not self._resolve(batch.target):
-                    _log.warning("Dropping %d messages for the invalid queue %r", len(batch.messages), batch.target)
+                if not self._resolve(batch.target, self._keys[source].namespace):
+                    message = "Dropping %d messages from queue %s for %r, which is not a queue of its namespace"
+                    _log.warning(message, len(batch.messages), source, batch.target)
                     self._next.setdefault(source, []).append(batch)
                 elif batch.target not in self.errors:
                     self._delivering.append((source, batch))
@@ -353,10 +354,11 @@ class _PumpState:
             if result:
                 self._next.setdefault(batch.target, [])
 
-    def _resolve(self, wire_name: str) -> bool:
+    def _resolve(self, wire_name: str, namespace: str | None) -> bool:
+        """Stay within the namespace, or whoever can write to the source could borrow this client's permissions."""
         if wire_name not in self._keys:
             try:
                 self._keys[wire_name] = QueueKeys.from_key(b"emq:{%b}:" % wire_name.encode())
             except InvalidNameError:
                 return False
-        return True
+        return self._keys[wire_name].namespace == namespace
