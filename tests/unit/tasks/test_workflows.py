@@ -116,6 +116,14 @@ def test_steps_can_be_variadic_arguments() -> None:
     ]
 
 
+def test_generator_argument_is_read_once() -> None:
+    assert evaluate(total.step(subtract.step(n, 1) for n in (5, 7))) == 10
+    assert evaluate(total.step(n for n in (5, 7))) == 12
+    for invalid in ((text for text in "ab"), map(str, (1, 2))):
+        with pytest.raises(InvalidArgumentsError):
+            total.step(invalid)
+
+
 def test_nested_groups_keep_their_structure() -> None:
     pairs = group(subtract.step(n, 0) | subtract.step(1) for n in range(5))
     assert evaluate(echo.step(group(pairs, group(), one()))) == [[[[-1, 0, 1, 2, 3], [], 1]], {}]

@@ -8,12 +8,12 @@ node, which completes if it succeeds. A step that is used in several places is o
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
-from types import NoneType
+from types import GeneratorType, NoneType
 from typing import TYPE_CHECKING, Any, Final, Generic, Optional, TypeVar, Union, overload
 
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration
-from echomq.errors import InvalidArgumentsError, InvalidWorkflowError
+from echomq.errors import InvalidWorkflowError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records.workflows import Trigger
 from echomq.tasks.definition import TaskDefinition, TaskKind
@@ -71,7 +71,8 @@ class Workflow(Generic[R_co]):
         """Return the same work with an error callback.
 
         The callback runs if this work fails, or is skipped because something that it depends on failed. It does not run
-        on cancellation and does not change the outcome.
+        on cancellation and does not change the outcome. A callback that is used several times runs once, after all of
+        that work has finished, if any of it failed.
 
         Args:
             callback: Usually one step. If its call lacks an argument, it receives a `StepFailure`.
@@ -289,9 +290,13 @@ class _Guarded(Workflow[Any]):
         return f"{self._parts[0]!r}.on_error({self._parts[1]!r})"
 
     def _connect(self, builder: "_GraphBuilder") -> None:
-        builder.add(self._failed, self._exit)
-        for entry in self._parts[1]._entries:
-            entry._receive(builder, self._failed, self._failure)
+        # Uses of one callback share a join. With one each, it would run only if all the guarded work failed.
+        callback = self._parts[1]
+        first = builder.guards.setdefault(callback, self)
+        builder.add(first._failed, self._exit)
+        if first is self:
+            for entry in callback._entries:
+                entry._receive(builder, self._failed, self._failure)
 
 
 class _GraphBuilder:
@@ -301,6 +306,7 @@ class _GraphBuilder:
         self.backend: WorkflowBackend | None = None
         self.inputs: dict[Node, dict[str, Source]] = {}
         self.unfilled: dict[_Step, OpenArgument] = {}
+        self.guards: dict[Workflow[Any], _Guarded] = {}
         self._root = root
         self._dependencies: dict[Node, list[Node]] = {}
         visited, stack = {root}, [(root, iter(root._parts))]
@@ -386,13 +392,10 @@ def create_step(
     codec = definition.schema.arguments(definition.encoding)
     args = tuple(map(_as_argument, args))
     kwargs = {name: _as_argument(value) for name, value in kwargs.items()}
-    if not any(isinstance(value, Workflow) for value in (*args, *kwargs.values())):
-        try:
-            return _Step(Message(definition, codec.encode(args, kwargs), options), (), backend)
-        except InvalidArgumentsError:
-            pass  # The call may only lack the previous result. Any other problem is raised again below.
     args, kwargs = codec.fill_missing(args, kwargs, _PREVIOUS)
-    encoded, open_arguments = codec.encode_partial(args, kwargs, lambda v: v is _PREVIOUS or isinstance(v, Workflow))
+    if not any(map(_is_open, (*args, *kwargs.values()))):
+        return _Step(Message(definition, codec.encode(args, kwargs), options), (), backend)
+    encoded, open_arguments = codec.encode_partial(args, kwargs, _is_open)
     return _Step(Message(definition, encoded, options), open_arguments, backend)
 
 
@@ -401,8 +404,16 @@ def build_graph(workflow: Workflow[Any]) -> Graph:
     return _GraphBuilder(*_check_members("wait_for", (workflow,), allow_iterable=False)).build()
 
 
+def _is_open(value: object) -> bool:
+    return value is _PREVIOUS or isinstance(value, Workflow)
+
+
 def _as_argument(value: object) -> object:
-    """Treat a list or tuple of workflows as a group."""
+    """Treat a list, tuple or generator of workflows as a group."""
+    if isinstance(value, GeneratorType):
+        for first in value:
+            items = (item for part in ([first], value) for item in part)
+            return group(items) if isinstance(first, Workflow) else items
     if type(value) in (list, tuple) and value and isinstance(value[0], Workflow):  # type: ignore[index]
         return group(value)  # type: ignore[call-overload]
     return value
