@@ -9,9 +9,12 @@ from uuid import UUID
 import pytest
 
 from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, ResultTimeoutError, Task, Worker
+from echomq.cli.permissions import Role, acl_rules
 from echomq.errors import PayloadTooLargeError, WorkflowNotFoundError
 from echomq.workflows import StepFailure, StepState, Workflow, WorkflowFailedError, WorkflowState, chain, group
-from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
+from tests.support.connection import RawConnection
+from tests.support.servers import RealServer
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts
 
 
 class Shop:
@@ -105,6 +108,27 @@ async def test_error_callback_and_exception_name_the_step_that_mattered(shop: Sh
 async def test_error_callback_is_skipped_on_success(shop: Shop) -> None:
     assert await shop.run(shop.check.step(1).on_error(shop.alert.step())) == 2
     assert shop.failures == []
+
+
+async def test_shared_error_callback_runs_once_if_any_of_its_steps_fails(shop: Shop) -> None:
+    shop.broken = {2}
+    for callback in (shop.check.step(9), shop.alert.step()):
+        with pytest.raises(WorkflowFailedError):
+            await shop.run(group(shop.check.step(number).on_error(callback) for number in (1, 2, 3)))
+    assert shop.calls.count(9) == 1
+    assert ["2 is broken" in failure.error for failure in shop.failures] == [True]
+
+
+async def test_step_fails_if_its_worker_may_not_read_its_inputs(shop: Shop, server: RealServer) -> None:
+    other = f"{shop.queue}-other"
+    with RawConnection(server.unix_path) as admin:
+        admin.execute("ACL", "SETUSER", other, "on", ">secret", *acl_rules(Role.WORKER, queues=[other]))
+    await (shop.check.step(1) | shop.check.options(queue=other).step()).enqueue()
+    await Worker(shop.app, shop.queue, options=fast_options(), max_jobs=1).run()
+    async with EchoMQ(server.url, credentials=lambda: (other, "secret")) as limited:
+        Shop(limited, other)
+        async with running_worker(Worker(limited, other, options=fast_options())):
+            await wait_for_counts(shop.app.jobs(other), dead=1)
 
 
 async def test_retry_runs_only_what_did_not_complete(shop: Shop) -> None:

@@ -10,11 +10,13 @@ from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.workflows import AsyncWorkflows
 from echomq.errors import (
     DecodeError,
+    NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
     UnknownTaskError,
     WorkflowFailedError,
     WorkflowNotFoundError,
+    WrongTypeError,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -193,11 +195,16 @@ async def load_inputs(workflows: AsyncWorkflows, payload: bytes, link: StepLink)
         link: The `workflow` field of its envelope.
 
     Raises:
-        DecodeError: The workflow no longer exists, or a dependency has no usable result.
+        DecodeError: The workflow no longer exists or cannot be read, or a dependency has no usable result.
     """
     inputs = (link.inputs or {}).values()
-    steps = {step.index: step for step in await workflows.steps(link.id, result_steps(inputs))}
-    failures = {index: await _find_failure(workflows, link.id, index) for index in failure_steps(inputs)}
+    try:
+        steps = {step.index: step for step in await workflows.steps(link.id, result_steps(inputs))}
+        failures = {index: await _find_failure(workflows, link.id, index) for index in failure_steps(inputs)}
+    except (NoPermissionError, WrongTypeError) as error:  # Unlike an outage, waiting does not fix these.
+        raise DecodeError(
+            None, f"its inputs in workflow {link.id} on queue {link.queue} are unreadable: {error}"
+        ) from error
     return bind_inputs(payload, steps, failures)
 
 
@@ -232,10 +239,10 @@ async def load_result(workflows: AsyncWorkflows, info: WorkflowInfo, registry: T
 async def _find_failure(workflows: AsyncWorkflows, workflow_id: str, join_index: int) -> StepFailure:
     """Return the failure that triggered the join before an error callback."""
     join = await _get_step(workflows, workflow_id, join_index)
-    if join and join.dependencies and (guarded := await _get_step(workflows, workflow_id, join.dependencies[0])):
+    if join and (guarded := await workflows.steps(workflow_id, join.dependencies)):
         # There is no cause if the dead job has been retried since, and has completed.
-        step = guarded if guarded.cause is None else await _get_step(workflows, workflow_id, guarded.cause)
-        if step is not None:
+        cause = next((step.cause for step in guarded if step.cause is not None), guarded[0].index)
+        if (step := await _get_step(workflows, workflow_id, cause)) is not None:
             return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
     raise DecodeError(None, f"workflow {workflow_id} no longer exists")
 

@@ -11,11 +11,13 @@ from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.workflows import SyncWorkflows
 from echomq.errors import (
     DecodeError,
+    NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
     UnknownTaskError,
     WorkflowFailedError,
     WorkflowNotFoundError,
+    WrongTypeError,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -194,11 +196,16 @@ def load_inputs(workflows: SyncWorkflows, payload: bytes, link: StepLink) -> byt
         link: The `workflow` field of its envelope.
 
     Raises:
-        DecodeError: The workflow no longer exists, or a dependency has no usable result.
+        DecodeError: The workflow no longer exists or cannot be read, or a dependency has no usable result.
     """
     inputs = (link.inputs or {}).values()
-    steps = {step.index: step for step in workflows.steps(link.id, result_steps(inputs))}
-    failures = {index: _find_failure(workflows, link.id, index) for index in failure_steps(inputs)}
+    try:
+        steps = {step.index: step for step in workflows.steps(link.id, result_steps(inputs))}
+        failures = {index: _find_failure(workflows, link.id, index) for index in failure_steps(inputs)}
+    except (NoPermissionError, WrongTypeError) as error:  # Unlike an outage, waiting does not fix these.
+        raise DecodeError(
+            None, f"its inputs in workflow {link.id} on queue {link.queue} are unreadable: {error}"
+        ) from error
     return bind_inputs(payload, steps, failures)
 
 
@@ -233,10 +240,10 @@ def load_result(workflows: SyncWorkflows, info: WorkflowInfo, registry: TaskRegi
 def _find_failure(workflows: SyncWorkflows, workflow_id: str, join_index: int) -> StepFailure:
     """Return the failure that triggered the join before an error callback."""
     join = _get_step(workflows, workflow_id, join_index)
-    if join and join.dependencies and (guarded := _get_step(workflows, workflow_id, join.dependencies[0])):
+    if join and (guarded := workflows.steps(workflow_id, join.dependencies)):
         # There is no cause if the dead job has been retried since, and has completed.
-        step = guarded if guarded.cause is None else _get_step(workflows, workflow_id, guarded.cause)
-        if step is not None:
+        cause = next((step.cause for step in guarded if step.cause is not None), guarded[0].index)
+        if (step := _get_step(workflows, workflow_id, cause)) is not None:
             return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
     raise DecodeError(None, f"workflow {workflow_id} no longer exists")
 

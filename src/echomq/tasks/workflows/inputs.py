@@ -101,7 +101,9 @@ def _walk(inputs: Iterable[StepInput]) -> Iterator[StepInput]:
 
 def _encode_result(task: str, step: StepInfo | None, encoding: Encoding) -> Raw | None:
     if step is None:
-        raise DecodeError(task, "it needs the result of a step that its workflow does not have")
+        raise DecodeError(
+            task, "its inputs were stored in a workflow that has expired or was deleted. Enqueue a new one"
+        )
     if step.state in (StepState.WAITING, StepState.RELEASED):  # None would claim that the step has failed.
         raise DecodeError(task, f"it needs the result of {step.name}, which has not finished. Retry the workflow")
     if step.state is not StepState.COMPLETED or not step.result:
