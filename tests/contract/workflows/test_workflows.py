@@ -377,6 +377,24 @@ def test_retrying_a_dead_job_resumes_the_workflow(driver: Driver, has_finished: 
     assert driver.info().state is WorkflowState.COMPLETED
 
 
+def test_large_workflow_is_not_evaluated_again_for_each_retried_job(case: Case) -> None:
+    driver, last = Driver(case, limit=500), make_job_id(200)
+    padding = [join() for _ in range(100)]
+    driver.submit([step(1), step(2), step(3), step(199, 0), *padding, step(200, 1, 2)])
+    for job_id in (J1, J2, J3):
+        driver.finish(job_id, error="boom")
+    for job_id in (J1, J2):
+        driver.run(reprocess(driver.keys, job_id))
+        driver.finish(job_id)
+    assert (driver.claim(), driver.info().state) == (set(), WorkflowState.RUNNING)
+    driver.sweep()
+    driver.finish(make_job_id(199))
+    assert driver.info().state is WorkflowState.FAILED
+    driver.run(reprocess(driver.keys, J3))
+    driver.finish(J3)
+    assert driver.claim() == {last}  # No failed step is left, so this needs no sweep.
+
+
 def test_list_pages_by_state(driver: Driver) -> None:
     ids = [make_job_id(100 + n) for n in range(4)]
     for n, workflow_id in enumerate(ids):

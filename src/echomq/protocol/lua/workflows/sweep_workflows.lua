@@ -52,6 +52,9 @@ for _, id in ipairs(ids) do
   else
     local row = read_row(id)
     schedule_check(workflow)
+    if get_field(workflow, 'stale') then
+      set_field(workflow, 'stale', '1')
+    end
     if not row[1] or (row[2] and not read_row(row[2])[1]) then
       stop_workflow(workflow, row[1] and 'the parent job was removed' or 'the workflow was removed')
     elseif not has_work(workflow) then

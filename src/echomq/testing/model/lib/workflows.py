@@ -211,7 +211,16 @@ class WorkflowRunner:
             if workflow.state == b"failed":
                 workflow.open()
             if workflow.state == b"running":
-                fields.set(b"stale", 1)
+                self._request_replay()
+
+    def _request_replay(self) -> None:
+        """A replay visits every step. While more dead jobs may follow, a large workflow leaves it to an early sweep."""
+        workflow, fields = self._workflow, self._fields
+        if workflow.size <= 100 or fields.get_int(b"failed") == 0:
+            fields.set(b"stale", 1)
+        elif b"stale" not in fields:
+            fields.set(b"stale", 0)
+            workflow.store.due.add(workflow.id, workflow.space.now_ms + workflow.size)
 
     def advance(self, budget: int) -> int:
         """Do up to `budget` units of work, and finish the workflow if nothing is left. Returns the units used."""
@@ -227,11 +236,11 @@ class WorkflowRunner:
                     size_bytes = self._visit(kind, self._load(index))
             used += 1 + size_bytes // 4096
         if workflow.state == b"running" and not workflow.has_work and fields.get_int(b"released") <= 0:
-            if b"stale" in fields and b"reason" not in fields:
+            if b"stale" not in fields or b"reason" in fields:
+                self._finish()
+            elif fields.get(b"stale") != b"0":
                 fields.remove(b"stale", b"failed_step")
                 workflow.start_pass(b"resume")
-            else:
-                self._finish()
         return used
 
     def _load(self, index: int) -> _Step:

@@ -210,6 +210,8 @@ def _expire(workflow: Workflow) -> None:
 def _start_check(workflow: Workflow) -> None:
     script = workflow.store.script
     workflow.schedule_check()
+    if b"stale" in workflow.fields:
+        workflow.fields.set(b"stale", 1)
     if not isinstance(job := inspect_job(script, workflow.id), Job):
         workflow.stop(b"the workflow was removed")
     elif (parent := job.row.get(b"parent")) is not None and not isinstance(inspect_job(script, parent), Job):

@@ -3,6 +3,7 @@
 --@use set_workflow_state
 --@use open_workflow
 --@use close_workflow_row
+--@use now_ms
 --@use split_fields
 --@use try_read
 --@use send_message
@@ -67,6 +68,17 @@ local function take_foreign_outcome(workflow, suffix, id)
   return value
 end
 
+-- A replay visits every step. While more dead jobs may follow, a large workflow leaves it to an early sweep.
+local function request_replay(workflow)
+  local size = get_number(workflow, 'size')
+  if size <= 100 or get_number(workflow, 'failed') == 0 then
+    set_field(workflow, 'stale', '1')
+  elseif not get_field(workflow, 'stale') then
+    set_field(workflow, 'stale', '0')
+    redis.call('ZADD', workflow.base .. 'workflows:due', now_ms() + size, workflow.id)
+  end
+end
+
 local function record_outcome(workflow, id, is_success, value)
   local index = string.match(redis.call('HGET', workflow.key, 'j' .. id) or '', '^%d+$')
   local step = index and load_step(workflow, tonumber(index))
@@ -92,7 +104,7 @@ local function record_outcome(workflow, id, is_success, value)
       open_workflow(workflow)
     end
     if workflow.fields.state == 'running' then
-      set_field(workflow, 'stale', '1')
+      request_replay(workflow)
     end
   end
 end
@@ -212,12 +224,12 @@ local function advance_workflow(workflow, budget, now)
     used = used + 1 + math.floor(bytes / 4096)
   end
   if workflow.fields.state == 'running' and not has_work(workflow) and get_number(workflow, 'released') <= 0 then
-    if get_field(workflow, 'stale') and not get_field(workflow, 'reason') then
+    if not get_field(workflow, 'stale') or get_field(workflow, 'reason') then
+      finish_workflow(workflow, now)
+    elseif get_field(workflow, 'stale') ~= '0' then
       set_field(workflow, 'stale', false)
       set_field(workflow, 'failed_step', false)
       start_pass(workflow, 'resume')
-    else
-      finish_workflow(workflow, now)
     end
   end
   return used
