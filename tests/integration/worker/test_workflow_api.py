@@ -206,3 +206,18 @@ async def test_middleware_adds_headers_and_defers_the_whole_workflow(shop: Shop)
     await asyncio.to_thread(commit)
     async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
         assert await handle.result(WAIT_TIMEOUT_S) == f"{sent[1]} ada 2"
+
+
+@pytest.mark.parametrize(("broken", "hours"), [(set(), 1), ({1}, 24)])
+async def test_default_retention_depends_on_whether_a_step_failed(shop: Shop, broken: set[int], hours: int) -> None:
+    shop.broken = broken
+    handle = await chain(shop.check.step(1).optional(), shop.check.step(5)).enqueue()
+    async with running_worker(Worker(shop.app, shop.queue, options=fast_options())):
+        await handle.result(WAIT_TIMEOUT_S)
+    workflows = shop.app.workflows(shop.queue)
+    info = await workflows.get(handle.workflow_id)
+    assert info is not None
+    key = workflows.keys.base + b"workflows:due"
+    due_ms = await shop.app.session.aio.command("ZSCORE", key, str(handle.workflow_id), key=key)
+    assert isinstance(due_ms, bytes | float)
+    assert float(due_ms) - hours * 3_600_000 == info.finished_at_ms

@@ -2,10 +2,10 @@
 
 import pytest
 
-from echomq import Context, EchoMQ
-from echomq.errors import InvalidOptionError, WorkflowFailedError
+from echomq import Context, EchoMQ, Fail
+from echomq.errors import InvalidOptionError, WorkflowFailedError, WorkflowNotFoundError
 from echomq.testing import FakeJob, memory_app
-from echomq.workflows import chain, group
+from echomq.workflows import WorkflowState, chain, group
 
 app = EchoMQ(shards={"wide": 4})
 
@@ -13,6 +13,11 @@ app = EchoMQ(shards={"wide": 4})
 @app.task(result_ttl=None)
 def add(x: int, y: int) -> int:
     return x + y
+
+
+@app.task
+def refuse() -> None:
+    raise Fail("no")
 
 
 @app.task(queue="wide")
@@ -44,3 +49,17 @@ def test_fake_job_supplies_the_outcomes_of_workflows() -> None:
     assert len(job.workflows) == 2
     with pytest.raises(InvalidOptionError):
         total(job.context, 2)
+
+
+def test_only_workflows_with_a_failure_or_a_retention_are_kept_beyond_an_hour() -> None:
+    with memory_app(app) as jobs:
+        plain, kept = add.step(1, 1).enqueue_sync(), add.step(1, 1).enqueue_sync(retention=86_400)
+        failed = refuse.step().enqueue_sync()
+        tolerant = chain(refuse.step().optional(), add.step(1, 1)).enqueue_sync()
+        jobs.run_for_sync(3599)
+        assert plain.result_sync(0) == 2
+        jobs.run_for_sync(2)
+        with pytest.raises(WorkflowNotFoundError):
+            plain.status_sync()
+        assert (kept.result_sync(0), tolerant.result_sync(0)) == (2, 2)
+        assert failed.status_sync().state is WorkflowState.FAILED

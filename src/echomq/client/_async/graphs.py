@@ -29,7 +29,7 @@ from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.workflows.builder import Workflow, build_graph
 from echomq.tasks.workflows.children import AwaitWorkflow, ChildWorkflows
 from echomq.tasks.workflows.graph import Graph
-from echomq.tasks.workflows.handle import DEFAULT_RETENTION, WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.handle import WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import (
     StepFailure,
     assemble,
@@ -109,6 +109,7 @@ class AsyncGraphClient:
                     steps,
                     name=request.name,
                     retention_ms=request.retention_ms,
+                    success_retention_ms=request.success_retention_ms,
                     output=request.graph.output,
                 )
             except OutcomeUnknownError as error:
@@ -159,13 +160,18 @@ class AsyncGraphClient:
 
     async def _stage(self, workflows: AsyncWorkflows, workflow: Workflow[Any]) -> AwaitWorkflow:
         """Store a workflow for the job's acknowledgement to start."""
-        request = WorkflowRequest.create(build_graph(workflow), None, DEFAULT_RETENTION, None)
+        request = WorkflowRequest.create(build_graph(workflow), None, None, None)
         # Nothing starts before the task has exited, so there is no need to defer.
         messages, _ = self._middleware.run_enqueue_hooks(request.graph.messages)
         workflow_id, *job_ids = await self._get_jobs(workflows.queue).mint_many(len(messages) + 1)
         with self._sending(request.graph, workflow_id, workflows.keys, messages, job_ids) as steps:
             submission = await workflows.stage(
-                workflow_id, steps, name=request.name, retention_ms=request.retention_ms, output=request.graph.output
+                workflow_id,
+                steps,
+                name=request.name,
+                retention_ms=request.retention_ms,
+                success_retention_ms=request.success_retention_ms,
+                output=request.graph.output,
             )
         return AwaitWorkflow(workflow_id, submission or b"")
 

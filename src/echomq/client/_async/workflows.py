@@ -65,6 +65,7 @@ class AsyncWorkflows(AsyncQueueBase):
         *,
         name: str,
         retention_ms: int,
+        success_retention_ms: int | None = None,
         output: bytes = b"",
         shard: int | None = None,
     ) -> bool:
@@ -75,6 +76,7 @@ class AsyncWorkflows(AsyncQueueBase):
             steps: The steps, each after its dependencies. The last one decides the outcome.
             name: A display name.
             retention_ms: How long to keep the workflow and its results after it has finished.
+            success_retention_ms: Replaces `retention_ms` if the workflow completes and no step has failed.
             output: Opaque bytes that `get` returns.
             shard: The home shard. By default, it follows from the id.
 
@@ -86,7 +88,9 @@ class AsyncWorkflows(AsyncQueueBase):
         """
         keys, token = await self._home(workflow_id, shard), secrets.token_hex(8).encode()
         calls: list[Call[Any]] = [
-            *await self._staging_calls(keys, workflow_id, steps, token, name, retention_ms, output),
+            *await self._staging_calls(
+                keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output
+            ),
             commit_workflow(keys, workflow_id, token),
         ]
         verdict, pumped = await self._run_submission(keys, workflow_id, calls)
@@ -101,6 +105,7 @@ class AsyncWorkflows(AsyncQueueBase):
         *,
         name: str,
         retention_ms: int,
+        success_retention_ms: int | None = None,
         output: bytes = b"",
         shard: int | None = None,
     ) -> bytes | None:
@@ -110,7 +115,9 @@ class AsyncWorkflows(AsyncQueueBase):
             The token to commit it with, or None if a workflow with this id exists.
         """
         keys, token = await self._home(workflow_id, shard), secrets.token_hex(8).encode()
-        calls = await self._staging_calls(keys, workflow_id, steps, token, name, retention_ms, output)
+        calls = await self._staging_calls(
+            keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output
+        )
         verdict, _ = await self._run_submission(keys, workflow_id, calls)
         return token if verdict is Submission.ACCEPTED else None
 
@@ -127,6 +134,7 @@ class AsyncWorkflows(AsyncQueueBase):
         token: bytes,
         name: str,
         retention_ms: int,
+        success_retention_ms: int | None,
         output: bytes,
     ) -> builtins.list[Call[Submission]]:
         layouts: dict[str, ShardLayout] = {}
@@ -135,7 +143,15 @@ class AsyncWorkflows(AsyncQueueBase):
             if self._directory is not None:
                 layouts[queue] = self._directory.checked().get(queue) or await self._directory.load(queue)
         return stage_workflow(
-            keys, workflow_id, steps, token=token, layouts=layouts, name=name, retention_ms=retention_ms, output=output
+            keys,
+            workflow_id,
+            steps,
+            token=token,
+            layouts=layouts,
+            name=name,
+            retention_ms=retention_ms,
+            success_retention_ms=success_retention_ms,
+            output=output,
         )
 
     async def _run_submission(

@@ -66,6 +66,7 @@ class SyncWorkflows(SyncQueueBase):
         *,
         name: str,
         retention_ms: int,
+        success_retention_ms: int | None = None,
         output: bytes = b"",
         shard: int | None = None,
     ) -> bool:
@@ -76,6 +77,7 @@ class SyncWorkflows(SyncQueueBase):
             steps: The steps, each after its dependencies. The last one decides the outcome.
             name: A display name.
             retention_ms: How long to keep the workflow and its results after it has finished.
+            success_retention_ms: Replaces `retention_ms` if the workflow completes and no step has failed.
             output: Opaque bytes that `get` returns.
             shard: The home shard. By default, it follows from the id.
 
@@ -87,7 +89,7 @@ class SyncWorkflows(SyncQueueBase):
         """
         keys, token = self._home(workflow_id, shard), secrets.token_hex(8).encode()
         calls: list[Call[Any]] = [
-            *self._staging_calls(keys, workflow_id, steps, token, name, retention_ms, output),
+            *self._staging_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output),
             commit_workflow(keys, workflow_id, token),
         ]
         verdict, pumped = self._run_submission(keys, workflow_id, calls)
@@ -102,6 +104,7 @@ class SyncWorkflows(SyncQueueBase):
         *,
         name: str,
         retention_ms: int,
+        success_retention_ms: int | None = None,
         output: bytes = b"",
         shard: int | None = None,
     ) -> bytes | None:
@@ -111,7 +114,7 @@ class SyncWorkflows(SyncQueueBase):
             The token to commit it with, or None if a workflow with this id exists.
         """
         keys, token = self._home(workflow_id, shard), secrets.token_hex(8).encode()
-        calls = self._staging_calls(keys, workflow_id, steps, token, name, retention_ms, output)
+        calls = self._staging_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output)
         verdict, _ = self._run_submission(keys, workflow_id, calls)
         return token if verdict is Submission.ACCEPTED else None
 
@@ -128,6 +131,7 @@ class SyncWorkflows(SyncQueueBase):
         token: bytes,
         name: str,
         retention_ms: int,
+        success_retention_ms: int | None,
         output: bytes,
     ) -> builtins.list[Call[Submission]]:
         layouts: dict[str, ShardLayout] = {}
@@ -136,7 +140,15 @@ class SyncWorkflows(SyncQueueBase):
             if self._directory is not None:
                 layouts[queue] = self._directory.checked().get(queue) or self._directory.load(queue)
         return stage_workflow(
-            keys, workflow_id, steps, token=token, layouts=layouts, name=name, retention_ms=retention_ms, output=output
+            keys,
+            workflow_id,
+            steps,
+            token=token,
+            layouts=layouts,
+            name=name,
+            retention_ms=retention_ms,
+            success_retention_ms=success_retention_ms,
+            output=output,
         )
 
     def _run_submission(

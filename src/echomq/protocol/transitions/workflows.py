@@ -89,7 +89,7 @@ _SUBMISSIONS: Final[dict[object, Submission]] = {
 STAGE_WORKFLOW = Transition(
     name="stage_workflow",
     keys=("base",),
-    args=("id", "token", "first", "size", "jobs", "retention_ms", "name", "output", "roots"),
+    args=("id", "token", "first", "size", "jobs", "retention_ms", "success_ms", "name", "output", "roots"),
     more_args=("definition", "job", "dependencies", "dependents"),
     idempotent=True,
 )
@@ -105,6 +105,7 @@ def stage_workflow(
     name: str,
     retention_ms: int,
     output: bytes,
+    success_retention_ms: int | None = None,
 ) -> list[Call[Submission]]:
     """Return the calls that store a workflow without starting it. Run them in order. Safe to retry.
 
@@ -117,6 +118,7 @@ def stage_workflow(
         name: A display name.
         retention_ms: How long to keep the workflow after it has finished.
         output: Opaque bytes that `get_workflow` returns.
+        success_retention_ms: Replaces `retention_ms` if the workflow completes and no step has failed.
 
     Raises:
         ValidationError: A step or an option is invalid.
@@ -126,12 +128,14 @@ def stage_workflow(
     encoded = [_encode_step(step, dependents[index], layouts) for index, step in enumerate(steps)]
     counts = (len(steps), sum(step.job is not None for step in steps))
     retention_ms = check_number("retention_ms", retention_ms, maximum=MAX_TIMESTAMP_MS)
+    success_ms = retention_ms if success_retention_ms is None else success_retention_ms
+    retentions = (retention_ms, check_number("success_retention_ms", success_ms, maximum=MAX_TIMESTAMP_MS))
     header = (truncate_utf8("name", name, _MAX_NAME_BYTES), check_bytes("output", output), _encode_indexes(roots))
     decode = partial(_decode_submission, STAGE_WORKFLOW, workflow_id)
     calls: list[Call[Submission]] = []
     first = 0
     for batch in split_batches(encoded, lambda parts: sum(map(len, parts))):
-        args: list[Arg] = [workflow_id, token, first, *counts, retention_ms, *(header if first == 0 else [b""] * 3)]
+        args: list[Arg] = [workflow_id, token, first, *counts, *retentions, *(header if first == 0 else [b""] * 3)]
         args += [part for parts in batch for part in parts]
         calls.append(Call(STAGE_WORKFLOW, (keys.base,), args, decode, workflow_id))
         first += len(batch)

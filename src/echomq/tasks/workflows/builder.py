@@ -21,7 +21,7 @@ from echomq.tasks.message import Message, ResolvedOptions
 from echomq.tasks.serialization.arguments import OpenArgument
 from echomq.tasks.workflows.compatibility import describe_mismatch
 from echomq.tasks.workflows.graph import Graph, Node, Source
-from echomq.tasks.workflows.handle import DEFAULT_RETENTION, WorkflowBackend, WorkflowHandle, WorkflowRequest
+from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle, WorkflowRequest
 from echomq.tasks.workflows.inputs import StepFailure
 
 __all__ = ["Workflow", "build_graph", "chain", "create_step", "group"]
@@ -86,14 +86,15 @@ class Workflow(Generic[R_co]):
         self,
         *,
         name: str | None = None,
-        retention: Duration = DEFAULT_RETENTION,
+        retention: Duration | None = None,
         workflow_id: JobId | str | None = None,
     ) -> WorkflowHandle[R_co]:
         """Submit the workflow. Either all of it runs or none of it does, even if this process dies meanwhile.
 
         Args:
             name: A label for the CLI and the dashboard. Defaults to the name of the first task.
-            retention: How long to keep the workflow and its results after it has finished. Defaults to one day.
+            retention: How long to keep the workflow and its results after it has finished. Defaults to one hour,
+                or one day if a step has failed or the workflow was cancelled.
             workflow_id: An id from `app.jobs(queue).mint()`. Submitting an id that is still stored has no effect.
 
         Returns:
@@ -111,7 +112,7 @@ class Workflow(Generic[R_co]):
         self,
         *,
         name: str | None = None,
-        retention: Duration = DEFAULT_RETENTION,
+        retention: Duration | None = None,
         workflow_id: JobId | str | None = None,
     ) -> WorkflowHandle[R_co]:
         """Synchronous version of `enqueue`."""
@@ -119,7 +120,7 @@ class Workflow(Generic[R_co]):
         return backend.submit_sync(request)
 
     def _prepare(
-        self, name: str | None, retention: Duration, workflow_id: JobId | str | None
+        self, name: str | None, retention: Duration | None, workflow_id: JobId | str | None
     ) -> tuple[WorkflowBackend, WorkflowRequest]:
         builder = _GraphBuilder(self)
         if builder.backend is None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
 from echomq._utils.text import pluralize
@@ -16,11 +16,12 @@ from echomq.tasks.workflows.graph import Graph
 if TYPE_CHECKING:
     from echomq.tasks.workflows.builder import Workflow
 
-__all__ = ["DEFAULT_RETENTION", "WorkflowBackend", "WorkflowHandle", "WorkflowRequest", "WorkflowStatus"]
+__all__ = ["WorkflowBackend", "WorkflowHandle", "WorkflowRequest", "WorkflowStatus"]
 
 R_co = TypeVar("R_co", covariant=True)
 
-DEFAULT_RETENTION: Final = timedelta(days=1)
+_RETENTION_MS: Final = 86_400_000  # Time for an operator to retry.
+_SUCCESS_RETENTION_MS: Final = 3_600_000
 _MAX_NAME_LENGTH: Final = 128
 
 
@@ -31,6 +32,7 @@ class WorkflowRequest:
     graph: Graph
     name: str
     retention_ms: int
+    success_retention_ms: int | None
     workflow_id: JobId | None
 
     @property
@@ -39,14 +41,19 @@ class WorkflowRequest:
         return self.graph.messages[0].definition.queue
 
     @classmethod
-    def create(cls, graph: Graph, name: str | None, retention: Duration, workflow_id: JobId | str | None) -> Self:
+    def create(
+        cls, graph: Graph, name: str | None, retention: Duration | None, workflow_id: JobId | str | None
+    ) -> Self:
         """Validate the options, or raise `ValidationError`."""
         if name is not None and not (
             isinstance(name, str) and name.isprintable() and 0 < len(name) <= _MAX_NAME_LENGTH
         ):
             raise InvalidOptionError("name", name, f"1 to {_MAX_NAME_LENGTH} printable characters")
         parsed_id = None if workflow_id is None else JobId.parse(workflow_id)
-        return cls(graph, name or graph.default_name, to_ms("retention", retention, minimum=1000), parsed_id)
+        name = name or graph.default_name
+        if retention is None:
+            return cls(graph, name, _RETENTION_MS, _SUCCESS_RETENTION_MS, parsed_id)
+        return cls(graph, name, to_ms("retention", retention, minimum=1000), None, parsed_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,7 @@
 --   size            number of steps in the workflow, 1 to 999999
 --   jobs            number of steps that have a job
 --   retention_ms    how long to keep the workflow after it has finished
+--   success_ms      how long to keep it instead if it has completed and no step has failed
 --   name            display name
 --   output          opaque bytes
 --   roots           indexes of the steps without dependencies
@@ -38,6 +39,7 @@ local total = parse_int('size', size, 1, 999999)
 local from = parse_int('first', first, 0, total - 1)
 parse_int('jobs', jobs, 0, total)
 parse_int('retention_ms', retention_ms, 0, 999999999999999)
+parse_int('success_ms', success_ms, 0, 999999999999999)
 local count = (#ARGV - more_args_at + 1) / more_args_width
 if count > 1000 or from + count > total then
   return redis.error_reply('ERR stage_workflow takes at most 1000 steps, and no more than the size')
@@ -78,7 +80,7 @@ local key = base_key .. 'workflow:' .. id
 redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
 if from == 0 then
   redis.call('HSET', key, 'state', 'staged', 'token', token, 'size', total, 'waiting', jobs, 'retention_ms',
-    retention_ms, 'name', name, 'output', output, 'e-1', roots)
+    retention_ms, 'success_ms', success_ms, 'name', name, 'output', output, 'e-1', roots)
 end
 call_in_chunks('HSET', key, fields)
 return 1

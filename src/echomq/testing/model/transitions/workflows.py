@@ -58,7 +58,7 @@ def stage_workflow(space: Keyspace, call: CallArgs) -> Reply:
         fields.set(b"state", b"staged")
         fields.set(b"waiting", call.args["jobs"])
         fields.set(b"e-1", call.args["roots"])
-        for name in ("token", "size", "retention_ms", "name", "output"):
+        for name in ("token", "size", "retention_ms", "success_ms", "name", "output"):
             fields.set(name.encode(), call.args[name])
     for index, parts in enumerate(call.more_args, start=first):
         for prefix, value in zip(b"dpae", parts, strict=True):

@@ -200,7 +200,9 @@ local function finish_workflow(workflow, now)
   set_workflow_state(workflow, state)
   set_field(workflow, 'finished_at', now)
   local base, id = workflow.base, workflow.id
-  redis.call('ZADD', base .. 'workflows:due', now + get_number(workflow, 'retention_ms'), id)
+  local is_success = state == 'completed' and get_number(workflow, 'failed') == 0
+  local retention_ms = get_number(workflow, is_success and 'success_ms' or 'retention_ms')
+  redis.call('ZADD', base .. 'workflows:due', now + retention_ms, id)
   close_workflow_row(base, id, state, now)
   local result_key = base .. 'job:' .. id .. ':result'
   redis.call('DEL', result_key)
