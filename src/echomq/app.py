@@ -658,13 +658,13 @@ class EchoMQ:
 
         Args:
             workflow_id: The id of the workflow, for example a stored `str(handle.workflow_id)`.
-            queue: The `queue` of its original handle. Defaults to the application's queue.
+            queue: The `queue` of its original handle. By default, every call on the handle searches the queues.
 
         Raises:
             InvalidIdError: The value is not a workflow id.
             InvalidNameError: The queue name is invalid.
         """
-        home = self._default_queue if queue is None else check_queue(queue)
+        home = None if queue is None else check_queue(queue)
         return WorkflowHandle(JobId.parse(workflow_id), home, self._backend.workflow_backend)
 
     def workflows(self, queue: str) -> AsyncWorkflows:

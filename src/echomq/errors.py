@@ -714,10 +714,10 @@ class WorkflowFailedError(EchoMQError):
 class WorkflowNotFoundError(EchoMQError):
     """The workflow was deleted, its retention has passed, or it never existed."""
 
-    def __init__(self, workflow_id: str, queue: str) -> None:
+    def __init__(self, workflow_id: str, queue: str | None) -> None:
         super().__init__(
-            f"Queue {queue} has no workflow {workflow_id}: it was deleted, its `retention` has passed, or it is stored"
-            " on another queue."
+            f"Workflow {workflow_id} not found in {'any queue' if queue is None else f'queue {queue}'}: its `retention`"
+            " has passed, it was deleted, or it was enqueued in a transaction that has not committed."
         )
         self.workflow_id = workflow_id
         self.queue = queue

@@ -9,6 +9,7 @@ from functools import cache, partial
 from typing import Any, TypeVar
 
 from echomq._utils.aio import BlockingCallGuard
+from echomq.client._async.activity import AsyncActivityReader
 from echomq.client._async.history import find_completed
 from echomq.client._async.hooks import AsyncHookedProducer
 from echomq.client._async.jobs import AsyncJobs
@@ -17,6 +18,7 @@ from echomq.client._async.limits import AsyncLimitDeclarer
 from echomq.client._async.producer import AsyncProducer
 from echomq.client._async.status import AsyncStatusReader
 from echomq.client._async.workflows import AsyncWorkflows
+from echomq.client._sync.activity import SyncActivityReader
 from echomq.client._sync.history import find_completed as find_completed_sync
 from echomq.client._sync.hooks import SyncHookedProducer
 from echomq.client._sync.jobs import SyncJobs
@@ -151,7 +153,13 @@ class ClientBackend:
             lambda channel: sessions.current.sync.command("PUBSUB", "NUMSUB", channel, key=channel),
             sessions.describe_server,
         )
-        self.workflow_backend = ClientWorkflowBackend(self, registry, max_payload_bytes=max_payload_bytes)
+        self.workflow_backend = ClientWorkflowBackend(
+            self,
+            registry,
+            list_queues=AsyncActivityReader(aio, sessions.now_ms, namespace=namespace).queues,
+            list_queues_sync=SyncActivityReader(sync, sessions.now_ms_sync, namespace=namespace).queues,
+            max_payload_bytes=max_payload_bytes,
+        )
 
     # TaskBackend. The async methods return the producer's coroutine to avoid wrapping it for every job.
 

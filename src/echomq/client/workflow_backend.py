@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Any, Protocol
 
@@ -51,9 +51,16 @@ class ClientWorkflowBackend:
         sync: The synchronous client behind it.
     """
 
-    def __init__(self, backend: _JobBackend, registry: TaskRegistry, *, max_payload_bytes: int) -> None:
+    def __init__(
+        self,
+        backend: _JobBackend,
+        registry: TaskRegistry,
+        *,
+        list_queues: Callable[[], Awaitable[list[str]]],
+        list_queues_sync: Callable[[], list[str]],
+        max_payload_bytes: int,
+    ) -> None:
         self._guard = BlockingCallGuard()
-        self._workflows, self._workflows_sync = backend.workflows, backend.workflows_sync
 
         # A running workflow has the row of a job, so the result waiters can wait for it.
         definition = cache(lambda queue: define_reference("workflow", queue=queue, version=1, types=registry.types))
@@ -63,9 +70,10 @@ class ClientWorkflowBackend:
 
         self.sync: SyncGraphClient = SyncGraphClient(
             cache(backend.jobs_sync),
-            self._workflows_sync,
+            backend.workflows_sync,
             backend.middleware,
             registry,
+            list_queues=list_queues_sync,
             wait=lambda queue, workflow_id, timeout_ms: backend.wait_sync(row(queue, workflow_id), timeout_ms),
             sleep=time.sleep,
             send_deferred=lambda *arguments: self.sync.send(*arguments),  # noqa: PLW0108 - not assigned yet
@@ -74,9 +82,10 @@ class ClientWorkflowBackend:
         )
         self.aio = AsyncGraphClient(
             cache(backend.jobs),
-            self._workflows,
+            backend.workflows,
             backend.middleware,
             registry,
+            list_queues=list_queues,
             wait=lambda queue, workflow_id, timeout_ms: backend.wait(row(queue, workflow_id), timeout_ms),
             sleep=asyncio.sleep,
             send_deferred=self.sync.send,
@@ -112,11 +121,11 @@ class ClientWorkflowBackend:
 
     async def cancel(self, handle: WorkflowHandle[Any], reason: str) -> bool:
         """Cancel the workflow."""
-        return await self._workflows(handle.queue).cancel(handle.workflow_id, reason)
+        return await self.aio.cancel(handle.queue, handle.workflow_id, reason)
 
     def cancel_sync(self, handle: WorkflowHandle[Any], reason: str) -> bool:
         """Synchronous version of `cancel`."""
-        return self._workflows_sync(handle.queue).cancel(handle.workflow_id, reason)
+        return self.sync.cancel(handle.queue, handle.workflow_id, reason)
 
     async def retry(self, handle: WorkflowHandle[Any]) -> bool:
         """Retry the workflow."""

@@ -15,6 +15,7 @@ from echomq.workflows import StepFailure, StepState, Workflow, WorkflowFailedErr
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts
+from tests.support.workflows import step
 
 
 class Shop:
@@ -221,3 +222,9 @@ async def test_default_retention_depends_on_whether_a_step_failed(shop: Shop, br
     due_ms = await shop.app.session.aio.command("ZSCORE", key, str(handle.workflow_id), key=key)
     assert isinstance(due_ms, bytes | float)
     assert float(due_ms) - hours * 3_600_000 == info.finished_at_ms
+
+
+async def test_handle_finds_a_workflow_on_a_queue_that_no_task_uses(shop: Shop) -> None:
+    queue, workflow_id = f"{shop.queue}-other", await shop.app.jobs(shop.queue).mint()
+    await shop.app.workflows(queue).submit(workflow_id, [step(1, queue=queue)], name="w", retention_ms=1000)
+    assert (await shop.app.workflow_handle(workflow_id).status()).queue == queue

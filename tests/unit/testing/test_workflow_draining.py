@@ -63,3 +63,20 @@ def test_only_workflows_with_a_failure_or_a_retention_are_kept_beyond_an_hour() 
             plain.status_sync()
         assert (kept.result_sync(0), tolerant.result_sync(0)) == (2, 2)
         assert failed.status_sync().state is WorkflowState.FAILED
+
+
+def test_handle_without_a_queue_finds_the_workflow() -> None:
+    with memory_app(app) as jobs:
+        submitted = add.options(queue="wide").step(1, 1).enqueue_sync()
+        handle = app.workflow_handle(str(submitted.workflow_id))
+        assert handle.cancel_sync()
+        jobs.drain_sync()
+        assert handle.status_sync().state is WorkflowState.CANCELLED
+        assert handle.retry_sync()
+        jobs.drain_sync()
+        assert handle.result_sync(0) == 2
+
+        missing = app.workflow_handle(app.jobs_sync("wide").mint())
+        assert not missing.cancel_sync()
+        with pytest.raises(WorkflowNotFoundError):
+            missing.result_sync(0)

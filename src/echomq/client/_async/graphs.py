@@ -1,8 +1,8 @@
 """Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
 
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from echomq.errors import (
     NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
+    ShardCountError,
     UnknownTaskError,
     WorkflowFailedError,
     WorkflowNotFoundError,
@@ -52,6 +53,7 @@ class AsyncGraphClient:
         get_workflows: Returns the workflows client of a queue.
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
+        list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         sleep: Sleeps for a number of seconds.
         send_deferred: The synchronous client's `send`.
@@ -66,6 +68,7 @@ class AsyncGraphClient:
         middleware: MiddlewareStack,
         registry: TaskRegistry,
         *,
+        list_queues: Callable[[], Awaitable[list[str]]],
         wait: Callable[[str, JobId, int | None], Awaitable[object]],
         sleep: Callable[[float], Awaitable[None]],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], Sequence[JobId]], None],
@@ -76,6 +79,7 @@ class AsyncGraphClient:
         self._get_workflows = get_workflows
         self._middleware = middleware
         self._registry = registry
+        self._list_queues = list_queues
         self._wait = wait
         self._sleep = sleep
         self._send_deferred = send_deferred
@@ -116,16 +120,27 @@ class AsyncGraphClient:
                 error.job_id = str(workflow_id)
                 raise
 
-    async def get(self, queue: str, workflow_id: JobId) -> WorkflowInfo:
-        """Return the summary of a workflow, or raise `WorkflowNotFoundError`."""
-        info = await self._get_workflows(queue).get(workflow_id)
+    async def get(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo:
+        """Return the summary of a workflow, or raise `WorkflowNotFoundError`. Without a queue, search all of them."""
+        if queue is not None:
+            info = await self._get_workflows(queue).get(workflow_id)
+        elif (info := await self._search(own := set(self._registry.used_queues), workflow_id)) is None:
+            info = await self._search(set(await self._list_queues()) - own, workflow_id)
         if info is None:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
 
-    async def result(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> Any:
+    async def _search(self, queues: Iterable[str], workflow_id: JobId) -> WorkflowInfo | None:
+        for queue in sorted(queues):
+            with suppress(ShardCountError):  # Another application's queue.
+                if (info := await self._get_workflows(queue).get(workflow_id)) is not None:
+                    return info
+        return None
+
+    async def result(self, queue: str | None, workflow_id: JobId, timeout_ms: int | None) -> Any:
         """Implement `WorkflowHandle.result`."""
         start, remaining_ms = time.monotonic(), timeout_ms
+        queue = queue or (await self.get(None, workflow_id)).queue
         while True:
             await self._wait(queue, workflow_id, remaining_ms)
             info = await self.get(queue, workflow_id)
@@ -134,14 +149,23 @@ class AsyncGraphClient:
             if timeout_ms is not None:
                 remaining_ms = timeout_ms - int((time.monotonic() - start + _MIN_WAIT_INTERVAL_S) * 1000)
                 if remaining_ms <= 0:
-                    reason = f"the workflow is {WorkflowStatus.from_info(info)}"
+                    status = WorkflowStatus.from_info(info)
+                    reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its steps"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
             await self._sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
 
-    async def retry(self, queue: str, workflow_id: JobId) -> bool:
+    async def cancel(self, queue: str | None, workflow_id: JobId, reason: str) -> bool:
+        """Implement `WorkflowHandle.cancel`."""
+        try:
+            queue = queue or (await self.get(None, workflow_id)).queue
+        except WorkflowNotFoundError:
+            return False
+        return await self._get_workflows(queue).cancel(workflow_id, reason)
+
+    async def retry(self, queue: str | None, workflow_id: JobId) -> bool:
         """Implement `WorkflowHandle.retry`."""
-        await self.get(queue, workflow_id)
-        return await self._get_workflows(queue).retry(workflow_id)
+        info = await self.get(queue, workflow_id)
+        return await self._get_workflows(info.queue).retry(workflow_id)
 
     async def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
         """Implement `Context.wait_for` for a job on this queue and shard, which also stores the workflow."""

@@ -2,8 +2,8 @@
 """Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from typing import Any, Final
 
@@ -14,6 +14,7 @@ from echomq.errors import (
     NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
+    ShardCountError,
     UnknownTaskError,
     WorkflowFailedError,
     WorkflowNotFoundError,
@@ -53,6 +54,7 @@ class SyncGraphClient:
         get_workflows: Returns the workflows client of a queue.
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
+        list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         sleep: Sleeps for a number of seconds.
         send_deferred: The synchronous client's `send`.
@@ -67,6 +69,7 @@ class SyncGraphClient:
         middleware: MiddlewareStack,
         registry: TaskRegistry,
         *,
+        list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
         sleep: Callable[[float], None],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], Sequence[JobId]], None],
@@ -77,6 +80,7 @@ class SyncGraphClient:
         self._get_workflows = get_workflows
         self._middleware = middleware
         self._registry = registry
+        self._list_queues = list_queues
         self._wait = wait
         self._sleep = sleep
         self._send_deferred = send_deferred
@@ -117,16 +121,27 @@ class SyncGraphClient:
                 error.job_id = str(workflow_id)
                 raise
 
-    def get(self, queue: str, workflow_id: JobId) -> WorkflowInfo:
-        """Return the summary of a workflow, or raise `WorkflowNotFoundError`."""
-        info = self._get_workflows(queue).get(workflow_id)
+    def get(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo:
+        """Return the summary of a workflow, or raise `WorkflowNotFoundError`. Without a queue, search all of them."""
+        if queue is not None:
+            info = self._get_workflows(queue).get(workflow_id)
+        elif (info := self._search(own := set(self._registry.used_queues), workflow_id)) is None:
+            info = self._search(set(self._list_queues()) - own, workflow_id)
         if info is None:
             raise WorkflowNotFoundError(str(workflow_id), queue)
         return info
 
-    def result(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> Any:
+    def _search(self, queues: Iterable[str], workflow_id: JobId) -> WorkflowInfo | None:
+        for queue in sorted(queues):
+            with suppress(ShardCountError):  # Another application's queue.
+                if (info := self._get_workflows(queue).get(workflow_id)) is not None:
+                    return info
+        return None
+
+    def result(self, queue: str | None, workflow_id: JobId, timeout_ms: int | None) -> Any:
         """Implement `WorkflowHandle.result`."""
         start, remaining_ms = time.monotonic(), timeout_ms
+        queue = queue or (self.get(None, workflow_id)).queue
         while True:
             self._wait(queue, workflow_id, remaining_ms)
             info = self.get(queue, workflow_id)
@@ -135,14 +150,23 @@ class SyncGraphClient:
             if timeout_ms is not None:
                 remaining_ms = timeout_ms - int((time.monotonic() - start + _MIN_WAIT_INTERVAL_S) * 1000)
                 if remaining_ms <= 0:
-                    reason = f"the workflow is {WorkflowStatus.from_info(info)}"
+                    status = WorkflowStatus.from_info(info)
+                    reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its steps"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
             self._sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
 
-    def retry(self, queue: str, workflow_id: JobId) -> bool:
+    def cancel(self, queue: str | None, workflow_id: JobId, reason: str) -> bool:
+        """Implement `WorkflowHandle.cancel`."""
+        try:
+            queue = queue or (self.get(None, workflow_id)).queue
+        except WorkflowNotFoundError:
+            return False
+        return self._get_workflows(queue).cancel(workflow_id, reason)
+
+    def retry(self, queue: str | None, workflow_id: JobId) -> bool:
         """Implement `WorkflowHandle.retry`."""
-        self.get(queue, workflow_id)
-        return self._get_workflows(queue).retry(workflow_id)
+        info = self.get(queue, workflow_id)
+        return self._get_workflows(info.queue).retry(workflow_id)
 
     def wait_for(self, children: ChildWorkflows, workflow: Workflow[Any], queue: str, shard: int) -> Any:
         """Implement `Context.wait_for` for a job on this queue and shard, which also stores the workflow."""

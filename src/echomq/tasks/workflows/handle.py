@@ -117,11 +117,12 @@ class WorkflowHandle(Generic[R_co]):
 
     Attributes:
         workflow_id: The id of the workflow.
-        queue: The queue that stores it, which is that of its first step.
+        queue: The queue that stores it, which is that of its first step. None if it was not passed to
+            `EchoMQ.workflow_handle`.
     """
 
     workflow_id: JobId
-    queue: str
+    queue: str | None
     backend: "WorkflowBackend" = field(compare=False, repr=False)
 
     async def result(self, timeout: Duration | None = None) -> R_co:  # noqa: ASYNC109 - the error reports the progress
