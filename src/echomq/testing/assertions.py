@@ -8,13 +8,14 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 from echomq.app import EchoMQ
+from echomq.client._sync.graphs import load_inputs
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import BrowsedJob, StoredJob
 from echomq.protocol.states import SetName
 from echomq.tasks import Task, TaskRegistry, TaskRequest
 from echomq.tasks.serialization.arguments import Arguments
-from echomq.tasks.serialization.envelope import peek_task_name
+from echomq.tasks.serialization.envelope import peek_step, peek_task_name
 
 __all__ = ["EnqueuedJob", "JobMatcher", "list_enqueued"]
 
@@ -166,7 +167,7 @@ def list_enqueued(app: EchoMQ, queue: str, reference: Task[..., Any] | None = No
         row = jobs.get_job(entry.job_id)
         if isinstance(row, StoredJob):
             registry = references if peek_task_name(row.payload) in references.names else app.registry
-            enqueued.append(_decode_job(registry, queue, row, entry.at_ms))
+            enqueued.append(_decode_job(app, registry, queue, row, entry.at_ms))
     return sorted(enqueued, key=lambda job: job.job_id)
 
 
@@ -184,10 +185,13 @@ def _browse_waiting(app: EchoMQ, queue: str) -> Iterator[BrowsedJob]:
                 break
 
 
-def _decode_job(registry: TaskRegistry, queue: str, row: StoredJob, at_ms: int | None) -> EnqueuedJob:
+def _decode_job(app: EchoMQ, registry: TaskRegistry, queue: str, row: StoredJob, at_ms: int | None) -> EnqueuedJob:
     request, decode_error = None, None
     try:
-        request = registry.decode(row.payload)
+        payload = row.payload
+        if payload is not None and (step := peek_step(payload)) is not None and step.inputs:
+            payload = load_inputs(app.workflows_sync(step.queue).shard(step.shard), payload, step)
+        request = registry.decode(payload)
     except EchoMQError as error:
         decode_error = str(error)
     return EnqueuedJob(

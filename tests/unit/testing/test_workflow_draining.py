@@ -80,3 +80,10 @@ def test_handle_without_a_queue_finds_the_workflow() -> None:
         assert not missing.cancel_sync()
         with pytest.raises(WorkflowNotFoundError):
             missing.result_sync(0)
+
+
+def test_assertions_see_the_result_that_a_step_receives() -> None:
+    with memory_app(app) as jobs:
+        chain(add.step(1, 2), add.options(queue="wide").step(10)).enqueue_sync()
+        jobs.drain_sync("default")
+        jobs.assert_enqueued_once(add, 3, 10)
