@@ -53,10 +53,12 @@ DEFAULT_RESULT_TTL_MS: Final = 600_000
 _ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers", "wait_for_capacity", "unique_key")
 _CELERY_OPTION_HINTS: Final = {
     "acks_late": "Jobs are always acknowledged after they run.",
+    "base": "Use `unique=True` instead of a lock, `@app.batch_task` for batches, and middleware for hooks.",
     "bind": "Remove it and replace `self` with `ctx: Context`.",
     "ignore_result": "Use `result_ttl=None` to discard results.",
     "max_retries": "Did you mean `max_attempts`? It also counts the first attempt.",
-    "rate_limit": "Give the task its own queue, and limit that with `app.limits(queue, rate=...)`.",
+    "once": "Use `unique=True`, or `unique=Unique(by=[...])` to compare only some arguments.",
+    "rate_limit": 'Give the task its own queue, and limit that for all workers: `app.limits(queue, rate="30/m")`.',
 }
 
 ExecutorName = Literal["thread", "process"]

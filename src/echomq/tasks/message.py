@@ -49,6 +49,10 @@ class EnqueueOptions(TypedDict, total=False):
 
 _OPTION_NAMES: Final = tuple(EnqueueOptions.__annotations__)
 # A stray `name=` is far more likely to be a wrong function argument than an attempt to rename the task.
+_CELERY_HINTS: Final = {
+    "link": "Use a workflow: `chain(task.step(...), callback.step())`.",
+    "link_error": "Use a workflow: `task.step(...).on_error(callback.step())`.",
+}
 _TASK_ONLY_OPTIONS: Final = frozenset(TaskOptions.__annotations__) - {*_OPTION_NAMES, "name"}
 
 
@@ -206,7 +210,7 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
             changes |= _resolve_unique(base, options)
         elif name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
             hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
-            raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=hint)
+            raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=_CELERY_HINTS.get(name, hint))
     return msgspec.structs.replace(base, **changes)
 
 

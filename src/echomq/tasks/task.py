@@ -55,7 +55,7 @@ class Task(Generic[P, R]):
         apply = AttributeHint("`task(...)` to call the function, or `echomq.testing` to run jobs in a test")
         s = AttributeHint("`task.step(...)` in a workflow, or `task.message(...)` for `enqueue_many` or `app.schedule`")
         si = AttributeHint("`task.step(...)` with all of its arguments, which then receives no result")
-        signature = AttributeHint("`task.options(...).message(...)`")
+        signature = AttributeHint("`task.options(...).step(...)` in a workflow, or `task.options(...).message(...)`")
         retry = AttributeHint("`raise echomq.Retry(delay)` in the task. Other exceptions are retried by default")
         request = AttributeHint("a first parameter `ctx: Context`")
         AsyncResult = AttributeHint("`task.handle(job_id)`")

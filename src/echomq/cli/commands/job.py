@@ -249,7 +249,11 @@ def why(
             {"queue": job.queue, "job_id": str(job_id), "task": job.task, "state": job.state, "reasons": reasons}
         )
         return
-    print_lines([f"job {job_id} ({job.task or 'raw payload'}) in queue {job.queue} is {job.state.replace('_', ' ')}"])
+    if workflow := details.status.workflow:
+        subject, state = f"workflow {job_id} ({workflow.name})", str(workflow.state)
+    else:
+        subject, state = f"job {job_id} ({job.task or 'raw payload'})", job.state.replace("_", " ")
+    print_lines([f"{subject} in queue {job.queue} is {state}"])
     for reason in details.reasons:
         print_lines([f"- {reason.message}", *([f"  hint: {reason.hint}"] if reason.hint else [])])
 

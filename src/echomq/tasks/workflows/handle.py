@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
-from echomq._utils.text import pluralize
+from echomq._utils.text import AttributeHint, pluralize
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -124,6 +124,12 @@ class WorkflowHandle(Generic[R_co]):
     workflow_id: JobId
     queue: str | None
     backend: "WorkflowBackend" = field(compare=False, repr=False)
+
+    if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
+        get = AttributeHint("`handle.result_sync()` or `await handle.result()`")
+        id = AttributeHint("`str(handle.workflow_id)`")
+        ready = AttributeHint("`handle.status_sync().state` or `(await handle.status()).state`")
+        revoke = AttributeHint("`handle.cancel_sync()` or `await handle.cancel()`")
 
     async def result(self, timeout: Duration | None = None) -> R_co:  # noqa: ASYNC109 - the error reports the progress
         """Wait until every step has finished, and return the workflow's result.
