@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from echomq import EchoMQ
+from echomq.workflows import WorkflowState
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
 
@@ -55,6 +56,7 @@ def test_runs_workload_until_interrupted_and_leaves_nothing_behind(tmp_path: Pat
             assert "in send_receipt" in str(history.dead("emails").jobs[0].error)
             wait_until(lambda: app.jobs_sync("reports").counts(["active"])["active"] == 2)
             wait_until(lambda: any(minute.completed for minute in app.inspector_sync().series()))
+            wait_until(lambda: app.workflows_sync("media").list(state=WorkflowState.FAILED).workflows)
             assert app.lanes_sync("webhooks").get("megamart").limit == 2
         assert httpx.get(urls["url"], timeout=WAIT_TIMEOUT_S, trust_env=False).status_code == 200
 

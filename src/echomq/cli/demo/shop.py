@@ -13,6 +13,7 @@ from typing import Final
 
 from echomq.app import EchoMQ
 from echomq.tasks import Backoff, Context
+from echomq.workflows import StepFailure
 
 __all__ = ["GatewayError", "app"]
 
@@ -114,6 +115,28 @@ def import_catalog(ctx: Context, filename: str, rows: int) -> dict[str, int]:
         ctx.log_sync(f"Imported rows up to {done:,}, ending with {row.decode()!r}")
         ctx.progress_sync(done / rows, f"{done:,} of {rows:,} products")
     return {"imported": rows}
+
+
+@app.task(name="media.publish_listing", queue="media")
+def publish_listing(images: list[list[str]], imported: dict[str, int]) -> int:
+    """Publish a catalog once it has been imported and its photos have been resized."""
+    time.sleep(_duration(0.5))
+    return imported["imported"]
+
+
+@app.task(name="emails.report_failure", queue="emails")
+def report_failure(failure: StepFailure) -> None:
+    """Tell a tenant that their catalog could not be published."""
+    time.sleep(_duration(0.12))
+
+
+@app.task(name="media.launch_catalog", queue="media")
+def launch_catalog(ctx: Context, filename: str, rows: int) -> None:
+    """Start a workflow that imports a catalog and resizes its photos in parallel, and then publishes it."""
+    imported = import_catalog.options(lane=ctx.lane).step(filename, rows)
+    photos = [resize_image.options(lane=ctx.lane).step(f"{ctx.lane}/catalog/{n}.jpg", [320, 1280]) for n in range(12)]
+    published = publish_listing.options(lane=ctx.lane).step(photos, imported)
+    published.on_error(report_failure.step()).enqueue_sync(name=f"Launch {filename} for {ctx.lane}")
 
 
 @app.cron("*/5 * * * *", name="recent-sales", args=("last-5-minutes",))

@@ -46,8 +46,8 @@ class Traffic:
             self._order(country="BR")
         for _ in range(5):
             self._order(domain="exmaple.com")
-        self._enqueue("media.import_catalog", "fox-books", "legacy-products.csv", 300)
-        self._enqueue("media.import_catalog", "evergreen", "spring-catalog.csv", 6000)
+        self._enqueue("media.launch_catalog", "fox-books", "legacy-products.csv", 300)
+        self._enqueue("media.launch_catalog", "evergreen", "spring-catalog.csv", 6000)
         for tenant in _TENANTS[:4]:
             self._enqueue("reports.build_sales_report", tenant, "last-month")
 
@@ -65,7 +65,7 @@ class Traffic:
                 self._enqueue("media.resize_image", tenant, f"{tenant}/products/{next(self._ids)}.jpg", [320, 1280])
         if second % 45 == 30:
             name = "legacy-products.csv" if rng.random() < 0.15 else "products.csv"
-            self._enqueue("media.import_catalog", self._tenant(), name, rng.randint(30, 70) * 100)
+            self._enqueue("media.launch_catalog", self._tenant(), name, rng.randint(30, 70) * 100)
         if second % 30 == 29:
             self._enqueue("reports.build_sales_report", self._tenant(), "last-month")
         if second % _BURST_INTERVAL_S == 0:  # Builds up a backlog, from which the small tenants emerge first.
