@@ -94,3 +94,11 @@ def test_dead_jobs_are_removed_by_group_after_confirmation(app: EchoMQ) -> None:
     assert cli(command, reply="y").prompts == ["Delete 2 dead jobs in queue mail?"]
     assert cli("job remove mail --all-dead --yes --json").data["removed"] == 1
     assert (jobs.counts()["dead"], jobs.counts()["pending"]) == (0, 1)
+
+
+def test_why_reports_the_state_of_a_workflow_and_not_that_of_its_row(app: EchoMQ) -> None:
+    handle = app.task_by_name("send").step().enqueue_sync(name="mailing")
+    handle.cancel_sync()
+    headline = cli(f"job why {handle.workflow_id}").stdout.splitlines()[0]
+    assert "mailing" in headline
+    assert headline.endswith("cancelled")

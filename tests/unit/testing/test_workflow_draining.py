@@ -1,5 +1,7 @@
 """Workflows and `wait_for` in `echomq.testing`."""
 
+from typing import Any
+
 import pytest
 
 from echomq import Context, EchoMQ, Fail
@@ -87,3 +89,11 @@ def test_assertions_see_the_result_that_a_step_receives() -> None:
         chain(add.step(1, 2), add.options(queue="wide").step(10)).enqueue_sync()
         jobs.drain_sync("default")
         jobs.assert_enqueued_once(add, 3, 10)
+
+
+def test_celery_names_point_to_their_replacements() -> None:
+    options: dict[str, Any] = {"link_error": refuse.step()}
+    with pytest.raises(InvalidOptionError, match="on_error"):
+        add.options(**options)
+    with memory_app(app), pytest.raises(AttributeError, match="result_sync"):
+        getattr(add.step(1, 1).enqueue_sync(), "get")  # noqa: B009 - type checkers reject it
