@@ -32,7 +32,7 @@ from tests.support.servers import RealServer, valkey_server
 BENCH = Path(__file__).resolve().parent
 WORKFLOWS = {"chord": 10_000, "chain": 100}
 FAN_IN_SIZES = (1_000, 100_000)
-CELERY_TUNING = ("--pool=solo", "--prefetch-multiplier=100", "--without-gossip", "--without-heartbeat")
+CELERY_TUNING = ("--pool=solo", "--prefetch-multiplier=0", "--without-gossip", "--without-heartbeat")
 ORDINARY_WORKLOADS = ("enqueue flat", "work flat", "enqueue lanes", "work lanes")
 ORDINARY_JOBS = 2_000
 OWN = Contender("echomq", (sys.executable, "-m", "peers.own_workflows"))
