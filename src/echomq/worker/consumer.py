@@ -24,7 +24,7 @@ from echomq.app import EchoMQ
 from echomq.errors import EchoMQError, JobFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits import MAX_BATCH_SIZE
-from echomq.protocol.records import Dead, StoredJob, Token
+from echomq.protocol.records import Completion, Dead, StoredJob, Token
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck
@@ -163,6 +163,7 @@ class QueueConsumer:
             clock=clock,
             rng=rng,
             is_last=lambda: not self._executor.running,
+            on_sending=self._on_sending,
             on_flushed=self._on_flushed,
         )
         self._pump = WorkflowPump(
@@ -439,6 +440,10 @@ class QueueConsumer:
             if self._executor.waiting and self._slots.acquire():
                 self.start_waiting_job()
         self.wake_fetcher()
+
+    def _on_sending(self, acks: Sequence[PendingAck]) -> None:
+        if len(acks) == 1 and acks[0].involves_workflow and type(acks[0].action) is Completion:
+            self._pump.pipeline_behind_ack()
 
     def _on_flushed(self, acks: Sequence[PendingAck]) -> None:
         self._pump.record_acks(has_steps=any(ack.involves_workflow for ack in acks))

@@ -55,6 +55,7 @@ class WorkflowPump:
         self._is_due = True  # Whether a job may have reported since the last pump began.
         self._is_urgent = False
         self._is_pumping = False
+        self._is_pipelined = False  # Whether a pump that follows the ack in flight can be expected to find its entry.
         self._active_until = -inf
 
         def is_quiet() -> bool:
@@ -79,12 +80,18 @@ class WorkflowPump:
         """Whether a pump that may enqueue jobs is due or in progress."""
         return self._is_due or self._is_pumping
 
+    def pipeline_behind_ack(self) -> None:
+        """Pump without waiting for the reply to the ack that is being sent. This saves chains a round trip."""
+        self._is_pipelined = not self._is_pumping
+        self._pump_service.trigger()
+
     def record_acks(self, *, has_steps: bool) -> None:
         """Record that jobs have ended. Pumps at once if one is known to be part of a workflow."""
         self._is_due = True
-        if has_steps:
-            self._is_urgent = True
+        self._is_urgent |= has_steps
+        if has_steps and not self._is_pipelined:
             self._pump_service.trigger()
+        self._is_pipelined = False
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and release the steps that follow the last ones that this worker ran."""
@@ -101,6 +108,10 @@ class WorkflowPump:
             work = await self._workflows.pump()
         finally:
             self._is_pumping = False
+        if not work:  # A pipelined pump has overtaken its ack, for example because the ack's script had to be reloaded.
+            self._is_pipelined = False
+            if self._is_urgent:
+                self._pump_service.trigger()
         return self._record(work)
 
     async def _sweep(self) -> BatchResult:

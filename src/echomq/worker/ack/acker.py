@@ -102,6 +102,7 @@ class Acker(Service):
         clock: Source of monotonic time.
         rng: Source of jitter.
         is_last: Returns true if no job is running, in which case waiting would not make the batch larger.
+        on_sending: Called with each batch just before it is sent.
         on_flushed: Called with each batch after it was sent, since `pending_count` may have dropped.
     """
 
@@ -115,6 +116,7 @@ class Acker(Service):
         clock: Clock,
         rng: RandomSource,
         is_last: Callable[[], bool],
+        on_sending: Callable[[Sequence[PendingAck]], None],
         on_flushed: Callable[[Sequence[PendingAck]], None],
     ) -> None:
         super().__init__("acker")
@@ -125,6 +127,7 @@ class Acker(Service):
         self._clock = clock
         self._rng = rng
         self._is_last = is_last
+        self._on_sending = on_sending
         self._on_flushed = on_flushed
         self._queued: deque[PendingAck] = deque()
         self._retry_timers: dict[PendingAck, asyncio.TimerHandle] = {}
@@ -187,6 +190,7 @@ class Acker(Service):
     async def _flush(self) -> None:
         batch = self._take_batch()
         self._in_flight = len(batch)
+        self._on_sending(batch)
         try:
             failed = await self._send_batch(batch)
         except BaseException:

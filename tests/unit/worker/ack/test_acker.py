@@ -105,6 +105,7 @@ class AckerHarness:
             clock=self.clock,
             rng=FixedRandom(0.0),
             is_last=lambda: self.is_last,
+            on_sending=lambda _: None,
             on_flushed=lambda _: None,
         )
 
