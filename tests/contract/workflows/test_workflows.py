@@ -7,7 +7,15 @@ import pytest
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Claimed, Finished, Gone, NewJob, Token, Waiting
-from echomq.protocol.records.workflows import NewStep, StepState, Submission, Trigger, WorkflowInfo, WorkflowState
+from echomq.protocol.records.workflows import (
+    NewStep,
+    StepJob,
+    StepState,
+    Submission,
+    Trigger,
+    WorkflowInfo,
+    WorkflowState,
+)
 from echomq.protocol.transitions.ack import bury, complete
 from echomq.protocol.transitions.claim import claim, gclaim
 from echomq.protocol.transitions.enqueue import enqueue_many
@@ -29,7 +37,7 @@ from echomq.protocol.transitions.workflows import (
 from tests.support.case import Case
 from tests.support.jobs import GRANDPARENT, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR, Entry, make_job_id
-from tests.support.workflows import WORKFLOW, join, stage, step
+from tests.support.workflows import HOME, WORKFLOW, join, stage, step
 
 OTHER = QueueKeys("other")
 CHORD = (step(1), step(2), step(3, 0, 1))
@@ -479,3 +487,29 @@ def test_failure_climbs_across_queues_only_if_the_parent_dies(
     rows = case.body.dump()
     for key in (OTHER.job(PARENT), case.keys.job(GRANDPARENT)):
         assert dict(rows[key].value)[b"state"] == state  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("result", "dependencies", "inlined"),
+    [
+        (b'{"a":1}', (0,), b'{"a":1}'),
+        (b"1" * 4096, (0,), b"1" * 4096),
+        (b"1" * 4097, (0,), b""),
+        (b"\xc1\x01", (0,), b""),
+        (None, (0,), b""),
+        (b"1", (0, 1), b""),
+    ],
+    ids=["small", "largest", "too large", "msgpack", "no result", "two dependencies"],
+)
+def test_small_result_of_the_only_dependency_is_inlined(
+    driver: Driver, result: bytes | None, dependencies: tuple[int, ...], inlined: bytes
+) -> None:
+    payload = b'{"workflow":{"previous":[%b]}}'
+    driver.submit([step(1), join(), NewStep("next", StepJob(J2, HOME, payload % b""), dependencies)])
+    first = driver.run(claim(driver.keys, lease_ms=HOUR))
+    assert isinstance(first, Claimed)
+    driver.run(complete(driver.keys, J1, first.token, result=result))
+    driver.pump()
+    second = driver.run(claim(driver.keys, lease_ms=HOUR))
+    assert isinstance(second, Claimed)
+    assert second.payload == payload % inlined

@@ -23,7 +23,7 @@ from echomq.errors import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits import check_sizes
-from echomq.protocol.records.workflows import NewStep, StepInfo, StepState, WorkflowInfo, WorkflowState
+from echomq.protocol.records.workflows import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.serialization.envelope import StepLink
@@ -229,8 +229,12 @@ def load_inputs(workflows: SyncWorkflows, payload: bytes, link: StepLink) -> byt
         DecodeError: The workflow no longer exists or cannot be read, or a dependency has no usable result.
     """
     inputs = (link.inputs or {}).values()
+    indexes = result_steps(inputs)
+    if link.previous and len(indexes) == 1:
+        step = StepInfo(indexes[0], "", StepState.COMPLETED, Trigger.SUCCESS, (), result=bytes(link.previous[0]))
+        return bind_inputs(payload, {step.index: step}, {})
     try:
-        steps = {step.index: step for step in workflows.steps(link.id, result_steps(inputs))}
+        steps = {step.index: step for step in workflows.steps(link.id, indexes)}
         failures = {index: _find_failure(workflows, link.id, index) for index in failure_steps(inputs)}
     except (NoPermissionError, WrongTypeError) as error:  # Unlike an outage, waiting does not fix these.
         raise DecodeError(

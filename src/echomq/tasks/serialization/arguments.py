@@ -27,6 +27,7 @@ from echomq.tasks.serialization.codecs import (
     get_encoder,
     make_decoder,
     reraise_if_from_signal_handler,
+    split_map,
 )
 from echomq.tasks.serialization.hints import name_actual_class
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, find_tag
@@ -389,7 +390,7 @@ class ArgumentCodec:
 def fill_arguments(task: str, encoded: bytes | Raw, values: Mapping[str, object], encoding: Encoding) -> Raw:
     """Replace open arguments, which `values` names by `OpenArgument.key`. Raises `DecodeError`."""
     try:
-        stored = make_decoder(encoding, dict[str, Raw])(encoded)
+        stored: dict[str, Any] = split_map(encoding, encoded)
         positional = make_decoder(encoding, list[Raw])(stored[_POSITIONAL_KEY]) if _POSITIONAL_KEY in stored else []
         for key, value in values.items():
             if key.startswith(_POSITIONAL_KEY):

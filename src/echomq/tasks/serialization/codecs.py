@@ -25,6 +25,7 @@ __all__ = [
     "get_encoder",
     "make_decoder",
     "reraise_if_from_signal_handler",
+    "split_map",
     "type_name",
 ]
 
@@ -83,6 +84,12 @@ def make_decoder(encoding: Encoding, hint: object, hook: DecodeHook | None = Non
     return msgspec.msgpack.Decoder(hint, dec_hook=hook).decode
 
 
+def split_map(encoding: Encoding, encoded: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
+    """Decode the keys of a map and leave its values encoded. Raises `msgspec.DecodeError`."""
+    fields: dict[str, msgspec.Raw] = _MAP_DECODERS[encoding](encoded)
+    return fields
+
+
 def type_name(value: object) -> str:
     """Return the name of a value's type for use in an error message."""
     return "None" if value is None else type(value).__name__[:100]
@@ -127,3 +134,4 @@ _ENCODERS: Final[dict[Encoding, Callable[[object], bytes]]] = {
     "json": msgspec.json.Encoder(enc_hook=partial(_encode_hook, is_json=True)).encode,
     "msgpack": msgspec.msgpack.Encoder(enc_hook=partial(_encode_hook, is_json=False)).encode,
 }
+_MAP_DECODERS: Final = {encoding: make_decoder(encoding, dict[str, msgspec.Raw]) for encoding in _ENCODERS}

@@ -62,6 +62,7 @@ class StepLink(msgspec.Struct, frozen=True, omit_defaults=True):
         step: The index of the job's step.
         shard: The shard of that queue.
         inputs: The arguments that other steps supply, by stored name.
+        previous: Room for the result of the only dependency, which the server may add. It must end the payload.
     """
 
     id: Annotated[str, Meta(pattern="^JOB[0-9A-Za-z]{11}$")]
@@ -69,6 +70,7 @@ class StepLink(msgspec.Struct, frozen=True, omit_defaults=True):
     step: _StepIndex
     shard: Annotated[int, Meta(ge=0)] = 0
     inputs: dict[str, StepInput] | None = None
+    previous: list[Raw] | None = None
 
 
 class Envelope(msgspec.Struct, frozen=True, kw_only=True):

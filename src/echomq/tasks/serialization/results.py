@@ -128,7 +128,7 @@ def decode_stored_result(encoded: bytes) -> Any:
         raise DecodeError(None, "it is neither JSON nor msgpack", kind="result") from error
 
 
-def result_as_argument(task: str, encoded: bytes, encoding: Encoding) -> msgspec.Raw:
+def result_as_argument(task: str | None, encoded: bytes, encoding: Encoding) -> msgspec.Raw:
     """Return a stored result of `task` in the encoding of another task's arguments, or raise `DecodeError`."""
     if encoded.startswith(_ERROR_PREFIX):
         raise DecodeError(task, f"the job completed, but it {_read_error(encoded)}", kind="result")

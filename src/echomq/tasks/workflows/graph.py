@@ -95,10 +95,13 @@ class Graph:
             message, job_id = next(jobs)
             inputs = {key: self._describe(source) for key, source in self._inputs.get(node, {}).items()}
             options, definition = message.options, message.definition
+            is_inlined = definition.encoding == "json" and len(dependencies) == 1 and len(inputs) == 1
+            is_inlined = is_inlined and next(iter(inputs.values())).step == dependencies[0]
+            link = StepLink(name, queue, index, shard, inputs or None, [] if is_inlined else None)
             job = StepJob(
                 job_id,
                 definition.queue,
-                message.payload(workflow=StepLink(name, queue, index, shard, inputs or None)),
+                message.payload(workflow=link),
                 lane=options.lane,
                 max_attempts=options.max_attempts,
                 priority=options.priority,

@@ -10,7 +10,7 @@ from msgspec import Raw
 from echomq.errors import DecodeError
 from echomq.protocol.records.workflows import StepInfo, StepState
 from echomq.tasks.serialization.arguments import fill_arguments
-from echomq.tasks.serialization.codecs import Encoding, encode, make_decoder
+from echomq.tasks.serialization.codecs import Encoding, encode, split_map
 from echomq.tasks.serialization.envelope import StepInput, decode_envelope
 from echomq.tasks.serialization.results import result_as_argument
 
@@ -80,7 +80,7 @@ def bind_inputs(payload: bytes, steps: Mapping[int, StepInfo], failures: Mapping
         return failures[index] if index in failures else _encode_result(envelope.task, steps.get(index), encoding)
 
     values = {key: assemble(part, value_of) for key, part in (envelope.workflow.inputs or {}).items()}
-    fields = make_decoder(encoding, dict[str, Raw])(payload)
+    fields = split_map(encoding, payload)
     fields["args"] = fill_arguments(envelope.task, envelope.arguments(encoding), values, encoding)
     return encode(encoding, fields)
 
@@ -108,4 +108,4 @@ def _encode_result(task: str, step: StepInfo | None, encoding: Encoding) -> Raw 
         raise DecodeError(task, f"it needs the result of {step.name}, which has not finished. Retry the workflow")
     if step.state is not StepState.COMPLETED or not step.result:
         return None
-    return result_as_argument(step.name, step.result, encoding)
+    return result_as_argument(step.name or None, step.result, encoding)

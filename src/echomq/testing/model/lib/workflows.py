@@ -14,6 +14,7 @@ __all__ = ["Workflow", "WorkflowRunner", "WorkflowStore"]
 
 CHECK_INTERVAL_MS: Final = 30_000
 MAX_STEPS_FREED_AT_ONCE: Final = 100
+MAX_INLINE_BYTES: Final = 4096
 UNREACHABLE_COUNT: Final = 10**14
 """The `:dependencies` counter of a workflow's row, which other clients must never bring down to zero."""
 
@@ -281,7 +282,17 @@ class WorkflowRunner:
         outcomes.remove(job_id)
         return value
 
-    def _trigger(self, step: _Step) -> int:
+    def _inline_result(self, spec: bytes, index: int) -> bytes:
+        """Put the result of a step's only dependency into its payload, if that has room for it."""
+        if not spec.endswith(b'"previous":[]}}'):
+            return spec
+        source = self._load(index)
+        result = self._fields.get(b"r%d" % index) if source.state == b"completed" else None
+        if result is None or result == source.job or len(result) > MAX_INLINE_BYTES or result.startswith(b"\xc1"):
+            return spec
+        return b"%b%b]}}" % (spec[:-3], result)
+
+    def _trigger(self, step: _Step, last: int = -1) -> int:
         """Release, complete or skip a step whose dependencies have finished. Returns the size of a released job."""
         if step.trigger != b"done" and (step.trigger == b"failure") != (step.cause >= 0):
             self._finish_step(step, b"skipped")
@@ -289,6 +300,8 @@ class WorkflowRunner:
             self._finish_step(step, b"completed")
         else:
             spec = self._fields.get(b"p%d" % step.index) or b""
+            if step.needs == 1:
+                spec = self._inline_result(spec, last)
             self._set(step, b"released")
             self._send(step, b"release", spec)
             return len(spec)
@@ -305,7 +318,7 @@ class WorkflowRunner:
             step.cause = self._load(index).cause
         step.left = max(step.left - 1, 0)
         if step.left == 0:
-            return self._trigger(step)
+            return self._trigger(step, index)
         self._set(step, b"waiting")
         return 0
 

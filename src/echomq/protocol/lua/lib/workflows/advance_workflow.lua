@@ -109,14 +109,31 @@ local function record_outcome(workflow, id, is_success, value)
   end
 end
 
--- Release, complete or skip a step whose dependencies have finished. Returns the size of a released job in bytes.
-local function trigger_step(workflow, step, now)
+-- If a payload has room for the result of the step's only dependency, put it there to save the worker a request.
+local function inline_result(workflow, spec, index)
+  if string.sub(spec, -15) ~= '"previous":[]}}' then
+    return spec
+  end
+  local source = load_step(workflow, index)
+  local result = source.state == 'completed' and get_field(workflow, 'r' .. index)
+  if not result or result == source.job or #result > 4096 or string.byte(result) == 0xC1 then
+    return spec
+  end
+  return string.sub(spec, 1, -4) .. result .. ']}}'
+end
+
+-- Release, complete or skip a step whose dependencies have finished, `last` being the index of the last to do so.
+-- Returns the size of a released job in bytes.
+local function trigger_step(workflow, step, now, last)
   if step.trigger ~= 'done' and (step.trigger == 'failure') ~= (step.cause >= 0) then
     finish_step(workflow, step, 'skipped')
   elseif not step.job then
     finish_step(workflow, step, 'completed')
   else
     local spec = redis.call('HGET', workflow.key, 'p' .. step.index) or ''
+    if step.needs == 1 then
+      spec = inline_result(workflow, spec, last)
+    end
     set_step(workflow, step, 'released')
     send_for_step(workflow, step, 'release', spec, now)
     return #spec
@@ -144,7 +161,7 @@ local function notify_dependent(workflow, index, offset, now)
   end
   step.left = math.max(step.left - 1, 0)
   if step.left == 0 then
-    return trigger_step(workflow, step, now)
+    return trigger_step(workflow, step, now, index)
   end
   set_step(workflow, step, 'waiting')
   return 0
