@@ -223,7 +223,7 @@ def test_reassigned_job_keeps_its_priority(case: Case) -> None:
 
 
 @lane_and_flat_set
-def test_jobs_that_are_handed_back_keep_their_place(case: Case, lane: str | None) -> None:
+def test_requeued_jobs_keep_their_place(case: Case, lane: str | None) -> None:
     """As when a rate limit lets one job start, and the worker returns the others that it had claimed."""
     priorities = [1, 2, 3, 4] * 4
     case.given(seed_priorities(case, lane, *priorities))

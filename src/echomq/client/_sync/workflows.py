@@ -367,7 +367,7 @@ class _PumpState:
                 self._next.setdefault(batch.target, [])
 
     def _resolve(self, wire_name: str, namespace: str | None) -> bool:
-        """Stay within the namespace, or whoever can write to the source could borrow this client's permissions."""
+        """Stay within the namespace, or any writer of the source could borrow this client's permissions."""
         if wire_name not in self._keys:
             try:
                 self._keys[wire_name] = QueueKeys.from_key(b"emq:{%b}:" % wire_name.encode())

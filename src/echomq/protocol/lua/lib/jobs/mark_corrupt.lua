@@ -1,6 +1,6 @@
 -- Mark a job dead because one of its keys is corrupt, so that it does not block a batch.
 --
--- This does not count as a failure, but a flow parent is told, or it would wait forever.
+-- This does not count as a failure, but a flow parent is notified, or it would wait forever.
 --@use child_lost
 local function mark_corrupt(job_key, corruption, now)
   local base, id = string.match(job_key, '^(.-}:)job:(.*)$')
