@@ -1,5 +1,6 @@
 """Retry backoff, and the rules that decide whether a failed job runs again."""
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -26,6 +27,11 @@ __all__ = [
     "decide_retry",
     "find_control_flow",
 ]
+
+# The attempt is not counted, so a `Retry-After` of 0 would be a busy loop. After the maximum, the job just asks again.
+_MIN_HEADER_PAUSE_S: Final = 1
+_MAX_HEADER_PAUSE_S: Final = 3600
+_DEFAULT_HEADER_PAUSE_S: Final = 60
 
 _MAX_EXPONENT: Final = 64
 _MAX_GROUP_DEPTH: Final = 10
@@ -135,14 +141,16 @@ class RateLimited(Snooze):
     The job keeps its place in the queue, and this attempt does not count toward `max_attempts`.
 
     Args:
-        retry_after: The length of the pause: seconds, a timedelta, or the value of an HTTP `Retry-After` header.
+        retry_after: The length of the pause: seconds, a timedelta, or the value of an HTTP `Retry-After` header. A
+            header is untrusted input, so it pauses for one second to one hour, or for a minute if it is None or
+            malformed.
 
     Raises:
         InvalidOptionError: `retry_after` is none of these.
     """
 
-    def __init__(self, retry_after: Duration | str) -> None:
-        duration = _parse_retry_after(retry_after) if isinstance(retry_after, str) else retry_after
+    def __init__(self, retry_after: Duration | str | None) -> None:
+        duration = _parse_retry_after(retry_after or "") if isinstance(retry_after, str | None) else retry_after
         super().__init__(min(max(to_ms("retry_after", duration), 1), MAX_PAUSE_MS) / 1000)
 
     def __str__(self) -> str:
@@ -150,13 +158,16 @@ class RateLimited(Snooze):
 
 
 def _parse_retry_after(header: str) -> float:
-    with suppress(ValueError):
-        return float(header)
+    seconds = math.nan
     try:
-        moment = parsedate_to_datetime(header)
+        seconds = float(header)
     except ValueError:
-        raise InvalidOptionError("retry_after", header, "a number of seconds or an HTTP date") from None
-    return max((moment.replace(tzinfo=moment.tzinfo or UTC) - datetime.now(UTC)).total_seconds(), 0)
+        with suppress(ValueError, OverflowError):
+            moment = parsedate_to_datetime(header)
+            seconds = (moment.replace(tzinfo=moment.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
+    if math.isnan(seconds):
+        return _DEFAULT_HEADER_PAUSE_S
+    return min(max(seconds, _MIN_HEADER_PAUSE_S), _MAX_HEADER_PAUSE_S)
 
 
 class Fail(ControlFlow):

@@ -171,14 +171,26 @@ def test_rate_limited_pauses_the_lane_or_queue_without_using_attempts(lane: str 
 
 
 def test_retry_after_accepts_both_forms_of_the_header() -> None:
-    tomorrow = format_datetime(datetime.now(UTC) + timedelta(days=1), usegmt=True)
+    later = format_datetime(datetime.now(UTC) + timedelta(minutes=40), usegmt=True)
     assert RateLimited("120").delay_ms == RateLimited(timedelta(minutes=2)).delay_ms == 120_000
-    assert round(RateLimited(tomorrow).delay_ms / 3_600_000) == 24
-    # A duration of 0 would end a pause that another job has started.
-    assert RateLimited("Wed, 21 Oct 2015 07:28:00 GMT").delay_ms == RateLimited(0).delay_ms == 1
-    for invalid in ("soon", "nan", "-1"):
-        with pytest.raises(InvalidOptionError):
-            RateLimited(invalid)
+    assert round(RateLimited(later).delay_ms / 600_000) == 4
+
+
+def test_retry_after_header_is_bounded_and_never_fails_the_job() -> None:
+    headers: dict[int, list[str | None]] = {
+        1: ["0", "-1", "Wed, 21 Oct 2015 07:28:00 GMT"],
+        60: [None, "", "soon", "nan", "30, 30", f"Wed, 21 Oct {'9' * 30} 07:28:00 GMT"],
+        3600: ["1798264668", "inf", "9" * 5000, "Fri, 31 Dec 9999 23:59:59 GMT"],
+    }
+    for seconds, values in headers.items():
+        assert {RateLimited(value).delay_ms for value in values} == {seconds * 1000}
+
+
+def test_retry_after_duration_is_exact() -> None:
+    assert RateLimited(timedelta(days=1)).delay_ms == 86_400_000
+    assert RateLimited(0).delay_ms == 1  # A duration of 0 would end a pause that another job has started.
+    with pytest.raises(InvalidOptionError):
+        RateLimited(-1)
 
 
 @pytest.mark.parametrize(
