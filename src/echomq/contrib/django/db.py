@@ -1,10 +1,12 @@
 """Enqueue jobs when the transaction commits, and manage database connections around jobs."""
 
+import logging
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NoReturn
 from weakref import WeakKeyDictionary, WeakSet
 
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, sync_to_async
@@ -13,10 +15,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from echomq.contrib.django.isolation import is_under_test
+from echomq.errors import PartialEnqueueError, QueueFullError
 from echomq.tasks.context import Context
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 
 __all__ = ["DatabaseMiddleware", "call_on_commit"]
+
+_log: Final = logging.getLogger("echomq.django")
 
 # `django.db.connections` only shows the current thread's connections.
 _BY_THREAD: Final[WeakKeyDictionary[threading.Thread, WeakSet[BaseDatabaseWrapper]]] = WeakKeyDictionary()
@@ -128,12 +133,22 @@ def call_on_commit(function: Callable[[], object]) -> None:
         if _test_depth(connection) and _commit_in_test not in connection.execute_wrappers:
             connection.execute_wrappers.insert(0, _commit_in_test)  # `execute_wrapper` blocks pop the last item.
         connection.on_commit(_CommitCallback(connection.alias, remaining, function))
+        for _, callback, *_ in reversed(connection.run_on_commit):
+            if isinstance(callback, _CommitCallback):
+                if callback.hooks is connection.run_on_commit:
+                    break
+                callback.hooks = connection.run_on_commit  # Rolling back to a savepoint replaces the list.
 
 
 class _CommitCallback:
-    """Records one database's commit. Idempotent, because `captureOnCommitCallbacks` can call it again."""
+    """Records one database's commit. Idempotent, because `captureOnCommitCallbacks` can call it again.
+
+    Attributes:
+        hooks: The connection's list of callbacks, which Django detaches and consumes at the commit.
+    """
 
     def __init__(self, alias: str, remaining: set[str], function: Callable[[], object]) -> None:
+        self.hooks: list[Any] = []
         self._alias = alias
         self._remaining = remaining
         self._function = function
@@ -142,7 +157,22 @@ class _CommitCallback:
         if self._alias in self._remaining:
             self._remaining.remove(self._alias)
             if not self._remaining:
-                self._function()
+                self._run()
+
+    def _run(self) -> None:
+        try:
+            self._function()
+        except (QueueFullError, PartialEnqueueError) as error:
+            is_full = isinstance(error.cause if isinstance(error, PartialEnqueueError) else error, QueueFullError)
+            if not is_full or any(hook[1] is self for hook in self.hooks):  # Django is not consuming this list.
+                raise
+            # Django drops the callbacks after one that raises, so a full lane would cost other lanes their jobs.
+            _log.error("Failed to enqueue after the commit: %s", error)
+            self.hooks.append((set(), partial(_raise, error), False))
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error
 
 
 def _commit_in_test(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001

@@ -14,7 +14,7 @@ from demo.models import Note
 from demo.tasks import audit, chain, write, write_async, write_in_process
 from echomq import EchoMQ
 from echomq.contrib.django import app
-from echomq.errors import InvalidArgumentsError, NotUnderTestError
+from echomq.errors import InvalidArgumentsError, NotUnderTestError, PartialEnqueueError, QueueFullError
 from echomq.testing import memory_app
 
 
@@ -155,6 +155,28 @@ class OnCommitCases:
 
 
 class RealCommitTests(OnCommitCases, TransactionTestCase):
+    def test_full_lane_does_not_discard_the_other_jobs_of_the_transaction(self):
+        app.lanes_sync(write.definition.queue).set_limits("full", max_backlog=1)
+        full, called = write.options(lane="full"), []
+        full.enqueue_sync("first")
+        with self.assertLogs("echomq.django") as logs, self.assertRaises(QueueFullError), transaction.atomic():
+            full.enqueue_sync("rejected")
+            with suppress(KeyError), transaction.atomic():
+                write.enqueue_sync("rolled back")
+                raise KeyError
+            full.enqueue_many_sync([("rejected",)])
+            write.options(lane="other").enqueue_sync("kept")
+            transaction.on_commit(lambda: called.append(True))
+        self.jobs.assert_enqueued_once(write, "kept")
+        assert (len(self.jobs.enqueued(write)), len(logs.records), called) == (2, 2, [True])
+
+    def test_full_lane_is_reported_after_a_final_savepoint_rollback(self):
+        app.lanes_sync(write.definition.queue).set_limits("full", max_backlog=1)
+        with self.assertRaises(PartialEnqueueError), transaction.atomic():
+            write.options(lane="full").enqueue_many_sync([("a",), ("b",)])
+            with transaction.atomic():
+                transaction.set_rollback(True)
+
     def test_manual_transaction_management_sends_immediately(self):
         transaction.set_autocommit(False)
         self.addCleanup(transaction.set_autocommit, True)
