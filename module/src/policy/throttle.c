@@ -23,14 +23,22 @@ static bool parse_numbers(struct emq_span text, long long *numbers, int count) {
     return start == text.len + 1;
 }
 
+static bool is_valid_rate(long long count, long long period, long long burst) {
+    return count >= 1 && period >= 1 && burst >= 1 && count <= MAX_COUNT && burst <= MAX_BUCKET_SIZE / period;
+}
+
 static long long parse_debt(const struct emq_throttle *throttle, struct emq_span bucket) {
     enum { COUNT, PERIOD, BURST, REST, FULL_AT, FIELDS };
     long long stored[FIELDS];
-    if (!parse_numbers(bucket, stored, FIELDS) || stored[COUNT] != throttle->count ||
-        stored[PERIOD] != throttle->period || stored[BURST] != throttle->burst)
+    if (!parse_numbers(bucket, stored, FIELDS) || !is_valid_rate(stored[COUNT], stored[PERIOD], stored[BURST]))
         return 0;
-    double debt = (double)(stored[FULL_AT] - throttle->now_ms) * (double)throttle->count + (double)stored[REST];
-    return debt > 0 && debt <= MAX_DEBT ? (long long)debt : 0;
+    double debt = (double)(stored[FULL_AT] - throttle->now_ms) * (double)stored[COUNT] + (double)stored[REST];
+    if (debt <= 0 || debt > MAX_DEBT) return 0;
+    if (stored[COUNT] == throttle->count && stored[PERIOD] == throttle->period && stored[BURST] == throttle->burst)
+        return (long long)debt;
+    /* The rate has changed. Keep one token, because this debt only shrinks at the old rate until it is saved. */
+    long long used = ((long long)debt + stored[PERIOD] - 1) / stored[PERIOD];
+    return (used < throttle->burst ? used : throttle->burst - 1) * throttle->period;
 }
 
 struct emq_throttle emq_parse_throttle(struct emq_span rate, struct emq_span bucket, long long paused_until_ms,
@@ -38,9 +46,7 @@ struct emq_throttle emq_parse_throttle(struct emq_span rate, struct emq_span buc
     bool is_paused = paused_until_ms > now_ms;
     struct emq_throttle throttle = {.applies = is_paused, .now_ms = now_ms, .paused_until_ms = paused_until_ms};
     long long parts[3];
-    if (!parse_numbers(rate, parts, 3) || parts[0] < 1 || parts[1] < 1 || parts[2] < 1 || parts[0] > MAX_COUNT ||
-        parts[2] > MAX_BUCKET_SIZE / parts[1])
-        return throttle;
+    if (!parse_numbers(rate, parts, 3) || !is_valid_rate(parts[0], parts[1], parts[2])) return throttle;
     throttle.applies = true;
     throttle.count = parts[0];
     throttle.period = parts[1];

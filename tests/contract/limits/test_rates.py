@@ -226,13 +226,24 @@ def test_lane_that_a_base_client_put_on_the_ring_is_not_served(case: Case) -> No
     case.assert_state(seed)
 
 
-def test_only_a_changed_rate_refills_the_bucket(case: Case) -> None:
+def test_only_a_changed_rate_adds_a_token(case: Case) -> None:
     case.given(limited(case))
     assert take_jobs(case, 5) == [J1]
     case.body.run(set_lane_limits(case.keys, RED, rate=HOURLY))
     assert take_jobs(case, 5) == []
     case.body.run(set_lane_limits(case.keys, RED, rate=PAIR))
-    assert take_jobs(case, 5) == [J2, J3]
+    assert take_jobs(case, 5) == [J2]
+
+
+@pytest.mark.parametrize("lane", [None, RED])
+def test_alternating_rates_do_not_refill_the_bucket(case: Case, lane: str | None) -> None:
+    """Old and new workers store their declarations in turn during a rolling deployment."""
+    case.given(backlog(case, lane, 30))
+    old, new, started = RateLimit(7, HOUR, burst=6), RateLimit(1, 2 * HOUR, burst=5), []
+    for rate, size in ((old, 2), (new, 30), (old, 30), (new, 30), (old, 30)):
+        case.body.run(set_limits(case.keys, rate=rate) if lane is None else set_lane_limits(case.keys, lane, rate=rate))
+        started.append(len(take_jobs(case, size)))
+    assert started == [2, 3, 1, 1, 1]
 
 
 def test_fractional_intervals_do_not_drift(case: Case) -> None:

@@ -105,7 +105,7 @@ async def test_limited_lane_is_skipped_without_polling(app: EchoMQ, queue: str) 
         assert (started, worker.stats.claimed) == (["a", "b"], 2)
         assert worker.stats.spurious_wakeups <= 2
 
-        await app.lanes(queue).set_limits("a", rate="1/h burst 3")  # Wakes the worker.
+        await app.lanes(queue).set_limits("a", rate="1/h burst 4")  # Wakes the worker. One token is used up.
         await wait_for_counts(app.jobs(queue), completed=5)
     assert worker.stats.claimed == 5
 

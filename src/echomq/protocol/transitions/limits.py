@@ -68,7 +68,7 @@ def set_limits(
     """Set the queue's rate limit and the defaults for its lanes. None removes a limit. Safe to retry.
 
     Stricter limits apply from the next claim. Lanes that already wait for a default only benefit from a looser one
-    after `recheck_lanes`, or when their wait ends. A changed rate starts with a full bucket.
+    after `recheck_lanes`, or when their wait ends. A changed rate starts with at least one token.
 
     Args:
         keys: The queue's keys.

@@ -56,9 +56,13 @@ class Throttle:
         with suppress(KeyTypeError):
             found = _BUCKET.fullmatch(space.string(key).get() or b"")
             rest, full_at = (parse_int(found[2]), parse_int(found[3])) if found else (None, None)
-            if found and found[1] == rate_text and rest is not None and full_at is not None:
-                debt = max((full_at - space.now_ms) * rate.count + rest, 0)
-        return cls(space, key, rate, paused_until, debt if debt <= _MAX_DEBT else 0)
+            stored = parse_rate(found[1]) if found else None
+            if stored is not None and rest is not None and full_at is not None:
+                debt = max((full_at - space.now_ms) * stored.count + rest, 0)
+                debt = debt if debt <= _MAX_DEBT else 0
+                if stored != rate:  # Keep one token, because this debt only shrinks at the old rate until it is saved.
+                    debt = min(-(-debt // stored.period_ms), rate.burst - 1) * rate.period_ms
+        return cls(space, key, rate, paused_until, debt)
 
     @property
     def left(self) -> int:

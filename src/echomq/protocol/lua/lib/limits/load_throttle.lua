@@ -11,12 +11,18 @@
 -- and each millisecond removes `count`. See docs/protocol/limits.md.
 --@use parse_counter
 local function load_throttle(bucket_key, rate, paused_until, now)
-  local count, period, burst = string.match(rate or '', '^([1-9]%d*) ([1-9]%d*) ([1-9]%d*)$')
-  count, period, burst = tonumber(count), tonumber(period), tonumber(burst)
+  local function split_rate(text)
+    local count, period, burst = string.match(text or '', '^([1-9]%d*) ([1-9]%d*) ([1-9]%d*)$')
+    if count and tonumber(count) <= 1e12 and burst * period <= 5e14 then
+      return tonumber(count), tonumber(period), tonumber(burst)
+    end
+    return nil
+  end
+  local count, period, burst = split_rate(rate)
   local throttle = {
     left = 0,
     started = 0,
-    rate = count and count <= 1e12 and burst * period <= 5e14 and rate or nil,
+    rate = count and rate or nil,
     paused_until = paused_until and paused_until > now and paused_until or nil,
   }
   if not throttle.rate and not throttle.paused_until then
@@ -30,9 +36,13 @@ local function load_throttle(bucket_key, rate, paused_until, now)
       stored = string.sub(stored.err, 1, 9) ~= 'WRONGTYPE' and error(stored)
     end
     local stored_rate, rest, full_at = string.match(stored or '', '^(.*) (%d+) (%d+)$')
-    if stored_rate == rate and parse_counter(rest) and parse_counter(full_at) then
-      debt = math.max((full_at - now) * count + rest, 0)
+    local stored_count, stored_period = split_rate(stored_rate)
+    if stored_count and parse_counter(rest) and parse_counter(full_at) then
+      debt = math.max((full_at - now) * stored_count + rest, 0)
       debt = debt <= 1e15 and debt or 0
+      if stored_rate ~= rate then -- Keep one token, because this debt only shrinks at the old rate until it is saved.
+        debt = math.min(math.ceil(debt / stored_period), burst - 1) * period
+      end
     end
     throttle.left = throttle.paused_until and 0 or math.max(burst - math.ceil(debt / period), 0)
   end
