@@ -108,7 +108,10 @@ class LimitRules(LaneRules):
         if rate is None:
             return 1000
         burst = int(rate.split()[2])
-        return burst if bucket is None or bucket.rate != rate else min(burst, bucket.tokens + self.now - bucket.hour)
+        if bucket is None:
+            return burst
+        used = max(int(bucket.rate.split()[2]) - bucket.tokens - (self.now - bucket.hour), 0)
+        return burst - used if bucket.rate == rate else max(burst - used, 1)
 
     def free_slots(self, view: QueueView, group: bytes) -> int:
         default = int(view.fields(self.keys.group_defaults).get(b"concurrency", b"1000"))
