@@ -299,6 +299,7 @@ class Tour:
         for call in (workflows.pump, workflows.sweep, workflows.list):
             await call()
         await workflows.steps(workflow_id, [0, 1])
+        await self.inspector.scan_workflow(await self.inspector.workflow(workflow_id))
         for call in (workflows.get, workflows.cancel, workflows.retry, workflows.delete):
             assert await call(workflow_id)
         await self._obliterate()
