@@ -48,7 +48,7 @@ class _Recorded:
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             await asyncio.to_thread(self._tour.before_call)
-            if name in ("events", "list_all", "scan_backlog", "scan_dead"):
+            if name in ("events", "list_all", "scan_backlog", "scan_dead", "scan_workflow"):
                 result = await _collect(method(*args, **kwargs))
             elif self._tour.is_sync:
                 result = await asyncio.to_thread(method, *args, **kwargs)
