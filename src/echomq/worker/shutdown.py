@@ -56,16 +56,16 @@ class ShutdownReportBuilder:
 
     def __init__(self) -> None:
         self._is_started = False
-        self._job_ids: dict[_Category, list[JobId]] = {}
+        self._categories: dict[JobId, _Category] = {}
 
     def start(self) -> None:
         """Start recording. Idempotent."""
         self._is_started = True
 
     def record(self, category: _Category, job_id: JobId) -> None:
-        """Add a job to a category."""
+        """Put a job in a category. A fetch in flight can claim a released job again, so the last call counts."""
         if self._is_started:
-            self._job_ids.setdefault(category, []).append(job_id)
+            self._categories[job_id] = category
 
     def record_ack(self, ack: PendingAck, verdict: AckVerdict | None) -> None:
         """Categorize a job by the server's verdict. None means that the acknowledgement was abandoned."""
@@ -84,8 +84,11 @@ class ShutdownReportBuilder:
 
     def snapshot(self, still_running: Sequence[JobId], *, held: Sequence[JobId] = ()) -> ShutdownReport:
         """Return the report so far, counting the `held` jobs as abandoned. Thread-safe."""
-        categories = {category: tuple(job_ids) for category, job_ids in list(self._job_ids.items())}
-        categories["abandoned"] = (*categories.get("abandoned", ()), *held)
+        recorded = self._categories | dict.fromkeys(held, "abandoned")
+        categories = {
+            name: tuple(job_id for job_id, category in recorded.items() if category == name)
+            for name in get_args(_Category)
+        }
         return ShutdownReport(**categories, still_running=tuple(still_running))
 
 
