@@ -12,7 +12,7 @@ from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.records import Completion, NewJob, Token
+from echomq.protocol.records import Completion, NewJob, Token, UniqueKey
 
 INVALID_NAMES = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
 INVALID_IDS = [
@@ -38,6 +38,10 @@ VALID_ARGUMENTS: dict[str, object] = {
     "checkpoint": b"c",
     "failures": b"f",
     "listener": "l",
+    "key": UniqueKey("k"),
+    "workflow_id": "JOB0KHTOWnGLuC",
+    "lane": "acme",
+    "duration_ms": 1000,
 }
 
 
