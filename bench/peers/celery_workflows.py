@@ -25,8 +25,11 @@ def total(numbers: list[int]) -> int:
 def run(kind: str, count: int) -> int:
     """Build and submit a workflow, and wait for its result."""
     if kind == "chord":
-        return chord(increment.s(0) for _ in range(count))(total.s()).get(timeout=600)
-    return chain(increment.s(0), *[increment.s() for _ in range(count - 1)]).delay().get(timeout=600)
+        result = chord(increment.s(0) for _ in range(count))(total.s())
+    else:
+        result = chain(increment.s(0), *[increment.s() for _ in range(count - 1)]).delay()
+    # By default, the client checks every earlier task for errors whenever one finishes, which takes quadratic time.
+    return result.get(timeout=600, follow_parents=False)
 
 
 if __name__ == "__main__":
