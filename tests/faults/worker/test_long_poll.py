@@ -211,8 +211,11 @@ async def test_disabled_blocking_costs_no_more_than_parking(
         async with record_commands(server, probe) as sent:
             await asyncio.sleep(5 * poll_interval)
         intervals = (loop.time() - started_s) / poll_interval
-    assert set(sent) == {"take", "BLPOP"}
-    assert len(sent) <= 2 * (intervals + 1)
+    sweeps = ("pump", "sweep_workflows")
+    assert max(map(sent.count, sweeps)) <= 1, "a worker sweeps at startup and every 15 seconds"
+    fetches = [name for name in sent if name not in sweeps]
+    assert set(fetches) == {"take", "BLPOP"}
+    assert len(fetches) <= 2 * (intervals + 1)
 
 
 async def test_parks_without_permission_for_native_take(server: RealServer, queue: str, probe: ServerProbe) -> None:

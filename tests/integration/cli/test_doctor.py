@@ -12,13 +12,14 @@ from unittest import mock
 import pytest
 
 from echomq.app import EchoMQ
-from echomq.cli.doctor.collect import collect_snapshot
+from echomq.cli.doctor.collect import collect_snapshot, sample_keys
 from echomq.cli.doctor.snapshot import Finding, Level, LoadedModule, Permission, ServerLocation
 from echomq.connector.address import parse_endpoint
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded.binaries import module_path
+from echomq.protocol.keys import QueueKeys
 from tests.support.acl import role_rules
 from tests.support.cli import cli
 from tests.support.connection import execute
@@ -211,8 +212,9 @@ def test_partial_key_access(real_server: RealServer, user_url: str) -> None:
     set_acl(real_server, "resetkeys", "~emq:{mail}:[^g]*", "~{emq}:*")
     finding = run_doctor(user_url, "--queue mail", code=1)["permissions"]
     assert finding.facts["denied_keys"] == [
-        f"emq:{{mail}}:{name}" for name in ("", "gactive", "glimit", "gweight", "g:<lane>:pending")
+        name for name in sample_keys(QueueKeys("mail")) if name.removeprefix("emq:{mail}:")[:1] in ("", "g")
     ]
+    assert {"emq:{mail}:", "emq:{mail}:glimit", "emq:{mail}:g:<lane>:pending"} <= set(finding.facts["denied_keys"])
 
     apply_fix(real_server, finding)
     assert run_doctor(user_url, "--queue mail")["permissions"].level == Level.OK

@@ -20,8 +20,10 @@ from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 class FakeExecutor:
     def __init__(self) -> None:
         self.running: dict[ActiveJob, None] = {}
-        self.waiting: dict[ActiveJob, None] = {}
         self.cancelled: list[tuple[JobId, str]] = []
+
+    def held_jobs(self) -> list[ActiveJob]:
+        return list(self.running)
 
     def handle_cancellation(self, job: ActiveJob, reason: str) -> None:
         self.cancelled.append((job.job_id, reason))

@@ -40,7 +40,7 @@ def test_every_kind_of_queue_key_is_checked() -> None:
 
     samples = sample_keys(QueueKeys("mail"))
 
-    assert len(set(samples.values())) == len(samples) == len(methods) + len(attributes)
+    assert len(set(samples.values())) == len(samples) == len(methods) + len(attributes) + 1  # `de:<id>:period`
     assert all(key.startswith(b"emq:{mail}:") for key in samples.values())
 
 
