@@ -41,6 +41,7 @@ for line in sys.stdin:
     if action == "work":
         print(asyncio.run(work()), flush=True)
     else:
-        started = time.perf_counter()
-        enqueue([None] if layout == "flat" else [f"tenant-{number}" for number in range(100)])
-        print(time.perf_counter() - started, flush=True)
+        with app:
+            started = time.perf_counter()
+            enqueue([None] if layout == "flat" else [f"tenant-{number}" for number in range(100)])
+            print(time.perf_counter() - started, flush=True)
