@@ -173,6 +173,7 @@ class QueueConsumer:
             rng=rng,
             outage=outage,
             is_idle=lambda: self._fetcher.is_queue_empty and not self._executor.running,
+            has_backlog=lambda: self._fetcher.has_backlog,
         )
         scheduler = Scheduler(
             app.schedules(queue).shard(shard),

@@ -25,6 +25,8 @@ __all__ = ["WorkflowPump"]
 
 _BUSY_INTERVAL_MS: Final = 1_000
 _IDLE_INTERVAL_MS: Final = 15_000
+_BACKLOG_DELAY_S: Final = 0.05
+"""While jobs are waiting anyway, outcomes are collected for this long, so that one pump delivers many."""
 _ACTIVITY_WINDOW_S: Final = 60
 """For this long after it has advanced a workflow, an idle worker checks as often as a busy one."""
 
@@ -39,6 +41,7 @@ class WorkflowPump:
         rng: Source of jitter.
         outage: Logs connection failures.
         is_idle: Returns whether the queue is empty or paused, and none of its jobs is running in this worker.
+        has_backlog: Returns whether jobs are waiting for a slot.
     """
 
     def __init__(
@@ -50,8 +53,11 @@ class WorkflowPump:
         rng: RandomSource,
         outage: OutageLogger,
         is_idle: Callable[[], bool],
+        has_backlog: Callable[[], bool],
     ) -> None:
         self._workflows = workflows
+        self._has_backlog = has_backlog
+        self._timer: asyncio.TimerHandle | None = None
         self._is_due = True  # Whether a job may have reported since the last pump began.
         self._is_urgent = False
         self._is_pumping = False
@@ -82,19 +88,24 @@ class WorkflowPump:
 
     def pipeline_behind_ack(self) -> None:
         """Pump without waiting for the reply to the ack that is being sent. This saves chains a round trip."""
-        self._is_pipelined = not self._is_pumping
-        self._pump_service.trigger()
+        if not self._has_backlog():
+            self._is_pipelined = not self._is_pumping
+            self._pump_service.trigger()
 
     def record_acks(self, *, has_steps: bool) -> None:
-        """Record that jobs have ended. Pumps at once if one is known to be part of a workflow."""
+        """Record that jobs have ended. Pumps soon if one is known to be part of a workflow."""
         self._is_due = True
         self._is_urgent |= has_steps
         if has_steps and not self._is_pipelined:
-            self._pump_service.trigger()
+            if not self._has_backlog():
+                self._pump_service.trigger()
+            elif self._timer is None:
+                self._timer = asyncio.get_running_loop().call_later(_BACKLOG_DELAY_S, self._pump_service.trigger)
         self._is_pipelined = False
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and release the steps that follow the last ones that this worker ran."""
+        self._cancel_timer()
         for service in self.services:
             service.stop()
         await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in self.services))
@@ -104,6 +115,7 @@ class WorkflowPump:
 
     async def _pump(self) -> BatchResult:
         self._is_due, self._is_urgent, self._is_pumping = False, False, True
+        self._cancel_timer()
         try:
             work = await self._workflows.pump()
         finally:
@@ -116,6 +128,11 @@ class WorkflowPump:
 
     async def _sweep(self) -> BatchResult:
         return self._record(await self._workflows.sweep())
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _record(self, work: int) -> BatchResult:
         if work:

@@ -171,6 +171,11 @@ class Fetcher(Service):
         """Whether the fetcher triggers maintenance when something is due, so that periodic runs are unnecessary."""
         return self.is_idle and self._state is not _State.WAITING_FOR_SLOTS
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the last fetch left jobs that could be claimed."""
+        return self._backlog_since_ms is not None
+
     def slot_freed(self, *, is_last: bool) -> None:
         """Report that a slot has become free. `is_last` means that no job is running."""
         self._capacity.slot_freed(is_last=is_last)
