@@ -315,7 +315,9 @@ class SyncJobs(SyncFlowEnqueuer):
 
         Without a lane, the whole queue is paused, including the other shards that can be reached.
         """
-        own = self._locate_job(job_id)
+        parsed = JobId.parse(job_id)
+        own = self._locate_job(parsed)
+        release_call = release(own, parsed, token)  # Built first, so that invalid arguments pause nothing.
         known = None if self._directory is None else self._directory.checked().get(self.queue)
         lane = lane if lane is not None and is_lane_name(lane) else None
         others = [] if known is None else known.shards if lane is None else known.for_lane(lane)
@@ -323,7 +325,7 @@ class SyncJobs(SyncFlowEnqueuer):
         paused = self._executor.run_all([pause_for(keys, duration_ms=duration_ms, lane=lane) for keys in shards])
         if isinstance(paused[0], EchoMQError):
             raise paused[0]
-        return self._executor.run(release(own, JobId.parse(job_id), token))
+        return self._executor.run(release_call)
 
     def delay(
         self,
