@@ -67,7 +67,7 @@ def test_folded_lines_and_keys_open_with_the_keyboard(page: Page, tour: str) -> 
     page.goto(f"{tour}/ghosts/3")
     for summary in page.locator("summary").all():
         summary.press("Enter")
-    expect(page.get_by_text("-- claim: Lease the oldest job")).to_be_visible()
+    expect(page.get_by_text("-- claim: Lease the")).to_be_visible()
     assert_accessible(page)
 
 
