@@ -3,8 +3,8 @@
     python bench/workflows.py [--json] [--rounds N] [--only PART]
 
 Each workflow is timed from building it to having its result, with sync tasks and one worker command, on one server
-without the native module. Both systems use their default settings. Celery also runs with the settings that suit no-op
-tasks, and the ratio is to whichever is faster.
+without the native module. Both systems run with their default settings and with those that suit no-op tasks. The
+reported ratios compare echomq's defaults with whichever Celery is faster.
 
 `unused_overhead` is the largest loss of throughput among four ordinary workloads, relative to the last commit before
 these features. It needs a Git checkout. Every figure is a median over rounds in which the variants alternate.
@@ -33,6 +33,7 @@ BENCH = Path(__file__).resolve().parent
 WORKFLOWS = {"chord": 10_000, "chain": 100}
 FAN_IN_SIZES = (1_000, 100_000)
 CELERY_TUNING = ("--pool=solo", "--prefetch-multiplier=0", "--without-gossip", "--without-heartbeat")
+OWN_TUNING = ("--concurrency=200", "--no-log-completed")
 ORDINARY_WORKLOADS = ("enqueue flat", "work flat", "enqueue lanes", "work lanes")
 ORDINARY_JOBS = 2_000
 OWN = Contender("echomq", (sys.executable, "-m", "peers.own_workflows"))
@@ -66,6 +67,7 @@ def _compare_with_celery(server: RealServer, directory: Path, rounds: int) -> di
     celery_worker = (celery.command[0], "-m", "celery", "--app=peers.celery_workflows", "worker")
     variants = {
         "echomq": (OWN, OWN_WORKER),
+        "echomq tuned": (OWN, (*OWN_WORKER, *OWN_TUNING)),
         "celery": (celery, celery_worker),
         "celery tuned": (celery, (*celery_worker, *CELERY_TUNING)),
     }
