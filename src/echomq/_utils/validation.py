@@ -7,7 +7,7 @@ from typing import Final
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["MAX_SAFE_INTEGER", "Duration", "check_number", "read_flag", "to_ms", "to_unix_ms"]
+__all__ = ["MAX_SAFE_INTEGER", "Duration", "check_number", "read_flag", "to_ms", "to_timeout_ms", "to_unix_ms"]
 
 Duration = float | timedelta
 """A number of seconds, or a timedelta."""
@@ -51,6 +51,11 @@ def to_ms(name: str, value: Duration, *, minimum: int = 0) -> int:
     if not math.isfinite(ms) or not minimum <= ms <= MAX_SAFE_INTEGER:
         raise InvalidOptionError(name, value, f"a number of seconds or a timedelta, at least {minimum / 1000:g}s")
     return max(round(ms), 1 if ms > 0 else 0)
+
+
+def to_timeout_ms(timeout: Duration | None) -> int | None:
+    """Convert the `timeout` argument of a wait to milliseconds. None means no limit."""
+    return None if timeout is None else to_ms("timeout", timeout)
 
 
 def to_unix_ms(name: str, value: datetime) -> int:

@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any, Protocol
 
 from echomq._utils.aio import BlockingCallGuard
-from echomq._utils.validation import Duration, to_ms
+from echomq._utils.validation import Duration, to_timeout_ms
 from echomq.client._async.graphs import AsyncGraphClient
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.workflows import AsyncWorkflows
@@ -104,12 +104,12 @@ class ClientWorkflowBackend:
 
     async def result(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:  # noqa: ASYNC109
         """Wait for the workflow's result."""
-        return await self.aio.result(handle.queue, handle.workflow_id, _timeout_ms(timeout))
+        return await self.aio.result(handle.queue, handle.workflow_id, to_timeout_ms(timeout))
 
     def result_sync(self, handle: WorkflowHandle[Any], timeout: Duration | None) -> Any:
         """Synchronous version of `result`."""
         self._guard.check("result_sync", "result")
-        return self.sync.result(handle.queue, handle.workflow_id, _timeout_ms(timeout))
+        return self.sync.result(handle.queue, handle.workflow_id, to_timeout_ms(timeout))
 
     async def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
         """Return the workflow's status."""
@@ -143,7 +143,3 @@ class ClientWorkflowBackend:
         """Synchronous version of `wait_for`."""
         self._guard.check("wait_for_sync", "wait_for")
         return self.sync.wait_for(children, workflow, queue, shard)
-
-
-def _timeout_ms(timeout: Duration | None) -> int | None:
-    return None if timeout is None else to_ms("timeout", timeout)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, assert_never,
 import msgspec
 
 from echomq._utils.text import AttributeHint
-from echomq._utils.validation import Duration, to_ms
+from echomq._utils.validation import Duration, to_timeout_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Failed, Finished, Gone, Locked, Removed
@@ -70,7 +70,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             ResultNotFoundError: The job was removed or lost, or its result expired.
             DecodeError: The stored result does not match the task's return type.
         """
-        return await self._require_backend().result(self, _timeout_ms(timeout))
+        return await self._require_backend().result(self, to_timeout_ms(timeout))
 
     def result_sync(self, timeout: Duration | None = None) -> R:
         """Synchronous version of `result`.
@@ -78,7 +78,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         A request in progress cannot be interrupted, so an unresponsive server can extend the wait by up to twice the
         connection's timeout (5 seconds by default).
         """
-        return self._require_backend().result_sync(self, _timeout_ms(timeout))
+        return self._require_backend().result_sync(self, to_timeout_ms(timeout))
 
     async def status(self) -> JobStatus:
         """Return the job's current state, progress and position in the queue."""
@@ -184,7 +184,3 @@ def unwrap_result(handle: JobHandle[R], state: Finished | Failed | Gone | Remove
             raise ResultNotFoundError(str(state.job_id), definition.name, "it was removed or cancelled while waiting")
         case _:
             assert_never(state)
-
-
-def _timeout_ms(timeout: Duration | None) -> int | None:
-    return None if timeout is None else to_ms("timeout", timeout)
