@@ -71,8 +71,7 @@ def show(
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
         *_, outline = app.inspector_sync().scan_workflow(info)
-        is_explained = info.state is not WorkflowState.COMPLETED and info.failed_step is not None
-        failed = app.workflows_sync(info.queue).steps(info.workflow_id, [info.failed_step or 0] if is_explained else [])
+        failed = app.workflows_sync(info.queue).steps(info.workflow_id, info.reported_failures)
     record: Record = {
         **_summary(info, json=json),
         "cancel_reason": info.cancel_reason,

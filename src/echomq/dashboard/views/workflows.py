@@ -77,8 +77,7 @@ async def _workflow(request: Request) -> Response:
         ("workflow", info.queue, workflow_id, info.state), lambda: inspector.scan_workflow(info)
     )
     indexes, next_page = paginate(params, range(info.size), _PAGE_SIZE)
-    is_explained = info.state is not WorkflowState.COMPLETED and info.failed_step is not None
-    failed = await client.steps(workflow_id, [info.failed_step or 0]) if is_explained else []
+    failed = await client.steps(workflow_id, info.reported_failures)
     return render(
         request,
         "workflow.html",

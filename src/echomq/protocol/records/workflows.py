@@ -139,6 +139,11 @@ class WorkflowInfo:
     shard: int = 0
     cancel_reason: str | None = None
 
+    @property
+    def reported_failures(self) -> tuple[int, ...]:
+        """The indexes of the failed steps to show to an operator: `failed_step`, unless the workflow completed."""
+        return () if self.failed_step is None or self.state is WorkflowState.COMPLETED else (self.failed_step,)
+
 
 @dataclass(frozen=True, slots=True)
 class WorkflowPage:
