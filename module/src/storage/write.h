@@ -11,7 +11,7 @@
 bool emq_zadd(struct emq_cmd *cmd, struct emq_key *key, long long score, RedisModuleString *member);
 bool emq_zrem(struct emq_cmd *cmd, struct emq_key *key, RedisModuleString *member);
 
-/* Set a member's score to a whole number of milliseconds or to infinity. */
+/* Set a member's score, which is a timestamp in milliseconds or infinity. */
 void emq_zadd_time(struct emq_cmd *cmd, struct emq_key *key, double score, RedisModuleString *member);
 
 /* Replace a value of any type with a string that expires at `until_ms`. */
