@@ -8,8 +8,10 @@ import contextlib
 import importlib
 import logging
 import re
+import select
 import sys
 import traceback
+from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Final
 
@@ -33,6 +35,7 @@ __all__ = [
     "enable_loggers",
     "finish_logging_setup",
     "log_ack",
+    "log_completed_jobs",
     "log_job_event",
 ]
 
@@ -72,10 +75,7 @@ class JobLogFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Add the fields. Never rejects a record."""
-        job = CURRENT_JOB.get() or _find_job_argument(record)
-        fields = dict.fromkeys(JOB_FIELDS, "") if job is None else _job_fields(job)
-        for name, value in fields.items():
-            vars(record).setdefault(name, value)
+        _add_job_fields(record)
         return True
 
 
@@ -94,16 +94,62 @@ class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
         super().__init__()
         self.requested_level = level
         self.log_completed = log_completed
-        self.addFilter(self._is_unhandled)
-        self.addFilter(JobLogFilter())
+        self._batch: list[logging.LogRecord] | None = None
 
-    def _is_unhandled(self, record: logging.LogRecord) -> bool:
-        logger: logging.Logger | None = logging.getLogger(record.name)
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Write a record, or keep it for `finish_batch` if it is about a completed job."""
+        if record.name == COMPLETED_LOG.name and (batch := self._batch) is not None:
+            batch.append(record)
+            return True
+        if self._has_other_handler(logging.getLogger(record.name)):
+            return False
+        _add_job_fields(record)
+        return super().handle(record)
+
+    def start_batch(self) -> None:
+        """Collect the records of completed jobs, so that they can share a write. Others are never held back."""
+        self._batch = []
+
+    def finish_batch(self) -> None:
+        """Write the collected records."""
+        records, self._batch = self._batch, None
+        if not records or self._has_other_handler(COMPLETED_LOG):
+            return
+        if self.filters:
+            for record in records:
+                super().handle(record)
+            return
+        try:
+            self._write_lines(map(self.formatter.format if self.formatter else self.format, records))
+        except Exception:
+            self.handleError(records[0])
+
+    def _write_lines(self, lines: Iterable[str]) -> None:
+        """Write at most `PIPE_BUF` bytes at a time, because a pipe may interleave larger writes of other processes."""
+        chunk: list[str] = []
+        size = 0
+        for line in lines:
+            length = len(line if line.isascii() else line.encode(errors="backslashreplace")) + 1
+            size += length
+            if size > select.PIPE_BUF and chunk:
+                self._write(chunk)
+                chunk, size = [], length
+            chunk.append(line)
+        self._write(chunk)
+
+    def _write(self, lines: list[str]) -> None:
+        assert self.lock is not None
+        with self.lock:
+            self.stream.write("\n".join(lines) + "\n")
+            self.stream.flush()
+
+    def _has_other_handler(self, logger: logging.Logger | None) -> bool:
         while logger is not None:
-            if any(handler is not self and type(handler) is not logging.NullHandler for handler in logger.handlers):
-                return False
+            for handler in logger.handlers:
+                if handler is not self and type(handler) is not logging.NullHandler:
+                    return True
             logger = logger.parent if logger.propagate else None
-        return True
+        return False
 
 
 def finish_logging_setup() -> None:
@@ -145,15 +191,12 @@ def log_job_event(
         enable_loggers()
     if not logger.isEnabledFor(level):
         return
-    fields, duration = _job_fields(job), job.duration
-    suffix = " ".join(f"{name}={value}" for name, value in fields.items() if value)
-    if duration is not None:
-        duration = round(duration, 6)
-        suffix += f" duration={duration:.3f}s"
+    fields: dict[str, object] = {"event": event}
+    suffix = _describe_job(job, fields)
     args = (*(_escape_argument(arg, _UNSAFE_IN_LINE) for arg in args), suffix)
     file, line, function, _ = logger.findCaller(stacklevel=2)
     record = logger.makeRecord(logger.name, level, file, line, f"{message} [%s]", args, None, function)
-    vars(record).update(fields, event=event, duration=duration)
+    vars(record).update(fields)
     record.exc_text = _escape_block(details) or None
     if error is not None:
         with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
@@ -163,6 +206,44 @@ def log_job_event(
     logger.handle(record)
     if logger is DEAD_LOG and record.exc_info:
         _report_to_sentry(record)
+
+
+def log_completed_jobs(jobs: Sequence[ActiveJob]) -> None:
+    """Log a `completed` event for each job, at a fraction of the cost of `log_job_event`."""
+    if COMPLETED_LOG.disabled:
+        enable_loggers()
+    if not COMPLETED_LOG.isEnabledFor(logging.DEBUG):
+        return
+    default = logging.lastResort if isinstance(logging.lastResort, DefaultHandler) else None
+    if default is not None:
+        default.start_batch()
+    try:
+        for record in _create_completed_records(jobs):
+            COMPLETED_LOG.handle(record)
+    finally:
+        if default is not None:
+            default.finish_batch()
+
+
+def _create_completed_records(jobs: Sequence[ActiveJob]) -> list[logging.LogRecord]:
+    """Create one record and copy it for the other jobs, unless the application has its own record factory."""
+    logger, code = COMPLETED_LOG, log_completed_jobs.__code__
+    can_copy = logging.getLogRecordFactory() is logging.LogRecord
+    records: list[logging.LogRecord] = []
+    for job in jobs:
+        if can_copy and records:
+            record = object.__new__(logging.LogRecord)
+            fields = record.__dict__ = records[0].__dict__.copy()
+            record.args = (_describe_job(job, fields),)
+        else:
+            fields = {"event": "completed"}
+            message, args = "Job completed [%s]", (_describe_job(job, fields),)
+            record = logger.makeRecord(
+                logger.name, logging.DEBUG, code.co_filename, code.co_firstlineno, message, args, None, code.co_name
+            )
+            record.__dict__.update(fields)
+        records.append(record)
+    return records
 
 
 def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
@@ -186,7 +267,7 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
     elif isinstance(verdict, Released):
         log_job_event(logging.INFO, "released", job, "Job released back to the queue")
     else:
-        log_job_event(logging.DEBUG, "completed", job, "Job completed", logger=COMPLETED_LOG)
+        log_completed_jobs([job])
 
 
 def _log_dead(job: ActiveJob, action: RetryAction | BuryAction) -> None:
@@ -259,6 +340,8 @@ def _escape_argument(value: object, unsafe: re.Pattern[str]) -> object:
 
 
 def _escape(text: str, unsafe: re.Pattern[str] = _UNSAFE_IN_LINE) -> str:
+    if text.isprintable():
+        return text
     return unsafe.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
@@ -274,9 +357,30 @@ def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
     return _escape_block("".join(traceback.format_exception(type(error), error, trace, limit=-_MAX_FRAMES)))
 
 
-def _job_fields(job: ActiveJob) -> dict[str, object]:
-    values = (_escape(job.task_name), _escape(str(job.job_id)), job.queue, _escape(job.lane or ""), job.attempt)
-    return dict(zip(JOB_FIELDS, values, strict=True))
+def _describe_job(job: ActiveJob, fields: dict[str, object]) -> str:
+    """Store the `JOB_FIELDS` and the duration in `fields`, and return those that are known as text."""
+    task = fields["task"] = _escape(job.task_name)
+    job_id = fields["job_id"] = _escape(job.job_id.decode("utf-8", "backslashreplace"))
+    queue = fields["queue"] = job.queue
+    lane = fields["lane"] = _escape(job.lane) if job.lane else ""
+    attempt = fields["attempt"] = job.token
+    duration = job.duration
+    if duration is not None:
+        duration = round(duration * 1e6) / 1e6  # Several times faster than `round(duration, 6)`.
+    fields["duration"] = duration
+    return (
+        f"{f'task={task} ' if task else ''}job_id={job_id}{f' queue={queue}' if queue else ''}"
+        f"{f' lane={lane}' if lane else ''}{f' attempt={attempt}' if attempt else ''}"
+        f"{'' if duration is None else f' duration={duration:.3f}s'}"
+    )
+
+
+def _add_job_fields(record: logging.LogRecord) -> None:
+    fields: dict[str, object] = {}
+    if (job := CURRENT_JOB.get() or _find_job_argument(record)) is not None:
+        _describe_job(job, fields)
+    for name in JOB_FIELDS:
+        vars(record).setdefault(name, fields.get(name, ""))
 
 
 def _find_job_argument(record: logging.LogRecord) -> ActiveJob | None:

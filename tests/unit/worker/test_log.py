@@ -1,6 +1,11 @@
 """Tests for the per-job log lines."""
 
+import io
 import logging
+import re
+import select
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -9,7 +14,17 @@ from echomq import JobId, Retry
 from echomq.protocol.records import Completed, Completion, Dead, Delayed, Released, Scheduled, Token
 from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob
-from echomq.worker.log import DEAD_LOG, LOG, log_ack, log_job_event
+from echomq.worker.log import (
+    COMPLETED_LOG,
+    DEAD_LOG,
+    JOB_FIELDS,
+    LOG,
+    DefaultHandler,
+    log_ack,
+    log_completed_jobs,
+    log_job_event,
+)
+from echomq.worker.runtime.log_config import TextLogFormatter
 from tests.unit.worker.helpers import make_active_job, make_job_id
 
 JOB_ID = make_job_id()
@@ -108,3 +123,76 @@ def test_untrusted_text_cannot_forge_lines(log: Any, caplog: pytest.LogCaptureFi
     assert r"x\r\x1b[2J" in first
     assert all(line.isprintable() for line in (first, *rest))
     assert all(line.startswith(("  ", "Traceback")) for line in rest)
+
+
+class RecordingStream(io.StringIO):
+    def __init__(self) -> None:
+        super().__init__()
+        self.writes: list[str] = []
+
+    def write(self, text: str) -> int:
+        self.writes.append(text)
+        return super().write(text)
+
+
+@contextmanager
+def only_default_handler() -> Iterator[DefaultHandler]:
+    handler = DefaultHandler(None, log_completed=True)
+    handler.setStream(RecordingStream())
+    handler.setFormatter(TextLogFormatter())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(logging, "lastResort", handler)
+        patch.setattr(logging.root, "handlers", [handler])
+        yield handler
+
+
+def make_jobs(count: int) -> list[ActiveJob]:
+    return [
+        ActiveJob(make_job_id(n), Token(1), b"", f"é{n}" if n % 2 else None, 0, "mail", task_name=f"task{n}")
+        for n in range(count)
+    ]
+
+
+def test_completed_jobs_get_the_records_of_other_events(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "echomq.worker")
+    jobs = make_jobs(3)
+    jobs[1].task_name, jobs[1].started_at, jobs[1].finished_at = FORGED, 1.0, 1.5
+    log_completed_jobs(jobs)
+    for job in jobs:
+        log_job_event(logging.DEBUG, "completed", job, "Job completed", logger=COMPLETED_LOG)
+    names = (*JOB_FIELDS, "event", "duration", "name", "levelname", "message")
+    fields = [[getattr(record, name) for name in names] for record in caplog.records]
+    assert fields[:3] == fields[3:]
+
+
+def test_record_factory_creates_every_record(caplog: pytest.LogCaptureFixture) -> None:
+    class Record(logging.LogRecord):
+        pass
+
+    caplog.set_level(logging.DEBUG, "echomq.worker")
+    original = logging.getLogRecordFactory()
+    logging.setLogRecordFactory(Record)
+    try:
+        log_completed_jobs(make_jobs(2))
+    finally:
+        logging.setLogRecordFactory(original)
+    assert [type(record) for record in caplog.records] == [Record, Record]
+
+
+def test_completed_jobs_share_atomic_writes(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "echomq.worker")
+    jobs = make_jobs(100)
+    with only_default_handler() as handler:
+        log_completed_jobs(jobs)
+    writes = handler.stream.writes
+    assert len(writes) < len(jobs) / 2
+    assert all(text.endswith("\n") and len(text.encode()) <= select.PIPE_BUF for text in writes)
+    assert re.findall(r"job_id=(\w+)", "".join(writes)) == [str(job.job_id) for job in jobs]
+
+
+def test_default_handler_applies_its_filters_to_completed_jobs(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "echomq.worker")
+    with only_default_handler() as handler:
+        handler.addFilter(lambda record: vars(record)["task"] == "task1")
+        log_completed_jobs(make_jobs(3))
+    assert re.findall(r"task=(\w+)", handler.stream.getvalue()) == ["task1"]

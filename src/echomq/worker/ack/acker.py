@@ -43,7 +43,7 @@ from echomq.protocol.records import Completed, Completion, Corrupt, Dead, Delaye
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.job import ActiveJob, ActiveJobSet
-from echomq.worker.log import COMPLETED_LOG, LOG, log_ack, log_job_event
+from echomq.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.options import WorkerOptions
@@ -408,11 +408,9 @@ class AckRecorder:
         self._active.discard(jobs)
         if self._metrics is not None:
             self._metrics.record_completed(jobs)
-        is_logged = COMPLETED_LOG.isEnabledFor(logging.DEBUG)
+        log_completed_jobs(jobs)
         for ack in acks:
             ack.is_recorded = True
-            if is_logged:
-                log_ack(ack.job, ack.action, Completed(ack.job.job_id))
             if self._events is not None:
                 self._events.record_ack(ack.job, ack.action, Completed(ack.job.job_id))
             if self.on_acked is not None:

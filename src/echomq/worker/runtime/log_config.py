@@ -88,13 +88,28 @@ class TextLogFormatter(logging.Formatter):
     """Formats a record as `time level [pid] logger message [job fields]`."""
 
     def __init__(self, *, with_pid: bool = False) -> None:
-        pid = "%(process)d " if with_pid else ""
-        super().__init__(f"%(asctime)s %(levelname)s {pid}%(name)s %(message)s")
+        super().__init__()
+        self._with_pid = with_pid
+        self._last_prefix: tuple[object, str] = (None, "")
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the line, followed by any traceback."""
+        if record.exc_info or record.exc_text or record.stack_info:
+            return super().format(record)
+        record.message = record.getMessage()
+        return self.formatMessage(record)
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
         """Append the job fields, except to the worker's job events, which already contain them."""
-        line = super().formatMessage(record)
-        if not getattr(record, "job_id", "") or _is_job_event(vars(record)):
+        # The records of a batch of completed jobs have the same prefix.
+        key = (record.created, record.levelname, record.process, record.name)
+        last_key, prefix = self._last_prefix
+        if key != last_key:
+            pid = f"{record.process} " if self._with_pid else ""
+            prefix = f"{self.formatTime(record)} {record.levelname} {pid}{record.name} "
+            self._last_prefix = (key, prefix)
+        line = prefix + record.message
+        if _is_job_event(record.__dict__) or not getattr(record, "job_id", ""):
             return line
         details = " ".join(f"{name}={value}" for name in JOB_FIELDS if (value := getattr(record, name, "")))
         return f"{line} [{details}]"
