@@ -13,7 +13,18 @@
 --@use parse_int
 --@use format_int
 --@use now_ms
---@use receive_message
+--@use apply_message
+
+local function receive_message(message, now)
+  if string.sub(message, 1, 7) == 'report\0' then
+    redis.call('RPUSH', base_key .. 'flow:outbox', string.sub(message, 8))
+    return
+  end
+  local kind, workflow_id, id, rest_at = string.match(message, '^(%Z*)%z(%Z*)%z(%Z*)%z()')
+  if kind then
+    apply_message(base_key, source, kind, workflow_id, id, string.sub(message, rest_at), now)
+  end
+end
 
 local first, count = parse_int('sequence', sequence, 0), #ARGV - more_args_at + 1
 if count > 1000 then
@@ -28,7 +39,7 @@ if seen < count then
   redis.call('HDEL', received_key, source)
   redis.call('HSET', received_key, source, format_int(first + count))
   for pos = more_args_at + seen, #ARGV do
-    receive_message(base_key, source, ARGV[pos], now)
+    receive_message(ARGV[pos], now)
   end
   flush_messages(base_key)
 end

@@ -53,21 +53,26 @@ end
 
 -- Returns false if the entry is malformed or its parent is corrupt.
 local function deliver_entry(entry, now)
-  local is_success = string.sub(entry, 1, 1) ~= '\0'
-  local fields = split_fields(entry, is_success and 4 or 7)
-  if not fields or (not is_success and fields[2] ~= 'fail') then
+  local is_success = string.byte(entry) ~= 0
+  local queue, parent_id, id, policy, value_at
+  if is_success then
+    queue, parent_id, id, value_at = string.match(entry, '^(%Z*)%z(%Z*)%z(%Z*)%z()')
+  else
+    queue, parent_id, id, policy, value_at = string.match(entry, '^%zfail%z(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z()')
+  end
+  if not queue then
     return false
   end
-  local queue, parent_id, id = unpack(fields, is_success and 1 or 3)
   if queue ~= queue_name(base) then
     send_message(base, queue, 'report\0' .. entry, now)
     return true
   end
+  local value = string.sub(entry, value_at)
   local workflow, corruption = load_workflow(base, parent_id)
   local state, parent = workflow and workflow.fields.state, nil
   if state and state ~= 'staged' then
     if state ~= 'deleted' then
-      record_outcome(workflow, id, is_success, fields[#fields])
+      record_outcome(workflow, id, is_success, value)
     end
     return true
   end
@@ -77,9 +82,9 @@ local function deliver_entry(entry, now)
   if corruption then
     return false
   elseif parent and is_success then
-    child_completed(base, parent, id, fields[4])
+    child_completed(base, parent, id, value)
   elseif parent then
-    child_died(base, parent, id, fields[6] == 'id' and 'id' or 'fp', fields[7], now)
+    child_died(base, parent, id, policy == 'id' and 'id' or 'fp', value, now)
   end
   return true
 end

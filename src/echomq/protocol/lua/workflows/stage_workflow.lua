@@ -28,7 +28,6 @@
 --@use parse_int
 --@use or_raise
 --@use now_ms
---@use split_fields
 --@use load_workflow
 --@use check_workflow_keys
 
@@ -57,25 +56,26 @@ if from ~= staged then
   return from < staged and 1 or -1
 end
 
-local fields = {}
+local fields, used = { 'staged', from + count }, 2
 local function add(name, value)
-  fields[#fields + 1], fields[#fields + 2] = name, value
+  fields[used + 1] = name
+  fields[used + 2] = value
+  used = used + 2
 end
-for index = from, from + count - 1 do
-  local pos = more_args_at + (index - from) * 4
-  local spec = split_fields(ARGV[pos], 5)
-  if not spec then
+for offset = 0, count - 1 do
+  local pos, index = more_args_at + offset * 4, string.format('%d', from + offset)
+  local job = string.match(ARGV[pos], '^%Z*%z%Z*%z(%Z*)%z%Z*%z')
+  if not job then
     return redis.error_reply('ERR the definition of step ' .. index .. ' is malformed')
   end
   add('d' .. index, ARGV[pos])
   add('p' .. index, ARGV[pos + 1])
   add('a' .. index, ARGV[pos + 2])
   add('e' .. index, ARGV[pos + 3])
-  if spec[3] ~= '' then
-    add('j' .. spec[3], index)
+  if job ~= '' then
+    add('j' .. job, index)
   end
 end
-add('staged', from + count)
 local key = base_key .. 'workflow:' .. id
 redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
 if from == 0 then

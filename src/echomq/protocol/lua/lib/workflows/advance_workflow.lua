@@ -4,30 +4,32 @@
 --@use open_workflow
 --@use close_workflow_row
 --@use now_ms
---@use split_fields
+--@use queue_name
 --@use try_read
+--@use apply_message
 --@use send_message
 
--- A step has `left` unfinished dependencies. `cause` is the step that it owes a failure to, or -1.
+-- A step has `left` unfinished dependencies. `cause` is the index of the step that it owes a failure to, or '-1'.
 local function load_step(workflow, index)
-  workflow.steps = workflow.steps or {}
-  if not workflow.steps[index] then
+  local step = workflow.steps[index]
+  if not step then
     local stored = redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index)
-    local spec = split_fields(stored[1] or '', 5) or { 'success', '0', '', '' }
+    local trigger, needs, job, target = string.match(stored[1] or '', '^(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z')
     local state, left, cause = string.match(stored[2] or '', '^(%l+) (%d+) (%-?%d+)$')
-    local needs = tonumber(string.match(spec[2], '^%d+$') or 0)
-    workflow.steps[index] = {
+    needs = needs and needs ~= '0' and string.find(needs, '^%d+$') and tonumber(needs) or 0
+    step = {
       index = index,
-      trigger = spec[1],
+      trigger = trigger or 'success',
       needs = needs,
-      job = spec[3] ~= '' and spec[3],
-      target = spec[4],
+      job = job ~= '' and job or false,
+      target = target or '',
       state = state or 'waiting',
-      left = tonumber(left or needs),
-      cause = tonumber(cause or -1),
+      left = left and tonumber(left) or needs,
+      cause = cause or '-1',
     }
+    workflow.steps[index] = step
   end
-  return workflow.steps[index]
+  return step
 end
 
 local function set_step(workflow, step, state)
@@ -36,17 +38,24 @@ local function set_step(workflow, step, state)
     set_field(workflow, state, get_number(workflow, state) + 1)
   end
   step.state = state
-  set_field(workflow, 's' .. step.index, state .. ' ' .. step.left .. ' ' .. step.cause)
+  local left = step.left == 0 and '0' or string.format('%d', step.left)
+  set_field(workflow, 's' .. step.index, state .. ' ' .. left .. ' ' .. step.cause)
 end
 
+-- A message for this shard is applied at once, without being encoded.
 local function send_for_step(workflow, step, kind, rest, now)
-  send_message(workflow.base, step.target, table.concat({ kind, workflow.id, step.job, rest }, '\0'), now)
+  local base, target = workflow.base, step.target
+  if target == queue_name(base) then
+    apply_message(base, target, kind, workflow.id, step.job, rest, now)
+  else
+    send_message(base, target, table.concat({ kind, workflow.id, step.job, rest }, '\0'), now)
+  end
 end
 
 local function finish_step(workflow, step, state)
   if state == 'completed' then
-    step.cause = -1
-  elseif state == 'failed' or step.cause < 0 then
+    step.cause = '-1'
+  elseif state == 'failed' or step.cause == '-1' then
     step.cause = step.index
   end
   if state == 'failed' and not get_field(workflow, 'failed_step') then
@@ -80,8 +89,8 @@ local function request_replay(workflow)
 end
 
 local function record_outcome(workflow, id, is_success, value)
-  local index = string.match(redis.call('HGET', workflow.key, 'j' .. id) or '', '^%d+$')
-  local step = index and load_step(workflow, tonumber(index))
+  local index = string.match(redis.call('HGET', workflow.key, 'j' .. id) or '', '^0*(%d+)$')
+  local step = index and load_step(workflow, index)
   if not step or step.job ~= id then
     return
   end
@@ -95,9 +104,9 @@ local function record_outcome(workflow, id, is_success, value)
   elseif is_success and (step.state == 'failed' or step.state == 'cancelled') then
     -- The dead job was retried, or it ignored the cancellation. Its dependents have already counted a failure.
     set_field(workflow, 'r' .. index, value)
-    step.cause = -1
+    step.cause = '-1'
     set_step(workflow, step, 'completed')
-    if get_number(workflow, 'failed_step') == step.index then
+    if get_field(workflow, 'failed_step') == step.index then
       set_field(workflow, 'failed_step', false)
     end
     if workflow.fields.state == 'failed' then
@@ -125,7 +134,7 @@ end
 -- Release, complete or skip a step whose dependencies have finished, `last` being the index of the last to do so.
 -- Returns the size of a released job in bytes.
 local function trigger_step(workflow, step, now, last)
-  if step.trigger ~= 'done' and (step.trigger == 'failure') ~= (step.cause >= 0) then
+  if step.trigger ~= 'done' and (step.trigger == 'failure') ~= (step.cause ~= '-1') then
     finish_step(workflow, step, 'skipped')
   elseif not step.job then
     finish_step(workflow, step, 'completed')
@@ -147,8 +156,8 @@ local function notify_dependent(workflow, index, offset, now)
   if 6 * (offset + 1) < #dependents then
     push_work(workflow, 'notify', index, offset + 1)
   end
-  local dependent = string.match(string.sub(dependents, 6 * offset + 1, 6 * offset + 6), '^%d+$')
-  local step = dependent and load_step(workflow, tonumber(dependent))
+  local dependent = string.match(string.sub(dependents, 6 * offset + 1, 6 * offset + 6), '^0*(%d+)$')
+  local step = dependent and load_step(workflow, dependent)
   if not step then
     return 0
   end
@@ -156,7 +165,7 @@ local function notify_dependent(workflow, index, offset, now)
   if step.state ~= 'waiting' then
     return 0
   end
-  if index >= 0 and step.cause < 0 then
+  if index ~= '-1' and step.cause == '-1' then
     step.cause = load_step(workflow, index).cause
   end
   step.left = math.max(step.left - 1, 0)
@@ -173,7 +182,7 @@ local function replay_step(workflow, step, is_retry, now)
     finish_step(workflow, step, step.state)
     return 0
   end
-  step.left, step.cause = step.needs, -1
+  step.left, step.cause = step.needs, '-1'
   set_field(workflow, 'r' .. step.index, false)
   set_step(workflow, step, 'waiting')
   return step.needs == 0 and trigger_step(workflow, step, now) or 0
@@ -203,15 +212,15 @@ local function visit_step(workflow, kind, step, now)
     local i = step.index
     redis.call('HDEL', workflow.key, 'd' .. i, 'p' .. i, 'a' .. i, 'e' .. i, 's' .. i, 'r' .. i,
       'j' .. (step.job or ''))
-    workflow.is_freed = i == 0
+    workflow.is_freed = i == '0'
   end
   return 0
 end
 
 local function finish_workflow(workflow, now)
-  local last = load_step(workflow, get_number(workflow, 'size') - 1)
+  local last = load_step(workflow, tostring(get_number(workflow, 'size') - 1))
   local state = get_field(workflow, 'reason') and 'cancelled' or last.state == 'completed' and 'completed' or 'failed'
-  if last.cause >= 0 and load_step(workflow, last.cause).state == 'failed' then
+  if last.cause ~= '-1' and load_step(workflow, last.cause).state == 'failed' then
     set_field(workflow, 'failed_step', last.cause)
   end
   set_workflow_state(workflow, state)
@@ -235,8 +244,8 @@ local function advance_workflow(workflow, budget, now)
     if kind == 'notify' then
       bytes = notify_dependent(workflow, index, offset, now)
     elseif kind then
-      if index > 0 then
-        push_work(workflow, kind, index - 1)
+      if tonumber(index) > 0 then
+        push_work(workflow, kind, tostring(index - 1))
       end
       bytes = visit_step(workflow, kind, load_step(workflow, index), now)
     end

@@ -15,7 +15,7 @@ local function load_workflow(base, id)
     if corruption or not values[1] then
       return nil, corruption
     end
-    local workflow = { base = base, id = id, key = key, fields = {}, changed = {}, stack = {} }
+    local workflow = { base = base, id = id, key = key, fields = {}, changed = {}, steps = {}, stack = {}, top = 0 }
     for i, name in ipairs(workflow_header) do
       workflow.fields[name] = values[i]
     end
@@ -42,31 +42,38 @@ local function set_field(workflow, name, value)
   workflow.fields[name], workflow.changed[name] = value, true
 end
 
--- Work is a stack of (kind, index, offset). The top is in memory, and the rest in the fields w1 to w<depth>.
+-- Work is a stack of (kind, index, offset). The top is a flat list in memory, and the rest is in w1 to w<depth>.
+-- An index is a decimal string, because it is mostly used in field names and formatting a number is slow.
 local function push_work(workflow, kind, index, offset)
-  workflow.stack[#workflow.stack + 1] = { kind, index, offset or 0 }
+  local stack, top = workflow.stack, workflow.top + 3
+  stack[top - 2] = kind
+  stack[top - 1] = index
+  stack[top] = offset or 0
+  workflow.top = top
 end
 
 local function has_work(workflow)
-  return #workflow.stack > 0 or get_number(workflow, 'depth') > 0
+  return workflow.top > 0 or get_number(workflow, 'depth') > 0
 end
 
 local function pop_work(workflow)
-  if #workflow.stack > 0 then
-    return unpack(table.remove(workflow.stack))
+  local stack, top = workflow.stack, workflow.top
+  if top > 0 then
+    workflow.top = top - 3
+    return stack[top - 2], stack[top - 1], stack[top]
   end
   local depth = get_number(workflow, 'depth')
   local kind, index, offset = string.match(get_field(workflow, 'w' .. depth) or '', '^(%l+) (%-?%d+) (%d+)$')
   set_field(workflow, 'w' .. depth, false)
   set_field(workflow, 'depth', depth - 1)
-  return kind, tonumber(index), tonumber(offset)
+  return kind, index, tonumber(offset)
 end
 
 -- Replace all work by a pass over the steps, from the last to the first.
 local function start_pass(workflow, kind)
-  workflow.stack = {}
+  workflow.top = 0
   set_field(workflow, 'depth', 0)
-  push_work(workflow, kind, get_number(workflow, 'size') - 1)
+  push_work(workflow, kind, tostring(get_number(workflow, 'size') - 1))
 end
 
 local function save_workflow(workflow)
@@ -76,15 +83,17 @@ local function save_workflow(workflow)
     redis.call('DEL', workflow.key)
     return
   end
-  for _, item in ipairs(workflow.stack) do
+  for top = 3, workflow.top, 3 do
     depth = depth + 1
-    set_field(workflow, 'w' .. depth, table.concat(item, ' '))
+    set_field(workflow, 'w' .. depth, table.concat(workflow.stack, ' ', top - 2, top))
     set_field(workflow, 'depth', depth)
   end
-  local written, deleted = {}, {}
+  local fields, written, count, deleted = workflow.fields, {}, 0, {}
   for name in pairs(workflow.changed) do
-    if workflow.fields[name] then
-      written[#written + 1], written[#written + 2] = name, workflow.fields[name]
+    if fields[name] then
+      written[count + 1] = name
+      written[count + 2] = fields[name]
+      count = count + 2
     else
       deleted[#deleted + 1] = name
     end

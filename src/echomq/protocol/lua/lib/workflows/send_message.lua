@@ -1,11 +1,9 @@
--- send_message applies a message for this shard at once, and appends one for another shard to its dispatch list.
+-- send_message appends a message for another shard to its dispatch list.
 --
 -- `workflows:sent` holds the sequence number of the first message of each list. It is raised to the time in
 -- microseconds whenever a list starts, so that numbers are not reused after this shard has lost its data.
---@use queue_name
 --@use try_read
 --@use format_int
---@use receive_message
 local function first_sequence(base, target)
   local text = redis.call('HGET', base .. 'workflows:sent', target) or ''
   return #text <= 16 and string.find(text, '^%d+$') and tonumber(text) or 0
@@ -18,10 +16,6 @@ local function reject_entry(base, entry)
 end
 
 local function send_message(base, target, message, now)
-  if target == queue_name(base) then
-    receive_message(base, target, message, now)
-    return
-  end
   local list_key = base .. 'workflows:dispatch:' .. target
   local length = #target <= 128 and string.find(target, '^[%w._-]+$') and try_read('LLEN', list_key)
   if not length then

@@ -5,7 +5,7 @@
 local function start_workflow(workflow)
   local row_key = open_workflow(workflow)
   set_field(workflow, 'created_at', now_ms())
-  push_work(workflow, 'notify', -1)
+  push_work(workflow, 'notify', '-1')
   return row_key
 end
 

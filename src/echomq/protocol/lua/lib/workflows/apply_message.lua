@@ -1,12 +1,10 @@
--- receive_message applies a message from the shard `source`, which may be this one. See docs/protocol/workflows.md.
+-- apply_message applies a message from the shard `source`, which may be this one. See docs/protocol/workflows.md.
 --
 -- Call check_message_keys before the first write and flush_messages at the end. A problem with one job is reported as
 -- the failure of that job, so that it cannot hold up other messages.
---@use split_fields
 --@use try_read
 --@use or_raise
 --@use parse_counter
---@use to_utf8
 --@use load_lane
 --@use load_wake_length
 --@use parse_priority
@@ -14,7 +12,6 @@
 --@use changes
 --@use revive
 --@use remove_from_ready
---@use abandon_workflow
 --@use delete_job
 --@use failure_entry
 --@use notify_watchers
@@ -41,41 +38,47 @@ local function read_step_row(job_key, workflow_id)
   return row
 end
 
--- This runs once per step, so it writes the row with one command instead of using create_job and make_ready.
-local function create_step_job(base, source, workflow_id, id, spec, lane, now)
-  local priority, delay = parse_priority(spec[3]), parse_counter(spec[4]) or 0
-  local row = { 'state', delay > 0 and 'scheduled' or 'pending', 'attempts', '0', 'payload', spec[5],
-    'parent', workflow_id, 'parent_queue', source, 'parent_policy', 'id' }
-  local function add(name, value)
-    row[#row + 1], row[#row + 2] = name, value
-  end
-  if lane then
-    add('group', spec[1])
-  end
-  if spec[2] ~= '' then
-    add('max_attempts', spec[2])
-  end
-  if priority ~= 0 then
-    add('priority', spec[3])
+-- This runs once per step, so it writes the row itself instead of using create_job and make_ready. The payload comes
+-- first: it is usually too long for the compact hash encoding, from which earlier fields would have to be converted.
+local function create_step_job(base, job_key, source, workflow_id, id, payload, lane, options, now)
+  local max_attempts, priority, delay = '', 0, 0
+  if options ~= '\0000\0000' then -- NUL, 0, NUL, 0 are the defaults
+    max_attempts, priority, delay = string.match(options, '^(%Z*)%z(%Z*)%z(%Z*)$')
+    priority, delay = parse_priority(priority), parse_counter(delay) or 0
   end
   if delay > 0 then
     redis.call('ZADD', base .. 'schedule', now + delay, id)
     has_scheduled = true
+    redis.call('HSET', job_key, 'payload', payload, 'state', 'scheduled', 'attempts', '0', 'parent', workflow_id,
+      'parent_queue', source, 'parent_policy', 'id')
   else
-    -- The id was minted at submission, so it does not show since when the job has been ready.
-    add('ready_at', now)
     if lane then
       add_to_lane(lane, id, priority)
     else
       redis.call('ZADD', base .. 'pending', 0 - priority, id)
       changes.flat = changes.flat + 1
     end
+    -- The id was minted at submission, so it does not show since when the job has been ready.
+    redis.call('HSET', job_key, 'payload', payload, 'state', 'pending', 'attempts', '0', 'parent', workflow_id,
+      'parent_queue', source, 'parent_policy', 'id', 'ready_at', now)
   end
-  redis.call('HSET', base .. 'job:' .. id, unpack(row))
+  if lane then
+    redis.call('HSET', job_key, 'group', lane.group)
+  end
+  if max_attempts ~= '' then
+    redis.call('HSET', job_key, 'max_attempts', max_attempts)
+  end
+  if priority ~= 0 then
+    redis.call('HSET', job_key, 'priority', priority)
+  end
 end
 
 local function release_job(base, source, workflow_id, id, spec, now)
-  local job_key, group = base .. 'job:' .. id, spec[1] ~= '' and spec[1] or nil
+  local lane_name, options, payload_at = string.match(spec, '^(%Z*)%z(%Z*%z%Z*%z%Z*)%z()')
+  if not lane_name then
+    return nil
+  end
+  local job_key, group = base .. 'job:' .. id, lane_name ~= '' and lane_name or nil
   local exists, row, lane, problem = redis.call('EXISTS', job_key) == 1, nil, nil, nil
   if exists then
     row, problem = read_step_row(job_key, workflow_id)
@@ -100,12 +103,14 @@ local function release_job(base, source, workflow_id, id, spec, now)
   if exists then
     redis.call('DEL', job_key)
   end
-  create_step_job(base, source, workflow_id, id, spec, lane, now)
+  create_step_job(base, job_key, source, workflow_id, id, string.sub(spec, payload_at), lane, options, now)
   return nil
 end
 
 -- Like `cancel`, but without a report, which could arrive after a retry of the workflow.
 local function cancel_job(base, workflow_id, id, reason)
+--@use to_utf8
+--@use abandon_workflow
   local job_key = base .. 'job:' .. id
   local row = read_step_row(job_key, workflow_id)
   if not row or row[2] == 'dead' then
@@ -138,15 +143,10 @@ local function check_job(base, workflow_id, id)
   return row[2] == 'dead' and (row[5] or '') or nil
 end
 
-local function receive_message(base, source, message, now)
-  if string.sub(message, 1, 7) == 'report\0' then
-    redis.call('RPUSH', base .. 'flow:outbox', string.sub(message, 8))
-    return
-  end
-  local kind, workflow_id, id, rest = unpack(split_fields(message, 4) or {})
-  local spec, problem = kind == 'release' and split_fields(rest, 5), nil
-  if spec then
-    problem = release_job(base, source, workflow_id, id, spec, now)
+local function apply_message(base, source, kind, workflow_id, id, rest, now)
+  local problem
+  if kind == 'release' then
+    problem = release_job(base, source, workflow_id, id, rest, now)
   elseif kind == 'cancel' then
     cancel_job(base, workflow_id, id, rest)
   elseif kind == 'check' then
