@@ -150,6 +150,8 @@ def check_lane(value: LaneName | BrandedId) -> bytes:
 
     The base protocol only allows branded ids. Other clients can serve lanes with other names, but cannot address them.
     """
+    if type(value) is str and _LANE_PATTERN.fullmatch(value):
+        return value.encode()
     if isinstance(value, BrandedId):
         return bytes(value)
     return lane_name(value).encode()

@@ -8,11 +8,12 @@ A script consists of:
    so there is a variant without it for standalone servers.
 4. A check that the ACL user may run the commands that only workers are granted, if the body has any. Otherwise a
    worker that was started as a producer user would abort its scripts halfway and lose jobs.
-5. The body, `lua/<family>/<name>.lua`, where `--@use <fragment>` includes a file from `lua/lib/` the first time
-   that it is named.
+5. The body, `lua/<family>/<name>.lua`, where `--@use <fragment>` includes a file from `lua/lib/`, unless it
+   is already in scope. An indented directive is in scope until the end of its block.
 
-Lua creates every included function on every call. Fragments are therefore small, and bodies include the rarely needed
-ones after their fast path.
+Lua creates a function each time that it reaches the definition, and five of them cost as much as a command. Fragments
+are therefore small, and rarely needed ones are included in the branch that uses them. A script can contain several
+copies of such a fragment, but only one of a fragment that has variables.
 
 Scripts do not roll back, so bodies read and validate before their first write. A read whose result is discarded, such
 as a bare `ZCARD`, is a type check. At `maxmemory` the server only checks a script's first write, so bodies that must
@@ -30,7 +31,7 @@ from echomq.protocol.call import Transition
 __all__ = ["Script", "load_script", "locate_error"]
 
 _LUA_DIR = Path(__file__).with_name("lua")
-_USE = re.compile(r"^--@use (\w+)\s*$")
+_USE = re.compile(r"^ *--@use (\w+)\s*$")
 _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")
 # The script commands that the producer role lacks, with sample arguments to follow the key.
 _WORKER_COMMANDS = {"APPEND": ", ''", "HINCRBY": ", '', 1", "LPOP": "", "PEXPIRE": ", 1", "SADD": ", ''"}
@@ -138,10 +139,15 @@ def _append_file(path: str, lines: list[str], origins: list[str], *, seen: set[s
     if path in seen:
         return
     seen.add(path)
+    scopes = [(0, seen)]  # The indentation of each open block that has includes, and the files in scope there.
     for number, line in enumerate(_read(path).splitlines(), start=1):
-        include = _USE.match(line)
-        if include:
-            _append_file(f"lib/{include.group(1)}.lua", lines, origins, seen=seen)
+        indent = len(line) - len(line.lstrip())
+        while line and indent < scopes[-1][0]:
+            scopes.pop()
+        if include := _USE.match(line):
+            if indent > scopes[-1][0]:
+                scopes.append((indent, set(scopes[-1][1])))
+            _append_file(f"lib/{include.group(1)}.lua", lines, origins, seen=scopes[-1][1])
         else:
             lines.append(line)
             origins.append(f"{path}:{number}")

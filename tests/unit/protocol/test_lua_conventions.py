@@ -14,7 +14,8 @@ LUA = Path(scripts.__file__).with_name("lua")
 FAMILIES = {path.stem: path.parent.name for path in LUA.glob("*/*.lua")}
 BODIES = {path.stem: path.read_text(encoding="utf-8") for path in LUA.glob("*/*.lua")}
 FRAGMENTS = {path.stem: path.read_text(encoding="utf-8") for path in sorted(LUA.glob("lib/*/*.lua"))}
-USE = re.compile(r"^--@use (\w+)$", re.MULTILINE)
+USE = re.compile(r"^ *--@use (\w+)$", re.MULTILINE)
+TOP_LEVEL_USE = re.compile(r"^--@use (\w+)$", re.MULTILINE)
 
 # Every other transition has exactly one handle, with the same name.
 HANDLES = {
@@ -52,10 +53,10 @@ def strip_comments(source: str) -> str:
     return re.sub(r"--.*", "", source)
 
 
-def included_fragments(source: str) -> set[str]:
+def included_fragments(source: str, use: re.Pattern[str] = USE) -> set[str]:
     """Return the fragments that the source includes, directly or indirectly."""
-    direct = set(USE.findall(source))
-    return direct.union(*(included_fragments(FRAGMENTS[name]) for name in direct))
+    direct = set(use.findall(source))
+    return direct.union(*(included_fragments(FRAGMENTS[name], use) for name in direct))
 
 
 def defined_names(source: str) -> set[str]:
@@ -134,9 +135,15 @@ def test_includes_exactly_the_fragments_it_needs(name: str) -> None:
     source = (BODIES | FRAGMENTS)[name]
     code = strip_comments(source)
     mentioned = set(re.findall(r"(?<![\w.'])(?<!local )\w+\b(?!')", code)) - defined_names(source)
-    called = mentioned & set(re.findall(r"(\w+)\(", code))
-    assert {fragment for fragment in FRAGMENTS if EXPORTS[fragment] & called} <= included_fragments(source)
     assert [fragment for fragment in USE.findall(source) if not EXPORTS[fragment] & mentioned] == []
+    exported = mentioned & set().union(*EXPORTS.values())
+    in_scope: list[tuple[int, set[str]]] = []
+    for line in filter(None, source.splitlines()):
+        indent = len(line) - len(line.lstrip())
+        in_scope = [(depth, names) for depth, names in in_scope if depth <= indent]
+        in_scope += [(indent, EXPORTS[fragment]) for fragment in included_fragments(line.lstrip(), TOP_LEVEL_USE)]
+        called = exported & set(re.findall(r"(?<![\w.])(\w+)\(", strip_comments(line)))
+        assert called <= set().union(*(names for _, names in in_scope)), line
 
 
 def test_fragments_are_documented_and_define_their_own_name() -> None:
@@ -151,10 +158,11 @@ def test_every_fragment_is_used() -> None:
 
 
 @every_transition
-def test_script_defines_each_fragment_once_before_use(transition: Transition) -> None:
+def test_script_defines_fragments_before_use_and_their_variables_once(transition: Transition) -> None:
     script = strip_comments(scripts.load_script(transition).text.decode())
     for name in included_fragments(BODIES[transition.name]):
-        [definition] = re.finditer(rf"^local (?:function )?{name}\b", script, re.MULTILINE)
+        definition, *copies = re.finditer(rf"^local (?:function )?{name}\b", script, re.MULTILINE)
+        assert not (copies and re.search(r"^local (?!function )", FRAGMENTS[name], re.MULTILINE)), name
         usage = re.compile(rf"\b{name}[(.[]")
         assert not usage.search(script[: definition.start()]), name
         assert usage.search(script[definition.end() :]), name

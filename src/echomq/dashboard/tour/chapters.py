@@ -442,12 +442,8 @@ async def _native(queue: ScratchQueue) -> AsyncIterator[Step]:
 
 async def _lanes(queue: ScratchQueue, **backlogs: int) -> AsyncIterator[Step]:
     lanes = list(backlogs)
-    join_ring = Mark(
-        "lib/flush_lanes.lua", "'RPUSH', ring_key, entering", "A lane that now has work joins at the tail."
-    )
-    add_to_lane = Mark(
-        "genqueue.lua", "add_to_lane(lane, id, job", "Like `enqueue`, but into the lane.", "flush_lanes("
-    )
+    join_ring = Mark("genqueue.lua", "'RPUSH', base .. 'ring'", "A lane that now has work joins at the tail.")
+    add_to_lane = Mark("genqueue.lua", "'ZADD', set_key", "Like `enqueue`, but into the lane.", "create_job(")
     jobs = [(lane, f"{lane} {number}".encode()) for lane in lanes for number in range(1, backlogs[lane] + 1)]
     yield Step(
         "A lane joins the ring",

@@ -107,10 +107,10 @@ def _locate(mark: Mark, texts: Sequence[str]) -> range:
 def _read_file(transition: Transition, file: str) -> tuple[list[int], list[str], list[Markup]]:
     """Return the line numbers, text and HTML of the lines that a file contributes to the assembled script."""
     script = load_script(transition, standalone=True)
-    numbers, texts = [], []
+    lines: dict[int, str] = {}  # A script can contain several copies of a fragment.
     for origin, text in zip(script.origins, script.text.decode().split("\n"), strict=True):
         name, _, number = origin.rpartition(":")
         if name == file:
-            numbers.append(int(number))
-            texts.append(text)
-    return numbers, texts, highlight_lines("\n".join(texts), "lua")
+            lines[int(number)] = text
+    texts = list(lines.values())
+    return list(lines), texts, highlight_lines("\n".join(texts), "lua")

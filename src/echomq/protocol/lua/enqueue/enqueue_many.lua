@@ -15,6 +15,9 @@
 --   `WRONGTYPE`: a key has the wrong type
 --
 -- Any error rejects the whole batch. The sets are written first, so an OOM error also leaves nothing behind.
+--@use parse_int
+--@use is_wrong_type
+--@use corrupt_row_error
 --@use create_job
 --@use or_raise
 --@use load_lane

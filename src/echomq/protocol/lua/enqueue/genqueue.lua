@@ -24,21 +24,48 @@
 --
 -- Without the `lanes` key, the lane is not registered and a worker is only woken if the lane enters the ring.
 --@use queue_base
---@use or_raise
---@use load_lane
---@use add_to_lane
 --@use create_job
---@use flush_lanes
 
-local base = queue_base(job_key, id)
+local call, base = redis.call, queue_base(job_key, id)
 local reply, fields, attempt_limit, job_priority, may_be_limited =
-  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog')
+  check_new_job(job_key, id, max_attempts, priority, base .. 'backlog', base .. 'glimit', base .. 'paused')
 if reply then
   return reply
 end
+
+-- Fast path: no lane is limited or paused, so a lane is on the ring whenever it has waiting jobs.
+if lanes_key and not may_be_limited then
+  --@use parse_counter
+  local pcall, set_key = redis.pcall, base .. 'g:' .. group .. ':pending'
+  local depth, wake_length = pcall('ZCARD', set_key), pcall('LLEN', base .. 'wake')
+  local in_flight = pcall('HGET', base .. 'gactive', group) or '0'
+  in_flight = type(in_flight) == 'string' and parse_counter(in_flight)
+  -- The general path reports corrupt keys.
+  if in_flight and type(depth) == 'number' and type(wake_length) == 'number'
+    and type(pcall('LLEN', base .. 'ring')) == 'number' and type(pcall('ZCARD', base .. 'lanes')) == 'number' then
+    local added = call('ZADD', set_key, 0 - job_priority, id)
+    create_job(job_key, fields, 'pending', payload, attempt_limit, group, job_priority)
+    if depth == 0 then
+      call('RPUSH', base .. 'ring', group)
+    end
+    if depth == 0 and in_flight <= 0 then
+      call('ZADD', base .. 'lanes', '0', group)
+    end
+    if (depth == 0 or (added == 1 and wake_length == 0)) and call('LPUSH', base .. 'wake', '1') > 64 then
+      call('LTRIM', base .. 'wake', '0', '63')
+    end
+    return 1
+  end
+end
+
+--@use or_raise
+--@use load_lane
+--@use add_to_lane
+--@use flush_lanes
+
 local lane = or_raise(load_lane(base, group))
-if may_be_limited then
---@use check_backlog
+if may_be_limited and call('EXISTS', base .. 'backlog') == 1 then
+  --@use check_backlog
   local rejection = check_backlog(base, group)
   if rejection then
     return rejection

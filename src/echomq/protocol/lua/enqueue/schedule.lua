@@ -33,7 +33,7 @@ if reply then
 end
 local wake_length = wake_key and redis.call('LLEN', wake_key)
 if may_be_limited then
---@use check_backlog
+  --@use check_backlog
   redis.call('ZCARD', schedule_key) -- type check
   local rejection = check_backlog(base, group)
   if rejection then

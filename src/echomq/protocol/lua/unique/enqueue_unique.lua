@@ -88,7 +88,7 @@ end
 local lane_name = group ~= '' and group or nil
 local lane = not due and load_destination(base, lane_name)
 if may_be_limited then
---@use check_backlog
+  --@use check_backlog
   local rejection = check_backlog(base, group)
   if rejection then
     return rejection

@@ -1,7 +1,6 @@
 -- Read a hash counter (0 if missing). Returns nil and an error message if a later HINCRBY would fail.
 --@use parse_counter
 --@use try_read
---@use bad_counter_message
 local function load_counter(key, field)
   local text, corruption = try_read('HGET', key, field)
   if not text then
@@ -11,5 +10,6 @@ local function load_counter(key, field)
   if number then
     return number
   end
+  --@use bad_counter_message
   return nil, bad_counter_message(key, field)
 end

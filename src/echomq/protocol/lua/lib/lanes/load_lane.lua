@@ -16,7 +16,6 @@
 -- Batches call prefetch_lanes first to read the shared hashes for up to 1000 groups at once.
 --@use parse_counter
 --@use try_read
---@use load_counter
 --@use load_wake_length
 --@use claimable_count
 --@use load_lane_limits
@@ -72,6 +71,7 @@ local function load_lane(base, group)
   end
   if not ok or not in_flight or ring_err or registry_err or not load_wake_length(base) then
     -- Slow path: find the corrupt key and read the others.
+    --@use load_counter
     local count_err, limits_err, paused_err, wake_err, _
     in_flight, count_err = load_counter(base .. 'gactive', group)
     limit, limits_err = try_read('HGET', base .. 'glimit', group)

@@ -9,9 +9,6 @@
 --
 -- Keys of the wrong type count as missing. Without a usable `throttled` key, no lane is limited.
 --@use try_read
---@use parse_counter
---@use now_ms
---@use load_throttle
 local lane_limits
 
 local function load_lane_limits(base, now)
@@ -25,6 +22,9 @@ local function load_lane_limits(base, now)
   if not lane_limits then
     return false
   end
+  --@use parse_counter
+  --@use now_ms
+  --@use load_throttle
   local defaults = try_read('HMGET', base .. 'gdefaults', 'rate', 'concurrency') or {}
   local concurrency = defaults[2] and parse_counter(defaults[2])
   local limits = {

@@ -4,7 +4,7 @@
 local function parse_int(name, text, minimum, maximum)
   local number = tonumber(text)
   maximum = maximum or 9007199254740991
-  if number and number >= minimum and number <= maximum and number == math.floor(number) then
+  if number and number >= minimum and number <= maximum and number % 1 == 0 then
     return number
   end
   error({ err = string.format('ERR %s must be a whole number from %d to %.0f', name, minimum, maximum) })
