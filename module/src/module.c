@@ -45,10 +45,10 @@
     X("EMQ.CLAIM_MANY", claim_many, "write", 2, 2, 0,                                                                  \
       KEYS({"pending", RW}, {"active", RW}, {"meta", RO}, {"dead", RW}, {"base", NOT_KEY}),                            \
       "pending active meta dead base", "lease_ms size", "Leases the first ready jobs of the flat set.")                \
-    X("EMQ.TAKE", take, "write blocking", 2, 5, 0,                                                                     \
+    X("EMQ.TAKE", take, "write blocking", 2, 6, 0,                                                                     \
       KEYS({"ring", RW}, {"pending", RW}, {"active", RW}, {"meta", RO}, {"wake", RW}, {"dead", RW},                    \
            {"base", NOT_KEY}),                                                                                         \
-      "ring pending active meta wake dead base", "lease_ms size [worth] [watcher] [park_ms]",                          \
+      "ring pending active meta wake dead base", "lease_ms size [worth] [watcher] [park_ms] [prefetch]",               \
       "Leases jobs from the lanes and the flat set in weighted round-robin order.")                                    \
     X("EMQ.WAKE", wake, "write fast", 1, 2, 0, KEYS({"wake", RW}, {"ring", RO}, {"pending", RO}, {"base", NOT_KEY}),   \
       "wake ring pending base", "worth [watcher]", "Forwards the wake-up of a worker that stops waiting.")             \

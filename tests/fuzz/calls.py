@@ -33,6 +33,7 @@ _TYPICAL_VALUES: dict[str, list[bytes]] = {
     "max_bytes": [b"1", b"500", b"1000000"],
     "max_age_ms": [b"1000000"],
     "records": [b"", b"r", b"\x00" * 300],
+    "prefetch": [b"", b"0", b"1"],
     "park_ms": [b"", b"1", b"1000", b"3600000"],
 }
 

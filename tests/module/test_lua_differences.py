@@ -73,7 +73,7 @@ def test_optional_keys_are_required(body: ModuleBody, call: Call[object]) -> Non
 
 def test_take_usage_mentions_block(body: ModuleBody) -> None:
     assert assert_rejected(body, *native_command(CALLS["take"]), "1", "2", "3", "4", "5").endswith(
-        " [park_ms] [BLOCK block_ms]"
+        " [prefetch] [BLOCK block_ms]"
     )
 
 

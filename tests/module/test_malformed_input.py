@@ -168,7 +168,7 @@ def test_rejects_too_few_arguments(body: ModuleBody, sample: Sample) -> None:
     assert digest(body.connection) == before
 
 
-@pytest.mark.parametrize("block", [[], ["BLOCK", "1"]], ids=["non-blocking", "blocking"])
+@pytest.mark.parametrize("block", [[], ["", "BLOCK", "1"]], ids=["non-blocking", "blocking"])
 @pytest.mark.parametrize("state", ["stale", "corrupt", "served"])
 def test_same_key_as_ring_and_wake_does_not_crash(body: ModuleBody, state: str, block: list[CommandPart]) -> None:
     """The list is read by index as the ring, and then deleted as the wake list."""

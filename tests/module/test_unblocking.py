@@ -89,7 +89,7 @@ def test_block_keyword_is_case_insensitive(
     server: RealServer, connection: RawConnection, keys: QueueKeys, word: str
 ) -> None:
     with closing(BlockingTaker(server.unix_path)) as waiter:
-        waiter.connection.send([take_command(keys, 60_000, 1, "", "", _HOUR_MS, word, _HOUR_MS)])
+        waiter.connection.send([take_command(keys, 60_000, 1, "", "", _HOUR_MS, "", word, _HOUR_MS)])
         wait_for_blocked(connection, 1)
         enqueue(connection, keys, J1)
         assert waiter.receive().ids == [J1]
@@ -115,7 +115,7 @@ def test_rejects_invalid_block_arguments(
     connection: RawConnection, keys: QueueKeys, rest: tuple[CommandPart, ...]
 ) -> None:
     enqueue(connection, keys, J1)
-    reply = connection.execute(*take_command(keys, 60_000, 1, "", "", "", *rest))
+    reply = connection.execute(*take_command(keys, 60_000, 1, "", "", "", "", *rest))
     assert isinstance(reply, ErrorReply)
     assert "take takes the keys" in reply.text or "BLOCK must be a whole number from 1 to 3600000" in reply.text
     assert connection.execute("ZCARD", keys.pending) == 1

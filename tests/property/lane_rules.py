@@ -66,16 +66,31 @@ class LaneRules(Machine):
             if jobs and is_predictable(before):
                 assert jobs[0].lane == before.ring()[0].decode(), "a lane was served out of turn"
 
-    @rule(size=sizes, lease=leases, wakeups=wake_tokens, watcher=watchers, park_ms=st.sampled_from([1_000, HOUR]))
-    def take(self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int) -> None:
-        self.checked_take(size, lease, wakeups, watcher, park_ms)
+    @rule(
+        size=sizes,
+        lease=leases,
+        wakeups=wake_tokens,
+        watcher=watchers,
+        park_ms=st.sampled_from([1_000, HOUR]),
+        prefetch=st.booleans(),
+    )
+    def take(self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int, prefetch: bool) -> None:
+        self.checked_take(size, lease, wakeups, watcher, park_ms, prefetch=prefetch)
 
     def checked_take(
-        self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int
+        self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int, *, prefetch: bool = False
     ) -> tuple[Claimed, ...]:
         """Run `take`, check the verdict against the oracle, and return the jobs."""
         before = QueueView(self.keys, self.state)
-        call = take(self.keys, lease_ms=lease * HOUR, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms)
+        call = take(
+            self.keys,
+            lease_ms=lease * HOUR,
+            size=size,
+            wakeups=wakeups,
+            watcher=watcher,
+            park_ms=park_ms,
+            prefetch=prefetch,
+        )
         taken = self.step(call)
         if isinstance(taken, Paused):
             assert self.state == before.state, "take modified a paused queue"

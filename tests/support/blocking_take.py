@@ -43,7 +43,7 @@ class TakeRequest:
 
     def command(self, keys: QueueKeys) -> tuple[CommandPart, ...]:
         """Build the command."""
-        args = (_LEASE_MS, self.size, self.wakeups, self.watcher, self.park_ms, "BLOCK", self.block_ms)
+        args = (_LEASE_MS, self.size, self.wakeups, self.watcher, self.park_ms, "", "BLOCK", self.block_ms)
         return take_command(keys, *args)
 
 

@@ -189,7 +189,7 @@ int emq_claim_many(struct emq_cmd *cmd) {
     uint32_t first = claim.scanned < EMQ_MAX_BATCH ? claim.scanned : EMQ_MAX_BATCH;
     emq_zrem_all(cmd, pending, claim.ids, first);
     emq_zrem_all(cmd, pending, claim.ids + first, claim.scanned - first);
-    emq_lease_all(cmd, active, claim.jobs, claim.served, lease_ms);
+    emq_lease_all(cmd, active, claim.jobs, claim.served, lease_ms, false);
     emq_start_jobs(cmd, &throttle, claim.served);
     if (claim.skipped.count > 0) {
         emq_move_skipped(cmd, &claim.skipped);
@@ -304,7 +304,7 @@ static int take_turn(struct emq_cmd *cmd, struct turn *turn, long long lease_ms)
 
     for (uint32_t i = 0; i < turn->removal_count; i++) emq_zrem(cmd, turn->removals[i].lane->set, turn->removals[i].id);
     rotate_ring(cmd, turn);
-    emq_lease_all(cmd, active, turn->jobs, turn->served, lease_ms);
+    emq_lease_all(cmd, active, turn->jobs, turn->served, lease_ms, false);
     emq_start_jobs(cmd, &turn->throttle, turn->served);
     emq_move_skipped(cmd, &turn->skipped);
     emq_flush_lanes(cmd);

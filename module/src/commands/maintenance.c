@@ -136,11 +136,25 @@ static enum emq_attempts_left plan_crash(struct emq_cmd *cmd, const struct reap_
     return crashes + 1 >= batch->max_crashes ? EMQ_ONE_LEFT : left;
 }
 
+static void plan_uncounted(struct emq_cmd *cmd, struct expired_job *job) {
+    long long uncounted;
+    emq_to_counter(emq_hget(cmd, job->row, emq_interned[EMQ_UNSPENT]), 0, &uncounted);
+    job->field = emq_interned[EMQ_UNSPENT];
+    job->value = emq_int_string(cmd, uncounted + 1);
+}
+
+/* A job marked with `lapsed` is left to plan_retry, which bounds the number of uncounted expiries. */
+static bool is_prefetched(struct emq_cmd *cmd, const struct expired_job *job) {
+    RedisModuleString *token = emq_hget(cmd, job->row, emq_interned[EMQ_PREFETCHED]);
+    return token != NULL && emq_equal(token, job->attempts) &&
+           emq_hget(cmd, job->row, emq_interned[EMQ_LAPSED]) == NULL;
+}
+
 /* Return whether the job runs again. With one attempt left it is marked with `lapsed`. Until a worker reports that
  * this last attempt has started, up to MAX_UNCOUNTED_EXPIRIES further expiries are not counted. */
 static bool plan_retry(struct emq_cmd *cmd, const struct reap_batch *batch, struct expired_job *job,
                        enum emq_attempts_left left) {
-    long long attempt_count, uncounted, marked;
+    long long attempt_count, marked;
     if (left == EMQ_ONE_LEFT && batch->tracks_start) {
         job->field = emq_interned[EMQ_LAPSED];
         job->value = job->attempts;
@@ -149,17 +163,19 @@ static bool plan_retry(struct emq_cmd *cmd, const struct reap_batch *batch, stru
     if (!emq_to_counter(emq_hget(cmd, job->row, emq_interned[EMQ_LAPSED]), 0, &marked) || marked <= 0) return false;
     emq_to_counter(job->attempts, 0, &attempt_count);
     if (attempt_count <= marked || attempt_count > marked + MAX_UNCOUNTED_EXPIRIES) return false;
-    emq_to_counter(emq_hget(cmd, job->row, emq_interned[EMQ_UNSPENT]), 0, &uncounted);
-    job->field = emq_interned[EMQ_UNSPENT];
-    job->value = emq_int_string(cmd, uncounted + 1);
+    plan_uncounted(cmd, job);
     return true;
 }
 
 static void load_expired_job(struct emq_cmd *cmd, struct reap_batch *batch, struct expired_job *job) {
     enum emq_attempts_left left = EMQ_SOME_LEFT;
     job->error = emq_load_attempts_left(cmd, job->row, job->attempts, batch->max_attempts, &left);
-    if (job->error.code == EMQ_OK) left = plan_crash(cmd, batch, job, left);
-    bool exhausted = !plan_retry(cmd, batch, job, left);
+    bool exhausted = false;
+    if (job->error.code == EMQ_OK && is_prefetched(cmd, job)) {
+        plan_uncounted(cmd, job);
+    } else if (job->error.code == EMQ_OK) {
+        exhausted = !plan_retry(cmd, batch, job, plan_crash(cmd, batch, job, left));
+    }
     RedisModuleString *group = emq_hget(cmd, job->row, emq_interned[EMQ_GROUP]);
     job->lane = group != NULL ? emq_load_lane(cmd, group) : NULL;
     if (job->lane != NULL && job->error.code == EMQ_OK) job->error = job->lane->error;

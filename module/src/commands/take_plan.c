@@ -325,6 +325,7 @@ bool take_parse_args(struct take *take) {
     if (!parse_numbers(take)) return false;
     take->size = emq_min(take->size, EMQ_MAX_CAPACITY);
     if (emq_has_arg(take->cmd, TAKE_WAKEUPS)) take->wakeups = emq_arg(take->cmd, TAKE_WAKEUPS);
+    take->is_prefetch = take->cmd->argc > TAKE_PREFETCH && emq_equal_cstr(take->cmd->argv[TAKE_PREFETCH], "1");
     return parse_watcher(take);
 }
 

@@ -32,6 +32,7 @@ enum {
     TAKE_WAKEUPS,
     TAKE_WATCHER,
     TAKE_PARK,
+    TAKE_PREFETCH,
     TAKE_BLOCK, /* the keyword */
     TAKE_BLOCK_MS
 };
@@ -67,7 +68,7 @@ struct take {
     struct emq_cmd *cmd;
     long long lease_ms, size, max_wait_ms;
     long long block_ms, waited_ms; /* block_ms is 0 without BLOCK */
-    bool has_waited;
+    bool has_waited, is_prefetch;
     struct emq_span wakeups, watcher;
     struct emq_key *ring, *pending, *active, *wake; /* ring and pending are open only if capacity > 0 */
     struct emq_key *rotation_key, *fresh_next_key, *weights, *watch;

@@ -103,7 +103,7 @@ static void write_jobs(struct take *take) {
     remove_from_set(take, &take->flat);
     rotate_ring(take);
     save_rotation(take);
-    emq_lease_all(cmd, take->active, take->jobs, take->served, take->lease_ms);
+    emq_lease_all(cmd, take->active, take->jobs, take->served, take->lease_ms, take->is_prefetch);
     emq_start_jobs(cmd, &take->throttle, take->served);
     emq_move_skipped(cmd, &take->skipped);
     emq_flush_lanes(cmd);

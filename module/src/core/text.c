@@ -29,6 +29,7 @@ void emq_intern_strings(void) {
         [EMQ_RESULT] = "result",
         [EMQ_WATCHERS] = "watchers",
         [EMQ_LAPSED] = "lapsed",
+        [EMQ_PREFETCHED] = "prefetched",
         [EMQ_CRASHES] = "crashes",
         [EMQ_COUNT] = "count",
         [EMQ_CONCURRENCY] = "concurrency",

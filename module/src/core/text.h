@@ -28,6 +28,7 @@ enum emq_interned_id {
     EMQ_RESULT,
     EMQ_WATCHERS,
     EMQ_LAPSED,
+    EMQ_PREFETCHED,
     EMQ_CRASHES,
     EMQ_COUNT,
     EMQ_CONCURRENCY,

@@ -75,18 +75,20 @@ void emq_move_skipped(struct emq_cmd *cmd, struct emq_skipped *skipped) {
 }
 
 /* Only the module writes claimed_at; other clients may ignore it. */
-static void lease_row(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *token, RedisModuleString *claimed) {
-    RedisModuleString *state = emq_interned[EMQ_STATE], *active = emq_interned[EMQ_ACTIVE];
-    RedisModule_HashSet(row->handle, REDISMODULE_HASH_NONE, emq_interned[EMQ_ATTEMPTS], token, state, active,
-                        emq_interned[EMQ_CLAIMED_AT], claimed, NULL);
-    RedisModule_Replicate(cmd->ctx, "HSET", "sssssss", row->name, emq_interned[EMQ_ATTEMPTS], token, state, active,
-                          emq_interned[EMQ_CLAIMED_AT], claimed);
+static void lease_row(struct emq_cmd *cmd, struct emq_key *row, RedisModuleString *token, RedisModuleString *claimed,
+                      bool is_prefetch) {
+    /* A NULL field ends the arguments of RedisModule_HashSet. */
+    RedisModuleString *prefetched = is_prefetch ? emq_interned[EMQ_PREFETCHED] : NULL;
+    RedisModuleString *p[] = {emq_interned[EMQ_ATTEMPTS],   token,   emq_interned[EMQ_STATE], emq_interned[EMQ_ACTIVE],
+                              emq_interned[EMQ_CLAIMED_AT], claimed, prefetched,              token};
+    RedisModule_HashSet(row->handle, REDISMODULE_HASH_NONE, p[0], p[1], p[2], p[3], p[4], p[5], p[6], p[7], NULL);
+    RedisModule_Replicate(cmd->ctx, "HSET", "sv", row->name, p, (size_t)(is_prefetch ? 8 : 6));
     RedisModule_SignalModifiedKey(cmd->ctx, row->name);
     RedisModule_NotifyKeyspaceEvent(cmd->ctx, REDISMODULE_NOTIFY_HASH, "hset", row->name);
 }
 
 void emq_lease_all(struct emq_cmd *cmd, struct emq_key *active, struct emq_ready_job *jobs, uint32_t count,
-                   long long lease_ms) {
+                   long long lease_ms, bool is_prefetch) {
     if (count == 0) return;
     RedisModuleString *ids[EMQ_MAX_CLAIM], *claimed = emq_timestamp_string(cmd, emq_now(cmd)),
                                            *token = emq_interned[EMQ_ONE];
@@ -96,7 +98,7 @@ void emq_lease_all(struct emq_cmd *cmd, struct emq_key *active, struct emq_ready
             last_token = jobs[i].attempt_count + 1;
             token = emq_int_string(cmd, last_token);
         }
-        lease_row(cmd, jobs[i].row, token, claimed);
+        lease_row(cmd, jobs[i].row, token, claimed, is_prefetch);
         ids[i] = jobs[i].id;
     }
     emq_zadd_all(cmd, active, emq_now(cmd) + lease_ms, ids, count);

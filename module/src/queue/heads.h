@@ -46,8 +46,9 @@ size_t emq_claim_string_count(uint32_t served, const struct emq_skipped *skipped
 /* Apply emq_plan_skipped, after the ids have been removed from their ready set. */
 void emq_move_skipped(struct emq_cmd *cmd, struct emq_skipped *skipped);
 
+/* With `is_prefetch`, also copy each token to the field `prefetched`. */
 void emq_lease_all(struct emq_cmd *cmd, struct emq_key *active, struct emq_ready_job *jobs, uint32_t count,
-                   long long lease_ms);
+                   long long lease_ms, bool is_prefetch);
 
 /* Return the queue concurrency limit, or 0 if there is none. */
 long long emq_queue_limit(struct emq_cmd *cmd, struct emq_key *meta);

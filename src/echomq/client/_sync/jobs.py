@@ -164,7 +164,14 @@ class SyncJobs(SyncFlowEnqueuer):
         return self._run_on_only_shard(lambda keys: claim_many(keys, lease_ms=lease_ms, size=size))
 
     def take(
-        self, *, lease_ms: int, size: int, wakeups: bytes = b"", watcher: str | None = None, park_ms: int = 1000
+        self,
+        *,
+        lease_ms: int,
+        size: int,
+        wakeups: bytes = b"",
+        watcher: str | None = None,
+        park_ms: int = 1000,
+        prefetch: bool = False,
     ) -> Taken | Paused:
         """Claim jobs round-robin from all lanes and the jobs without a lane, as workers do. Not idempotent.
 
@@ -175,13 +182,17 @@ class SyncJobs(SyncFlowEnqueuer):
             watcher: The caller's name, if it offers to watch for due jobs and expired leases. A watcher must call
                 `wake` before it leaves.
             park_ms: The longest time the caller will wait before calling again.
+            prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as
+                an attempt nor as a crash, unless the caller has called `mark_started`.
 
         Returns:
             `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap`. Otherwise
             wait up to `wait_ms` for a wake-up token.
         """
         return self._run_on_only_shard(
-            lambda keys: take(keys, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms)
+            lambda keys: take(
+                keys, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
+            )
         )
 
     def wake(self, *, wakeups: int, watcher: str | None = None) -> bool:
@@ -398,7 +409,7 @@ class SyncJobs(SyncFlowEnqueuer):
         return self._run_for_job(job_id, lambda keys: save_checkpoint(keys, JobId.parse(job_id), token, checkpoint))
 
     def mark_started(self, job_id: JobId | str, token: Token) -> Updated | Gone | Stale:
-        """Record that an attempt following a lease expiry has started, so that it counts if its lease expires too.
+        """Record that an attempt that was prefetched or follows a crash has started, so that a lease expiry counts.
 
         Args:
             job_id: The active job.

@@ -233,7 +233,7 @@ async def _paused(queue: ScratchQueue) -> AsyncIterator[Step]:
         await queue.run(take, lease_ms=_LEASE_MS, size=1),
         [
             Mark("take.lua", "'HMGET', meta_key, 'paused'", "The field is gone, so the script continues."),
-            Mark("lib/lease_jobs.lua", "'HSET', row_prefix", "The same writes as in `claim`.", last="'ZADD'"),
+            Mark("lib/lease_jobs.lua", "'state', 'active')", "The same writes as in `claim`.", last="'ZADD'"),
         ],
         sets=_PENDING_AND_ACTIVE,
     )

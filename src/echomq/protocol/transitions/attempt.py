@@ -106,10 +106,10 @@ MARK_STARTED = Transition(
 
 
 def mark_started(keys: QueueKeys, job_id: JobId, token: Token) -> Call[Updated | Gone | Stale]:
-    """Record that a job's last attempt has started, so that a lease expiry now dead-letters it.
+    """Record that an attempt has started, so that a lease expiry now counts against the job.
 
-    Call this just before running a job whose `AttemptInfo.expired_attempt` is set. Until then, a lease expiry is blamed
-    on another job and is not counted. Safe to retry.
+    Call this just before running a job that was prefetched or whose `AttemptInfo.expired_attempt` is set. Until then, a
+    lease expiry is blamed on another job and is not counted. Safe to retry.
     """
     args = (job_id, check_token(token))
     return Call(MARK_STARTED, (keys.active, keys.job(job_id)), args, partial(_decode_mark_started, job_id), job_id)

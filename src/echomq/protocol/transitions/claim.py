@@ -204,8 +204,8 @@ def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Cl
 TAKE = Transition(
     name="take",
     keys=("ring", "pending", "active", "meta", "wake", "dead", "base"),
-    args=("lease_ms", "size", "worth", "watcher", "park_ms"),
-    optional_args=3,
+    args=("lease_ms", "size", "worth", "watcher", "park_ms", "prefetch"),
+    optional_args=4,
     idempotent=False,
 )
 
@@ -224,6 +224,7 @@ def take(
     wakeups: bytes = b"",
     watcher: str | None = None,
     park_ms: int = 1000,
+    prefetch: bool = False,
 ) -> Call[Taken | Paused]:
     """Lease jobs from the lanes and the flat set by weighted round-robin.
 
@@ -238,8 +239,12 @@ def take(
         watcher: A unique name for the caller. Among named callers, only one gets a shorter `wait_ms` to cover the next
             due time. Call `wake` to give up that role.
         park_ms: The longest the caller is willing to wait when there are no jobs.
+        prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as an
+            attempt nor as a crash, unless the caller has called `mark_started`.
     """
     args = _take_args(lease_ms, size, wakeups, watcher, park_ms)
+    if prefetch:
+        args += (b"1",)
     return Call(TAKE, _take_keys(keys), args, partial(_decode_take, keys.queue), keys.queue)
 
 
@@ -259,7 +264,7 @@ def take_blocking(
     on the caller's behalf. Requires the native module and a dedicated connection. Not safe to retry.
     """
     wait = (b"BLOCK", check_number("block_ms", block_ms, minimum=1, maximum=MAX_PARK_MS))
-    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), *wait)
+    args = (*_take_args(lease_ms, size, wakeups, watcher, park_ms), b"", *wait)
     return Call(TAKE_BLOCKING, _take_keys(keys), args, partial(_decode_take_blocking, keys.queue), keys.queue)
 
 

@@ -125,7 +125,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         take_blocking(KEYS, lease_ms=5, size=2, watcher="me", park_ms=77, block_ms=9),
         "ring pending active meta wake dead .",
-        (5, 2, b"", b"me", 77, b"BLOCK", 9),
+        (5, 2, b"", b"me", 77, b"", b"BLOCK", 9),
         ([b"paused", 3], LongPollResult(Paused(), 3)),
         ([b"paused", -1], LongPollResult(Paused(), 0, can_block=False)),
         ([b"empty", 0, 0, 0, [], [], 12], LongPollResult(None, 12)),

@@ -24,7 +24,7 @@ async def test_idle_worker_long_polls_for_all_free_slots() -> None:
     call = await harness.wait_for_long_poll()
     assert harness.queue.sizes == [4]
     assert harness.fetcher.is_idle
-    lease_ms, size, wakeups, watcher, park_ms, keyword, block_ms = call.args
+    lease_ms, size, wakeups, watcher, park_ms, _, keyword, block_ms = call.args
     assert (lease_ms, size, wakeups, keyword, block_ms) == (5_000, 3, b"", b"BLOCK", POLL_INTERVAL_MS)
     assert park_ms == POLL_INTERVAL_MS + 100, "includes a margin in case the server times out late"
     assert {watcher} == {name.encode() for name in harness.queue.watchers}

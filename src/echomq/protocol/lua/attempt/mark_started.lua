@@ -1,4 +1,4 @@
--- mark_started: Record that a job's last attempt has started, so that a lease expiry now counts against it.
+-- mark_started: Record that an attempt has started, so that a lease expiry now counts against it.
 --
 -- Keys:
 --   active  active jobs by lease deadline (zset)
@@ -7,7 +7,7 @@
 --   id      job id
 --   token   fencing token from the claim
 -- Reply:
---   `["begun"]`: the `lapsed` field was removed
+--   `["begun"]`: the fields `lapsed` and `prefetched` were removed
 --   `["stale"]`: wrong token, or the job is not active
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: the row is not a hash
@@ -23,5 +23,5 @@ end
 if row[1] ~= token or token == '0' or not redis.call('ZSCORE', active_key, id) then
   return { 'stale' }
 end
-redis.call('HDEL', job_key, 'lapsed')
+redis.call('HDEL', job_key, 'lapsed', 'prefetched')
 return { 'begun' }

@@ -9,11 +9,12 @@
 --   dead       dead jobs (zset)
 --   base       the queue's key prefix
 -- Args:
---   lease_ms   lease duration from now
---   size       maximum jobs, 1 to 1000
---   [worth]    the wake-up token the caller received, `beat` after a timeout, or empty
---   [watcher]  unique name of the calling worker, or empty
---   [park_ms]  longest the caller is willing to park, 1 to 3600000 (default 1000)
+--   lease_ms    lease duration from now
+--   size        maximum jobs, 1 to 1000
+--   [worth]     the wake-up token the caller received, `beat` after a timeout, or empty
+--   [watcher]   unique name of the calling worker, or empty
+--   [park_ms]   longest the caller is willing to park, 1 to 3600000 (default 1000)
+--   [prefetch]  1 if the jobs may wait in the worker. Until `mark_started`, a lease expiry is then not counted.
 -- Reply:
 --   `[status, more, due, wait_ms, [corrupt ids], [[id, payload, token, group], ...]]`: group is empty for the flat set
 --   `["paused"]`: the queue is paused
@@ -126,7 +127,7 @@ if is_fast_path then
   -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
   remove_consumed(flat)
   if #jobs > 0 then
-    lease_jobs(base, active_key, jobs, now + lease)
+    lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
   end
   return finish(jobs, more, flat.depth, {})
 end
@@ -186,7 +187,7 @@ end
 rotate_ring(rotation.walk, tail)
 save_rotation(base, rotation, stored)
 if #jobs > 0 then
-  lease_jobs(base, active_key, jobs, now + lease)
+  lease_jobs(base, active_key, jobs, now + lease, prefetch == '1')
 end
 if apply_cleanup then
   apply_cleanup()

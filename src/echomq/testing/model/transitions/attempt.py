@@ -53,13 +53,14 @@ def extend_many(space: Keyspace, call: CallArgs) -> Reply:
 
 
 def mark_started(space: Keyspace, call: CallArgs) -> Reply:
-    """Mark a job's final attempt as started, so that it counts. Replies [begun], [stale] or [gone]."""
+    """Mark an attempt as started, so that it counts. Replies [begun], [stale] or [gone]."""
     job = load_job(ScriptRun(space, call.names), call.args["id"])
     if job is None:
         return [b"gone"]
     if not job.has_token(call.args["token"]) or job.id not in space.zset(call.keys["active"]):
         return [b"stale"]
     job.row.remove(b"lapsed")
+    job.row.remove(b"prefetched")
     return [b"begun"]
 
 

@@ -240,6 +240,9 @@ def take(space: Keyspace, call: CallArgs) -> Reply:
     deadline = space.now_ms + call.integer("lease_ms")
     next_deadline = prepare_park(space, call.names, watcher) if operation.may_park else inf
     jobs = operation.write(deadline)
+    if call.args["prefetch"] == b"1":
+        for _, job in operation.served:
+            job.row.set(b"prefetched", job.row.require_int(b"attempts"))
     more, due, wait_ms = operation.more(), 0, 0
     if more:
         operation.forward_wakeups(call.args["worth"])

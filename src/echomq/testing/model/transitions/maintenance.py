@@ -125,10 +125,12 @@ def _reap_outcome(
     corruption, crashes = lane_error(job), job.row.get_int(b"crashes") + 1
     crashes_left = math.inf if crash_limit is None else crash_limit - crashes
     try:
-        if job.is_exhausted(default_limit) or crashes_left <= 0:
-            if not job.is_expiry_free:
-                return corruption or DeadLetter.of(job)
+        is_exhausted = job.is_exhausted(default_limit) or crashes_left <= 0
+        is_prefetched = job.row.get(b"prefetched") == job.token and b"lapsed" not in job.row
+        if is_prefetched or (is_exhausted and job.is_expiry_free):
             return corruption or _Requeue({b"unspent": job.row.require_int(b"unspent") + 1})
+        if is_exhausted:
+            return corruption or DeadLetter.of(job)
         fields: dict[bytes, int | bytes] = {} if crash_limit is None else {b"crashes": crashes}
         # Mark a job that the next expiry would kill, so that this expiry counts only once a worker starts the job.
         if track_starts and (job.is_exhausted(default_limit, after=1) or crashes_left == 1):

@@ -7,6 +7,8 @@
 --
 -- With `track_starts`, a job that the next expiry would kill gets the field `lapsed`. Until mark_started clears it, up
 -- to 12 more expiries are not counted. This protects jobs whose worker keeps crashing because of a different job.
+--
+-- An attempt that is marked as `prefetched`, and not as `lapsed`, counts neither as an attempt nor as a crash.
 --@use is_wrong_type
 --@use now_ms
 --@use attempts_exhausted
@@ -36,7 +38,8 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, track_st
     job.at_crash_limit = not exhausted and job.crashes >= crash_limit
     exhausted, is_last = exhausted or job.at_crash_limit, is_last or job.crashes + 1 >= crash_limit
   end
-  if exhausted and is_exempt(parse_counter(row[1]), row[8]) then
+  local is_prefetched = row[10] == row[1] and not row[8] and not corruption
+  if is_prefetched or (exhausted and is_exempt(parse_counter(row[1]), row[8])) then
     exhausted, job.crashes, job.field, job.value = false, nil, 'unspent', parse_counter(row[4] or '0') + 1
   elseif is_last and not exhausted and track_starts then
     job.field, job.value = 'lapsed', row[1]
@@ -80,7 +83,7 @@ local function reap_expired(base, active_key, max_count, default_limit, track_st
   for i = 1, #expired do
     local id = expired[i]
     local row = redis.pcall('HMGET', row_prefix .. id, 'attempts', 'group', 'max_attempts', 'unspent', 'parent',
-      'parent_queue', 'parent_policy', 'lapsed', 'crashes')
+      'parent_queue', 'parent_policy', 'lapsed', 'crashes', 'prefetched')
     local corrupt = row.err and is_wrong_type(row)
     if not only_group or (row[1] and row[2] == only_group) then
       to_remove[#to_remove + 1] = id

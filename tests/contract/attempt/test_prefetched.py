@@ -1,0 +1,45 @@
+"""The lease expiry of a prefetched job is not counted until the worker has marked the job as started."""
+
+import pytest
+
+from echomq.protocol.records import Reaped, Taken, Token, Updated
+from echomq.protocol.transitions.attempt import mark_started
+from echomq.protocol.transitions.claim import take
+from echomq.protocol.transitions.maintenance import reap
+from tests.support.case import Case
+from tests.support.jobs import J1, J2, RED
+from tests.support.state import HOUR
+
+
+@pytest.mark.parametrize("prefetch", [False, True])
+@pytest.mark.parametrize("lane", [None, RED])
+def test_take_copies_token_if_requested(case: Case, lane: str | None, prefetch: bool) -> None:
+    group = {} if lane is None else {"group": lane.encode()}
+    case.given(case.seed().pending(J1, **group).pending(J2, 4, **group))
+    taken = case.body.run(take(case.keys, lease_ms=HOUR, size=2, prefetch=prefetch))
+    assert isinstance(taken, Taken)
+    rows = [case.body.dump()[case.keys.job(job_id)].value for job_id in (J1, J2)]
+    assert [row.get(b"prefetched") for row in rows if isinstance(row, dict)] == ([b"1", b"5"] if prefetch else [None, None])
+
+
+def test_expiry_is_neither_an_attempt_nor_a_crash(case: Case) -> None:
+    seed = case.seed().active(J1, 1, expires=-2, max_attempts=1, prefetched=1)
+    case.given(seed.active(J2, 3, expires=-1, unspent=1, crashes=1, prefetched=3))
+    assert case.body.run(reap(case.keys, max_crashes=2, track_starts=True)) == Reaped((J1, J2), (), (), more=False)
+    case.assert_state(seed.copy().pending(J1, unspent=1).pending(J2, unspent=2).wake_tokens(2))
+
+
+def test_mark_of_earlier_attempt_is_ignored(case: Case) -> None:
+    case.given(case.seed().active(J1, 2, expires=-1, max_attempts=2, prefetched=1))
+    assert case.body.run(reap(case.keys)) == Reaped((), (J1,), (), more=False)
+
+
+def test_expiry_counts_after_mark_started(case: Case) -> None:
+    case.given(case.seed().active(J1, 1, expires=-1, max_attempts=1, prefetched=1))
+    assert case.body.run(mark_started(case.keys, J1, Token(1))) == Updated(J1)
+    assert case.body.run(reap(case.keys)) == Reaped((), (J1,), (), more=False)
+
+
+def test_prefetching_does_not_extend_protection_of_suspect(case: Case) -> None:
+    case.given(case.seed().active(J1, 15, expires=-1, max_attempts=3, unspent=12, lapsed=2, prefetched=15))
+    assert case.body.run(reap(case.keys)) == Reaped((), (J1,), (), more=False)
