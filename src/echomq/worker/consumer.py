@@ -445,6 +445,7 @@ class QueueConsumer:
     def _on_sending(self, acks: Sequence[PendingAck]) -> None:
         if len(acks) == 1 and acks[0].involves_workflow and type(acks[0].action) is Completion:
             self._pump.pipeline_behind_ack()
+            self._fetcher.expect_job()
 
     def _on_flushed(self, acks: Sequence[PendingAck]) -> None:
         self._pump.record_acks(has_steps=any(ack.involves_workflow for ack in acks))

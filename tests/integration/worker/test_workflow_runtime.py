@@ -34,6 +34,18 @@ async def test_steps_follow_each_other_without_the_periodic_pump(
         assert await handle.result(WAIT_TIMEOUT_S) == 10
 
 
+async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("echomq.worker.fetch.batching.MAX_LINGER_MS", 500)
+    add = define_add(app, queue)
+    worker = Worker(app, queue, options=fast_options(batch_window=0.5))
+    async with running_worker(worker):
+        handle = await chain([add.step(0, 0), *[add.step(1) for _ in range(30)]]).enqueue()
+        assert await handle.result(WAIT_TIMEOUT_S) == 30
+    assert worker.stats.woken < 10
+
+
 async def test_stopping_worker_releases_the_next_step(app: EchoMQ, queue: str) -> None:
     add = define_add(app, queue)
     await chain(add.step(1, 1), add.options(queue=f"{queue}-next").step(1)).enqueue()

@@ -5,6 +5,7 @@ Each iteration waits for free slots and claims a batch of jobs. The reply determ
     more jobs are pending        fetch again
     maintenance is due           run one batch of it, then fetch again
     empty, but jobs stream in    linger, then fetch again
+    empty, but within a chain    linger, then fetch again, or as soon as the step is acknowledged
     empty or paused              long poll; without the native module, park and then fetch
     error or no progress         back off, then fetch again
 
@@ -159,6 +160,7 @@ class Fetcher(Service):
         self._next_wait: _IdleWait | None = None
         self._skip_batching = False  # whether one free slot is enough for the next iteration
         self._is_due = False  # whether the due timer has fired and has not been acted on
+        self._expects_job = False  # whether `expect_job` was called since the fetcher last caught up
         self._wakeups = b""  # sent with the next fetch: a wake-up count, NOT_WOKEN or nothing
         self._backlog_since_ms: int | None = None
         self.is_idle = False
@@ -179,6 +181,15 @@ class Fetcher(Service):
     def slot_freed(self, *, is_last: bool) -> None:
         """Report that a slot has become free. `is_last` means that no job is running."""
         self._capacity.slot_freed(is_last=is_last)
+
+    def expect_job(self) -> None:
+        """Report that the calls that are being sent will probably release the next step of a workflow.
+
+        A fetch that is pipelined behind them claims it without a wake-up and a second round trip. A parked worker
+        would receive the token anyway, so the fetcher lingers instead for as long as such steps keep arriving.
+        """
+        self._expects_job = True
+        self._linger.interrupt()
 
     def job_scheduled(self, delay_ms: int) -> None:
         """Report that this worker has rescheduled a job. Other workers are not notified of its due time."""
@@ -446,12 +457,13 @@ class Fetcher(Service):
         """Run due maintenance or prepare to wait, after a fetch that left no claimable jobs."""
         self._is_due = False  # superseded by `verdict.due`
         self._skip_batching = True
+        is_chain, self._expects_job = self._expects_job and bool(verdict.jobs), False
         if not verdict.due:
             self.is_queue_empty = not verdict.jobs
             self._maintenance_backoff.reset()
             is_watcher = verdict.wait_ms < request.park_ms
             self._due_timer.fetch_finished(verdict.wait_ms if is_watcher else None)
-            if self._linger.is_active:
+            if self._linger.is_active or is_chain:
                 await self._linger_for(verdict.wait_ms)
             else:
                 self._plan_wait(verdict.wait_ms, waited_ms)
