@@ -1,14 +1,11 @@
-"""One benchmark script per job queue, each run in an environment where that queue is installed.
+"""One application per job queue, each imported in an environment where that queue is installed.
 
-    python -m peers.NAME ROLE ADDRESS COUNT
+The queue's own command runs the worker, and `peers.producer` enqueues. An application registers `workload.FUNCTION` as
+its task and defines:
 
-Each role prints its result as a final line of JSON:
+- `send(payload)`, which enqueues one job and waits for the reply.
+- `send_many(payloads)`, if the queue has a bulk API.
+- `connect()`, an async context manager, if the two functions above are async.
 
-- `bulk` enqueues COUNT jobs with the fastest available API: `{"seconds": s}`.
-- `single` enqueues sequentially, waiting for each reply: `{"seconds": s}`.
-- `send` is like `single`, but pauses between jobs and puts a timestamp in each payload.
-- `work` runs a worker for COUNT jobs: `{"seconds": s}`, from the first job to the last.
-- `idle` prints `ready`, runs a worker, and reports the latency from `send` to the handler: `{"ms": [...]}`.
-
-Payloads are 64 bytes. Handlers only count their calls.
+The modules `*_workflows` and `own_ordinary` belong to `bench/workflows.py`.
 """

@@ -1,51 +1,31 @@
-"""arq: asyncio, a sorted set that is polled. No results."""
+"""arq. Tuned, it runs on uvloop, polls every millisecond, and neither logs nor keeps finished jobs."""
 
+import asyncio
 import logging
+from contextlib import nullcontext
 
 import uvloop
-from arq import Worker, create_pool
+from arq import ArqRedis, func
 from arq.connections import RedisSettings
 
-from peers.aio import Tally, arguments, concurrently, send_bulk, send_each, work
-
-SLOTS = 100
-POLL_S = 0.001
-
-role, url, count = arguments()
-tally = Tally(count, stamps=role == "idle")
-logging.disable(logging.CRITICAL)
+from peers.workload import IS_TUNED, URL, run
 
 
-async def handle(_: dict[str, object], payload: str) -> None:
+async def work(_: object, payload: str) -> None:
     """Record the call."""
-    tally.record(payload)
+    run(payload)
 
 
-async def main() -> None:
-    """Run the requested role."""
-    settings = RedisSettings(unix_socket_path=url.removeprefix("unix://"))
-    if role in ("work", "idle"):
-
-        async def serve(_: Tally) -> None:
-            await Worker(
-                [handle],
-                redis_settings=settings,
-                max_jobs=SLOTS,
-                poll_delay=POLL_S,
-                keep_result=0,
-                handle_signals=False,
-                log_results=False,
-            ).async_run()
-
-        await work(role, count, serve, tally)
-    pool = await create_pool(settings)
-
-    async def send(payload: str) -> None:
-        await pool.enqueue_job("handle", payload)
-
-    if role == "bulk":
-        await send_bulk(count, concurrently(send), send)
-    await send_each(role, count, send)
+settings = {"functions": [func(work, name="work")], "redis_settings": RedisSettings.from_dsn(URL)}
+if IS_TUNED:
+    asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
+    asyncio.set_event_loop(asyncio.new_event_loop())
+    logging.disable(logging.INFO)
+    settings |= {"max_jobs": 100, "poll_delay": 0.001, "keep_result": 0, "log_results": False}
+client = ArqRedis.from_url(URL)
+connect = nullcontext
 
 
-uvloop.run(main())
+async def send(payload: str) -> None:
+    """Enqueue one job."""
+    await client.enqueue_job("work", payload)

@@ -1,20 +1,18 @@
-"""Baseline: a raw list on one socket, with no acknowledgements. Shows the limits of the machine."""
+"""Baseline: a list on one socket, with no acknowledgements. Shows the limits of the machine."""
 
 import socket
-import time
+from urllib.parse import urlsplit
 
 import hiredis
 
-from peers.tally import PAYLOAD, Tally, arguments, exit_with, ready, send_all
+from peers.workload import URL, run
 
 BATCH_SIZE = 1000
 
-role, url, count = arguments()
-connection = socket.socket(socket.AF_UNIX)
-connection.connect(url.removeprefix("unix://"))
-reader = hiredis.Reader()
-tally = Tally(count, stamps=role == "idle")
-tally.done = tally.report
+address = urlsplit(URL)
+connection = socket.create_connection((address.hostname, address.port))
+connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+reader = hiredis.Reader(encoding="ascii")
 
 
 def execute(*parts: str | int) -> object:
@@ -25,21 +23,18 @@ def execute(*parts: str | int) -> object:
     return reply
 
 
-if role == "idle":
-    ready()
+def send(payload: str) -> None:
+    """Enqueue one job."""
+    execute("RPUSH", "bare", payload)
+
+
+def send_many(payloads: list[str]) -> None:
+    """Enqueue in bulk."""
+    execute("RPUSH", "bare", *payloads)
+
+
+if __name__ == "__main__":
     while True:
-        popped = execute("BLPOP", "bare", 0)
-        assert isinstance(popped, list)
-        tally.record(popped[1])
-if role == "work":
-    while True:
-        taken = execute("LPOP", "bare", BATCH_SIZE)
-        assert isinstance(taken, list)
-        for payload in taken:
-            tally.record(payload)
-if role == "bulk":
-    started = time.perf_counter()
-    for start in range(0, count, BATCH_SIZE):
-        execute("RPUSH", "bare", *[PAYLOAD] * min(BATCH_SIZE, count - start))
-    exit_with({"seconds": time.perf_counter() - started})
-send_all(role, count, lambda payload: execute("RPUSH", "bare", payload))
+        _, items = execute("BLMPOP", 0, 1, "bare", "LEFT", "COUNT", BATCH_SIZE)
+        for item in items:
+            run(item)

@@ -1,67 +1,75 @@
-// BullMQ on Node: one worker, `addBulk`, completed jobs are not kept. The roles of peers/__init__.py.
+// BullMQ has no worker command, so this script is both the worker and the counterpart of producer.py.
+// Tuned, it runs 100 jobs at a time and keeps no finished jobs.
 
+const { randomBytes } = require("node:crypto");
+const fs = require("node:fs");
+const { setTimeout: pause } = require("node:timers/promises");
 const { Queue, Worker } = require("bullmq");
 
-const SLOTS = 100;
 const BATCH_SIZE = 1000;
+const BULK_FACTOR = 10;
+const DIGITS = 8;
 const PAUSE_MS = 10;
-const PAYLOAD = "x".repeat(64);
-const [role, url, given] = process.argv.slice(2);
-const count = Number(given);
-const connection = { path: url.replace("unix://", ""), maxRetriesPerRequest: null };
-const options = { removeOnComplete: true, removeOnFail: true };
-const seconds = (started) => Number(process.hrtime.bigint() - started) / 1e9;
-const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+const SETTLE_MS = 200;
 
-const stamp = () => process.hrtime.bigint().toString().padStart(64, "0");
+const [role, count, size] = process.argv.slice(2);
+const isTuned = process.env.BENCH_SETTINGS === "tuned";
+const { hostname, port } = new URL(process.env.BENCH_URL);
+const connection = { host: hostname, port: Number(port), maxRetriesPerRequest: null };
+const opts = isTuned ? { removeOnComplete: true, removeOnFail: true } : {};
+const times = fs.openSync(process.env.BENCH_TIMES, "r+");
+const slot = Buffer.alloc(8);
 
-function exit_with(result) {
-  process.stdout.write(JSON.stringify(result) + "\n", () => process.exit(0));
+// Node cannot map a file, so recording a call costs a system call.
+async function work(job) {
+  slot.writeBigInt64LE(process.hrtime.bigint());
+  fs.writeSync(times, slot, 0, 8, 8 * Number(job.data.slice(0, DIGITS)));
 }
 
-async function work() {
-  let left = count;
-  let first;
-  let took;
-  let ended;
-  const ms = [];
-  const done = new Promise((resolve) => (ended = resolve));
-  const handle = async (job) => {
-    if (role === "idle") ms.push(Number(process.hrtime.bigint() - BigInt(job.data)) / 1e6);
-    first ??= process.hrtime.bigint();
-    left -= 1;
-    if (left === 0) {
-      took = seconds(first);
-      ended();
-    }
-  };
-  const worker = new Worker("bench", handle, { connection, concurrency: SLOTS });
-  if (role === "idle") {
-    await worker.waitUntilReady();
-    await pause(1000);
-    process.stdout.write("ready\n");
+function payloads(total) {
+  const filler = randomBytes(Number(size)).toString("base64").slice(0, size - DIGITS);
+  return Array.from({ length: total }, (_, number) => String(number).padStart(DIGITS, "0") + filler);
+}
+
+async function sendEach(queue, items) {
+  for (const data of items) await queue.add("work", data, opts);
+}
+
+async function sendAll(queue, items) {
+  for (let start = 0; start < items.length; start += BATCH_SIZE) {
+    await queue.addBulk(items.slice(start, start + BATCH_SIZE).map((data) => ({ name: "work", data, opts })));
   }
-  await done;
-  await pause(300);
-  exit_with(role === "idle" ? { seconds: took, ms: ms.slice(1) } : { seconds: took });
 }
 
-async function send() {
-  const queue = new Queue("bench", { connection });
-  await queue.add("job", stamp(), options);
-  const started = process.hrtime.bigint();
-  if (role === "bulk") {
-    for (let start = 1; start < count; start += BATCH_SIZE) {
-      const size = Math.min(BATCH_SIZE, count - start);
-      await queue.addBulk(Array.from({ length: size }, () => ({ name: "job", data: PAYLOAD, opts: options })));
-    }
-  } else {
-    for (let at = 0; at < count; at += 1) {
-      if (role === "send") await pause(PAUSE_MS);
-      await queue.add("job", role === "send" ? stamp() : PAYLOAD, options);
-    }
-  }
-  exit_with({ seconds: seconds(started) });
+async function rate(queue, send, items) {
+  const started = performance.now();
+  await send(queue, items);
+  return (1000 * items.length) / (performance.now() - started);
 }
 
-role === "work" || role === "idle" ? work() : send();
+const roles = {
+  fill: (queue) => sendAll(queue, payloads(count)),
+  async rates(queue) {
+    await sendAll(queue, payloads(50));
+    const single = await rate(queue, sendEach, payloads(count));
+    return { single, bulk: await rate(queue, sendAll, payloads(count * BULK_FACTOR)) };
+  },
+  async trickle(queue) {
+    const sent = [];
+    for (const data of payloads(count)) {
+      sent.push(Number(process.hrtime.bigint()));
+      await sendEach(queue, [data]);
+      while (fs.readSync(times, slot, 0, 8, 0) && !slot.readBigInt64LE()) await pause(SETTLE_MS);
+      await pause(PAUSE_MS);
+    }
+    return sent;
+  },
+};
+
+if (role === "work") {
+  new Worker("bench", work, { connection, ...(isTuned && { concurrency: 100 }) });
+} else {
+  roles[role](new Queue("bench", { connection })).then((result) => {
+    process.stdout.write(JSON.stringify(result ?? null) + "\n", () => process.exit(0));
+  });
+}

@@ -1,43 +1,40 @@
-"""saq: asyncio, lists with a move for each job. No results."""
+"""SAQ. Tuned, it runs on uvloop and keeps no finished jobs."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import uvloop
 from redis.asyncio import BlockingConnectionPool, Redis
-from saq import Job, Worker
 from saq.queue.redis import RedisQueue
-from saq.types import Context
 
-from peers.aio import Tally, arguments, concurrently, send_bulk, send_each, work
+from peers.workload import IS_TUNED, URL, run
 
 SLOTS = 100
-
-role, url, count = arguments()
-tally = Tally(count, stamps=role == "idle")
+OPTIONS = {"ttl": -1, "timeout": 0} if IS_TUNED else {}
 
 
-async def handle(_: Context, *, payload: str) -> None:
+async def work(_: object, *, payload: str) -> None:
     """Record the call."""
-    tally.record(payload)
+    run(payload)
 
 
-async def main() -> None:
-    """Run the requested role."""
-    pool = BlockingConnectionPool.from_url(url, max_connections=SLOTS + 20)
+if IS_TUNED:
+    asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
+    pool = BlockingConnectionPool.from_url(URL, max_connections=SLOTS + 20)
     queue = RedisQueue(Redis(connection_pool=pool), max_concurrent_ops=50)
+else:
+    queue = RedisQueue.from_url(URL)
+settings = {"queue": queue, "functions": [("work", work)], **({"concurrency": SLOTS} if IS_TUNED else {})}
+
+
+async def send(payload: str) -> None:
+    """Enqueue one job."""
+    await queue.enqueue("work", payload=payload, **OPTIONS)
+
+
+@asynccontextmanager
+async def connect() -> AsyncIterator[None]:
+    """Connect the queue."""
     await queue.connect()
-    if role in ("work", "idle"):
-        worker = Worker(queue, functions=[("handle", handle)], concurrency=SLOTS)
-
-        async def serve(_: Tally) -> None:
-            await worker.start()
-
-        await work(role, count, serve, tally)
-
-    async def send(payload: str) -> None:
-        await queue.enqueue(Job("handle", kwargs={"payload": payload}, ttl=-1, timeout=0))
-
-    if role == "bulk":
-        await send_bulk(count, concurrently(send), send)
-    await send_each(role, count, send)
-
-
-uvloop.run(main())
+    yield

@@ -1,42 +1,19 @@
-"""streaq: asyncio, a stream with acknowledgements, and a call that enqueues many. No results, no log lines."""
+"""streaQ. Tuned, it runs on uvloop, and neither logs nor keeps finished jobs."""
 
-import uvloop
 from streaq import Worker
 
-from peers.aio import Tally, arguments, send_bulk, send_each, work
+from peers.workload import FUNCTION, IS_TUNED, URL
 
-SLOTS = 100
-
-role, url, count = arguments()
-worker = Worker(redis_url=url, concurrency=SLOTS, prefetch=SLOTS, handle_signals=False)
-tally = Tally(count, stamps=role == "idle")
+worker = Worker(URL, **({"concurrency": 100, "anyio_kwargs": {"use_uvloop": True}} if IS_TUNED else {}))
+work = worker.task(name="work", **({"ttl": 0, "silent": True} if IS_TUNED else {}))(FUNCTION)
+send = work.enqueue
 
 
-@worker.task(timeout=None, ttl=0, silent=True)
-async def handle(payload: str) -> None:
-    """Record the call."""
-    tally.record(payload)
+async def send_many(payloads: list[str]) -> None:
+    """Enqueue in bulk."""
+    await worker.enqueue_many([work.enqueue(item) for item in payloads])
 
 
-async def main() -> None:
-    """Run the requested role."""
-    if role in ("work", "idle"):
-
-        async def serve(_: Tally) -> None:
-            await worker.run_async()
-
-        await work(role, count, serve, tally)
-    async with worker:
-
-        async def send(payload: str) -> None:
-            await handle.enqueue(payload)
-
-        async def send_many(payloads: list[str]) -> None:
-            await worker.enqueue_many([handle.enqueue(payload) for payload in payloads])
-
-        if role == "bulk":
-            await send_bulk(count, send_many, send)
-        await send_each(role, count, send)
-
-
-uvloop.run(main())
+def connect() -> Worker:
+    """Return the context manager that opens the connections."""
+    return worker

@@ -1,39 +1,19 @@
-"""taskiq over a Redis stream, which acknowledges. No results."""
+"""Taskiq with the stream broker, the only Redis broker of Taskiq that acknowledges jobs."""
 
-import uvloop
-from taskiq.api import run_receiver_task
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
 from taskiq_redis import RedisStreamBroker
 
-from peers.aio import Tally, arguments, concurrently, send_bulk, send_each, work
+from peers.workload import FUNCTION, IS_TUNED, URL
 
-SLOTS = 100
-
-role, url, count = arguments()
-broker = RedisStreamBroker(url, max_connection_pool_size=50, consumer_id="0")
-tally = Tally(count, stamps=role == "idle")
+# By default, the consumer group would skip the jobs that were enqueued before it was created.
+broker = RedisStreamBroker(URL, consumer_id="0", **({"max_connection_pool_size": 50} if IS_TUNED else {}))
+send = broker.task(task_name="work")(FUNCTION).kiq
 
 
-@broker.task
-async def handle(payload: str) -> None:
-    """Record the call."""
-    tally.record(payload)
-
-
-async def main() -> None:
-    """Run the requested role."""
-    if role in ("work", "idle"):
-        broker.is_worker_process = True
-
-        async def serve(_: Tally) -> None:
-            await run_receiver_task(
-                broker, max_async_tasks=SLOTS, max_prefetch=SLOTS, run_startup=True, validate_params=False
-            )
-
-        await work(role, count, serve, tally)
+@asynccontextmanager
+async def connect() -> AsyncIterator[None]:
+    """Start the broker."""
     await broker.startup()
-    if role == "bulk":
-        await send_bulk(count, concurrently(handle.kiq), handle.kiq)
-    await send_each(role, count, handle.kiq)
-
-
-uvloop.run(main())
+    yield

@@ -1,0 +1,324 @@
+"""Start servers, workers and producers, and take one measurement at a time."""
+
+import json
+import math
+import mmap
+import os
+import shlex
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+from redis import Redis
+
+from comparison.queues import QUEUES, Installation
+from comparison.scenarios import RECOMMENDED_SERVER, Scenario, Setup
+from echomq import EchoMQ
+from tests.support.servers import built_module, valkey_server
+
+BENCH = Path(__file__).resolve().parent.parent
+WARM_UP = 0.2  # The share of a run's jobs that is not timed.
+POLL_S = 0.004
+PROXY_DELAY_MS = 0.85  # The proxy's own overhead adds the rest of the millisecond.
+LATENCY_JOBS = 110
+LATENCY_WARM_UP_JOBS = 10
+MEMORY_JOBS = 5_000
+ENQUEUE_JOBS = 1_000
+BACKLOG_JOBS = 40_000
+REFILL_JOBS = 250
+
+Sample = dict[str, float]
+
+
+class MeasurementError(Exception):
+    """A worker or producer failed, or did not finish in time."""
+
+
+@dataclass(frozen=True)
+class _Server:
+    client: Redis
+    url: str
+    worker_url: str
+    directory: Path
+
+    def cpu_s(self) -> float:
+        info = self.client.info("cpu")
+        return info["used_cpu_sys"] + info["used_cpu_user"]
+
+
+@dataclass(frozen=True)
+class _Snapshot:
+    """A saved backlog. Loading it for each round is much faster than enqueueing it again."""
+
+    path: Path
+    jobs: int
+    server_us: float
+
+
+@dataclass(frozen=True)
+class _Worker:
+    process: psutil.Popen
+    log: Path
+
+    def tree(self) -> list[psutil.Process]:
+        return [self.process, *self.process.children(recursive=True)]
+
+    def cpu_s(self) -> float:
+        total = 0.0
+        for process in self.tree():
+            with suppress(psutil.NoSuchProcess):
+                total += sum(process.cpu_times()[:4])  # Includes children that have exited.
+        return total
+
+
+class Bench(ExitStack):
+    """The measurements of one scenario. Leaving the context stops its servers.
+
+    Args:
+        scenario: What to measure.
+        installations: The queues by name.
+        seconds: How long a timed run should take.
+        jobs: A fixed job count, for trying the benchmark out.
+        timeout: How many seconds to wait for a worker or producer.
+    """
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        installations: Mapping[str, Installation],
+        *,
+        seconds: float,
+        jobs: int | None,
+        timeout: float,
+    ) -> None:
+        super().__init__()
+        self._scenario = scenario
+        self._installations = installations
+        self._seconds = seconds
+        self._jobs = jobs
+        self._timeout = timeout
+        self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="emq-bench-")))
+        self._servers: dict[tuple[str, int], _Server] = {}
+        self._snapshots: dict[Setup, _Snapshot] = {}
+
+    def measure(self, setup: Setup) -> Sample:
+        """Measure one configuration once."""
+        key = (setup.server, setup.waiting)
+        if key not in self._servers:
+            self._servers[key] = self._start_server(setup.server)
+        return getattr(self, f"_measure_{self._scenario.method}")(setup, self._servers[key])
+
+    def _measure_drain(self, setup: Setup, server: _Server) -> Sample:
+        """Time a worker on a backlog. In the first round, enlarge the backlog until the run is long enough."""
+        if setup in self._snapshots:
+            return self._drain(setup, server)
+        speed = min(QUEUES[setup.queue].speed[setup.settings == "tuned"], self._scenario.max_speed)
+        if setup.settings == "default" and (setup.task == "io" or setup.server == "distant"):
+            speed //= 8  # Waiting rather than CPU time limits these.
+        while True:
+            jobs = self._jobs or min(self._scenario.max_jobs, math.ceil(speed * self._seconds / (1 - WARM_UP)))
+            self._snapshots[setup] = self._save_backlog(setup, server, jobs)
+            sample = self._drain(setup, server)
+            if self._jobs or jobs == self._scenario.max_jobs or sample["rate"] < 2 * speed:
+                return sample
+            speed = sample["rate"]
+
+    def _save_backlog(self, setup: Setup, server: _Server, jobs: int) -> _Snapshot:
+        server.client.flushall()
+        before = server.cpu_s()
+        self._produce(setup, server, "fill", jobs)
+        server_us = (server.cpu_s() - before) * 1e6 / jobs
+        server.client.save()
+        path = (server.directory / "dump.rdb").rename(self._directory / f"{self._scenario.setups.index(setup)}.rdb")
+        return _Snapshot(path, jobs, server_us)
+
+    def _drain(self, setup: Setup, server: _Server) -> Sample:
+        snapshot, unfinished = self._snapshots[setup], QUEUES[setup.queue].unfinished
+        (server.directory / "dump.rdb").unlink(missing_ok=True)
+        (server.directory / "dump.rdb").hardlink_to(snapshot.path)
+        server.client.execute_command("DEBUG", "RELOAD", "NOSAVE")
+        if not unfinished(server.client):
+            raise MeasurementError("the check for unfinished jobs does not see the backlog")
+        times, skipped = self._reset_times(snapshot.jobs), int(snapshot.jobs * WARM_UP)
+        with self._worker(setup, server) as worker:
+            self._wait(worker, lambda: times[skipped], "start")
+            worker_s, server_s, sampled = worker.cpu_s(), server.cpu_s(), time.monotonic_ns()
+            self._wait(worker, lambda: times[-1] and all(times), "run every job")
+            self._wait(worker, lambda: not unfinished(server.client), "acknowledge every job")
+            ended = time.monotonic_ns()
+            worker_s, server_s = worker.cpu_s() - worker_s, server.cpu_s() - server_s
+            resident = max(process.memory_info().rss for process in worker.tree()) if setup.queue == "echomq" else 0
+        sampled_jobs = max(1, sum(ran > sampled for ran in times))
+        return {
+            "rate": (snapshot.jobs - skipped) * 1e9 / (ended - sorted(times)[skipped]),
+            "worker_us": worker_s * 1e6 / sampled_jobs,
+            "server_us": server_s * 1e6 / sampled_jobs,
+            "enqueue_server_us": snapshot.server_us,
+            "jobs": snapshot.jobs,
+            **({"worker_mib": resident / 1024**2} if resident else {}),
+            **(
+                {"added_rtt_ms": _ping_ms(server.worker_url) - _ping_ms(server.url)}
+                if setup.server == "distant"
+                else {}
+            ),
+        }
+
+    def _measure_worker_memory(self, setup: Setup, server: _Server) -> Sample:
+        found = {}
+        for jobs in (10_000, 1_000_000):
+            self._snapshots[setup] = self._save_backlog(setup, server, self._jobs or jobs)
+            found[f"mib_after_{jobs}"] = self._drain(setup, server)["worker_mib"]
+        return found
+
+    def _measure_latency(self, setup: Setup, server: _Server) -> Sample:
+        server.client.flushall()
+        times = self._reset_times(LATENCY_JOBS)
+        with self._worker(setup, server) as worker:
+            sent = self._produce(setup, server, "trickle", LATENCY_JOBS)
+            self._wait(worker, lambda: all(times), "run every job")
+            self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
+        ms = [(ran - start) / 1e6 for start, ran in zip(sent, times, strict=True)][LATENCY_WARM_UP_JOBS:]
+        return {"p50_ms": statistics.median(ms), "p99_ms": statistics.quantiles(ms, n=100, method="inclusive")[-1]}
+
+    def _measure_memory(self, setup: Setup, server: _Server) -> Sample:
+        """Measure what deleting the jobs frees, which excludes cached scripts and connection buffers."""
+        jobs = self._jobs or MEMORY_JOBS
+        server.client.execute_command("FLUSHALL", "SYNC")
+        self._produce(setup, server, "fill", jobs)
+        server.client.client_kill_filter(_type="normal", skipme=True)
+        full = server.client.info("memory")["used_memory"]
+        server.client.execute_command("FLUSHALL", "SYNC")
+        return {"bytes": (full - server.client.info("memory")["used_memory"]) / jobs}
+
+    def _measure_enqueue(self, setup: Setup, server: _Server) -> Sample:
+        server.client.flushall()
+        is_slow = QUEUES[setup.queue].speed[1] < 5 * ENQUEUE_JOBS
+        return self._produce(setup, server, "rates", self._jobs or (ENQUEUE_JOBS // 3 if is_slow else 2 * ENQUEUE_JOBS))
+
+    def _measure_backlog(self, setup: Setup, server: _Server) -> Sample:
+        """Measure echomq's CPU time per job while replacing the jobs that it takes, which keeps the backlog's size."""
+        jobs = self._jobs or BACKLOG_JOBS
+        waiting = min(setup.waiting, 20 * self._jobs) if self._jobs else setup.waiting
+        arguments = ("0" * self._scenario.payload_bytes,)
+        self._reset_times(1)
+        with EchoMQ(server.url) as app:
+            task = app.task_by_name("work")
+
+            def refill() -> int:
+                """Restore the backlog, and return the number of jobs completed so far."""
+                while (missing := waiting - server.client.zcard("emq:{default}:pending")) >= REFILL_JOBS:
+                    task.enqueue_many_sync([arguments] * min(missing, 10_000))
+                    if missing < 10_000:
+                        break
+                return int(server.client.hget("emq:{default}:metrics:completed", "count") or 0)
+
+            first = refill()
+            with self._worker(setup, server) as worker:
+                self._wait(worker, lambda: refill() >= first + jobs * WARM_UP, "start")
+                started, worker_s, server_s = refill(), worker.cpu_s(), server.cpu_s()
+                self._wait(worker, lambda: refill() >= started + jobs, "run enough jobs")
+                done, worker_s, server_s = refill() - started, worker.cpu_s() - worker_s, server.cpu_s() - server_s
+                worker.process.terminate()  # Releases its jobs before the next round.
+                worker.process.wait(self._timeout)
+        worker_us, server_us = worker_s * 1e6 / done, server_s * 1e6 / done
+        return {"cpu_us": worker_us + server_us, "worker_us": worker_us, "server_us": server_us, "jobs": waiting}
+
+    def _start_server(self, kind: str) -> _Server:
+        arguments = RECOMMENDED_SERVER if kind == "recommended" else ()
+        if kind == "module":
+            if (module := built_module()) is None:
+                raise MeasurementError("building the native module requires a C compiler")
+            arguments = ("--loadmodule", module)
+        server = self.enter_context(valkey_server(*arguments, "--rdbcompression", "no", tcp=True))
+        url = worker_url = f"redis://127.0.0.1:{server.port}"
+        if kind == "distant":
+            command = [sys.executable, "-m", "comparison.proxy", str(server.port), str(PROXY_DELAY_MS)]
+            proxy = self.enter_context(subprocess.Popen(command, cwd=BENCH, stdout=subprocess.PIPE))
+            self.callback(proxy.kill)
+            worker_url = f"redis://127.0.0.1:{int(proxy.stdout.readline())}"
+        client = Redis.from_url(url, decode_responses=True, socket_timeout=self._timeout)
+        return _Server(self.enter_context(client), url, worker_url, server.directory)
+
+    def _reset_times(self, jobs: int) -> memoryview:
+        """Create the file in which each job records when it ran. See `peers.workload`."""
+        path = self._directory / "times"
+        path.unlink(missing_ok=True)
+        path.write_bytes(bytes(8 * jobs))
+        with path.open("r+b") as file:
+            return memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+
+    def _environ(self, setup: Setup, url: str) -> dict[str, str]:
+        if not (self._directory / "times").exists():
+            self._reset_times(1)
+        inherited = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
+        return {
+            **inherited,
+            **self._installations[setup.queue].environ,
+            **(QUEUES[setup.queue].tuned_environ if setup.settings == "tuned" else {}),
+            "PYTHONPATH": os.pathsep.join(filter(None, (str(BENCH), os.environ.get("PYTHONPATH")))),
+            "RQ_REDIS_URL": url,
+            "BENCH_URL": url,
+            "BENCH_TASK": setup.task,
+            "BENCH_SETTINGS": setup.settings,
+            "BENCH_TIMES": str(self._directory / "times"),
+        }
+
+    def _produce(self, setup: Setup, server: _Server, role: str, jobs: int) -> Any:
+        command = [*self._installations[setup.queue].producer, role, str(jobs), str(self._scenario.payload_bytes)]
+        environ = self._environ(setup, server.url)
+        try:
+            result = subprocess.run(
+                command, cwd=BENCH, env=environ, capture_output=True, text=True, timeout=self._timeout, check=False
+            )
+        except subprocess.TimeoutExpired as error:
+            raise MeasurementError(f"the producer did not finish in {self._timeout:g} s") from error
+        if result.returncode:
+            raise MeasurementError(f"the producer failed\n{result.stderr[-1500:]}")
+        return json.loads(result.stdout.splitlines()[-1])
+
+    @contextmanager
+    def _worker(self, setup: Setup, server: _Server) -> Iterator[_Worker]:
+        """Run a worker by its own command, with its output going to a file."""
+        queue, log = QUEUES[setup.queue], self._directory / "worker.log"
+        command = shlex.split(f"{queue.command} {queue.tuning[setup.task] if setup.settings == 'tuned' else ''}")
+        environ = self._environ(setup, server.worker_url)
+        with log.open("wb") as file:
+            process = psutil.Popen(command, cwd=BENCH, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
+        worker = _Worker(process, log)
+        try:
+            yield worker
+        finally:
+            with suppress(psutil.NoSuchProcess):
+                process.suspend()  # Keeps a supervisor from replacing its children.
+                for member in reversed(worker.tree()):
+                    with suppress(psutil.NoSuchProcess):
+                        member.kill()
+            process.wait()
+
+    def _wait(self, worker: _Worker, condition: Callable[[], object], goal: str) -> None:
+        deadline = time.monotonic() + self._timeout
+        while not condition():
+            has_exited = worker.process.poll() is not None
+            if has_exited or time.monotonic() > deadline:
+                problem = "exited" if has_exited else f"did not {goal} in {self._timeout:g} s"
+                raise MeasurementError(f"the worker {problem}\n{worker.log.read_text(errors='replace')[-1500:]}")
+            time.sleep(POLL_S)
+
+
+def _ping_ms(url: str) -> float:
+    """Return the median round trip time."""
+    with Redis.from_url(url) as client:
+        samples = []
+        for _ in range(30):
+            started = time.perf_counter()
+            client.ping()
+            samples.append(time.perf_counter() - started)
+    return statistics.median(samples) * 1000

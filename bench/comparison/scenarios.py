@@ -1,0 +1,104 @@
+"""The scenarios of the comparison, and the configurations that take part in each."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from comparison.queues import QUEUES
+
+PAYLOAD_BYTES = 64
+LARGE_PAYLOAD_BYTES = 10_000
+RECOMMENDED_SERVER = ("--hash-max-listpack-value", "1024")
+BACKLOGS = (1_000, 100_000, 5_000_000)
+# The queues that most users come from, and the two fastest.
+SHORT_LIST = ("echomq", "celery", "dramatiq", "cauli", "mayu")
+
+
+@dataclass(frozen=True)
+class Setup:
+    """One row of a scenario.
+
+    Attributes:
+        queue: A key of `QUEUES`.
+        task: `sync`, `async`, `process`, `io` or `lanes`.
+        settings: `default` or `tuned`.
+        server: `plain`, `module` (has the native module), `recommended` (has `RECOMMENDED_SERVER`) or `distant`.
+        waiting: The number of waiting jobs to maintain, in the `backlog` scenario.
+    """
+
+    queue: str
+    task: str = "sync"
+    settings: str = "default"
+    server: str = "plain"
+    waiting: int = 0
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """Configurations that are measured in the same way.
+
+    Attributes:
+        title: The heading of the chart.
+        method: The method of `Bench` that measures one configuration.
+        setups: The configurations.
+        max_speed: A rough upper bound of jobs per second, for the first guess of a job count.
+        max_jobs: The largest job count.
+        payload_bytes: The size of the task's only argument.
+        max_rounds: The number of rounds after which more add nothing.
+    """
+
+    title: str
+    method: str
+    setups: tuple[Setup, ...]
+    max_speed: int = 1_000_000
+    max_jobs: int = 1_000_000
+    payload_bytes: int = PAYLOAD_BYTES
+    max_rounds: int = 1_000
+
+
+def _each(task: str, *settings: str, among: Iterable[str] = QUEUES) -> tuple[Setup, ...]:
+    """Return a configuration for each queue that supports a kind of task."""
+    return tuple(Setup(name, task, kind) for kind in settings for name in among if task in QUEUES[name].tuning)
+
+
+def _natural(settings: str, among: Iterable[str] = QUEUES) -> tuple[Setup, ...]:
+    """Return a configuration for each queue, with an async task if it supports them."""
+    return tuple(Setup(name, "async" if "async" in QUEUES[name].tuning else "sync", settings) for name in among)
+
+
+def _module(task: str) -> Setup:
+    return Setup("echomq", task, "tuned", "module")
+
+
+def _on(server: str, setups: Iterable[Setup]) -> tuple[Setup, ...]:
+    return tuple(replace(setup, server=server) for setup in setups)
+
+
+_JOB_QUEUES = [name for name in QUEUES if name != "bare"]
+_STORED = _natural("default", _JOB_QUEUES)
+
+SCENARIOS = {
+    "defaults": Scenario("Sync tasks, default settings", "drain", _each("sync", "default", among=_JOB_QUEUES)),
+    "sync": Scenario("Sync tasks, tuned", "drain", (_module("sync"), *_each("sync", "tuned"))),
+    "async": Scenario("Async tasks, tuned", "drain", (_module("async"), *_each("async", "tuned"))),
+    "lanes": Scenario("Results and 1,000 lanes", "drain", (Setup("echomq", "lanes"), Setup("dramatiq")), 12_000),
+    "latency": Scenario("Idle latency", "latency", (Setup("echomq"), _module("async"), *_natural("tuned"))),
+    "memory": Scenario("Server memory", "memory", (*_STORED, *_on("recommended", _STORED)), max_rounds=1),
+    "async-defaults": Scenario("Async tasks, default settings", "drain", _each("async", "default")),
+    "process": Scenario("Tasks in child processes", "drain", _each("process", "default", "tuned"), 10_000),
+    "io": Scenario("Tasks that wait for 10 ms", "drain", _each("io", "default", "tuned"), 15_000),
+    "payload": Scenario(
+        "10 kB payloads",
+        "drain",
+        _each("sync", "tuned", among=SHORT_LIST),
+        max_speed=20_000,
+        max_jobs=30_000,
+        payload_bytes=LARGE_PAYLOAD_BYTES,
+    ),
+    "network": Scenario(
+        "1 ms of network round trip", "drain", _on("distant", _each("sync", "default", "tuned", among=SHORT_LIST))
+    ),
+    "enqueue": Scenario("Enqueueing", "enqueue", (_module("async"), *_natural("tuned"))),
+    "backlog": Scenario("Large backlogs", "backlog", tuple(Setup("echomq", waiting=size) for size in BACKLOGS)),
+    "worker-memory": Scenario("Worker memory", "worker_memory", (_module("async"),), max_rounds=1),
+}
+TARGET_SCENARIOS = ("defaults", "sync", "async", "lanes", "latency", "memory")
