@@ -29,9 +29,10 @@ from echomq.tasks.definition import TaskKind
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck
 from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.ack.outcome import AckAction, BuryAction, DropAction, ReleaseAction, resolve_action
+from echomq.worker.ack.outcome import AckAction, BuryAction, DeferAction, DropAction, ReleaseAction, resolve_action
 from echomq.worker.execution.executor import Executor
 from echomq.worker.fetch.fetcher import Fetcher
+from echomq.worker.fetch.prefetch import PrefetchLimit, StallDetector
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveBatch, ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.log import LOG, describe_shard, log_ack, log_job_event
@@ -79,6 +80,7 @@ class QueueConsumer:
         clock: Source of monotonic time.
         rng: Source of jitter.
         slots: This queue's share of the worker's slots.
+        prefetch: The limit that `slots` applies to prefetched jobs, which this consumer supplies with measurements.
         active: Holds the jobs whose leases are renewed.
         task_kinds: The kinds of task that are expected in the queue.
         only_batches: Whether all of those tasks are batch tasks.
@@ -105,6 +107,7 @@ class QueueConsumer:
         clock: Clock,
         rng: RandomSource,
         slots: SlotAllocation,
+        prefetch: PrefetchLimit,
         active: ActiveJobSet,
         task_kinds: frozenset[TaskKind],
         heartbeat: Heartbeat,
@@ -124,6 +127,7 @@ class QueueConsumer:
         self._stats = stats
         self._clock = clock
         self._slots = slots
+        self._prefetch = prefetch
         self._heartbeat = heartbeat
         self._job_limit = job_limit
         self._metrics = metrics
@@ -143,6 +147,7 @@ class QueueConsumer:
         self._resources.on_started = None if events is None else events.record_started
         self._executor = new_executor(self._resources, self._on_finished)
         self._hooks = self._executor.failure_hooks
+        self._stall_detector = StallDetector(self._executor.waiting, self._on_stall)
         self._batcher = self._executor.batcher
         self._batcher.on_ready, self._batcher.on_prepared = self._on_batch_ready, self._on_batch_jobs_prepared
         self._only_batches = only_batches
@@ -162,7 +167,7 @@ class QueueConsumer:
             history=HistoryWriter(app.history_options, clock),
             clock=clock,
             rng=rng,
-            is_last=lambda: not self._executor.running,
+            is_last=lambda: not (self._executor.running or self._executor.waiting),
             on_sending=self._on_sending,
             on_flushed=self._on_flushed,
         )
@@ -306,7 +311,8 @@ class QueueConsumer:
 
     def wake_fetcher(self) -> None:
         """Notify the fetcher that capacity may have become available."""
-        self._fetcher.slot_freed(is_last=not (self._executor.running or self._slots.is_used_by_others()))
+        executor = self._executor
+        self._fetcher.slot_freed(is_last=not (executor.running or executor.waiting or self._slots.is_used_by_others()))
 
     def start_waiting_job(self) -> None:
         """Start the oldest job that is waiting for a slot. The caller has already acquired the slot."""
@@ -314,7 +320,8 @@ class QueueConsumer:
         del self._executor.waiting[job]
         # This runs in the context of the job that freed the slot, whose context variables must not be inherited.
         self._context.copy().run(self._executor.start, job)
-        self.wake_fetcher()  # fetching is suspended while a job is waiting
+        if not self._executor.waiting:
+            self.wake_fetcher()  # Except to prefetch, fetching is suspended while a job is waiting.
 
     def fail_timed_out(self, job_id: JobId, token: Token, *, reason: str | None) -> None:
         """Fail an attempt whose process was replaced, according to its task's retry policy.
@@ -399,6 +406,8 @@ class QueueConsumer:
             self._release(jobs[allowed:])
             jobs = jobs[:allowed]
         self._start([job for job in jobs if not self._batcher.offer(job)] if self._batcher.task_names else jobs)
+        if jobs and jobs[0].is_prefetched:
+            self._stall_detector.watch()
 
     def _start(self, jobs: Sequence[ActiveJob]) -> None:
         acquire_slot = self._slots.acquire
@@ -417,6 +426,25 @@ class QueueConsumer:
             self._context.copy().run(self._executor.start, batch)
         else:
             self._executor.waiting[batch] = None
+            self._stall_detector.watch()
+
+    def _on_stall(self) -> None:
+        if count := self._release_prefetched():
+            self._prefetch.suspend()
+            jobs = pluralize(count, "prefetched job")
+            LOG.info("Queue %s: releasing %s because the running jobs are taking longer", self._queue, jobs)
+
+    def _release_prefetched(self, lane: str | None = None) -> int:
+        """Release the prefetched jobs that are waiting for a slot, or only those of a lane, and return how many."""
+        units = [
+            unit
+            for unit in self._executor.waiting
+            if lane in (None, unit.lane) and any(job.is_prefetched for job in unit.members)
+        ]
+        for unit in units:
+            self._discard_waiting(unit)
+        self._release(units)
+        return sum(len(unit.members) for unit in units)
 
     def _on_batch_jobs_prepared(self) -> None:
         self._fetcher.slot_freed(is_last=True)
@@ -430,16 +458,21 @@ class QueueConsumer:
                 self._record_lost(job, resolved.reason)
             else:
                 self._acker.add(PendingAck(job, resolved))
+                if type(resolved) is DeferAction and resolved.pauses_lane:
+                    self._release_prefetched(job.lane)
         if job.is_batched:
             return
         if job in self._executor.waiting:
             self._discard_waiting(job)
         elif job not in self._executor.running:
-            self._slots.release()
-            if self._slots.is_shared:
-                return
-            if self._executor.waiting and self._slots.acquire():
+            self._prefetch.finished += 1
+            if self._executor.waiting and not self._slots.is_shared:  # Pass the slot on directly.
+                self._slots.discard_waiting()
                 self.start_waiting_job()
+            else:
+                self._slots.release()
+                if self._slots.is_shared:
+                    return
         self.wake_fetcher()
 
     def _on_sending(self, acks: Sequence[PendingAck]) -> None:
@@ -562,6 +595,7 @@ class QueueConsumer:
             await self._events.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
         await self._wait_for_hooks(deadline_ms)
         executor.close()
+        self._stall_detector.close()
         self.final_report = self._report.snapshot(_job_ids(still_running))
         return self.final_report
 

@@ -7,6 +7,7 @@ from typing import Final
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.worker.consumer import QueueConsumer
+from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob
 from echomq.worker.shutdown import ShutdownReport, log_report, merge_reports
@@ -28,6 +29,7 @@ class ConsumerSet:
         concurrency: The total number of slots.
         strict: Allocate slots by queue order instead of by weight.
         shard_counts: The number of shards of each queue.
+        prefetch: How many jobs may be claimed beyond the slots. By default, none.
         call_soon: Schedules a callback. Defaults to the running event loop's `call_soon`.
     """
 
@@ -40,10 +42,11 @@ class ConsumerSet:
         concurrency: int,
         strict: bool,
         shard_counts: Mapping[str, int],
+        prefetch: PrefetchLimit | None = None,
         call_soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
         self._heartbeat = heartbeat
-        self._pool = SlotPool(weights, concurrency=concurrency, strict=strict)
+        self._pool = SlotPool(weights, concurrency=concurrency, strict=strict, prefetch=prefetch)
         self._call_soon = asyncio.get_running_loop().call_soon if call_soon is None else call_soon
         self._is_wake_scheduled = False
         self._rotations = {queue: ShardRotation() for queue in weights if shard_counts[queue] > 1}
@@ -53,7 +56,7 @@ class ConsumerSet:
                 return ShardSlots(self._pool, queue, self._on_slots_changed, self._rotations[queue], shard)
             if len(weights) > 1:
                 return SharedSlots(self._pool, queue, self._on_slots_changed)
-            return ExclusiveSlots(concurrency)
+            return ExclusiveSlots(concurrency, prefetch)
 
         self._by_queue = {
             queue: [new_consumer(queue, shard, new_slots(queue, shard)) for shard in range(shard_counts[queue])]

@@ -40,6 +40,8 @@ class WorkerOptions:
 
     Args:
         concurrency: Maximum number of jobs that run at the same time, from 1 to 10,000. A batch counts as one.
+        max_prefetch: Maximum number of jobs to claim ahead of the free slots, up to 1,000. Jobs are only prefetched
+            from a backlog, and only while they take less than 20 ms on average. 0 disables prefetching.
         process_pool_size: Maximum number of subprocesses for process tasks. None uses one per CPU core.
         max_jobs_per_child: Replace a task process after it has run this many jobs. None sets no limit.
         max_process_memory_bytes: Replace a task process if it uses more memory than this after a job.
@@ -79,6 +81,7 @@ class WorkerOptions:
     """
 
     concurrency: int = 10
+    max_prefetch: int = 500
     process_pool_size: int | None = None
     max_jobs_per_child: int | None = None
     max_process_memory_bytes: int | None = None
@@ -120,6 +123,7 @@ class WorkerOptions:
 
     def __post_init__(self) -> None:
         check_number("concurrency", self.concurrency, minimum=1, maximum=10_000)
+        check_number("max_prefetch", self.max_prefetch, minimum=0, maximum=MAX_BATCH_SIZE)
         check_number("max_attempts", self.max_attempts, minimum=1)
         check_number("max_crashes", self.max_crashes, minimum=1)
         check_number("maintenance_batch_size", self.maintenance_batch_size, minimum=1, maximum=MAX_BATCH_SIZE)

@@ -8,6 +8,8 @@ queue earns no credit while it is empty. With strict priority, the first backlog
 A queue that is not backlogged may fetch one job even if no slot is free, which keeps its long poll open. That job waits
 inside the worker and gets the next free slot.
 
+While jobs are short, the backlogged queues also divide the `PrefetchLimit` among them, in the same way as free slots.
+
 A sharded queue counts as one queue. Its shards take turns at using its share; see `ShardRotation`.
 """
 
@@ -22,6 +24,7 @@ from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
 from echomq.protocol.limits import MAX_BATCH_SIZE
+from echomq.worker.fetch.prefetch import PrefetchLimit
 
 __all__ = [
     "MAX_QUEUES",
@@ -69,13 +72,25 @@ class _QueueState:
     reserved: int = 0  # slots set aside for the fetch in flight
     waiting: int = 0  # claimed jobs that have no slot yet
 
+    def next_start_time(self) -> float:
+        """Return the virtual time of the first waiting job."""
+        return self.virtual_time - (self.waiting - 1) / self.weight
+
 
 class SlotPool:
     """Tracks the slots shared by several queues and decides how many jobs each may fetch. Does no I/O."""
 
-    def __init__(self, weights: Mapping[str, int], *, concurrency: int, strict: bool = False) -> None:
+    def __init__(
+        self,
+        weights: Mapping[str, int],
+        *,
+        concurrency: int,
+        strict: bool = False,
+        prefetch: PrefetchLimit | None = None,
+    ) -> None:
         self._queues = {name: _QueueState(weight) for name, weight in check_weights(weights).items()}
         self._strict = strict
+        self._prefetch = prefetch or PrefetchLimit()
         self._cached_shares: dict[str, int] | None = None
         self._reserved = 0
         self._waiting = 0
@@ -91,10 +106,14 @@ class SlotPool:
         """Return whether the queue's last fetch left jobs behind."""
         return self._queues[name].is_backlogged
 
+    def is_prefetching(self, name: str) -> bool:
+        """Return whether the queue's fetch limit includes jobs that would have to wait for a slot."""
+        return self._queues[name].is_backlogged and self._prefetch.available(self._waiting) > 0
+
     def fetch_limit(self, name: str) -> int:
         """Return how many jobs the queue may fetch now, not counting a fetch in flight."""
         queue = self._queues[name]
-        if queue.waiting:
+        if queue.waiting and not self.is_prefetching(name):
             return 0
         if queue.is_backlogged:
             return self.shares()[name]
@@ -104,7 +123,7 @@ class SlotPool:
         """Return each backlogged queue's share of the free slots."""
         if self._cached_shares is None:
             times = {name: queue.virtual_time for name, queue in self._queues.items() if queue.is_backlogged}
-            self._cached_shares = self._divide_free_slots(times)
+            self._cached_shares = self._divide(max(0, self.free) + self._prefetch.available(self._waiting), times)
         return self._cached_shares
 
     def reserve(self, name: str, size: int) -> None:
@@ -115,6 +134,7 @@ class SlotPool:
         """Release the queue's unused reservation and record whether it has more jobs."""
         queue = self._queues[name]
         self._set_reserved(queue, 0)
+        self._prefetch.update()
         if is_backlogged and not queue.is_backlogged:
             queue.virtual_time = self._rejoin_time(queue)
         queue.is_backlogged = is_backlogged
@@ -142,17 +162,17 @@ class SlotPool:
         """Assign a free slot to a waiting job and return its queue, or None if there is no such slot or job."""
         if not self._waiting or self.free <= 0:
             return None
-        times = {name: queue.virtual_time for name, queue in self._queues.items() if queue.waiting}
+        times = {name: queue.next_start_time() for name, queue in self._queues.items() if queue.waiting}
         name = next(iter(times)) if self._strict else min(times, key=times.__getitem__)
         self.discard_waiting(name)
         self.running += 1
-        self._cached_shares = None
         return name
 
     def discard_waiting(self, name: str) -> None:
         """Record that one of the queue's jobs is no longer waiting for a slot."""
         self._queues[name].waiting -= 1
         self._waiting -= 1
+        self._cached_shares = None
 
     def _set_reserved(self, queue: _QueueState, slots: int) -> None:
         self._reserved += slots - queue.reserved
@@ -170,11 +190,10 @@ class SlotPool:
             for name, queue in self._queues.items()
             if queue.is_backlogged or name == idle_name
         }
-        return self._divide_free_slots(times)[idle_name]
+        return self._divide(max(0, self.free), times)[idle_name]
 
-    def _divide_free_slots(self, times: dict[str, float]) -> dict[str, int]:
-        """Divide the free slots among the queues in `times`, which maps names to virtual times."""
-        free = max(0, self.free)
+    def _divide(self, free: int, times: dict[str, float]) -> dict[str, int]:
+        """Divide `free` slots among the queues in `times`, which maps names to virtual times."""
         if not free or not times:
             return dict.fromkeys(times, 0)
         if self._strict or len(times) == 1:
@@ -223,6 +242,10 @@ class SlotAllocation(ABC):
     def free(self) -> int:
         """Return how many jobs the queue may fetch now."""
 
+    @abstractmethod
+    def is_prefetching(self) -> bool:
+        """Return whether `free` includes jobs that would have to wait for a slot."""
+
     def free_for_queue(self) -> int:
         """Like `free`, but regardless of whose turn it is."""
         return self.free()
@@ -260,7 +283,7 @@ class SlotAllocation(ABC):
 
     @abstractmethod
     def discard_waiting(self) -> None:
-        """Record that a job that was waiting for a slot will not run."""
+        """Record that a job is no longer waiting for a slot."""
 
 
 class ExclusiveSlots(SlotAllocation):
@@ -269,22 +292,32 @@ class ExclusiveSlots(SlotAllocation):
     is_shared = False
     max_unreserved_size = MAX_BATCH_SIZE
 
-    def __init__(self, concurrency: int) -> None:
+    def __init__(self, concurrency: int, prefetch: PrefetchLimit | None = None) -> None:
         self._free = concurrency
+        self._prefetch = prefetch or PrefetchLimit()
+        self._waiting = 0
+        self._is_backlogged = False
 
     def free(self) -> int:
-        """Return the number of unused slots."""
-        return self._free
+        """Return the number of unused slots, plus the jobs that may be prefetched."""
+        return self._free + self._prefetch.available(self._waiting) if self._is_backlogged else self._free
+
+    def is_prefetching(self) -> bool:
+        """Return whether more jobs may be fetched than there are unused slots."""
+        return self.free() > self._free
 
     def reserve(self, size: int) -> None:
         """Do nothing, since no other queue competes for the slots."""
 
     def fetch_finished(self, *, is_backlogged: bool) -> None:
-        """Do nothing, since there are no reservations."""
+        """Record whether the queue has more jobs."""
+        self._is_backlogged = is_backlogged
+        self._prefetch.update()
 
     def acquire(self) -> bool:
-        """Take a slot. A fetch never exceeds the free slots, so this only fails if batches compete for them."""
+        """Take a slot, or count the job as waiting."""
         if not self._free:
+            self._waiting += 1
             return False
         self._free -= 1
         return True
@@ -294,7 +327,8 @@ class ExclusiveSlots(SlotAllocation):
         self._free += 1
 
     def discard_waiting(self) -> None:
-        """Do nothing, since waiting jobs are not counted."""
+        """Stop counting a job as waiting."""
+        self._waiting -= 1
 
 
 class SharedSlots(SlotAllocation):
@@ -311,6 +345,10 @@ class SharedSlots(SlotAllocation):
     def free(self) -> int:
         """Return the queue's current fetch limit."""
         return self._pool.fetch_limit(self._queue)
+
+    def is_prefetching(self) -> bool:
+        """Return whether the queue's share includes prefetched jobs."""
+        return self._pool.is_prefetching(self._queue)
 
     def reserve(self, size: int) -> None:
         """Reserve slots in the pool."""
@@ -373,8 +411,8 @@ class ShardRotation:
 class ShardSlots(SharedSlots):
     """One shard's view of its queue's share. The queue is backlogged while any shard is in the rotation.
 
-    Unlike an unsharded queue, a shard never claims a job without a free slot. A busy worker would otherwise hold back
-    one job per shard from the idle workers.
+    Unlike an unsharded queue, a shard claims no job without a free slot, except to prefetch. A busy worker would
+    otherwise hold back one job per shard from the idle workers.
     """
 
     takes_turns = True

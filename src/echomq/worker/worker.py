@@ -33,6 +33,7 @@ from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.worker.execution.process_main import is_task_process
 from echomq.worker.execution.process_pool import ProcessPool, available_cpus, check_process_tasks, locate_app
+from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.heartbeat import Heartbeat
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable, TableField
@@ -387,6 +388,7 @@ class Worker:
         assert resources.processes is not None
         deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=resources.processes.size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
+        prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
 
         def new_executor(queue: QueueResources, on_finished: Callable[[ActiveJob, AckAction], None]) -> Executor:
             executor = Executor(resources, queue, on_finished=on_finished, on_interrupt=on_interrupt, on_stuck=on_stuck)
@@ -405,6 +407,7 @@ class Worker:
                 clock=self._clock,
                 rng=self._rng,
                 slots=slots,
+                prefetch=prefetch,
                 active=ActiveJobSet(table, shards.index((queue, shard))),
                 task_kinds=frozenset() if is_raw else frozenset(task.kind for task in _expected_tasks(app, queue)),
                 only_batches=not is_raw and {task.batch is not None for task in _expected_tasks(app, queue)} == {True},
@@ -423,9 +426,15 @@ class Worker:
             concurrency=options.concurrency,
             strict=self._strict_priority,
             shard_counts={queue: app.shard_count(queue) for queue in weights},
+            prefetch=prefetch,
         )
         await stack.enter_async_context(CancellationListener(trackers, app.session))
         return consumers
+
+    def _can_prefetch(self) -> bool:
+        # A job whose first attempt is also its last must be recognized before it starts, which takes an envelope.
+        is_limit_known = self._raw_invoker is None and min(self._options.max_attempts, self._options.max_crashes) > 1
+        return is_limit_known and self._job_limit is None  # `max_jobs` counts claims, not starts.
 
     def _create_reporters(self, consumers: ConsumerSet, weights: Mapping[str, int]) -> list[Reporter]:
         app, options, is_raw = self._app, self._options, self._raw_invoker is not None

@@ -19,7 +19,9 @@ def test_take_copies_token_if_requested(case: Case, lane: str | None, prefetch: 
     taken = case.body.run(take(case.keys, lease_ms=HOUR, size=2, prefetch=prefetch))
     assert isinstance(taken, Taken)
     rows = [case.body.dump()[case.keys.job(job_id)].value for job_id in (J1, J2)]
-    assert [row.get(b"prefetched") for row in rows if isinstance(row, dict)] == ([b"1", b"5"] if prefetch else [None, None])
+    assert [row.get(b"prefetched") for row in rows if isinstance(row, dict)] == (
+        [b"1", b"5"] if prefetch else [None, None]
+    )
 
 
 def test_expiry_is_neither_an_attempt_nor_a_crash(case: Case) -> None:

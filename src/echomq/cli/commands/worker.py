@@ -58,6 +58,13 @@ def worker(
     concurrency: Annotated[
         int, typer.Option(envvar="ECHOMQ_CONCURRENCY", help="Maximum concurrent jobs per process.")
     ] = _DEFAULTS.concurrency,
+    max_prefetch: Annotated[
+        int,
+        typer.Option(
+            envvar="ECHOMQ_MAX_PREFETCH",
+            help="Maximum jobs that a process claims ahead of its slots while jobs are short. 0 disables prefetching.",
+        ),
+    ] = _DEFAULTS.max_prefetch,
     processes: Annotated[
         int,
         typer.Option(envvar="ECHOMQ_PROCESSES", help="Number of worker processes."),
@@ -189,6 +196,7 @@ def worker(
         strict_priority=strict_priority,
         options=WorkerOptions(
             concurrency=concurrency,
+            max_prefetch=max_prefetch,
             shutdown_timeout=shutdown_timeout,
             lease=lease,
             failover_grace=failover_grace,

@@ -115,6 +115,8 @@ class JobPreparer:
         """
         job.step = peek_step(job.payload)
         info = None if job.token == 1 else await self._load_attempt_info(job)
+        if job.is_prefetched and info is not None and not info.expired_attempt:
+            await self._mark_started(job)  # Only a first attempt may crash a worker without being counted.
         try:
             if job.step is not None:
                 await self._bind_inputs(job, job.step)
@@ -132,6 +134,8 @@ class JobPreparer:
             await self._check_expiry(job, expires_at_ms)
         if info is not None and info.expired_attempt:
             await self._isolate_suspect(job, invoker, attempts_since_crash=job.token - info.expired_attempt)
+        elif job.is_prefetched and job.max_attempts == job.token == 1:
+            await self._mark_started(job)  # It must not run again after a crash.
         return invoker
 
     async def load_inherited(self, job: ActiveJob) -> None:
@@ -197,6 +201,9 @@ class JobPreparer:
             log_job_event(logging.INFO, "isolated", job, message)
             raise EndAttempt(DeferAction(_GATE_BACKOFF.delay_ms(attempts_since_crash, self._rng)))
         # The server counts a suspect's last attempt only once it is marked as started.
+        await self._mark_started(job)
+
+    async def _mark_started(self, job: ActiveJob) -> None:
         verdict = await _retry(job, "record the start", lambda: self._jobs.mark_started(job.job_id, job.token))
         if not isinstance(verdict, Updated):
             raise EndAttempt(ReleaseAction())  # The server rejects this too, and the acker logs why.

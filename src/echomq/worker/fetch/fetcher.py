@@ -32,6 +32,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.jobs import AsyncJobs
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError, OutcomeUnknownError
+from echomq.protocol.limits import MAX_BATCH_SIZE
 from echomq.protocol.records import Paused, Taken
 from echomq.protocol.transitions.claim import MAX_PARK_MS, take_blocking
 from echomq.worker.fetch.batching import Capacity, Linger
@@ -81,6 +82,7 @@ class _FetchRequest:
     wakeups: bytes
     park_ms: int  # how long the worker intends to wait if the queue is empty
     sent_ms: int
+    is_prefetch: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,11 +208,12 @@ class Fetcher(Service):
     async def _serve(self) -> None:
         try:
             while (free := await self._wait_for_slots()) > 0:
-                size = min(free, self._capacity.max_batch)
+                is_prefetch = self._slots.is_prefetching()
+                size = min(free, MAX_BATCH_SIZE if is_prefetch else self._capacity.max_batch)
                 wait, self._next_wait = self._next_wait, None
                 try:
-                    if wait is None:
-                        await self._fetch(size)
+                    if wait is None or is_prefetch:
+                        await self._fetch(size, is_prefetch=is_prefetch)
                     else:
                         await self._wait_for_jobs(size, wait)
                 except EchoMQError as error:
@@ -339,7 +342,7 @@ class Fetcher(Service):
 
     # Requests
 
-    async def _fetch(self, size: int) -> None:
+    async def _fetch(self, size: int, *, is_prefetch: bool) -> None:
         slots, expiry = self._slots, None
         if self._error_backoff.failures:  # this fetch will probably fail too, and slowly
             size = min(size, slots.max_unreserved_size)
@@ -352,13 +355,14 @@ class Fetcher(Service):
                 self.last_fetch_ms = self._clock.monotonic_ms()
                 await self._store_limits()
                 self._has_stored_limits = True
-            request = self._new_request(size, self._poll_interval_ms)
+            request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
             verdict = await self._jobs.take(
                 lease_ms=self._lease_ms,
                 size=size,
                 wakeups=request.wakeups,
                 watcher=self._watcher_id,
                 park_ms=request.park_ms,
+                prefetch=is_prefetch,
             )
         finally:
             if expiry is not None:
@@ -393,7 +397,7 @@ class Fetcher(Service):
         await self._handle_reply(result.verdict, request, result.waited_ms)
         return True
 
-    def _new_request(self, size: int, park_ms: int) -> _FetchRequest:
+    def _new_request(self, size: int, park_ms: int, *, is_prefetch: bool = False) -> _FetchRequest:
         self._due_timer.fetch_started()
         now_ms = self.last_fetch_ms = self._clock.monotonic_ms()
         buffered = self._waiter.take_buffered_wakeup()
@@ -403,7 +407,7 @@ class Fetcher(Service):
             # If a worker finds a backlog without having been woken, the server wakes the parked workers.
             self._wakeups = NOT_WOKEN
             self._backlog_since_ms = now_ms
-        return _FetchRequest(size, self._wakeups, park_ms, now_ms)
+        return _FetchRequest(size, self._wakeups, park_ms, now_ms, is_prefetch)
 
     async def _forward_wakeups(self, wakeups: bytes, *, watcher: str | None = None) -> None:
         """Push a token for another worker. A failure delays jobs by at most one poll interval."""
@@ -448,9 +452,12 @@ class Fetcher(Service):
     def _deliver(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:
         # The local deadline must not be later than the server's, and `waited_ms` may have been rounded up.
         deadline_ms = request.sent_ms + (waited_ms - 1 if waited_ms else 0) + self._lease_ms
-        queue = self._jobs.queue
+        queue, is_prefetch = self._jobs.queue, request.is_prefetch
         self._on_claimed(
-            [ActiveJob(job.job_id, job.token, job.payload, job.lane, deadline_ms, queue) for job in verdict.jobs]
+            [
+                ActiveJob(job.job_id, job.token, job.payload, job.lane, deadline_ms, queue, is_prefetch)
+                for job in verdict.jobs
+            ]
         )
 
     async def _handle_caught_up(self, verdict: Taken, request: _FetchRequest, waited_ms: int | None) -> None:

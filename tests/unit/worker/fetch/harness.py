@@ -43,7 +43,9 @@ class FakeQueue:
         self.gate = asyncio.Event()
         self.gate.set()
 
-    async def take(self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int) -> Taken | Paused:
+    async def take(
+        self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int, prefetch: bool
+    ) -> Taken | Paused:
         self.sizes.append(size)
         self.wakeups.append(wakeups)
         self.watchers.add(watcher)

@@ -1,0 +1,97 @@
+"""Claims jobs ahead of the free slots, for as long as the queue has a backlog of short jobs.
+
+Without this, a worker with ten slots moves at most ten jobs per round trip, and its slots are idle during each one. The
+number of prefetched jobs follows the measured throughput, so that they amount to a fixed time's worth of work. If they
+wait much longer than that, the jobs have become slower. They are then released for other workers.
+
+The server does not count the lease expiry of a prefetched job. See "Prefetched jobs" in docs/protocol/jobs.md.
+"""
+
+import asyncio
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+from echomq.worker.job import ActiveJob
+
+__all__ = ["PrefetchLimit", "StallDetector"]
+
+_BUFFER_S: Final = 0.02
+"""How much work to prefetch. Jobs that take longer than this on average are not prefetched."""
+_SAMPLE_S: Final = 0.05
+_SUSPENSION_S: Final = 10
+_STALL_CHECK_INTERVAL_S: Final = 0.1
+
+
+class PrefetchLimit:
+    """Derives from a worker's throughput how many claimed jobs may wait for a slot. Shared by all of its queues.
+
+    Args:
+        maximum: The upper bound. 0 disables prefetching.
+        concurrency: The worker's number of slots.
+        now_s: Source of monotonic time.
+
+    Attributes:
+        finished: The jobs that have freed a slot since the last sample. The caller increments it.
+    """
+
+    def __init__(self, maximum: int = 0, *, concurrency: int = 1, now_s: Callable[[], float] = monotonic) -> None:
+        self._maximum = maximum
+        self._concurrency = concurrency
+        self._now_s = now_s
+        self._sampled_at_s = self._resumes_at_s = now_s()
+        self._limit = 0
+        self.finished = 0
+
+    def available(self, waiting: int) -> int:
+        """Return how many jobs may be prefetched now. This is 0 until half are gone, which keeps the fetches large."""
+        return self._limit - waiting if 2 * waiting <= self._limit else 0
+
+    def update(self) -> None:
+        """Adjust the limit to the recent throughput."""
+        now_s = self._now_s()
+        if (elapsed_s := now_s - self._sampled_at_s) >= _SAMPLE_S:
+            jobs = int(self.finished / elapsed_s * _BUFFER_S)
+            is_worthwhile = jobs >= self._concurrency and now_s >= self._resumes_at_s
+            self._limit = min(jobs, self._maximum) if is_worthwhile else 0
+            self._sampled_at_s, self.finished = now_s, 0
+
+    def suspend(self) -> None:
+        """Stop prefetching for a while, so that a mix of short and long jobs does not cause constant releases."""
+        self._limit = 0
+        self._resumes_at_s = self._now_s() + _SUSPENSION_S
+
+
+class StallDetector:
+    """Calls `on_stall` when a job has been waiting for a slot at three consecutive checks.
+
+    Counting checks instead of measuring time keeps a pause of the whole process from looking like a stall.
+
+    Args:
+        waiting: The jobs that have no slot, oldest first.
+        on_stall: Has to remove the prefetched jobs from `waiting`.
+    """
+
+    def __init__(self, waiting: dict[ActiveJob, None], on_stall: Callable[[], None]) -> None:
+        self._waiting = waiting
+        self._on_stall = on_stall
+        self._timer: asyncio.TimerHandle | None = None
+
+    def watch(self) -> None:
+        """Keep checking until no job is waiting. Call this whenever prefetched jobs start to wait."""
+        if self._timer is None:
+            self._check(None, None)
+
+    def close(self) -> None:
+        """Stop checking."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _check(self, older: ActiveJob | None, newer: ActiveJob | None) -> None:
+        """Look for the jobs that were last in line at the previous two checks."""
+        self._timer = None
+        if older in self._waiting:
+            self._on_stall()
+        elif self._waiting:
+            last = next(reversed(self._waiting))
+            self._timer = asyncio.get_running_loop().call_later(_STALL_CHECK_INTERVAL_S, self._check, newer, last)

@@ -1,0 +1,155 @@
+"""Prefetched jobs are not hoarded, and lose no attempt if they never start."""
+
+import asyncio
+import contextlib
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from echomq import Context, EchoMQ, RateLimited, Worker
+from echomq.worker.fetch import prefetch
+from tests.support.servers import RealServer
+from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
+
+SLOTS, PREFETCHED, SHORT, LONG = 2, 40, 20, 100
+
+# Runs the short jobs and blocks in the long ones, with the same settings as `prefetch_eagerly` and `never_stall`.
+VICTIM = f"""
+import asyncio, sys
+from echomq import EchoMQ, Worker, WorkerOptions
+from echomq.worker.fetch import prefetch
+
+prefetch._BUFFER_S, prefetch._SAMPLE_S, prefetch._STALL_CHECK_INTERVAL_S = 3600, 1e-9, 3600
+app = EchoMQ(sys.argv[1])
+
+@app.task(name="work", queue=sys.argv[2], max_attempts=int(sys.argv[3]))
+async def work(is_long: bool) -> None:
+    if is_long:
+        print("blocked", flush=True)
+        await asyncio.Event().wait()
+
+async def main():
+    async with app:
+        await Worker(app, options=WorkerOptions(concurrency={SLOTS}, max_prefetch={PREFETCHED}, lease=2)).run()
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(autouse=True)
+def prefetch_eagerly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat jobs as short however busy the machine is."""
+    monkeypatch.setattr(prefetch, "_BUFFER_S", 3600)
+    monkeypatch.setattr(prefetch, "_SAMPLE_S", 1e-9)
+
+
+@pytest.fixture
+def never_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefetch, "_STALL_CHECK_INTERVAL_S", 3600)
+
+
+class Workload:
+    """Short jobs, followed by long ones that run until `gate` is set."""
+
+    def __init__(self, app: EchoMQ, queue: str, max_attempts: int = 1) -> None:
+        self.app, self.jobs = app, app.jobs(queue)
+        self.gate = asyncio.Event()
+        self.attempts: list[int] = []
+
+        @app.task(name="work", queue=queue, max_attempts=max_attempts)
+        async def work(ctx: Context, is_long: bool) -> None:
+            if is_long:
+                self.attempts.append(ctx.attempt)
+                await self.gate.wait()
+
+        self.task = work
+
+    async def enqueue(self) -> None:
+        await self.task.enqueue_many([(False,)] * SHORT + [(True,)] * LONG)
+
+    @contextlib.asynccontextmanager
+    async def worker(self, **options: Any) -> AsyncIterator[Worker]:
+        options = {"concurrency": SLOTS, "max_prefetch": PREFETCHED, "shutdown_timeout": 0, **options}
+        worker = Worker(self.app, self.jobs.queue, options=fast_options(**options))
+        async with running_worker(worker):
+            yield worker
+
+    async def wait_until_prefetched(self) -> None:
+        async def is_holding_jobs() -> bool:
+            counts = await self.jobs.counts(("active", "completed"))
+            return counts["completed"] == SHORT and counts["active"] > SLOTS
+
+        await eventually(is_holding_jobs)
+
+
+async def test_releases_prefetched_jobs_when_jobs_become_slow(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    await workload.enqueue()
+    async with workload.worker() as worker:
+        await wait_for_counts(workload.jobs, completed=SHORT, active=SLOTS, pending=LONG - SLOTS)
+        workload.gate.set()
+        await wait_for_counts(workload.jobs, completed=SHORT + LONG, dead=0)
+    assert 0 < worker.stats.released <= 2 * PREFETCHED
+    assert len(workload.attempts) == LONG
+
+
+async def test_max_prefetch_zero_claims_only_for_free_slots(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    await workload.enqueue()
+    async with workload.worker(max_prefetch=0) as worker:
+        await wait_for_counts(workload.jobs, completed=SHORT, active=SLOTS, pending=LONG - SLOTS)
+        assert worker.stats.claimed == SHORT + SLOTS
+
+
+@pytest.mark.usefixtures("never_stall")
+async def test_shutdown_releases_prefetched_jobs(app: EchoMQ, queue: str) -> None:
+    workload = Workload(app, queue)
+    await workload.enqueue()
+    async with workload.worker():
+        await workload.wait_until_prefetched()
+    await wait_for_counts(workload.jobs, completed=SHORT, active=0, pending=LONG, dead=0)
+
+
+@pytest.mark.parametrize(("max_attempts", "dead"), [(1, SLOTS), (2, 0)])
+async def test_kill_costs_no_attempt_of_job_that_never_started(
+    server: RealServer, app: EchoMQ, queue: str, max_attempts: int, dead: int
+) -> None:
+    workload = Workload(app, queue, max_attempts)
+    await workload.enqueue()
+    arguments = ("-c", VICTIM, server.url, queue, str(max_attempts))
+    victim = await asyncio.create_subprocess_exec(sys.executable, *arguments, stdout=asyncio.subprocess.PIPE)
+    assert victim.stdout is not None
+    try:
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            for _ in range(SLOTS):
+                assert await victim.stdout.readline() == b"blocked\n"
+        await workload.wait_until_prefetched()
+    finally:
+        victim.kill()
+        await victim.wait()
+    workload.gate.set()
+    async with workload.worker():
+        await wait_for_counts(workload.jobs, completed=SHORT + LONG - dead, dead=dead)
+    assert len(workload.attempts) == LONG - dead
+    assert sum(attempt > 1 for attempt in workload.attempts) > SLOTS - dead
+
+
+@pytest.mark.usefixtures("never_stall")
+async def test_rate_limited_lane_starts_no_prefetched_jobs(app: EchoMQ, queue: str) -> None:
+    calls: Counter[str | None] = Counter()
+
+    @app.task(queue=queue)
+    async def call_api(ctx: Context) -> None:
+        calls[ctx.lane] += 1
+        if ctx.lane == "limited" and calls[ctx.lane] >= SHORT:
+            await asyncio.sleep(0.2)  # Let the fetch in flight arrive.
+            raise RateLimited(3600)
+
+    for lane in ("limited", "other"):
+        await call_api.options(lane=lane).enqueue_many([()] * LONG)
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=PREFETCHED))):
+        await wait_for_counts(app.jobs(queue), completed=LONG + SHORT - 1, active=0)
+    assert calls == {"limited": SHORT, "other": LONG}
