@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from math import inf
 from typing import Protocol, TypeVar
 
+import msgspec
+
 from echomq.protocol.call import Call, Reply
 from tests.support.state import HOUR, NEVER, State
 
@@ -104,19 +106,25 @@ def in_hours(verdict: Verdict, start_ms: int) -> Verdict:
     """Recursively round the timestamps and durations of a verdict to hours."""
     if isinstance(verdict, tuple):
         return tuple(in_hours(part, start_ms) for part in verdict)  # type: ignore[return-value]  # same shape
-    if not dataclasses.is_dataclass(verdict) or isinstance(verdict, type):
+    if isinstance(verdict, msgspec.Struct):
+        names = list(verdict.__struct_fields__)
+    elif dataclasses.is_dataclass(verdict) and not isinstance(verdict, type):
+        names = [field.name for field in dataclasses.fields(verdict)]
+    else:
         return verdict
     changed: dict[str, object] = {}
-    for field in dataclasses.fields(verdict):
-        value = getattr(verdict, field.name)
-        if field.name in _TIMESTAMP_FIELDS and value is not None:
-            changed[field.name] = hours(value, start_ms)
-        elif field.name == "extra" and b"debounce_until" in value:
-            changed[field.name] = {**value, b"debounce_until": b"%d" % hours(int(value[b"debounce_until"]), start_ms)}
-        elif field.name in ("retry_after_ms", "wait_ms"):
-            changed[field.name] = round(value / HOUR)
-        elif isinstance(value, tuple) or dataclasses.is_dataclass(value):
-            changed[field.name] = in_hours(value, start_ms)
+    for name in names:
+        value = getattr(verdict, name)
+        if name in _TIMESTAMP_FIELDS and value is not None:
+            changed[name] = hours(value, start_ms)
+        elif name == "extra" and b"debounce_until" in value:
+            changed[name] = {**value, b"debounce_until": b"%d" % hours(int(value[b"debounce_until"]), start_ms)}
+        elif name in ("retry_after_ms", "wait_ms"):
+            changed[name] = round(value / HOUR)
+        else:
+            changed[name] = in_hours(value, start_ms)
+    if isinstance(verdict, msgspec.Struct):
+        return msgspec.structs.replace(verdict, **changed)
     converted = copy.copy(verdict)  # dataclasses.replace() does not support the custom constructor of `Every`
     for name, value in changed.items():
         object.__setattr__(converted, name, value)

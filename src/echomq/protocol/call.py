@@ -6,7 +6,6 @@ names. A `Call` is one invocation, which a connector sends to the server or the 
 
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final, Generic, TypeAlias, TypeVar
 
 from msgspec import Struct
@@ -64,8 +63,7 @@ _SCRIPT_ACL_ERROR: Final = re.compile(r"^ERR (ACL failure in script|The user exe
 _RETRY_ADVICE: Final = "Fix the problem that the server reports. The call is safe to retry."
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Transition:
+class Transition(Struct, frozen=True, kw_only=True):
     """The signature of an atomic server-side operation.
 
     Attributes:

@@ -2,12 +2,12 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
 import msgspec
+from msgspec import Struct
 
 from echomq.errors import InvalidIdError
 from echomq.protocol.ids import JobId
@@ -48,8 +48,7 @@ class EventType(StrEnum):
     LOG = "log"
 
 
-@dataclass(frozen=True, slots=True)
-class QueueEvent:
+class QueueEvent(Struct, frozen=True):
     """Something that happened to a job.
 
     Attributes:

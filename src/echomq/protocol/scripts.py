@@ -22,9 +22,10 @@ work there start with a deletion.
 
 import hashlib
 import re
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+
+from msgspec import Struct
 
 from echomq.protocol.call import Transition
 
@@ -37,8 +38,7 @@ _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")
 _WORKER_COMMANDS = {"APPEND": ", ''", "HINCRBY": ", '', 1", "LPOP": "", "PEXPIRE": ", 1", "SADD": ", ''"}
 
 
-@dataclass(frozen=True, slots=True)
-class Script:
+class Script(Struct, frozen=True):
     """An assembled script, its SHA-1, and the `file:line` that each of its lines came from."""
 
     text: bytes

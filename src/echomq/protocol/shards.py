@@ -1,8 +1,9 @@
 """Which shard holds a job, a lane or a schedule, and how the replies of shards combine. See docs/protocol/shards.md."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from zlib import crc32
+
+from msgspec.structs import replace
 
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId

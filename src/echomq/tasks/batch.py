@@ -1,7 +1,8 @@
 """The items and options of batch tasks, whose function handles many jobs in one call."""
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, overload
+
+from msgspec import Struct
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
@@ -101,8 +102,7 @@ class BatchItem(Generic[T, R]):
         self.is_completed, self.result, self.error = False, None, error
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BatchPolicy:
+class BatchPolicy(Struct, frozen=True, kw_only=True):
     """The validated batch options of a task. `BatchTaskDecorator` documents them."""
 
     max_size: int

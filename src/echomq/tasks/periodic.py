@@ -4,9 +4,9 @@ This module only records the declarations. Workers register them on the server a
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from echomq._utils.text import did_you_mean
@@ -80,8 +80,7 @@ class ScheduleOptions(TypedDict, total=False):
     overlaps: bool
 
 
-@dataclass(frozen=True, slots=True)
-class PeriodicTask:
+class PeriodicTask(Struct, frozen=True):
     """A task and one of its declared schedules."""
 
     task: Task[..., Any]

@@ -5,9 +5,10 @@ import types
 import typing
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, Final
+
+from msgspec import Struct
 
 from echomq._utils.introspection import get_signature
 from echomq.tasks.batch import ITEM_PARAMETER, BatchItem
@@ -38,8 +39,7 @@ _GENERATOR_TYPES: Final = frozenset({"AsyncIterator", "AsyncGenerator", "AsyncIt
 _VARIADIC_KINDS: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
-@dataclass(frozen=True, slots=True)
-class PayloadParameter:
+class PayloadParameter(Struct, frozen=True):
     """A parameter whose value is stored in the payload. For `*args` and `**kwargs`, `hint` is the container type."""
 
     name: str
@@ -54,8 +54,7 @@ class PayloadParameter:
         return self.has_default or self.kind in _VARIADIC_KINDS
 
 
-@dataclass(frozen=True, slots=True)
-class InjectedParameter:
+class InjectedParameter(Struct, frozen=True):
     """A parameter supplied by the worker. `dependency` is the `Context` class or a `Depends` marker."""
 
     name: str
@@ -63,8 +62,7 @@ class InjectedParameter:
     dependency: type | Depends
 
 
-@dataclass(frozen=True, slots=True)
-class TaskSignature:
+class TaskSignature(Struct, frozen=True):
     """The signature of a task's function.
 
     Attributes:

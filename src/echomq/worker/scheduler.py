@@ -6,9 +6,10 @@ if the schedule's due time has changed since the worker read it.
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 from math import inf
 from typing import Final
+
+from msgspec.structs import replace
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize

@@ -1,9 +1,9 @@
 """`complete_recorded`, `read_history`, `save_failures` and receipts."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId

@@ -1,10 +1,10 @@
 """`watch_many`, and the notifications that listeners receive when a job finishes."""
 
 from collections.abc import Callable
-from dataclasses import replace
 
 import pytest
 from msgspec import structs
+from msgspec.structs import replace
 
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId

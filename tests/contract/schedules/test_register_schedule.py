@@ -1,9 +1,8 @@
 """`register_schedule` and `remove_schedule`: create, update and delete schedules."""
 
-from dataclasses import replace
-
 import pytest
 from msgspec import structs
+from msgspec.structs import replace
 
 from echomq.errors import InvalidNameError, ServerError, ValidationError
 from echomq.protocol.call import Call, ErrorReply

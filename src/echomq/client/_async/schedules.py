@@ -6,7 +6,8 @@ clock would, the server returns `StaleReferenceTime` with its time, and the call
 
 import builtins
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.client._async.base import AsyncCallExecutor, AsyncQueueBase

@@ -2,8 +2,9 @@
 """List the pending, active, scheduled or dead jobs of a queue, over all of its shards and lanes."""
 
 import re
-from dataclasses import replace
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from echomq._utils.clock import from_unix_ms
 from echomq.client._sync.backlog import SyncBacklogReader

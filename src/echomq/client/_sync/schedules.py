@@ -7,7 +7,8 @@ clock would, the server returns `StaleReferenceTime` with its time, and the call
 
 import builtins
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.client._sync.base import SyncCallExecutor, SyncQueueBase

@@ -3,8 +3,8 @@
 A verdict is a decoded reply. Expected outcomes such as `Stale` or `Gone` are verdicts rather than exceptions; handle
 them with `match` and `assert_never`. Timestamps are Unix ms on the server clock unless stated otherwise.
 
-Records created once per job are msgspec structs, which are about ten times cheaper to construct than frozen
-dataclasses. They cannot form cycles, so they opt out of garbage collection.
+Records are msgspec structs, which are far cheaper to define and to construct than frozen dataclasses. Those that are
+created once per job opt out of garbage collection, since they cannot form cycles.
 """
 
 from echomq.protocol.records.attempts import (

@@ -1,6 +1,5 @@
 """Records for claiming, renewing and acknowledging jobs."""
 
-from dataclasses import dataclass
 from typing import NewType
 
 from msgspec import Struct
@@ -47,18 +46,15 @@ class Claimed(Struct, frozen=True, gc=False):
     lane: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Empty:
+class Empty(Struct, frozen=True):
     """No job is ready."""
 
 
-@dataclass(frozen=True, slots=True)
-class Paused:
+class Paused(Struct, frozen=True):
     """The queue is paused."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimedMany:
+class ClaimedMany(Struct, frozen=True):
     """The verdict of `claim_many`.
 
     Attributes:
@@ -72,8 +68,7 @@ class ClaimedMany:
     corrupt: tuple[JobId, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Taken:
+class Taken(Struct, frozen=True):
     """The verdict of `take`.
 
     Attributes:
@@ -93,8 +88,7 @@ class Taken:
     corrupt: tuple[JobId, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class LongPollResult:
+class LongPollResult(Struct, frozen=True):
     """The verdict of a blocking `take`.
 
     Attributes:
@@ -123,36 +117,31 @@ class Completed(Struct, frozen=True, gc=False):
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Dead:
+class Dead(Struct, frozen=True):
     """The job was dead-lettered."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Released:
+class Released(Struct, frozen=True):
     """The job is ready again, and the attempt was not counted."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Delayed:
+class Delayed(Struct, frozen=True):
     """The attempt ended and the job is scheduled to run again."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Extended:
+class Extended(Struct, frozen=True):
     """The lease was renewed."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class NotExtended:
+class NotExtended(Struct, frozen=True):
     """The jobs whose leases `extend_many` could not renew. Empty if all were renewed."""
 
     job_ids: tuple[JobId, ...]
@@ -170,8 +159,7 @@ class Gone(Struct, frozen=True, gc=False):
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Corrupt:
+class Corrupt(Struct, frozen=True):
     """The job's row, or a key of its lane or flow parent, is corrupt. `remove` can still delete the job."""
 
     job_id: JobId

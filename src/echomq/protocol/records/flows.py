@@ -1,7 +1,6 @@
 """Records for flows: trees in which a parent job waits for its children. See docs/protocol/interoperability.md."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from msgspec import Struct
 
@@ -11,8 +10,7 @@ from echomq.protocol.keys import LaneName
 __all__ = ["Children", "FlowJob", "FlowNode"]
 
 
-@dataclass(frozen=True, slots=True)
-class FlowJob:
+class FlowJob(Struct, frozen=True):
     """A job for `enqueue_flow`. It runs once its children have finished.
 
     Attributes:
@@ -48,8 +46,7 @@ class FlowNode(Struct, frozen=True, gc=False):
     ignore_failure: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Children:
+class Children(Struct, frozen=True, kw_only=True):
     """What the children of a flow parent have reported.
 
     Attributes:

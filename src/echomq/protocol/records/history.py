@@ -1,14 +1,13 @@
 """Records for the history of completed jobs."""
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
 __all__ = ["HistoryBatch", "HistoryBatches", "Retention"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Retention:
+class Retention(Struct, frozen=True, kw_only=True):
     """The limits that `complete_recorded` applies.
 
     Attributes:
@@ -24,8 +23,7 @@ class Retention:
     max_age_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class HistoryBatch:
+class HistoryBatch(Struct, frozen=True):
     """Jobs that were completed by one call. `records` may also describe jobs that were rejected; ignore those."""
 
     number: int
@@ -33,8 +31,7 @@ class HistoryBatch:
     records: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class HistoryBatches:
+class HistoryBatches(Struct, frozen=True):
     """Batches of the history, newest first. Pass `before` to the next call until it is None."""
 
     batches: tuple[HistoryBatch, ...]

@@ -106,15 +106,13 @@ class Duplicate(Struct, frozen=True, gc=False):
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Updated:
+class Updated(Struct, frozen=True):
     """The job was updated."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class AttemptInfo:
+class AttemptInfo(Struct, frozen=True):
     """The state that earlier attempts of a job left behind.
 
     Attributes:
@@ -146,31 +144,27 @@ class AttemptInfo:
     awaiting_attempt: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Logged:
+class Logged(Struct, frozen=True):
     """The line was appended. `lines` is the new length of the log."""
 
     job_id: JobId
     lines: int
 
 
-@dataclass(frozen=True, slots=True)
-class Logs:
+class Logs(Struct, frozen=True):
     """A range of log lines, oldest first, and the total length of the log."""
 
     lines: tuple[bytes, ...]
     total: int
 
 
-@dataclass(frozen=True, slots=True)
-class Absent:
+class Absent(Struct, frozen=True):
     """The job does not exist."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredJob:
+class StoredJob(Struct, frozen=True, kw_only=True):
     """A job as stored on the server.
 
     Attributes:
@@ -210,11 +204,10 @@ class StoredJob:
     dedup_id: str | None = None
     unique_rule: str | None = None
     duplicates: int = 0
-    extra: Mapping[bytes, bytes] = field(default_factory=dict)
+    extra: Mapping[bytes, bytes] = {}
 
 
-@dataclass(frozen=True, slots=True)
-class JobSummary:
+class JobSummary(Struct, frozen=True):
     """The fields shown in job listings. `error` may be truncated, and `payload` is None if it was too large."""
 
     job_id: JobId
@@ -240,8 +233,7 @@ class BrowsedJob:
     score: bytes | None = field(default=None, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
-class Page:
+class Page(Struct, frozen=True):
     """A page of jobs. Pass `after` to the next call until it is None."""
 
     name: SetName
@@ -249,8 +241,7 @@ class Page:
     after: BrowsedJob | None
 
 
-@dataclass(frozen=True, slots=True)
-class Position:
+class Position(Struct, frozen=True):
     """Where a job is in a set.
 
     Attributes:
@@ -264,8 +255,7 @@ class Position:
     higher_priority: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Counts:
+class Counts(Struct, frozen=True):
     """The requested counts. Index it by name, as in `counts["pending"]`."""
 
     by_name: Mapping[CountName, int]
@@ -274,16 +264,14 @@ class Counts:
         return self.by_name[CountName(name)]
 
 
-@dataclass(frozen=True, slots=True)
-class Metrics:
+class Metrics(Struct, frozen=True):
     """A lifetime counter, and the length of its time series, which the protocol reserves but does not use."""
 
     count: int
     series_length: int
 
 
-@dataclass(frozen=True, slots=True)
-class Finished:
+class Finished(Struct, frozen=True):
     """The stored result of a completed job. If it only has a receipt, `result` is empty and `completed_at_ms` 0."""
 
     job_id: JobId
@@ -292,8 +280,7 @@ class Finished:
     completed_at_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Failed:
+class Failed(Struct, frozen=True):
     """The job is dead. `error` is from its last attempt."""
 
     job_id: JobId
@@ -301,8 +288,7 @@ class Failed:
     attempts: int
 
 
-@dataclass(frozen=True, slots=True)
-class Waiting:
+class Waiting(Struct, frozen=True):
     """The job has not finished yet."""
 
     job_id: JobId
@@ -310,38 +296,33 @@ class Waiting:
     attempts: int
 
 
-@dataclass(frozen=True, slots=True)
-class Promoted:
+class Promoted(Struct, frozen=True):
     """The scheduled job is now ready."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class PromotedMany:
+class PromotedMany(Struct, frozen=True):
     """`count` due jobs left the scheduled set. Call again if `more` is true."""
 
     count: int
     more: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Rescheduled:
+class Rescheduled(Struct, frozen=True):
     """The job has a new due time."""
 
     job_id: JobId
     due_at_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class NotScheduled:
+class NotScheduled(Struct, frozen=True):
     """The job is not scheduled and was left unchanged."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Reaped:
+class Reaped(Struct, frozen=True):
     """The verdict of `reap`.
 
     Attributes:
@@ -357,73 +338,63 @@ class Reaped:
     more: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Removed:
+class Removed(Struct, frozen=True):
     """The job was deleted."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Cancelled:
+class Cancelled(Struct, frozen=True):
     """The job was waiting and has been deleted."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class CancelRequested:
+class CancelRequested(Struct, frozen=True):
     """The job is active, and its worker has been asked to stop it."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class AlreadyDead:
+class AlreadyDead(Struct, frozen=True):
     """The job is already dead and was left unchanged."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Locked:
+class Locked(Struct, frozen=True):
     """Another client implementation has locked the job. Try again after the lock expires."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class Reprocessed:
+class Reprocessed(Struct, frozen=True):
     """The dead job is ready again."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class NotDead:
+class NotDead(Struct, frozen=True):
     """The job is not dead and was left unchanged."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True)
-class ReprocessedMany:
+class ReprocessedMany(Struct, frozen=True):
     """`count` dead jobs are ready again. Pass `after` to the next call until it is None."""
 
     count: int
     after: JobId | None
 
 
-@dataclass(frozen=True, slots=True)
-class Purged:
+class Purged(Struct, frozen=True):
     """`count` dead jobs were deleted. Pass `after` to the next call until it is None."""
 
     count: int
     after: JobId | None
 
 
-@dataclass(frozen=True, slots=True)
-class Repaired:
+class Repaired(Struct, frozen=True):
     """These jobs were in no set and have been put back. Pass `cursor` to the next call until it is None."""
 
     job_ids: tuple[JobId, ...]

@@ -1,7 +1,8 @@
 """Records for rate limits, default lane limits and timed pauses."""
 
-from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
+
+from msgspec import Struct
 
 from echomq._utils.validation import check_number
 
@@ -31,8 +32,7 @@ _MAX_COUNT: Final = 10**12
 _MAX_BUCKET_SIZE: Final = 5 * 10**14
 
 
-@dataclass(frozen=True, slots=True)
-class RateLimit:
+class RateLimit(Struct, frozen=True):
     """A token bucket that holds `burst` tokens and gains `count` tokens per `period_ms`. Each claimed job takes one.
 
     At most `burst + t * count / period_ms` jobs start in any `t` milliseconds. A full bucket gains nothing, so with a
@@ -56,22 +56,19 @@ class RateLimit:
         return b"%d %d %d" % (self.count, self.period_ms, self.burst)
 
 
-@dataclass(frozen=True, slots=True)
-class LimitsUpdated:
+class LimitsUpdated(Struct, frozen=True):
     """The limits were stored. While `needs_recheck` is true, call `recheck_lanes`."""
 
     needs_recheck: bool
 
 
-@dataclass(frozen=True, slots=True)
-class PausedUntil:
+class PausedUntil(Struct, frozen=True):
     """The queue or lane is paused until the server time `until_ms`, or has no timed pause if that is None."""
 
     until_ms: int | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LaneLimits:
+class LaneLimits(Struct, frozen=True, kw_only=True):
     """A lane's own limits and their state. Times are Unix ms on the server clock.
 
     Attributes:
@@ -88,8 +85,7 @@ class LaneLimits:
     limited_until_ms: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueLimits:
+class QueueLimits(Struct, frozen=True, kw_only=True):
     """The limits of a queue or shard and their state at the server time `now_ms`.
 
     Attributes:

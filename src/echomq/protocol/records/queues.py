@@ -1,6 +1,6 @@
 """Records for queues, lanes and node id leases."""
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
@@ -29,73 +29,62 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True)
-class Resumed:
+class Resumed(Struct, frozen=True):
     """The queue is no longer paused."""
 
 
-@dataclass(frozen=True, slots=True)
-class Drained:
+class Drained(Struct, frozen=True):
     """`count` waiting jobs were deleted. Call again if `more` is true."""
 
     count: int
     more: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Obliterated:
+class Obliterated(Struct, frozen=True):
     """The queue has been deleted completely."""
 
 
-@dataclass(frozen=True, slots=True)
-class MoreToObliterate:
+class MoreToObliterate(Struct, frozen=True):
     """Part of the queue was deleted. Call again with `cursor`."""
 
     cursor: str
 
 
-@dataclass(frozen=True, slots=True)
-class NotPaused:
+class NotPaused(Struct, frozen=True):
     """Nothing was deleted, because the queue must be paused first."""
 
 
-@dataclass(frozen=True, slots=True)
-class HasActiveJobs:
+class HasActiveJobs(Struct, frozen=True):
     """Nothing was deleted, because jobs are active. Wait for them, or pass `force=True`."""
 
 
-@dataclass(frozen=True, slots=True)
-class LaneUpdated:
+class LaneUpdated(Struct, frozen=True):
     """The lane now has the requested paused state, limit or weight."""
 
     lane: str
 
 
-@dataclass(frozen=True, slots=True)
-class Reassigned:
+class Reassigned(Struct, frozen=True):
     """The job was moved to `lane`."""
 
     job_id: JobId
     lane: str
 
 
-@dataclass(frozen=True, slots=True)
-class AlreadyInLane:
+class AlreadyInLane(Struct, frozen=True):
     """The job already belongs to `lane`."""
 
     job_id: JobId
     lane: str
 
 
-@dataclass(frozen=True, slots=True)
-class NotInLane:
+class NotInLane(Struct, frozen=True):
     """The job was not moved, because it is active, scheduled or dead."""
 
     job_id: JobId
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LaneInfo:
+class LaneInfo(Struct, frozen=True, kw_only=True):
     """A lane's counts and settings.
 
     Attributes:
@@ -115,23 +104,20 @@ class LaneInfo:
     oldest: JobId | None
 
 
-@dataclass(frozen=True, slots=True)
-class LanePage:
+class LanePage(Struct, frozen=True):
     """A page of lanes, possibly empty. Pass `cursor` to the next call until it is None."""
 
     lanes: tuple[LaneInfo, ...]
     cursor: str | None
 
 
-@dataclass(frozen=True, slots=True)
-class ConcurrencyUpdated:
+class ConcurrencyUpdated(Struct, frozen=True):
     """The queue's concurrency limit was set, or removed if `limit` is None."""
 
     limit: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class ShardCounts:
+class ShardCounts(Struct, frozen=True):
     """What one shard knows about its queue.
 
     Attributes:
@@ -143,16 +129,14 @@ class ShardCounts:
     is_in_use: bool
 
 
-@dataclass(frozen=True, slots=True)
-class WaitingLane:
+class WaitingLane(Struct, frozen=True):
     """A lane, and when its longest-waiting job became ready."""
 
     info: LaneInfo
     since_ms: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class WaitingJobs:
+class WaitingJobs(Struct, frozen=True):
     """The waiting jobs of a batch of lanes.
 
     Attributes:
@@ -172,8 +156,7 @@ class WaitingJobs:
     top: tuple[WaitingLane, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Overview:
+class Overview(Struct, frozen=True):
     """The settings and sizes of a queue or shard at the server time `now_ms`.
 
     Attributes:
@@ -201,8 +184,7 @@ class Overview:
     due_schedules: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class NodeLeased:
+class NodeLeased(Struct, frozen=True):
     """The caller may mint ids with this node id for timestamps in the range (`after_ms`, `mark_ms`]."""
 
     node: int
@@ -210,18 +192,15 @@ class NodeLeased:
     mark_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class NoNodeAvailable:
+class NoNodeAvailable(Struct, frozen=True):
     """All node ids are leased. The first lease expires in `retry_after_ms`."""
 
     retry_after_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class NodeReturned:
+class NodeReturned(Struct, frozen=True):
     """The node id was released."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodeNotHeld:
+class NodeNotHeld(Struct, frozen=True):
     """The caller does not own the node id."""

@@ -3,10 +3,11 @@
 A tick is a time at which a schedule is due. An occurrence is the job enqueued for a tick.
 """
 
-from dataclasses import dataclass
 from enum import StrEnum
 from itertools import islice
 from typing import Final, Literal
+
+from msgspec import Struct
 
 from echomq.errors import ServerError
 from echomq.protocol.ids import JobId
@@ -39,8 +40,7 @@ __all__ = [
 _OVERDUE_AFTER_MS: Final = 60_000
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NewSchedule:
+class NewSchedule(Struct, frozen=True, kw_only=True):
     """A schedule to register. `payload`, `lane`, `max_attempts` and `priority` apply to each occurrence.
 
     Attributes:
@@ -74,8 +74,7 @@ class ScheduleChange(StrEnum):
     """The next run was recomputed."""
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleRegistered:
+class ScheduleRegistered(Struct, frozen=True):
     """The schedule was registered. `next_at_ms` is None while it is paused."""
 
     name: str
@@ -83,8 +82,7 @@ class ScheduleRegistered:
     next_at_ms: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class StaleReferenceTime:
+class StaleReferenceTime(Struct, frozen=True):
     """Nothing changed, because the next cron tick was computed from the wrong time.
 
     Call again with `after_ms=now_ms`. The schedule clients do this automatically.
@@ -94,29 +92,25 @@ class StaleReferenceTime:
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleRemoved:
+class ScheduleRemoved(Struct, frozen=True):
     """The schedule was deleted. Jobs that it enqueued are not affected."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleGone:
+class ScheduleGone(Struct, frozen=True):
     """The schedule does not exist."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class SchedulePaused:
+class SchedulePaused(Struct, frozen=True):
     """The schedule is paused."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleResumed:
+class ScheduleResumed(Struct, frozen=True):
     """The schedule is no longer paused."""
 
     name: str
@@ -135,8 +129,7 @@ class OccurrenceOutcome(StrEnum):
     """The job was dead-lettered because its lane is corrupt. Reprocess it after repairing the lane."""
 
 
-@dataclass(frozen=True, slots=True)
-class Occurrence:
+class Occurrence(Struct, frozen=True):
     """A fired tick and the job id assigned to it."""
 
     job_id: JobId
@@ -144,8 +137,7 @@ class Occurrence:
     outcome: OccurrenceOutcome = OccurrenceOutcome.ENQUEUED
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleFired:
+class ScheduleFired(Struct, frozen=True):
     """The schedule fired and advanced.
 
     Attributes:
@@ -159,23 +151,20 @@ class ScheduleFired:
     next_at_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleMoved:
+class ScheduleMoved(Struct, frozen=True):
     """Nothing was fired, because another worker fired the tick first or the schedule changed."""
 
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleEarly:
+class ScheduleEarly(Struct, frozen=True):
     """Nothing was fired, because a tick is still in the future on the server clock."""
 
     name: str
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class DueSchedule:
+class DueSchedule(Struct, frozen=True):
     """A due schedule, with the settings needed to compute its ticks."""
 
     name: str
@@ -184,8 +173,7 @@ class DueSchedule:
     misfire: MisfirePolicy
 
 
-@dataclass(frozen=True, slots=True)
-class DueSchedules:
+class DueSchedules(Struct, frozen=True):
     """The verdict of `due_schedules`.
 
     Attributes:
@@ -205,16 +193,14 @@ class DueSchedules:
     repeats: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleCursor:
+class ScheduleCursor(Struct, frozen=True):
     """A pagination cursor for schedules. It stays valid if the schedule it names is removed."""
 
     score: bytes
     name: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class FireDueResult:
+class FireDueResult(Struct, frozen=True):
     """The result of firing one batch of due schedules.
 
     Attributes:
@@ -240,8 +226,7 @@ class FireDueResult:
     cursor: ScheduleCursor | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredSchedule:
+class StoredSchedule(Struct, frozen=True, kw_only=True):
     """A schedule as stored on the server. See `NewSchedule` for its settings.
 
     Attributes:
@@ -306,8 +291,7 @@ class StoredSchedule:
         return (self.next_at_ms, *islice(self.trigger.runs_after(self.next_at_ms), count - 1))[:count]
 
 
-@dataclass(frozen=True, slots=True)
-class SchedulePage:
+class SchedulePage(Struct, frozen=True):
     """A page of schedules, soonest first. Pass `after` to the next call until it is None."""
 
     schedules: tuple[StoredSchedule, ...]
@@ -315,8 +299,7 @@ class SchedulePage:
     after: ScheduleCursor | None
 
 
-@dataclass(frozen=True, slots=True)
-class RepeatsFired:
+class RepeatsFired(Struct, frozen=True):
     """The verdict of `fire_repeats`.
 
     Attributes:

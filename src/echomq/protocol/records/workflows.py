@@ -1,6 +1,5 @@
 """Records for workflows. See docs/protocol/workflows.md."""
 
-from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 
 from msgspec import Struct
@@ -113,8 +112,7 @@ class StepInfo(Struct, frozen=True, gc=False):
     cause: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkflowInfo:
+class WorkflowInfo(Struct, frozen=True, kw_only=True):
     """A summary of a workflow.
 
     Attributes:
@@ -145,8 +143,7 @@ class WorkflowInfo:
         return () if self.failed_step is None or self.state is WorkflowState.COMPLETED else (self.failed_step,)
 
 
-@dataclass(frozen=True, slots=True)
-class WorkflowPage:
+class WorkflowPage(Struct, frozen=True):
     """Workflows, newest first. `cursor` continues the listing, and is None on the last page."""
 
     workflows: tuple[WorkflowInfo, ...]

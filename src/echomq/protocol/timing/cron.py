@@ -10,13 +10,13 @@ tests/unit/protocol/timing/test_cronsim.py.
 
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import islice, takewhile
 from typing import Final
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
+from msgspec import Struct
 
 from echomq.errors import InvalidOptionError
 
@@ -151,8 +151,7 @@ def _bisect_offset_change(zone: ZoneInfo, offset: int, low: int, high: int) -> i
     return high
 
 
-@dataclass(frozen=True, slots=True)
-class CronRule:
+class CronRule(Struct, frozen=True):
     """A normalized cron expression in a time zone.
 
     Attributes:

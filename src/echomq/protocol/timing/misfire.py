@@ -5,6 +5,8 @@ from enum import StrEnum
 from itertools import islice, takewhile
 from typing import Final, Self, assert_never
 
+from msgspec import Struct
+
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.timing.triggers import Cron, Every, Trigger
@@ -94,8 +96,7 @@ MAX_COUNTED_TICKS: Final = 500
 """Missed cron ticks are counted by iterating, so counting stops here."""
 
 
-@dataclass(frozen=True, slots=True)
-class FiringPlan:
+class FiringPlan(Struct, frozen=True):
     """The ticks to fire (oldest first), a lower bound on the number dropped, and the next run."""
 
     ticks: tuple[int, ...]

@@ -5,9 +5,10 @@ stay leased until they are reaped.
 """
 
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Final
+
+from msgspec.structs import replace
 
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError

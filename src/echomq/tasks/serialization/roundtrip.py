@@ -6,7 +6,7 @@ a tuple that is decoded as the annotated list. It also cannot report where two v
 
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from datetime import datetime, time
 from decimal import Decimal
 from enum import Enum
@@ -15,6 +15,7 @@ from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 import msgspec
+from msgspec import Struct
 
 from echomq.tasks.serialization.codecs import SCALAR_TYPES, InvalidValueError, type_name
 from echomq.tasks.serialization.models import is_pydantic_model
@@ -76,8 +77,7 @@ def has_partial_equality(cls: Any) -> bool:
     return not all(is_compared) or (code is not None and not code.co_filename.startswith("<"))  # Not generated.
 
 
-@dataclass(frozen=True, slots=True)
-class _Comparison:
+class _Comparison(Struct, frozen=True):
     find_type: Callable[[type], object]
     dicts_as_records: bool
     exact_sequences: bool

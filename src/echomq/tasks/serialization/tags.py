@@ -10,7 +10,7 @@ import base64
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, is_dataclass
+from dataclasses import is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
@@ -20,6 +20,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
+from msgspec import Struct
 
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -116,8 +117,7 @@ _BUILT_IN_CLASSES: Final = SCALAR_TYPES | {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class RegisteredType:
+class RegisteredType(Struct, frozen=True):
     """A class that the application registered. `encode` and `decode` are None if its fields are stored."""
 
     cls: type
