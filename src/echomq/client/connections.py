@@ -12,11 +12,11 @@ from typing import Final, TypedDict, TypeVar, Unpack
 from echomq._utils.aio import run_in_thread
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.validation import read_flag
-from echomq.client.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_server_allowed, is_test_detected
 from echomq.connector.address import Address, parse_endpoint
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.commands import CommandArg
 from echomq.connector.credentials import CredentialsCallback
+from echomq.connector.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_server_allowed, is_test_detected
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.connector.sync.durable import GroupCommit

@@ -32,7 +32,6 @@ from echomq.client.connections import (
     SyncConnectionManager,
     SyncDurableManager,
 )
-from echomq.client.isolation import block_real_servers
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture, NodeIdLease
 from echomq.client.registrar import SETTING_TRANSITIONS, QueueRegistrar
 from echomq.client.results.async_waiter import AsyncResultWaiter
@@ -42,6 +41,7 @@ from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.durability import Durability, durable_options
+from echomq.connector.isolation import block_real_servers
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError

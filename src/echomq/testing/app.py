@@ -9,7 +9,7 @@ from typing import Any, Final, ParamSpec, TypeVar, overload
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
-from echomq.client.isolation import allow_test_server
+from echomq.connector.isolation import allow_test_server
 from echomq.errors import InvalidTaskError, NotUnderTestError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task

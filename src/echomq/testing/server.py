@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from echomq.client.isolation import allow_test_server
+from echomq.connector.isolation import allow_test_server
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.embedded import acquire

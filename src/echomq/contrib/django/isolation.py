@@ -5,7 +5,7 @@ import threading
 from contextlib import ExitStack
 
 from echomq.app import EchoMQ
-from echomq.client.isolation import ACTIVE_OVERRIDES, block_real_servers_when
+from echomq.connector.isolation import ACTIVE_OVERRIDES, block_real_servers_when
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 
 __all__ = ["IsolationMiddleware", "is_under_test"]
