@@ -20,7 +20,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq import EchoMQ
-from echomq.connector.durability import DurabilityLevel
+from echomq.connector.options import DurabilityLevel
 from tests.support.servers import RealServer, valkey_server
 
 WORKLOADS = (("threads", 1), ("threads", 32), ("tasks", 1), ("tasks", 256))

@@ -6,9 +6,11 @@ Less common names live in subpackages: `echomq.workflows` (chains and groups), `
 `echomq.testing` (test helpers), `echomq.client` (the low-level queue API) and `echomq.protocol` (its return types).
 """
 
+from typing import TYPE_CHECKING
+
+from echomq._utils.lazy import lazy_exports
 from echomq.app import EchoMQ
-from echomq.connector.durability import Durability
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, Durability
 from echomq.errors import (
     ConnectionFailedError,
     EchoMQError,
@@ -32,7 +34,6 @@ from echomq.tasks import (
     EnqueueRequest,
     Fail,
     JobHandle,
-    JobStatus,
     Message,
     Middleware,
     RateLimited,
@@ -41,9 +42,22 @@ from echomq.tasks import (
     Task,
     Unique,
 )
-from echomq.tasks.history import HistoryOptions, JobRecord
 from echomq.tasks.limits import Rate
-from echomq.worker import ShutdownReport, Worker, WorkerOptions, current_job
+
+if TYPE_CHECKING:
+    from echomq.tasks.history import HistoryOptions, JobRecord
+    from echomq.tasks.status import JobStatus
+    from echomq.worker import ShutdownReport, Worker, WorkerOptions, current_job
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "echomq.tasks.history": ["HistoryOptions", "JobRecord"],
+            "echomq.tasks.status": ["JobStatus"],
+            "echomq.worker": ["ShutdownReport", "Worker", "WorkerOptions", "current_job"],
+        },
+    )
+    del TYPE_CHECKING, lazy_exports
 
 __all__ = [
     "Backoff",

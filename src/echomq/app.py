@@ -1,4 +1,10 @@
-"""The application object."""
+"""The application object.
+
+Defining an application and its tasks does not import `echomq.client`, and with it asyncio and the connectors. Many
+processes import task modules without ever contacting the server, so that happens on first use.
+"""
+
+from __future__ import annotations
 
 import inspect
 import os
@@ -6,34 +12,18 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 
+from echomq import tasks as task_types
+from echomq._utils.lazy import import_before_fork
+from echomq._utils.locks import ForkSafeLock
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, check_number, read_flag, to_ms
-from echomq.client._async.history import AsyncHistory
-from echomq.client._async.inspector import AsyncInspector
-from echomq.client._async.jobs import AsyncJobs
-from echomq.client._async.lanes import AsyncLanes
-from echomq.client._async.resharding import AsyncResharder
-from echomq.client._async.schedules import AsyncSchedules
-from echomq.client._async.workflows import AsyncWorkflows
-from echomq.client._sync.history import SyncHistory
-from echomq.client._sync.inspector import SyncInspector
-from echomq.client._sync.jobs import SyncJobs
-from echomq.client._sync.lanes import SyncLanes
-from echomq.client._sync.resharding import SyncResharder
-from echomq.client._sync.schedules import SyncSchedules
-from echomq.client._sync.workflows import SyncWorkflows
-from echomq.client.backend import ClientBackend
-from echomq.client.connections import (
-    ServerAddress,
-)
-from echomq.client.events import AsyncSubscription, EventGap, SyncSubscription
-from echomq.client.session import EnqueuePolicy, Session, SessionManager
+from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
-from echomq.connector.durability import Durability, DurabilityLevel
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
@@ -42,13 +32,13 @@ from echomq.protocol.records import ScheduleRegistered
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
 from echomq.tasks import (
     BatchTaskDecorator,
-    HistoryOptions,
     Message,
     Middleware,
     PeriodicRegistry,
     ScheduleDecorator,
     ScheduleOptions,
     Task,
+    TaskBackend,
     TaskDecorator,
     TaskRegistry,
     TriggerOptions,
@@ -58,7 +48,29 @@ from echomq.tasks.discovery import check_import_path
 from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import build_schedule, build_trigger
-from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle
+
+if TYPE_CHECKING:
+    from echomq.client import (
+        AsyncHistory,
+        AsyncInspector,
+        AsyncJobs,
+        AsyncLanes,
+        AsyncSchedules,
+        AsyncSubscription,
+        AsyncWorkflows,
+        EventGap,
+        SyncHistory,
+        SyncInspector,
+        SyncJobs,
+        SyncLanes,
+        SyncSchedules,
+        SyncSubscription,
+        SyncWorkflows,
+    )
+    from echomq.client.backend import ClientBackend
+    from echomq.client.session import Session, SessionManager
+    from echomq.tasks import HistoryOptions
+    from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle
 
 __all__ = ["EchoMQ", "Lifespan"]
 
@@ -67,6 +79,21 @@ Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
 T = TypeVar("T")
 L = TypeVar("L", bound=Callable[[], AbstractAsyncContextManager[object] | AsyncIterator[object]])
+
+import_before_fork("echomq.client.backend")
+
+
+class _LazyBackend:
+    """Stands in for the backend of tasks that are defined before it exists."""
+
+    def __init__(self, load: Callable[[], TaskBackend]) -> None:
+        self._load = load
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # Probes by `copy` and `inspect` are not a use.
+            raise AttributeError(name)
+        value = vars(self)[name] = getattr(self._load(), name)  # Later lookups bypass this method.
+        return value
 
 
 class EchoMQ:
@@ -158,48 +185,69 @@ class EchoMQ:
         options = connection or ConnectionOptions()
         if url is not None and options.url is not None:
             raise InvalidOptionError("url", "both", "passed to either EchoMQ or ConnectionOptions")
-        address = ServerAddress.select(
-            options.url if url is None else url, embedded=embedded, home=home, environ=environ
-        )
+        url, is_fallback = select_url(options.url if url is None else url, embedded=embedded, environ=environ)
         if credentials is not None and options.credentials is not None:
             raise InvalidOptionError("credentials", "both", "passed to either EchoMQ or ConnectionOptions")
         callback = select_callback(options.credentials if credentials is None else credentials, environ)
-        options = replace(options, credentials=None if address.url is None else callback)
-        namespace = check_namespace(environ.get("ECHOMQ_NAMESPACE") if namespace is None else namespace)
+        options = replace(options, credentials=None if url is None else callback)
+        self._namespace = check_namespace(environ.get("ECHOMQ_NAMESPACE") if namespace is None else namespace)
         durability = durability if isinstance(durability, Durability) else Durability(durability)
-        policy = EnqueuePolicy(
-            to_ms("enqueue_retry_timeout", enqueue_retry_timeout) / 1000,
-            None if durability.level == "memory" else durability,
-        )
-        self._sessions = SessionManager(
-            address.reopened,
-            options,
-            node_id=node_id,
-            policy=policy,
-            namespace=namespace,
-            shards=_check_shards(shards, namespace),
-        )
-        self._max_payload_bytes = check_number("max_payload_bytes", max_payload_bytes, minimum=1)
-        if not isinstance(history, HistoryOptions | bool):
+        retry_timeout_s = to_ms("enqueue_retry_timeout", enqueue_retry_timeout) / 1000
+        self._shards = _check_shards(shards, self._namespace)
+        check_number("max_payload_bytes", max_payload_bytes, minimum=1)
+        if history is not True and not isinstance(history, task_types.HistoryOptions | bool):
             raise InvalidOptionError("history", history, "True, False or a HistoryOptions")
-        self._history_options = HistoryOptions() if history is True else history or None
+        self._history = history
         if not isinstance(events, bool | None):
             raise InvalidOptionError("events", events, "True, False or None")
         self._publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
         self._registry = TaskRegistry()
         self._lifespans: list[Lifespan] = []
         self._middleware = MiddlewareStack()
-        backend = ClientBackend(
-            self._sessions,
-            self._middleware,
-            self._registry,
-            max_payload_bytes=max_payload_bytes,
-            publishes_events=self._publishes_events,
-        )
-        self._backend, self._default_queue = backend, queue
+        self._declared_limits: dict[str, DeclaredLimits] = {}
+
+        def create_backend() -> ClientBackend:
+            from echomq.client.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
+            from echomq.client.connections import ServerAddress  # noqa: PLC0415
+            from echomq.client.session import EnqueuePolicy, SessionManager  # noqa: PLC0415
+
+            sessions = SessionManager(
+                partial(ServerAddress, url, home=home, environ=environ, is_fallback=is_fallback),
+                options,
+                node_id=node_id,
+                policy=EnqueuePolicy(retry_timeout_s, None if durability.level == "memory" else durability),
+                namespace=self._namespace,
+                shards=self._shards,
+                declared_limits=self._declared_limits,
+            )
+            return ClientBackend(
+                sessions,
+                self._middleware,
+                self._registry,
+                max_payload_bytes=max_payload_bytes,
+                publishes_events=self._publishes_events,
+            )
+
+        self._create_backend = create_backend
+        self._backend_lock = ForkSafeLock()
+        # A fixed node id belongs to the process that creates the application, not to a child that uses it first.
+        self._existing_backend = None if node_id is None else create_backend()
+        self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self._backend))
+        self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)}, default_executor=executor)
         self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue}, default_executor=executor)
         self._periodic_registry = PeriodicRegistry()
+
+    @property
+    def _backend(self) -> ClientBackend:
+        if self._existing_backend is None:
+            with self._backend_lock:
+                self._existing_backend = self._existing_backend or self._create_backend()
+        return self._existing_backend
+
+    @property
+    def _sessions(self) -> SessionManager:
+        return self._backend.sessions
 
     @property
     def task(self) -> TaskDecorator:
@@ -236,7 +284,7 @@ class EchoMQ:
             ValidationError: The name, queue or version is invalid.
         """
         queue = self._default_queue if queue is None else queue
-        return Task(self._registry.reference(name, queue=queue, version=version), self._backend)
+        return Task(self._registry.reference(name, queue=queue, version=version), self._task_backend)
 
     def discover(self, *packages: str, module: str | None = "tasks") -> None:
         """Have workers import the task modules of these packages.
@@ -285,16 +333,17 @@ class EchoMQ:
             InvalidNameError: The name of the queue or of a lane is invalid.
             InvalidOptionError: A limit is invalid, or the queue already has different limits.
         """
-        shards = self._sessions.async_shards.declared_count(check_queue(queue)) or 1
+        check_queue(queue)
+        shards = self._shards.get(queue, 1) if isinstance(self._shards, Mapping) else 1
         declared = DeclaredLimits.from_options(options, lanes, shards=shards)
-        if self._sessions.declared_limits.setdefault(queue, declared) != declared:
+        if self._declared_limits.setdefault(queue, declared) != declared:
             hint = "Declare all limits of a queue in one call."
             raise InvalidOptionError("queue", queue, "a queue whose limits are not declared yet", hint=hint)
 
     @property
     def declared_limits(self) -> Mapping[str, DeclaredLimits]:
         """The limits declared with `limits`, by queue."""
-        return self._sessions.declared_limits
+        return self._declared_limits
 
     async def store_limits(self, queue: str, shard: int | None = None) -> None:
         """Store the declared limits of a queue, if any, on one shard or on all. Internal: used by workers."""
@@ -415,7 +464,7 @@ class EchoMQ:
     @property
     def history_options(self) -> HistoryOptions | None:
         """The limits of the job history, or None if it is disabled."""
-        return self._history_options
+        return task_types.HistoryOptions() if self._history is True else self._history or None
 
     @property
     def publishes_events(self) -> bool:
@@ -425,7 +474,7 @@ class EchoMQ:
     @property
     def namespace(self) -> str | None:
         """The namespace of the application's queues, or None if it has none."""
-        return self._sessions.namespace
+        return self._namespace
 
     @property
     def periodic_registry(self) -> PeriodicRegistry:
@@ -457,15 +506,8 @@ class EchoMQ:
 
         The view shares this application's connections. Do not open or close it.
         """
-        view, sessions = copy(self), self._sessions.with_stored_shards()
-        backend = ClientBackend(
-            sessions,
-            self._middleware,
-            self._registry,
-            max_payload_bytes=self._max_payload_bytes,
-            publishes_events=self._publishes_events,
-        )
-        view._sessions, view._backend = sessions, backend  # noqa: SLF001 - same class
+        view = copy(self)
+        view._existing_backend = self._backend.with_stored_shards()  # noqa: SLF001 - same class
         return view
 
     def lifespan(self, function: L) -> L:
@@ -578,13 +620,11 @@ class EchoMQ:
         Raises:
             InvalidOptionError: `count` is below the current number, above 192 or above the queue's concurrency limit.
         """
-        clients = self.jobs(queue), self.lanes(queue), self.schedules(queue)
-        return await AsyncResharder(self._sessions.async_executor, self._sessions.async_shards, *clients).grow(count)
+        return await self._backend.resharder(queue).grow(count)
 
     def add_shards_sync(self, queue: str, count: int) -> int:
         """Synchronous version of `add_shards`."""
-        clients = self.jobs_sync(queue), self.lanes_sync(queue), self.schedules_sync(queue)
-        return SyncResharder(self._sessions.sync_executor, self._sessions.sync_shards, *clients).grow(count)
+        return self._backend.resharder_sync(queue).grow(count)
 
     def jobs(self, queue: str) -> AsyncJobs:
         """Return the low-level asyncio client for the jobs in `queue`. Does not contact the server."""
@@ -596,16 +636,11 @@ class EchoMQ:
 
     def history(self) -> AsyncHistory:
         """Return the asyncio client for finding jobs and listing finished ones. Does not contact the server."""
-        return AsyncHistory(self.jobs, self.inspector(), lambda: self._registry.used_queues, self._sessions.now_ms)
+        return self._backend.history()
 
     def history_sync(self) -> SyncHistory:
         """Synchronous version of `history`. The client is thread-safe."""
-        return SyncHistory(
-            self.jobs_sync,
-            self.inspector_sync(),
-            lambda: self._registry.used_queues,
-            self._sessions.now_ms_sync,
-        )
+        return self._backend.history_sync()
 
     def events(
         self,
@@ -637,13 +672,13 @@ class EchoMQ:
             InvalidOptionError: There is no queue, or `max_buffered` is not positive.
         """
         clients = [self.jobs(queue) for queue in queues]
-        return AsyncSubscription(self._sessions, clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
+        return self._backend.subscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
 
     def events_sync(
         self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None
     ) -> SyncSubscription:
         """Synchronous version of `events`. The server buffers the unread events."""
-        return SyncSubscription(self._sessions, [self.jobs_sync(queue) for queue in queues], types=types, on_gap=on_gap)
+        return self._backend.subscription_sync([self.jobs_sync(queue) for queue in queues], types=types, on_gap=on_gap)
 
     def lanes(self, queue: str) -> AsyncLanes:
         """Return the asyncio client for the lanes of `queue`. Does not contact the server."""
@@ -665,7 +700,7 @@ class EchoMQ:
             InvalidNameError: The queue name is invalid.
         """
         home = None if queue is None else check_queue(queue)
-        return WorkflowHandle(JobId.parse(workflow_id), home, self._backend.workflow_backend)
+        return self._backend.workflow_handle(JobId.parse(workflow_id), home)
 
     def workflows(self, queue: str) -> AsyncWorkflows:
         """Return the low-level asyncio client for the workflows stored on `queue`. Does not contact the server."""
@@ -677,49 +712,19 @@ class EchoMQ:
 
     def inspector(self) -> AsyncInspector:
         """Return the asyncio client for inspecting queues, workers and jobs. Does not contact the server."""
-        return AsyncInspector(
-            self._sessions.async_executor,
-            get_jobs=self.jobs,
-            known_queues=lambda: self._registry.used_queues,
-            now_ms=self._sessions.now_ms,
-            status_reader=self._backend.status_reader,
-            namespace=self.namespace,
-            directory=self._sessions.async_shards,
-        )
+        return self._backend.inspector()
 
     def inspector_sync(self) -> SyncInspector:
         """Synchronous version of `inspector`. The client is thread-safe."""
-        return SyncInspector(
-            self._sessions.sync_executor,
-            get_jobs=self.jobs_sync,
-            known_queues=lambda: self._registry.used_queues,
-            now_ms=self._sessions.now_ms_sync,
-            status_reader=self._backend.status_reader_sync,
-            namespace=self.namespace,
-            directory=self._sessions.sync_shards,
-        )
+        return self._backend.inspector_sync()
 
     def schedules(self, queue: str) -> AsyncSchedules:
         """Return the asyncio client for the schedules of `queue`. Does not contact the server."""
-        executor, node_lease = self._sessions.async_executor, self._sessions.node_lease
-        return AsyncSchedules(
-            self.jobs(queue),
-            executor,
-            node_lease,
-            max_payload_bytes=self._max_payload_bytes,
-            directory=self._sessions.async_shards,
-        )
+        return self._backend.schedules(queue)
 
     def schedules_sync(self, queue: str) -> SyncSchedules:
         """Synchronous version of `schedules`. The client is thread-safe."""
-        executor, node_lease = self._sessions.sync_executor, self._sessions.node_lease
-        return SyncSchedules(
-            self.jobs_sync(queue),
-            executor,
-            node_lease,
-            max_payload_bytes=self._max_payload_bytes,
-            directory=self._sessions.sync_shards,
-        )
+        return self._backend.schedules_sync(queue)
 
     async def is_ready(self, timeout: Duration = 1) -> bool:  # noqa: ASYNC109 - mirrors the sync version
         """Return whether the server responds, connecting if necessary. Use this for a readiness endpoint.

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 __all__ = [
     "CANCELLED",
     "EXPIRED",
+    "TIMED_OUT",
     "AlreadyRunningError",
     "AuthenticationError",
     "ClockOutOfRangeError",
@@ -776,6 +777,10 @@ class ServiceCrashedError(EchoMQError, RuntimeError):
         super().__init__(f"The worker stopped because its {name} service {reason}. Restart the worker.")
         self.name = name
         self.reason = reason
+
+
+TIMED_OUT: Final = "Job timed out"
+"""The start of the error message of an attempt that exceeded its timeout."""
 
 
 class JobTimeoutError(EchoMQError, TimeoutError):

@@ -33,7 +33,9 @@ PUBLIC_MODULES = sorted(
 
 
 def test_top_level_api() -> None:
-    public = [name for name, value in vars(echomq).items() if not name.startswith("_") and not inspect.ismodule(value)]
+    public = [
+        name for name, value in inspect.getmembers(echomq) if not name.startswith("_") and not inspect.ismodule(value)
+    ]
     assert sorted(echomq.__all__) == sorted(public) == sorted(TOP_LEVEL_NAMES)
 
 

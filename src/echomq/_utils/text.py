@@ -1,8 +1,14 @@
 """Helpers for error messages and command output."""
 
 from collections.abc import Iterable
-from difflib import get_close_matches
-from typing import Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from echomq._utils.lazy import LazyModule
+
+if TYPE_CHECKING:
+    import difflib
+else:
+    difflib = LazyModule("difflib")
 
 __all__ = [
     "DURATION_UNITS_MS",
@@ -74,7 +80,7 @@ def closest_name(name: str, valid_names: Iterable[str]) -> str | None:
     """Return the valid name that `name` is a synonym or a likely misspelling of."""
     candidates = list(valid_names)
     synonyms = [candidate for candidate in candidates if name in _SYNONYMS.get(candidate, ())]
-    matches = synonyms or get_close_matches(name, candidates, n=1)
+    matches = synonyms or difflib.get_close_matches(name, candidates, n=1)
     return matches[0] if matches else None
 
 

@@ -10,23 +10,31 @@ from typing import Any, TypeVar
 
 from echomq._utils.aio import BlockingCallGuard
 from echomq.client._async.activity import AsyncActivityReader
-from echomq.client._async.history import find_completed
+from echomq.client._async.history import AsyncHistory, find_completed
 from echomq.client._async.hooks import AsyncHookedProducer
+from echomq.client._async.inspector import AsyncInspector
 from echomq.client._async.jobs import AsyncJobs
 from echomq.client._async.lanes import AsyncLanes
 from echomq.client._async.limits import AsyncLimitDeclarer
 from echomq.client._async.producer import AsyncProducer
+from echomq.client._async.resharding import AsyncResharder
+from echomq.client._async.schedules import AsyncSchedules
 from echomq.client._async.status import AsyncStatusReader
 from echomq.client._async.workflows import AsyncWorkflows
 from echomq.client._sync.activity import SyncActivityReader
+from echomq.client._sync.history import SyncHistory
 from echomq.client._sync.history import find_completed as find_completed_sync
 from echomq.client._sync.hooks import SyncHookedProducer
+from echomq.client._sync.inspector import SyncInspector
 from echomq.client._sync.jobs import SyncJobs
 from echomq.client._sync.lanes import SyncLanes
 from echomq.client._sync.limits import SyncLimitDeclarer
 from echomq.client._sync.producer import SyncProducer
+from echomq.client._sync.resharding import SyncResharder
+from echomq.client._sync.schedules import SyncSchedules
 from echomq.client._sync.status import SyncStatusReader
 from echomq.client._sync.workflows import SyncWorkflows
+from echomq.client.events import AsyncSubscription, SyncSubscription
 from echomq.client.results import diagnostics
 from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState, is_transient
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
@@ -50,6 +58,7 @@ from echomq.tasks import (
 from echomq.tasks.handle import unwrap_result
 from echomq.tasks.middleware import Deferral, MiddlewareStack
 from echomq.tasks.serialization.envelope import check_task
+from echomq.tasks.workflows.handle import WorkflowHandle
 
 __all__ = ["ClientBackend"]
 
@@ -57,7 +66,7 @@ R = TypeVar("R")
 
 
 class ClientBackend:
-    """Implements `TaskBackend` and `HandleBackend`."""
+    """Implements `TaskBackend` and `HandleBackend`, and creates the low-level clients of an application."""
 
     def __init__(
         self,
@@ -69,7 +78,10 @@ class ClientBackend:
         publishes_events: bool,
     ) -> None:
         self.middleware = middleware
-        self._sessions = sessions
+        self.sessions = sessions
+        self._registry = registry
+        self._max_payload_bytes = max_payload_bytes
+        self._publishes_events = publishes_events
         self._guard = BlockingCallGuard()
         self._diagnostics = WaitDiagnostics()
         aio, sync = sessions.async_executor, sessions.sync_executor
@@ -98,6 +110,8 @@ class ClientBackend:
         self.lanes_sync = partial(SyncLanes, executor=sync, namespace=namespace, directory=shards_sync)
         self.workflows = cache(partial(AsyncWorkflows, executor=aio, namespace=namespace, directory=shards))
         self.workflows_sync = cache(partial(SyncWorkflows, executor=sync, namespace=namespace, directory=shards_sync))
+        self.subscription = partial(AsyncSubscription, sessions)
+        self.subscription_sync = partial(SyncSubscription, sessions)
         self.limits = AsyncLimitDeclarer(aio, shards, sessions.declared_limits, lambda: sessions.current.limits_due_at)
         self.limits_sync = SyncLimitDeclarer(
             sync, shards_sync, sessions.declared_limits, lambda: sessions.current.limits_due_at
@@ -160,6 +174,84 @@ class ClientBackend:
             list_queues_sync=SyncActivityReader(sync, sessions.now_ms_sync, namespace=namespace).queues,
             max_payload_bytes=max_payload_bytes,
         )
+
+    def with_stored_shards(self) -> "ClientBackend":
+        """Return a backend that shares this one's connections but follows the server's shard counts."""
+        return ClientBackend(
+            self.sessions.with_stored_shards(),
+            self.middleware,
+            self._registry,
+            max_payload_bytes=self._max_payload_bytes,
+            publishes_events=self._publishes_events,
+        )
+
+    def workflow_handle(self, workflow_id: JobId, home: str | None) -> WorkflowHandle[Any]:
+        """Return a handle for an existing workflow, whose queue is `home` if that is known."""
+        return WorkflowHandle(workflow_id, home, self.workflow_backend)
+
+    def schedules(self, queue: str) -> AsyncSchedules:
+        """Return a client for the schedules of a queue."""
+        return AsyncSchedules(
+            self.jobs(queue),
+            self.sessions.async_executor,
+            self.sessions.node_lease,
+            max_payload_bytes=self._max_payload_bytes,
+            directory=self.sessions.async_shards,
+        )
+
+    def schedules_sync(self, queue: str) -> SyncSchedules:
+        """Synchronous version of `schedules`."""
+        return SyncSchedules(
+            self.jobs_sync(queue),
+            self.sessions.sync_executor,
+            self.sessions.node_lease,
+            max_payload_bytes=self._max_payload_bytes,
+            directory=self.sessions.sync_shards,
+        )
+
+    def inspector(self) -> AsyncInspector:
+        """Return a client for inspecting queues, workers and jobs."""
+        return AsyncInspector(
+            self.sessions.async_executor,
+            get_jobs=self.jobs,
+            known_queues=lambda: self._registry.used_queues,
+            now_ms=self.sessions.now_ms,
+            status_reader=self.status_reader,
+            namespace=self.sessions.namespace,
+            directory=self.sessions.async_shards,
+        )
+
+    def inspector_sync(self) -> SyncInspector:
+        """Synchronous version of `inspector`."""
+        return SyncInspector(
+            self.sessions.sync_executor,
+            get_jobs=self.jobs_sync,
+            known_queues=lambda: self._registry.used_queues,
+            now_ms=self.sessions.now_ms_sync,
+            status_reader=self.status_reader_sync,
+            namespace=self.sessions.namespace,
+            directory=self.sessions.sync_shards,
+        )
+
+    def history(self) -> AsyncHistory:
+        """Return a client for finding jobs and listing finished ones."""
+        return AsyncHistory(self.jobs, self.inspector(), lambda: self._registry.used_queues, self.sessions.now_ms)
+
+    def history_sync(self) -> SyncHistory:
+        """Synchronous version of `history`."""
+        return SyncHistory(
+            self.jobs_sync, self.inspector_sync(), lambda: self._registry.used_queues, self.sessions.now_ms_sync
+        )
+
+    def resharder(self, queue: str) -> AsyncResharder:
+        """Return a client for adding shards to a queue."""
+        clients = self.jobs(queue), self.lanes(queue), self.schedules(queue)
+        return AsyncResharder(self.sessions.async_executor, self.sessions.async_shards, *clients)
+
+    def resharder_sync(self, queue: str) -> SyncResharder:
+        """Synchronous version of `resharder`."""
+        clients = self.jobs_sync(queue), self.lanes_sync(queue), self.schedules_sync(queue)
+        return SyncResharder(self.sessions.sync_executor, self.sessions.sync_shards, *clients)
 
     # TaskBackend. The async methods return the producer's coroutine to avoid wrapping it for every job.
 
@@ -281,7 +373,7 @@ class ClientBackend:
     async def events(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Stream the job's events until it finishes."""
         keys = await self._wait_for_keys(handle)
-        async with aclosing(stream_events(self._sessions.current, keys, handle)) as events:
+        async with aclosing(stream_events(self.sessions.current, keys, handle)) as events:
             async for event in events:
                 yield event
 
@@ -340,7 +432,7 @@ class ClientBackend:
     async def _wait(self, handle: JobHandle[Any]) -> TerminalState:
         """Return the terminal state. Inside a task, check for a deadlock while waiting."""
         keys = await self._wait_for_keys(handle)
-        waiter = await self._sessions.current.result_waiter(keys)
+        waiter = await self.sessions.current.result_waiter(keys)
         if (deadlock_check := DEADLOCK_CHECK.get()) is None:
             return await waiter.wait(keys, handle.job_id)
         while True:
@@ -359,7 +451,7 @@ class ClientBackend:
             until = min(deadline, time.monotonic() + interval_s)
             outcome: TerminalState | str | None
             try:
-                outcome = self._sessions.current.result_waiter_sync(keys).wait(keys, handle.job_id, deadline=until)
+                outcome = self.sessions.current.result_waiter_sync(keys).wait(keys, handle.job_id, deadline=until)
             except EchoMQError as error:
                 if not is_transient(error):
                     raise
@@ -373,7 +465,7 @@ class ClientBackend:
         try:
             async with asyncio.timeout(diagnostics.LOOKUP_TIMEOUT_S):
                 keys = await self._find_keys(handle)
-                waiter = await self._sessions.current.result_waiter(keys)
+                waiter = await self.sessions.current.result_waiter(keys)
                 verdict = await waiter.check(keys, handle.job_id)
                 if not isinstance(verdict, Waiting):
                     return verdict

@@ -11,8 +11,7 @@ from typing import Final, TypedDict, TypeVar, Unpack
 
 from echomq._utils.aio import run_in_thread
 from echomq._utils.locks import ForkSafeLock
-from echomq._utils.validation import read_flag
-from echomq.connector.address import Address, parse_endpoint
+from echomq.connector.address import Address, parse_endpoint, select_url
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.commands import CommandArg
 from echomq.connector.credentials import CredentialsCallback
@@ -26,8 +25,6 @@ from echomq.errors import (
     DisconnectedError,
     EchoMQError,
     EmbeddedUnavailableError,
-    InvalidOptionError,
-    InvalidUrlError,
     OutcomeUnknownError,
 )
 from echomq.protocol.call import Call, Reply
@@ -37,8 +34,6 @@ __all__ = ["AsyncConnectionManager", "CommandOptions", "ServerAddress", "SyncCon
 T = TypeVar("T")
 
 _CLOSED_MESSAGE = "The application is closed. Reopen it with `async with app:` or `with app:`."
-_URL_VARIABLE: Final = "ECHOMQ_URL"
-_EMBEDDED_VARIABLE: Final = "ECHOMQ_EMBEDDED"
 
 _log: Final = logging.getLogger("echomq.embedded")
 _announced_state_dirs: Final[set[Path]] = set()
@@ -76,31 +71,9 @@ class ServerAddress:
     def select(
         cls, url: str | None, *, embedded: bool | None = None, home: Path | None = None, environ: Mapping[str, str]
     ) -> "ServerAddress":
-        """Choose between `url`, the URL in the environment and the embedded server. `EchoMQ` documents the arguments.
-
-        Raises:
-            InvalidUrlError: The URL is invalid, or there is none and the embedded server is not allowed.
-            InvalidOptionError: `embedded` or its environment variable is invalid.
-        """
-        if not isinstance(embedded, bool | None):
-            raise InvalidOptionError("embedded", embedded, "True, False or None")
-        if url is not None:
-            parse_endpoint(url)
-        elif (url := environ.get(_URL_VARIABLE)) is not None:
-            try:
-                parse_endpoint(url)
-            except InvalidUrlError as error:
-                raise InvalidUrlError(error.reason, _URL_VARIABLE) from None
-        elif embedded is None:
-            embedded = read_flag(environ, _EMBEDDED_VARIABLE)
-        if url is None and embedded is False:
-            reason = "it is not set, and the embedded server is disabled. Set it, or pass a URL to EchoMQ()"
-            raise InvalidUrlError(reason, _URL_VARIABLE)
-        return cls(url, home=home, environ=environ, is_fallback=embedded is None)
-
-    def reopened(self) -> "ServerAddress":
-        """Return an open copy of this address."""
-        return ServerAddress(self.url, home=self._home, environ=self._environ, is_fallback=self._is_fallback)
+        """Return the address that `select_url` chooses."""
+        url, is_fallback = select_url(url, embedded=embedded, environ=environ)
+        return cls(url, home=home, environ=environ, is_fallback=is_fallback)
 
     def __str__(self) -> str:
         """Describe the server without revealing credentials."""

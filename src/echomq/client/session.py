@@ -40,9 +40,9 @@ from echomq.client.server_clock import ServerClock
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.aio.pubsub import AsyncPubSub
-from echomq.connector.durability import Durability, durable_options
+from echomq.connector.durability import durable_options
 from echomq.connector.isolation import block_real_servers
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, Durability
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Call, Reply
@@ -276,11 +276,12 @@ class SessionManager:
         *,
         node_id: int | None,
         policy: EnqueuePolicy,
-        namespace: str | None = None,
-        shards: Mapping[str, int] | Literal["stored"] | None = None,
+        namespace: str | None,
+        shards: Mapping[str, int] | Literal["stored"] | None,
+        declared_limits: dict[str, DeclaredLimits],
     ) -> None:
         self.namespace = namespace
-        self.declared_limits: dict[str, DeclaredLimits] = {}
+        self.declared_limits = declared_limits
         self.current = Session(address_factory(), options, NodeIdLease(node_id=node_id), policy)
         self.async_executor = _AsyncSessionExecutor(self)
         self.sync_executor = _SyncSessionExecutor(self)

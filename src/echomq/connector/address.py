@@ -17,15 +17,23 @@ rejected if a piece of the password could end up in the host or the socket path,
 
 import math
 import re
-import ssl
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
+from msgspec import Struct
+
+from echomq._utils.lazy import LazyModule
+from echomq._utils.validation import read_flag
 from echomq.connector.options import DEFAULT_URL, MAX_DURATION_S, ConnectionOptions
-from echomq.errors import InvalidUrlError
+from echomq.errors import InvalidOptionError, InvalidUrlError
+
+if TYPE_CHECKING:
+    import ssl
+else:
+    ssl = LazyModule("ssl")
 
 __all__ = [
     "Address",
@@ -34,11 +42,14 @@ __all__ = [
     "apply_url",
     "no_reply_hint",
     "parse_endpoint",
+    "select_url",
     "timeout_hint",
     "tls_context",
     "tls_error_hint",
 ]
 
+_URL_VARIABLE: Final = "ECHOMQ_URL"
+_EMBEDDED_VARIABLE: Final = "ECHOMQ_EMBEDDED"
 T = TypeVar("T")
 
 _TCP_SCHEMES: Final = frozenset({"valkey", "redis"})
@@ -115,7 +126,7 @@ class TlsConfig:
     verify: str = "full"
     include_flags: int = 0
     exclude_flags: int = 0
-    min_version: ssl.TLSVersion | None = None
+    min_version: "ssl.TLSVersion | None" = None
     ciphers: str | None = None
 
 
@@ -156,8 +167,7 @@ class Address:
         return f"{scheme}://{self.location}{'' if self.is_sentinel else f'/{self.database}'}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Endpoint:
+class Endpoint(Struct, frozen=True, kw_only=True):
     """The deployment that a URL describes.
 
     Attributes:
@@ -186,6 +196,33 @@ class Endpoint:
 def parse_endpoint(url: str) -> Endpoint:
     """Parse a URL, or raise `InvalidUrlError`."""
     return _parse_url(url)[0]
+
+
+def select_url(url: str | None, *, embedded: bool | None, environ: Mapping[str, str]) -> tuple[str | None, bool]:
+    """Choose between `url`, the URL in the environment and the embedded server. `EchoMQ` documents the arguments.
+
+    Returns:
+        The URL, or None for the embedded server, and whether that is a fallback which the user did not ask for.
+
+    Raises:
+        InvalidUrlError: The URL is invalid, or there is none and the embedded server is not allowed.
+        InvalidOptionError: `embedded` or its environment variable is invalid.
+    """
+    if not isinstance(embedded, bool | None):
+        raise InvalidOptionError("embedded", embedded, "True, False or None")
+    if url is not None:
+        parse_endpoint(url)
+    elif (url := environ.get(_URL_VARIABLE)) is not None:
+        try:
+            parse_endpoint(url)
+        except InvalidUrlError as error:
+            raise InvalidUrlError(error.reason, _URL_VARIABLE) from None
+    elif embedded is None:
+        embedded = read_flag(environ, _EMBEDDED_VARIABLE)
+    if url is None and embedded is False:
+        reason = "it is not set, and the embedded server is disabled. Set it, or pass a URL to EchoMQ()"
+        raise InvalidUrlError(reason, _URL_VARIABLE)
+    return url, embedded is None
 
 
 def apply_url(options: ConnectionOptions) -> tuple[Endpoint, ConnectionOptions]:
@@ -432,7 +469,7 @@ def _parse_flags(text: str) -> int:
     return flags
 
 
-def tls_context(tls: TlsConfig) -> ssl.SSLContext:
+def tls_context(tls: TlsConfig) -> "ssl.SSLContext":
     """Load the certificates into a client context, or raise `InvalidUrlError`. Callers should cache the result."""
     try:
         context = ssl.create_default_context(ssl.Purpose.SERVER_AUTH, cafile=tls.ca_file)

@@ -14,23 +14,19 @@ wait here, has confirmed it:
 """
 
 import re
-from dataclasses import dataclass, field, fields
-from typing import Final, Literal, get_args
+from dataclasses import dataclass, fields
+from typing import Final
 
-from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.connector.commands import command_call
-from echomq.connector.dispatch import AnyCall
-from echomq.connector.options import ConnectionOptions
-from echomq.errors import DurabilityError, InvalidOptionError, NotEnoughReplicasError, OutcomeUnknownError
-from echomq.protocol.call import ErrorReply, Reply
+from echomq.connector.options import ConnectionOptions, Durability
+from echomq.errors import DurabilityError, NotEnoughReplicasError, OutcomeUnknownError
+from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.transitions.monitoring import REGISTER_QUEUES
 from echomq.protocol.transitions.workflows import DELIVER, PUMP
 
 __all__ = [
     "MAY_READ_POLICY",
-    "Durability",
-    "DurabilityLevel",
     "DurableOptions",
     "barrier_call",
     "check_available",
@@ -43,48 +39,14 @@ __all__ = [
     "wait_call",
 ]
 
-DurabilityLevel = Literal["memory", "fsync", "replicated"]
-
 MAY_READ_POLICY: Final = command_call((b"EVAL", b"return redis.acl_check_cmd('CONFIG', 'GET', 'appendfsync')", 0))
 """Replies 1 if `policy_call` is allowed. Unlike trying it, this leaves no denial in the ACL log."""
 
-_MAX_TIMEOUT_MS: Final = 3_600_000
 _BARRIER_TTL_MS: Final = 60_000
 # Replies of a node that is not a working primary. The write itself then gets an error that the connector can act on.
 _NOT_PRIMARY: Final = re.compile(
     r"(UNBLOCKED|LOADING|BUSY|MASTERDOWN|CLUSTERDOWN|READONLY)\b|ERR .* with replica instances"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Durability:
-    """When an enqueue returns. `EchoMQ(durability="fsync")` is short for `Durability("fsync")`.
-
-    Attributes:
-        level: "memory" returns once the primary has the job, "fsync" once the job is on the primary's disk, and
-            "replicated" once replicas have it.
-        replicas: How many replicas must have the job at the "replicated" level.
-        timeout: Limit for one wait for the confirmation, in seconds or as a timedelta. After that the enqueue is
-            retried, until `enqueue_retry_timeout`.
-
-    Raises:
-        InvalidOptionError: A value is invalid.
-    """
-
-    level: DurabilityLevel
-    replicas: int = field(default=1, kw_only=True)
-    timeout: Duration = field(default=2, kw_only=True)
-
-    timeout_ms: int = field(init=False, repr=False)
-
-    def __post_init__(self) -> None:
-        if self.level not in get_args(DurabilityLevel):
-            raise InvalidOptionError("durability", self.level, "'memory', 'fsync', 'replicated' or a Durability")
-        if check_number("replicas", self.replicas, minimum=1) != 1 and self.level != "replicated":
-            raise InvalidOptionError("replicas", self.replicas, "left out unless the level is 'replicated'")
-        object.__setattr__(self, "timeout_ms", to_ms("timeout", self.timeout, minimum=1))
-        if self.timeout_ms > _MAX_TIMEOUT_MS:
-            raise InvalidOptionError("timeout", self.timeout, "at most one hour")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,14 +64,14 @@ def durable_options(options: ConnectionOptions, durability: Durability, *, is_em
     return DurableOptions(**values, durability=durability, is_embedded=is_embedded)
 
 
-def wait_call(durability: Durability) -> AnyCall:
+def wait_call(durability: Durability) -> Call[object]:
     """Return the raw command that waits for the earlier writes of its connection."""
     if durability.level == "fsync":
         return command_call((b"WAITAOF", 1, 0, durability.timeout_ms))
     return command_call((b"WAIT", durability.replicas, durability.timeout_ms))
 
 
-def policy_call(options: DurableOptions) -> AnyCall:
+def policy_call(options: DurableOptions) -> Call[object]:
     """Return the raw command that reads the `appendfsync` policy, or that sets it on the embedded server."""
     parts = (b"SET", b"appendfsync", b"always") if options.is_embedded else (b"GET", b"appendfsync")
     return command_call((b"CONFIG", *parts))
@@ -125,7 +87,7 @@ def check_policy(reply: Reply, server: str) -> DurabilityError | None:
             return None
 
 
-def needs_barrier(call: AnyCall, reply: Reply) -> bool:
+def needs_barrier(call: Call[object], reply: Reply) -> bool:
     """Return whether an enqueue may have written nothing. It replies 1 for each job that it creates."""
     if call.transition is REGISTER_QUEUES:  # It is pipelined with enqueues, but need not be durable.
         return False
@@ -134,7 +96,7 @@ def needs_barrier(call: AnyCall, reply: Reply) -> bool:
     return not (reply == 1 or (isinstance(reply, list) and 1 in reply))
 
 
-def barrier_call(call: AnyCall) -> AnyCall:
+def barrier_call(call: Call[object]) -> Call[object]:
     """Return a raw command that writes to the slot of `call`."""
     return command_call((b"SET", QueueKeys.from_key(call.keys[0]).barrier, 1, b"PX", _BARRIER_TTL_MS))
 
@@ -173,6 +135,6 @@ def check_confirmed(durability: Durability, reply: Reply) -> str | None:
             return f"the wait for the confirmation failed ({reply})"
 
 
-def unconfirmed_error(call: AnyCall, reason: str) -> OutcomeUnknownError:
+def unconfirmed_error(call: Call[object], reason: str) -> OutcomeUnknownError:
     """Return the error for a call that ran, but that a failure could still undo."""
     return OutcomeUnknownError(call.description, idempotent=call.transition.idempotent, reason=reason)

@@ -1,8 +1,8 @@
-"""Connection settings."""
+"""Connection and durability settings."""
 
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Final
+from typing import Final, Literal, get_args
 
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import RandomSource
@@ -10,7 +10,9 @@ from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.connector.credentials import CredentialsCallback, check_callback
 from echomq.errors import InvalidOptionError
 
-__all__ = ["DEFAULT_URL", "MAX_DURATION_S", "PROTOCOL_VERSION", "ConnectionOptions"]
+__all__ = ["DEFAULT_URL", "MAX_DURATION_S", "PROTOCOL_VERSION", "ConnectionOptions", "Durability", "DurabilityLevel"]
+
+DurabilityLevel = Literal["memory", "fsync", "replicated"]
 
 PROTOCOL_VERSION: Final = "echomq:2.4.2"
 """The version written to `{emq}:version` on a server that has none."""
@@ -18,6 +20,7 @@ PROTOCOL_VERSION: Final = "echomq:2.4.2"
 DEFAULT_URL: Final = "valkey://127.0.0.1:6379"
 """The URL a connector uses if none is given."""
 
+_MAX_WAIT_MS: Final = 3_600_000
 _DURATIONS: Final = (
     "connect_timeout",
     "reply_timeout",
@@ -110,3 +113,34 @@ def _matches(pattern: str, version: bytes) -> bool:
     if pattern.endswith("*"):
         return version.startswith(pattern[:-1].encode())
     return version == pattern.encode()
+
+
+@dataclass(frozen=True, slots=True)
+class Durability:
+    """When an enqueue returns. `EchoMQ(durability="fsync")` is short for `Durability("fsync")`.
+
+    Attributes:
+        level: "memory" returns once the primary has the job, "fsync" once the job is on the primary's disk, and
+            "replicated" once replicas have it.
+        replicas: How many replicas must have the job at the "replicated" level.
+        timeout: Limit for one wait for the confirmation, in seconds or as a timedelta. After that the enqueue is
+            retried, until `enqueue_retry_timeout`.
+
+    Raises:
+        InvalidOptionError: A value is invalid.
+    """
+
+    level: DurabilityLevel
+    replicas: int = field(default=1, kw_only=True)
+    timeout: Duration = field(default=2, kw_only=True)
+
+    timeout_ms: int = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.level not in get_args(DurabilityLevel):
+            raise InvalidOptionError("durability", self.level, "'memory', 'fsync', 'replicated' or a Durability")
+        if check_number("replicas", self.replicas, minimum=1) != 1 and self.level != "replicated":
+            raise InvalidOptionError("replicas", self.replicas, "left out unless the level is 'replicated'")
+        object.__setattr__(self, "timeout_ms", to_ms("timeout", self.timeout, minimum=1))
+        if self.timeout_ms > _MAX_WAIT_MS:
+            raise InvalidOptionError("timeout", self.timeout, "at most one hour")

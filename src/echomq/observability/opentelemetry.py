@@ -12,10 +12,9 @@ from opentelemetry import context, propagate, trace
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 
-from echomq.errors import InvalidOptionError, JobTimeoutError
+from echomq.errors import TIMED_OUT, InvalidOptionError, JobTimeoutError
 from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooze
 from echomq.tasks.retry import find_control_flow
-from echomq.worker.ack.outcome import describe_timeout
 
 __all__ = ["OpenTelemetryMiddleware"]
 
@@ -199,7 +198,7 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException) -> None:
     elif isinstance(decision, Retry | Fail):
         _record_error(span, decision)
     elif isinstance(error, asyncio.CancelledError) and (reason := ctx.cancelled):
-        if reason.startswith(describe_timeout(None)):
+        if reason.startswith(TIMED_OUT):
             _record_error(span, JobTimeoutError(reason).with_traceback(error.__traceback__))
         else:  # The job was cancelled, or its worker is stopping or has lost the lease.
             span.set_attribute("echomq.outcome", "interrupted")

@@ -4,21 +4,34 @@ This package does no I/O. Tasks and job handles reach the server through `TaskBa
 `echomq.client` implements.
 """
 
+from typing import TYPE_CHECKING
+
+from echomq._utils.lazy import lazy_exports
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.context import Context, Depends
 from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks.definition import TaskDefinition, TaskKind, TaskOptions
 from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
-from echomq.tasks.history import Attempt, HistoryOptions, JobFilter, JobPage, JobRecord
 from echomq.tasks.limits import LaneLimitOptions, LimitOptions, Rate
 from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions, TaskBackend
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
 from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.retry import Backoff, ControlFlow, Fail, RateLimited, Retry, RetryPolicy, Snooze, decide_retry
-from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStatus
 from echomq.tasks.task import Task, TaskFunction
 from echomq.tasks.unique import Unique
+
+if TYPE_CHECKING:
+    from echomq.tasks.history import Attempt, HistoryOptions, JobFilter, JobPage, JobRecord
+    from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStatus
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "echomq.tasks.history": ["Attempt", "HistoryOptions", "JobFilter", "JobPage", "JobRecord"],
+            "echomq.tasks.status": ["JobChanged", "JobEvent", "JobLogged", "JobProgressed", "JobStatus"],
+        },
+    )
 
 __all__ = [
     "Attempt",

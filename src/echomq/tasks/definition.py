@@ -15,7 +15,6 @@ from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, Unk
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
-from echomq.tasks.history import HistoryMode
 from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
 from echomq.tasks.serialization.arguments import ArgumentCodec
@@ -35,6 +34,7 @@ from echomq.tasks.unique import Unique, check_unique
 __all__ = [
     "DEFAULT_RESULT_TTL_MS",
     "ExecutorName",
+    "HistoryMode",
     "TaskDefinition",
     "TaskKind",
     "TaskOptions",
@@ -60,6 +60,9 @@ _CELERY_OPTION_HINTS: Final = {
     "once": "Use `unique=True`, or `unique=Unique(by=[...])` to compare only some arguments.",
     "rate_limit": 'Give the task its own queue, and limit that for all workers: `app.limits(queue, rate="30/m")`.',
 }
+
+HistoryMode = bool | Literal["metadata"]
+"""What the history keeps of a task's jobs: everything, nothing, or everything except arguments, headers and result."""
 
 ExecutorName = Literal["thread", "process"]
 """Where a worker runs sync tasks."""

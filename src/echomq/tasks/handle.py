@@ -11,7 +11,9 @@ from echomq.errors import JobFailedError, ResultNotFoundError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import AlreadyDead, Cancelled, CancelRequested, Failed, Finished, Gone, Locked, Removed
 from echomq.tasks.definition import TaskDefinition
-from echomq.tasks.status import JobEvent, JobStatus
+
+if TYPE_CHECKING:
+    from echomq.tasks.status import JobEvent, JobStatus
 
 __all__ = ["CancelResult", "HandleBackend", "JobHandle", "unwrap_result"]
 
@@ -80,11 +82,11 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """
         return self._require_backend().result_sync(self, to_timeout_ms(timeout))
 
-    async def status(self) -> JobStatus:
+    async def status(self) -> "JobStatus":
         """Return the job's current state, progress and position in the queue."""
         return await self._require_backend().status(self)
 
-    def status_sync(self) -> JobStatus:
+    def status_sync(self) -> "JobStatus":
         """Synchronous version of `status`."""
         return self._require_backend().status_sync(self)
 
@@ -104,7 +106,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """Synchronous version of `cancel`."""
         return self._require_backend().cancel_sync(self, reason)
 
-    def events(self) -> AsyncGenerator[JobEvent, None]:
+    def events(self) -> AsyncGenerator["JobEvent", None]:
         """Stream the job's state changes, progress and log lines until it finishes.
 
         The first event is the current status and the last is the final status. Progress and log events use pub/sub, so
@@ -145,11 +147,11 @@ class HandleBackend(Protocol):
         """Synchronous version of `result`."""
         ...
 
-    async def status(self, handle: JobHandle[Any]) -> JobStatus:
+    async def status(self, handle: JobHandle[Any]) -> "JobStatus":
         """Return the job's status."""
         ...
 
-    def status_sync(self, handle: JobHandle[Any]) -> JobStatus:
+    def status_sync(self, handle: JobHandle[Any]) -> "JobStatus":
         """Synchronous version of `status`."""
         ...
 
@@ -161,7 +163,7 @@ class HandleBackend(Protocol):
         """Synchronous version of `cancel`."""
         ...
 
-    def events(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
+    def events(self, handle: JobHandle[Any]) -> AsyncGenerator["JobEvent", None]:
         """Stream the job's events."""
         ...
 

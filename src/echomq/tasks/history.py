@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Final, Literal, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple, TypedDict
 
 import msgspec
 
@@ -27,7 +27,6 @@ from echomq.tasks.serialization.values import decode_stored_arguments
 
 __all__ = [
     "Attempt",
-    "HistoryMode",
     "HistoryOptions",
     "JobFilter",
     "JobPage",
@@ -43,9 +42,6 @@ __all__ = [
     "record_from_row",
     "record_from_summary",
 ]
-
-HistoryMode = bool | Literal["metadata"]
-"""What the history keeps of a task's jobs: everything, nothing, or everything except arguments, headers and result."""
 
 _MAX_FAILURES: Final = 25
 _MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.

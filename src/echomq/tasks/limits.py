@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Self, TypedDict
 
+from msgspec import Struct
+
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.keys import LaneName, lane_name
@@ -192,8 +194,7 @@ def parse_limit(text: str) -> Any:
     return int(text) if re.fullmatch(r"-?[0-9]{1,20}", text) else text
 
 
-@dataclass(frozen=True, slots=True)
-class DeclaredLimits:
+class DeclaredLimits(Struct, frozen=True):
     """The validated arguments of `EchoMQ.limits`.
 
     Attributes:

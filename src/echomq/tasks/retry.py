@@ -5,14 +5,21 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
+
+from msgspec import Struct
 
 from echomq._utils.clock import RandomSource
+from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
 from echomq.protocol.transitions.limits import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
+
+if TYPE_CHECKING:
+    from email import utils as email_utils
+else:
+    email_utils = LazyModule("email.utils")
 
 __all__ = [
     "Backoff",
@@ -163,7 +170,7 @@ def _parse_retry_after(header: str) -> float:
         seconds = float(header)
     except ValueError:
         with suppress(ValueError, OverflowError):
-            moment = parsedate_to_datetime(header)
+            moment = email_utils.parsedate_to_datetime(header)
             seconds = (moment.replace(tzinfo=moment.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
     if math.isnan(seconds):
         return _DEFAULT_HEADER_PAUSE_S
@@ -189,8 +196,7 @@ RetryStrategy = Callable[[BaseException, int], RetryDecision | None]
 """Maps an exception and the attempt number (from 1) to a decision, or to None to apply the remaining rules."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RetryPolicy:
+class RetryPolicy(Struct, frozen=True, kw_only=True):
     """The validated retry options of a task. `TaskDecorator` documents the fields."""
 
     max_attempts: int | None = None

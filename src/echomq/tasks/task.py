@@ -4,6 +4,7 @@ import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, cast
 
+from echomq._utils.lazy import LazyModule
 from echomq._utils.text import AttributeHint
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -19,8 +20,13 @@ from echomq.tasks.message import (
 )
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.arguments import ArgumentCodec
-from echomq.tasks.workflows.builder import Workflow, create_step
-from echomq.tasks.workflows.handle import WorkflowBackend
+
+if TYPE_CHECKING:
+    from echomq.tasks.workflows import builder
+    from echomq.tasks.workflows.builder import Workflow
+    from echomq.tasks.workflows.handle import WorkflowBackend
+else:
+    builder = LazyModule("echomq.tasks.workflows.builder")
 
 __all__ = ["Task", "TaskFunction"]
 
@@ -89,7 +95,7 @@ class Task(Generic[P, R]):
         return self._backend.middleware
 
     @property
-    def workflow_backend(self) -> WorkflowBackend:
+    def workflow_backend(self) -> "WorkflowBackend":
         """Performs the I/O for the workflows of the task's application. Internal."""
         return self._backend.workflow_backend
 
@@ -153,7 +159,7 @@ class Task(Generic[P, R]):
         """
         return self._build_message(args, kwargs)
 
-    def step(self, /, *args: Any, **kwargs: Any) -> Workflow[R]:
+    def step(self, /, *args: Any, **kwargs: Any) -> "Workflow[R]":
         """Describe a call as a step of a workflow, without sending it. See `echomq.workflows`.
 
         An argument can be another step, chain or group, or a list of them. This step then waits for it and receives
@@ -170,7 +176,7 @@ class Task(Generic[P, R]):
         codec = self._codec or self._load_codec()
         if kwargs and (unknown := codec.unknown_names(kwargs)):
             raise unexpected_keyword_error(self.name, min(unknown), codec.names)
-        return create_step(self.definition, self.resolved_options, self._backend.workflow_backend, args, kwargs)
+        return builder.create_step(self.definition, self.resolved_options, self._backend.workflow_backend, args, kwargs)
 
     def options(self, **options: Unpack[EnqueueOptions]) -> "Task[P, R]":
         """Return a copy of the task that enqueues jobs with these options.

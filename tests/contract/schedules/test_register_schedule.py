@@ -254,7 +254,7 @@ def test_manual_registration_clears_source(case: Case) -> None:
 @pytest.mark.parametrize("source", ["", "my app", "a" * 129, "é", "a\n", 7])
 def test_rejects_invalid_source(case: Case, source: object) -> None:
     with pytest.raises(ValidationError):
-        register_schedule(case.keys, replace(hourly, source=source))  # type: ignore[arg-type]  # deliberately invalid
+        register_schedule(case.keys, replace(hourly, source=source))  # deliberately invalid
 
 
 @pytest.mark.parametrize("name", ["", "a b", "a{b}", "x" * 129, "a/b", None])

@@ -12,7 +12,6 @@ from echomq._utils.locks import NonReentrantLock
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.durability import (
     MAY_READ_POLICY,
-    Durability,
     DurableOptions,
     barrier_call,
     check_available,
@@ -23,6 +22,7 @@ from echomq.connector.durability import (
     unconfirmed_error,
     wait_call,
 )
+from echomq.connector.options import Durability
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply

@@ -12,8 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from echomq._utils.text import did_you_mean
 from echomq.app import EchoMQ
-from echomq.connector.durability import Durability
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, Durability
 from echomq.contrib.django.db import DatabaseMiddleware
 from echomq.contrib.django.isolation import IsolationMiddleware
 from echomq.errors import ValidationError

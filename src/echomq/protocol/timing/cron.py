@@ -12,13 +12,18 @@ from collections import deque
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import islice, takewhile
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo
 
-from cronsim import CronSim, CronSimError
 from msgspec import Struct
 
+from echomq._utils.lazy import LazyModule
 from echomq.errors import InvalidOptionError
+
+if TYPE_CHECKING:
+    import cronsim
+else:
+    cronsim = LazyModule("cronsim")
 
 __all__ = [
     "CronRule",
@@ -80,7 +85,7 @@ def normalize_expression(expression: str) -> str:
     try:
         if next(wall_times_after(normalized, 0), None) is None:
             raise InvalidOptionError("cron", expression, "an expression that matches at least once in 50 years")
-    except CronSimError as error:
+    except cronsim.CronSimError as error:
         raise InvalidOptionError("cron", expression, f"a valid cron expression ({str(error).lower()})") from None
     return normalized
 
@@ -93,13 +98,13 @@ def has_fixed_times(expression: str) -> bool:
 
 def wall_times_after(expression: str, after_s: int) -> Iterator[int]:
     """Yield the matching wall times after `after_s`, in ascending order."""
-    for wall in CronSim(expression, _naive_datetime(after_s)):
+    for wall in cronsim.CronSim(expression, _naive_datetime(after_s)):
         yield (wall - _EPOCH) // _SECOND
 
 
 def wall_times_before(expression: str, before_s: int) -> Iterator[int]:
     """Yield the matching wall times before `before_s`, in descending order."""
-    for wall in CronSim(expression, _naive_datetime(before_s), reverse=True):
+    for wall in cronsim.CronSim(expression, _naive_datetime(before_s), reverse=True):
         yield (wall - _EPOCH) // _SECOND
 
 

@@ -5,7 +5,14 @@ from typing import Final
 from msgspec import Struct
 
 from echomq._utils.clock import RandomSource
-from echomq.errors import CANCELLED, DecodeError, InvalidResultError, SignatureMismatchError, UnknownTaskError
+from echomq.errors import (
+    CANCELLED,
+    TIMED_OUT,
+    DecodeError,
+    InvalidResultError,
+    SignatureMismatchError,
+    UnknownTaskError,
+)
 from echomq.protocol.records import Completion
 from echomq.tasks.retry import (
     Backoff,
@@ -183,7 +190,7 @@ def action_for_cancellation(reason: str) -> BuryAction:
 
 def describe_timeout(timeout_ms: int | None) -> str:
     """Return the error message for an attempt that timed out."""
-    return "Job timed out" if timeout_ms is None else f"Job timed out after {timeout_ms / 1000:g}s"
+    return TIMED_OUT if timeout_ms is None else f"{TIMED_OUT} after {timeout_ms / 1000:g}s"
 
 
 def is_cancellation(abort_reason: str) -> bool:

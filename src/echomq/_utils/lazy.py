@@ -1,0 +1,70 @@
+"""Deferred imports, for modules that a process does not need in order to define tasks.
+
+A child that is forked while another thread is importing a module waits forever for that module's import lock. So a
+process completes its deferred imports before it forks, which also lets the children of a preforking server share them.
+"""
+
+import logging  # noqa: F401 - fork hooks run last to first, and this one takes a lock that imports need
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+__all__ = ["LazyModule", "import_before_fork", "lazy_exports"]
+
+_deferred: list[str] = []
+
+
+def import_before_fork(name: str) -> None:
+    """Make a deferred import of the module `name` safe in a process that has threads and forks."""
+    _deferred.append(name)
+
+
+def _import_deferred() -> None:
+    for name in _deferred:
+        import_module(name)  # Waits if another thread is importing it.
+
+
+os.register_at_fork(before=_import_deferred)
+
+
+class LazyModule:
+    """A module that is imported when one of its attributes is read. Import the real one under `TYPE_CHECKING`.
+
+    Unlike `importlib.util.LazyLoader`, this is thread-safe on every Python version and leaves `sys.modules` alone.
+    """
+
+    __slots__ = ("_module", "_name")
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._module: ModuleType | None = None
+        import_before_fork(name)
+
+    def __getattr__(self, name: str) -> Any:
+        if self._module is None:
+            self._module = import_module(self._name)
+        return getattr(self._module, name)
+
+
+def lazy_exports(
+    package: str, exports: Mapping[str, Sequence[str]]
+) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
+    """Return a `__getattr__` and a `__dir__` with which a package imports some of its exports on first use.
+
+    Args:
+        package: The name of the package. It should also import the exports under `TYPE_CHECKING`.
+        exports: The exported names, by the module that defines them.
+    """
+    namespace = vars(sys.modules[package])
+    modules = {name: module for module, names in exports.items() for name in names}
+
+    def get_export(name: str) -> object:
+        if name not in modules:
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        value = namespace[name] = getattr(import_module(modules[name]), name)
+        return value
+
+    return get_export, lambda: sorted({*namespace, *modules})

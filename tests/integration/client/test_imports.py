@@ -1,0 +1,107 @@
+"""What producers import, and when. Each test runs a program in a fresh interpreter."""
+
+import subprocess
+import sys
+from textwrap import dedent
+
+import pytest
+
+from tests.support.servers import RealServer
+
+APP = """
+import os, sys, threading
+from echomq import EchoMQ
+
+app = EchoMQ(sys.argv[1], queue="imports")
+app.limits("imports", rate="100/s")
+
+@app.cron("0 8 * * *")
+@app.task(name="ping")
+def ping(count: int = 1) -> None: ...
+"""
+
+
+def run(server: RealServer, *parts: str) -> set[str]:
+    """Run a program and return the modules that it imported."""
+    program = "\n".join([*map(dedent, parts), "print(*sys.modules)"])
+    command = [sys.executable, "-c", program, server.url]
+    return set(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout.split())
+
+
+def test_defining_tasks_imports_neither_client_nor_worker(server: RealServer) -> None:
+    assert not run(server, APP) & {"echomq.client", "echomq.worker", "echomq.embedded", "asyncio", "ssl", "psutil"}
+
+
+def test_producer_does_not_import_worker(server: RealServer) -> None:
+    program = """
+        import asyncio, echomq.contrib.sentry, echomq.observability.opentelemetry, echomq.workflows
+        ping.enqueue_sync().status_sync()
+        asyncio.run(ping.enqueue())
+        echomq.workflows.chain(ping.step()).enqueue_sync()
+    """
+    assert not run(server, APP, program) & {"echomq.worker", "psutil"}
+
+
+def test_django_producer_does_not_import_worker(server: RealServer) -> None:
+    program = """
+        import sys, django
+        from django.conf import settings
+        settings.configure(INSTALLED_APPS=["echomq.contrib.django"], ECHOMQ={"URL": sys.argv[1]})
+        django.setup()
+        from echomq.contrib.django import task
+        @task(name="ping")
+        def ping() -> None: ...
+        assert "echomq.client" not in sys.modules
+        ping.enqueue_sync()
+    """
+    assert "echomq.worker" not in run(server, program)
+
+
+def test_threads_that_race_to_first_use_share_one_session(server: RealServer) -> None:
+    program = """
+        barrier, sessions = threading.Barrier(8), []
+        def use():
+            barrier.wait()
+            sessions.append(app.session)
+            ping.enqueue_sync()
+        threads = [threading.Thread(target=use) for _ in range(8)]
+        for thread in threads: thread.start()
+        for thread in threads: thread.join()
+        assert sessions == [app.session] * 8
+    """
+    run(server, APP, program)
+
+
+def test_child_forked_during_first_use_can_enqueue(server: RealServer) -> None:
+    program = """
+        import signal, warnings
+        warnings.simplefilter("ignore", DeprecationWarning)
+        importing, forking = threading.Event(), threading.Event()
+
+        def pause_import(event, args):
+            if event == "import" and args[0] == "echomq.client.session":
+                importing.set()
+                forking.wait()
+
+        sys.addaudithook(pause_import)
+        os.register_at_fork(before=forking.set)
+        threading.Thread(target=ping.enqueue_sync).start()
+        importing.wait()
+        if (pid := os.fork()) == 0:
+            signal.alarm(30)
+            ping.enqueue_sync()
+            os._exit(0)
+        assert os.waitpid(pid, 0)[1] == 0
+    """
+    run(server, APP, program)
+
+
+@pytest.mark.parametrize("package", ["echomq", "echomq.tasks"])
+def test_lazy_exports_are_listed_and_importable(server: RealServer, package: str) -> None:
+    program = f"""
+        import sys, {package} as package
+        assert set(package.__all__) <= set(dir(package))
+        assert not hasattr(package, "missing")
+        from {package} import *
+    """
+    run(server, program)
