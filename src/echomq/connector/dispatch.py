@@ -73,8 +73,20 @@ MAX_TEMPLATE_ARGS: Final = 64
 """Above this many arguments, `pack_large` is faster than a template."""
 
 _BULK_TEMPLATE: Final = b"$%d\r\n%b\r\n"
-# Indexed by length: the end of the previous element, followed by a bulk string header.
-_BULK_HEADERS: Final = tuple([b"\r\n$%d\r\n" % size for size in range(1024)])
+
+
+class _BulkHeaders(dict[int, bytes]):
+    """Maps a length to the end of the previous element, followed by a bulk string header."""
+
+    def __missing__(self, size: int) -> bytes:
+        header = b"\r\n$%d\r\n" % size
+        if size < _MAX_CACHED_HEADERS:
+            self[size] = header
+        return header
+
+
+_MAX_CACHED_HEADERS: Final = 1024
+_BULK_HEADERS: Final = _BulkHeaders()
 
 
 def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
@@ -83,9 +95,9 @@ def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]
     pieces = [b""] * (2 * len(values))
     try:
         pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
-    except (IndexError, TypeError):  # A long value or an integer.
+    except TypeError:
         values = [value if isinstance(value, bytes) else b"%d" % value for value in values]
-        pieces[::2] = [b"\r\n$%d\r\n" % len(value) for value in values]
+        pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
     pieces[1::2] = values
     return b"*%d%b\r\n" % (len(values), b"".join(pieces))
 

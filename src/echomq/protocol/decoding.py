@@ -97,7 +97,7 @@ def decode_job_ids(reply: Reply) -> tuple[JobId, ...]:
     """Decode a list of job ids."""
     if not isinstance(reply, list):
         raise MalformedReplyError
-    return tuple(decode_job_id(item) for item in reply)
+    return tuple(map(decode_job_id, reply))
 
 
 def decode_lane(reply: Reply) -> str:

@@ -168,8 +168,6 @@ def finish_logging_setup() -> None:
     if COMPLETED_LOG.level == logging.NOTSET:
         is_enabled = default.log_completed and LOG.isEnabledFor(logging.INFO)
         COMPLETED_LOG.setLevel(logging.DEBUG if is_enabled else logging.WARNING)
-    if default.log_completed:
-        COMPLETED_LOG.addFilter(_promote_to_info)
 
 
 def log_job_event(
@@ -212,20 +210,21 @@ def log_completed_jobs(jobs: Sequence[ActiveJob]) -> None:
     """Log a `completed` event for each job, at a fraction of the cost of `log_job_event`."""
     if COMPLETED_LOG.disabled:
         enable_loggers()
-    if not COMPLETED_LOG.isEnabledFor(logging.DEBUG):
+    if not jobs or not COMPLETED_LOG.isEnabledFor(logging.DEBUG):
         return
     default = logging.lastResort if isinstance(logging.lastResort, DefaultHandler) else None
+    level = logging.INFO if default is not None and default.log_completed else logging.DEBUG
     if default is not None:
         default.start_batch()
     try:
-        for record in _create_completed_records(jobs):
+        for record in _create_completed_records(jobs, level):
             COMPLETED_LOG.handle(record)
     finally:
         if default is not None:
             default.finish_batch()
 
 
-def _create_completed_records(jobs: Sequence[ActiveJob]) -> list[logging.LogRecord]:
+def _create_completed_records(jobs: Sequence[ActiveJob], level: int) -> list[logging.LogRecord]:
     """Create one record and copy it for the other jobs, unless the application has its own record factory."""
     logger, code = COMPLETED_LOG, log_completed_jobs.__code__
     can_copy = logging.getLogRecordFactory() is logging.LogRecord
@@ -239,7 +238,7 @@ def _create_completed_records(jobs: Sequence[ActiveJob]) -> list[logging.LogReco
             fields = {"event": "completed"}
             message, args = "Job completed [%s]", (_describe_job(job, fields),)
             record = logger.makeRecord(
-                logger.name, logging.DEBUG, code.co_filename, code.co_firstlineno, message, args, None, code.co_name
+                logger.name, level, code.co_filename, code.co_firstlineno, message, args, None, code.co_name
             )
             record.__dict__.update(fields)
         records.append(record)
@@ -314,11 +313,6 @@ def _is_stock_handler(handler: logging.Handler) -> bool:
         and handler.level == logging.NOTSET
         and getattr(handler.formatter, "_fmt", None) == logging.BASIC_FORMAT
     )
-
-
-def _promote_to_info(record: logging.LogRecord) -> bool:
-    record.levelno, record.levelname = logging.INFO, "INFO"
-    return True
 
 
 def _escape_record(record: logging.LogRecord) -> bool:

@@ -181,6 +181,8 @@ class AsyncQueueBase:
             build_call(self._keys)
 
     async def _run_on_only_shard(self, build_call: Callable[[QueueKeys], Call[T]]) -> T:
+        if (layout := self._known_layout()) is not None and layout.only is not None:
+            return await self._executor.run(build_call(layout.only))
         self._validate(build_call)
         return await self._executor.run(build_call(await self._only_shard()))
 

@@ -182,6 +182,8 @@ class SyncQueueBase:
             build_call(self._keys)
 
     def _run_on_only_shard(self, build_call: Callable[[QueueKeys], Call[T]]) -> T:
+        if (layout := self._known_layout()) is not None and layout.only is not None:
+            return self._executor.run(build_call(layout.only))
         self._validate(build_call)
         return self._executor.run(build_call(self._only_shard()))
 

@@ -182,6 +182,8 @@ def _complete_batch(
 def _decode_complete_batch(
     transition: Transition, queue: str, job_ids: tuple[JobId, ...], reply: Reply
 ) -> tuple[_CompleteVerdict, ...]:
+    if reply == [b"completed"] * len(job_ids):
+        return tuple(map(Completed, job_ids))
     if isinstance(reply, list) and len(reply) == len(job_ids):
         with suppress(KeyError, TypeError):  # unknown or unhashable status
             return tuple([_COMPLETE_VERDICTS[status](job_id) for job_id, status in zip(job_ids, reply, strict=True)])

@@ -290,9 +290,10 @@ def _check_wakeups(wakeups: bytes) -> bytes:
 
 
 def _decode_take(queue: str, reply: Reply) -> Taken | Paused:
-    with suppress(MalformedReplyError):
+    try:
         return _decode_take_fields(reply)
-    raise reply_error(TAKE, queue, reply)
+    except MalformedReplyError:
+        raise reply_error(TAKE, queue, reply) from None
 
 
 def _decode_take_blocking(queue: str, reply: Reply) -> LongPollResult:
