@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
+import gc
 import importlib
 import os
 import signal
 import threading
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -52,6 +53,7 @@ _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after on
 _TASK_CANCEL_TIMEOUT_S: Final = 1.0
 _TICK_S: Final = 0.25
 _METRICS_INTERVAL_S: Final = 1.0
+_GC_OBJECTS_PER_SLOT: Final = 20
 
 
 def main(socket_fd: int, liveness_fd: int, table_fd: int, config_json: str) -> int:
@@ -107,7 +109,8 @@ class _WorkerProcess:
         self._timer.on_timeout = self._send_report
         _install_signal_handlers(self._worker)
 
-        blockers = _run_event_loop(self._serve())
+        with _tune_garbage_collector(self._config.options.concurrency):
+            blockers = _run_event_loop(self._serve())
 
         self._send_report()
         blockers += [f"job {job_id}" for job_id in self._worker.current_report().still_running]
@@ -241,6 +244,22 @@ def _create_worker(app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig
         lifespans=[wrap_lifespan(lifespan) for lifespan in app.lifespans],
         supervision=supervision,
     )
+
+
+@contextlib.contextmanager
+def _tune_garbage_collector(concurrency: int) -> Iterator[None]:
+    """Keep the collector from scanning the loaded application, and from mistaking running jobs for new garbage.
+
+    The threshold grows with the concurrency, so that the garbage of only a few jobs per slot can accumulate.
+    """
+    threshold, *others = gc.get_threshold()
+    if threshold:  # 0 disables automatic collection.
+        gc.set_threshold(threshold + _GC_OBJECTS_PER_SLOT * concurrency, *others)
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()  # Frozen objects would not be finalized at exit.
 
 
 def _install_signal_handlers(worker: Worker) -> None:
